@@ -103,11 +103,8 @@ fn version(executable: &Path) -> Option<(u32, u32, u32)> {
 /// `nats-server: v2.15.1` or `nats-server: v2.16.0-RC.1`.
 fn parse_version(said: &str) -> Option<(u32, u32, u32)> {
     let number = said.trim().strip_prefix("nats-server: v")?;
-    let mut parts = number.split(['.', '-']).map(str::parse);
-    match (parts.next(), parts.next(), parts.next()) {
-        (Some(Ok(major)), Some(Ok(minor)), Some(Ok(patch))) => Some((major, minor, patch)),
-        _ => None,
-    }
+    let mut parts = number.split(['.', '-']).map_while(|part| part.parse().ok());
+    Some((parts.next()?, parts.next()?, parts.next()?))
 }
 
 /// Below cargo's target folder where this executable lies in one, else the user's cache.

@@ -74,9 +74,7 @@ impl Http {
         let status = self.line()?.split(' ').nth(1).and_then(|s| s.parse().ok());
         let status = status.ok_or_else(|| Trouble::failed("the answer has no status"))?;
         let mut headers = Vec::new();
-        loop {
-            let line = self.line()?;
-            let Some((name, value)) = line.split_once(':') else { break };
+        while let Some((name, value)) = self.line()?.split_once(':') {
             headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
         }
         let mut response = Response { status, headers, body: String::new() };

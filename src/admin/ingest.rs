@@ -160,8 +160,6 @@ impl Ingest {
 }
 
 async fn within<T>(bound: Duration, work: impl Future<Output = Result<T, StoreError>>) -> Result<T, IngestError> {
-    match tokio::time::timeout(bound, work).await {
-        Ok(answer) => answer.map_err(IngestError::Store),
-        Err(_) => Err(IngestError::Late(bound)),
-    }
+    let answer = tokio::time::timeout(bound, work).await.map_err(|_| IngestError::Late(bound))?;
+    answer.map_err(IngestError::Store)
 }

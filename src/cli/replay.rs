@@ -40,12 +40,8 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<Exit,
         render::complain("no published event was created in that time; older ones are removed by retention.published");
     }
     let window = if options.as_new_msg_id || ids.is_empty() { Duration::ZERO } else { window(context)? + MARGIN };
-    let request = |ids| Request::EventsReplay {
-        ids,
-        new_id: options.as_new_msg_id,
-        window_ms: u64::try_from(window.as_millis()).unwrap_or(u64::MAX),
-        dry_run,
-    };
+    let window_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
+    let request = |ids| Request::EventsReplay { ids, new_id: options.as_new_msg_id, window_ms, dry_run };
     let exit = control::bulk(context, "replay", ids, request, json)?;
     if !dry_run && exit != Exit::Failure && !json {
         render::complain(

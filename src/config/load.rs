@@ -110,14 +110,11 @@ pub fn load(options: &LoadOptions) -> Result<Loaded, Problems> {
             None => (std::path::absolute(NO_FILE).unwrap_or_default(), Vec::new()),
         },
     };
-    let text = match String::from_utf8(bytes) {
-        Ok(text) => text,
-        Err(error) => {
-            let good = String::from_utf8_lossy(&error.as_bytes()[..error.utf8_error().valid_up_to()]);
-            let place = Source::File { path: &path, text: &good }.place(good.len()..good.len());
-            return Err(Problems::one(place, "not UTF-8, as TOML must be"));
-        }
-    };
+    let text = String::from_utf8(bytes).map_err(|error| {
+        let good = String::from_utf8_lossy(&error.as_bytes()[..error.utf8_error().valid_up_to()]);
+        let place = Source::File { path: &path, text: &good }.place(good.len()..good.len());
+        Problems::one(place, "not UTF-8, as TOML must be")
+    })?;
     let mut loaded = judged(&path, &text, options)?;
     loaded.stamps = stamps(&loaded.config);
     for stamp in &loaded.stamps {
