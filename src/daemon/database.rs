@@ -124,6 +124,7 @@ fn watch_file(tools: &Tools, is_guest: bool, relay: Slot<RelayMsg>, pause: Arc<N
     let heart = tools.board.loops().register("watch", limits::STALL);
     let report = move |seen| match seen {
         Seen::Work { touched } => relay.cast(RelayMsg::Hear(OwnerInput::Wake { touched })),
+        Seen::Schema(end) => relay.cast(RelayMsg::Hear(OwnerInput::Marked(end))),
         Seen::Pause => pause.notify_one(),
         Seen::Looking => heart.beat(),
     };

@@ -40,6 +40,8 @@ const OWN_WRITE: Duration = Duration::from_millis(50);
 pub enum Seen {
     /// Rows were inserted (or, `touched`, changed behind the read position) since the last report.
     Work { touched: bool },
+    /// The database was restored or migrated, and its outbox ends here.
+    Schema(Mark),
     /// Publishing was paused, or goes on.
     Pause,
     /// A look begins: the thread is alive. At least every [`limits::SAFETY_POLL`].
@@ -191,6 +193,9 @@ impl Watch {
             Ok(now) => {
                 let before = std::mem::replace(&mut self.last, now);
                 let touched = now.touched > before.touched;
+                if before.end.is_outdated_by(now.end) {
+                    report(Seen::Schema(now.end));
+                }
                 if now.end != before.end || touched {
                     self.store.writes().told();
                     report(Seen::Work { touched });
@@ -262,6 +267,26 @@ mod tests {
             });
             assert!(is_told, "{is_guest}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_restore_in_place_is_told_and_other_commits_are_none() {
+        let (dir, store) = fresh().await;
+        let mut watch = Watch::new(store.clone(), false).unwrap();
+        let mut is_told = || {
+            let is_told = Cell::new(false);
+            assert!(watch.look(&|seen| is_told.set(is_told.get() || matches!(seen, Seen::Schema(_)))));
+            is_told.get()
+        };
+        commit(&store, |tx| assert!(pause::begin(tx, "ann", 0, None).is_ok()));
+        // the first look tells of everything
+        is_told();
+        commit(&store, |tx| assert!(pause::resume(tx, "ann").unwrap()));
+        assert!(!is_told());
+        let (mut conn, copy) = (Connection::open(store.path()).unwrap(), dir.path().join("copy.db"));
+        conn.backup("main", &copy, None).unwrap();
+        conn.restore("main", &copy, Some(|_| ())).unwrap();
+        assert!(is_told());
     }
 
     #[tokio::test]

@@ -40,6 +40,11 @@ impl Mark {
         self.seq + 1..self.seq + 1 + count
     }
 
+    /// The database was restored or migrated between this mark and the other one.
+    pub fn is_outdated_by(self, other: Mark) -> bool {
+        self.schema < other.schema
+    }
+
     /// Runs `job`, in one transaction with the question whether the outbox is still the one that this mark was made of.
     /// [`Fenced::Lost`] where it is not.
     pub fn fence<T>(self, conn: &Connection, job: impl FnOnce() -> Result<Fenced<T>>) -> Result<Fenced<T>> {
@@ -79,11 +84,16 @@ fn fingerprint(conn: &Connection, seq: Seq) -> Result<Option<u64>> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::sqlite::connection;
 
     const EMPTY: &str = "DELETE FROM outbox_events; DELETE FROM sqlite_sequence WHERE name = 'outbox_events';";
+
+    /// One outbox, with a restore between each two marks.
+    pub(crate) fn of_three_schemas() -> [Mark; 3] {
+        [1, 2, 3].map(|version| Mark { schema: Some(version), ..Mark::default() })
+    }
 
     fn insert(conn: &Connection, events: std::ops::RangeInclusive<i64>) {
         const SQL: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,

@@ -56,6 +56,9 @@ pub enum OwnerInput {
     Crashed { publisher: usize, why: String },
     /// Somebody has committed: new rows, or (`touched`) changes behind the read position.
     Wake { touched: bool },
+    /// The outbox ends here now. If that shows a restore, the publishers end at once: each would go on sending what it has in
+    /// hand until it next asks the database.
+    Marked(Mark),
     /// New rules.
     Adopt(Arc<RelayRules>),
     /// Nothing is sent until further notice, or it is again.
@@ -222,6 +225,12 @@ impl Owner {
                     self.write(OwnerJob::ReadTouched(epoch, 0));
                 }
             }
+            OwnerInput::Marked(end) => match self.role {
+                Role::Active(Active { epoch, outbox, .. }) if outbox.is_outdated_by(end) => {
+                    self.take(Claim::Back(epoch))
+                }
+                _ => {}
+            },
             OwnerInput::Adopt(rules) => self.adopt(rules),
             OwnerInput::Pause(paused) => {
                 self.paused = paused;
@@ -519,6 +528,18 @@ mod tests {
         assert_eq!(stage.pass(LEASE * 3), "");
         stage.lock = Some(true);
         assert_eq!(stage.pass(LOCK_POLL), "refresh, dismiss, take by lock, relay 1, start 0");
+    }
+
+    #[test]
+    fn publishers_end_as_soon_as_a_restore_is_seen() {
+        let [older, taken, newer] = crate::outbox::mark::tests::of_three_schemas();
+        let mut stage = Stage::new(Some(false));
+        let Role::Active(active) = &mut stage.owner.role else { panic!("it has the lock") };
+        (active.outbox, stage.epoch) = (taken, Some(2));
+        assert_eq!(stage.after(OwnerInput::Marked(older)), "", "word from before the take-over");
+        assert_eq!(stage.after(OwnerInput::Marked(taken)), "");
+        assert_eq!(stage.after(OwnerInput::Marked(newer)), "dismiss, take back, relay 2, start 0");
+        assert_eq!(Stage::new(None).after(OwnerInput::Marked(newer)), "", "a stand-by has nothing in hand");
     }
 
     #[test]

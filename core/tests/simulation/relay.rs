@@ -9,6 +9,7 @@ use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
 use outboxd_core::message::Format;
 use outboxd_core::outbox::lease::{Epoch, Fenced};
+use outboxd_core::outbox::mark::Mark;
 use outboxd_core::outbox::owner::{self, Claim};
 use outboxd_core::outbox::{pause, rows};
 use outboxd_core::relay::decide::RetryRules;
@@ -310,6 +311,10 @@ impl World {
         let is_paused = pause::read(self.database.conn()).expect("a pause").is_some();
         if std::mem::replace(&mut self.daemons[daemon].is_paused, is_paused) != is_paused {
             self.own(daemon, OwnerInput::Pause(is_paused));
+        }
+        if self.plant != Some(Plant::TrustsNumbers) {
+            let end = Mark::of(self.database.conn()).expect("the end of the outbox");
+            self.own(daemon, OwnerInput::Marked(end));
         }
         self.own(daemon, OwnerInput::Wake { touched });
     }
