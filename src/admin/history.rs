@@ -139,7 +139,7 @@ pub async fn run(services: Services, store: Store) {
             applied_per_second: rate(now.totals.applied, last.totals.applied),
             latency_p50_seconds: latency(0.5),
             latency_p95_seconds: latency(0.95),
-            nats_connected: services.board.read().nats_connected,
+            nats_connected: services.board.read().nats.connected,
         });
         last = now;
         tokio::time::sleep(limits::HISTORY_PACE.max(begun.elapsed() * COST)).await;

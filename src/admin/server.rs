@@ -34,7 +34,7 @@ pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf
         match Bound::bind(&path, mode(&database), &services.sockets) {
             Ok(bound) => {
                 services.board.write(|f| {
-                    (f.admin_listen, f.admin_problem) = (bound.path().display().to_string(), String::new());
+                    (f.admin.listen, f.admin.problem) = (bound.path().display().to_string(), String::new());
                 });
                 tokio::select! {
                     ended = socket::serve(&bound, operator.clone()) => {
@@ -47,11 +47,11 @@ pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf
                     }
                     () = stop.cancelled() => {}
                 }
-                services.board.write(|f| f.admin_listen.clear());
+                services.board.write(|f| f.admin.listen.clear());
             }
             Err(error) => {
                 let problem = format!("cannot serve {}: {error}", path.display());
-                let told = services.board.write(|f| std::mem::replace(&mut f.admin_problem, problem.clone()));
+                let told = services.board.write(|f| std::mem::replace(&mut f.admin.problem, problem.clone()));
                 if problem != told {
                     tracing::warn!(problem, "the command socket is not served; tried again each second");
                 }
@@ -131,15 +131,15 @@ impl Operator {
     /// Where the dashboard is, and a key for it.
     fn dashboard(&self, actor: &str) -> Reply {
         let facts = self.services.board.read();
-        if facts.http_listen.is_empty() {
-            let (what, fix) = match facts.http_problem.as_str() {
+        if facts.http.listen.is_empty() {
+            let (what, fix) = match facts.http.problem.as_str() {
                 "" => ("http is off in the configuration".to_owned(), "set http.listen, then `outboxd reload`"),
                 problem => (format!("http is not served: {problem}"), "free the address or change http.listen"),
             };
             return Reply::failed(Fault::unavailable(what, fix));
         }
         match self.services.keys.issue(actor) {
-            Ok(key) => Reply::done(json!({"address": nearest(&facts.http_listen), "key": key})),
+            Ok(key) => Reply::done(json!({"address": nearest(&facts.http.listen), "key": key})),
             Err(error) => {
                 Reply::failed(Fault::new(70, format!("no random bytes: {error}"), "look at the kernel's log"))
             }

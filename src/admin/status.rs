@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::admin::trouble::{self, Trouble};
-use crate::telemetry::board::{Facts, InboxFacts};
+use crate::telemetry::board::{Config, DatabaseFacts, Facts, InboxFacts, Listener, Nats};
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::figures::{DurableCounts, Figures, InboxCounts, OutboxCounts, Sizes};
 use outboxd_core::time;
@@ -44,17 +44,6 @@ pub struct Status {
     /// What a person should know, the worst first.
     #[serde(default)]
     pub troubles: Vec<Trouble>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Nats {
-    pub connected: bool,
-    /// Why publishing cannot work now; empty where it can.
-    pub reason: String,
-    /// RFC 3339: begin of the outage, or of the connection where publishing works.
-    pub since: Option<String>,
-    pub server: String,
-    pub reconnects: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -114,25 +103,6 @@ pub struct Rates {
     pub ingested_per_second: f64,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Config {
-    /// From 1; 0 while no daemon runs.
-    pub generation: u64,
-    pub digest: String,
-    /// "ok", "rejected" or "none".
-    pub last_reload: String,
-    pub last_reload_message: String,
-    pub last_reload_at: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Listener {
-    /// The address or path that is served; empty where it is off.
-    pub listen: String,
-    /// Why it is not served; empty where it is.
-    pub problem: String,
-}
-
 /// What an older daemon does not tell of it has its default.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -142,16 +112,8 @@ pub struct Database {
     pub sizes: Sizes,
     /// For how long another process has held the write lock; 0 where none does.
     pub locked_seconds: f64,
-    /// Who that is, as far as it is known.
-    pub locked_by: String,
-    /// Why the database cannot be written; empty where it can.
-    pub unwritable: String,
-    /// Tables of outboxd that somebody has dropped, and what brings them back; empty where all are there.
-    pub dropped: String,
-    /// Why the write-ahead log is large and stays so; empty where it does not.
-    pub wal_kept: String,
-    /// Changes of captured tables that have no event; empty where all have.
-    pub uncaptured: String,
+    #[serde(flatten)]
+    pub facts: DatabaseFacts,
     /// Until the disk is full, if it goes on filling up as it does now; `None` where it does not.
     pub disk_full_in_seconds: Option<f64>,
 }
@@ -172,22 +134,10 @@ impl Status {
             pid: Some(std::process::id()),
             started_at: instant(facts.started_at),
             uptime_seconds: age(facts.started_at),
-            nats: Nats {
-                connected: facts.nats_connected,
-                reason: facts.nats_reason.clone(),
-                since: instant(facts.nats_since),
-                server: facts.nats_server.clone(),
-                reconnects: facts.nats_reconnects,
-            },
-            config: Config {
-                generation: facts.config_generation,
-                digest: facts.config_digest.clone(),
-                last_reload: word_or(&facts.config_last_reload, "none"),
-                last_reload_message: facts.config_last_reload_message.clone(),
-                last_reload_at: instant(facts.config_last_reload_at),
-            },
-            http: Listener { listen: facts.http_listen.clone(), problem: facts.http_problem.clone() },
-            admin: Listener { listen: facts.admin_listen.clone(), problem: facts.admin_problem.clone() },
+            nats: facts.nats.clone(),
+            config: Config { last_reload: word_or(&facts.config.last_reload, "none"), ..facts.config.clone() },
+            http: facts.http.clone(),
+            admin: facts.admin.clone(),
             stuck,
             ..Self::from_file(figures)
         };
@@ -214,11 +164,7 @@ impl Status {
         };
         status.database = Database {
             locked_seconds: age(facts.locked_since),
-            locked_by: facts.locked_by.clone(),
-            unwritable: facts.unwritable.clone(),
-            wal_kept: facts.log_kept.clone(),
-            dropped: facts.dropped.clone(),
-            uncaptured: facts.uncaptured.clone(),
+            facts: facts.database.clone(),
             disk_full_in_seconds: facts.disk_full_in(now),
             ..status.database
         };

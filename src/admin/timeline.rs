@@ -101,10 +101,10 @@ fn stands_still(facts: &Facts) -> Option<String> {
         State::Starting | State::Running | State::Draining => match facts.relay_role.as_str() {
             "standby" => return Some("for another daemon, which relays this database".into()),
             "" | "off" => "because the relay is off in this daemon",
-            _ if !facts.unwritable.is_empty() => "because the database cannot be written",
-            _ if !facts.nats_connected => "because NATS is unreachable",
-            _ if !facts.nats_reason.is_empty() => {
-                return Some(format!("because publishing cannot work: {}", facts.nats_reason));
+            _ if !facts.database.unwritable.is_empty() => "because the database cannot be written",
+            _ if !facts.nats.connected => "because NATS is unreachable",
+            _ if !facts.nats.reason.is_empty() => {
+                return Some(format!("because publishing cannot work: {}", facts.nats.reason));
             }
             _ => return None,
         },
@@ -115,6 +115,7 @@ fn stands_still(facts: &Facts) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::telemetry::board::Nats;
     use crate::telemetry::board::Parked;
     use outboxd_core::outbox::audit::Change;
 
@@ -150,7 +151,12 @@ mod tests {
 
     /// A relay at work.
     fn facts() -> Facts {
-        Facts { state: State::Running, relay_role: "active".into(), nats_connected: true, ..Facts::default() }
+        Facts {
+            state: State::Running,
+            relay_role: "active".into(),
+            nats: Nats { connected: true, ..Nats::default() },
+            ..Facts::default()
+        }
     }
 
     fn told(event: &Event, attempts: &[Attempt]) -> Vec<String> {
@@ -211,9 +217,9 @@ mod tests {
         // what stops all of them is what somebody can change
         let parked = Parked { aggregate: "asset/a".into(), since: 0, reason: "no stream".into() };
         for (facts, why) in [
-            (Facts { nats_connected: false, ..facts() }, "because NATS is unreachable"),
+            (Facts { nats: Nats::default(), ..facts() }, "because NATS is unreachable"),
             (
-                Facts { nats_reason: "the stream is full".into(), ..facts() },
+                Facts { nats: Nats { reason: "the stream is full".into(), ..facts().nats }, ..facts() },
                 "publishing cannot work: the stream is full",
             ),
             (Facts { state: State::Paused, ..facts() }, "until publishing is resumed"),

@@ -47,18 +47,18 @@ pub fn find(status: &Status) -> Vec<Trouble> {
     for stuck in &status.stuck {
         add("stuck", Level::Fail, "A part of the daemon is stuck".into(), stuck.clone());
     }
-    if !database.dropped.is_empty() {
-        add("dropped", Level::Fail, "Tables of outboxd were dropped".into(), database.dropped.clone());
+    if !database.facts.dropped.is_empty() {
+        add("dropped", Level::Fail, "Tables of outboxd were dropped".into(), database.facts.dropped.clone());
     }
     if halted {
         add("halted", Level::Fail, "The daemon has stopped working".into(), status.last_error.clone());
-    } else if !database.unwritable.is_empty() {
-        let detail = format!("{}. Publishing goes on by itself when it can.", database.unwritable);
+    } else if !database.facts.unwritable.is_empty() {
+        let detail = format!("{}. Publishing goes on by itself when it can.", database.facts.unwritable);
         add("unwritable", Level::Fail, "The database cannot be written".into(), detail);
     }
     let locked = database.locked_seconds;
     if locked > 1.0 {
-        let by = if database.locked_by.is_empty() { "Another program" } else { &database.locked_by };
+        let by = if database.facts.locked_by.is_empty() { "Another program" } else { &database.facts.locked_by };
         let text = format!("{by} has held the write lock for {}", span(locked));
         let level = if locked > LOCKED_SECONDS { Level::Fail } else { Level::Warn };
         add("locked", level, text, "Nobody can write meanwhile; nothing is lost.".into());
@@ -82,7 +82,12 @@ pub fn find(status: &Status) -> Vec<Trouble> {
     }
     let flows = publishes && relay.role == "active" && status.state == State::Running.as_str();
     // parked events are late too, and have their own line
-    if flows && locked <= 1.0 && database.unwritable.is_empty() && outbox.parked_aggregates == 0 && age > LATE_SECONDS {
+    if flows
+        && locked <= 1.0
+        && database.facts.unwritable.is_empty()
+        && outbox.parked_aggregates == 0
+        && age > LATE_SECONDS
+    {
         let text = format!("Events are late: the oldest has waited for {}", span(age));
         let limit = relay.path.split(", ").find(|part| part.starts_with("at most "));
         let held = |limit| format!("relay.max_rate lets {limit} pass.");
@@ -107,8 +112,8 @@ pub fn find(status: &Status) -> Vec<Trouble> {
         add("disk", Level::Warn, text, "If it goes on filling up as it does now.".into());
     }
     for (about, text, detail) in [
-        ("log", "The write-ahead log cannot shrink", &database.wal_kept),
-        ("capture", "Changes of a captured table have no event", &database.uncaptured),
+        ("log", "The write-ahead log cannot shrink", &database.facts.wal_kept),
+        ("capture", "Changes of a captured table have no event", &database.facts.uncaptured),
     ] {
         if !detail.is_empty() {
             add(about, Level::Warn, text.into(), detail.clone());
@@ -155,15 +160,19 @@ pub fn find(status: &Status) -> Vec<Trouble> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::board::Facts;
+    use crate::telemetry::board::{Facts, Nats};
     use outboxd_core::outbox::figures::{Figures, Sizes};
 
     const GIB: u64 = 1 << 30;
 
     /// A relay at work with one failed event, which holds its aggregate.
     fn world() -> (Facts, Figures) {
-        let facts =
-            Facts { state: State::Running, nats_connected: true, relay_role: "active".into(), ..Facts::default() };
+        let facts = Facts {
+            state: State::Running,
+            nats: Nats { connected: true, ..Nats::default() },
+            relay_role: "active".into(),
+            ..Facts::default()
+        };
         let mut figures = Figures::default();
         (figures.counts.outbox.failed, figures.counts.outbox.held_aggregates) = (1, 1);
         (facts, figures)
@@ -180,9 +189,9 @@ mod tests {
         assert_eq!(told(&world), ["1 event failed"]);
         world.1.counts.outbox.oldest_pending_age_seconds = 90.0;
         assert_eq!(told(&world), ["Events are late: the oldest has waited for 1m 30s", "1 event failed"]);
-        (world.0.nats_connected, world.0.nats_reason) = (false, "connection refused".into());
+        (world.0.nats.connected, world.0.nats.reason) = (false, "connection refused".into());
         assert_eq!(told(&world), ["NATS is unreachable", "1 event failed"], "which is why they are late");
-        world.0.unwritable = "the disk is full".into();
+        world.0.database.unwritable = "the disk is full".into();
         assert_eq!(told(&world)[..2], ["The database cannot be written", "NATS is unreachable"]);
         world.0.relay_role = "off".into();
         assert_eq!(told(&world)[1], "Events have waited for 1m 30s, and this daemon does not publish");
@@ -194,7 +203,7 @@ mod tests {
     fn warnings_stand_behind_whatever_needs_somebody() {
         let mut world = world();
         world.0.state = State::Paused;
-        world.0.config_last_reload = "rejected".into();
+        world.0.config.last_reload = "rejected".into();
         assert_eq!(told(&world), ["1 event failed", "Publishing is paused", "The last reload was rejected"]);
     }
 

@@ -7,12 +7,13 @@ use serde_json::Value;
 
 use crate::admin::client::Answer;
 use crate::admin::protocol::Request;
-use crate::admin::status::{Durable, Listener, Status};
+use crate::admin::status::{Durable, Status};
 use crate::admin::trouble::{Level, Trouble};
 use crate::admin::{Health, figures};
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render::{self, bytes, span, visible};
+use crate::telemetry::board::Listener;
 use outboxd_core::outbox::figures::{DurableCounts, InboxCounts, OutboxCounts};
 
 /// Time between two looks of `--watch`.
@@ -126,10 +127,10 @@ pub fn text(status: &Status) -> String {
     let free = database.sizes.disk_free_bytes.map_or(String::new(), |free| format!("{} free on its disk", bytes(free)));
     line("database", &join(&[&database.path, &size, &log, &free]));
     if database.locked_seconds > 0.0 {
-        let by = if database.locked_by.is_empty() { "another process" } else { &database.locked_by };
+        let by = if database.facts.locked_by.is_empty() { "another process" } else { &database.facts.locked_by };
         line("locked", &format!("by {by} for {}", span(database.locked_seconds)));
     }
-    for trouble in [&database.unwritable, &database.wal_kept].into_iter().filter(|text| !text.is_empty()) {
+    for trouble in [&database.facts.unwritable, &database.facts.wal_kept].into_iter().filter(|text| !text.is_empty()) {
         line("disk", trouble);
     }
     if let Some(left) = database.disk_full_in_seconds {
@@ -201,7 +202,7 @@ fn some(number: u64, what: &str) -> String {
 mod tests {
     use super::*;
     use crate::admin::status::Parked;
-    use crate::telemetry::board::{Facts, State};
+    use crate::telemetry::board::{Config, Facts, Nats, State};
     use outboxd_core::outbox::figures::{Figures, OutboxCounts};
 
     #[test]
@@ -209,13 +210,11 @@ mod tests {
         let facts = Facts {
             state: State::Running,
             started_at: 1_800_000_000_000,
-            nats_connected: true,
-            nats_server: "nats-server 2.15.1".into(),
+            nats: Nats { connected: true, server: "nats-server 2.15.1".into(), ..Nats::default() },
             relay_role: "active".into(),
             relay_path: "pipelined".into(),
-            config_generation: 2,
-            config_last_reload: "ok".into(),
-            http_listen: "127.0.0.1:8787".into(),
+            config: Config { generation: 2, last_reload: "ok".into(), ..Config::default() },
+            http: Listener { listen: "127.0.0.1:8787".into(), problem: String::new() },
             ..Facts::default()
         };
         let mut figures = Figures { path: "/srv/app.db".into(), published: 5_000, ..Figures::default() };
@@ -242,8 +241,8 @@ mod tests {
     fn the_worst_comes_first_and_a_pause_is_not_as_old_as_the_daemon() {
         let mut facts =
             Facts { state: State::Paused, started_at: 1_000, relay_role: "active".into(), ..Facts::default() };
-        facts.nats_reason = "connection refused".into();
-        facts.nats_since = 1_800_000_000_000;
+        facts.nats.reason = "connection refused".into();
+        facts.nats.since = Some(outboxd_core::time::rfc3339(1_800_000_000_000));
         let mut figures = Figures::default();
         figures.counts.outbox.failed = 1;
         figures.counts.paused_until = Some(1_800_000_060_000);

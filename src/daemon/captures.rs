@@ -89,7 +89,7 @@ pub(super) async fn guard(tools: Tools, restores: bool) {
         }
         let told: Vec<&str> =
             known.open.iter().chain(known.closed.iter().map(|hole| &hole.text)).map(String::as_str).collect();
-        board.write(|facts| facts.uncaptured = told.join("; "));
+        board.write(|facts| facts.database.uncaptured = told.join("; "));
     }
 }
 
@@ -102,7 +102,7 @@ async fn look_for_our_tables(tools: &Tools) {
     } else {
         format!("{names} were dropped, by a migration perhaps; `outboxd db init` brings them back")
     };
-    let before = board.write(|facts| std::mem::replace(&mut facts.dropped, dropped.clone()));
+    let before = board.write(|facts| std::mem::replace(&mut facts.database.dropped, dropped.clone()));
     if !dropped.is_empty() && dropped != before {
         tracing::error!(
             tables = names,

@@ -233,7 +233,7 @@ impl Daemon {
         self.services.board.write(|facts| {
             facts.state = State::Halted;
             facts.last_error = chain(error);
-            facts.unwritable = chain(error);
+            facts.database.unwritable = chain(error);
         });
         let deaf = "the database is damaged and the daemon halted: restore a backup, then restart it";
         let mut again = tokio::time::interval(TELL);

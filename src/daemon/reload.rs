@@ -8,7 +8,7 @@ use crate::config::{self, Loaded, Plan};
 use crate::daemon::Daemon;
 use crate::daemon::inboxes;
 use crate::daemon::parts::{broker_settings, http_rules};
-use crate::telemetry::board::{Board, Facts};
+use crate::telemetry::board::{self, Board};
 use crate::telemetry::logging::check_level;
 use crate::telemetry::notify::status_line;
 use crate::telemetry::words::count;
@@ -112,7 +112,7 @@ pub(super) fn refuse(board: &Board, now: Millis) -> Reloaded {
 
 /// The configuration stays what it is.
 pub(super) fn rejected(board: &Board, why: &str) -> Reloaded {
-    let Facts { config_generation: generation, config_digest: digest, .. } = board.read();
+    let board::Config { generation, digest, .. } = board.read().config;
     Reloaded { result: "rejected".into(), generation, digest, message: why.into(), changed: Vec::new() }
 }
 
@@ -127,11 +127,11 @@ fn tell(board: &Board, now: Millis, reloaded: &Reloaded) {
         tracing::info!(generation, changed = ?keys, "reload {result}");
     }
     board.write(|facts| {
-        facts.config_generation = *generation;
-        facts.config_digest = digest.clone();
-        facts.config_last_reload = if rejected { "rejected".into() } else { "ok".into() };
-        facts.config_last_reload_message = message.clone();
-        facts.config_last_reload_at = now;
+        facts.config.generation = *generation;
+        facts.config.digest = digest.clone();
+        facts.config.last_reload = if rejected { "rejected".into() } else { "ok".into() };
+        facts.config.last_reload_message = message.clone();
+        facts.config.last_reload_at = Some(outboxd_core::time::rfc3339(now));
         if !rejected {
             facts.config_applied_at = now;
         }

@@ -36,9 +36,9 @@ impl Daemon {
         board.write(|facts| {
             facts.state = State::Starting;
             facts.started_at = clock.now();
-            facts.config_generation = 1;
-            facts.config_digest = loaded.digest.clone();
-            facts.config_last_reload = "none".into();
+            facts.config.generation = 1;
+            facts.config.digest = loaded.digest.clone();
+            facts.config.last_reload = "none".into();
             facts.relay_role = "off".into();
             facts.relay_limit = loaded.config.relay.max_rate.words();
         });

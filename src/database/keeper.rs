@@ -91,7 +91,7 @@ impl KeeperState {
             Ok(Tidied::Kept) => self.log_is_kept(bytes),
             Ok(Tidied::Cut) => {
                 if std::mem::take(&mut self.log_told) > 0 {
-                    self.tools.board.write(|facts| facts.log_kept.clear());
+                    self.tools.board.write(|facts| facts.database.wal_kept.clear());
                     tracing::info!(bytes, "the write-ahead log was written back and is small again");
                 }
             }
@@ -108,7 +108,7 @@ impl KeeperState {
         let by = self.tools.store.holders().reader().unwrap_or_else(|| "a long read".into());
         let mib = bytes >> 20;
         let text = format!("{by} reads an old state of the database and keeps its write-ahead log, now {mib} MiB");
-        self.tools.board.write(|facts| facts.log_kept = text);
+        self.tools.board.write(|facts| facts.database.wal_kept = text);
         if bytes >= self.log_told.saturating_mul(2) {
             self.log_told = bytes;
             tracing::warn!(by, bytes, "the write-ahead log grows until a reader of an old state has ended");

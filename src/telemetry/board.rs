@@ -1,6 +1,7 @@
 //! The board: live facts of a running daemon, written by whoever knows them, read by status, metrics and health.
 //!
-//! Levels only, guarded by one mutex that is held for a copy; counters are in `metrics.rs`.
+//! Levels only, guarded by one mutex that is held for a copy; counters are in `metrics.rs`. The parts that can be serialized
+//! are parts of the status as they stand here, so their fields are declared once. Their names are part of the contract.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -11,6 +12,7 @@ use crate::telemetry::progress::Loops;
 use outboxd_core::event::Millis;
 use outboxd_core::relay::pace;
 use outboxd_core::relay::stream::{Link, Outage};
+use outboxd_core::time;
 
 /// State of the daemon as `status` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -61,20 +63,63 @@ pub struct InboxFacts {
     pub trouble: String,
 }
 
+/// The link of the relay.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Nats {
+    pub connected: bool,
+    /// Why publishing cannot work now; empty where it can.
+    pub reason: String,
+    /// RFC 3339: begin of the outage, or of the connection where publishing works.
+    pub since: Option<String>,
+    pub server: String,
+    pub reconnects: u64,
+}
+
+/// The running configuration, and the last reload.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Config {
+    /// From 1; 0 while no daemon runs.
+    pub generation: u64,
+    pub digest: String,
+    /// "ok", "rejected" or "none".
+    pub last_reload: String,
+    pub last_reload_message: String,
+    pub last_reload_at: Option<String>,
+}
+
+/// HTTP, or the command line's socket.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Listener {
+    /// The address or path that is served; empty where it is off.
+    pub listen: String,
+    /// Why it is not served; empty where it is.
+    pub problem: String,
+}
+
+/// What is wrong with the database, in words.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DatabaseFacts {
+    /// The process that holds the write lock, as far as it is known: `process 4711 (sqlite3)`.
+    pub locked_by: String,
+    /// Why the database cannot be written; empty where it can.
+    pub unwritable: String,
+    /// Tables of outboxd that somebody has dropped, and what brings them back; empty where all are there.
+    pub dropped: String,
+    /// Why the write-ahead log is large and stays so; empty where it does not.
+    pub wal_kept: String,
+    /// Changes of captured tables that have no event; empty where all have.
+    pub uncaptured: String,
+}
+
 /// The facts. Cheap to clone: it is copied for every status.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Facts {
     pub state: State,
     pub started_at: Millis,
-    pub nats_connected: bool,
-    /// Why it is not connected or not usable; empty where all is well.
-    pub nats_reason: String,
-    /// Begin of the outage, or of the connection where publishing works.
-    pub nats_since: Millis,
-    pub nats_reconnects: u64,
+    pub nats: Nats,
     /// Generation of the last connection that worked.
     pub nats_generation: u64,
-    pub nats_server: String,
     /// Largest message that server and stream take, in bytes; `None` before the first connection.
     pub nats_takes: Option<usize>,
     /// "starting", "active", "standby" or "off".
@@ -90,32 +135,15 @@ pub struct Facts {
     pub parked_aggregates: Vec<u64>,
     /// In the order of the configuration; none where no inbox is enabled.
     pub inboxes: Vec<InboxFacts>,
-    pub config_generation: u64,
-    pub config_digest: String,
-    /// "ok", "rejected" or "none".
-    pub config_last_reload: String,
-    pub config_last_reload_message: String,
-    pub config_last_reload_at: Millis,
+    pub config: Config,
     /// When the running configuration came into force: the start, or the last accepted reload.
     pub config_applied_at: Millis,
-    pub http_listen: String,
-    pub http_problem: String,
-    /// Path of the command line's socket; empty where it is not served.
-    pub admin_listen: String,
-    pub admin_problem: String,
+    pub http: Listener,
+    pub admin: Listener,
+    pub database: DatabaseFacts,
     /// The write lock has been held by another process since this instant; 0 where it is not.
     pub locked_since: Millis,
-    /// Who that is, as far as it is known: `process 4711 (sqlite3)`.
-    pub locked_by: String,
-    /// Why the database cannot be written, in words (a full disk, a lost right); empty where it can.
-    pub unwritable: String,
     pub unwritable_since: Millis,
-    /// Why the write-ahead log is large and stays so; empty where it does not.
-    pub log_kept: String,
-    /// Tables of ours that somebody has dropped, and what brings them back; empty where all are there.
-    pub dropped: String,
-    /// Changes of captured tables that make no events, or made none lately; empty where all is well.
-    pub uncaptured: String,
     /// When the disk is full if everything goes on as in the last hour; 0 where it is not foreseen.
     pub disk_full_at: Millis,
     pub last_error: String,
@@ -141,23 +169,23 @@ impl Facts {
 
     /// Notes how the link to NATS is, as of `now`.
     pub fn note_link(&mut self, link: &Link, now: Millis) {
-        self.nats_connected = link.is_connected();
-        let mut is_new = self.nats_since == 0;
+        self.nats.connected = link.is_connected();
+        let mut is_new = self.nats.since.is_none();
         if let Link::Up { generation, topology, .. } = link {
             let before = std::mem::replace(&mut self.nats_generation, *generation);
             // a reload changes the connection while everything works
             if before != *generation {
                 is_new = true;
-                self.nats_reconnects += u64::from(before > 0);
+                self.nats.reconnects += u64::from(before > 0);
             }
-            self.nats_server = topology.server_version.clone();
+            self.nats.server = topology.server_version.clone();
             self.nats_takes = Some(topology.max_message);
             self.relay_path = pace::path(topology.atomic, false).into();
         }
         if let Some(Outage { since, reason }) = link.outage() {
-            (self.nats_since, self.nats_reason) = (since, reason);
-        } else if is_new || !self.nats_reason.is_empty() {
-            (self.nats_since, self.nats_reason) = (now, String::new());
+            (self.nats.since, self.nats.reason) = (Some(time::rfc3339(since)), reason);
+        } else if is_new || !self.nats.reason.is_empty() {
+            (self.nats.since, self.nats.reason) = (Some(time::rfc3339(now)), String::new());
         }
     }
 
@@ -236,7 +264,11 @@ mod tests {
         let outage = |since, reason: &str| Outage { since, reason: reason.into() };
         let mut since = |link: Link, now| {
             facts.note_link(&link, now);
-            (facts.nats_connected, facts.nats_since, facts.nats_reason.clone())
+            (
+                facts.nats.connected,
+                facts.nats.since.as_deref().and_then(time::parse).unwrap(),
+                facts.nats.reason.clone(),
+            )
         };
         let none = String::new();
         assert_eq!(since(Link::Down { since: 10, reason: "not yet".into() }, 11), (false, 10, "not yet".into()));
@@ -247,6 +279,6 @@ mod tests {
         assert_eq!(since(up(2, Some(outage(50, "full"))), 60), (true, 50, "full".into()), "not proven yet");
         assert_eq!(since(up(2, None), 70), (true, 70, none.clone()));
         assert_eq!(since(up(9, None), 80), (true, 80, none));
-        assert_eq!(facts.nats_reconnects, 2, "over the others nothing worked");
+        assert_eq!(facts.nats.reconnects, 2, "over the others nothing worked");
     }
 }

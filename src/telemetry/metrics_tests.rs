@@ -73,9 +73,9 @@ fn what_could_not_be_read_is_nan_and_not_the_value_of_the_last_scrape() {
 fn totals_kept_on_the_board_only_grow() {
     let metrics = Metrics::new();
     let board = Board::default();
-    board.write(|f| f.nats_reconnects = 4);
+    board.write(|f| f.nats.reconnects = 4);
     rendered(&metrics, &board);
-    board.write(|f| f.nats_reconnects = 5);
+    board.write(|f| f.nats.reconnects = 5);
     has(&rendered(&metrics, &board), "outboxd_nats_reconnects_total 5");
 }
 
@@ -83,11 +83,11 @@ fn totals_kept_on_the_board_only_grow() {
 fn facts_of_the_configuration_are_one_series_a_generation() {
     let metrics = Metrics::new();
     let board = Board::default();
-    board.write(|f| (f.config_generation, f.config_digest) = (1, "aa".into()));
+    board.write(|f| (f.config.generation, f.config.digest) = (1, "aa".into()));
     rendered(&metrics, &board);
     board.write(|f| {
-        (f.config_generation, f.config_digest) = (2, "bb".into());
-        f.config_last_reload = "rejected".into();
+        (f.config.generation, f.config.digest) = (2, "bb".into());
+        f.config.last_reload = "rejected".into();
     });
     let text = rendered(&metrics, &board);
     has(&text, "outboxd_config_info{digest=\"bb\",generation=\"2\"} 1");
@@ -111,7 +111,7 @@ fn each_loop_shows_when_it_was_last_seen() {
 fn complete() -> String {
     let metrics = Metrics::new();
     let board = Board::default();
-    board.write(|facts| facts.config_digest = "..".into());
+    board.write(|facts| facts.config.digest = "..".into());
     let _hearts = LOOPS.map(|name| board.loops().register(name, Duration::from_secs(1)));
     rendered(&metrics, &board)
 }

@@ -156,11 +156,12 @@ fn one_line(text: &str) -> String {
 
 /// What the daemon does, in one line for `systemctl status`.
 pub fn status_line(facts: &Facts) -> String {
-    let mut says = vec![facts.state.as_str().to_owned(), facts.dropped.clone(), facts.unwritable.clone()];
+    let mut says =
+        vec![facts.state.as_str().to_owned(), facts.database.dropped.clone(), facts.database.unwritable.clone()];
     if matches!(facts.state, State::Running | State::Paused) {
-        if !facts.nats_reason.is_empty() {
-            says.push(format!("waiting for NATS: {}", facts.nats_reason));
-        } else if facts.nats_connected {
+        if !facts.nats.reason.is_empty() {
+            says.push(format!("waiting for NATS: {}", facts.nats.reason));
+        } else if facts.nats.connected {
             says.push("connected to NATS".into());
         }
         if !facts.twin.is_empty() {
@@ -171,10 +172,10 @@ pub fn status_line(facts: &Facts) -> String {
         }
     }
     if facts.locked_since > 0 {
-        says.push(format!("{} holds the write lock of the database", facts.locked_by));
+        says.push(format!("{} holds the write lock of the database", facts.database.locked_by));
     }
-    says.extend([facts.log_kept.clone(), facts.uncaptured.clone()]);
-    if facts.config_last_reload == "rejected" {
+    says.extend([facts.database.wal_kept.clone(), facts.database.uncaptured.clone()]);
+    if facts.config.last_reload == "rejected" {
         says.push("the last reload was rejected, the configuration before it is in force".into());
     }
     says.retain(|text| !text.is_empty());
@@ -332,11 +333,12 @@ mod tests {
 
     #[test]
     fn the_status_line_says_what_is_waited_for() {
-        let mut facts = Facts { state: State::Running, nats_reason: "connection refused".into(), ..Facts::default() };
+        let mut facts = Facts { state: State::Running, ..Facts::default() };
+        facts.nats.reason = "connection refused".into();
         assert_eq!(status_line(&facts), "running; waiting for NATS: connection refused");
-        facts.nats_reason.clear();
-        facts.nats_connected = true;
-        facts.config_last_reload = "rejected".into();
+        facts.nats.reason.clear();
+        facts.nats.connected = true;
+        facts.config.last_reload = "rejected".into();
         assert!(status_line(&facts).starts_with("running; connected to NATS; the last reload was rejected"));
     }
 }

@@ -39,15 +39,15 @@ pub(super) async fn readyz(State(app): State<App>) -> Response {
     let read = bounded((services.figures)()).await;
     let serving = matches!(facts.state, Condition::Running | Condition::Paused);
     let Health { stuck, .. } = services.health();
-    let publishing = facts.nats_connected && facts.nats_reason.is_empty();
-    let nats = match (facts.nats_connected, facts.nats_reason.is_empty()) {
+    let publishing = facts.nats.connected && facts.nats.reason.is_empty();
+    let nats = match (facts.nats.connected, facts.nats.reason.is_empty()) {
         (true, true) => "connected",
         (true, false) => "connected, but publishing cannot work now",
         (false, _) => "buffering",
     };
     let database = match &read {
         Err(unreadable) => unreadable.as_str(),
-        Ok(_) if !facts.unwritable.is_empty() => &facts.unwritable,
+        Ok(_) if !facts.database.unwritable.is_empty() => &facts.database.unwritable,
         Ok(_) => "ok",
     };
     let ready = serving && database == "ok" && stuck.is_empty() && (publishing || !app.needs_nats);
@@ -56,7 +56,7 @@ pub(super) async fn readyz(State(app): State<App>) -> Response {
         "state": facts.state.as_str(),
         "paused": facts.state == Condition::Paused,
         "nats": nats,
-        "nats_reason": facts.nats_reason,
+        "nats_reason": facts.nats.reason,
         "inbox": match (facts.inboxes.is_empty(), facts.inbox_connected()) {
             (true, _) => "off",
             (false, true) => "pulling",

@@ -76,13 +76,13 @@ pub async fn run(services: Services, mut rules: watch::Receiver<Http>, stop: Can
         // joined: requests that are under way may finish when the rules change
         tokio::join!(serve_one(&services, &wanted, &end), end.run_until_cancelled(changed));
     }
-    services.board.write(|f| f.http_listen.clear());
+    services.board.write(|f| f.http.listen.clear());
 }
 
 async fn serve_one(services: &Services, rules: &Http, stop: &CancellationToken) {
     let board = &services.board;
     if rules.listen.is_empty() {
-        board.write(|f| (f.http_listen, f.http_problem) = (String::new(), String::new()));
+        board.write(|f| (f.http.listen, f.http.problem) = (String::new(), String::new()));
         return stop.cancelled().await;
     }
     let mut told = String::new();
@@ -90,16 +90,16 @@ async fn serve_one(services: &Services, rules: &Http, stop: &CancellationToken) 
         let opened = Listener::open(&rules.listen, &services.sockets).await;
         match opened.and_then(|listener| listener.shown().map(|shown| (listener, shown))) {
             Ok((listener, shown)) => {
-                board.write(|f| (f.http_listen, f.http_problem) = (shown.clone(), String::new()));
+                board.write(|f| (f.http.listen, f.http.problem) = (shown.clone(), String::new()));
                 tracing::info!(listen = shown, "http is served");
                 told.clear();
                 let is_local = listener.is_local();
                 connection::serve(listener, router(services.clone(), rules, is_local), stop).await;
-                board.write(|f| f.http_listen.clear());
+                board.write(|f| f.http.listen.clear());
             }
             Err(error) => {
                 let problem = format!("cannot listen on {}: {error}", rules.listen);
-                board.write(|f| (f.http_listen, f.http_problem) = (String::new(), problem.clone()));
+                board.write(|f| (f.http.listen, f.http.problem) = (String::new(), problem.clone()));
                 if problem != told {
                     tracing::warn!(problem, "http is not served; tried again each second");
                     told = problem;

@@ -122,7 +122,7 @@ impl World {
     async fn address(&self) -> String {
         until("http is served", || {
             let facts = self.services.board.read();
-            if facts.http_listen.is_empty() { Err(facts.http_problem) } else { Ok(facts.http_listen) }
+            if facts.http.listen.is_empty() { Err(facts.http.problem) } else { Ok(facts.http.listen) }
         })
         .await
     }
@@ -188,9 +188,9 @@ async fn readyz_can_need_nats_for_servers_behind_a_balancer() {
     let world = world_under(Http { listen: "127.0.0.1:0".into(), ready_without_nats: false, ..Http::default() }).await;
     world.running();
     assert_eq!(world.get("/readyz").await.0, 503);
-    world.services.board.write(|f| f.nats_connected = true);
+    world.services.board.write(|f| f.nats.connected = true);
     assert_eq!(world.get("/readyz").await.0, 200);
-    world.services.board.write(|f| f.nats_reason = "stream EVENTS is missing".into());
+    world.services.board.write(|f| f.nats.reason = "stream EVENTS is missing".into());
     let (status, body) = world.get("/readyz").await;
     assert!(status == 503 && body.contains("publishing cannot work"), "{body}");
     assert_eq!(world.get("/livez").await.0, 200, "which never depends on NATS");
@@ -256,12 +256,12 @@ async fn a_taken_port_is_a_problem_in_status_and_is_tried_again() {
     let world = world(&address).await;
     until("the problem is told", || {
         let facts = world.services.board.read();
-        if facts.http_problem.contains(&address) { Ok(()) } else { Err(facts.http_problem) }
+        if facts.http.problem.contains(&address) { Ok(()) } else { Err(facts.http.problem) }
     })
     .await;
     drop(taken);
     assert_eq!(world.get("/livez").await.0, 200);
-    assert_eq!(world.services.board.read().http_problem, "");
+    assert_eq!(world.services.board.read().http.problem, "");
 }
 
 #[tokio::test]
@@ -270,7 +270,7 @@ async fn the_listener_moves_and_can_be_switched_off() {
     let first = world.address().await;
     world.rules.send_replace(Http { listen: ":0".into(), ..Http::default() });
     until("another port", || {
-        let now = world.services.board.read().http_listen;
+        let now = world.services.board.read().http.listen;
         if now.is_empty() || now == first { Err(now) } else { Ok(()) }
     })
     .await;
@@ -282,7 +282,7 @@ async fn the_listener_moves_and_can_be_switched_off() {
     .await;
     world.rules.send_replace(Http { listen: String::new(), ..Http::default() });
     until("off", || {
-        let now = world.services.board.read().http_listen;
+        let now = world.services.board.read().http.listen;
         if now.is_empty() { Ok(()) } else { Err(now) }
     })
     .await;

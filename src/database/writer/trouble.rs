@@ -40,8 +40,8 @@ impl Trouble {
         }
         board.write(|facts| {
             facts.unwritable_since = 0;
-            facts.unwritable.clear();
-            facts.locked_by = by;
+            facts.database.unwritable.clear();
+            facts.database.locked_by = by;
             if facts.locked_since == 0 {
                 facts.locked_since = now;
             }
@@ -60,8 +60,8 @@ impl Trouble {
         }
         board.write(|facts| {
             facts.locked_since = 0;
-            facts.locked_by.clear();
-            facts.unwritable = text;
+            facts.database.locked_by.clear();
+            facts.database.unwritable = text;
             if facts.unwritable_since == 0 {
                 facts.unwritable_since = now;
             }
@@ -73,8 +73,8 @@ impl Trouble {
         let Some(lasting) = self.0.take_if(|lasting| lasting.locked || wrote) else { return };
         board.write(|facts| {
             (facts.locked_since, facts.unwritable_since) = (0, 0);
-            facts.locked_by.clear();
-            facts.unwritable.clear();
+            facts.database.locked_by.clear();
+            facts.database.unwritable.clear();
         });
         let seconds = lasting.since.elapsed().as_secs_f64();
         if lasting.locked {

@@ -17,7 +17,7 @@ type Table<F> = &'static [(&'static str, &'static str, F)];
 
 /// 1 where it is so, else 0.
 const SIGNS: Table<fn(&Facts) -> bool> = &[
-    ("nats_connected", "1 while the relay is connected to NATS", |f| f.nats_connected),
+    ("nats_connected", "1 while the relay is connected to NATS", |f| f.nats.connected),
     ("relay_active", "1 where this daemon relays, 0 where it stands by or is off", |f| f.relay_role == "active"),
     ("paused", "1 while publishing is paused by an operator", |f| f.state == State::Paused),
     ("source_shared", "1 while another relay publishes under the same source", |f| !f.twin.is_empty()),
@@ -26,13 +26,13 @@ const SIGNS: Table<fn(&Facts) -> bool> = &[
     }),
     ("inbox_connected", "1 while every durable of the inbox pulls", Facts::inbox_connected),
     ("db_unwritable", "1 while the database cannot be written: a full disk, a lost right", |f| {
-        !f.unwritable.is_empty()
+        !f.database.unwritable.is_empty()
     }),
     ("capture_incomplete", "1 while changes of a captured table make no events, and for an hour after", |f| {
-        !f.uncaptured.is_empty()
+        !f.database.uncaptured.is_empty()
     }),
     ("config_last_reload_successful", "0 after a rejected reload, until one is accepted", |f| {
-        f.config_last_reload != "rejected"
+        f.config.last_reload != "rejected"
     }),
 ];
 
@@ -81,7 +81,7 @@ const FIGURES: Table<fn(&Figures) -> f64> = &[
 
 /// Counted elsewhere since the start of the daemon.
 const TOTALS: Table<fn(&Facts) -> u64> = &[
-    ("nats_reconnects", "Connections to NATS that worked, after the first one", |f| f.nats_reconnects),
+    ("nats_reconnects", "Connections to NATS that worked, after the first one", |f| f.nats.reconnects),
     ("log_lines_dropped", "Log lines that nobody took", |_| logging::dropped_lines()),
 ];
 
@@ -146,8 +146,8 @@ impl Scraped {
             self.loops.get_or_create(&[("loop", sign.name)]).set(seconds(now) - sign.age.as_secs_f64());
         }
         self.config.clear();
-        let generation = facts.config_generation.to_string();
-        self.config.get_or_create(&[("digest", facts.config_digest.clone()), ("generation", generation)]).set(1);
+        let generation = facts.config.generation.to_string();
+        self.config.get_or_create(&[("digest", facts.config.digest.clone()), ("generation", generation)]).set(1);
     }
 }
 
