@@ -20,7 +20,7 @@ pub(super) struct OpenAck {
 }
 
 impl Session {
-    pub(super) fn on_ack(&mut self, message: &async_nats::Message) {
+    pub(super) fn on_ack(&mut self, message: &async_nats::Message, now: Instant) {
         let Some(id) = self.dispatch.id_of(&message.subject) else { return };
         let ack = Ack::parse(&message.payload).filter(|_| message.payload.len() <= limits::ACK);
         let Some(count) = self.dispatch.flight(id).map(|flight| flight.count) else {
@@ -39,9 +39,8 @@ impl Session {
         let Some(ack) = ack else {
             return self.note(id, "a plain responder on the subject answered, JetStream did not".into());
         };
-        let (stream, sent, now) = (&self.settings.stream.name, self.dispatch.sent, Instant::now().into_std());
-        match ack.read(stream, count, &self.belief, sent, now) {
-            Answer::Stored => self.stored(id, ack.seq, Duplicate::No),
+        match ack.read(&self.settings.stream.name, count, &self.belief, self.dispatch.sent(), now.into_std()) {
+            Answer::Stored => self.stored(id, ack.seq, Duplicate::No, now),
             Answer::Compare(as_) => self.compare(id, ack.seq, as_),
             Answer::Refused(error, outcome) => self.on_refusal(id, &error, outcome),
             Answer::NotIt(note) => {
@@ -66,12 +65,12 @@ impl Session {
         }
     }
 
-    fn stored(&mut self, id: u64, seq: u64, duplicate: Duplicate) {
+    fn stored(&mut self, id: u64, seq: u64, duplicate: Duplicate, now: Instant) {
         let Some(count) = self.dispatch.flight(id).map(|flight| flight.count) else { return };
         if duplicate == Duplicate::No {
             self.belief.stored(count, seq);
         }
-        if self.trial.on_stored(Instant::now()) {
+        if self.trial.on_stored(now) {
             self.owner.proven();
         }
         self.dispatch.land(id, Outcome::Stored { stream_seq: seq, duplicate });
@@ -127,7 +126,7 @@ impl Session {
 
     pub(super) fn on_compared(&mut self, id: u64, seq: u64, as_: Duplicate, result: Result<Compared, ApiFault>) {
         match result.map(|compared| compared.prove(seq, as_, self.belief.known())) {
-            Ok(Proof::Stored(duplicate)) => self.stored(id, seq, duplicate),
+            Ok(Proof::Stored(duplicate)) => self.stored(id, seq, duplicate, Instant::now()),
             Ok(Proof::Open(duplicate)) => self.open_acks.push(OpenAck { id, seq, duplicate, look: self.looks.last() }),
             Ok(Proof::Collision(detail)) => {
                 self.trial.on_answer(Instant::now());
@@ -146,7 +145,7 @@ impl Session {
         let ripe: Vec<OpenAck> = self.open_acks.extract_if(.., |ack| ack.look < look).collect();
         for OpenAck { id, seq, duplicate, .. } in ripe {
             if self.belief.confirms(seq, duplicate, last_seq) {
-                self.stored(id, seq, duplicate);
+                self.stored(id, seq, duplicate, Instant::now());
             } else {
                 let note = format!("an ack named sequence {seq}, which the stream (last {last_seq}) cannot have given");
                 self.note(id, note);

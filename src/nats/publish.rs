@@ -105,8 +105,8 @@ pub(super) struct Dispatch {
     ack_wait: Duration,
     next_id: u64,
     /// Messages ever sent, and of these the ones that were reported.
-    pub(super) sent: u64,
-    pub(super) settled: u64,
+    sent: u64,
+    settled: u64,
     singles: VecDeque<Parcel>,
     runs: VecDeque<Parcel>,
     flights: HashMap<u64, Flight>,
@@ -160,6 +160,14 @@ impl Dispatch {
             stored: 0,
             home: Vec::new(),
         }
+    }
+
+    pub(super) fn sent(&self) -> u64 {
+        self.sent
+    }
+
+    pub(super) fn settled(&self) -> u64 {
+        self.settled
     }
 
     /// Takes shipments over; they are sent by [`Dispatch::pump`].

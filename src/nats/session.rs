@@ -176,7 +176,7 @@ impl Session {
                 Some(event) = events.heard.recv() => self.on_event(event),
                 Some(done) = self.asked.next() => self.on_learned(done),
                 ack = acks.next() => match ack {
-                    Some(ack) => self.on_ack(&ack),
+                    Some(ack) => self.on_ack(&ack, Instant::now()),
                     None => return self.lost(),
                 },
                 Some(command) = commands.recv() => self.on_command(command),
@@ -200,9 +200,10 @@ impl Session {
 
     /// Takes what else is ready, so that one wake-up serves many.
     fn drain(&mut self, inlets: &mut Inlets, acks: &mut Subscriber) {
+        let now = Instant::now();
         for _ in 0..TURN {
             let Some(Some(ack)) = acks.next().now_or_never() else { break };
-            self.on_ack(&ack);
+            self.on_ack(&ack, now);
         }
         while let Some(Some(done)) = self.asked.next().now_or_never() {
             self.on_learned(done);
@@ -220,7 +221,7 @@ impl Session {
             return Some(self.lost());
         }
         // before anything is sent: this process may have been frozen, and its lease with it
-        let expired = self.dispatch.expire(now, self.trial.last_ack);
+        let expired = self.dispatch.expire(now, self.trial.last_ack());
         if expired > 0 {
             self.on_silence(expired, now);
         }
@@ -245,7 +246,7 @@ impl Session {
 
     fn next_wake(&mut self) -> Instant {
         let now = Instant::now();
-        let due = [self.dispatch.next_expiry(self.trial.last_ack), self.look_due(now), self.leave_by];
+        let due = [self.dispatch.next_expiry(self.trial.last_ack()), self.look_due(now), self.leave_by];
         due.into_iter().flatten().fold(now + CHECK, Instant::min)
     }
 
@@ -334,7 +335,7 @@ impl Session {
             return;
         }
         let (number, settled, known) =
-            (self.looks.begin(self.standing, now), self.dispatch.settled, self.belief.known());
+            (self.looks.begin(self.standing, now), self.dispatch.settled(), self.belief.known());
         let (api, settings) = (self.api.clone(), self.settings.clone());
         self.asked.push(Box::pin(async move {
             let result = topology::look(&api, &settings).await;
@@ -374,7 +375,7 @@ impl Session {
         seen.findings.extend(self.copied.as_deref().map(|other| topology::copied(&self.api.domain, other)));
         let last_seq = seen.topology.last_seq;
         self.belief.learn(&seen.topology.created, last_seq, settled, now.into_std());
-        self.belief.domain = seen.domain.take().or_else(|| self.belief.domain.take());
+        self.belief.learn_domain(seen.domain.take());
         (self.shape, self.max_message) = (seen.shape, seen.topology.max_message);
         self.trial.see(seen.size);
         self.settle_open_acks(number, last_seq);

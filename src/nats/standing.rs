@@ -95,7 +95,7 @@ impl Looks {
 
 /// What the answers to publishes have shown: no look at a stream tells whether its store takes a message.
 pub(super) struct Trial {
-    pub(super) last_ack: Instant,
+    last_ack: Instant,
     /// Nothing was acked for as long as an ack may take.
     silent: bool,
     /// When the store refused, and its size then.
@@ -139,6 +139,10 @@ impl Trial {
         self.on_answer(now);
         self.refused = None;
         self.until.take().is_some()
+    }
+
+    pub(super) fn last_ack(&self) -> Instant {
+        self.last_ack
     }
 
     pub(super) fn on_answer(&mut self, now: Instant) {

@@ -18,7 +18,7 @@ const BURST: f64 = 4.0;
 #[derive(Debug)]
 pub struct Belief {
     /// Domain of the stream, empty where it has none; `None` while that is not known.
-    pub domain: Option<String>,
+    domain: Option<String>,
     created: String,
     /// Last sequence at the first look: what this session stores stands above it.
     floor: u64,
@@ -51,6 +51,11 @@ impl Belief {
             settled_at_base: 0,
             others: 0.0,
         }
+    }
+
+    /// A look at the stream has shown its domain. `None`: it has not, and what was known stays.
+    pub fn learn_domain(&mut self, domain: Option<String>) {
+        self.domain = domain.or(self.domain.take());
     }
 
     /// Takes what `STREAM.INFO` said. `settled` is the number of our messages whose fate was reported before that look
