@@ -55,8 +55,8 @@ pub(super) fn drain(ground: &Ground<'_>) -> Result<Value, Trouble> {
     ));
     let rounds = in_turn(ground, events, AGGREGATES)?;
     let mut result = medians(ground, &rounds, events);
-    let ratio = median_of(&rounds, |round| round.flowing.rate / round.pipelined.rate.max(round.batches.rate));
-    ground.goal("outboxd / best raw", &percent(ratio), "at least 80 %", ratio >= MANY);
+    let ratio = median_of(&rounds, |round| round.whole / round.pipelined.rate.max(round.batches.rate));
+    ground.goal("outboxd / best raw", &percent(ratio), "at least 80 %, with its start", ratio >= MANY);
     result["aggregates"] = json!(AGGREGATES);
     result["ratio_to_best_raw"] = json!(ratio);
     Ok(result)
