@@ -2,10 +2,11 @@
 
 use std::fmt;
 use std::hash::{BuildHasher, Hash, Hasher};
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
+use smol_str::SmolStr;
 
 /// Milliseconds since the Unix epoch, UTC. The only form in which the domain knows wall-clock time.
 pub type Millis = i64;
@@ -17,9 +18,9 @@ pub type Seq = i64;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AggregateKey {
     /// `aggregate_type`, for instance `asset`.
-    pub kind: Arc<str>,
+    pub kind: SmolStr,
     /// `aggregate_id`, for instance `asset-042`.
-    pub id: Arc<str>,
+    pub id: SmolStr,
     /// Made once: each event looks for its aggregate a dozen times.
     hash: u64,
 }
@@ -81,7 +82,7 @@ pub struct PendingEvent {
     pub event_id: String,
     /// Above 0; 0 where the row holds no integer. The same for `schema_version`.
     pub aggregate_version: i64,
-    pub event_type: String,
+    pub event_type: SmolStr,
     pub schema_version: i64,
     /// The bytes of `payload_json`, as they stand.
     pub payload: Bytes,
@@ -90,7 +91,7 @@ pub struct PendingEvent {
     /// `headers_json`, a JSON object of string values.
     pub headers_json: Option<String>,
     /// `created_at` as stored.
-    pub created_at: String,
+    pub created_at: SmolStr,
     /// The same as an instant, where it is one.
     pub created: Option<Millis>,
     /// The instant before which it must not be sent; `None` means now.

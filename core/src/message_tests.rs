@@ -47,7 +47,7 @@ fn no_message_is_larger_than_was_said_before_the_event_was_taken() {
     let event = PendingEvent {
         key: AggregateKey::new(&awkward, &awkward),
         event_id: awkward.clone(),
-        event_type: awkward.clone(),
+        event_type: awkward.as_str().into(),
         aggregate_version: i64::MAX,
         seq: i64::MAX,
         headers_json: Some("{\"a\":\"b\",\"c\":\"\"}".into()),
@@ -237,8 +237,8 @@ proptest! {
         event_type in any::<String>(), headers in prop::option::of(any::<String>()), created in any::<String>(),
     ) {
         let row = PendingEvent {
-            key: AggregateKey::new(&kind, &aggregate), event_id: id, event_type, headers_json: headers,
-            created_at: created, ..event()
+            key: AggregateKey::new(&kind, &aggregate), event_id: id, event_type: event_type.into(), headers_json: headers,
+            created_at: created.into(), ..event()
         };
         for format in [Format::Envelope, Format::CloudEvents] {
             if let Ok(message) = super::message(&row, "source", &template(), format) {
@@ -263,7 +263,7 @@ proptest! {
         });
         let payload = if envelope { body.to_string() } else { "[1, 2]".to_owned() };
         let row = PendingEvent {
-            key: AggregateKey::new(&kind, &aggregate), event_id: id.clone(), event_type: event_type.clone(),
+            key: AggregateKey::new(&kind, &aggregate), event_id: id.clone(), event_type: event_type.as_str().into(),
             aggregate_version: version, payload: payload.into(), ..event()
         };
         for format in [Format::Envelope, Format::CloudEvents] {

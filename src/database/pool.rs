@@ -316,8 +316,9 @@ impl Connections {
         };
         let (access, settings) = (self.access, self.settings);
         let work = move |conn: &mut Connection| -> (Result<T>, bool) {
+            let cache = |()| if access == Access::Read { connection::cache_little(conn) } else { Ok(()) };
             // one of the pool may be new
-            if is_of_pool && let Err(error) = connection::configure(conn, access, &settings) {
+            if is_of_pool && let Err(error) = connection::configure(conn, access, &settings).and_then(cache) {
                 return (Err(error), false);
             }
             connection::set_patience(settings.busy_timeout);

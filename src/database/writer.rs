@@ -1,7 +1,7 @@
 //! The writer: every write transaction of the daemon, one after the other.
 //!
 //! Group commit: the first job of a batch makes the writer send itself `Commit` behind everything that is queued then,
-//! so all jobs ahead of it join one `BEGIN IMMEDIATE` transaction, each in a savepoint of its own. A job is answered
+//! so all jobs ahead of it join one `BEGIN IMMEDIATE` transaction. A job is answered
 //! after the commit, never before. A transaction is closed once it has held the lock for [`limits::WRITER_HOLD`]; the
 //! rest follows in the next one. Where a job takes the whole transaction with it, or leaves what only the commit refuses,
 //! all of them are run again, each in a transaction of its own: so nobody gets the error of another, and a job has to be one
@@ -30,6 +30,7 @@ use crate::telemetry::board::Board;
 use crate::telemetry::metrics::{Holder, Metrics};
 use crate::telemetry::progress::Heart;
 use outboxd_core::outbox::mark::highest;
+use outboxd_core::relay::jobs::Follows;
 use outboxd_core::sqlite::connection::{self, Synchronous};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::statements::Statements;
@@ -246,7 +247,8 @@ impl WriterState {
         let owed = if is_beside { self.free_at.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
         match kind.patience() {
             // no company comes: the other parts wait for this one
-            _ if kind == Kind::SettlePart => owed.min(LONGEST_GAP),
+            _ if kind == Kind::Settle(Follows::Part) => owed.min(LONGEST_GAP),
+            _ if kind == Kind::Settle(Follows::Nothing) && !is_beside => Duration::ZERO,
             patience if !is_beside => patience,
             Duration::ZERO => owed.saturating_sub(CREDIT),
             _ => owed.clamp(BRIEF_COMPANY, LONGEST_GAP),
@@ -371,7 +373,8 @@ fn transaction(conn: &mut Connection, store: &Store, batch: &Batch, due: Due, he
     // only now: what cannot begin leaves the batch to the caller
     let batch = take(batch);
     // nobody else can write now
-    let closed = store.ear().filter(|_| batch.iter().all(|entry| entry.kind.is_relays())).map(Ear::close);
+    let is_relays = batch.iter().all(|entry| entry.kind.is_relays());
+    let closed = store.ear().filter(|_| is_relays).map(Ear::close);
     let writing = store.writes().begin(closed.is_none());
     let started = Instant::now();
     let changes_before = begun.total_changes();
@@ -384,10 +387,10 @@ fn transaction(conn: &mut Connection, store: &Store, batch: &Batch, due: Due, he
         if entry.job.is_abandoned() {
             continue;
         }
-        // a savepoint copies every page that it changes: a job that is alone does without, and takes the whole
-        // transaction with it where it fails
+        // a savepoint copies every page that it changes. A job that is alone does without, and so do the relay's, which
+        // hardly ever fail. If one does, it takes the whole transaction with it
         let is_only = ran.is_empty() && rest.len() == 0;
-        fate = if is_only { entry.job.run(&begun) } else { in_savepoint(&begun, &mut *entry.job) };
+        fate = if is_only || is_relays { entry.job.run(&begun) } else { in_savepoint(&begun, &mut *entry.job) };
         ran.push(entry);
         if fate.is_err() || started.elapsed() >= limits::WRITER_HOLD {
             break;
@@ -396,8 +399,12 @@ fn transaction(conn: &mut Connection, store: &Store, batch: &Batch, due: Due, he
     let mut left: Vec<Entry> = rest.collect();
     heart.beat();
     let changes = begun.total_changes() - changes_before;
+    // a settlement follows each lease
+    let goes_on = ran.iter().all(|entry| matches!(entry.kind, Kind::Lease | Kind::Settle(Follows::Backlog)));
     let fate = match fate {
-        Ok(()) => begun.commit().step("commit a transaction"),
+        Ok(()) => {
+            wal::put_off(goes_on && store.writes().are_all_ours(), || begun.commit()).step("commit a transaction")
+        }
         Err(error) => {
             // rolls back, and so frees the lock
             drop(begun);

@@ -180,10 +180,7 @@ impl PublisherState {
             }
             Effect::Lease(job) => self.write(Kind::Lease, move |tx| job.run(tx), Input::Leased),
             Effect::Renew(job) => self.write(Kind::Lease, move |tx| job.run(tx), Input::Renewed),
-            Effect::Settle(job) => {
-                let kind = if job.is_part { Kind::SettlePart } else { Kind::Settle };
-                self.write(kind, move |tx| job.run(tx), Input::Settled);
-            }
+            Effect::Settle(job) => self.write(Kind::Settle(job.follows), move |tx| job.run(tx), Input::Settled),
             Effect::Identify(seq) => self.read(move |_, conn| rows::read_key(conn, seq), Input::Identified),
             Effect::Release(job) => self.write(Kind::Release, move |tx| job.run(tx), Input::Released),
             Effect::Ship { over, shipments } => self.outlet.ship(over, shipments),

@@ -297,9 +297,10 @@ fn refuse_ignored(tx: &Transaction<'_>, request: &SettleRequest) -> Result<()> {
 }
 
 /// All plain publishes, in one statement for each span of neighbours. A statement that can fire a trigger keeps a journal
-/// of the pages it changes, so one UPDATE a row would copy the same pages again and again.
+/// of the pages it changes, so one UPDATE a row would copy the same pages again and again. The rows of a span are close together, so
+/// the table is walked, and not the index.
 fn publish_rows(tx: &Transaction<'_>, request: &SettleRequest, now: &str) -> Result<usize> {
-    const SQL: &str = "UPDATE outbox_events INDEXED BY idx_outbox_delivery
+    const SQL: &str = "UPDATE outbox_events NOT INDEXED
         SET status = 'published', attempt_count = min(attempt_count, 9223372036854775806) + 1, published_at = ?2,
             last_error = NULL, stream = ?3, stream_seq = outboxd_place(?1, seq), failing_since = NULL
         WHERE status = 'pending' AND seq BETWEEN ?4 AND ?5 AND outboxd_place(?1, seq) IS NOT NULL";

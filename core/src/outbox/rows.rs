@@ -77,19 +77,20 @@ pub struct Touched {
 }
 
 /// What [`found`] reads. Of a payload that no message can carry only the size is read: SQLite knows it without loading the
-/// value, which could be more than the machine has memory for.
+/// value, which could be more than the machine has memory for. Suspect, failed and touched rows are rare: SQLite asks once for
+/// all rows whether there are any.
 fn columns() -> String {
     format!(
         "e.seq, e.aggregate_type, e.aggregate_id, e.event_id, e.aggregate_version, e.event_type, e.schema_version,
     CASE WHEN octet_length(e.payload_json) > {} THEN octet_length(e.payload_json) ELSE e.payload_json END,
     e.headers_json, e.available_at, e.created_at, e.attempt_count, e.failing_since,
-    s.crashes, s.floor, s.stream_created, s.replay,
-    EXISTS (SELECT 1 FROM outbox_events f INDEXED BY outboxd_failed
+    CASE WHEN EXISTS (SELECT 1 FROM outboxd_suspects) THEN e.seq IN (SELECT seq FROM outboxd_suspects) END,
+    CASE WHEN EXISTS (SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed')
+        THEN EXISTS (SELECT 1 FROM outbox_events f INDEXED BY outboxd_failed
             WHERE f.status = 'failed' AND f.holds = 1 AND f.aggregate_type = e.aggregate_type
-              AND f.aggregate_id = e.aggregate_id AND f.seq < e.seq),
+              AND f.aggregate_id = e.aggregate_id AND f.seq < e.seq) END,
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_touched) THEN (SELECT max(t.id) FROM outboxd_touched t
-            WHERE t.aggregate_type = e.aggregate_type AND t.aggregate_id = e.aggregate_id) END,
-    s.subjects",
+            WHERE t.aggregate_type = e.aggregate_type AND t.aggregate_id = e.aggregate_id) END",
         limits::PAYLOAD
     )
 }
@@ -114,10 +115,10 @@ pub fn read_ahead(conn: &Connection, share: Share, after: Seq) -> Result<Ahead> 
     const STEP: &str = "read the outbox ahead";
     // a bound for one read, so that a publisher that owns few of many rows still yields
     let visit = (share.rows * share.publishers * 2).max(64) as i64;
-    let bound: Option<Seq> = conn.find(BOUND, [after, visit], |row| row.get(0)).step(STEP)?;
+    let bound: Option<Seq> =
+        if share.publishers > 1 { conn.find(BOUND, [after, visit], |row| row.get(0)).step(STEP)? } else { None };
     let sql = format!(
         "SELECT {} FROM outbox_events e INDEXED BY idx_outbox_delivery
-         LEFT JOIN outboxd_suspects s ON s.seq = e.seq
          WHERE e.status = 'pending' AND e.seq > ?1 AND e.seq <= ?2
            AND (?4 = 1 OR outboxd_owner(e.aggregate_type, e.aggregate_id, ?4) = ?3)
          ORDER BY e.seq",
@@ -129,7 +130,7 @@ pub fn read_ahead(conn: &Connection, share: Share, after: Seq) -> Result<Ahead> 
     let mut rows = statement.query(which).step(STEP)?;
     let mut bytes = 0;
     while let Some(row) = rows.next().step(STEP)? {
-        let found = found(row).step(STEP)?;
+        let found = found(conn, row).step(STEP)?;
         bytes += found.event.weight();
         ahead.cursor = found.event.seq;
         ahead.rows.push(found);
@@ -145,17 +146,13 @@ pub fn read_ahead(conn: &Connection, share: Share, after: Seq) -> Result<Ahead> 
 /// The rows of these numbers, each at the place of its number; reading stops once `bytes` are reached.
 pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Numbered>> {
     const STEP: &str = "read rows of the outbox";
-    let sql = format!(
-        "SELECT {} FROM outbox_events e LEFT JOIN outboxd_suspects s ON s.seq = e.seq
-         WHERE e.seq = ?1 AND e.status = 'pending'",
-        columns()
-    );
+    let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1 AND e.status = 'pending'", columns());
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
     let (mut answers, mut taken) = (Vec::with_capacity(seqs.len()), 0);
     for seq in seqs {
         answers.push(if taken >= bytes {
             Numbered::Later
-        } else if let Some(found) = statement.query_row([seq], found).optional().step(STEP)? {
+        } else if let Some(found) = statement.query_row([seq], |row| found(conn, row)).optional().step(STEP)? {
             taken += found.event.weight();
             Numbered::Pending(found)
         } else {
@@ -255,7 +252,12 @@ fn lossy(bytes: &[u8]) -> Cow<'_, str> {
     std::str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
 }
 
-fn found(row: &Row<'_>) -> rusqlite::Result<Found> {
+/// A number of attempts or crashes.
+fn count(row: &Row<'_>, column: usize) -> rusqlite::Result<u32> {
+    number(row, column).map(|n| n.unwrap_or(0).clamp(0, i64::from(u32::MAX)) as u32)
+}
+
+fn found(conn: &Connection, row: &Row<'_>) -> rusqlite::Result<Found> {
     let (payload, oversize) = match row.get_ref(7)? {
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => (Bytes::copy_from_slice(bytes), None),
         ValueRef::Integer(n) if n > limits::PAYLOAD as i64 => (Bytes::new(), Some(n.unsigned_abs())),
@@ -271,33 +273,42 @@ fn found(row: &Row<'_>) -> rusqlite::Result<Found> {
     let created = time::parse(&created_at);
     let is_later = |due: &Millis| created.is_none_or(|created| *due > created);
     let due_at = if available_at == created_at { None } else { time::parse(&available_at).filter(is_later) };
-    // below zero: a replay under a new id, which cannot be there yet
-    let suspect = number(row, 14)?.filter(|floor| *floor >= 0).map(|floor| Suspect {
-        floor: floor.try_into().unwrap_or(0),
-        stream_created: text(row, 15).unwrap_or_default().into_owned(),
-        subjects: text(row, 19).unwrap_or_default().into_owned(),
-    });
-    let count = |column| number(row, column).map(|n| n.unwrap_or(0).clamp(0, i64::from(u32::MAX)) as u32);
-    let event = Box::new(PendingEvent {
+    let mut event = Box::new(PendingEvent {
         seq: row.get(0)?,
         key: key(row, 1)?,
         event_id: text(row, 3)?.into_owned(),
         aggregate_version: number(row, 4)?.unwrap_or(0),
-        event_type: text(row, 5)?.into_owned(),
+        event_type: text(row, 5)?.into(),
         schema_version: number(row, 6)?.unwrap_or(0),
         payload,
         oversize,
         headers_json: optional_text(row, 8)?,
-        created_at: created_at.into_owned(),
+        created_at: created_at.into(),
         created,
         due_at,
-        attempt_count: count(11)?,
+        attempt_count: count(row, 11)?,
         failing_since: number(row, 12)?,
-        crashes: count(13)?,
-        suspect,
-        replay: number(row, 16)?.and_then(|n| n.try_into().ok()).unwrap_or(0),
+        crashes: 0,
+        suspect: None,
+        replay: 0,
     });
-    Ok(Found { event, held: row.get(17)?, touched: row.get::<_, Option<i64>>(18)?.unwrap_or(0) })
+    if number(row, 13)? == Some(1) {
+        read_suspect(conn, &mut event)?;
+    }
+    Ok(Found { event, held: number(row, 14)? == Some(1), touched: number(row, 15)?.unwrap_or(0) })
+}
+
+/// Adds what `outboxd_suspects` knows of an event.
+fn read_suspect(conn: &Connection, event: &mut PendingEvent) -> rusqlite::Result<()> {
+    const SQL: &str = "SELECT crashes, replay, floor, stream_created, subjects FROM outboxd_suspects WHERE seq = ?1";
+    conn.one(SQL, [event.seq], |row| {
+        let unsigned = |column| number(row, column).map(|n| n.and_then(|n| u64::try_from(n).ok()));
+        let (stream_created, subjects) = (text(row, 3)?.into_owned(), text(row, 4)?.into_owned());
+        (event.crashes, event.replay) = (count(row, 0)?, unsigned(1)?.unwrap_or(0));
+        // a floor below zero: a replay under a new id, which cannot be there yet
+        event.suspect = unsigned(2)?.map(|floor| Suspect { floor, stream_created, subjects });
+        Ok(())
+    })
 }
 
 #[cfg(test)]

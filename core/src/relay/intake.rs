@@ -13,7 +13,7 @@
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::lease::{Fenced, Grant, LeaseRequest};
 use crate::outbox::rows::{Ahead, Found, Numbered, Share};
-use crate::relay::jobs::{JoinJob, LeaseJob, ReadJob, ReadSet, TakeJob, TakenSet};
+use crate::relay::jobs::{Follows, JoinJob, LeaseJob, ReadJob, ReadSet, TakeJob, TakenSet};
 use crate::relay::lanes::{Admission, Asked, Doubt, Row};
 use crate::relay::machine::{Effect, Machine, Moment, STORE_PAUSE};
 use crate::sqlite::error::{Result, StoreError};
@@ -156,6 +156,16 @@ impl Machine {
         let numbers = asked.iter().map(|asked| asked.seq).collect();
         at.push(Effect::Read(ReadJob { known, stale: stale.clone(), numbers, after: ahead.then_some(after), share }));
         self.intake.doing = Doing::Reading { asked, stale, rewinds };
+    }
+
+    /// The write that a settlement can expect to come after it.
+    pub(super) fn follows(&self) -> Follows {
+        let is_backlog = !self.intake.trickle && self.rules.max_rate.is_none();
+        match self.lanes.ready_rows() + self.lanes.in_flight() {
+            1.. if is_backlog => Follows::Backlog,
+            0 if is_backlog && self.intake.at_end && self.intake.is_resting() => Follows::Nothing,
+            _ => Follows::Lease,
+        }
     }
 
     /// Reads and leases at once, where events come one by one. That saves each a way to a worker thread and back, and the lock

@@ -165,8 +165,20 @@ impl RenewJob {
 pub struct SettleJob {
     pub known: Mark,
     pub request: Arc<SettleRequest>,
-    /// Others follow at once: the sync of the last one is one for all.
-    pub is_part: bool,
+    pub follows: Follows,
+}
+
+/// The write that comes after a settlement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Follows {
+    /// Its next part, at once. The sync of the last part is one for all.
+    Part,
+    /// Probably a lease. The settlement may wait for it, so that both need one commit.
+    Lease,
+    /// More settlements for sure, and probably a lease: this is the middle of a backlog.
+    Backlog,
+    /// This is the end of a backlog, so there is nothing to wait for.
+    Nothing,
 }
 
 impl SettleJob {

@@ -148,7 +148,7 @@ pub(crate) mod tests {
             payload: Bytes::new(),
             oversize: None,
             headers_json: None,
-            created_at: String::new(),
+            created_at: "".into(),
             created: None,
             due_at: None,
             attempt_count: 0,

@@ -23,7 +23,7 @@ use crate::outbox::lease::{Epoch, Fenced, SettleRequest, Settlement, Unknown};
 use crate::outbox::mark::Mark;
 use crate::relay::decide::Verdict;
 use crate::relay::happening::Happening;
-use crate::relay::jobs::SettleJob;
+use crate::relay::jobs::{Follows, SettleJob};
 use crate::relay::lanes::{Lanes, Token};
 use crate::relay::machine::{Effect, Machine, Moment, STORE_PAUSE};
 use crate::relay::rules::millis;
@@ -73,6 +73,8 @@ pub(super) struct Terms {
     pub hold: bool,
     /// Others want the write lock too: rows of a settlement that holds it briefly.
     pub brief: Option<usize>,
+    /// The write that comes after its last part.
+    pub follows: Follows,
 }
 
 impl Settler {
@@ -153,7 +155,7 @@ impl Settler {
             }
         };
         self.writing = Writing::AtWriter { request: request.clone(), again };
-        Some(SettleJob { known, request, is_part: !self.parts.is_empty() })
+        Some(SettleJob { known, request, follows: if self.parts.is_empty() { terms.follows } else { Follows::Part } })
     }
 
     /// Makes a settlement of the verdicts that have come together. Where others want the lock too it is in pieces that
@@ -264,7 +266,7 @@ impl Machine {
     pub(super) fn terms(&self, at: &Moment<'_>) -> Terms {
         // all publishers write in one transaction
         let brief = at.brief.map(|rows| rows.div_ceil(self.crew.publishers.max(1)));
-        Terms { now: at.now, hold: self.rules.hold, brief }
+        Terms { now: at.now, hold: self.rules.hold, brief, follows: self.follows() }
     }
 
     /// Hands the verdicts that have come together to the writer, unless it still has the last ones.
@@ -343,7 +345,7 @@ fn without_ends(whole: &SettleRequest, settlements: Vec<Settlement>) -> SettleRe
 mod tests {
     use super::*;
 
-    const ALONE: Terms = Terms { now: 1_000, hold: true, brief: None };
+    const ALONE: Terms = Terms { now: 1_000, hold: true, brief: None, follows: Follows::Lease };
 
     fn settler(rows: std::ops::RangeInclusive<Seq>) -> Settler {
         let mut settler = Settler::new(7);
@@ -370,7 +372,7 @@ mod tests {
     #[test]
     fn verdicts_come_together_while_the_writer_has_the_last_ones() {
         let (mut settler, mut lanes) = (settler(1..=2), Lanes::new(true, true));
-        assert_eq!(next(&mut settler, ALONE).map(|job| (seqs(&job), job.is_part)), Some((vec![1, 2], false)));
+        assert_eq!(next(&mut settler, ALONE).map(|job| (seqs(&job), job.follows)), Some((vec![1, 2], Follows::Lease)));
         settler.finish(2);
         settler.finish(3);
         assert!(next(&mut settler, ALONE).is_none() && settler.is_at_writer());
@@ -385,10 +387,10 @@ mod tests {
         let (mut settler, mut lanes) = (settler(1..=300), Lanes::new(true, true));
         let mut parts = Vec::new();
         while let Some(job) = next(&mut settler, Terms { brief: Some(128), ..ALONE }) {
-            parts.push((job.request.settlements.len(), job.request.finished.len(), job.is_part));
+            parts.push((job.request.settlements.len(), job.request.finished.len(), job.follows));
             settler.committed(&mut lanes);
         }
-        assert_eq!(parts, [(128, 0, true), (128, 0, true), (44, 1, false)]);
+        assert_eq!(parts, [(128, 0, Follows::Part), (128, 0, Follows::Part), (44, 1, Follows::Lease)]);
     }
 
     #[test]

@@ -212,6 +212,12 @@ pub fn configure(conn: &Connection, access: Access, settings: &Settings) -> Resu
     conn.query_row("PRAGMA schema_version", [], |_| Ok(())).step("read the database")
 }
 
+/// For a connection that reads beside a busy writer. Each commit empties its cache, so a large one would only take new memory for
+/// each page of a backlog.
+pub fn cache_little(conn: &Connection) -> Result<()> {
+    conn.execute_batch("PRAGMA cache_size = 64").step("set the connection up")
+}
+
 /// Sets the durability of the commits that follow. Not inside a transaction: SQLite ignores it there.
 pub fn set_synchronous(conn: &Connection, level: Synchronous) -> Result<()> {
     let sql = match level {

@@ -14,9 +14,13 @@ use crate::sqlite::error::{Result, Step};
 /// Rows that are not wanted but lie between two that are: beyond it another statement is cheaper than passing them.
 const APART: Seq = 16;
 
+/// Rows of one span. A statement keeps a copy of each page that it changes until it ends; few copies stay in the processor's
+/// cache, and the next statement uses their memory again.
+const LONGEST: usize = 64;
+
 /// Ascending rows with the first and last number of each span, cut where the next row is far away.
 pub(crate) fn spans<T>(rows: &[T], seq: impl Fn(&T) -> Seq) -> Vec<(Seq, Seq, &[T])> {
-    let spans = rows.chunk_by(|one, next| seq(next) - seq(one) <= APART);
+    let spans = rows.chunk_by(|one, next| seq(next) - seq(one) <= APART).flat_map(|near| near.chunks(LONGEST));
     spans.filter_map(|span| Some((seq(span.first()?), seq(span.last()?), span))).collect()
 }
 
@@ -67,6 +71,7 @@ mod tests {
         assert_eq!(cut(&[7]), [(7, 7, 1)]);
         assert_eq!(cut(&[1, 2, 9, 25]), [(1, 25, 4)]);
         assert_eq!(cut(&[1, 2, 19, 20, 5_000]), [(1, 2, 2), (19, 20, 2), (5_000, 5_000, 1)]);
+        assert_eq!(cut(&Vec::from_iter(1..=100)), [(1, 64, 64), (65, 100, 36)]);
     }
 
     #[test]

@@ -20,10 +20,23 @@ use crate::sqlite::error::{Result, Step};
 /// Pages in the log after which a commit writes it back: half of SQLite's default, so that the commits of an application,
 /// which come to the same log with that default, hardly ever have to.
 const PAGES: i32 = 500;
+/// The same in the middle of a backlog, while no other process writes. Writing back costs three syncs, and no lease is written
+/// meanwhile.
+const PAGES_OF_BACKLOG: i32 = 2_000;
 
 thread_local! {
     /// When the last commit on this thread gave the write lock back.
     static RELEASED: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// See [`put_off`].
+    static PUT_OFF: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `commit`. With `is_backlog` it leaves a longer log behind: more commits of ours follow, and one of them writes it back.
+pub fn put_off<T>(is_backlog: bool, commit: impl FnOnce() -> T) -> T {
+    PUT_OFF.set(is_backlog);
+    let committed = commit();
+    PUT_OFF.set(false);
+    committed
 }
 
 /// Notes from now on when a commit of this connection gives the lock back. SQLite calls its hook right after that, and
@@ -35,7 +48,7 @@ pub fn watch_commits(conn: &Connection, write_back: bool) {
     }
     fn note_and_write_back(log: &Wal, pages: i32) -> rusqlite::Result<()> {
         note(log, pages)?;
-        if pages >= PAGES {
+        if pages >= if PUT_OFF.get() { PAGES_OF_BACKLOG } else { PAGES } {
             // as SQLite's own hook does: the commit holds whatever becomes of this, and the next one tries again
             let _ = log.checkpoint();
         }
@@ -135,6 +148,19 @@ mod tests {
 
     fn tidied(conn: &Connection) -> Tidied {
         tidy(conn, Duration::from_millis(5), Box::new(|| false), || ()).unwrap()
+    }
+
+    #[test]
+    fn a_backlog_leaves_its_log_to_a_later_commit_within_a_bound() {
+        let (dir, writer, _) = two();
+        watch_commits(&writer, true);
+        let written_back_after = |is_backlog, pages: i32| {
+            put_off(is_backlog, || writer.execute("INSERT INTO t VALUES (zeroblob(?1 * 4096))", [pages])).unwrap();
+            (std::fs::metadata(dir.path().join("a.db")).unwrap().len() / 4096) as i32
+        };
+        assert!(written_back_after(true, PAGES) < PAGES);
+        assert!(written_back_after(false, 1) > PAGES);
+        assert!(written_back_after(true, PAGES_OF_BACKLOG) > PAGES_OF_BACKLOG);
     }
 
     #[test]

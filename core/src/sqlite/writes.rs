@@ -107,6 +107,11 @@ impl Writes {
         self.state().others_at.is_some_and(|at| at.elapsed() < Self::LATELY)
     }
 
+    /// No other process has written for a minute.
+    pub fn are_all_ours(&self) -> bool {
+        self.state().others_at.is_none_or(|at| at.elapsed() > Duration::from_secs(60))
+    }
+
     /// The relay has held the lock for as long, and changed so many rows.
     pub fn note_hold(&self, rows: u64, hold: Duration) {
         // of a few rows it is mostly the commit
@@ -182,9 +187,9 @@ mod tests {
     fn others_are_remembered_and_our_own_writes_are_none_of_theirs() {
         let writes = Writes::default();
         drop(writes.begin(false));
-        assert!(!writes.others_write());
+        assert!(!writes.others_write() && writes.are_all_ours());
         writes.note_others();
-        assert!(writes.others_write());
+        assert!(writes.others_write() && !writes.are_all_ours());
     }
 
     #[test]

@@ -552,3 +552,15 @@ fn a_rate_holds_back_what_it_does_not_allow_and_leases_little_of_it() {
     bench.hear(Input::Adopt(rules()));
     assert!(bench.shipped.len() > 2, "{:?}", bench.shipped);
 }
+
+#[test]
+fn only_the_last_settlement_of_a_backlog_waits_for_nothing() {
+    let mut bench = Bench::under(Arc::new(RelayRules { batch: 100, ..(*rules()).clone() }), 50);
+    bench.hear(Input::Wake);
+    let rest = bench.shipped.split_off(40);
+    bench.answer(stored);
+    assert!(bench.trace.contains("follows: Backlog") && !bench.trace.contains("follows: Nothing"));
+    bench.shipped = rest;
+    bench.answer(stored);
+    assert!(bench.trace.contains("follows: Nothing"));
+}

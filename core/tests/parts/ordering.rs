@@ -143,7 +143,7 @@ impl World {
             payload: Bytes::from_static(b"{}"),
             oversize: None,
             headers_json: None,
-            created_at: String::new(),
+            created_at: "".into(),
             created: None,
             due_at,
             attempt_count,

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use crate::telemetry::metrics::Holder;
+use outboxd_core::relay::jobs::Follows;
 use outboxd_core::sqlite::connection::Synchronous;
 
 /// What a job is, for its urgency, its durability and the metrics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Lease,
-    Settle,
-    /// A settlement that goes on in the next transaction.
-    SettlePart,
+    Settle(Follows),
     Release,
     /// Who relays, and what becomes of the leases of an owner or a publisher before.
     Own,
@@ -30,7 +29,7 @@ impl Kind {
     /// Nobody but the relay needs to know of it.
     pub(super) fn is_relays(self) -> bool {
         match self {
-            Kind::Lease | Kind::Settle | Kind::SettlePart | Kind::Release => true,
+            Kind::Lease | Kind::Settle(_) | Kind::Release => true,
             Kind::Own | Kind::Apply | Kind::Asset | Kind::Enqueue | Kind::Prune | Kind::Operate => false,
         }
     }
@@ -38,7 +37,7 @@ impl Kind {
     /// For whom it holds the write lock, as the metrics name it.
     pub(super) fn holder(self) -> Holder {
         match self {
-            Kind::Lease | Kind::Settle | Kind::SettlePart | Kind::Release | Kind::Own => Holder::relay,
+            Kind::Lease | Kind::Settle(_) | Kind::Release | Kind::Own => Holder::relay,
             Kind::Apply => Holder::inbox,
             Kind::Asset | Kind::Enqueue => Holder::ingest,
             Kind::Prune => Holder::retention,
@@ -50,7 +49,7 @@ impl Kind {
     /// other writers, within a bound.
     pub(super) fn patience(self) -> Duration {
         match self {
-            Kind::Settle | Kind::SettlePart | Kind::Release | Kind::Prune => COMPANY,
+            Kind::Settle(_) | Kind::Release | Kind::Prune => COMPANY,
             Kind::Lease | Kind::Own | Kind::Apply | Kind::Asset | Kind::Enqueue | Kind::Operate => Duration::ZERO,
         }
     }
@@ -82,12 +81,12 @@ impl Durability {
     /// once it is. Without the barrier nothing waits for the disk before an event goes out.
     pub(super) fn of(self, kind: Kind) -> Due {
         match kind {
-            Kind::Settle if self.settle == Synchronous::Normal => Due::Later,
+            Kind::Settle(_) if self.settle == Synchronous::Normal => Due::Later,
             Kind::Lease if !self.barrier => Due::Later,
             // what a power cut brings back is removed again
             Kind::Prune => Due::Later,
-            Kind::SettlePart => Due::Later,
-            Kind::Lease | Kind::Settle | Kind::Release | Kind::Own => Due::Answer,
+            Kind::Settle(Follows::Part) => Due::Later,
+            Kind::Lease | Kind::Settle(_) | Kind::Release | Kind::Own => Due::Answer,
             Kind::Apply | Kind::Asset | Kind::Enqueue | Kind::Operate => Due::Commit,
         }
     }

@@ -71,7 +71,7 @@ impl Lanes {
             Trip::Unbatched | Trip::Alone => (1, rule.max_bytes),
         };
         let looking = trip == Trip::Look;
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let (mut rows, mut bytes) = (Vec::with_capacity(1), 0);
         while let Some(row) = lane.ready.front() {
             bytes += row.event.weight();
             let has_room = rows.len() < most && bytes <= max_bytes;

@@ -18,7 +18,7 @@ fn row(seq: Seq, crashes: u32, due_at: Option<Millis>) -> PendingEvent {
         schema_version: 1,
         payload: Bytes::from_static(b"{}"),
         headers_json: None,
-        created_at: String::new(),
+        created_at: "".into(),
         created: None,
         due_at,
         attempt_count: 0,
