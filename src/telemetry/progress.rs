@@ -187,8 +187,8 @@ mod tests {
     #[test]
     fn a_loop_that_beats_within_its_bound_is_alive_and_one_that_does_not_is_stuck() {
         let loops = Loops::default();
-        let _writer = loops.register("writer", BOUND);
-        let now = loops.0.now();
+        let writer = loops.register("writer", BOUND);
+        let now = writer.entry.last.load(Ordering::Acquire);
         assert_eq!(loops.stuck_at(now + 5_000), []);
         let stuck = loops.stuck_at(now + 6_100);
         assert_eq!(names(&stuck), ["writer"]);

@@ -91,6 +91,11 @@ fn twenty_kills_under_load_lose_nothing_and_double_nothing() {
 
     let (mut caught, mut redelivered) = (0, 0);
     for round in 0..20 {
+        // on a slow machine each round would leave a larger backlog, take longer for it, and so commit still more
+        eventually("a backlog within bounds", s(60), || match application::count(&a.database(), "pending") {
+            Ok(..1_000) => Ok(()),
+            other => Err(format!("{other:?} pending")),
+        });
         // somewhere in the flow, and each time somewhere else; the load goes on meanwhile
         let before = client.count("EVENTS").unwrap_or(0);
         let events = Generator::new(&format!("round{round}"), 60);
