@@ -11,7 +11,7 @@ use outboxd_lab::process::Process;
 use outboxd_lab::server::NatsServer;
 use outboxd_lab::workdir::Workdir;
 
-use super::examples::{go, node_programs, packages};
+use super::examples::{go, node_programs, packages, python_with};
 use super::support::{World, eventually, executable, s};
 
 /// The port that a page names; a free one takes its place.
@@ -122,18 +122,12 @@ fn halves<'a>(page: &'a str, heading: &str) -> (&'a str, &'a str) {
     page.split_at(page.find(&format!("\n## {heading}\n")).expect(heading))
 }
 
-/// The packages of docs/python.md; pinned, so that a new version is met on purpose.
-const PYTHON: [&str; 4] =
-    ["Flask-SQLAlchemy==3.1.1", "SQLAlchemy==2.1.10", "Django==5.2.20", "standardwebhooks==1.4.2"];
+/// The packages of docs/python.md, and its tools for migrations; pinned, so that a new version is met on purpose.
+const PYTHON: [&str; 5] =
+    ["alembic==1.20.1", "Flask-SQLAlchemy==3.1.1", "SQLAlchemy==2.1.10", "Django==5.2.20", "standardwebhooks==1.4.2"];
 
-fn python() -> PathBuf {
-    let home = packages("doors-python", &PYTHON.join(" "), |home| {
-        let install = "python3 -m venv --clear . && bin/python -m pip install --quiet --disable-pip-version-check";
-        let line = format!("{install} {}", PYTHON.join(" "));
-        let done = Command::new("sh").args(["-c", &line]).current_dir(home).stdin(Stdio::null()).status();
-        assert!(done.expect("sh").success());
-    });
-    home.join("bin")
+pub(crate) fn python() -> PathBuf {
+    python_with("doors-python", &PYTHON)
 }
 
 #[test]

@@ -38,14 +38,18 @@ pub(crate) fn packages(name: &str, wanted: &str, install: impl FnOnce(&Path)) ->
     home
 }
 
-/// A Python with the packages.
-fn python() -> PathBuf {
-    let home = packages("examples-python", &PYTHON_PACKAGES.join(" "), |home| {
-        run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(home));
-        let pip = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"];
-        run(Command::new(home.join("bin/python")).args(pip).args(PYTHON_PACKAGES));
+/// The programs of a virtual environment with these packages. It has no pip of its own, which would take seconds to install.
+pub(crate) fn python_with(name: &str, wanted: &[&str]) -> PathBuf {
+    let home = packages(name, &wanted.join(" "), |home| {
+        run(Command::new("python3").args(["-m", "venv", "--clear", "--without-pip"]).arg(home));
+        let install = ["install", "--quiet", "--disable-pip-version-check"];
+        run(Command::new("python3").args(["-m", "pip", "--python"]).arg(home).args(install).args(wanted));
     });
-    home.join("bin/python")
+    home.join("bin")
+}
+
+fn python() -> PathBuf {
+    python_with("examples-python", &PYTHON_PACKAGES).join("python")
 }
 
 /// A folder in which programs of Node.js find what `npm install` makes of the examples' package.
@@ -55,7 +59,7 @@ pub(crate) fn node_programs() -> PathBuf {
         std::fs::write(home.join("package.json"), &package).expect("written");
         // SQLite's C code at -O3 takes a minute; nothing here measures its speed
         let npm = ["install", "--no-audit", "--no-fund", "--loglevel", "error"];
-        run(Command::new("npm").args(npm).env("CFLAGS", "-O0").current_dir(home));
+        run(Command::new("npm").args(npm).env("CFLAGS", "-O0").env("CXXFLAGS", "-O0").current_dir(home));
     })
 }
 

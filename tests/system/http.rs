@@ -2,7 +2,7 @@
 //! Needs curl, nginx, openssl, and Python with pip for schemathesis from PyPI.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
@@ -201,27 +201,9 @@ fn nginx_as_the_page_has_it_does_tls_for_the_unix_socket() {
     assert!(answer.ends_with("201"), "{answer}");
 }
 
-/// schemathesis in a virtual environment that outlives the run.
-fn schemathesis() -> PathBuf {
-    let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join(SCHEMATHESIS);
-    let program = home.join("bin/schemathesis");
-    if !program.exists() {
-        let run = |program: &Path, arguments: &[&str]| {
-            let done = Command::new(program).args(arguments).stdin(Stdio::null()).output().expect("it starts");
-            assert!(done.status.success(), "{program:?} {arguments:?}: {}", said(&done));
-        };
-        run(Path::new("python3"), &["-m", "venv", "--clear", &home.display().to_string()]);
-        run(
-            &home.join("bin/python"),
-            &["-m", "pip", "install", "--quiet", "--disable-pip-version-check", SCHEMATHESIS],
-        );
-    }
-    program
-}
-
 #[test]
 fn schemathesis_finds_nothing_that_the_description_does_not_say() {
-    let program = schemathesis();
+    let program = super::examples::python_with("schemathesis", &[SCHEMATHESIS]).join("schemathesis");
     let dir = Workdir::new("schema").expect("a folder");
     let token = dir.path().join("token");
     std::fs::write(&token, "s3cret").expect("a token");

@@ -1,17 +1,14 @@
 //! Real migration tools beside the tables of outboxd: what the line is worth that `db init` prints for each, and what is
 //! left after somebody has not read it. Needs Python with pip.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use outboxd_lab::application;
 use outboxd_lab::node::{Answer, Node};
 
-use super::examples::packages;
+use super::doors::python;
 use super::support::{World, await_published, eventually, s};
-
-/// The tools of Python; pinned, so that a new version is met on purpose.
-const PYTHON_PACKAGES: [&str; 2] = ["alembic==1.20.1", "Django==5.2.20"];
 
 const MODELS: &str = "
 from sqlalchemy import Column, Integer, MetaData, Table, Text
@@ -36,19 +33,6 @@ fn run(node: &Node, program: &Path, arguments: &[&str]) -> String {
     let said = [&done.stdout[..], &done.stderr[..]].map(String::from_utf8_lossy).concat();
     assert!(done.status.success(), "{command:?}: {said}");
     said
-}
-
-fn python() -> PathBuf {
-    let home = packages("migrations-python", &PYTHON_PACKAGES.join(" "), |home| {
-        let run = |program: &Path, arguments: &[&str]| {
-            let done = Command::new(program).args(arguments).stdin(Stdio::null()).status().expect("it starts");
-            assert!(done.success(), "{arguments:?}");
-        };
-        run(Path::new("python3"), &["-m", "venv", "--clear", &home.display().to_string()]);
-        let pip = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"];
-        run(&home.join("bin/python"), &[&pip[..], &PYTHON_PACKAGES].concat());
-    });
-    home.join("bin")
 }
 
 fn write(node: &Node, name: &str, text: &str) {

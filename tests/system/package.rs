@@ -22,6 +22,8 @@ fn package(folder: &Path, version: &str) -> PathBuf {
     }
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     command.args(["deb", "--no-build", "--locked", "--fast", "--no-dbgsym", "--strip", "--deb-version", version]);
+    // xz takes many seconds for a program without optimisation
+    command.args(["--compress-type", "gz", "--compress-system"]);
     command.arg("--output").arg(&file).current_dir(REPOSITORY).env("CARGO_TARGET_DIR", &target).stdin(Stdio::null());
     let done = command.output().unwrap();
     assert!(done.status.success(), "this needs `cargo install cargo-deb --locked`: {}", said(&done));
