@@ -185,6 +185,14 @@ pub struct Handover {
     pub templates: Vec<String>,
 }
 
+/// The epoch after `known`. No epoch may come twice, but a file that was emptied or restored has forgotten its last ones. So
+/// an epoch is the time in milliseconds, or one more than the last where the clock was set back. Then two daemons can count to the
+/// same number: six random digits follow.
+fn next_epoch(known: Epoch, wall: Millis, random: u32) -> Epoch {
+    const DIGITS: Epoch = 1_000_000;
+    (known / DIGITS + 1).max(wall).min(Epoch::MAX / DIGITS - 1) * DIGITS + Epoch::from(random) % DIGITS
+}
+
 /// Makes this daemon the owner, if its claim still holds. `now` and `wall` are the time of the transaction, by the
 /// steady clock and by the one on the wall.
 pub fn take_over(
@@ -193,6 +201,7 @@ pub fn take_over(
     rules: &RelayRules,
     now: Instant,
     wall: Millis,
+    random: u32,
 ) -> Result<Option<Handover>> {
     let (holds, crashed) = match claim {
         Claim::Lock { crashed } => (true, crashed),
@@ -203,10 +212,9 @@ pub fn take_over(
         return Ok(None);
     }
     schema::keep_meta(tx, &rules.source)?;
-    // no epoch comes twice, so it is never behind the clock. Where the file was emptied or restored, a frozen owner may
-    // have a later one than the file
     let lost = if let Claim::Back(lost) = claim { lost } else { 0 };
-    meta_set(tx, "epoch", lease::current_epoch(tx)?.unwrap_or(0).max(lost).max(wall - 1))?;
+    // `lease::take_over` adds one
+    meta_set(tx, "epoch", next_epoch(lease::current_epoch(tx)?.unwrap_or(0).max(lost), wall, random) - 1)?;
     meta_set(tx, OWNER, wall)?;
     // everything is read from the start
     rows::forget_touched(tx, i64::MAX)?;
@@ -288,19 +296,22 @@ mod tests {
         let tx = conn.transaction().unwrap();
         schema::create(&tx, "plant-a").unwrap();
         let (now, rules, ms) = (Instant::now(), rules("events.{event}"), Duration::from_millis(1));
-        let take_at = |claim, wall| take_over(&tx, claim, &rules, now, wall).unwrap().map(|taken| taken.epoch);
-        let take = |claim| take_at(claim, 7);
-        assert_eq!(take(Claim::Lock { crashed: false }), Some(7));
+        let take_at = |claim, wall, random| take_over(&tx, claim, &rules, now, wall, random).unwrap().map(|t| t.epoch);
+        let take = |claim| take_at(claim, 7, 0);
+        assert_eq!(take(Claim::Lock { crashed: false }), Some(7_000_000));
         let silence = |sign, until| Claim::Silence { sign, silence: ms, until };
         assert_eq!(take(silence(Some(6), now + ms)), None, "it has shown life since");
         assert_eq!(take(silence(Some(7), now - ms)), None, "too late");
-        assert_eq!(take(silence(Some(7), now + ms)), Some(8));
-        assert_eq!(take(Claim::Back(7)), None, "another one has taken over");
-        assert_eq!(take(Claim::Back(8)), Some(9));
+        assert_eq!(take(silence(Some(7), now + ms)), Some(8_000_000));
+        assert_eq!(take(Claim::Back(7_000_000)), None, "another one has taken over");
+        assert_eq!(take(Claim::Back(8_000_000)), Some(9_000_000));
         let empty = || tx.execute("DELETE FROM outboxd_meta", []).unwrap();
         empty();
-        assert_eq!(take(Claim::Back(9)), Some(10), "no epoch comes twice");
+        assert_eq!(take(Claim::Back(9_000_000)), Some(10_000_000), "no epoch comes twice");
         empty();
-        assert_eq!(take_at(Claim::Lock { crashed: false }, 12), Some(12), "nor where nobody knows the last one");
+        assert_eq!(take_at(Claim::Back(9_000_000), 7, 5), Some(10_000_005), "nor where two daemons count alike");
+        empty();
+        let fresh = take_at(Claim::Lock { crashed: false }, 12, 0);
+        assert_eq!(fresh, Some(12_000_000), "nor where nobody knows the last one");
     }
 }

@@ -522,7 +522,7 @@ mod tests {
         let take_over = |file: &mut File, stream: &str| {
             let tx = file.conn.transaction().unwrap();
             let rules = RelayRules { stream: stream.into(), ..rules("events.{event}") };
-            owner::take_over(&tx, Claim::Lock { crashed: false }, &rules, Instant::now(), 7).unwrap();
+            owner::take_over(&tx, Claim::Lock { crashed: false }, &rules, Instant::now(), 7, 0).unwrap();
             tx.commit().unwrap();
         };
         take_over(&mut file, "BEFORE");

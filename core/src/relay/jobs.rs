@@ -219,12 +219,14 @@ pub enum OwnerJob {
 
 impl OwnerJob {
     /// Answers with the next input. `now` and `wall` are the time of the transaction, by the steady clock and by the one on the
-    /// wall.
-    pub fn run(&self, tx: &Transaction<'_>, now: Instant, wall: Millis) -> Result<OwnerInput> {
+    /// wall. `random` is drawn anew for each job.
+    pub fn run(&self, tx: &Transaction<'_>, now: Instant, wall: Millis, random: u32) -> Result<OwnerInput> {
         Ok(match *self {
             OwnerJob::Announce => meta_set(tx, owner::STANDBY, wall).map(|()| OwnerInput::Announced)?,
             OwnerJob::ShowLife => meta_set(tx, owner::OWNER, wall).map(|()| OwnerInput::Shown)?,
-            OwnerJob::TakeOver(claim, ref rules) => OwnerInput::Taken(owner::take_over(tx, claim, rules, now, wall)?),
+            OwnerJob::TakeOver(claim, ref rules) => {
+                OwnerInput::Taken(owner::take_over(tx, claim, rules, now, wall, random)?)
+            }
             OwnerJob::Rescue(epoch, publisher) => match lease::rescue_publisher(tx, epoch, publisher)? {
                 Fenced::Applied(rows) => OwnerInput::Rescued { epoch, publisher, rows },
                 Fenced::Lost => OwnerInput::Lost(epoch),

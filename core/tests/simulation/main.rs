@@ -181,6 +181,13 @@ mod tests {
         }
     }
 
+    /// The clock is set back, and the tables are emptied under two daemons. Both once counted to the same epoch.
+    #[test]
+    fn two_daemons_never_relay_under_one_epoch() {
+        let broken = play(&Plan::new(4_481_519), None, false).ledger.broken;
+        assert!(broken.is_none(), "{broken:?}");
+    }
+
     #[test]
     fn a_seed_has_the_same_trace_each_time() {
         for seed in 1..21 {

@@ -251,7 +251,8 @@ impl World {
         } else {
             self.database.write(|tx| {
                 let leases = plants::keep_leases(tx, plant)?;
-                let answer = plants::forge_own(&job, plant).run(tx, now, wall)?;
+                // two daemons never draw the same number here; really they do once in a million times
+                let answer = plants::forge_own(&job, plant).run(tx, now, wall, daemon as u32)?;
                 if matches!(answer, OwnerInput::Taken(Some(_))) {
                     plants::suspect_everybody(tx, plant)?;
                     plants::put_back(tx, leases)?;
