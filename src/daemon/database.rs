@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 
 use crate::config::{Config, Plan};
 use crate::daemon::captures;
@@ -38,6 +39,8 @@ pub(super) struct Database {
     /// Told where the pause in the file may be another one.
     pub(super) pause: Arc<Notify>,
     _watcher: Watcher,
+    /// They end with this value.
+    _tasks: JoinSet<()>,
 }
 
 impl Database {
@@ -90,12 +93,13 @@ impl Database {
         let tree = Tree::start(args).await.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))?;
         let pause = Arc::new(Notify::new());
         let watcher = watch_file(&tools, is_guest, relay, pause.clone())?;
-        tokio::spawn(gate.clone().keep(tools.clone(), source.clone(), relays));
-        tokio::spawn(mirror_link(gate.link(), board.clone(), clock.clone()));
-        tokio::spawn(captures::guard(tools.clone(), config.capture.restore));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(gate.clone().keep(tools.clone(), source.clone(), relays));
+        tasks.spawn(mirror_link(gate.link(), board.clone(), clock.clone()));
+        tasks.spawn(captures::guard(tools.clone(), config.capture.restore));
         board.write(|facts| facts.state = if paused.is_some() { State::Paused } else { State::Running });
-        tokio::spawn(follow_pause(tools.clone(), paused, pause.clone(), tree.adopter()));
-        Ok(Self { store: store.clone(), source, tree, consuming, pause, _watcher: watcher })
+        tasks.spawn(follow_pause(tools.clone(), paused, pause.clone(), tree.adopter()));
+        Ok(Self { store: store.clone(), source, tree, consuming, pause, _watcher: watcher, _tasks: tasks })
     }
 
     /// Another configuration. What is committed after this returns is treated by it.
