@@ -42,7 +42,8 @@ pub(crate) fn packages(name: &str, wanted: &str, install: impl FnOnce(&Path)) ->
 pub(crate) fn python_with(name: &str, wanted: &[&str]) -> PathBuf {
     let home = packages(name, &wanted.join(" "), |home| {
         run(Command::new("python3").args(["-m", "venv", "--clear", "--without-pip"]).arg(home));
-        let install = ["install", "--quiet", "--disable-pip-version-check"];
+        // most of their modules are never imported
+        let install = ["install", "--quiet", "--no-compile", "--disable-pip-version-check"];
         run(Command::new("python3").args(["-m", "pip", "--python"]).arg(home).args(install).args(wanted));
     });
     home.join("bin")
@@ -57,9 +58,13 @@ pub(crate) fn node_programs() -> PathBuf {
     let package = std::fs::read_to_string(example("node/package.json")).expect("package.json");
     packages("examples-node", &package, |home| {
         std::fs::write(home.join("package.json"), &package).expect("written");
-        // SQLite's C code at -O3 takes a minute; nothing here measures its speed
+        // SQLite's C code takes a minute at -O3, and a quarter of that for its warnings; nothing here measures its speed
         let npm = ["install", "--no-audit", "--no-fund", "--loglevel", "error"];
-        run(Command::new("npm").args(npm).env("CFLAGS", "-O0").env("CXXFLAGS", "-O0").current_dir(home));
+        run(Command::new("npm")
+            .args(npm)
+            .env("CFLAGS", "-O0 -Wno-misleading-indentation")
+            .env("CXXFLAGS", "-O0")
+            .current_dir(home));
     })
 }
 

@@ -22,8 +22,9 @@ fn what_pip_installs_plays_the_demo_and_needs_nothing_else() {
     let wheel = String::from_utf8(packed.stdout).unwrap();
 
     let programs = folder.path().join("env/bin");
-    run(Command::new("python3").args(["-m", "venv"]).arg(folder.path().join("env")));
-    run(Command::new(programs.join("pip")).args(["install", &format!("outboxd[demo] @ file://{}", wheel.trim())]));
+    run(Command::new("python3").args(["-m", "venv", "--without-pip"]).arg(folder.path().join("env")));
+    let install = ["install", &format!("outboxd[demo] @ file://{}", wheel.trim())];
+    run(Command::new("python3").args(["-m", "pip", "--python"]).arg(folder.path().join("env")).args(install));
     let version = run(Command::new(programs.join("python")).args(["-m", "outboxd", "version"]));
     assert!(said(&version).starts_with(concat!("outboxd ", env!("CARGO_PKG_VERSION"), "\n")), "{}", said(&version));
 
