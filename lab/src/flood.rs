@@ -28,13 +28,14 @@ pub struct Flooded {
 
 type Ready = (String, HeaderMap, Bytes);
 
-/// Publishes `messages` with their subjects, headers and payloads, `in_flight` at a time.
-pub fn flood(url: &str, messages: &[Stored], in_flight: usize) -> Result<Flooded, Trouble> {
+/// Publishes `messages` with their subjects, headers and payloads, `in_flight` at a time. `begin` is called when the clock starts.
+pub fn flood(url: &str, messages: &[Stored], in_flight: usize, begin: impl FnOnce()) -> Result<Flooded, Trouble> {
     block_on(async {
         let (client, ready) = prepared(url, messages).await?;
         let context = jetstream::ContextBuilder::new().timeout(ACK).ack_timeout(ACK);
         let context = context.max_ack_inflight(in_flight.max(1)).build(client);
         measured(async {
+            begin();
             let mut acks = VecDeque::with_capacity(in_flight);
             for (subject, headers, payload) in ready {
                 if acks.len() >= in_flight {
@@ -208,7 +209,7 @@ mod tests {
     #[test]
     fn a_flood_stores_every_message_as_it_was() {
         let sent = messages(3_000);
-        let read = flooded(|url, messages| flood(url, messages, 1_024), &sent);
+        let read = flooded(|url, messages| flood(url, messages, 1_024, || ()), &sent);
         assert!(read == sent, "the stream holds something else than was published");
     }
 
@@ -219,7 +220,7 @@ mod tests {
         let ids = |all: &[Stored]| all.iter().map(|m| m.header("Nats-Msg-Id").to_owned()).collect::<Vec<_>>();
         assert_eq!(ids(&read), ids(&sent));
         assert_eq!(read[1_000].header("Nats-Batch-Sequence"), "1", "the third batch begins here");
-        let again = flooded(|url, messages| flood(url, messages, 100), &read);
+        let again = flooded(|url, messages| flood(url, messages, 100, || ()), &read);
         assert!(again == sent, "without the headers of a batch it is what was sent first");
     }
 

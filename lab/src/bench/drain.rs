@@ -1,5 +1,5 @@
 //! How fast a backlog leaves, beside the limits of the same run: the same messages published by a plain client with
-//! nothing recorded, and the same rows leased and settled with nothing published.
+//! nothing recorded, the same rows leased and settled with nothing published, and both at once.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +35,7 @@ struct Speed {
     server_cpu: f64,
 }
 
-/// What one round brought; `whole` and `sqlite` are events a second.
+/// What one round brought; `whole`, `sqlite` and `both` are events a second.
 struct Round {
     /// From the start of the daemon to the last settlement.
     whole: f64,
@@ -45,6 +45,8 @@ struct Round {
     batches: Speed,
     /// Leased and settled, with nothing published.
     sqlite: f64,
+    /// See [`both_at_once`].
+    both: f64,
 }
 
 pub(super) fn drain(ground: &Ground<'_>) -> Result<Value, Trouble> {
@@ -79,13 +81,14 @@ fn in_turn(ground: &Ground<'_>, events: usize, aggregates: usize) -> Result<Vec<
     let mut rounds = Vec::new();
     for round in 1..=ground.options.rounds.max(1) {
         let (whole, flowing, messages) = drain_once(ground, events, aggregates)?;
-        let pipelined = raw_once(ground, events, |url| flood(url, &messages, IN_FLIGHT))?;
+        let pipelined = raw_once(ground, events, |url| flood(url, &messages, IN_FLIGHT, || ()))?;
         let batches = raw_once(ground, events, |url| flood_batches(url, &messages, BATCH, BATCHES))?;
         let sqlite = sqlite_once(ground, events, aggregates)?;
+        let both = both_at_once(ground, &messages, aggregates)?;
         let [raw, batched, alone] = [pipelined.rate, batches.rate, sqlite].map(grouped);
         let note = format!("raw {raw} · raw batches {batched} · lease + settle alone {alone}");
         ground.figure(&format!("round {round}"), &per_second(flowing.rate), &note);
-        rounds.push(Round { whole, flowing, pipelined, batches, sqlite });
+        rounds.push(Round { whole, flowing, pipelined, batches, sqlite, both });
     }
     Ok(rounds)
 }
@@ -110,13 +113,15 @@ fn medians(ground: &Ground<'_>, rounds: &[Round], events: usize) -> Value {
     let raw_batches = speed("raw atomic batches, median", |round| round.batches, "500 a batch, nothing recorded");
     let sqlite = median_of(rounds, |round| round.sqlite);
     ground.figure("lease + settle alone, median", &per_second(sqlite), "the same rows, nothing published");
+    let both = median_of(rounds, |round| round.both);
+    ground.figure("both at once, median", &per_second(both), "raw async-nats beside lease + settle, uncoupled");
     json!({
         "events": events, "payload_bytes": PAYLOAD,
         "events_per_second": flowing["per_second"], "rounds": flowing["rounds"], "with_start_per_second": whole,
         "cpu_us_per_event": flowing["cpu_us_per_event"],
         "nats_server_cpu_us_per_event": flowing["nats_server_cpu_us_per_event"],
         "raw": raw, "raw_batches": raw_batches, "in_flight_raw": IN_FLIGHT, "batch_raw": BATCH,
-        "lease_settle_per_second": sqlite,
+        "lease_settle_per_second": sqlite, "both_at_once_per_second": both,
     })
 }
 
@@ -189,4 +194,19 @@ fn sqlite_once(ground: &Ground<'_>, events: usize, aggregates: usize) -> Result<
     let world = ground.world("sqlite")?;
     world.fill(events, aggregates)?;
     Ok(rate(events, limit::lease_and_settle(&world.node.database(), events)?))
+}
+
+/// Events a second where the pipelining raw client publishes while the rows are leased and settled. That is a relay without a start,
+/// without order and without proof, whose messages are ready-made. With few cores the two slow each other down.
+fn both_at_once(ground: &Ground<'_>, messages: &[Stored], aggregates: usize) -> Result<f64, Trouble> {
+    let (world, events) = (ground.world("both")?, messages.len());
+    world.fill(events, aggregates)?;
+    let database = world.node.database();
+    let settle = || limit::lease_and_settle(&database, events);
+    std::thread::scope(|scope| {
+        let mut rows = None;
+        let raw = raw_once(ground, events, |url| flood(url, messages, IN_FLIGHT, || rows = Some(scope.spawn(settle))))?;
+        let settled = rows.expect("the flood has begun").join().expect("no panic")?;
+        Ok(raw.rate.min(rate(events, settled)))
+    })
 }
