@@ -99,7 +99,7 @@ pub struct RetryRules {
 
 impl RetryRules {
     /// How long an aggregate waits before its next try: after a refused subject ([`decide`]) and after no answer (`outcomes.rs`).
-    /// It holds while others are acked. Once nothing was for a second, `health.rs` says who is tried next, and when.
+    /// If nothing at all is acked for a second after a refusal, `health.rs` schedules the tries instead.
     pub fn wait_when_parked(&self, parked_before: u32, draw: f64) -> Duration {
         self.backoff.delay(parked_before.saturating_add(1), draw)
     }

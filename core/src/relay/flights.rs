@@ -15,7 +15,7 @@ use crate::message;
 use crate::outbox::lease::Unknown;
 use crate::relay::decide::{Class, Decision, Outcome, Verdict, reason};
 use crate::relay::happening::{Because, Happening};
-use crate::relay::lanes::{Lanes, Row, RunRule, Ticket, Trip};
+use crate::relay::lanes::{FlightRule, Lanes, Row, Ticket, Trip};
 use crate::relay::machine::{Effect, Machine, Moment};
 use crate::relay::rules::millis;
 use crate::relay::stream::{Shipment, Sought, Topology};
@@ -31,7 +31,7 @@ pub(super) const SHORTEST_RUN: usize = 128;
 /// A batch of several aggregates with fewer messages goes one by one: the server makes files for each batch.
 const LEAST: usize = 32;
 
-/// A flight of so many messages is too short for an atomic batch: only its first message is sent.
+/// Too short to be a run by itself. Unless it shares a batch with other flights, only its first message is sent now.
 fn is_short_run(messages: usize) -> bool {
     (2..SHORTEST_RUN).contains(&messages)
 }
@@ -49,7 +49,7 @@ impl Batches {
     fn join(&mut self, shipments: Vec<Shipment>, most: usize, lanes: &mut Lanes) -> Vec<Shipment> {
         let (mut joined, mut open, mut length) = (Vec::new(), Vec::new(), 0);
         for shipment in shipments {
-            if lanes.flight(shipment.ticket).is_none_or(|flight| flight.trip != Trip::Shared) {
+            if lanes.flight(shipment.ticket).is_none_or(|flight| flight.trip != Trip::Batchable) {
                 joined.push(shipment);
                 continue;
             }
@@ -127,7 +127,7 @@ impl Machine {
         loop {
             let room = most.saturating_sub(self.lanes.in_flight());
             let run = narrow && topology.atomic && runs < RUNS && room.min(longest) >= SHORTEST_RUN && !stalled;
-            let rule = RunRule {
+            let rule = FlightRule {
                 max_messages: if run || together { longest.min(topology.max_batch).min(events_at_once) } else { 1 },
                 max_bytes: self.rules.batch_bytes.min(bytes_at_once),
                 look_after,

@@ -2,8 +2,10 @@
 //!
 //! A refusal is an answer: its aggregate waits by itself and all others go on. But where nothing is acked after one, perhaps
 //! everything is refused: then parked aggregates are tried in turn and not by their own wait, and all of them when an ack
-//! tells that it is over. The longer nothing new is refused, the more it is these subjects: they are tried ever more rarely,
-//! each once in the longest backoff. Where publishes are not answered, nothing else is sent but one probe at a time
+//! tells that it is over. If no further aggregate is refused, the fault probably lies with these subjects. So they are tried ever
+//! more rarely, in the end each once in the longest backoff.
+//!
+//! Where publishes are not answered, nothing else is sent but one probe at a time
 //! ([`Health::is_stalled`]). The next ack of any publisher ends both. Time is an argument.
 
 use crate::event::Millis;
@@ -145,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_subject_is_tried_ever_more_rarely_until_there_is_news() {
+    fn while_nothing_is_acked_tries_get_rarer_until_there_is_news() {
         let mut health = Health::default();
         let probes = |health: &mut Health, from: Millis, count: usize| -> Vec<Millis> {
             let at = std::iter::successors(health.next(None, from), |at| {

@@ -63,7 +63,7 @@ impl Pace {
     /// So many events were acked that had gone one by one, and so many that had gone together. `busy`: plenty of others
     /// were on their way or ready all the time, so that the broker set the pace. True where the way changes.
     pub fn acked(&mut self, singles: usize, batched: usize, busy: bool, now: Millis) -> bool {
-        // after a change the answers to what went the other way are still to come: they are not counted
+        // only events that went the current way count: not late answers to the other way, nor events that may not be batched
         let events = if self.together { batched } else { singles };
         let Some((since, acked)) = self.sample.filter(|(since, _)| busy && now >= *since) else {
             self.sample = (busy && events > 0).then_some((now, 0));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use outboxd_core::event::{AggregateKey, Millis, PendingEvent, Seq, Suspect};
-use outboxd_core::relay::lanes::{Admission, Asked, Doubt, Lanes, Row, RunRule, Trip};
+use outboxd_core::relay::lanes::{Admission, Asked, Doubt, FlightRule, Lanes, Row, Trip};
 use proptest::prelude::*;
 
 /// The database and the stream, as simple as can be.
@@ -234,7 +234,7 @@ impl World {
     fn ship(&mut self, window: usize, tickets: &mut Vec<u64>) {
         self.lanes.expire(self.now);
         self.lanes.unpark(self.now, usize::MAX);
-        let rule = RunRule { max_messages: self.max_run, max_bytes: 1 << 20, look_after: LOOK_AFTER, connection: 1 };
+        let rule = FlightRule { max_messages: self.max_run, max_bytes: 1 << 20, look_after: LOOK_AFTER, connection: 1 };
         loop {
             let room = window.saturating_sub(self.lanes.in_flight());
             let Some((ticket, flight)) = self.lanes.next_flight(self.now, room, rule) else { break };

@@ -65,7 +65,7 @@ pub enum Trip {
     /// Its rows are looked for in the stream, and not sent.
     Look,
     /// It may be an atomic batch, or share one with other lanes.
-    Shared,
+    Batchable,
     /// One message by itself. Other lanes may be in flight meanwhile.
     Unbatched,
     /// Nothing else is in flight.
@@ -187,7 +187,7 @@ struct Refusal {
 
 /// How flights are put together.
 #[derive(Clone, Copy, Debug)]
-pub struct RunRule {
+pub struct FlightRule {
     /// Most messages of one flight; with more than one it is a run. A flight of one may still share a batch, see [`Trip`].
     pub max_messages: usize,
     /// Most bytes of one run, by [`PendingEvent::weight`].
@@ -198,7 +198,7 @@ pub struct RunRule {
     pub connection: u64,
 }
 
-impl RunRule {
+impl FlightRule {
     fn must_look(&self, row: &Row, now: Millis) -> bool {
         let is_in_doubt = match row.doubt {
             Doubt::No => false,

@@ -1,8 +1,8 @@
 //! The sending side of [`Lanes`]: which rows of one aggregate go out together, one by one or as an atomic batch, and what
-//! becomes of them. `flights.rs` may put flights of several aggregates into one batch, where their [`Trip`] is `Shared`.
+//! becomes of them. `flights.rs` may put flights of several aggregates into one batch, where their [`Trip`] is `Batchable`.
 
 use crate::relay::lanes::{
-    AggregateKey, Block, CRASHES_BEFORE_ALONE, Doubt, Flight, Lane, Lanes, Millis, Row, RunRule, Seq, Ticket, Trip,
+    AggregateKey, Block, CRASHES_BEFORE_ALONE, Doubt, Flight, FlightRule, Lane, Lanes, Millis, Row, Seq, Ticket, Trip,
     pop_due,
 };
 
@@ -27,7 +27,7 @@ impl Lanes {
     ///
     /// A row that nobody has known the fate of for `rule.look_after` is looked for instead of sent, together with all
     /// such rows behind it: one walk through the subject answers for them, and looking can crash nobody.
-    pub fn next_flight(&mut self, now: Millis, room: usize, rule: RunRule) -> Option<(Ticket, &Flight)> {
+    pub fn next_flight(&mut self, now: Millis, room: usize, rule: FlightRule) -> Option<(Ticket, &Flight)> {
         if room == 0 || self.alone {
             return None;
         }
@@ -36,7 +36,7 @@ impl Lanes {
     }
 
     /// Like [`Lanes::next_flight`], but only of rows that are looked for: while nothing may be sent.
-    pub fn next_look(&mut self, now: Millis, room: usize, rule: RunRule) -> Option<(Ticket, &Flight)> {
+    pub fn next_look(&mut self, now: Millis, room: usize, rule: FlightRule) -> Option<(Ticket, &Flight)> {
         if room == 0 || self.alone {
             return None;
         }
@@ -47,7 +47,7 @@ impl Lanes {
         self.assemble(key, now, room, rule)
     }
 
-    fn assemble(&mut self, key: AggregateKey, now: Millis, room: usize, rule: RunRule) -> Option<(Ticket, &Flight)> {
+    fn assemble(&mut self, key: AggregateKey, now: Millis, room: usize, rule: FlightRule) -> Option<(Ticket, &Flight)> {
         let lane = self.lanes.get_mut(&key)?;
         let head = lane.ready.front()?;
         let trip = if rule.must_look(head, now) {
@@ -55,7 +55,7 @@ impl Lanes {
         } else if head.event.crashes >= CRASHES_BEFORE_ALONE {
             Trip::Alone
         } else if lane.may_batch(head) {
-            Trip::Shared
+            Trip::Batchable
         } else {
             Trip::Unbatched
         };
@@ -67,7 +67,7 @@ impl Lanes {
         let (most, max_bytes) = match trip {
             // one question for all of them
             Trip::Look => (room, usize::MAX),
-            Trip::Shared => (rule.max_messages.min(room), rule.max_bytes),
+            Trip::Batchable => (rule.max_messages.min(room), rule.max_bytes),
             Trip::Unbatched | Trip::Alone => (1, rule.max_bytes),
         };
         let looking = trip == Trip::Look;

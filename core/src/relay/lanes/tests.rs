@@ -67,7 +67,7 @@ fn a_row_of_unknown_fate_is_not_read_before_its_doubt_is_written() {
         assert_eq!(lanes.admit(&event, false, NOW), Admission::Take);
         lanes.leased(Row { event: event.into(), token: 1, unknown_since: None, doubt: Doubt::No });
     }
-    let rule = RunRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
+    let rule = FlightRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
     let (ticket, _) = lanes.next_flight(NOW, 100, rule).expect("the first row");
     // the link is lost: first the second row is given back, then the first one, whose ack is missing
     assert_eq!(lanes.release_all().1.len(), 1);
@@ -97,7 +97,7 @@ fn rows_that_may_have_crashed_the_daemon_go_later_and_alone() {
         assert_eq!(lanes.answer(asked, Some((&event, false)), now), Admission::Take);
         lanes.leased(Row { event: event.into(), token: 1, unknown_since: None, doubt: Doubt::No });
     }
-    let rule = RunRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
+    let rule = FlightRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
     let (_, flight) = lanes.next_flight(now, 100, rule).unwrap();
     assert!(flight.trip == Trip::Alone && flight.rows.len() == 1, "{flight:?}");
     assert!(lanes.next_flight(now, 100, rule).is_none());
@@ -167,7 +167,7 @@ fn a_row_that_is_under_way_is_not_scheduled_again_when_the_clock_is_set_back() {
 
 #[test]
 fn a_parked_aggregate_counts_as_one_until_an_event_of_it_is_stored() {
-    let rule = RunRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
+    let rule = FlightRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
     let mut lanes = Lanes::new(true, true);
     let event = row(1, 0, None);
     let key = event.key.clone();
