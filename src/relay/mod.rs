@@ -167,12 +167,12 @@ impl RelayState {
                 board.write(|facts| facts.relay_role = "standby".into());
                 match lost {
                     None => tracing::info!("another daemon relays this database; standing by"),
-                    Some(epoch) => tracing::warn!(epoch, "another daemon has taken the relay over; standing by"),
+                    Some(epoch) => tracing::warn!(%epoch, "another daemon has taken the relay over; standing by"),
                 }
             }
             OwnerEffect::Relay { epoch, claim } => {
                 board.write(|facts| facts.relay_role = "active".into());
-                tracing::info!(epoch, publishers = self.args.crew.publishers, "this daemon relays");
+                tracing::info!(%epoch, publishers = self.args.crew.publishers, "this daemon relays");
                 match claim {
                     Claim::Lock { .. } => {}
                     Claim::Silence { silence, .. } => {
