@@ -162,20 +162,22 @@ fn a_file_that_cannot_be_read_says_why() {
 #[test]
 fn for_root_a_file_that_was_only_found_counts_where_nobody_else_writes_it() {
     let folder = tempfile::tempdir().unwrap();
-    std::env::set_current_dir(folder.path()).unwrap();
-    std::fs::write("config.toml", "source = \"found\"").unwrap();
-    let named = LoadOptions { path: Some("config.toml".into()), ..LoadOptions::default() };
-    let found =
-        LoadOptions { places: vec!["config.toml".into()], database: Some("app.db".into()), ..LoadOptions::default() };
+    // a relative path, like ./config.toml
+    let to_root = "../".repeat(std::env::current_dir().unwrap().components().count() - 1);
+    let file = Path::new(&to_root).join(folder.path().strip_prefix("/").unwrap()).join("config.toml");
+    let advice = format!("--config {}", file.display());
+    std::fs::write(&file, "source = \"found\"").unwrap();
+    let named = LoadOptions { path: Some(file.clone()), ..LoadOptions::default() };
+    let found = LoadOptions { places: vec![file.clone()], database: Some("app.db".into()), ..LoadOptions::default() };
     assert_eq!(config::load(&found).unwrap().config.source, "found");
-    std::fs::set_permissions("config.toml", std::fs::Permissions::from_mode(0o666)).unwrap();
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o666)).unwrap();
     assert_eq!(config::load(&named).unwrap().config.source, "found");
     let loaded = config::load(&found).unwrap();
     if rustix::process::geteuid().is_root() {
         assert_eq!(loaded.config.source, "");
-        assert!(loaded.warnings[0].message.contains("--config config.toml"), "{:?}", loaded.warnings);
+        assert!(loaded.warnings[0].message.contains(&advice), "{:?}", loaded.warnings);
         let without = LoadOptions { database: None, ..found };
-        assert!(config::load(&without).unwrap_err().to_string().contains("--config config.toml"));
+        assert!(config::load(&without).unwrap_err().to_string().contains(&advice));
     } else {
         assert_eq!(loaded.config.source, "found");
     }
