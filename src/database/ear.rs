@@ -1,31 +1,35 @@
-//! Hears when somebody writes to the files of the database, by inotify, and stays deaf to the relay's own transactions: where
+//! Hears when somebody writes to the write-ahead log, by inotify, and stays deaf to the relay's own transactions: where
 //! events come one by one, each of these would wake the watch for nothing.
+//!
+//! Of the directory it hears only new files. Else each page of a checkpoint, and each line of a log file beside the database,
+//! would wake the watch.
 
-use std::ffi::CStr;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
-use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
+use outboxd_core::sqlite::connection::{folder, sidecar};
 use outboxd_core::sqlite::error::{Result, StoreError};
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Ear {
-    /// Of the directory of the database. `None` where inotify does not work.
+    /// `None` where inotify does not work.
     inotify: Option<OwnedFd>,
-    directory: PathBuf,
-    /// Name of the database in it.
+    log: PathBuf,
+    /// Name of the database in its directory.
     name: Vec<u8>,
     call: OwnedFd,
 }
 
-/// News of the directory: a file that is new, and (`LOG`) one that is written to.
-const FILES: WatchFlags = WatchFlags::CREATE.union(WatchFlags::MOVED_TO);
-const LOG: WatchFlags = FILES.union(WatchFlags::MODIFY);
+const NEW_FILES: WatchFlags = WatchFlags::CREATE.union(WatchFlags::MOVED_TO);
+const WRITES: WatchFlags = WatchFlags::MODIFY;
+/// A watch has to ask for something.
+const NO_WRITES: WatchFlags = WatchFlags::DELETE_SELF;
 
 /// An ear that hears nothing of writes. See [`Ear::close`].
 #[derive(Debug)]
@@ -37,7 +41,7 @@ pub(super) struct Closed<'a> {
 impl Closed<'_> {
     /// Hears again. `has_missed`: others have written meanwhile, or still do.
     pub(super) fn open(mut self, has_missed: impl FnOnce() -> bool) {
-        self.ear.hear(LOG);
+        self.ear.hear(WRITES);
         self.has_missed = has_missed();
     }
 }
@@ -45,21 +49,23 @@ impl Closed<'_> {
 impl Drop for Closed<'_> {
     fn drop(&mut self) {
         if self.has_missed {
-            self.ear.hear(LOG);
+            self.ear.hear(WRITES);
             self.ear.call();
         }
     }
 }
 
 impl Ear {
+    /// The log must exist, which it does while a connection is open.
     pub(super) fn new(database: &Path) -> Result<Self> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let call = eventfd(0, flags).map_err(|e| StoreError::Crashed(format!("eventfd: {e}")))?;
-        let directory = database.parent().unwrap_or(Path::new("/")).to_owned();
+        let log = sidecar(database, "-wal");
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
-        let inotify = inotify.filter(|fd| inotify::add_watch(fd, &directory, LOG).is_ok());
+        let inotify = inotify.filter(|fd| inotify::add_watch(fd, folder(database), NEW_FILES).is_ok());
+        let inotify = inotify.filter(|fd| inotify::add_watch(fd, &log, WRITES).is_ok());
         let name = database.file_name().map(|name| name.as_encoded_bytes().to_owned()).unwrap_or_default();
-        Ok(Self { inotify, directory, name, call })
+        Ok(Self { inotify, log, name, call })
     }
 
     pub(super) fn works(&self) -> bool {
@@ -73,13 +79,13 @@ impl Ear {
 
     /// Hears nothing of writes until the answer is dropped.
     pub(super) fn close(&self) -> Closed<'_> {
-        self.hear(FILES);
+        self.hear(NO_WRITES);
         Closed { ear: self, has_missed: true }
     }
 
     fn hear(&self, news: WatchFlags) {
-        // the watch of a directory is replaced by a new one; where that fails the slow poll remains
-        let _ = self.inotify.as_ref().map(|fd| inotify::add_watch(fd, &self.directory, news));
+        // the watch of a file is replaced by a new one; where that fails the slow poll remains
+        let _ = self.inotify.as_ref().map(|fd| inotify::add_watch(fd, &self.log, news));
     }
 
     /// Sleeps until something was written or called, `longest` at most; whether something was.
@@ -92,18 +98,15 @@ impl Ear {
         is_ready && (self.empty() || (is_called && rustix::io::read(&self.call, &mut [0; 8]).is_ok()))
     }
 
-    /// Forgets what was heard; whether it was about the database. Writes to its file itself are a checkpoint: news come by
-    /// the log.
+    /// Forgets what was heard; whether it was about the database.
     pub(super) fn empty(&self) -> bool {
         let Some(inotify) = &self.inotify else { return false };
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(inotify, &mut buffer);
         let mut is_ours = false;
         while let Ok(event) = reader.next() {
-            let is_news = |file: &[u8]| {
-                file.starts_with(&self.name) && !(file == self.name && event.events() == ReadFlags::MODIFY)
-            };
-            is_ours |= event.file_name().map(CStr::to_bytes).is_none_or(is_news);
+            // a write to the log has no name
+            is_ours |= event.file_name().is_none_or(|file| file.to_bytes().starts_with(&self.name));
         }
         is_ours
     }
@@ -114,6 +117,18 @@ mod tests {
     use super::*;
 
     const SOON: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn neither_a_checkpoint_nor_a_file_beside_the_database_wakes_the_thread() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name| std::fs::write(folder.path().join(name), "1").unwrap();
+        ["a.db", "a.db-wal", "app.log"].into_iter().for_each(write);
+        let ear = Ear::new(&folder.path().join("a.db")).unwrap();
+        for (name, wakes) in [("a.db", false), ("app.log", false), ("a.db-wal", true)] {
+            write(name);
+            assert_eq!(rustix::io::ioctl_fionread(ear.inotify.as_ref().unwrap()).unwrap() > 0, wakes, "{name}");
+        }
+    }
 
     #[test]
     fn a_closed_ear_hears_no_writes_and_is_called_for_those_of_others() {
