@@ -175,6 +175,21 @@ impl Store {
         }
     }
 
+    /// Writes the log back, where a commit of the writer has left enough pages in it; whether it did.
+    pub(super) fn write_back(&self, conn: &Connection, pages: i32) -> bool {
+        let enough = if self.writes().others_write() { wal::PAGES } else { wal::PAGES_ALONE };
+        let is_due = self.0.log_patience.is_some() && pages >= enough;
+        if is_due {
+            wal::write_back(conn);
+        }
+        is_due
+    }
+
+    /// Waits until what was written back is on the disk. See [`wal::Body`].
+    pub(super) fn sync_body(&self) {
+        self.0.body.sync();
+    }
+
     /// Writes the log back into the database and cuts its file, where no reader needs it.
     pub async fn tidy_log(&self) -> Result<Tidied> {
         let Some(patience) = self.0.log_patience else { return Ok(Tidied::NotOurs) };
@@ -184,7 +199,7 @@ impl Store {
             let writers = store.clone();
             let others_write = move || writers.0.holders.is_writing() || writers.writes().beside_cut();
             wal::tidy(&anchor, patience, Box::new(others_write), || {
-                store.0.body.sync();
+                store.sync_body();
                 store.writes().cut()
             })
         })

@@ -205,6 +205,8 @@ struct Done {
     /// How long the lock was held, and for whom.
     hold: Duration,
     holder: Option<Holder>,
+    /// The hold, and what [`write_back`] adds to it.
+    cost: Duration,
     /// Rows were changed, and that is committed.
     wrote: bool,
     /// The file could not be written, or cannot be trusted any more.
@@ -213,7 +215,7 @@ struct Done {
 
 /// Beside another writer settlements are small, and there are many: they wait for company at most so long, and for the gap.
 const BRIEF_COMPANY: Duration = Duration::from_millis(8);
-/// Gap after a transaction beside another writer, as a multiple of the hold: the lock is ours at most a sixth of the time.
+/// Gap after a transaction beside another writer, as a multiple of its cost: the lock is ours at most a sixth of the time.
 const GAP: f64 = 5.0;
 const LONGEST_GAP: Duration = Duration::from_millis(50);
 /// Gaps that urgent jobs may owe: so a single event is leased at once, and a backlog is not.
@@ -332,7 +334,7 @@ impl WriterState {
         self.last_at = Instant::now();
         if self.others_write() {
             let now = Instant::now();
-            self.free_at = self.free_at.max(now) + done.hold.mul_f64(GAP).min(LONGEST_GAP);
+            self.free_at = self.free_at.max(now) + done.cost.mul_f64(GAP).min(LONGEST_GAP);
             if !done.left.is_empty() {
                 // a gap at least as long as the hold before the rest
                 tokio::time::sleep(done.hold).await;
@@ -379,7 +381,7 @@ fn transaction(conn: &mut Connection, store: &Store, batch: &Batch, due: Due, he
     let started = Instant::now();
     let changes_before = begun.total_changes();
     let version = data_version(&begun).ok();
-    let end = closed.as_ref().map(|_| highest(&begun).ok());
+    let end = if is_relays { highest(&begun).ok() } else { None };
     let (mut ran, mut rest) = (Vec::with_capacity(batch.len()), batch.into_iter());
     let mut fate = Ok(());
     while let Some(mut entry) = rest.next() {
@@ -399,40 +401,49 @@ fn transaction(conn: &mut Connection, store: &Store, batch: &Batch, due: Due, he
     let mut left: Vec<Entry> = rest.collect();
     heart.beat();
     let changes = begun.total_changes() - changes_before;
-    // a settlement follows each lease
-    let goes_on = ran.iter().all(|entry| matches!(entry.kind, Kind::Lease | Kind::Settle(Follows::Backlog)));
-    let fate = match fate {
-        Ok(()) => {
-            wal::put_off(goes_on && store.writes().are_all_ours(), || begun.commit()).step("commit a transaction")
-        }
-        Err(error) => {
-            // rolls back, and so frees the lock
-            drop(begun);
-            Err(error)
-        }
-    };
-    // the log is written back after the lock is free; an earlier instant is that of another connection
-    let hold = wal::released().filter(|at| *at >= started).map_or_else(|| started.elapsed(), |at| at - started);
+    // after an error the transaction is dropped here: that rolls it back, and frees the lock
+    let fate = fate.and_then(|()| wal::commit_only(begun));
+    let logged = fate.as_ref().ok().copied().flatten();
+    let hold = logged.map_or_else(Instant::now, |logged| logged.released) - started;
     let holder = holder(&ran);
     drop(writing);
     if holder == Some(Holder::relay) {
         store.writes().note_hold(changes, hold);
     }
+    if let Some(end) = end {
+        store.writes().note_progress(changes, end);
+    }
     if let Some(closed) = closed {
         // a trigger of the application may have written events in ours
-        let has_more = || end.flatten() != highest(conn).ok();
+        let has_more = || end != highest(conn).ok();
         closed.open(|| store.holders().is_writing() || data_version(conn).ok() != version || has_more());
     }
     if ran.len() > 1 && matches!(&fate, Err(error) if fault_of(error).is_none()) {
         // one of them did it: a deferred constraint is checked by the commit, and RAISE(ROLLBACK) undoes the others too
         ran.iter_mut().for_each(|entry| entry.is_alone = true);
         ran.append(&mut left);
-        return Ok(Done { left: ran, data_version: version, hold, holder, wrote: false, fault: None });
+        return Ok(Done { left: ran, data_version: version, hold, cost: hold, holder, wrote: false, fault: None });
     }
-    let fate = fate.and_then(|()| if due == Due::Answer && changes > 0 { store.sync_log() } else { Ok(()) });
+    let fate = fate.and_then(|_| if due == Due::Answer && changes > 0 { store.sync_log() } else { Ok(()) });
     let (wrote, fault) = (fate.is_ok() && changes > 0, fate.as_ref().err().and_then(fault_of));
     finish(ran, &fate);
-    Ok(Done { left, data_version: version, hold, holder, wrote, fault })
+    // only now, so that the relay sends its rows and reads the next ones meanwhile
+    let pages = logged.filter(|_| fault.is_none()).map_or(0, |logged| logged.pages);
+    let cost = hold + write_back(conn, store, pages, is_relays);
+    Ok(Done { left, data_version: version, hold, cost, holder, wrote, fault })
+}
+
+/// Writes a log of so many pages back, if it is long. Answers the time of it that counts like a hold of the lock.
+///
+/// A drain fills the log faster than the application does, whose commits then write it back more often. So it syncs what it has
+/// written back, and goes slower on a slow disk. A relay that hardly keeps up with the application does neither.
+fn write_back(conn: &Connection, store: &Store, pages: i32, is_relays: bool) -> Duration {
+    let begun = Instant::now();
+    if !(store.write_back(conn, pages) && is_relays && store.writes().outruns_others()) {
+        return Duration::ZERO;
+    }
+    store.sync_body();
+    begun.elapsed()
 }
 
 /// For whom a transaction held the lock; `None` where there was no job.

@@ -161,11 +161,7 @@ impl Machine {
     /// The write that a settlement can expect to come after it.
     pub(super) fn follows(&self) -> Follows {
         let is_backlog = !self.intake.trickle && self.rules.max_rate.is_none();
-        match self.lanes.ready_rows() + self.lanes.in_flight() {
-            1.. if is_backlog => Follows::Backlog,
-            0 if is_backlog && self.intake.at_end && self.intake.is_resting() => Follows::Nothing,
-            _ => Follows::Lease,
-        }
+        if is_backlog && self.intake.at_end && self.intake.is_resting() { Follows::Nothing } else { Follows::Lease }
     }
 
     /// Reads and leases at once, where events come one by one. That saves each a way to a worker thread and back, and the lock

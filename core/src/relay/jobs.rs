@@ -175,9 +175,7 @@ pub enum Follows {
     Part,
     /// Probably a lease. The settlement may wait for it, so that both need one commit.
     Lease,
-    /// More settlements for sure, and probably a lease: this is the middle of a backlog.
-    Backlog,
-    /// This is the end of a backlog, so there is nothing to wait for.
+    /// The last rows of a backlog are leased, so there is nothing to wait for.
     Nothing,
 }
 

@@ -11,55 +11,64 @@ use std::mem::ManuallyDrop;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rusqlite::Connection;
 use rusqlite::hooks::Wal;
+use rusqlite::{Connection, Transaction};
 
 use crate::sqlite::connection::{Excuse, set_patience, set_patience_but};
 use crate::sqlite::error::{Result, Step};
 
 /// Pages in the log after which a commit writes it back: half of SQLite's default, so that the commits of an application,
 /// which come to the same log with that default, hardly ever have to.
-const PAGES: i32 = 500;
-/// The same in the middle of a backlog, while no other process writes. Writing back costs three syncs, and no lease is written
-/// meanwhile.
-const PAGES_OF_BACKLOG: i32 = 2_000;
+pub const PAGES: i32 = 500;
+/// The same while no other process writes. Writing back costs three syncs.
+pub const PAGES_ALONE: i32 = 900;
 
-thread_local! {
-    /// When the last commit on this thread gave the write lock back.
-    static RELEASED: Cell<Option<Instant>> = const { Cell::new(None) };
-    /// See [`put_off`].
-    static PUT_OFF: Cell<bool> = const { Cell::new(false) };
+/// A commit that has written to the log.
+#[derive(Clone, Copy, Debug)]
+pub struct Logged {
+    /// When it gave the write lock back.
+    pub released: Instant,
+    /// Pages in the log after it.
+    pub pages: i32,
 }
 
-/// Runs `commit`. With `is_backlog` it leaves a longer log behind: more commits of ours follow, and one of them writes it back.
-pub fn put_off<T>(is_backlog: bool, commit: impl FnOnce() -> T) -> T {
-    PUT_OFF.set(is_backlog);
-    let committed = commit();
-    PUT_OFF.set(false);
-    committed
+thread_local! {
+    /// The last commit on this thread.
+    static LOGGED: Cell<Option<Logged>> = const { Cell::new(None) };
+    /// See [`commit_only`].
+    static COMMIT_ONLY: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Commits, and leaves it to the caller to [`write_back`], which takes much longer. `None`: nothing was written.
+pub fn commit_only(tx: Transaction<'_>) -> Result<Option<Logged>> {
+    LOGGED.set(None);
+    COMMIT_ONLY.set(true);
+    let committed = tx.commit();
+    COMMIT_ONLY.set(false);
+    committed.step("commit a transaction").map(|()| LOGGED.get())
+}
+
+/// Writes as much of the log back as readers allow, and keeps nobody from writing. Where it fails, the next commit tries again.
+pub fn write_back(conn: &Connection) {
+    let _ = conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], counts);
 }
 
 /// Notes from now on when a commit of this connection gives the lock back. SQLite calls its hook right after that, and
-/// by the same hook writes the log back, which takes longer than the commit and keeps nobody from writing.
+/// by the same hook writes the log back.
 pub fn watch_commits(conn: &Connection, write_back: bool) {
-    fn note(_: &Wal, _: i32) -> rusqlite::Result<()> {
-        RELEASED.set(Some(Instant::now()));
+    fn note(_: &Wal, pages: i32) -> rusqlite::Result<()> {
+        LOGGED.set(Some(Logged { released: Instant::now(), pages }));
         Ok(())
     }
     fn note_and_write_back(log: &Wal, pages: i32) -> rusqlite::Result<()> {
         note(log, pages)?;
-        if pages >= if PUT_OFF.get() { PAGES_OF_BACKLOG } else { PAGES } {
+        if pages >= PAGES && !COMMIT_ONLY.get() {
             // as SQLite's own hook does: the commit holds whatever becomes of this, and the next one tries again
             let _ = log.checkpoint();
         }
         Ok(())
     }
     conn.wal_hook(Some(if write_back { note_and_write_back } else { note }));
-}
-
-/// When the commit that has just returned on this thread gave the write lock back; `None` where it had written nothing.
-pub fn released() -> Option<Instant> {
-    RELEASED.take()
 }
 
 /// The database file once more, to sync what was written back while nobody waits for it. SQLite leaves that to the first
@@ -151,16 +160,19 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_leaves_its_log_to_a_later_commit_within_a_bound() {
-        let (dir, writer, _) = two();
+    fn a_long_log_is_written_back_by_its_commit_unless_that_is_left_to_the_caller() {
+        let (dir, mut writer, _) = two();
         watch_commits(&writer, true);
-        let written_back_after = |is_backlog, pages: i32| {
-            put_off(is_backlog, || writer.execute("INSERT INTO t VALUES (zeroblob(?1 * 4096))", [pages])).unwrap();
-            (std::fs::metadata(dir.path().join("a.db")).unwrap().len() / 4096) as i32
-        };
-        assert!(written_back_after(true, PAGES) < PAGES);
-        assert!(written_back_after(false, 1) > PAGES);
-        assert!(written_back_after(true, PAGES_OF_BACKLOG) > PAGES_OF_BACKLOG);
+        let pages_in_file = || (std::fs::metadata(dir.path().join("a.db")).unwrap().len() / 4096) as i32;
+        let fill = |conn: &Connection| conn.execute("INSERT INTO t VALUES (zeroblob(?1 * 4096))", [PAGES]).unwrap();
+        let tx = writer.transaction().unwrap();
+        fill(&tx);
+        assert!(commit_only(tx).unwrap().unwrap().pages > PAGES && pages_in_file() < PAGES);
+        write_back(&writer);
+        assert!(pages_in_file() > PAGES);
+        fill(&writer);
+        assert!(pages_in_file() > 2 * PAGES);
+        assert!(commit_only(writer.transaction().unwrap()).unwrap().is_none(), "it wrote nothing");
     }
 
     #[test]

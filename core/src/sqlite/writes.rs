@@ -5,6 +5,8 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::event::Seq;
+
 /// The daemon's own write transactions, at most one at a time, and the last sign of others.
 #[derive(Debug, Default)]
 pub struct Writes {
@@ -30,6 +32,10 @@ struct State {
     unread: bool,
     /// How long the relay holds the lock for each row that it changes; zero: not known yet.
     row: Duration,
+    /// The number of the newest event at the relay's last transaction.
+    end: Option<Seq>,
+    /// Rows that the relay has changed lately beyond [`FASTER`] for each new event.
+    lead: i64,
 }
 
 /// Beside others the relay holds the lock about as long: whoever finds it taken sleeps for a millisecond at first, then
@@ -37,6 +43,10 @@ struct State {
 const BRIEF: Duration = Duration::from_micros(500);
 /// Rows that the relay changes at a time beside others: a commit for fewer costs more than the rows.
 const ROWS: std::ops::RangeInclusive<u64> = 16..=128;
+/// A relay that is so many times as fast as new events come can afford to give way further.
+const FASTER: i64 = 4;
+/// Rows of a lead, or of a lag, that are remembered.
+const LEAD: i64 = 1_000;
 
 /// A transaction of ours under way: as long as it has the lock, whatever is written to the log is ours.
 #[derive(Debug)]
@@ -107,11 +117,6 @@ impl Writes {
         self.state().others_at.is_some_and(|at| at.elapsed() < Self::LATELY)
     }
 
-    /// No other process has written for a minute.
-    pub fn are_all_ours(&self) -> bool {
-        self.state().others_at.is_none_or(|at| at.elapsed() > Duration::from_secs(60))
-    }
-
     /// The relay has held the lock for as long, and changed so many rows.
     pub fn note_hold(&self, rows: u64, hold: Duration) {
         // of a few rows it is mostly the commit
@@ -121,6 +126,19 @@ impl Writes {
             // a mean that follows slowly, and hardly at all when the disk stalls once
             state.row = if known.is_zero() { row } else { (known * 7 + row.min(known * 4)) / 8 };
         }
+    }
+
+    /// The relay has changed so many rows of an outbox that ends at `end`.
+    pub fn note_progress(&self, rows: u64, end: Seq) {
+        let mut state = self.state();
+        let new = end.saturating_sub(state.end.replace(end).unwrap_or(end)).max(0);
+        let lead = state.lead.saturating_add_unsigned(rows).saturating_sub(new.saturating_mul(FASTER));
+        state.lead = lead.clamp(-LEAD, LEAD);
+    }
+
+    /// Another process writes, and the relay drains a backlog much faster than new events come.
+    pub fn outruns_others(&self) -> bool {
+        self.others_write() && self.state().lead > 0
     }
 
     /// Where another process has written within the last second: how many rows the relay may change at a time.
@@ -187,9 +205,28 @@ mod tests {
     fn others_are_remembered_and_our_own_writes_are_none_of_theirs() {
         let writes = Writes::default();
         drop(writes.begin(false));
-        assert!(!writes.others_write() && writes.are_all_ours());
+        assert!(!writes.others_write());
         writes.note_others();
-        assert!(writes.others_write() && !writes.are_all_ours());
+        assert!(writes.others_write());
+    }
+
+    #[test]
+    fn the_relay_outruns_others_only_while_it_is_several_times_as_fast() {
+        let (writes, mut end) = (Writes::default(), 1_000_000);
+        writes.note_progress(100, end);
+        assert!(!writes.outruns_others(), "it is alone");
+        let mut outruns = |transactions, new_events| {
+            for _ in 0..transactions {
+                end += new_events;
+                writes.note_progress(100, end);
+            }
+            writes.note_others();
+            writes.outruns_others()
+        };
+        assert!(outruns(1_000, 10));
+        assert!(!outruns(10, 50), "a long lead is soon forgotten");
+        assert!(!outruns(1, 1_000_000));
+        assert!(outruns(20, 10), "and so is an import");
     }
 
     #[test]

@@ -554,13 +554,13 @@ fn a_rate_holds_back_what_it_does_not_allow_and_leases_little_of_it() {
 }
 
 #[test]
-fn only_the_last_settlement_of_a_backlog_waits_for_nothing() {
-    let mut bench = Bench::under(Arc::new(RelayRules { batch: 100, ..(*rules()).clone() }), 50);
-    bench.hear(Input::Wake);
-    let rest = bench.shipped.split_off(40);
-    bench.answer(stored);
-    assert!(bench.trace.contains("follows: Backlog") && !bench.trace.contains("follows: Nothing"));
-    bench.shipped = rest;
-    bench.answer(stored);
-    assert!(bench.trace.contains("follows: Nothing"));
+fn a_settlement_waits_for_no_lease_once_all_of_a_backlog_is_leased() {
+    for (events, follows) in [(1_000, "follows: Lease"), (50, "follows: Nothing")] {
+        let mut bench = Bench::under(Arc::new(RelayRules { batch: 100, ..(*rules()).clone() }), events);
+        bench.hear(Input::Wake);
+        // the others are still in flight
+        bench.shipped.truncate(40);
+        bench.answer(stored);
+        assert!(bench.trace.contains(follows), "{events} events: not `{follows}`");
+    }
 }

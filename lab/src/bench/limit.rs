@@ -60,7 +60,9 @@ pub(super) fn lease_and_settle(database: &Path, events: usize) -> Result<Duratio
                 unknown: Vec::new(),
             };
             settled += owned(lease::settle(&tx, &request)?)?;
-            wal::put_off(true, || tx.commit()).step("commit")?;
+            if wal::commit_only(tx)?.is_some_and(|logged| logged.pages >= wal::PAGES_ALONE) {
+                wal::write_back(&writer);
+            }
         }
         if !ahead.more {
             break;
