@@ -296,9 +296,20 @@ impl Watcher {
         looked.map_err(cannot("watch the outbox"))
     }
 
-    /// Waits until that is so.
+    /// Waits until that is so, and returns within a millisecond of it. Each look takes CPU from what is measured, so it does not look
+    /// before the rest can be gone.
     pub fn await_drained(&self, seq: i64, bound: Duration) -> Result<(), Trouble> {
-        wait::until("the backlog drained", bound, || ensure(self.drained_after(seq)?, || "events are pending"))
+        const FIRST: &str = "SELECT min(seq) FROM outbox_events WHERE status = 'pending' AND seq > ?1";
+        // a million rows a second, which no drain reaches
+        let least_time = |rows: i64| Duration::from_micros(rows.unsigned_abs().clamp(1_000, 100_000));
+        let first = || self.0.prepare_cached(FIRST)?.query_row([seq], |row| row.get::<_, Option<i64>>(0));
+        let (newest, begun) = (self.newest()?, Instant::now());
+        while let Some(first) = first().map_err(cannot("watch the outbox"))? {
+            wait::interrupted()?;
+            ensure(begun.elapsed() < bound, || format!("row {first} is still pending after {bound:?}"))?;
+            std::thread::sleep(least_time(newest - first));
+        }
+        Ok(())
     }
 
     /// Rows that are published.
