@@ -45,20 +45,25 @@ impl HeaderLines {
     }
 
     /// Appends a line of ours whose value is percent-encoded ([`percent_encode_into`]).
+    #[inline(always)]
     pub(crate) fn push_encoded(&mut self, name: &'static str, value: &str) {
         self.line(name, |text| percent_encode_into(value, text));
     }
 
     /// Appends a line of ours with a number.
+    #[inline(always)]
     pub(crate) fn push_number(&mut self, name: &'static str, value: i64) {
         self.line(name, |text| text.push_str(itoa::Buffer::new().format(value)));
     }
 
     /// Appends a line of ours whose value is known to be legal.
+    #[inline(always)]
     pub(crate) fn push_plain(&mut self, name: &'static str, value: &str) {
         self.line(name, |text| text.push_str(value));
     }
 
+    // inlined, our names are constants, and need no call to be copied
+    #[inline(always)]
     fn line(&mut self, name: &str, value: impl FnOnce(&mut String)) {
         self.0.push_str(name);
         self.0.push_str(": ");
@@ -79,7 +84,7 @@ impl HeaderLines {
 
 /// Whether all bytes of a short text are `legal`. It does not stop at the first illegal one, so that the compiler can
 /// compare many at once.
-pub(crate) fn all_bytes(text: &str, legal: impl Fn(u8) -> bool) -> bool {
+pub fn all_bytes(text: &str, legal: impl Fn(u8) -> bool) -> bool {
     text.bytes().fold(true, |all, byte| all & legal(byte))
 }
 

@@ -21,7 +21,8 @@ pub fn parse(text: &str) -> Option<Millis> {
     let (month, day, hour, minute) = (two(b, 5)?, two(b, 8)?, two(b, 11)?, two(b, 14)?);
     let days = days_from_civil(year, month, day);
     // a date that does not exist comes back as another one
-    if civil_from_days(days) != (year, month, day) || hour > 23 || minute > 59 {
+    let exists = matches!((month, day), (1..=12, 1..=28)) || civil_from_days(days) == (year, month, day);
+    if !exists || hour > 23 || minute > 59 {
         return None;
     }
     let mut at = 16;

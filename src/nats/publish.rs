@@ -22,9 +22,10 @@ use tokio::time::Instant;
 
 use crate::nats::block::{BATCH_COMMIT, BATCH_ID, BATCH_SEQUENCE, Block};
 use crate::ports::{Message, Report, ReportSink, Shipment};
-use outboxd_core::header_lines::HeaderLines;
+use outboxd_core::header_lines::{HeaderLines, all_bytes};
 use outboxd_core::relay::codes;
 use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
+use outboxd_core::relay::stream::Messages;
 
 /// Atomic batches in flight. The server takes 50 a stream, and other daemons may share it.
 const RUNS: usize = 24;
@@ -62,7 +63,7 @@ pub(super) struct Kept {
 struct Parcel {
     sink: ReportSink,
     ticket: u64,
-    messages: std::vec::IntoIter<Message>,
+    messages: <Messages as IntoIterator>::IntoIter,
     /// Messages that it began with.
     count: usize,
     /// The name of its atomic batch, where it is a run.
@@ -231,7 +232,7 @@ impl Dispatch {
         };
         let Message { subject, msg_id, headers: _, payload, event } = message;
         let kept = Kept { subject: subject.into(), msg_id, event, size: payload.len() };
-        if kept.subject.is_empty() || kept.subject.bytes().any(|b| b.is_ascii_whitespace() || b.is_ascii_control()) {
+        if kept.subject.is_empty() || !all_bytes(&kept.subject, |b| b != b' ' && !b.is_ascii_control()) {
             let detail = format!("illegal subject {:?}", kept.subject.as_str());
             return Handed::Refused(parcel.fault(detail));
         }

@@ -149,7 +149,10 @@ impl RelayState {
                 let (writer, clock, again) = (writer.clone(), clock.clone(), job.clone());
                 let random = ((self.args.dice)() * f64::from(u32::MAX)) as u32;
                 self.then(async move {
-                    tokio::time::sleep(delay).await;
+                    // a sleep of no time lasts until the next millisecond
+                    if !delay.is_zero() {
+                        tokio::time::sleep(delay).await;
+                    }
                     let done =
                         writer.write(Kind::Own, move |tx| job.run(tx, Instant::now(), clock.now(), random)).await;
                     done.unwrap_or_else(|error| OwnerInput::Failed(again, error))

@@ -150,18 +150,23 @@ type By<T, M> = Family<[(&'static str, T); 1], M>;
 struct Labelled<T> {
     label: &'static str,
     counters: By<T, Counter>,
+    /// Those that are known from the start: the family takes a lock and a hash to find one.
+    known: Vec<(T, Counter)>,
 }
 
 impl<T: Copy + Debug + Eq + Hash + EncodeLabelValue + Send + Sync + 'static> Labelled<T> {
     /// All of `values` begin at zero: alerts on an increase need the first sample.
     fn new(r: &mut Registry, named: (&str, &str), label: &'static str, values: &[T]) -> Self {
-        let new = Self { label, counters: registered(r, named, Family::default()) };
-        values.iter().for_each(|value| new.add(*value, 0));
-        new
+        let counters: By<T, Counter> = registered(r, named, Family::default());
+        let known = values.iter().map(|value| (*value, counters.get_or_create_owned(&[(label, *value)]))).collect();
+        Self { label, counters, known }
     }
 
     fn add(&self, value: T, more: u64) {
-        self.counters.get_or_create(&[(self.label, value)]).inc_by(more);
+        match self.known.iter().find(|(known, _)| *known == value) {
+            Some((_, counter)) => counter.inc_by(more),
+            None => self.counters.get_or_create(&[(self.label, value)]).inc_by(more),
+        };
     }
 
     fn get(&self, value: T) -> u64 {

@@ -117,7 +117,7 @@ impl Rig {
     }
 
     pub(crate) fn ship_run(&mut self, ticket: u64, messages: Vec<Message>) {
-        self.ship_all(vec![Shipment { ticket, messages }]);
+        self.ship_all(vec![Shipment { ticket, messages: messages.into() }]);
     }
 
     pub(crate) fn ship_all(&mut self, shipments: Vec<Shipment>) {

@@ -21,7 +21,7 @@ fn generation(rig: &Rig) -> u64 {
 
 fn burst(from: u64, count: u64) -> Vec<Shipment> {
     (from..from + count)
-        .map(|n| Shipment { ticket: n, messages: vec![message(&format!("a{}", n % 100), &n.to_string(), "{}")] })
+        .map(|n| Shipment { ticket: n, messages: [message(&format!("a{}", n % 100), &n.to_string(), "{}")].into() })
         .collect()
 }
 
@@ -154,7 +154,7 @@ fn a_server_frozen_for_long_is_given_up_and_nothing_old_is_sent_afterwards() {
     site.server.freeze().expect("frozen");
     // more than the kernel's buffers and the client's queue take
     let payload = "x".repeat(100_000);
-    let big = |n: u64| Shipment { ticket: n, messages: vec![message("a", &n.to_string(), &payload)] };
+    let big = |n: u64| Shipment { ticket: n, messages: [message("a", &n.to_string(), &payload)].into() };
     rig.ship_all((0..1_000).map(big).collect());
     rig.await_reports(1_000);
     rig.await_link("link down", |link| matches!(link, Link::Down { .. }));

@@ -53,7 +53,7 @@ fn ten_thousand_in_flight_windows_are_each_reported_once_in_order() {
     for window in 0..10 {
         let shipments = (0..1_000u64).map(|n| {
             let ticket = window * 1_000 + n;
-            Shipment { ticket, messages: vec![message(&format!("a{}", n % 50), &ticket.to_string(), "{}")] }
+            Shipment { ticket, messages: [message(&format!("a{}", n % 50), &ticket.to_string(), "{}")].into() }
         });
         rig.ship_all(shipments.collect());
         rig.await_reports((window as usize + 1) * 1_000);

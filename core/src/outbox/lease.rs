@@ -298,12 +298,13 @@ fn refuse_ignored(tx: &Transaction<'_>, request: &SettleRequest) -> Result<()> {
 
 /// All plain publishes, in one statement for each span of neighbours. A statement that can fire a trigger keeps a journal
 /// of the pages it changes, so one UPDATE a row would copy the same pages again and again. The rows of a span are close together, so
-/// the table is walked, and not the index.
+/// the table is walked, and not the index. The CASE and `?6` each save nearly all rows the call of a function.
 fn publish_rows(tx: &Transaction<'_>, request: &SettleRequest, now: &str) -> Result<usize> {
     const SQL: &str = "UPDATE outbox_events NOT INDEXED
-        SET status = 'published', attempt_count = min(attempt_count, 9223372036854775806) + 1, published_at = ?2,
+        SET status = 'published', published_at = ?2,
+            attempt_count = CASE attempt_count WHEN 0 THEN 1 ELSE min(attempt_count, 9223372036854775806) + 1 END,
             last_error = NULL, stream = ?3, stream_seq = outboxd_place(?1, seq), failing_since = NULL
-        WHERE status = 'pending' AND seq BETWEEN ?4 AND ?5 AND outboxd_place(?1, seq) IS NOT NULL";
+        WHERE status = 'pending' AND seq BETWEEN ?4 AND ?5 AND (?6 OR outboxd_place(?1, seq) IS NOT NULL)";
     const STEP: &str = "settle a batch";
     let plain = request.settlements.iter().filter_map(|one| match one.verdict {
         Verdict::Published { stream_seq, note: None } => Some((one.seq, sql_seq(stream_seq))),
@@ -314,7 +315,8 @@ fn publish_rows(tx: &Transaction<'_>, request: &SettleRequest, now: &str) -> Res
     let mut update = tx.prepare_cached(SQL).step(STEP)?;
     let mut changed = 0;
     for (first, last, rows) in span::spans(&places, |(seq, _)| *seq) {
-        changed += update.execute((span::table(rows), now, &request.stream, first, last)).step(STEP)?;
+        let has_no_gap = rows.iter().map(|(seq, _)| *seq).eq(first..=last);
+        changed += update.execute((span::table(rows), now, &request.stream, first, last, has_no_gap)).step(STEP)?;
     }
     Ok(changed)
 }

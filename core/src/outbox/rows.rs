@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use rusqlite::functions::FunctionFlags;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension, Row};
@@ -128,9 +128,9 @@ pub fn read_ahead(conn: &Connection, share: Share, after: Seq) -> Result<Ahead> 
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
     let which = [after, bound.unwrap_or(Seq::MAX), share.publisher as i64, share.publishers as i64];
     let mut rows = statement.query(which).step(STEP)?;
-    let mut bytes = 0;
+    let (mut bytes, mut payloads) = (0, Payloads::default());
     while let Some(row) = rows.next().step(STEP)? {
-        let found = found(conn, row).step(STEP)?;
+        let found = found(conn, row, &mut payloads).step(STEP)?;
         bytes += found.event.weight();
         ahead.cursor = found.event.seq;
         ahead.rows.push(found);
@@ -152,7 +152,9 @@ pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Nu
     for seq in seqs {
         answers.push(if taken >= bytes {
             Numbered::Later
-        } else if let Some(found) = statement.query_row([seq], |row| found(conn, row)).optional().step(STEP)? {
+        } else if let Some(found) =
+            statement.query_row([seq], |row| found(conn, row, &mut Payloads::default())).optional().step(STEP)?
+        {
             taken += found.event.weight();
             Numbered::Pending(found)
         } else {
@@ -257,9 +259,36 @@ fn count(row: &Row<'_>, column: usize) -> rusqlite::Result<u32> {
     number(row, column).map(|n| n.unwrap_or(0).clamp(0, i64::from(u32::MAX)) as u32)
 }
 
-fn found(conn: &Connection, row: &Row<'_>) -> rusqlite::Result<Found> {
+/// Room for the payloads of one read. Small ones stand side by side, in the order in which they are sent and freed: an
+/// allocation for each would be a miss of the processor's cache on each of three threads.
+#[derive(Default)]
+struct Payloads {
+    room: BytesMut,
+    copied: usize,
+}
+
+impl Payloads {
+    /// The most memory that a small payload keeps from being freed.
+    const SHARED: usize = 4_096;
+
+    fn copy(&mut self, payload: &[u8]) -> Bytes {
+        if !(1..=Self::SHARED / 2).contains(&payload.len()) {
+            return Bytes::copy_from_slice(payload);
+        }
+        self.copied += payload.len();
+        if self.room.capacity() < payload.len() {
+            // for a whole number of its like, and for few where few came so far
+            let payloads = self.copied.min(Self::SHARED) / payload.len();
+            self.room = BytesMut::with_capacity(payloads * payload.len());
+        }
+        self.room.extend_from_slice(payload);
+        self.room.split().freeze()
+    }
+}
+
+fn found(conn: &Connection, row: &Row<'_>, payloads: &mut Payloads) -> rusqlite::Result<Found> {
     let (payload, oversize) = match row.get_ref(7)? {
-        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => (Bytes::copy_from_slice(bytes), None),
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => (payloads.copy(bytes), None),
         ValueRef::Integer(n) if n > limits::PAYLOAD as i64 => (Bytes::new(), Some(n.unsigned_abs())),
         other => (Bytes::from(as_text(other).into_owned()), None),
     };
@@ -353,6 +382,15 @@ mod tests {
                 conn.execute_batch("ROLLBACK TO odd; RELEASE odd").unwrap();
             }
         }
+    }
+
+    #[test]
+    fn small_payloads_share_their_room_and_large_ones_keep_nobody_elses() {
+        let mut payloads = Payloads::default();
+        let sizes = [300, 0, 300, 300, 7, 100_000, 300, 2_049, 1];
+        let copies = sizes.map(|size| payloads.copy(&vec![size as u8; size]));
+        assert_eq!(copies, sizes.map(|size| vec![size as u8; size]));
+        assert!(!copies[2].is_unique() && copies[5].is_unique() && payloads.room.capacity() < Payloads::SHARED);
     }
 
     #[test]

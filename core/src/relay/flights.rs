@@ -18,7 +18,7 @@ use crate::relay::happening::{Because, Happening};
 use crate::relay::lanes::{FlightRule, Lanes, Row, Ticket, Trip};
 use crate::relay::machine::{Effect, Machine, Moment};
 use crate::relay::rules::millis;
-use crate::relay::stream::{Shipment, Sought, Topology};
+use crate::relay::stream::{Messages, Shipment, Sought, Topology};
 
 /// Runs of one publisher that may be in flight at once: a stream takes 50 batches at a time.
 const RUNS: usize = 16;
@@ -173,7 +173,7 @@ impl Machine {
     /// The messages of a flight. Rows that can never be sent are failed here; the rest of such a flight goes back.
     fn shipment(&mut self, ticket: Ticket, at: &mut Moment<'_>) -> Option<Shipment> {
         let flight = self.lanes.flight(ticket)?;
-        let mut messages = Vec::with_capacity(flight.rows.len());
+        let mut messages = Messages::with_capacity(flight.rows.len());
         for row in &flight.rows {
             match message::message(&row.event, &self.rules.source, &self.rules.template, self.rules.format) {
                 Ok(message) => messages.push(message),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::relay::decide::{Decision, Outcome};
-use crate::relay::lanes::Row;
+use crate::relay::lanes::Rows;
 use crate::sqlite::error::StoreError;
 
 /// Something that a person or a dashboard may want to know. See the module.
@@ -22,7 +22,7 @@ pub enum Happening {
         /// These events, where they were stored; in other cases only where [`Facts::traced`] asks for them.
         ///
         /// [`Facts::traced`]: crate::relay::machine::Facts::traced
-        rows: Vec<Row>,
+        rows: Rows,
     },
     /// An event of unknown fate was looked for and stands in the stream.
     FoundStored { created: Option<Millis>, stream_seq: u64 },

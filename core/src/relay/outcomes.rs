@@ -11,7 +11,7 @@ use crate::relay::decide::{self, Attempt, Class, Decision, Duplicate, Outcome, V
 use crate::relay::flights::{SHORTEST_RUN, fates};
 use crate::relay::happening::{Because, Happening};
 use crate::relay::health::Turn;
-use crate::relay::lanes::{Doubt, Flight, Row, Ticket, Trip};
+use crate::relay::lanes::{Doubt, Flight, Row, Rows, Ticket, Trip};
 use crate::relay::machine::{Effect, Machine, Moment};
 use crate::relay::pace;
 use crate::relay::rules::millis;
@@ -56,14 +56,14 @@ impl Machine {
             at.tell(Happening::Landed { outcome, events, sent_at, rows });
             return events;
         }
-        let rows = if at.traced { flight.rows.clone() } else { Vec::new() };
+        let rows = if at.traced { flight.rows.clone() } else { Rows::new() };
         at.tell(Happening::Landed { outcome: outcome.clone(), events, sent_at, rows });
         self.on_trouble(flight, &outcome, at);
         0
     }
 
     /// `last`: the sequence of its last event; the others precede it without a gap.
-    fn on_stored(&mut self, flight: Flight, last: u64, duplicate: Duplicate, at: &mut Moment<'_>) -> Vec<Row> {
+    fn on_stored(&mut self, flight: Flight, last: u64, duplicate: Duplicate, at: &mut Moment<'_>) -> Rows {
         at.acked();
         let Flight { lane, rows, .. } = flight;
         let first = last.saturating_sub(rows.len() as u64 - 1);
@@ -146,13 +146,13 @@ impl Machine {
     }
 
     /// The aggregate gets no answer, and waits as if it were refused.
-    fn park_unanswered(&mut self, lane: &AggregateKey, rows: Vec<Row>, reason: &str, at: &mut Moment<'_>) {
+    fn park_unanswered(&mut self, lane: &AggregateKey, rows: Rows, reason: &str, at: &mut Moment<'_>) {
         let delay = self.rules.retry.wait_when_parked(self.lanes.parked_before(lane), at.draw());
         self.park(lane, rows, delay, at.now, reason);
     }
 
     /// The aggregate waits for its subject, not counted; its rows are given back.
-    fn park(&mut self, lane: &AggregateKey, rows: Vec<Row>, delay: Duration, now: Millis, reason: &str) {
+    fn park(&mut self, lane: &AggregateKey, rows: Rows, delay: Duration, now: Millis, reason: &str) {
         let back = self.lanes.park(lane, rows, now.saturating_add(millis(delay)), now, reason);
         self.settler.expect(lane.clone(), back.iter().filter(|row| row.unknown_since.is_some()).count());
         self.give_back(back);
@@ -233,7 +233,7 @@ impl Machine {
 
     fn on_whereabouts(&mut self, flight: Flight, answers: Vec<Whereabouts>, at: &mut Moment<'_>) {
         let Flight { lane, rows, over, sent_at, .. } = flight;
-        let (mut missing, mut stored) = (Vec::new(), 0);
+        let (mut missing, mut stored) = (Rows::new(), 0);
         let mut rows = rows.into_iter().zip(answers);
         for (mut row, answer) in rows.by_ref() {
             match answer {
@@ -252,13 +252,13 @@ impl Machine {
                     missing.push(row);
                 }
                 Whereabouts::Differs { stream_seq, detail } if missing.is_empty() => {
-                    let rest: Vec<Row> = rows.map(|(row, _)| row).collect();
+                    let rest: Rows = rows.map(|(row, _)| row).collect();
                     // before anything that could end the lane
                     if !rest.is_empty() {
                         self.lanes.put_back(&lane, rest);
                     }
                     self.found_stored(&lane, stored);
-                    let rows = vec![row];
+                    let rows = Rows::from([row]);
                     let single = Flight { lane, rows, sent_at: at.now, over, trip: Trip::Unbatched };
                     return self.on_trouble(single, &Outcome::Collision { stream_seq, detail }, at);
                 }

@@ -18,8 +18,11 @@ use crate::relay::lanes::Ticket;
 pub struct Shipment {
     pub ticket: Ticket,
     /// Never empty; more than one only where [`Topology::atomic`] says so, at most [`Topology::max_batch`].
-    pub messages: Vec<WireMessage>,
+    pub messages: Messages,
 }
+
+/// Nearly always one, which needs no allocation.
+pub type Messages = smallvec::SmallVec<[WireMessage; 1]>;
 
 /// The fate of a shipment.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use outboxd_core::event::{AggregateKey, Millis, PendingEvent, Seq, Suspect};
-use outboxd_core::relay::lanes::{Admission, Asked, Doubt, FlightRule, Lanes, Row, Trip};
+use outboxd_core::relay::lanes::{Admission, Asked, Doubt, FlightRule, Lanes, Row, Rows, Trip};
 use proptest::prelude::*;
 
 /// The database and the stream, as simple as can be.
@@ -261,7 +261,7 @@ impl World {
             missing
                 .iter_mut()
                 .for_each(|row| (row.doubt, row.unknown_since) = (Doubt::DispelledOver(flight.over), None));
-            return self.lanes.put_back(&lane, missing);
+            return self.lanes.put_back(&lane, missing.into());
         }
         let single = flight.rows.len() == 1;
         let known = flight.rows.iter().any(|row| self.stored.contains_key(&row.event.seq));
@@ -304,7 +304,7 @@ impl World {
         }
     }
 
-    fn unbundle(&mut self, lane: &AggregateKey, rows: Vec<Row>) {
+    fn unbundle(&mut self, lane: &AggregateKey, rows: Rows) {
         self.lanes.one_by_one(lane, rows.last().unwrap().event.seq);
         self.lanes.put_back(lane, rows);
     }

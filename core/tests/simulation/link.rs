@@ -204,6 +204,7 @@ impl World {
         let Plan { ack_wait, service_time, .. } = self.plan;
         let lives = self.lives_of(daemon);
         for Shipment { ticket, messages } in shipments {
+            let messages = messages.into_vec();
             if messages.iter().any(|message| self.kills(&message.msg_id)) {
                 return self.crash(daemon);
             }

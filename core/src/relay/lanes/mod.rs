@@ -48,11 +48,14 @@ pub enum Doubt {
     DispelledOver(u64),
 }
 
+/// Those of a flight: nearly always one, which needs no allocation.
+pub type Rows = smallvec::SmallVec<[Row; 1]>;
+
 /// Rows of one aggregate on their way to the broker, or being looked for in the stream.
 #[derive(Debug)]
 pub struct Flight {
     pub lane: AggregateKey,
-    pub rows: Vec<Row>,
+    pub rows: Rows,
     pub sent_at: Millis,
     /// The connection that it goes over.
     pub over: u64,

@@ -2,8 +2,8 @@
 //! becomes of them. `flights.rs` may put flights of several aggregates into one batch, where their [`Trip`] is `Batchable`.
 
 use crate::relay::lanes::{
-    AggregateKey, Block, CRASHES_BEFORE_ALONE, Doubt, Flight, FlightRule, Lane, Lanes, Millis, Row, Seq, Ticket, Trip,
-    pop_due,
+    AggregateKey, Block, CRASHES_BEFORE_ALONE, Doubt, Flight, FlightRule, Lane, Lanes, Millis, Row, Rows, Seq, Ticket,
+    Trip, pop_due,
 };
 
 impl Lane {
@@ -71,7 +71,7 @@ impl Lanes {
             Trip::Unbatched | Trip::Alone => (1, rule.max_bytes),
         };
         let looking = trip == Trip::Look;
-        let (mut rows, mut bytes) = (Vec::with_capacity(1), 0);
+        let (mut rows, mut bytes) = (Rows::new(), 0);
         while let Some(row) = lane.ready.front() {
             bytes += row.event.weight();
             let has_room = rows.len() < most && bytes <= max_bytes;
@@ -112,11 +112,11 @@ impl Lanes {
     /// Shortens a flight to its first `keep` rows (at least one); the others go back to their lane.
     pub fn shorten(&mut self, ticket: Ticket, keep: usize) {
         let Some(flight) = self.flights.get_mut(&ticket) else { return };
-        let back = flight.rows.split_off(keep.max(1).min(flight.rows.len()));
+        let back = flight.rows.drain(keep.max(1).min(flight.rows.len())..);
         self.in_flight -= back.len();
         self.ready_rows += back.len();
         if let Some(lane) = self.lanes.get_mut(&flight.lane) {
-            for row in back.into_iter().rev() {
+            for row in back.rev() {
                 lane.ready.push_front(row);
             }
         }
@@ -155,7 +155,7 @@ impl Lanes {
     }
 
     /// Rows are to be sent again, in this order, before everything else of their lane.
-    pub fn put_back(&mut self, key: &AggregateKey, rows: Vec<Row>) {
+    pub fn put_back(&mut self, key: &AggregateKey, rows: Rows) {
         if let Some(lane) = self.lanes.get_mut(key) {
             for row in rows.into_iter().rev() {
                 self.ready_rows += 1;
@@ -208,9 +208,9 @@ impl Lanes {
     /// The subject of these rows is refused or not answered: the lane waits until `due`, not counted. What comes back is to
     /// be released: the rows themselves and whatever else of the lane was leased. Those of unknown fate are a settlement of
     /// the lane, because nobody may read them again before the database knows that they are in doubt.
-    pub fn park(&mut self, key: &AggregateKey, rows: Vec<Row>, due: Millis, now: Millis, reason: &str) -> Vec<Row> {
+    pub fn park(&mut self, key: &AggregateKey, rows: Rows, due: Millis, now: Millis, reason: &str) -> Vec<Row> {
         let numbers: Vec<Seq> = rows.iter().map(|row| row.event.seq).collect();
-        let mut back = rows;
+        let mut back = rows.into_vec();
         back.extend(self.empty(key, &numbers));
         let doubts = back.iter().filter(|row| row.unknown_since.is_some()).count();
         if let Some(lane) = self.lanes.get_mut(key) {
