@@ -487,13 +487,81 @@ mod tests {
     use crate::database::pool::StoreOptions;
     use outboxd_core::schema;
 
-    #[tokio::test]
-    async fn what_waits_for_company_is_committed_when_the_writer_ends() {
+    async fn store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
+        (dir, Store::open(&StoreOptions::new(path)).await.unwrap())
+    }
+
+    /// Fills the log, and sends the size of the database at the instant of its answer.
+    struct Filling(Store, oneshot::Sender<u64>);
+
+    const FILLED: u64 = 4_096 * wal::PAGES_ALONE as u64;
+
+    fn size(store: &Store) -> u64 {
+        store.path().metadata().unwrap().len()
+    }
+
+    impl Job for Filling {
+        fn run(&mut self, tx: &Transaction<'_>) -> Result<()> {
+            Ok(tx.execute_batch(&format!("CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob({FILLED}))"))?)
+        }
+
+        fn is_abandoned(&self) -> bool {
+            false
+        }
+
+        fn finish(self: Box<Self>, _: &Result<()>) {
+            self.1.send(size(&self.0)).unwrap();
+        }
+    }
+
+    /// Runs a [`Filling`]; what its transaction did, and the size that it sent.
+    async fn fill(store: &Store, kind: Kind) -> (Done, u64) {
+        let ((reply, size), theirs) = (oneshot::channel(), store.clone());
+        let batch = Mutex::new(vec![Entry { kind, job: Box::new(Filling(store.clone(), reply)), is_alone: false }]);
+        let heart = Board::default().loops().register("writer", limits::STALL);
+        let done = store.with_writer(move |conn| transaction(conn, &theirs, &batch, Due::Later, &heart)).await;
+        (done.unwrap(), size.await.unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_job_is_answered_before_the_log_is_written_back() {
+        let (_dir, store) = store().await;
+        let (done, size_at_answer) = fill(&store, Kind::Lease).await;
+        assert!(size_at_answer < FILLED && size(&store) > FILLED);
+        assert_eq!(done.cost, done.hold, "nobody else writes");
+    }
+
+    #[tokio::test]
+    async fn only_a_relay_that_outruns_others_gives_way_for_writing_back() {
+        for (kind, outruns, gives_way) in
+            [(Kind::Lease, true, true), (Kind::Lease, false, false), (Kind::Apply, true, false)]
+        {
+            let (_dir, store) = store().await;
+            store.writes().note_progress(100, 0);
+            store.writes().note_progress(0, if outruns { 0 } else { 100 });
+            let others_write = async {
+                loop {
+                    store.writes().note_others();
+                    tokio::time::sleep(Writes::LATELY / 100).await;
+                }
+            };
+            let done = tokio::select! {
+                biased;
+                () = others_write => unreachable!(),
+                (done, _) = fill(&store, kind) => done,
+            };
+            assert_eq!(done.cost > done.hold, gives_way, "{kind:?}, outruns: {outruns}");
+        }
+    }
+
+    #[tokio::test]
+    async fn what_waits_for_company_is_committed_when_the_writer_ends() {
+        let (_dir, store) = store().await;
         let args = WriterArgs {
-            store: Store::open(&StoreOptions::new(path)).await.unwrap(),
+            store,
             board: Board::default(),
             metrics: Metrics::new(),
             clock: Arc::new(SystemClock),
