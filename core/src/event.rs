@@ -103,7 +103,7 @@ pub struct PendingEvent {
     /// How often it was in flight when a daemon ended without settling it; 0 for nearly all.
     pub crashes: u32,
     /// Where it may stand in the stream already, `None` for nearly all: it must be looked for before it is sent.
-    pub suspect: Option<Suspect>,
+    pub suspect: Option<Box<Suspect>>,
     /// Number of the replay that sends it again under a new message id; 0 for nearly all: the id of its first time.
     pub replay: u64,
 }

@@ -56,7 +56,7 @@ pub mod event;
 #[doc(hidden)]
 pub mod example;
 #[doc(hidden)]
-pub mod header_lines;
+pub mod head;
 #[doc(hidden)]
 pub mod headers;
 #[cfg(feature = "rusqlite")]

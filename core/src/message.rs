@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 
 use crate::envelope::NewEvent;
 use crate::event::PendingEvent;
-use crate::header_lines::{HeaderLines, IllegalLine, has_control};
+use crate::head::{Head, IllegalLine, has_control};
 use crate::headers::{self, HeadersError};
 use crate::subject::{Fields, SubjectTooLong, Template, escape};
 use crate::time::to_rfc3339;
@@ -32,11 +32,8 @@ pub enum Format {
 /// One message, ready for the wire: legal subject, legal headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WireMessage {
-    pub subject: String,
-    /// `Nats-Msg-Id`: `{source}:{event_id}`, for a replay under a new id with `:r{n}` behind. Not repeated in `headers`.
-    pub msg_id: String,
-    /// In the order in which they are written; names are unique.
-    pub headers: HeaderLines,
+    /// The names of its headers are unique; its id is [`msg_id_of`].
+    pub head: Head,
     pub payload: Bytes,
     /// The event's own `payload_json`: what [`carries`] finds in the body, whatever its format.
     pub event: Bytes,
@@ -45,7 +42,7 @@ pub struct WireMessage {
 impl WireMessage {
     /// Bytes of subject, headers and payload.
     pub fn weight(&self) -> usize {
-        self.subject.len() + self.msg_id.len() + self.headers.as_str().len() + self.payload.len()
+        self.head.weight() + self.payload.len()
     }
 }
 
@@ -98,25 +95,25 @@ pub fn message(
 
     let own =
         event.event_id.len() + source.len() + event.event_type.len() + 2 * (event.key.kind.len() + event.key.id.len());
-    let mut headers = HeaderLines::with_capacity(FIXED + own + event.headers_json.as_ref().map_or(0, String::len));
-    headers.push_plain("ce-specversion", SPEC_VERSION);
-    headers.push_encoded("ce-id", &event.event_id);
-    headers.push_encoded("ce-source", source);
-    headers.push_encoded("ce-type", &event.event_type);
-    headers.push_encoded("ce-subject", &event.key.id);
+    let mut head = Head::new(&subject, &msg_id, FIXED + own + event.headers_json.as_ref().map_or(0, String::len));
+    head.push_plain("ce-specversion", SPEC_VERSION);
+    head.push_encoded("ce-id", &event.event_id);
+    head.push_encoded("ce-source", source);
+    head.push_encoded("ce-type", &event.event_type);
+    head.push_encoded("ce-subject", &event.key.id);
     if let Some(time) = time {
-        headers.push_plain("ce-time", &time);
+        head.push_plain("ce-time", &time);
     }
-    headers.push(CONTENT_TYPE, &content_type)?;
-    headers.push_encoded("Outboxd-Aggregate-Type", &event.key.kind);
-    headers.push_encoded("Outboxd-Aggregate-Id", &event.key.id);
-    headers.push_number("Outboxd-Aggregate-Version", event.aggregate_version);
-    headers.push_number("Outboxd-Schema-Version", event.schema_version);
-    headers.push_number("Outboxd-Seq", event.seq);
+    head.push(CONTENT_TYPE, &content_type)?;
+    head.push_encoded("Outboxd-Aggregate-Type", &event.key.kind);
+    head.push_encoded("Outboxd-Aggregate-Id", &event.key.id);
+    head.push_number("Outboxd-Aggregate-Version", event.aggregate_version);
+    head.push_number("Outboxd-Schema-Version", event.schema_version);
+    head.push_number("Outboxd-Seq", event.seq);
     for (name, value) in &extra {
-        headers.push(name, value)?;
+        head.push(name, value)?;
     }
-    Ok(WireMessage { subject, msg_id, headers, payload, event: event.payload.clone() })
+    Ok(WireMessage { head, payload, event: event.payload.clone() })
 }
 
 /// Bytes that the message of a new event has at most, its headers included, in either format.

@@ -38,7 +38,7 @@ fn envelope(event: &PendingEvent) -> Result<WireMessage, Illegal> {
 }
 
 fn header<'a>(message: &'a WireMessage, name: &str) -> Option<&'a str> {
-    message.headers.iter().find(|(known, _)| *known == name).map(|(_, value)| value)
+    message.head.headers().find(|(known, _)| *known == name).map(|(_, value)| value)
 }
 
 #[test]
@@ -65,8 +65,8 @@ fn no_message_is_larger_than_was_said_before_the_event_was_taken() {
     let template = Template::parse("events.all").unwrap();
     for format in [Format::Envelope, Format::CloudEvents] {
         let message = message(&event, "plant-a", &template, format).unwrap();
-        let headers: usize = message.headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
-        let size = message.payload.len() + headers + message.msg_id.len();
+        let headers: usize = message.head.headers().map(|(name, value)| name.len() + value.len() + 4).sum();
+        let size = message.payload.len() + headers + message.head.msg_id().len();
         assert!(size + 200 < most_bytes(&new, event.headers_json.as_deref()), "{format:?}: {size}");
     }
 }
@@ -74,10 +74,10 @@ fn no_message_is_larger_than_was_said_before_the_event_was_taken() {
 #[test]
 fn an_envelope_has_exactly_the_headers_of_the_contract() {
     let message = envelope(&event()).unwrap();
-    assert_eq!(message.subject, "events.asset.asset-042.updated");
-    assert_eq!(message.msg_id, "edge-7:evt-1");
+    assert_eq!(message.head.subject(), "events.asset.asset-042.updated");
+    assert_eq!(message.head.msg_id(), "edge-7:evt-1");
     assert_eq!(message.payload, event().payload);
-    let headers: Vec<(&str, &str)> = message.headers.iter().collect();
+    let headers: Vec<(&str, &str)> = message.head.headers().collect();
     let wanted = [
         ("ce-specversion", "1.0"),
         ("ce-id", "evt-1"),
@@ -120,7 +120,7 @@ fn extra_headers_follow_unmodified() {
     event.headers_json = Some(r#"{"traceparent":"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}"#.into());
     let message = envelope(&event).unwrap();
     assert_eq!(
-        message.headers.iter().last(),
+        message.head.headers().last(),
         Some(("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"))
     );
 }
@@ -195,8 +195,11 @@ fn a_replay_has_an_id_of_its_own_and_stays_the_same_event() {
         super::message(&event(), "plant", &template(), Format::Envelope).unwrap(),
         super::message(&row, "plant", &template(), Format::Envelope).unwrap(),
     );
-    assert_eq!(again.msg_id, format!("{}:r3", first.msg_id));
-    assert_eq!((&again.headers, &again.subject, &again.payload), (&first.headers, &first.subject, &first.payload));
+    assert_eq!(again.head.msg_id(), format!("{}:r3", first.head.msg_id()));
+    assert_eq!(
+        (again.head.lines(), again.head.subject(), &again.payload),
+        (first.head.lines(), first.head.subject(), &first.payload)
+    );
 }
 
 #[test]
@@ -242,7 +245,7 @@ proptest! {
         };
         for format in [Format::Envelope, Format::CloudEvents] {
             if let Ok(message) = super::message(&row, "source", &template(), format) {
-                let lines = message.headers.iter().chain([("Nats-Msg-Id", message.msg_id.as_str())]);
+                let lines = message.head.headers().chain([("Nats-Msg-Id", message.head.msg_id())]);
                 for (name, value) in lines {
                     prop_assert!(name.bytes().all(|b| b.is_ascii_graphic() && b != b':'));
                     prop_assert!(!value.chars().any(char::is_control));
@@ -269,7 +272,7 @@ proptest! {
         for format in [Format::Envelope, Format::CloudEvents] {
             let Ok(message) = super::message(&row, source.trim(), &template(), format) else { continue };
             let mut inbound = Inbound { payload: message.payload.clone(), ..Inbound::default() };
-            for (name, value) in message.headers.iter() {
+            for (name, value) in message.head.headers() {
                 inbound.headers.push(name, value);
             }
             let got = identify(&inbound).unwrap_or_else(|cause| panic!("{cause:?} for {message:?}"));

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::event::PendingEvent;
-use crate::header_lines::all_bytes;
+use crate::head::all_bytes;
 use crate::limits;
 
 /// What the placeholders of a template are filled with.

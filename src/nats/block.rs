@@ -4,14 +4,16 @@
 //! that map costs more than everything else between the row and the socket (docs/adr/0005). A block puts all lines
 //! into the value of its first header instead: the client writes `name: value\r\n`, so the bytes on the wire are the
 //! same, in the order in which they were given. The client's own check for line breaks is not asked, because every line
-//! was checked when it was made ([`HeaderLines`](outboxd_core::header_lines::HeaderLines)); where a client takes no
+//! was checked when it was made ([`Head`](outboxd_core::head::Head)); where a client takes no
 //! such value, the block goes through its map line by line.
+
+use std::sync::LazyLock;
 
 use async_nats::header::HeaderMap;
 use async_nats::{HeaderName, HeaderValue};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
-use serde::de::value::{Error, StrDeserializer};
+use serde::de::value::Error;
 
 /// Names the atomic batch that a message belongs to.
 pub(super) const BATCH_ID: &str = "Nats-Batch-Id";
@@ -58,14 +60,17 @@ impl Block {
     }
 
     /// What the client writes out.
-    pub(super) fn into_map(mut self) -> HeaderMap {
+    pub(super) fn into_map(mut self) -> Result<HeaderMap, String> {
         // the client writes the last line's end
         self.text.truncate(self.text.len() - END.len());
-        let whole: StrDeserializer<'_, Error> = self.text.as_str().into_deserializer();
-        let Ok(value) = HeaderValue::deserialize(whole) else { return self.line_by_line() };
+        // asked once, so that the text can be given away and need not be copied
+        static TAKES_BLOCKS: LazyLock<bool> = LazyLock::new(|| value(format!("a{END}b: c")).is_ok());
+        if !*TAKES_BLOCKS {
+            return Ok(self.line_by_line());
+        }
         let mut map = HeaderMap::new();
-        map.insert(self.first, value);
-        map
+        map.insert(self.first, value(self.text).map_err(|error| error.to_string())?);
+        Ok(map)
     }
 
     fn line_by_line(self) -> HeaderMap {
@@ -77,6 +82,10 @@ impl Block {
         }
         map
     }
+}
+
+fn value(text: String) -> Result<HeaderValue, Error> {
+    HeaderValue::deserialize(text.into_deserializer())
 }
 
 #[cfg(test)]
@@ -94,7 +103,7 @@ mod tests {
 
     #[test]
     fn the_client_takes_a_block_whole() {
-        let map = block().into_map();
+        let map = block().into_map().unwrap();
         let value = "a:1\r\nNats-Batch-Sequence: 7\r\nce-id: 1\r\ntraceparent: 00: x";
         assert_eq!(map.len(), 1, "else every message costs what it did before");
         assert_eq!(map.get(NATS_MESSAGE_ID).map(HeaderValue::as_str), Some(value));

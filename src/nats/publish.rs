@@ -11,21 +11,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use async_nats::Client;
 use async_nats::client::PublishErrorKind;
 use async_nats::header::{HeaderMap, NATS_EXPECTED_STREAM, NATS_MESSAGE_ID};
 use async_nats::message::OutboundMessage;
-use async_nats::{Client, Subject};
 use bytes::Bytes;
-use foldhash::HashMap;
 use futures_util::Sink;
 use tokio::time::Instant;
 
 use crate::nats::block::{BATCH_COMMIT, BATCH_ID, BATCH_SEQUENCE, Block};
 use crate::ports::{Message, Report, ReportSink, Shipment};
-use outboxd_core::header_lines::{HeaderLines, all_bytes};
+use outboxd_core::head::{Head, all_bytes};
 use outboxd_core::relay::codes;
 use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
 use outboxd_core::relay::stream::Messages;
+use outboxd_core::relay::under_way::UnderWay;
 
 /// Atomic batches in flight. The server takes 50 a stream, and other daemons may share it.
 const RUNS: usize = 24;
@@ -52,8 +52,7 @@ impl Drop for Consignment {
 /// What a duplicate is compared with.
 #[derive(Clone, Debug)]
 pub(super) struct Kept {
-    pub(super) subject: Subject,
-    pub(super) msg_id: String,
+    pub(super) head: Head,
     pub(super) event: Bytes,
     /// Bytes of its body.
     pub(super) size: usize,
@@ -86,6 +85,8 @@ impl Parcel {
 pub(super) struct Flight {
     sink: ReportSink,
     ticket: u64,
+    /// The order of sending is the order of expiry.
+    expires: Instant,
     /// The last message of a run.
     pub(super) kept: Kept,
     /// Messages: 1, or the length of the run.
@@ -104,18 +105,15 @@ pub(super) struct Dispatch {
     /// The line that names the stream, with its end.
     stream_line: String,
     ack_wait: Duration,
-    next_id: u64,
     /// Messages ever sent, and of these the ones that were reported.
     sent: u64,
     settled: u64,
     singles: VecDeque<Parcel>,
     runs: VecDeque<Parcel>,
-    flights: HashMap<u64, Flight>,
+    flights: UnderWay<Flight>,
     runs_flying: usize,
     /// Refused by the client for their size, which may know an old limit: see [`Dispatch::settle_oversized`].
     oversized: Vec<(ReportSink, Landed)>,
-    /// In the order of sending, which is the order of expiry; entries of answered flights are skipped.
-    deadlines: VecDeque<(Instant, u64)>,
     /// The latest flight that was stored just now.
     stored: u64,
     /// The reports of this turn.
@@ -149,15 +147,13 @@ impl Dispatch {
             stream: stream.into(),
             stream_line: format!("{NATS_EXPECTED_STREAM}: {stream}\r\n"),
             ack_wait,
-            next_id: 0,
             sent: 0,
             settled: 0,
             singles: VecDeque::new(),
             runs: VecDeque::new(),
-            flights: HashMap::default(),
+            flights: UnderWay::default(),
             runs_flying: 0,
             oversized: Vec::new(),
-            deadlines: VecDeque::new(),
             stored: 0,
             home: Vec::new(),
         }
@@ -199,8 +195,8 @@ impl Dispatch {
             let run_goes_on = self.runs.front().is_some_and(|parcel| parcel.messages.len() < parcel.count);
             let run_may_start = self.runs_flying < RUNS && !self.runs.is_empty();
             // a run that has begun goes on; new ones take turns with single messages
-            let from_runs =
-                run_goes_on || (run_may_start && (self.singles.is_empty() || self.next_id.is_multiple_of(2)));
+            let from_runs = run_goes_on
+                || (run_may_start && (self.singles.is_empty() || self.flights.next_number().is_multiple_of(2)));
             let queue = if from_runs { &mut self.runs } else { &mut self.singles };
             let Some(mut parcel) = queue.pop_front() else { return Pumped::Idle };
             let Poll::Ready(ready) = Pin::new(&mut *client).poll_ready(cx) else {
@@ -223,21 +219,21 @@ impl Dispatch {
 
     /// Sends the next message of a parcel; with the last one it becomes a flight.
     fn send_next(&mut self, parcel: &mut Parcel, client: &mut Client, now: Instant) -> Handed {
-        let Some(message) = parcel.messages.next() else { return Handed::Done };
+        let Some(Message { head, payload, event }) = parcel.messages.next() else { return Handed::Done };
         let last = parcel.messages.len() == 0;
-        let id = self.next_id;
-        let headers = match self.headers(&message.msg_id, &message.headers, parcel) {
+        let id = self.flights.next_number();
+        let headers = match self.headers(&head, parcel) {
             Ok(headers) => headers,
             Err(detail) => return Handed::Refused(parcel.fault(detail)),
         };
-        let Message { subject, msg_id, headers: _, payload, event } = message;
-        let kept = Kept { subject: subject.into(), msg_id, event, size: payload.len() };
-        if kept.subject.is_empty() || !all_bytes(&kept.subject, |b| b != b' ' && !b.is_ascii_control()) {
-            let detail = format!("illegal subject {:?}", kept.subject.as_str());
+        let kept = Kept { head, event, size: payload.len() };
+        let subject = kept.head.subject();
+        if subject.is_empty() || !all_bytes(subject, |b| b != b' ' && !b.is_ascii_control()) {
+            let detail = format!("illegal subject {subject:?}");
             return Handed::Refused(parcel.fault(detail));
         }
         let outbound = OutboundMessage {
-            subject: kept.subject.clone(),
+            subject: subject.into(),
             reply: last.then(|| [self.inbox.as_str(), itoa::Buffer::new().format(id)].concat().into()),
             payload,
             headers: Some(headers),
@@ -257,13 +253,11 @@ impl Dispatch {
             };
         }
         if last {
-            self.next_id += 1;
             let count = parcel.count;
             self.runs_flying += usize::from(count > 1);
             self.sent += count as u64;
-            self.deadlines.push_back((now + self.ack_wait, id));
-            let (sink, ticket) = (parcel.sink.clone(), parcel.ticket);
-            self.flights.insert(id, Flight { sink, ticket, kept, count, note: None, doubtful: 0 });
+            let (sink, ticket, expires) = (parcel.sink.clone(), parcel.ticket, now + self.ack_wait);
+            self.flights.add(Flight { sink, ticket, expires, kept, count, note: None, doubtful: 0 });
         }
         Handed::Done
     }
@@ -282,8 +276,8 @@ impl Dispatch {
 
     /// The whole header block of the message that was taken from a parcel last: its id, the stream that must take it, its
     /// place in a run, its own lines.
-    fn headers(&self, msg_id: &str, own: &HeaderLines, parcel: &Parcel) -> Result<HeaderMap, String> {
-        let mut block = Block::new(NATS_MESSAGE_ID, msg_id, self.stream_line.len() + own.as_str().len())?;
+    fn headers(&self, head: &Head, parcel: &Parcel) -> Result<HeaderMap, String> {
+        let mut block = Block::new(NATS_MESSAGE_ID, head.msg_id(), self.stream_line.len() + head.lines().len())?;
         block.lines(&self.stream_line);
         if let Some(batch_id) = &parcel.batch_id {
             let left = parcel.messages.len();
@@ -293,8 +287,8 @@ impl Dispatch {
                 block.line(BATCH_COMMIT, "1");
             }
         }
-        block.lines(own.as_str());
-        Ok(block.into_map())
+        block.lines(head.lines());
+        block.into_map()
     }
 
     /// The id of the flight that a reply belongs to.
@@ -303,12 +297,12 @@ impl Dispatch {
     }
 
     pub(super) fn flight(&mut self, id: u64) -> Option<&mut Flight> {
-        self.flights.get_mut(&id)
+        self.flights.get_mut(id)
     }
 
     /// Ends a flight with its outcome; nothing happens where it has ended before.
     pub(super) fn land(&mut self, id: u64, outcome: Outcome) {
-        if let Some(flight) = self.flights.remove(&id) {
+        if let Some(flight) = self.flights.remove(id) {
             // other answers overtake what the server has yet to store
             if let Outcome::Stored { duplicate: Duplicate::No, .. } = outcome {
                 self.stored = self.stored.max(id);
@@ -321,8 +315,8 @@ impl Dispatch {
 
     /// Ends every flight to this subject, to which we may not publish any more.
     pub(super) fn land_forbidden(&mut self, subject: &str) {
-        let there = self.flights.iter().filter(|(_, flight)| flight.kept.subject.as_str() == subject);
-        let there: Vec<(u64, usize)> = there.map(|(id, flight)| (*id, flight.count)).collect();
+        let there = self.flights.iter().filter(|(_, flight)| flight.kept.head.subject() == subject);
+        let there: Vec<(u64, usize)> = there.map(|(id, flight)| (id, flight.count)).collect();
         let alone = there.len() == 1;
         for (id, count) in there {
             let is_run = count > 1;
@@ -349,7 +343,7 @@ impl Dispatch {
 
     fn silence(&self, id: u64) -> String {
         let wait = humantime::format_duration(self.ack_wait);
-        match self.flights.get(&id).and_then(|f| f.note.as_deref()) {
+        match self.flights.get(id).and_then(|f| f.note.as_deref()) {
             Some(note) => format!("no ack within {wait}: {note}"),
             None => format!("no ack within {wait}"),
         }
@@ -357,14 +351,13 @@ impl Dispatch {
 
     /// The first flight without an answer, and when that counts as missed. Messages are stored in the order of sending: where no
     /// later one is, this one may still be in the queue of a slow line or disk, as long as others are stored.
-    fn first_expiry(&mut self, heard: Instant) -> Option<(Instant, u64)> {
-        while self.deadlines.pop_front_if(|(_, id)| !self.flights.contains_key(id)).is_some() {}
-        let (at, id) = *self.deadlines.front()?;
+    fn first_expiry(&self, heard: Instant) -> Option<(Instant, u64)> {
+        let (id, &Flight { expires: at, .. }) = self.flights.iter().next()?;
         Some((if id < self.stored { at } else { at.max(heard + self.ack_wait) }, id))
     }
 
     /// When [`Dispatch::expire`] has something to do.
-    pub(super) fn next_expiry(&mut self, heard: Instant) -> Option<Instant> {
+    pub(super) fn next_expiry(&self, heard: Instant) -> Option<Instant> {
         let first = self.first_expiry(heard).map(|(at, _)| at);
         let queues = [&self.singles, &self.runs].into_iter().filter_map(|q| q.front()).map(|p| p.expires);
         queues.chain(first).min()
@@ -381,12 +374,11 @@ impl Dispatch {
     /// The connection is gone: what was sent may be stored or not.
     pub(super) fn abandon(&mut self, why: &str) {
         self.give_back_unsent();
-        for (_, flight) in std::mem::take(&mut self.flights) {
+        for flight in self.flights.drain() {
             let outcome = Outcome::Unknown { detail: format!("the connection was lost before the ack: {why}") };
             push(&mut self.home, &flight.sink, (flight.ticket, outcome));
         }
         self.runs_flying = 0;
-        self.deadlines.clear();
         self.flush();
     }
 
@@ -435,22 +427,21 @@ mod tests {
     const WAIT: Duration = Duration::from_secs(5);
 
     /// Flights to these subjects, and what is reported of them.
-    fn flying(subjects: &[&'static str]) -> (Dispatch, mpsc::UnboundedReceiver<Vec<Report>>) {
+    fn flying(subjects: &[&str], sent: Instant) -> (Dispatch, mpsc::UnboundedReceiver<Vec<Report>>) {
         let (told, reports) = mpsc::unbounded_channel();
         let sink: ReportSink = Arc::new(move |group| drop(told.send(group)));
         let mut dispatch = Dispatch::new("_INBOX.a.".into(), "EVENTS", WAIT);
-        for (id, subject) in (0..).zip(subjects) {
-            let kept = Kept { subject: (*subject).into(), msg_id: id.to_string(), event: Bytes::new(), size: 0 };
-            dispatch
-                .flights
-                .insert(id, Flight { sink: sink.clone(), ticket: id, kept, count: 1, note: None, doubtful: 0 });
+        for (ticket, subject) in (0..).zip(subjects) {
+            let kept = Kept { head: Head::new(subject, "a:1", 0), event: Bytes::new(), size: 0 };
+            let (sink, expires) = (sink.clone(), sent + WAIT);
+            dispatch.flights.add(Flight { sink, ticket, expires, kept, count: 1, note: None, doubtful: 0 });
         }
         (dispatch, reports)
     }
 
     /// The classes of the refusals of flights to these subjects once `s` is forbidden.
     fn forbid(subjects: &[&'static str]) -> Vec<(u64, Class)> {
-        let (mut dispatch, mut reports) = flying(subjects);
+        let (mut dispatch, mut reports) = flying(subjects, Instant::now());
         dispatch.land_forbidden("s");
         dispatch.flush();
         let reports = reports.try_recv().expect("reported");
@@ -472,15 +463,14 @@ mod tests {
     #[test]
     fn an_answer_is_missed_where_a_later_one_came_or_none_comes_any_more() {
         let (begun, second) = (Instant::now(), Duration::from_secs(1));
-        let (mut dispatch, _reports) = flying(&["a", "b", "c", "d"]);
-        dispatch.deadlines.extend((0..4).map(|id| (begun + WAIT, id)));
+        let (mut dispatch, _reports) = flying(&["a", "b", "c", "d"], begun);
         let stored = || Outcome::Stored { stream_seq: 1, duplicate: Duplicate::No };
         // a slow line: the others are still in its queue
-        dispatch.land(0, stored());
+        dispatch.land(1, stored());
         let (heard, late) = (begun + 4 * second, begun + 6 * second);
         assert_eq!((dispatch.expire(late, heard), dispatch.next_expiry(heard)), (0, Some(heard + WAIT)));
         // the answer to the second was lost
-        dispatch.land(2, stored());
+        dispatch.land(3, stored());
         assert_eq!((dispatch.next_expiry(late), dispatch.expire(late, late)), (Some(begun + WAIT), 1));
         assert_eq!(dispatch.expire(late + WAIT, late), 1, "nothing is heard any more");
         assert!(dispatch.is_empty());

@@ -37,7 +37,7 @@ const LOOK_UP: Duration = Duration::from_secs(20);
 pub(super) async fn compare(api: &Api, seq: u64, kept: &Kept) -> Result<Compared, ApiFault> {
     let read = api.message(json!({ "seq": seq })).await?;
     let found = read.as_ref().map(|read| (read.msg_id.as_deref(), &*read.payload));
-    Ok(Compared::of(found, &kept.msg_id, &kept.event))
+    Ok(Compared::of(found, kept.head.msg_id(), &kept.event))
 }
 
 /// Where a walk has found messages, by the index of the question.

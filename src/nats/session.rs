@@ -244,7 +244,7 @@ impl Session {
         End::Lost { reason }
     }
 
-    fn next_wake(&mut self) -> Instant {
+    fn next_wake(&self) -> Instant {
         let now = Instant::now();
         let due = [self.dispatch.next_expiry(self.trial.last_ack()), self.look_due(now), self.leave_by];
         due.into_iter().flatten().fold(now + CHECK, Instant::min)

@@ -85,10 +85,10 @@ impl World {
 
     fn store(&self, message: &Message) -> Outcome {
         let mut stream = self.stream.lock().unwrap();
-        if let Some(at) = stream.iter().position(|id| *id == message.msg_id) {
+        if let Some(at) = stream.iter().position(|id| *id == message.head.msg_id()) {
             return Outcome::Stored { stream_seq: at as u64 + 1, duplicate: Duplicate::Same };
         }
-        stream.push(message.msg_id.clone());
+        stream.push(message.head.msg_id().to_owned());
         Outcome::Stored { stream_seq: stream.len() as u64, duplicate: Duplicate::No }
     }
 }
@@ -163,7 +163,7 @@ impl Outlet for FakeOutlet {
         let mut reports = Vec::new();
         let answers = *self.world.answers.lock().unwrap();
         for shipment in shipments {
-            let stream = answers(&shipment.messages[0].msg_id).into();
+            let stream = answers(shipment.messages[0].head.msg_id()).into();
             self.world.shipped.fetch_add(shipment.messages.len(), Ordering::Relaxed);
             let judged = {
                 let mut judge = self.world.judge.lock().unwrap_or_else(std::sync::PoisonError::into_inner);

@@ -66,7 +66,7 @@ async fn a_publisher_for_two_takes_two_batches_and_no_lease_is_larger_than_one()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_event_holds_its_aggregate_until_it_is_retried() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.msg_id == "test:a1-2").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(Class::Row)).flatten());
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 3, 4);
     all_published(&rig, 9).await;
@@ -87,7 +87,7 @@ async fn a_failed_event_holds_its_aggregate_until_it_is_retried() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_discarded_event_sets_its_aggregate_free() {
     let world = World::new(up(1, true));
-    world.judge(|m| (m.msg_id == "test:a1-2").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(Class::Row)).flatten());
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 2, 6);
     all_published(&rig, 7).await;
@@ -100,7 +100,7 @@ async fn a_discarded_event_sets_its_aggregate_free() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn under_skip_a_failed_event_lets_the_others_pass() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.msg_id == "test:a1-2").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(Class::Row)).flatten());
     let rig = Rig::start(world, Wish { hold: false, ..Wish::default() }).await;
     insert_many(&rig, 2, 4);
     all_published(&rig, 7).await;
@@ -112,7 +112,7 @@ async fn a_counted_failure_is_retried_and_holds_its_successors() {
     let world = World::new(up(1, false));
     let mut refusals = 0;
     world.judge(move |m| {
-        if m.msg_id == "test:a0-2" && refusals < 3 {
+        if m.head.msg_id() == "test:a0-2" && refusals < 3 {
             refusals += 1;
             return refused(Class::Counted);
         }
@@ -128,7 +128,7 @@ async fn a_counted_failure_is_retried_and_holds_its_successors() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attempts_that_are_used_up_make_a_dead_letter_with_its_reason() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.msg_id == "test:a0-1").then(|| refused(Class::Counted)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a0-1").then(|| refused(Class::Counted)).flatten());
     let rig = Rig::start(world, Wish { max_attempts: 3, ..Wish::default() }).await;
     insert_many(&rig, 2, 1);
     rig.eventually("it has failed", |rig| {
@@ -141,7 +141,7 @@ async fn attempts_that_are_used_up_make_a_dead_letter_with_its_reason() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_subject_parks_its_aggregate_and_costs_nothing() {
     let world = World::new(up(1, false));
-    world.judge(|m| m.msg_id.starts_with("test:a0-").then(|| refused(Class::Subject)).flatten());
+    world.judge(|m| m.head.msg_id().starts_with("test:a0-").then(|| refused(Class::Subject)).flatten());
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 4, 10);
     all_published(&rig, 30).await;
@@ -180,8 +180,8 @@ async fn unknown_outcomes_are_sent_again_and_stored_once() {
         if doubts % 5 == 0 {
             // stored, but the ack is lost
             let mut stream = stored_but_unknown.stream.lock().unwrap();
-            if !stream.contains(&m.msg_id) {
-                stream.push(m.msg_id.clone());
+            if !stream.iter().any(|id| id == m.head.msg_id()) {
+                stream.push(m.head.msg_id().to_owned());
             }
             return Some(Outcome::Unknown { detail: "no ack".into() });
         }
@@ -202,7 +202,7 @@ async fn a_crashed_publisher_is_started_again_and_its_leases_are_rescued() {
     let world = World::new(up(1, false));
     let mut crashes = 0;
     world.judge(move |m| {
-        if m.msg_id == "test:a1-3" && crashes < 2 {
+        if m.head.msg_id() == "test:a1-3" && crashes < 2 {
             crashes += 1;
             panic!("a bug");
         }
@@ -233,7 +233,7 @@ async fn a_publisher_that_always_crashes_ends_the_root() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_gives_leases_back_and_keeps_the_doubt() {
     let world = World::new(up(1, false));
-    world.judge(|m| m.msg_id.ends_with("-1").then(|| Outcome::Unknown { detail: "no ack".into() }));
+    world.judge(|m| m.head.msg_id().ends_with("-1").then(|| Outcome::Unknown { detail: "no ack".into() }));
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 3, 4);
     rig.eventually("it was tried", |rig| rig.world.shipped.load(Ordering::Relaxed) > 0).await;
@@ -263,7 +263,7 @@ async fn a_second_relay_stands_by_and_takes_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_order_nothing_waits() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.msg_id == "test:a0-1").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a0-1").then(|| refused(Class::Row)).flatten());
     let rig = Rig::start(world, Wish { ordered: false, ..Wish::default() }).await;
     insert_many(&rig, 2, 5);
     all_published(&rig, 9).await;

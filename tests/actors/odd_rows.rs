@@ -33,7 +33,7 @@ async fn a_row_whose_settlement_a_trigger_refuses_stops_no_other_and_is_not_sent
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_event_whose_failure_a_trigger_refuses_holds_its_aggregate_all_the_same() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.msg_id == "test:a1-2").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(Class::Row)).flatten());
     let rig = Rig::start(world, Wish::default()).await;
     rig.sql(
         "CREATE TRIGGER theirs BEFORE UPDATE OF status ON outbox_events WHEN NEW.status = 'failed'

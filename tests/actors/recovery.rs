@@ -27,7 +27,7 @@ async fn a_relay_that_is_started_again_has_the_rules_and_the_pause_of_now() {
     let subjects: Arc<Mutex<Vec<String>>> = Arc::default();
     let seen = subjects.clone();
     world.judge(move |message| {
-        seen.lock().unwrap().push(message.subject.clone());
+        seen.lock().unwrap().push(message.head.subject().to_owned());
         None
     });
     let rig = Rig::start(world, Wish::default()).await;
@@ -243,7 +243,7 @@ async fn a_scheduled_event_goes_at_its_instant_without_anybody_asking() {
     let seen = gone.clone();
     world.judge(move |message| {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as i64;
-        seen.lock().unwrap().push((message.msg_id.clone(), now));
+        seen.lock().unwrap().push((message.head.msg_id().to_owned(), now));
         None
     });
     let rig = Rig::start(world, Wish::default()).await;
@@ -270,7 +270,9 @@ async fn a_scheduled_event_goes_at_its_instant_without_anybody_asking() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subjects_that_nobody_answers_take_no_room_from_the_others() {
     let world = World::new(up(1, false));
-    world.judge(|message| message.msg_id.starts_with("test:b").then(|| Outcome::Unknown { detail: "no ack".into() }));
+    world.judge(|message| {
+        message.head.msg_id().starts_with("test:b").then(|| Outcome::Unknown { detail: "no ack".into() })
+    });
     let rig = Rig::start(world, Wish::default()).await;
     let mut patient = rules(&Wish::default());
     let minute = Duration::from_secs(60);

@@ -28,7 +28,7 @@ async fn a_few_events_that_get_no_ack_never_keep_the_others_back() {
     for answer in [refused(Class::Subject), Some(Outcome::Unknown { detail: "no ack".into() })] {
         let world = World::new(up(1, false));
         let no_ack = answer.clone();
-        world.judge(move |m| m.msg_id.starts_with("test:b").then(|| no_ack.clone()).flatten());
+        world.judge(move |m| m.head.msg_id().starts_with("test:b").then(|| no_ack.clone()).flatten());
         let rig = Rig::start(world, Wish::default()).await;
         rig.insert(&[("b0", 1), ("b1", 1), ("b2", 1), ("b3", 1)]);
         // nothing was ever acked, and each of them was tried several times
@@ -63,8 +63,8 @@ async fn what_was_stored_before_its_subject_was_forbidden_is_not_sent_again() {
     let (stream, sent) = (world.clone(), Arc::new(Mutex::new(Vec::new())));
     let seen = sent.clone();
     world.judge(move |m| {
-        seen.lock().unwrap().push(m.msg_id.clone());
-        stream.stream.lock().unwrap().push(m.msg_id.clone());
+        seen.lock().unwrap().push(m.head.msg_id().to_owned());
+        stream.stream.lock().unwrap().push(m.head.msg_id().to_owned());
         refused(Class::Forbidden)
     });
     let rig = Rig::start(world, Wish::default()).await;
@@ -79,7 +79,7 @@ async fn an_event_that_crashes_whoever_sends_it_lets_all_others_out() {
     let crashes = Arc::new(AtomicUsize::new(0));
     let counted = crashes.clone();
     world.judge(move |m| {
-        if m.msg_id == "test:guilty-1" {
+        if m.head.msg_id() == "test:guilty-1" {
             counted.fetch_add(1, Ordering::Relaxed);
             panic!("a bug");
         }

@@ -41,7 +41,7 @@ pub(crate) const PURE: &[&str] = &[
     "core/src/backoff.rs",
     "core/src/envelope.rs",
     "core/src/event.rs",
-    "core/src/header_lines.rs",
+    "core/src/head.rs",
     "core/src/headers.rs",
     "core/src/inbox/application.rs",
     "core/src/inbox/deliveries.rs",

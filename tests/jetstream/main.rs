@@ -21,7 +21,7 @@ use outboxd::config::Config;
 use outboxd::daemon::SystemClock;
 use outboxd::nats::{JetStream, Settings};
 use outboxd::ports::{Broker, Link, Message, Outlet, Report, Shipment, Sought, Topology, Unreadable, Whereabouts};
-use outboxd_core::header_lines::HeaderLines;
+use outboxd_core::head::Head;
 use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
 use outboxd_core::subject::Template;
 use outboxd_lab::server::{NatsServer, Plan};
@@ -243,23 +243,17 @@ impl Site {
 
 /// A message of aggregate `aggregate` with id `s:{id}`.
 pub(crate) fn message(aggregate: &str, id: &str, payload: &str) -> Message {
-    let mut headers = HeaderLines::default();
-    headers.push("ce-id", id).expect("a legal id");
-    headers.push("Outboxd-Seq", "1").expect("a number");
+    let mut head = Head::new(&format!("events.asset.{aggregate}.updated"), &format!("s:{id}"), 0);
+    head.push("ce-id", id).expect("a legal id");
+    head.push("Outboxd-Seq", "1").expect("a number");
     let payload = Bytes::copy_from_slice(payload.as_bytes());
-    Message {
-        subject: format!("events.asset.{aggregate}.updated"),
-        msg_id: format!("s:{id}"),
-        headers,
-        event: payload.clone(),
-        payload,
-    }
+    Message { head, event: payload.clone(), payload }
 }
 
 pub(crate) fn sought(message: &Message, floor: u64) -> Sought {
     Sought {
-        subjects: vec![message.subject.clone()],
-        msg_id: message.msg_id.clone(),
+        subjects: vec![message.head.subject().to_owned()],
+        msg_id: message.head.msg_id().to_owned(),
         event: message.event.clone(),
         floor,
         stream_created: String::new(),

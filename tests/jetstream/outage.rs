@@ -277,7 +277,7 @@ fn a_condition_that_does_not_hold_is_no_fault_of_the_event() {
     let site = Site::new();
     let mut rig = Rig::up(site.settings());
     let mut conditional = message("a", "1", "{}");
-    conditional.headers.push("Nats-Expected-Last-Sequence", "99").expect("legal");
+    conditional.head.push("Nats-Expected-Last-Sequence", "99").expect("legal");
     let outcome = rig.send(1, conditional);
     assert_eq!((refusal(&outcome).0, refusal(&outcome).1), (Class::Subject, 10_071), "{outcome:?}");
     assert_eq!(rig.send(2, message("a", "1", "{}")), stored(1));

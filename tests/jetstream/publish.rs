@@ -6,6 +6,7 @@ use super::{Rig, Site, message, refusal, sought, stored};
 use async_nats::jetstream::consumer::pull;
 use futures_util::{FutureExt, StreamExt};
 use outboxd::ports::{Link, Shipment, Sought, Whereabouts};
+use outboxd_core::head::Head;
 use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
 
 #[test]
@@ -175,12 +176,12 @@ fn what_the_wire_cannot_carry_is_refused_and_harms_nobody() {
     let mut rig = Rig::up(site.settings());
     let with_id = |msg_id: &str| {
         let mut message = message("a", "1", "{}");
-        message.msg_id = msg_id.to_owned();
+        message.head = Head::new(message.head.subject(), msg_id, 0);
         message
     };
     let with_subject = |id: &str, subject: &str| {
         let mut message = message("a", id, "{}");
-        message.subject = subject.to_owned();
+        message.head = Head::new(subject, message.head.msg_id(), 0);
         message
     };
     let bad = [
@@ -283,7 +284,7 @@ fn garbled_headers_on_a_subject_cost_the_relay_neither_its_answer_nor_its_connec
     for (n, message) in (0..).zip(&messages) {
         assert!(matches!(rig.send(n, message.clone()), Outcome::Stored { .. }));
         if [0, 30].contains(&n) {
-            publish_garbled(&site.settings().nats.urls[0], &message.subject);
+            publish_garbled(&site.settings().nats.urls[0], message.head.subject());
         }
     }
     // the first lies among those that are read one by one, the second in a batch

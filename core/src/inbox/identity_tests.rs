@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::header_lines::HeaderLines;
+use crate::head::Head;
 
 const ENVELOPE: &str = r#"{"event_id":"e1","event_type":"asset.updated","schema_version":1,"aggregate_type":"asset","aggregate_id":"a 1","aggregate_version":3,"occurred_at":"2026-10-07T01:20:00Z","data":{"name":"Pumpe Ü"}}"#;
 
@@ -199,11 +199,11 @@ proptest! {
 
     #[test]
     fn what_the_relay_encodes_is_what_the_inbox_reads(id in "[^\\p{Cc}]{1,40}", source in "[^\\p{Cc}]{0,20}") {
-        let mut lines = HeaderLines::default();
+        let mut lines = Head::default();
         for (name, value) in [("ce-id", &*id), ("ce-source", &*source), ("ce-type", "t")] {
             lines.push_encoded(name, value);
         }
-        let m = message(&lines.iter().collect::<Vec<_>>(), b"{}");
+        let m = message(&lines.headers().collect::<Vec<_>>(), b"{}");
         let e = identify(&m).unwrap();
         prop_assert_eq!((&*e.event_id, &*e.source), (id.as_str(), source.as_str()));
     }

@@ -187,8 +187,6 @@ pub fn any_live(conn: &Connection, now: Millis, longest: Millis) -> Result<bool>
 
 /// Leases the rows of the request that are still pending.
 pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<Grant>> {
-    const PENDING: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
-        WHERE status = 'pending' AND seq BETWEEN ?1 AND ?2 ORDER BY seq";
     const LEASE: &str = "INSERT INTO outboxd_leases
         (epoch, publisher, leased_at, expires_at, stream_created, floor, seqs) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
     const STEP: &str = "lease a batch";
@@ -196,18 +194,7 @@ pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<Gran
     if !owns(tx, *epoch)? {
         return Ok(Fenced::Lost);
     }
-    let mut pending = tx.prepare_cached(PENDING).step(STEP)?;
-    let mut seqs = Vec::with_capacity(request.seqs.len());
-    for (first, last, wanted) in span::spans(&request.seqs, |seq| *seq) {
-        let mut wanted = wanted.iter().copied().peekable();
-        let mut rows = pending.query([first, last]).step(STEP)?;
-        while let Some(row) = rows.next().step(STEP)? {
-            let seq: Seq = row.get(0).step(STEP)?;
-            // what is no longer pending is passed
-            while wanted.next_if(|one| *one < seq).is_some() {}
-            seqs.extend(wanted.next_if_eq(&seq));
-        }
-    }
+    let seqs = still_pending(tx, &request.seqs).step(STEP)?;
     if seqs.is_empty() && request.to_come.is_empty() {
         return Ok(Fenced::Applied(Grant { token: 0, seqs }));
     }
@@ -221,7 +208,26 @@ pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<Gran
     Ok(Fenced::Applied(Grant { token, seqs }))
 }
 
-/// The same for several requests of one owner; nothing is leased where the relay is lost. `None`: an operator has paused
+/// Those of the ascending `seqs` whose rows are pending.
+fn still_pending(conn: &Connection, seqs: &[Seq]) -> rusqlite::Result<Vec<Seq>> {
+    // passes the entries of the index without reading them, and arrives at the last number only if none is missing
+    const SKIP: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
+        WHERE status = 'pending' AND seq >= ?1 ORDER BY seq LIMIT 1 OFFSET ?2 - ?1";
+    const LIST: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
+        WHERE status = 'pending' AND seq BETWEEN ?1 AND ?2 ORDER BY seq";
+    let mut pending = Vec::with_capacity(seqs.len());
+    for (first, last, wanted) in span::spans(seqs, |seq| *seq) {
+        if conn.find(SKIP, [first, last], |row| row.get(0))? == Some(last) {
+            pending.extend(wanted);
+        } else {
+            let listed: Vec<Seq> = conn.list(LIST, [first, last], |row| row.get(0))?;
+            pending.extend(listed.into_iter().filter(|seq| wanted.binary_search(seq).is_ok()));
+        }
+    }
+    Ok(pending)
+}
+
+/// [`lease`] for several requests of one owner; nothing is leased where the relay is lost. `None`: an operator has paused
 /// publishing, whichever daemon was told.
 pub fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenced<Option<Vec<Grant>>>> {
     if pause::stands(tx)? {
@@ -467,6 +473,25 @@ pub(crate) fn close_all(conn: &Connection) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn of_any_choice_of_rows_exactly_the_pending_ones_are_leased() {
+        let conn = Connection::open_in_memory().unwrap();
+        conn.execute_batch(
+            "CREATE TABLE outbox_events (seq INTEGER PRIMARY KEY, status);
+             CREATE INDEX idx_outbox_delivery ON outbox_events (seq) WHERE status = 'pending';
+             INSERT INTO outbox_events (seq) VALUES (0), (1), (2), (3), (4)",
+        )
+        .unwrap();
+        let rows = |bits: u8| Vec::from_iter((0..5).filter(|seq| bits >> seq & 1 == 1));
+        for pending in 0..32 {
+            conn.execute("UPDATE outbox_events SET status = iif(?1 >> seq & 1, 'pending', 'failed')", [pending])
+                .unwrap();
+            for wanted in 0..32 {
+                assert_eq!(still_pending(&conn, &rows(wanted)).unwrap(), rows(wanted & pending));
+            }
+        }
+    }
 
     #[test]
     fn ranges_are_short_and_reversible() {

@@ -77,22 +77,33 @@ pub struct Touched {
 }
 
 /// What [`found`] reads. Of a payload that no message can carry only the size is read: SQLite knows it without loading the
-/// value, which could be more than the machine has memory for. Suspect, failed and touched rows are rare: SQLite asks once for
-/// all rows whether there are any.
-fn columns() -> String {
+/// value, which could be more than the machine has memory for.
+fn columns(with_troubles: bool) -> String {
     format!(
         "e.seq, e.aggregate_type, e.aggregate_id, e.event_id, e.aggregate_version, e.event_type, e.schema_version,
     CASE WHEN octet_length(e.payload_json) > {} THEN octet_length(e.payload_json) ELSE e.payload_json END,
-    e.headers_json, e.available_at, e.created_at, e.attempt_count, e.failing_since,
+    e.headers_json, e.available_at, e.created_at, e.attempt_count, e.failing_since{}",
+        limits::PAYLOAD,
+        if with_troubles { TROUBLES } else { "" }
+    )
+}
+
+/// Whether a row is suspect, held or touched. For each of these SQLite asks once whether any row is.
+const TROUBLES: &str = ",
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_suspects) THEN e.seq IN (SELECT seq FROM outboxd_suspects) END,
     CASE WHEN EXISTS (SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed')
         THEN EXISTS (SELECT 1 FROM outbox_events f INDEXED BY outboxd_failed
             WHERE f.status = 'failed' AND f.holds = 1 AND f.aggregate_type = e.aggregate_type
               AND f.aggregate_id = e.aggregate_id AND f.seq < e.seq) END,
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_touched) THEN (SELECT max(t.id) FROM outboxd_touched t
-            WHERE t.aggregate_type = e.aggregate_type AND t.aggregate_id = e.aggregate_id) END",
-        limits::PAYLOAD
-    )
+            WHERE t.aggregate_type = e.aggregate_type AND t.aggregate_id = e.aggregate_id) END";
+
+/// False only where no row of this snapshot has [`TROUBLES`], as nearly always. They are 18 of SQLite's 42 steps for a row.
+fn may_have_troubles(conn: &Connection) -> rusqlite::Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outboxd_suspects UNION ALL SELECT 1 FROM outboxd_touched
+        UNION ALL SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'";
+    // outside of a transaction the next statement has another snapshot
+    Ok(conn.is_autocommit() || conn.exists(SQL, [])?)
 }
 
 /// Registers what the statements of this module call: the owner of an aggregate, and a text as a key holds it. For reader
@@ -122,7 +133,7 @@ pub fn read_ahead(conn: &Connection, share: Share, after: Seq) -> Result<Ahead> 
          WHERE e.status = 'pending' AND e.seq > ?1 AND e.seq <= ?2
            AND (?4 = 1 OR outboxd_owner(e.aggregate_type, e.aggregate_id, ?4) = ?3)
          ORDER BY e.seq",
-        columns()
+        columns(may_have_troubles(conn).step(STEP)?)
     );
     let mut ahead = Ahead { rows: Vec::new(), cursor: after, more: bound.is_some() };
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
@@ -146,14 +157,14 @@ pub fn read_ahead(conn: &Connection, share: Share, after: Seq) -> Result<Ahead> 
 /// The rows of these numbers, each at the place of its number; reading stops once `bytes` are reached.
 pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Numbered>> {
     const STEP: &str = "read rows of the outbox";
-    let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1 AND e.status = 'pending'", columns());
+    let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1 AND e.status = 'pending'", columns(true));
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
-    let (mut answers, mut taken) = (Vec::with_capacity(seqs.len()), 0);
+    let (mut answers, mut taken, mut payloads) = (Vec::with_capacity(seqs.len()), 0, Payloads::default());
     for seq in seqs {
         answers.push(if taken >= bytes {
             Numbered::Later
         } else if let Some(found) =
-            statement.query_row([seq], |row| found(conn, row, &mut Payloads::default())).optional().step(STEP)?
+            statement.query_row([seq], |row| found(conn, row, &mut payloads)).optional().step(STEP)?
         {
             taken += found.event.weight();
             Numbered::Pending(found)
@@ -321,6 +332,10 @@ fn found(conn: &Connection, row: &Row<'_>, payloads: &mut Payloads) -> rusqlite:
         suspect: None,
         replay: 0,
     });
+    // read without the troubles
+    if row.as_ref().column_count() == 13 {
+        return Ok(Found { event, held: false, touched: 0 });
+    }
     if number(row, 13)? == Some(1) {
         read_suspect(conn, &mut event)?;
     }
@@ -335,7 +350,7 @@ fn read_suspect(conn: &Connection, event: &mut PendingEvent) -> rusqlite::Result
         let (stream_created, subjects) = (text(row, 3)?.into_owned(), text(row, 4)?.into_owned());
         (event.crashes, event.replay) = (count(row, 0)?, unsigned(1)?.unwrap_or(0));
         // a floor below zero: a replay under a new id, which cannot be there yet
-        event.suspect = unsigned(2)?.map(|floor| Suspect { floor, stream_created, subjects });
+        event.suspect = unsigned(2)?.map(|floor| Box::new(Suspect { floor, stream_created, subjects }));
         Ok(())
     })
 }
@@ -381,6 +396,33 @@ mod tests {
                 assert_eq!(ahead.rows.len(), 3, "{column} = {value}");
                 conn.execute_batch("ROLLBACK TO odd; RELEASE odd").unwrap();
             }
+        }
+    }
+
+    #[test]
+    fn each_trouble_is_seen_where_it_is_the_only_one() {
+        let (_dir, mut conn) = fresh();
+        insert(&conn, "first", "'1'", "'{}'");
+        conn.execute_batch(
+            "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
+                 schema_version, payload_json) VALUES ('second', 'a', '1', 2, 't', 1, '{}')",
+        )
+        .unwrap();
+        assert!(may_have_troubles(&conn).unwrap(), "without a snapshot nobody knows");
+        for (trouble, seen) in [
+            ("", [false; 3]),
+            (
+                "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created) VALUES (2, 0, 0, '')",
+                [true, false, false],
+            ),
+            ("UPDATE outbox_events SET status = 'failed' WHERE seq = 1", [false, true, false]),
+            ("DELETE FROM outbox_events WHERE seq = 1", [false, false, true]),
+        ] {
+            let tx = conn.transaction().unwrap();
+            tx.execute_batch(trouble).unwrap();
+            let second = read_ahead(&tx, ALL, 1).unwrap().rows.remove(0);
+            assert_eq!([second.event.suspect.is_some(), second.held, second.touched > 0], seen, "{trouble}");
+            assert_eq!(may_have_troubles(&tx).unwrap(), seen.contains(&true));
         }
     }
 

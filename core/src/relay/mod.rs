@@ -36,7 +36,7 @@
 //! configuration, `jobs` the transactions, and `happening` is what people are told.
 //!
 //! The client of NATS asks here what an answer means (`answers`, `codes`, `belief`), and how events are found in the stream
-//! (`search`, `recalled`).
+//! (`search`, `recalled`). Both keep their flights in an `under_way`.
 //!
 //! [`owner::Owner`] stands above the publishers: it decides which daemon relays, and starts and ends them.
 
@@ -62,3 +62,4 @@ mod settler;
 pub mod stream;
 mod stream_end;
 mod throttle;
+pub mod under_way;

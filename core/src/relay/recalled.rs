@@ -1,7 +1,7 @@
 //! An event as a stream tells it back to the outbox that published it.
 
 use crate::event::{AggregateKey, Millis, Seq};
-use crate::header_lines::has_control;
+use crate::head::has_control;
 use crate::inbox::identity::Inbound;
 use crate::message::percent_decode;
 

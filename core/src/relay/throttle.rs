@@ -75,13 +75,7 @@ mod tests {
     const SECOND: Millis = 1_000;
 
     fn message(bytes: usize) -> WireMessage {
-        WireMessage {
-            subject: String::new(),
-            msg_id: String::new(),
-            headers: Default::default(),
-            payload: vec![0; bytes].into(),
-            event: Bytes::new(),
-        }
+        WireMessage { head: Default::default(), payload: vec![0; bytes].into(), event: Bytes::new() }
     }
 
     /// Messages of 100 bytes that go out in ten seconds, one at a time, as often as it is allowed.

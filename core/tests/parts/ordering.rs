@@ -149,11 +149,10 @@ impl World {
             attempt_count,
             failing_since: None,
             crashes: 0,
-            suspect: self.suspects.contains(&seq).then(|| Suspect {
-                floor: 0,
-                stream_created: String::new(),
-                subjects: String::new(),
-            }),
+            suspect: self
+                .suspects
+                .contains(&seq)
+                .then(|| Box::new(Suspect { floor: 0, stream_created: String::new(), subjects: String::new() })),
             replay: 0,
         };
         Some((event, held))

@@ -205,7 +205,7 @@ impl World {
         let lives = self.lives_of(daemon);
         for Shipment { ticket, messages } in shipments {
             let messages = messages.into_vec();
-            if messages.iter().any(|message| self.kills(&message.msg_id)) {
+            if messages.iter().any(|message| self.kills(message.head.msg_id())) {
                 return self.crash(daemon);
             }
             let (delay, is_stopped) = (self.chance.within(1, 20), self.stops_at_refusal(&messages));
@@ -215,10 +215,11 @@ impl World {
                 continue;
             }
             // what a crashed publisher has sent is sent again by the next one
-            let is_flying =
-                |flight: &Flight| lives.contains(&flight.life) && flight.messages[0].msg_id == messages[0].msg_id;
+            let is_flying = |flight: &Flight| {
+                lives.contains(&flight.life) && flight.messages[0].head.msg_id() == messages[0].head.msg_id()
+            };
             if leaving.iter().chain([&*connection]).any(|one| one.flights.values().any(is_flying)) {
-                self.ledger.sent_twice(&messages[0].msg_id);
+                self.ledger.sent_twice(messages[0].head.msg_id());
             }
             connection.next_id += 1;
             connection.sent += messages.len() as u64;
@@ -259,17 +260,17 @@ impl World {
         let now = BEGIN + self.now;
         let reply = self.stream_of(stream).publish(messages, now);
         self.note(|| {
-            let ids: Vec<&str> = messages.iter().map(|message| message.msg_id.as_str()).collect();
+            let ids: Vec<&str> = messages.iter().map(|message| message.head.msg_id()).collect();
             format!("stream: {ids:?} -> {:?}", reply.answer)
         });
         for (message, seq) in messages.iter().zip(&reply.stored) {
             let stream = if self.stream.name == stream { &self.stream } else { &self.other_stream };
-            self.ledger.stored(&message.msg_id, *seq, stream);
+            self.ledger.stored(message.head.msg_id(), *seq, stream);
         }
         if let [message] = messages
             && reply.is_own_fault
         {
-            self.ledger.refused(&message.msg_id);
+            self.ledger.refused(message.head.msg_id());
         }
         let fate = self.troubles.next_ack.take();
         if self.troubles.silent || fate == Some(AckFate::Lost) {
@@ -331,7 +332,7 @@ impl World {
         let Some(open) = self.open(daemon, connection) else { return };
         let Some(last) = open.flights.get(&id).and_then(|flight| flight.messages.last()) else { return };
         let message = found.as_ref().map(|message| (Some(message.msg_id.as_str()), &*message.body));
-        match Compared::of(message, &last.msg_id, &last.event).prove(seq, as_, open.belief.known()) {
+        match Compared::of(message, last.head.msg_id(), &last.event).prove(seq, as_, open.belief.known()) {
             Proof::Stored(duplicate) => self.stored(daemon, connection, id, seq, duplicate),
             Proof::Open(duplicate) => {
                 open.claims.push((id, seq, duplicate, open.looks));

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use outboxd_core::event::Millis;
-use outboxd_core::header_lines::HeaderLines;
+use outboxd_core::head::Head;
 use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::message::WireMessage;
 use outboxd_core::relay::recalled::{Page, Recalled};
@@ -25,7 +25,7 @@ pub(crate) struct Stored {
     pub(crate) subject: String,
     pub(crate) msg_id: String,
     pub(crate) body: Bytes,
-    headers: HeaderLines,
+    head: Head,
     at: Millis,
 }
 
@@ -102,7 +102,7 @@ impl Stream {
 
     /// It does not cover the subject of one of these.
     pub(crate) fn refuses(&self, messages: &[WireMessage]) -> bool {
-        messages.iter().any(|message| self.deaf_to.iter().any(|token| message.subject.ends_with(token)))
+        messages.iter().any(|message| self.deaf_to.iter().any(|token| message.head.subject().ends_with(token)))
     }
 
     /// One message, or an atomic batch.
@@ -118,7 +118,7 @@ impl Stream {
             return refused(self.error(400, 10_054, "message size exceeds maximum allowed"), true);
         }
         let known = messages.iter().find_map(|message| {
-            let (seq, first) = self.ids.get(&message.msg_id)?;
+            let (seq, first) = self.ids.get(message.head.msg_id())?;
             (now - first < self.duplicate_window).then_some(*seq)
         });
         match known {
@@ -141,9 +141,10 @@ impl Stream {
         let first = self.last_seq + 1;
         for message in messages {
             self.last_seq += 1;
-            let WireMessage { subject, msg_id, payload, headers, .. } = message.clone();
+            let WireMessage { head, payload, .. } = message.clone();
+            let (subject, msg_id) = (head.subject().to_owned(), head.msg_id().to_owned());
             self.ids.insert(msg_id.clone(), (self.last_seq, now));
-            self.messages.insert(self.last_seq, Stored { subject, msg_id, body: payload, headers, at: now });
+            self.messages.insert(self.last_seq, Stored { subject, msg_id, body: payload, head, at: now });
         }
         let count = if is_batch { format!(r#","batch":"b","count":{}"#, messages.len()) } else { String::new() };
         let ack = format!(r#"{{"stream":"{}","seq":{}{count}}}"#, self.name, self.last_seq);
@@ -172,8 +173,8 @@ impl Stream {
         let part: Vec<_> = self.messages.range(..before).rev().take(LENGTH).collect();
         let first = part.last().map_or(0, |(seq, _)| **seq);
         let recall = |(seq, message): (&u64, &Stored)| {
-            let Stored { subject, headers, at, .. } = message.clone();
-            let (stored_at, headers) = (at * 1_000_000, headers.iter().collect());
+            let Stored { subject, head, at, .. } = message.clone();
+            let (stored_at, headers) = (at * 1_000_000, head.headers().collect());
             Recalled::of(&Inbound { stream_seq: *seq, subject, stored_at, headers, ..Inbound::default() }, source)
         };
         let is_last = part.len() < LENGTH;
@@ -206,8 +207,7 @@ mod tests {
 
     fn message(id: &str) -> WireMessage {
         let (payload, event) = (Bytes::from_static(b"{}"), Bytes::from_static(b"{}"));
-        let headers = HeaderLines::with_capacity(0);
-        WireMessage { subject: "events.a1".into(), msg_id: id.into(), headers, payload, event }
+        WireMessage { head: Head::new("events.a1", id, 0), payload, event }
     }
 
     fn publish(stream: &mut Stream, ids: &[&str], now: Millis) -> String {

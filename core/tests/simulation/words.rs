@@ -87,7 +87,7 @@ pub(crate) fn done(effect: &Effect) -> String {
         Effect::Settle(job) => format!("settle: {}", settlement(&job.request)),
         Effect::Ship { shipments, .. } => {
             let one = |shipment: &Shipment| {
-                let ids: Vec<&str> = shipment.messages.iter().map(|message| message.msg_id.as_str()).collect();
+                let ids: Vec<&str> = shipment.messages.iter().map(|message| message.head.msg_id()).collect();
                 format!("ticket {} {ids:?}", shipment.ticket)
             };
             format!("ship {}", shipments.iter().map(one).collect::<Vec<_>>().join(", "))

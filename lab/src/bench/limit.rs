@@ -28,7 +28,7 @@ pub(super) fn lease_and_settle(database: &Path, events: usize) -> Result<Duratio
     let begun = Instant::now();
     let (mut cursor, mut settled) = (0, 0);
     loop {
-        let ahead = rows::read_ahead(&reader, BATCH, cursor)?;
+        let ahead = rows::read_ahead(&*reader.unchecked_transaction().step("begin to read")?, BATCH, cursor)?;
         cursor = ahead.cursor;
         let seqs: Vec<Seq> = ahead.rows.iter().map(|row| row.event.seq).collect();
         if !seqs.is_empty() {

@@ -21,6 +21,7 @@ use foldhash::HashMap;
 
 use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
 use crate::limits;
+use crate::relay::under_way::UnderWay;
 
 /// Number of a flight, unique within a publisher.
 pub type Ticket = u64;
@@ -239,8 +240,7 @@ pub struct Lanes {
     scheduled_due: BTreeSet<(Millis, Seq)>,
     /// There was no room for scheduled rows that are due at this instant or later. All that are kept are due before.
     scheduled_beyond: Option<Millis>,
-    flights: HashMap<Ticket, Flight>,
-    last_ticket: Ticket,
+    flights: UnderWay<Flight>,
     cursor: Seq,
     rewinds: u64,
     ready_rows: usize,

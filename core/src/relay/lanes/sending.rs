@@ -86,10 +86,8 @@ impl Lanes {
         self.ready_rows -= rows.len();
         self.in_flight += rows.len();
         self.alone = trip == Trip::Alone;
-        self.last_ticket += 1;
-        let ticket = self.last_ticket;
-        let flight = Flight { lane: key, rows, sent_at: now, over: rule.connection, trip };
-        Some((ticket, self.flights.entry(ticket).or_insert(flight)))
+        let ticket = self.flights.add(Flight { lane: key, rows, sent_at: now, over: rule.connection, trip });
+        Some((ticket, self.flights.get(ticket)?))
     }
 
     /// Lanes that have something to send or on its way: how many messages can be in flight without runs.
@@ -111,7 +109,7 @@ impl Lanes {
 
     /// Shortens a flight to its first `keep` rows (at least one); the others go back to their lane.
     pub fn shorten(&mut self, ticket: Ticket, keep: usize) {
-        let Some(flight) = self.flights.get_mut(&ticket) else { return };
+        let Some(flight) = self.flights.get_mut(ticket) else { return };
         let back = flight.rows.drain(keep.max(1).min(flight.rows.len())..);
         self.in_flight -= back.len();
         self.ready_rows += back.len();
@@ -124,13 +122,13 @@ impl Lanes {
 
     /// The flight of this number, while it is under way.
     pub fn flight(&self, ticket: Ticket) -> Option<&Flight> {
-        self.flights.get(&ticket)
+        self.flights.get(ticket)
     }
 
     /// Takes a flight whose outcome is known. Every row of it must then be given to one of the functions below,
     /// the earliest first.
     pub fn land(&mut self, ticket: Ticket) -> Option<Flight> {
-        let flight = self.flights.remove(&ticket)?;
+        let flight = self.flights.remove(ticket)?;
         self.in_flight -= flight.rows.len();
         self.bytes -= flight.rows.iter().map(|row| row.event.weight()).sum::<usize>();
         if flight.trip == Trip::Alone {

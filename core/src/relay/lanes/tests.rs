@@ -24,7 +24,8 @@ fn row(seq: Seq, crashes: u32, due_at: Option<Millis>) -> PendingEvent {
         attempt_count: 0,
         failing_since: None,
         crashes,
-        suspect: (crashes > 0).then(|| Suspect { floor: 0, stream_created: String::new(), subjects: String::new() }),
+        suspect: (crashes > 0)
+            .then(|| Box::new(Suspect { floor: 0, stream_created: String::new(), subjects: String::new() })),
         replay: 0,
         oversize: None,
     }

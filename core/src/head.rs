@@ -1,16 +1,20 @@
-//! The header lines of one message as they stand on the wire: one text, `name: value\r\n` for each.
+//! The head of one message as one text: its subject, its id, and `name: value\r\n` for each header.
 //!
-//! One text instead of a list of pairs: a message has a dozen headers, and a dozen names and values of their own cost
+//! A message has a dozen headers, and is made on one thread and freed on another. A text of its own for each part would cost
 //! more than everything else that is done with the message (docs/adr/0005).
 //!
-//! Invariant: no line can be read as two, and no name as a value. [`HeaderLines::push`] refuses what could be; the lines
+//! Invariant: no line can be read as two, and no name as a value. [`Head::push`] refuses what could be; the lines
 //! of our own are encoded, or known to be legal.
 
 use crate::message::percent_encode_into;
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HeaderLines(String);
+pub struct Head {
+    text: String,
+    msg_id_at: usize,
+    lines_at: usize,
+}
 
 /// A header that no line can carry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,10 +27,25 @@ pub enum IllegalLine {
 
 const END: &str = "\r\n";
 
-impl HeaderLines {
-    /// No lines, with room for this many bytes.
-    pub fn with_capacity(bytes: usize) -> Self {
-        Self(String::with_capacity(bytes))
+impl Head {
+    /// No lines yet, and `room` for so many bytes of them.
+    pub fn new(subject: &str, msg_id: &str, room: usize) -> Self {
+        let (msg_id_at, lines_at) = (subject.len(), subject.len() + msg_id.len());
+        Self { text: String::with_capacity(lines_at + room) + subject + msg_id, msg_id_at, lines_at }
+    }
+
+    pub fn subject(&self) -> &str {
+        &self.text[..self.msg_id_at]
+    }
+
+    /// The value of `Nats-Msg-Id`, which is not repeated in the lines.
+    pub fn msg_id(&self) -> &str {
+        &self.text[self.msg_id_at..self.lines_at]
+    }
+
+    /// Bytes of all of it.
+    pub fn weight(&self) -> usize {
+        self.text.len()
     }
 
     /// Appends a line. That its name is not there yet is the caller's part.
@@ -65,20 +84,20 @@ impl HeaderLines {
     // inlined, our names are constants, and need no call to be copied
     #[inline(always)]
     fn line(&mut self, name: &str, value: impl FnOnce(&mut String)) {
-        self.0.push_str(name);
-        self.0.push_str(": ");
-        value(&mut self.0);
-        self.0.push_str(END);
+        self.text.push_str(name);
+        self.text.push_str(": ");
+        value(&mut self.text);
+        self.text.push_str(END);
     }
 
     /// All lines, each with its end.
-    pub fn as_str(&self) -> &str {
-        &self.0
+    pub fn lines(&self) -> &str {
+        &self.text[self.lines_at..]
     }
 
     /// Names and values, in order.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.split_terminator(END).map(|line| line.split_once(": ").unwrap_or((line, "")))
+    pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.lines().split_terminator(END).map(|line| line.split_once(": ").unwrap_or((line, "")))
     }
 }
 
@@ -100,27 +119,28 @@ mod tests {
 
     #[test]
     fn lines_come_back_as_names_and_values() {
-        let mut lines = HeaderLines::with_capacity(64);
-        assert_eq!(lines.iter().next(), None);
-        lines.push("x", "").unwrap();
-        lines.push("traceparent", "00: a: b").unwrap();
-        lines.push_encoded("ce-id", "käse 7");
-        lines.push_number("Outboxd-Seq", -7);
-        assert_eq!(lines.as_str(), "x: \r\ntraceparent: 00: a: b\r\nce-id: k%C3%A4se%207\r\nOutboxd-Seq: -7\r\n");
-        let pairs: Vec<_> = lines.iter().collect();
+        let mut head = Head::new("events.ä", "a:1", 64);
+        assert_eq!(head.headers().next(), None);
+        head.push("x", "").unwrap();
+        head.push("traceparent", "00: a: b").unwrap();
+        head.push_encoded("ce-id", "käse 7");
+        head.push_number("Outboxd-Seq", -7);
+        assert_eq!(head.lines(), "x: \r\ntraceparent: 00: a: b\r\nce-id: k%C3%A4se%207\r\nOutboxd-Seq: -7\r\n");
+        let pairs: Vec<_> = head.headers().collect();
         let wanted = [("x", ""), ("traceparent", "00: a: b"), ("ce-id", "k%C3%A4se%207"), ("Outboxd-Seq", "-7")];
         assert_eq!(pairs, wanted);
+        assert_eq!((head.subject(), head.msg_id()), ("events.ä", "a:1"));
     }
 
     #[test]
     fn what_could_forge_a_line_is_refused() {
-        let mut lines = HeaderLines::default();
+        let mut head = Head::default();
         for name in ["", "a b", "a:b", "ä", "a\r\nb", "a\u{0}"] {
-            assert_eq!(lines.push(name, "1"), Err(IllegalLine::Name(name.to_owned())), "{name:?}");
+            assert_eq!(head.push(name, "1"), Err(IllegalLine::Name(name.to_owned())), "{name:?}");
         }
         for value in ["a\r\nNats-Rollup: all", "a\n", "\u{0}", "\u{7f}", "\u{85}"] {
-            assert_eq!(lines.push("x", value), Err(IllegalLine::Value("x".to_owned())), "{value:?}");
+            assert_eq!(head.push("x", value), Err(IllegalLine::Value("x".to_owned())), "{value:?}");
         }
-        assert_eq!(lines.as_str(), "", "and nothing of them is left");
+        assert_eq!(head.lines(), "", "and nothing of them is left");
     }
 }
