@@ -1,6 +1,7 @@
 //! What the daemon does with one database file: connections, one writer for all transactions, the watch that notices
 //! commits of others, retention, and the care for the file itself.
 
+mod anchor;
 mod ear;
 pub mod janitor;
 pub mod keeper;

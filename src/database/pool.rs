@@ -14,6 +14,7 @@ use deadpool_sqlite::{Config, InteractError, Manager, Object, Pool, PoolError, R
 use rusqlite::Connection;
 use tokio::sync::{Semaphore, SetOnce};
 
+use crate::database::anchor::Anchor;
 use crate::database::ear::Ear;
 use outboxd_core::schema::migrate;
 use outboxd_core::sqlite::connection::{self, Access, Identity, Settings};
@@ -67,8 +68,7 @@ struct Inner {
     loss: SetOnce<StoreError>,
     /// The same, where the content is damaged.
     damage: SetOnce<StoreError>,
-    /// Keeps the write-ahead log alive, and writes it back.
-    anchor: Mutex<Connection>,
+    anchor: Anchor,
     body: wal::Body,
     holders: Holders,
     writes: Writes,
@@ -112,7 +112,7 @@ impl Store {
             holders: Holders::of(&connection::sidecar(&path, "-shm")),
             writes: Writes::default(),
             ear: OnceLock::new(),
-            anchor: Mutex::new(opened.conn),
+            anchor: Anchor::new(opened.conn)?,
             path,
         })))
     }
@@ -175,14 +175,13 @@ impl Store {
         }
     }
 
-    /// Writes the log back, where a commit of the writer has left enough pages in it; whether it did.
-    pub(super) fn write_back(&self, conn: &Connection, pages: i32) -> bool {
-        let enough = if self.writes().others_write() { wal::PAGES } else { wal::PAGES_ALONE };
-        let is_due = self.0.log_patience.is_some() && pages >= enough;
-        if is_due {
-            wal::write_back(conn);
-        }
-        is_due
+    /// False where a replicator writes the log back.
+    pub(super) fn minds_log(&self) -> bool {
+        self.0.log_patience.is_some()
+    }
+
+    pub(super) fn anchor(&self) -> &Anchor {
+        &self.0.anchor
     }
 
     /// Waits until what was written back is on the disk. See [`wal::Body`].
@@ -195,13 +194,13 @@ impl Store {
         let Some(patience) = self.0.log_patience else { return Ok(Tidied::NotOurs) };
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
-            let anchor = store.0.anchor.lock().unwrap_or_else(PoisonError::into_inner);
             let writers = store.clone();
             let others_write = move || writers.0.holders.is_writing() || writers.writes().beside_cut();
-            wal::tidy(&anchor, patience, Box::new(others_write), || {
+            let cut = || {
                 store.sync_body();
                 store.writes().cut()
-            })
+            };
+            store.anchor().lend(|conn| wal::tidy(conn, patience, Box::new(others_write), cut))
         })
         .await
         .unwrap_or_else(|e| Err(StoreError::Crashed(format!("while writing the log back: {e}"))))

@@ -205,7 +205,7 @@ struct Done {
     /// How long the lock was held, and for whom.
     hold: Duration,
     holder: Option<Holder>,
-    /// The hold, and what [`write_back`] adds to it.
+    /// The hold, and what [`mind_log`] adds to it.
     cost: Duration,
     /// Rows were changed, and that is committed.
     wrote: bool,
@@ -429,20 +429,31 @@ fn transaction(conn: &mut Connection, store: &Store, batch: &Batch, due: Due, he
     finish(ran, &fate);
     // only now, so that the relay sends its rows and reads the next ones meanwhile
     let pages = logged.filter(|_| fault.is_none()).map_or(0, |logged| logged.pages);
-    let cost = hold + write_back(conn, store, pages, is_relays);
+    let cost = hold + mind_log(conn, store, pages, is_relays);
     Ok(Done { left, data_version: version, hold, cost, holder, wrote, fault })
 }
 
 /// Writes a log of so many pages back, if it is long. Answers the time of it that counts like a hold of the lock.
 ///
-/// A drain fills the log faster than the application does, whose commits then write it back more often. So it syncs what it has
-/// written back, and goes slower on a slow disk. A relay that hardly keeps up with the application does neither.
-fn write_back(conn: &Connection, store: &Store, pages: i32, is_relays: bool) -> Duration {
-    let begun = Instant::now();
-    if !(store.write_back(conn, pages) && is_relays && store.writes().outruns_others()) {
+/// A drain fills the log faster than the application does. So it has the anchor keep the application from writing it back, syncs
+/// what it has written back itself, and goes slower on a slow disk. A relay that hardly keeps up with the application only writes back.
+fn mind_log(conn: &Connection, store: &Store, pages: i32, is_relays: bool) -> Duration {
+    let enough = if store.writes().others_write() { wal::PAGES } else { wal::PAGES_ALONE };
+    if pages < enough || !store.minds_log() {
         return Duration::ZERO;
     }
-    store.sync_body();
+    if !(is_relays && store.writes().outruns_others()) {
+        store.anchor().let_go();
+        wal::write_back(conn);
+        return Duration::ZERO;
+    }
+    let begun = Instant::now();
+    if store.anchor().hold(pages) {
+        wal::write_back(conn);
+        store.sync_body();
+        // on a slow disk that has used much of the anchor's time
+        store.anchor().hold(pages);
+    }
     begun.elapsed()
 }
 
@@ -554,6 +565,20 @@ mod tests {
                 (done, _) = fill(&store, kind) => done,
             };
             assert_eq!(done.cost > done.hold, gives_way, "{kind:?}, outruns: {outruns}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_drain_beside_others_holds_the_log() {
+        let (_dir, store) = store().await;
+        let conn = Connection::open(store.path()).unwrap();
+        conn.execute_batch("PRAGMA busy_timeout = 0; CREATE TABLE t (a)").unwrap();
+        store.writes().note_progress(100, 0);
+        for is_relays in [true, false] {
+            store.writes().note_others();
+            mind_log(&conn, &store, wal::PAGES_ALONE, is_relays);
+            let is_busy: bool = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)).unwrap();
+            assert_eq!(is_busy, is_relays);
         }
     }
 

@@ -54,11 +54,13 @@ pub(crate) const PURE: &[&str] = &[
     "core/src/time.rs",
 ];
 
-/// The only SQL in `src/`, below `src/database`: the frame of transactions and the look for commits of others. It names no
-/// table.
+/// The only SQL in `src/`, below `src/database`: the frame of transactions, the look for commits of others and the size of a
+/// page. It names no table.
 pub(crate) const FRAME: &[&str] = &[
+    "BEGIN",
     "BEGIN IMMEDIATE; ROLLBACK",
     "PRAGMA data_version",
+    "PRAGMA page_size",
     "RELEASE job",
     "ROLLBACK",
     "ROLLBACK TO job",

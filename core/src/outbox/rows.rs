@@ -88,6 +88,9 @@ fn columns(with_troubles: bool) -> String {
     )
 }
 
+/// How many [`columns`] there are without troubles.
+const COLUMNS: usize = 13;
+
 /// Whether a row is suspect, held or touched. For each of these SQLite asks once whether any row is.
 const TROUBLES: &str = ",
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_suspects) THEN e.seq IN (SELECT seq FROM outboxd_suspects) END,
@@ -332,8 +335,7 @@ fn found(conn: &Connection, row: &Row<'_>, payloads: &mut Payloads) -> rusqlite:
         suspect: None,
         replay: 0,
     });
-    // read without the troubles
-    if row.as_ref().column_count() == 13 {
+    if row.as_ref().column_count() == COLUMNS {
         return Ok(Found { event, held: false, touched: 0 });
     }
     if number(row, 13)? == Some(1) {
