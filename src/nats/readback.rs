@@ -33,11 +33,9 @@ const BATCH: usize = 512;
 /// Longest look-up; beyond it the caller asks again, with fewer or later.
 const LOOK_UP: Duration = Duration::from_secs(20);
 
-/// Compares the message at `seq` with what was sent.
-pub(super) async fn compare(api: &Api, seq: u64, kept: &Kept) -> Result<Compared, ApiFault> {
-    let read = api.message(json!({ "seq": seq })).await?;
-    let found = read.as_ref().map(|read| (read.msg_id.as_deref(), &*read.payload));
-    Ok(Compared::of(found, kept.head.msg_id(), &kept.event))
+/// Compares the message at the sequence of an ack, if there is one, with what was sent.
+pub(super) fn compare(read: Option<&Read>, kept: &Kept) -> Compared {
+    Compared::of(read.map(|read| (read.msg_id.as_deref(), &*read.payload)), kept.head.msg_id(), &kept.event)
 }
 
 /// Where a walk has found messages, by the index of the question.

@@ -89,6 +89,8 @@ pub(super) struct Shape {
     pub(super) transformed: bool,
     /// Batched direct gets are allowed, and the server knows them.
     pub(super) direct: bool,
+    /// Neither a consumer nor the next message of its subject removes a message.
+    pub(super) keeps: bool,
 }
 
 impl StreamView {
@@ -238,6 +240,7 @@ pub(super) fn judge(info: &StreamInfo, settings: &Settings, server: &ServerInfo,
 /// `version` is that of the stream's leader.
 pub(super) fn shape_of(config: &StreamConfig, version: &str) -> Shape {
     Shape {
+        keeps: config.retention == "limits" && config.max_msgs_per_subject <= 0,
         transformed: config.subject_transform.is_some(),
         direct: config.allow_direct && is_from(version, [2, 11, 0]),
     }
