@@ -101,7 +101,7 @@ const TROUBLES: &str = ",
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_touched) THEN (SELECT max(t.id) FROM outboxd_touched t
             WHERE t.aggregate_type = e.aggregate_type AND t.aggregate_id = e.aggregate_id) END";
 
-/// False only where no row of this snapshot has [`TROUBLES`], as nearly always. They are 18 of SQLite's 42 steps for a row.
+/// False only where no row of this snapshot has [`TROUBLES`], as nearly always. Then a read leaves those columns out.
 fn may_have_troubles(conn: &Connection) -> rusqlite::Result<bool> {
     const SQL: &str = "SELECT 1 FROM outboxd_suspects UNION ALL SELECT 1 FROM outboxd_touched
         UNION ALL SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'";
