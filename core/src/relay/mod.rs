@@ -35,8 +35,8 @@
 //! measures whether batches are faster, `throttle` keeps to a rate, `stream_end` knows where the stream ends, `rules` are the
 //! configuration, `jobs` the transactions, and `happening` is what people are told.
 //!
-//! The client of NATS asks here what an answer means (`answers`, `codes`, `belief`), whose it is (`convoy`), and how events are found in the stream
-//! (`search`, `recalled`). Both keep their flights in an `under_way`.
+//! The client of NATS asks here what an answer means (`answers`, `codes`, `belief`), whose it is (`convoy`), and how events are found
+//! in the stream (`search`, `recalled`). Both keep their flights in an `under_way`.
 //!
 //! [`owner::Owner`] stands above the publishers: it decides which daemon relays, and starts and ends them.
 
