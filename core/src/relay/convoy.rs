@@ -1,7 +1,7 @@
 //! Convoys: publishes that follow each other share one subject for their answers.
 //!
 //! An answer does not name its message, so a publish usually has a reply subject of its own. But the server keeps the subjects that
-//! it has seen in a small cache, and a new one for each ack costs it a sixth of its CPU (docs/adr/0010). So up to 64 publishes
+//! it has seen in a small cache, and a new one for each ack costs it about 6 % of its CPU (docs/adr/0010). So up to 64 publishes
 //! share a subject, which is never used again. The stream answers a message at most once, and stores the messages of a connection in the
 //! order of sending. That leaves two cases:
 //!
