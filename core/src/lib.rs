@@ -81,6 +81,8 @@ pub mod sqlite;
 #[doc(hidden)]
 pub mod subject;
 #[doc(hidden)]
+pub mod text;
+#[doc(hidden)]
 pub mod time;
 
 pub use enqueue::{EnqueueError, Event, Receipt, Statement, Value};

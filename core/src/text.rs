@@ -1,0 +1,92 @@
+//! Decodes text as editors and shells save it.
+//!
+//! Windows editors prefix UTF-8 with a byte order mark, and Windows PowerShell redirects output as UTF-16. Everything that
+//! reads a text file of the user goes through [`decode`], or through [`decode_trimmed`] if the file holds a single value.
+
+use std::borrow::Cow;
+
+/// The bytes are not text in an encoding that [`decode`] accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// Invalid UTF-8, or a NUL, which indicates a binary file or UTF-16 without a byte order mark.
+    #[error("line {line} is not UTF-8 text; save the file as UTF-8")]
+    NotUtf8 {
+        /// The first offending line, counted from 1.
+        line: usize,
+    },
+    /// A UTF-16 byte order mark followed by something else.
+    #[error("the file starts with a UTF-16 byte order mark but is not valid UTF-16; save it as UTF-8")]
+    NotUtf16,
+}
+
+/// Returns `bytes` without a leading UTF-8 byte order mark.
+pub fn strip_bom(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes)
+}
+
+/// Decodes UTF-8 with or without a byte order mark, or UTF-16 with one. The mark is removed.
+///
+/// # Errors
+/// The bytes are in another encoding, or are not text.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
+    match bytes {
+        [0xFF, 0xFE, rest @ ..] => decode_utf16(rest, u16::from_le_bytes).map(Cow::Owned),
+        [0xFE, 0xFF, rest @ ..] => decode_utf16(rest, u16::from_be_bytes).map(Cow::Owned),
+        _ => decode_utf8(strip_bom(bytes)).map(Cow::Borrowed),
+    }
+}
+
+/// Decodes a file that holds one value, such as a token, and removes the white space around it.
+///
+/// # Errors
+/// As for [`decode`].
+pub fn decode_trimmed(bytes: &[u8]) -> Result<String, DecodeError> {
+    Ok(decode(bytes)?.trim().to_owned())
+}
+
+fn decode_utf8(bytes: &[u8]) -> Result<&str, DecodeError> {
+    let offset = match std::str::from_utf8(bytes) {
+        Ok(text) => match text.find('\0') {
+            None => return Ok(text),
+            Some(offset) => offset,
+        },
+        Err(error) => error.valid_up_to(),
+    };
+    Err(DecodeError::NotUtf8 { line: 1 + bytes[..offset].iter().filter(|&&byte| byte == b'\n').count() })
+}
+
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, DecodeError> {
+    let (pairs, []) = bytes.as_chunks::<2>() else { return Err(DecodeError::NotUtf16) };
+    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+    text.ok().filter(|text| !text.contains('\0')).ok_or(DecodeError::NotUtf16)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(bytes).collect()
+    }
+
+    #[test]
+    fn every_accepted_encoding_gives_the_same_value() {
+        for saved in [
+            "pässword".into(),
+            "\u{feff}pässword\r\n".into(),
+            " \tpässword\u{a0}\n\n".into(),
+            utf16("\u{feff}pässword\r\n", u16::to_le_bytes),
+            utf16("\u{feff}pässword\r\n", u16::to_be_bytes),
+        ] {
+            assert_eq!(decode_trimmed(&saved).as_deref(), Ok("pässword"), "{saved:?}");
+        }
+    }
+
+    #[test]
+    fn other_encodings_are_rejected_with_the_line() {
+        assert_eq!(decode(b"a\nb\np\xE4ssword"), Err(DecodeError::NotUtf8 { line: 3 }));
+        assert_eq!(decode(&utf16("token", u16::to_le_bytes)), Err(DecodeError::NotUtf8 { line: 1 }));
+        assert_eq!(decode(b"\xFF\xFEa\0b"), Err(DecodeError::NotUtf16));
+        assert_eq!(decode(b"\xFF\xFE\x00\xD8"), Err(DecodeError::NotUtf16));
+    }
+}
