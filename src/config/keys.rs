@@ -301,11 +301,11 @@ keys! {
     [relay] Relay {
         enabled: bool, Bool, "true", Restart,
             "false: this node only consumes";
-        publishers: usize, Count { min: 1, max: 64 }, "2", Restart,
-            "workers on a machine with four cores or more, fewer on a smaller one, where they take more at a time; an \
-             aggregate belongs to one of them; more gain little, because the server is the ceiling of a stream";
+        publishers: usize, Count { min: 1, max: 64 }, "1", Restart,
+            "number of publishers, the same on any machine; each aggregate belongs to one of them; more than one cost \
+             CPU and latency and gain little, because the server limits a stream's throughput";
         batch: usize, Count { min: 1, max: 10_000 }, "512", Hot,
-            "most events of one lease: with two publishers the 1,024 in flight at which JetStream stops getting faster";
+            "most events in one batch; two batches make the 1,024 in flight at which JetStream stops getting faster";
         batch_bytes: u64, Size { min: 1 }, "\"4MiB\"", Hot,
             "most bytes of one lease; a larger event is leased alone";
         linger: Duration, OR_ZERO, "\"0s\"", Hot,
@@ -356,8 +356,7 @@ keys! {
 
     [relay.max_rate] MaxRate {
         events: u32, Count { min: 0, max: 1_000_000 }, "0", Hot,
-            "most events a second; 0: no limit. The publishers share it equally, so where few aggregates have all \
-             events, set relay.publishers = 1";
+            "most events a second; 0: no limit; if relay.publishers is more than 1, each publisher gets an equal share";
         bytes: u64, Size { min: 0 }, "0", Hot,
             "most bytes a second, for a metered or a slow line: subjects, headers and payloads count; 0: no limit";
     }
@@ -434,6 +433,9 @@ keys! {
         tokens: Option<PathBuf>, FILE, "\"\"", Hot,
             "file with named tokens, which `outboxd token NAME ROLE` writes; writing needs a token, and so does \
              everything but health where `listen` is not a loopback address";
+        produce_without_token: bool, Bool, "false", Hot,
+            "accept events and asset changes without a token while http.listen is a loopback address; any local \
+             process can then insert events";
         hosts: Vec<String>,
             Texts {
                 least: 0,
