@@ -78,7 +78,7 @@ pub(super) fn unless<T>(missing: u32, answer: Result<T, ApiFault>) -> Result<Opt
 pub(super) struct Api {
     pub(super) client: Client,
     pub(super) denials: Denials,
-    prefix: String,
+    pub(super) prefix: String,
     /// Name of the stream.
     pub(super) stream: String,
     /// Domain of the stream; empty where there is none, or where it is not known.
@@ -346,11 +346,13 @@ pub(super) struct StreamConfig {
     pub(super) retention: String,
     pub(super) storage: String,
     pub(super) discard: String,
+    pub(super) persist_mode: String,
     pub(super) max_msgs: i64,
     pub(super) max_bytes: i64,
     pub(super) max_age: i64,
     pub(super) max_msgs_per_subject: i64,
     pub(super) max_msg_size: i64,
+    pub(super) max_consumers: i64,
     pub(super) num_replicas: usize,
     pub(super) duplicate_window: i64,
     pub(super) no_ack: bool,
@@ -358,6 +360,7 @@ pub(super) struct StreamConfig {
     pub(super) allow_direct: bool,
     pub(super) allow_atomic: bool,
     pub(super) allow_msg_counter: bool,
+    pub(super) republish: Option<serde_json::Value>,
     pub(super) mirror: Option<serde_json::Value>,
     pub(super) subject_transform: Option<serde_json::Value>,
     pub(super) metadata: HashMap<String, String>,
