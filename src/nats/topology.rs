@@ -180,7 +180,7 @@ pub(super) fn explain(fault: &ApiFault, settings: &Settings) -> String {
         }
         ApiFault::Denied { denied } => denied.to_string(),
         ApiFault::Refused { error, .. } => format!("stream {}{where_} cannot be read: {error}", settings.stream.name),
-        ApiFault::Garbled { .. } | ApiFault::Lost { .. } => {
+        _ => {
             format!("stream {}{where_}: {fault}", settings.stream.name)
         }
     }
@@ -371,7 +371,7 @@ fn doubts(config: &StreamConfig, settings: &Settings, version: &str, found: &mut
         warn("num_replicas", &config.num_replicas.to_string(), &replicas.to_string(), &fix);
     }
     if config.subject_transform.is_some() {
-        let fix = "looking an event up reads the whole stream: expect slow recoveries";
+        let fix = "consumers must filter by the transformed subjects";
         warn("subject_transform", "set", "unset", fix);
     }
     if !is_from(version, [2, 15, 1]) {
