@@ -1,11 +1,17 @@
 //! The configuration file: the shipped one, the strict parse, relations, environment, discovery, the reload plan.
 
+#[path = "config_file/limits.rs"]
+mod limits;
+#[path = "config_file/paths.rs"]
+mod paths;
 #[path = "config_file/relations.rs"]
 mod relations;
 #[path = "config_file/reload.rs"]
 mod reload;
 #[path = "config_file/sources.rs"]
 mod sources;
+#[path = "config_file/spellings.rs"]
+mod spellings;
 #[path = "config_file/strict.rs"]
 mod strict;
 
@@ -69,13 +75,10 @@ fn the_shipped_file_is_what_the_table_of_keys_says() {
     assert_generated("config.toml", &config::shipped_file());
 }
 
-/// The reference of all keys as a Markdown page.
+/// The reference page: its hand-written introduction, then a table for each section of the file.
 fn reference() -> String {
-    let mut text = "# Configuration\n\n\
-        Every key of `config.toml`, generated from the table of keys in `src/config/keys.rs`. On reload: *hot* is taken \
-        over at once,\n*reconnect* by a new connection that is made before the old one is given up, *restart* refuses the \
-        reload by name.\n"
-        .to_owned();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md")).unwrap();
+    let mut text = page.split_once("\n## Top level\n").expect("the first generated heading").0.to_owned();
     for table in tables() {
         match table {
             "" => text.push_str("\n## Top level\n"),

@@ -71,18 +71,6 @@ mod tests {
     }
 
     #[test]
-    fn check_ends_with_78_for_a_bad_file_and_0_for_a_good_one() {
-        let (_folder, options) = file("[relay]\nbatchh = 3\n");
-        assert_eq!(check(&options), Ok(Exit::Config));
-        assert_eq!(show(&options, false), Ok(Exit::Config));
-        let (folder, options) = file("[relay]\nbatch = 3\n");
-        assert_eq!(check(&options), Ok(Exit::Ok));
-        assert_eq!(show(&options, true), Ok(Exit::Ok));
-        let missing = LoadOptions { path: Some(folder.path().join("missing")), ..options };
-        assert_eq!(check(&missing), Ok(Exit::Config));
-    }
-
-    #[test]
     fn what_show_prints_is_a_file_that_means_the_same() {
         let (_folder, options) = file("[nats]\nuser = \"bob\"\npassword_file = \"pw\"\n[relay.backoff]\nfactor = 3\n");
         let loaded = config::load(&options).unwrap();

@@ -6,12 +6,22 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Subcommand, ValueEnum, ValueHint};
-use humantime::parse_duration;
 use serde::de::DeserializeOwned;
 
 use crate::admin::http::Role;
+use crate::cli::render;
+use crate::config::value::{months_warning, parse_any_duration};
 use outboxd_core::capture::Image;
 use outboxd_core::capture::backfill::Kind;
+
+/// Parses a duration as the configuration does, and warns on standard error if it uses `M`, which means months.
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+    let duration = parse_any_duration(text)?;
+    if let Some(warning) = months_warning(text) {
+        render::complain(&format!("outboxd: warning: {warning}"));
+    }
+    Ok(duration)
+}
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -336,10 +346,10 @@ pub(super) struct ListOptions {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct ReplayOptions {
-    /// Created at or after: a date, a time (UTC), or how long ago
+    /// Created at or after: a time (UTC), how long ago, or a date, which means the start of that day (UTC)
     #[arg(long, value_name = "T")]
     pub(super) from: String,
-    /// Created at or before
+    /// Created at or before: as for --from, but a date means the end of that day (UTC)
     #[arg(long, value_name = "T")]
     pub(super) to: Option<String>,
     /// Only events of these subjects, such as 'events.asset.>'

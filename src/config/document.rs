@@ -93,7 +93,7 @@ fn object(title: &str) -> Json {
 
 fn property(key: &Key) -> Json {
     const DURATION: &str = r"^\s*([0-9]+(\.[0-9]+)?\s*[A-Za-zµ]+\s*)+$";
-    const SIZE: &str = r"^[0-9]+\s*([kKMGT]i?[bB]|[kmgt]i?b|B)?$";
+    const SIZE: &str = r"^\s*[0-9]+(\.[0-9]+)?\s*([kKmMgGtT][iI]?)?[bB]?\s*$";
     let mut property = match &key.kind {
         Kind::Text { .. } | Kind::Path { required: false } => json!({ "type": "string" }),
         Kind::Path { required: true } => json!({ "type": "string", "minLength": 1 }),

@@ -3,16 +3,16 @@
 //! Everything else derives from it: [`Config`] and its defaults, the strict parse, environment variables, `config schema`,
 //! `config show`, the shipped `config.toml` and its documentation.
 //!
-//! In a [`Config`] paths are absolute: relative ones were resolved against the configuration file.
+//! In a [`Config`] paths are absolute: relative ones were resolved when it was loaded.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::check;
-use crate::config::read::initial;
+use crate::config::coerce::initial;
 use crate::config::value::{Checkpoint, Deliver, Field, Handler, LogFormat, Manage, OnFailed, OnGap, Ordering, names};
+use crate::config::{check, spelling};
 use outboxd_core::backoff::Jitter;
 use outboxd_core::inbox::progress::{OwnEvents, Unmatched};
 use outboxd_core::message::Format;
@@ -43,9 +43,9 @@ impl Class {
 /// What a key's value may be.
 #[derive(Clone, Copy)]
 pub enum Kind {
-    /// A string; `what` says in words which.
-    Text { what: &'static str, check: fn(&str) -> Result<(), String> },
-    /// A path, relative to the configuration file; the empty string is "none" where it is not required.
+    /// A string; `what` says in words which. It is normalized before it is checked.
+    Text { what: &'static str, normalize: fn(&str) -> String, check: fn(&str) -> Result<(), String> },
+    /// A path; the empty string is "none" where it is not required.
     Path { required: bool },
     /// `true` or `false`.
     Bool,
@@ -60,7 +60,7 @@ pub enum Kind {
     /// One of some names.
     Choice(fn() -> Vec<&'static str>),
     /// A list of strings, each checked, at least so many.
-    Texts { least: usize, what: &'static str, check: fn(&str) -> Result<(), String> },
+    Texts { least: usize, what: &'static str, normalize: fn(&str) -> String, check: fn(&str) -> Result<(), String> },
     /// `[[inbox.handler]]`.
     Handlers,
 }
@@ -191,16 +191,22 @@ use Kind::{Bool, Choice, Count, Factor, Handlers, Path, Size, Text, Texts};
 const FILE: Kind = Path { required: false };
 const POSITIVE: Kind = Kind::Duration { zero: false };
 const OR_ZERO: Kind = Kind::Duration { zero: true };
-const NAME: Kind = Text { what: "a JetStream name, without blanks, dots, wildcards and slashes", check: check::name };
-const DOMAIN: Kind = Text { what: "a JetStream domain, or \"\" for none", check: check::domain };
-const FILTERS: Kind = Texts { least: 1, what: "subjects such as \"events.>\"", check: check::filter };
+const NAME: Kind = Text {
+    what: "a JetStream name, without blanks, dots, wildcards and slashes",
+    normalize: spelling::trim,
+    check: check::name,
+};
+const DOMAIN: Kind =
+    Text { what: "a JetStream domain, or \"\" for none", normalize: spelling::trim, check: check::domain };
+const FILTERS: Kind =
+    Texts { least: 1, what: "subjects such as \"events.>\"", normalize: spelling::trim, check: check::filter };
 const ATTEMPTS: Kind = Count { min: 1, max: 1_000_000 };
 
 keys! {
     // the whole configuration; one that was loaded is valid, every relation between keys included
     [] Config {
         source: String,
-            Text { what: "an identity without blanks at its ends, at most 256 bytes", check: check::source },
+            Text { what: "an identity of at most 256 bytes", normalize: spelling::trim, check: check::source },
             "\"\"", Restart,
             "identity in ce-source and Nats-Msg-Id; empty: the id made at `db init`, kept in the database, so that a \
              copied configuration cannot make two databases look like one";
@@ -240,11 +246,14 @@ keys! {
             Texts {
                 least: 1,
                 what: "servers such as \"nats://127.0.0.1:4222\" or \"tls://nats.example:4222\", without credentials",
+                normalize: spelling::lowercase,
                 check: check::url,
             },
             "[\"nats://127.0.0.1:4222\"]", Reconnect,
             "servers of one cluster, tried in turn; credentials in a URL are refused, because URLs are logged";
-        user(secret): String, Text { what: "a user name, or \"\" for none", check: |_| Ok(()) }, "\"\"", Reconnect,
+        user(secret): String,
+            Text { what: "a user name, or \"\" for none", normalize: spelling::trim, check: |_| Ok(()) },
+            "\"\"", Reconnect,
             "user name, with password_file";
         password_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
             "file with the password of `user`; read again at each connect";
@@ -255,7 +264,11 @@ keys! {
         credentials_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
             "credentials file of `nsc` (JWT and seed); read again at each connect";
         inbox_prefix: String,
-            Text { what: "a subject without wildcards, such as \"_INBOX.plant-a\"", check: check::prefix },
+            Text {
+                what: "a subject without wildcards, such as \"_INBOX.plant-a\"",
+                normalize: spelling::trim,
+                check: check::prefix,
+            },
             "\"_INBOX\"", Reconnect,
             "begins the subjects on which answers come; one of its own for each node keeps the others from reading and \
              forging them (docs/security.md)";
@@ -317,7 +330,12 @@ keys! {
         ack_wait: Duration, POSITIVE, "\"5s\"", Reconnect,
             "how long to wait for the next acknowledgement before the outcome of what is on its way counts as unknown; \
              shorter than the lease";
-        subject: String, Text { what: "a subject template that begins with a literal token", check: check::template },
+        subject: String,
+            Text {
+                what: "a subject template that begins with a literal token",
+                normalize: spelling::trim,
+                check: check::template,
+            },
             "\"events.{aggregate_type}.{aggregate_id}.{event}\"", Reconnect,
             "placeholders: {aggregate_type} {aggregate_id} {event} (the type without its leading aggregate type) \
              {event_type} {event_id} {schema_version} {source} (keeps sites behind leaf nodes apart); what is not \
@@ -423,6 +441,7 @@ keys! {
         listen: String,
             Text {
                 what: "an address such as \"127.0.0.1:8787\", \":0\" for a free port, \"unix:/run/outboxd/http.sock\", \"\" for off",
+                normalize: spelling::listen_address,
                 check: |text| check::address(text).map(|_| ()),
             },
             "\"127.0.0.1:8787\"", Hot,
@@ -440,6 +459,7 @@ keys! {
             Texts {
                 least: 0,
                 what: "names such as \"outboxd\" or \"events.example.com\", without a port",
+                normalize: spelling::lowercase,
                 check: check::host_name,
             },
             "[]", Hot,
@@ -460,6 +480,7 @@ keys! {
         level: String,
             Text {
                 what: "trace, debug, info, warn, error or off, or directives such as \"info,outboxd::relay=debug\"",
+                normalize: spelling::log_filter,
                 check: check::level,
             },
             "\"info\"", Hot,
@@ -467,7 +488,11 @@ keys! {
         format: LogFormat, Choice(names::<LogFormat>), "\"auto\"", Restart,
             "auto: journald where standard error goes to the journal, else text; or text, json, journald";
         otlp: String,
-            Text { what: "a collector such as \"http://127.0.0.1:4318\", or \"\" for none", check: check::collector },
+            Text {
+                what: "a collector such as \"http://127.0.0.1:4318\", or \"\" for none",
+                normalize: spelling::http_url,
+                check: check::collector,
+            },
             "\"\"", Restart,
             "where the relay's traces go, by OpenTelemetry's protocol over HTTP; only in a build with the cargo \
              feature `otel`";
@@ -482,7 +507,8 @@ impl Config {
 
     /// A copy of the configuration for each inbox, which stands there in the place of the first.
     pub(super) fn of_each_inbox(&self) -> impl Iterator<Item = Config> {
-        self.inboxes().map(|inbox| Config { inbox: inbox.clone(), ..self.clone() })
+        let shared = Config { more_inboxes: Vec::new(), ..self.clone() };
+        self.inboxes().map(move |inbox| Config { inbox: inbox.clone(), ..shared.clone() })
     }
 }
 

@@ -1,17 +1,26 @@
 //! Finds the file, reads it and the environment, judges the whole.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::config::keys::{Config, Key, Kind};
-use crate::config::problem::{Place, Problem, Problems};
+use crate::config::paths::{Origin, Resolver};
+use crate::config::problem::{MAX_PROBLEMS, Place, Problem, Problems};
 use crate::config::read::{Marks, Reading, Source};
 use crate::config::relations;
 use crate::config::reload::{Entry, entries};
 use crate::config::value::Value;
 use outboxd_core::event::fnv;
+use outboxd_core::text::{self, DecodeError};
+
+/// The largest configuration file.
+pub const MAX_FILE_BYTES: usize = 1 << 20;
+
+/// How much of a credentials or certificate file is fingerprinted.
+const MAX_STAMP_BYTES: usize = 4 << 20;
 
 /// Where to look for the file, and the environment.
 #[derive(Clone, Debug, Default)]
@@ -20,7 +29,7 @@ pub struct LoadOptions {
     pub path: Option<PathBuf>,
     /// `--database`: stands above what file and environment say.
     pub database: Option<PathBuf>,
-    /// All environment variables whose name and value are UTF-8.
+    /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.
     pub environment: Vec<(String, String)>,
     /// Where to look when neither `--config` nor `OUTBOXD_CONFIG` names a file; the first that exists, alone.
     pub places: Vec<PathBuf>,
@@ -34,19 +43,29 @@ impl LoadOptions {
     /// With the environment of this process and the usual places.
     pub fn from_process(path: Option<PathBuf>, database: Option<PathBuf>) -> Self {
         let utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
+            (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         };
         Self {
             path,
             database,
-            environment: std::env::vars_os().filter_map(utf8).collect(),
+            environment: std::env::vars_os().map(utf8).collect(),
             places: vec!["/etc/outboxd/config.toml".into(), "config.toml".into()],
             ..Self::default()
         }
     }
+
+    /// Iterates over the environment. An env file with a byte order mark leaves it in its first name.
+    pub(super) fn variables(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.environment.iter().map(|(name, value)| (name.trim_start_matches('\u{feff}').trim(), value.as_str()))
+    }
+
+    /// Returns the value of a variable, unless it is blank.
+    pub(super) fn variable(&self, wanted: &str) -> Option<&str> {
+        self.variables().find(|(name, value)| *name == wanted && !value.trim().is_empty()).map(|(_, value)| value)
+    }
 }
 
-/// Stands for the file where there is none; relative paths of the environment are relative to the current directory then.
+/// Stands for the file where there is none.
 const NO_FILE: &str = "(no configuration file)";
 
 /// A configuration in force, with where each value comes from.
@@ -102,19 +121,18 @@ pub struct Shown {
 
 /// Loads a configuration, or says everything that is wrong with it.
 pub fn load(options: &LoadOptions) -> Result<Loaded, Problems> {
-    let (path, bytes) = match &options.text {
+    let (path, text) = match &options.text {
         // relative paths in it are relative to the current directory
-        Some(text) => (std::path::absolute("configuration").unwrap_or_default(), text.clone().into_bytes()),
+        Some(text) => (std::path::absolute("configuration").unwrap_or_default(), text.clone()),
         None => match find(options)? {
-            Some(path) => read_file(path)?,
-            None => (std::path::absolute(NO_FILE).unwrap_or_default(), Vec::new()),
+            Some(path) => {
+                let path = std::path::absolute(&path).unwrap_or(path);
+                let text = decode(&path, &read_file(&path)?)?;
+                (path, text)
+            }
+            None => (std::path::absolute(NO_FILE).unwrap_or_default(), String::new()),
         },
     };
-    let text = String::from_utf8(bytes).map_err(|error| {
-        let good = String::from_utf8_lossy(&error.as_bytes()[..error.utf8_error().valid_up_to()]);
-        let place = Source::File { path: &path, text: &good }.place(good.len()..good.len());
-        Problems::one(place, "not UTF-8, as TOML must be")
-    })?;
     let mut loaded = judged(&path, &text, options)?;
     loaded.stamps = stamps(&loaded.config);
     for stamp in &loaded.stamps {
@@ -131,16 +149,47 @@ pub fn load(options: &LoadOptions) -> Result<Loaded, Problems> {
     Ok(loaded)
 }
 
-fn read_file(path: PathBuf) -> Result<(PathBuf, Vec<u8>), Problems> {
-    let path = std::path::absolute(&path).unwrap_or(path);
-    match std::fs::read(&path) {
-        Ok(bytes) => Ok((path, bytes)),
+/// Returns whether anything is at `path`.
+pub(super) fn exists(path: &Path) -> bool {
+    std::fs::symlink_metadata(path).is_ok()
+}
+
+/// Reads at most `limit` bytes. The file may be a pipe or a device, whose size is unknown.
+fn read_prefix(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(limit as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>, Problems> {
+    let message = match read_prefix(path, MAX_FILE_BYTES + 1) {
+        Ok(bytes) if bytes.starts_with(b"SQLite format 3\0") => {
+            "this is a SQLite database, not a configuration file; name it with --database".to_owned()
+        }
+        Ok(bytes) if bytes.len() > MAX_FILE_BYTES => format!(
+            "larger than {} MiB, the limit for a configuration file; check that this is the right file",
+            MAX_FILE_BYTES >> 20
+        ),
+        Ok(bytes) => return Ok(bytes),
         Err(error) => {
             let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
             let help = if is_denied { "; use sudo, or add this user to the group that may read it" } else { "" };
-            Err(Problems::one(Place::Whole(path), format!("cannot read the configuration: {error}{help}")))
+            format!("cannot read the configuration: {error}{help}")
         }
-    }
+    };
+    Err(Problems::one(Place::Whole(path.to_owned()), message))
+}
+
+fn decode(path: &Path, bytes: &[u8]) -> Result<String, Problems> {
+    text::decode(bytes).map(Into::into).map_err(|error| match error {
+        DecodeError::NotUtf8 { .. } => {
+            let valid = text::strip_bom(bytes).utf8_chunks().next().map_or("", |chunk| chunk.valid());
+            let offset = valid.find('\0').unwrap_or(valid.len());
+            let place = Source::File { path, text: valid }.place(offset..offset);
+            Problems::one(place, "not UTF-8 text; save the file as UTF-8")
+        }
+        DecodeError::NotUtf16 => Problems::one(Place::Whole(path.to_owned()), error.to_string()),
+    })
 }
 
 /// A fingerprint of a file with credentials, keys or certificates, so that a reload sees a new one under an old name.
@@ -157,7 +206,7 @@ fn stamps(config: &Config) -> Vec<Stamp> {
     let is_file = |key: &Key| key.path.starts_with("nats.") && matches!(key.kind, Kind::Path { .. });
     let stamp = |entry: Entry| match entry.value {
         Value::Text(path) if is_file(entry.key) && !path.is_empty() => {
-            let content = std::fs::read(&path).map(fnv).map_err(|error| error.to_string());
+            let content = read_prefix(Path::new(&path), MAX_STAMP_BYTES).map(fnv).map_err(|error| error.to_string());
             Some(Stamp { key: entry.key.path, path: path.into(), content })
         }
         _ => None,
@@ -171,16 +220,22 @@ pub fn parse(path: &Path, text: &str, environment: &[(String, String)]) -> Resul
 }
 
 fn judged(path: &Path, text: &str, options: &LoadOptions) -> Result<Loaded, Problems> {
-    let mut reading = Reading::new(path);
+    let mut reading = Reading::new(path, options);
     let is_toml = reading.file(text);
     reading.outside(options);
     if is_toml {
         relations::judge(&mut reading, options.brings_handlers);
     }
-    let Reading { config, path, mut problems, mut warnings, marks, more } = reading;
+    let Reading { config, path, mut problems, mut warnings, marks, more, .. } = reading;
+    problems.iter_mut().chain(&mut warnings).for_each(Problem::shorten);
     if !problems.is_empty() {
         problems.sort();
         problems.dedup();
+        if problems.len() > MAX_PROBLEMS {
+            problems.truncate(MAX_PROBLEMS);
+            let message = format!("only the first {MAX_PROBLEMS} problems are shown");
+            problems.push(Problem { place: Place::Whole(path), message });
+        }
         return Err(Problems(problems));
     }
     warnings.sort();
@@ -195,9 +250,9 @@ fn judged(path: &Path, text: &str, options: &LoadOptions) -> Result<Loaded, Prob
 /// daemon and its database; `None` where the file or the environment names no database. Never good enough to run with.
 pub fn salvage(options: &LoadOptions) -> Option<Config> {
     let path = std::path::absolute(find(options).ok()?.unwrap_or_default()).ok()?;
-    let bytes = std::fs::read(&path).unwrap_or_default();
-    let mut reading = Reading::new(&path);
-    reading.file(&String::from_utf8_lossy(&bytes));
+    let bytes = read_file(&path).unwrap_or_default();
+    let mut reading = Reading::new(&path, options);
+    reading.file(&text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)));
     reading.outside(options);
     let Marks { places, broken } = reading.marks;
     (places.contains_key("database.path") && !broken.contains("database.path")).then_some(reading.config)
@@ -206,10 +261,11 @@ pub fn salvage(options: &LoadOptions) -> Option<Config> {
 /// The file to read; `None` where there is none and none is needed, because the database is named without it. A file that was
 /// named but is not there is an error: silence would start another configuration.
 fn find(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
-    let variable = |wanted: &str| options.environment.iter().find(|(name, value)| name == wanted && !value.is_empty());
     let flag = options.path.as_ref().map(|path| ("--config", path.clone()));
-    let named = flag.or_else(|| variable("OUTBOXD_CONFIG").map(|(name, value)| (name.as_str(), value.into())));
+    let named = flag.or_else(|| options.variable("OUTBOXD_CONFIG").map(|value| ("OUTBOXD_CONFIG", value.into())));
     if let Some((how, path)) = named {
+        let resolver = Resolver { origin: Origin::Argument, home: options.variable("HOME") };
+        let path = path.to_str().and_then(|text| resolver.file(text).ok()).map_or(path, |resolved| resolved.path);
         return match std::fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Err(Problems::one(Place::Whole(path), format!("no such file, named by {how}")))
@@ -221,7 +277,7 @@ fn find(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
     // a place that cannot be looked at is taken, so that its error is told instead of another file being used
     let there = |path: &&PathBuf| !matches!(std::fs::metadata(path), Err(e) if e.kind() == io::ErrorKind::NotFound);
     let found = options.places.iter().find(|path| there(path) && distrusted(path).is_none()).cloned();
-    if found.is_some() || options.database.is_some() || variable("OUTBOXD_DATABASE_PATH").is_some() {
+    if found.is_some() || options.database.is_some() || options.variable("OUTBOXD_DATABASE_PATH").is_some() {
         return Ok(found);
     }
     if let Some(problem) = ignored(options) {

@@ -4,20 +4,24 @@
 //! that came out of `load` is valid: every value and every relation was checked, once.
 
 mod check;
+mod coerce;
+mod connection_string;
 mod convert;
 mod document;
 pub mod keys;
 mod load;
+mod paths;
 mod problem;
 mod read;
 mod relations;
 mod reload;
+mod spelling;
 pub mod value;
 
 pub use document::{schema, shipped_file};
 pub use keys::{Config, Http, Inbox, Nats, Stream};
-pub use load::{LoadOptions, Loaded, Shown, load, parse, salvage};
+pub use load::{LoadOptions, Loaded, MAX_FILE_BYTES, Shown, load, parse, salvage};
 pub use outboxd_core::sqlite::connection::Synchronous;
-pub use problem::{Place, Problem, Problems};
+pub use problem::{MAX_PROBLEMS, Place, Problem, Problems};
 pub use reload::{Change, Plan, diff, plan};
 pub use value::{Apply, Checkpoint, Deliver, Handler, LogFormat, Manage, OnFailed, Ordering};

@@ -1,7 +1,13 @@
-//! Problems of a configuration: where they stand and what is wrong. All of them are reported at once.
+//! Problems of a configuration: where they stand and what is wrong. Up to [`MAX_PROBLEMS`] are reported at once.
 
 use std::fmt;
 use std::path::PathBuf;
+
+/// The most problems that one load reports.
+pub const MAX_PROBLEMS: usize = 20;
+
+/// The longest message, in characters. Messages quote keys and values, which can be as long as the file.
+const MAX_MESSAGE_CHARS: usize = 600;
 
 /// Where something in the configuration comes from.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +44,17 @@ pub struct Problem {
     pub message: String,
 }
 
+impl Problem {
+    /// Makes the message a single line of bounded length, keeping its start and its end.
+    pub(super) fn shorten(&mut self) {
+        let mut chars: Vec<char> = self.message.chars().collect();
+        if chars.len() > MAX_MESSAGE_CHARS {
+            chars.splice(MAX_MESSAGE_CHARS / 2..chars.len() - MAX_MESSAGE_CHARS / 2, ['…']);
+        }
+        self.message = chars.into_iter().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect();
+    }
+}
+
 /// Why a configuration is refused: at least one problem, in the order of the file. Prints one a line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.iter().map(Problem::to_string).collect::<Vec<_>>().join("\n"))]
@@ -52,9 +69,12 @@ impl Problems {
 
 /// The candidate that somebody may have meant, where one is near enough.
 pub(super) fn nearest<'a>(wrong: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let limit = (wrong.chars().count() / 3).max(1);
+    let length = wrong.chars().count();
+    let limit = (length / 3).max(1);
     candidates
         .into_iter()
+        // The distance is at least the difference in length, which is much cheaper to compute.
+        .filter(|candidate| candidate.chars().count().abs_diff(length) <= limit)
         .map(|candidate| (strsim::osa_distance(wrong, candidate), candidate))
         .filter(|(distance, _)| *distance <= limit)
         .min_by_key(|(distance, _)| *distance)

@@ -3,7 +3,6 @@
 //! Invariants: a key that is set has its place in `places`; a key whose value was refused is in `broken` and keeps its
 //! default, so that relations are not judged on it.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -11,11 +10,17 @@ use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
-use crate::config::check;
+use crate::config::coerce::{given, handler_text, list_item, scalar, string, variable_value};
 use crate::config::keys::{self, Config, KEYS, Key, Kind, PREFIX, RESERVED};
 use crate::config::load::LoadOptions;
-use crate::config::problem::{Place, Problem, did_you_mean};
-use crate::config::value::{Apply, Choice, Field, Handler, Value, names, parse_duration, parse_size, quoted};
+use crate::config::paths::{self, Origin, Resolver};
+use crate::config::problem::{MAX_PROBLEMS, Place, Problem, did_you_mean};
+use crate::config::value::{Apply, Choice, Field, Handler, Value, months_warning, quoted};
+
+const DATABASE_PATH: &str = "database.path";
+
+/// How many syntax errors are shown for a file that has more than [`MAX_PROBLEMS`].
+const WRONG_FILE_SAMPLE: usize = 3;
 
 /// What has been read so far.
 #[derive(Default)]
@@ -28,6 +33,8 @@ pub(super) struct Reading {
     pub(super) marks: Marks,
     /// Of each table of `[[inbox]]` after the first.
     pub(super) more: Vec<Marks>,
+    /// The value of `HOME`.
+    home: Option<String>,
 }
 
 /// What is known about the keys.
@@ -41,6 +48,7 @@ pub(super) struct Marks {
 pub(super) enum Source<'a> {
     File { path: &'a Path, text: &'a str },
     Variable(&'a str),
+    Argument(&'static str),
 }
 
 impl Source<'_> {
@@ -56,29 +64,39 @@ impl Source<'_> {
                 }
             }
             Source::Variable(name) => Place::Environment((*name).to_owned()),
+            Source::Argument(name) => Place::Argument(name),
         }
     }
 }
 
 impl Reading {
     /// Nothing read yet: the defaults, for a file at `path`.
-    pub(super) fn new(path: &Path) -> Self {
-        let mut reading = Self { path: path.to_path_buf(), ..Self::default() };
-        reading.config.database.path = resolve(path, &reading.config.database.path);
+    pub(super) fn new(path: &Path, options: &LoadOptions) -> Self {
+        let home = options.variable("HOME").map(str::to_owned);
+        let mut reading = Self { path: path.to_path_buf(), home, ..Self::default() };
+        reading.config.database.path = paths::beside(path, &reading.config.database.path);
         reading
     }
 
     /// Reads the text of the file. Returns whether it was TOML at all; even if not, what could be made out is read, so
     /// that a mistyped key is reported beside a syntax error.
     pub(super) fn file(&mut self, text: &str) -> bool {
-        let path = self.path.clone();
+        let (path, text) = (self.path.clone(), &normalize_file(text));
         let source = Source::File { path: &path, text };
-        let (table, errors) = DeTable::parse_recoverable(text);
-        let syntax: Vec<Problem> = errors.iter().map(|error| syntax_problem(&source, text, error)).collect();
+        let (table, mut errors) = DeTable::parse_recoverable(text);
         self.table(&source, table.get_ref(), "");
-        if syntax.is_empty() {
+        if errors.is_empty() {
             return true;
         }
+        if errors.len() > MAX_PROBLEMS {
+            let message = format!("{} syntax errors; check that this is the right file", errors.len());
+            errors.sort_by_key(|error| error.span().map(|span| span.start));
+            errors.truncate(WRONG_FILE_SAMPLE);
+            self.problems = errors.iter().map(|error| syntax_problem(&source, text, error)).collect();
+            self.problems.push(Problem { place: Place::Whole(path), message });
+            return false;
+        }
+        let syntax: Vec<Problem> = errors.iter().map(|error| syntax_problem(&source, text, error)).collect();
         // what recovery made of a broken line says nothing
         let line = |place: &Place| if let Place::File { line, .. } = place { Some(*line) } else { None };
         let lines: BTreeSet<_> = syntax.iter().filter_map(|p| line(&p.place)).collect();
@@ -89,45 +107,47 @@ impl Reading {
 
     /// Reads what stands outside of the file, and above it.
     pub(super) fn outside(&mut self, options: &LoadOptions) {
-        self.environment(&options.environment);
-        if let Some(database) = &options.database {
-            self.config.database.path = std::path::absolute(database).unwrap_or_else(|_| database.clone());
-            self.marks.places.insert("database.path", Place::Argument("--database"));
-            self.marks.broken.remove("database.path");
+        self.environment(options);
+        let Some(database) = &options.database else { return };
+        let source = Source::Argument("--database");
+        let key = keys::find(DATABASE_PATH).expect("the key exists");
+        match database.to_str() {
+            Some(text) => self.key(&source, key, &string(text)),
+            None => {
+                self.config.database.path = std::path::absolute(database).unwrap_or_else(|_| database.clone());
+                self.marks.places.insert(key.path, source.place(0..0));
+                self.marks.broken.remove(key.path);
+            }
         }
     }
 
     /// Reads environment variables; those that do not begin with our prefix are none of our business.
-    fn environment(&mut self, variables: &[(String, String)]) {
-        for (name, text) in variables {
-            if !name.starts_with(PREFIX) || RESERVED.contains(&name.as_str()) {
+    fn environment(&mut self, options: &LoadOptions) {
+        for (name, text) in options.variables() {
+            if !name.starts_with(PREFIX) || RESERVED.contains(&name) {
                 continue;
             }
             let source = Source::Variable(name);
-            let Some(key) = KEYS.iter().find(|key| key.variable() == *name) else {
+            let Some(key) = KEYS.iter().find(|key| key.variable() == name) else {
                 let known: Vec<String> = KEYS.iter().map(Key::variable).collect();
                 let hint = did_you_mean(name, known.iter().map(String::as_str).chain(RESERVED));
-                let message = format!("no key has this name, it is ignored{hint}");
-                self.warnings.push(Problem { place: source.place(0..0), message });
+                self.warn(&source, 0..0, format!("no key has this name, it is ignored{hint}"));
                 continue;
             };
-            // for these kinds bare text is the value, even where it looks like a number
-            let is_text =
-                matches!(key.kind, Kind::Text { .. } | Kind::Path { .. } | Kind::Choice(_) | Kind::Duration { .. });
-            let mut value = match DeValue::parse(text) {
-                Ok(value) if value.get_ref().is_str() || !is_text => value,
-                Ok(_) | Err(_) => Spanned::new(0..text.len(), DeValue::String(Cow::Borrowed(text))),
-            };
-            if matches!(key.kind, Kind::Texts { .. }) && value.get_ref().is_str() && !text.starts_with('[') {
-                // a list with one entry may stand there as that entry
-                value = Spanned::new(value.span(), DeValue::Array(std::iter::once(value).collect()));
+            if text.contains(char::REPLACEMENT_CHARACTER) {
+                self.problem(&source, 0..0, "the value is not UTF-8".into());
+                self.marks.broken.insert(key.path);
+                continue;
             }
-            self.key(&source, key, &value);
+            self.key(&source, key, &variable_value(&key.kind, text));
         }
     }
 
     fn table(&mut self, source: &Source<'_>, table: &DeTable<'_>, prefix: &str) {
-        for (name, value) in table.iter() {
+        // In file order, so that the problems that are reported are the first ones.
+        let mut entries: Vec<_> = table.iter().collect();
+        entries.sort_by_key(|(name, _)| name.span().start);
+        for (name, value) in entries {
             let path =
                 if prefix.is_empty() { name.get_ref().to_string() } else { format!("{prefix}.{}", name.get_ref()) };
             if let Some(key) = keys::find(&path) {
@@ -141,7 +161,7 @@ impl Reading {
                         self.problem(source, value.span(), message);
                     }
                 }
-            } else {
+            } else if !self.is_full() {
                 self.problem(source, name.span(), unknown(prefix, name.get_ref(), value.get_ref()));
             }
         }
@@ -182,35 +202,53 @@ impl Reading {
     /// The value of a key, or `None` after its problems were noted.
     fn convert(&mut self, source: &Source<'_>, key: &Key, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         let inner = value.get_ref();
-        match (&key.kind, inner) {
-            (Kind::Texts { check, least, .. }, DeValue::Array(items)) => {
-                let mut texts = Vec::new();
-                for item in items.iter() {
-                    match text(item.get_ref(), *check) {
-                        Ok(text) => texts.push(text),
-                        Err(why) => self.refuse(source, item.span(), key, &why),
-                    }
-                }
-                if items.len() < *least {
-                    self.refuse(source, value.span(), key, ", not an empty list");
-                }
-                (texts.len() == items.len() && texts.len() >= *least).then_some(Value::List(texts))
+        let converted = match (&key.kind, inner) {
+            (Kind::Texts { least, .. }, DeValue::Array(items)) if items.len() < *least => {
+                Err(", not an empty list".into())
+            }
+            (Kind::Texts { normalize, check, .. }, DeValue::Array(items)) => {
+                let convert = |item: &Spanned<DeValue<'_>>| {
+                    let texts = list_item(item.get_ref(), *normalize, *check);
+                    texts.inspect_err(|why| self.refuse(source, item.span(), key, why)).ok()
+                };
+                let items: Vec<_> = items.iter().map(convert).collect();
+                return items.into_iter().collect::<Option<Vec<_>>>().map(|items| Value::List(items.concat()));
             }
             (Kind::Handlers, DeValue::Array(items)) => {
                 let handlers: Vec<_> = items.iter().map(|item| self.handler(source, item)).collect();
-                handlers.into_iter().collect::<Option<Vec<_>>>().map(Value::Handlers)
+                return handlers.into_iter().collect::<Option<Vec<_>>>().map(Value::Handlers);
             }
-            _ => match scalar(&key.kind, inner) {
-                Ok(Value::Text(text)) if matches!(key.kind, Kind::Path { .. }) && !text.is_empty() => {
-                    Some(Value::Text(resolve(&self.path, Path::new(&text)).display().to_string()))
+            (Kind::Path { required: false }, DeValue::String(text)) if paths::clean(text).is_empty() => {
+                Ok(Value::Text(String::new()))
+            }
+            (Kind::Path { .. }, DeValue::String(text)) => {
+                let path = self.resolve(source, value.span(), key.path, text);
+                path.map(|path| Value::Text(path.display().to_string())).map_err(|why| format!(": {why}"))
+            }
+            (Kind::Duration { .. }, DeValue::String(text)) => {
+                if let Some(warning) = months_warning(text) {
+                    self.warn(source, value.span(), format!("{}: {warning}", key.path));
                 }
-                Ok(value) => Some(value),
-                Err(why) => {
-                    self.refuse(source, value.span(), key, &why);
-                    None
-                }
-            },
+                scalar(&key.kind, inner)
+            }
+            _ => scalar(&key.kind, inner),
+        };
+        converted.inspect_err(|why| self.refuse(source, value.span(), key, why)).ok()
+    }
+
+    /// Resolves the path that is the value of `key`.
+    fn resolve(&mut self, source: &Source<'_>, span: Range<usize>, key: &str, text: &str) -> Result<PathBuf, String> {
+        let origin = match source {
+            Source::File { path, .. } => Origin::File(path),
+            Source::Variable(_) => Origin::Environment(&self.path),
+            Source::Argument(_) => Origin::Argument,
+        };
+        let resolver = Resolver { origin, home: self.home.as_deref() };
+        let resolved = if key == DATABASE_PATH { resolver.database(text) } else { resolver.file(text) }?;
+        if let Some(warning) = resolved.warning {
+            self.warn(source, span, format!("{key}: {warning}"));
         }
+        Ok(resolved.path)
     }
 
     /// One `[[inbox.handler]]`.
@@ -226,6 +264,9 @@ impl Reading {
                 "secret_file: `echo whsec_$(head -c 32 /dev/urandom | base64) > outbox.secret` makes one",
             ),
         ];
+        if self.is_full() {
+            return None;
+        }
         let before = self.problems.len();
         let DeValue::Table(table) = item.get_ref() else {
             let message = format!("inbox.handler must hold {}", Kind::Handlers.allowed());
@@ -272,13 +313,15 @@ impl Reading {
         if self.problems.len() > before {
             return None;
         }
-        let text = |name: &str| texts.get(name).map_or("", |(text, _)| *text);
-        let secret_file = match text("secret_file") {
-            "" => PathBuf::new(),
-            path => resolve(&self.path, Path::new(path)),
+        let secret_file = match texts.remove("secret_file") {
+            None => PathBuf::new(),
+            Some((text, span)) => {
+                let path = self.resolve(source, span.clone(), "inbox.handler.secret_file", &text);
+                path.map_err(|why| self.problem(source, span, format!("inbox.handler.secret_file: {why}"))).ok()?
+            }
         };
-        let (event_type, sql, url) = (event_type?.0.to_owned(), text("sql").to_owned(), text("url").to_owned());
-        Some(Handler { event_type, apply, sql, url, secret_file })
+        let mut text = |name: &str| texts.remove(name).map(|(text, _)| text).unwrap_or_default();
+        Some(Handler { event_type: event_type?.0, apply, sql: text("sql"), url: text("url"), secret_file })
     }
 
     fn refuse(&mut self, source: &Source<'_>, span: Range<usize>, key: &Key, why: &str) {
@@ -286,115 +329,34 @@ impl Reading {
     }
 
     fn problem(&mut self, source: &Source<'_>, span: Range<usize>, message: String) {
-        self.problems.push(Problem { place: source.place(span), message });
+        if !self.is_full() {
+            self.problems.push(Problem { place: source.place(span), message });
+        }
+    }
+
+    fn warn(&mut self, source: &Source<'_>, span: Range<usize>, message: String) {
+        self.warnings.push(Problem { place: source.place(span), message });
+    }
+
+    /// Returns whether there are more problems than will be reported. Locating one takes a pass over the file.
+    fn is_full(&self) -> bool {
+        self.problems.len() > MAX_PROBLEMS
     }
 }
 
-/// A field with the default of its key.
-///
-/// # Panics
-/// For one that a file could not say; a test reads them all.
-pub(super) fn initial<T: Field + Default>(kind: &Kind, default: &str) -> T {
-    let default = DeValue::parse(default).expect("a default is TOML");
-    let value = match default.get_ref() {
-        DeValue::Array(_) if matches!(kind, Kind::Handlers) => Value::Handlers(Vec::new()),
-        DeValue::Array(texts) => {
-            Value::List(texts.iter().filter_map(|text| text.get_ref().as_str()).map(str::to_owned).collect())
+/// Removes a byte order mark, converts CRLF to LF and lowercases the values `True` and `False`.
+fn normalize_file(text: &str) -> String {
+    let mut text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    // Only the parser can tell such a value from a part of a string, a comment or a key.
+    let errors = DeTable::parse_recoverable(&text).1;
+    for error in errors.iter().filter(|error| error.message().contains("boolean")) {
+        if let Some(word) = error.span().and_then(|span| text.get_mut(span))
+            && (word.eq_ignore_ascii_case("true") || word.eq_ignore_ascii_case("false"))
+        {
+            word.make_ascii_lowercase();
         }
-        value => scalar(kind, value).expect("a default is allowed"),
-    };
-    let mut field = T::default();
-    field.put(value);
-    field
-}
-
-/// A path in the file, relative to the file's folder.
-fn resolve(file: &Path, path: &Path) -> PathBuf {
-    file.parent().map_or_else(|| path.to_path_buf(), |folder| folder.join(path))
-}
-
-/// A value that is neither a list nor a table, or what follows "must be {allowed}".
-fn scalar(kind: &Kind, value: &DeValue<'_>) -> Result<Value, String> {
-    let wrong = || format!(", not {}", given(value));
-    match kind {
-        Kind::Text { check, .. } => text(value, *check).map(Value::Text),
-        Kind::Path { required } => {
-            let is_wrong = |text: &str| (*required && text.is_empty()) || text.contains('\0');
-            value.as_str().filter(|text| !is_wrong(text)).map(|text| Value::Text(text.to_owned())).ok_or_else(wrong)
-        }
-        Kind::Bool => value.as_bool().map(Value::Bool).ok_or_else(wrong),
-        Kind::Count { min, max } => {
-            integer(value).filter(|n| (min..=max).contains(&n)).map(Value::Count).ok_or_else(wrong)
-        }
-        Kind::Size { min } => {
-            let size = match value.as_str() {
-                Some(text) => parse_size(text).map_err(|why| format!(": {why}"))?,
-                None => integer(value).filter(|n| i64::try_from(*n).is_ok()).ok_or_else(wrong)?,
-            };
-            if size < *min { Err(wrong()) } else { Ok(Value::Bytes(size)) }
-        }
-        Kind::Duration { zero } => {
-            let text = value.as_str().ok_or_else(wrong)?;
-            parse_duration(text, *zero).map(Value::Duration).map_err(|why| format!(": {why}"))
-        }
-        Kind::Factor => {
-            let number = match value {
-                DeValue::Float(float) => float.as_str().parse().ok(),
-                other => integer(other).map(|n| n as f64),
-            };
-            number.filter(|x: &f64| x.is_finite() && *x >= 1.0).map(Value::Float).ok_or_else(wrong)
-        }
-        Kind::Choice(names) => {
-            let text = value.as_str().ok_or_else(wrong)?;
-            let names = names();
-            if names.contains(&text) {
-                return Ok(Value::Text(text.to_owned()));
-            }
-            Err(format!(", not {}{}", quoted(text), did_you_mean(text, names)))
-        }
-        Kind::Texts { .. } | Kind::Handlers => Err(wrong()),
     }
-}
-
-/// A string that passes its check, or what follows "must be {allowed}".
-fn text(value: &DeValue<'_>, check: fn(&str) -> Result<(), String>) -> Result<String, String> {
-    let text = value.as_str().ok_or_else(|| format!(", not {}", given(value)))?;
-    check(text).map(|()| text.to_owned()).map_err(|why| format!(": {why}"))
-}
-
-fn integer(value: &DeValue<'_>) -> Option<u64> {
-    let integer = value.as_integer()?;
-    u64::from_str_radix(integer.as_str(), integer.radix()).ok()
-}
-
-/// The value of a key of `[[inbox.handler]]`, or what follows "must be".
-fn handler_text<'a>(name: &str, value: &'a DeValue<'_>) -> Result<&'a str, String> {
-    let text = value.as_str().ok_or_else(|| format!("a string, not {}", given(value)))?;
-    let (allowed, checked) = match name {
-        "event_type" => ("an event type, a prefix with '*' at its end, or \"*\"", check::event_pattern(text)),
-        "url" if !text.is_empty() => {
-            ("an address of this machine, such as \"http://127.0.0.1:3000/outbox\"", check::application(text))
-        }
-        "apply" => {
-            let kind = Kind::Choice(names::<Apply>);
-            return scalar(&kind, value).map(|_| text).map_err(|why| format!("{}{why}", kind.allowed()));
-        }
-        _ => return Ok(text),
-    };
-    checked.map(|()| text).map_err(|why| format!("{allowed}: {why}"))
-}
-
-/// A value as it was given, for a message.
-fn given(value: &DeValue<'_>) -> String {
-    match value {
-        DeValue::String(text) => format!("the string {}", quoted(text)),
-        DeValue::Integer(n) => n.to_string(),
-        DeValue::Float(x) => x.to_string(),
-        DeValue::Boolean(yes) => yes.to_string(),
-        DeValue::Datetime(time) => format!("the time {time}"),
-        DeValue::Array(_) => "a list".into(),
-        DeValue::Table(_) => "a table".into(),
-    }
+    text
 }
 
 /// What to say of a name that nobody knows at this place.
@@ -429,5 +391,19 @@ fn syntax_problem(source: &Source<'_>, text: &str, error: &toml::de::Error) -> P
     let span = error.span().unwrap_or(0..0);
     let cause = text.get(span.clone()).filter(|t| !t.trim().is_empty() && t.len() <= 40 && !t.contains('\n'));
     let cause = cause.map_or(String::new(), |t| format!(" at {}", quoted(t)));
-    Problem { place: source.place(span), message: format!("not valid TOML: {}{cause}", error.message()) }
+    let hint = syntax_hint(text, span.start).map_or(String::new(), |hint| format!("; {hint}"));
+    Problem { place: source.place(span), message: format!("not valid TOML: {}{cause}{hint}", error.message()) }
+}
+
+/// Names a likely cause of the syntax error at `offset` that is hard to see in the parser's message.
+fn syntax_hint(text: &str, offset: usize) -> Option<&'static str> {
+    let line_start = text.get(..offset)?.rfind('\n').map_or(0, |newline| newline + 1);
+    let line = text[line_start..].lines().next()?;
+    if text.trim_start().starts_with('{') {
+        Some("the file looks like JSON")
+    } else if line.contains(['\u{a0}', '\u{200b}', '\u{202f}', '\u{3000}', '\u{feff}']) {
+        Some("the line contains a no-break or invisible space; retype it")
+    } else {
+        line.contains(['“', '”', '„', '‘', '’']).then_some("the line contains typographic quotes; use \"")
+    }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::config::check;
 use crate::config::keys::Config;
-use crate::config::problem::{Place, Problem};
+use crate::config::problem::{MAX_PROBLEMS, Place, Problem};
 use crate::config::read::Reading;
 use crate::config::value::{Handler, Manage, OnGap, duration_text};
 use outboxd_core::subject::{Template, overlap};
@@ -20,6 +20,9 @@ pub(super) fn judge(reading: &mut Reading, brings_handlers: bool) {
     // a later table of [[inbox]] is judged in the place of the first, and only for itself
     let tables = reading.config.of_each_inbox().zip(std::iter::once(first).chain(&reading.more));
     for (index, (config, marks)) in tables.enumerate() {
+        if reading.problems.len() > MAX_PROBLEMS {
+            break;
+        }
         let others: Vec<&str> =
             reading.config.inboxes().take(index).flat_map(|inbox| [inbox.durable.as_str(), inbox.name()]).collect();
         for (findings, list) in [
@@ -109,6 +112,15 @@ fn unwise(config: &Config) -> Vec<Finding> {
     inbox_warnings(config, &mut found);
     nats_warnings(config, &mut found);
     retention_warnings(config, &mut found);
+    http_warnings(config, &mut found);
+    if config.relay.enabled && !check::is_uri_reference(&config.source) {
+        let message = format!(
+            "source {:?} is not a URI reference, so strict CloudEvents consumers may reject its events; use letters, \
+             digits and - . _ ~ /. Consumers deduplicate by source, so change it only when no event is pending",
+            config.source
+        );
+        found.push((&["source"], message));
+    }
     if !config.log.otlp.is_empty() && !cfg!(feature = "otel") {
         found
             .push((&["log.otlp"], "log.otlp: this outboxd was built without the cargo feature otel; no traces".into()));
@@ -207,6 +219,19 @@ fn nats_warnings(config: &Config, found: &mut Vec<Finding>) {
         let interval = duration_text(nats.ping_interval);
         let message = format!("nats.ping_interval = {interval}: a frozen server is noticed after two of them");
         found.push((&["nats.ping_interval"], message));
+    }
+}
+
+fn http_warnings(config: &Config, found: &mut Vec<Finding>) {
+    let http = &config.http;
+    let is_loopback = check::address(&http.listen).ok().flatten().is_some_and(|address| address.ip().is_loopback());
+    if http.produce_without_token && !http.listen.is_empty() && !is_loopback {
+        let message = format!(
+            "http.produce_without_token has no effect, because http.listen ({}) is not a loopback address; give each \
+             producer a token",
+            http.listen
+        );
+        found.push((&["http.produce_without_token", "http.listen"], message));
     }
 }
 

@@ -109,9 +109,33 @@ pub fn duration_text(duration: Duration) -> String {
 /// The longest duration a key takes: ten years, far from any overflow of milliseconds.
 pub const LONGEST: Duration = Duration::from_secs(10 * 366 * 86_400);
 
-/// Reads a duration in humantime's form.
+/// Splits a duration such as `1h 30m` into its units.
+fn duration_units(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphabetic()).filter(|unit| !unit.is_empty())
+}
+
+/// Parses a duration of any length in humantime's form. Units are case-insensitive, except that `M` means months.
+pub fn parse_any_duration(text: &str) -> Result<Duration, String> {
+    let has_months = duration_units(text).any(|unit| unit == "M");
+    if has_months && duration_units(text).any(|unit| unit != "M" && unit.contains(|c: char| c.is_ascii_uppercase())) {
+        return Err(format!("M is ambiguous in {text:?}: write m for minutes, or months"));
+    }
+    let normalized = if has_months { text.trim().to_owned() } else { text.trim().to_ascii_lowercase() };
+    humantime::parse_duration(&normalized).map_err(|e| format!("{text:?} is no duration: {e}"))
+}
+
+/// Returns a warning if a duration uses `M`, which is easily mistaken for minutes.
+pub fn months_warning(text: &str) -> Option<String> {
+    let text = text.trim();
+    duration_units(text).any(|unit| unit == "M").then(|| {
+        let (minutes, months) = (text.replace('M', "m"), text.replace('M', "months"));
+        format!("M in {text:?} means months; write {minutes:?} for minutes, or {months:?} to silence this warning")
+    })
+}
+
+/// Parses the duration of a key: from a millisecond to [`LONGEST`], or zero if `zero` allows it.
 pub fn parse_duration(text: &str, zero: bool) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|e| format!("{text:?} is no duration: {e}"))?;
+    let duration = parse_any_duration(text)?;
     if duration.is_zero() && !zero {
         return Err("it is zero".into());
     }
@@ -143,19 +167,29 @@ fn size_text(bytes: u64) -> String {
     }
 }
 
-/// Reads a size such as `4MiB`, `500 kB`, `4096` or `64B`: whole numbers only.
+/// Parses a size such as `4096`, `4MiB`, `500 kB` or `1.5G`, rounded down to whole bytes.
+///
+/// Units are case-insensitive and their `B` is optional: `1G` is 1 GB and `1Gi` is 1 GiB.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit = unit.trim();
-    let no_size = || format!("{text:?} is no size: a whole number with B, kB, MB, GB, TB, KiB, MiB, GiB or TiB");
-    let factor = match SIZES.iter().find(|(_, name)| name.eq_ignore_ascii_case(unit)) {
+    let no_size = || format!("{text:?} is no size: a number with B, kB, MB, GB, TB, KiB, MiB, GiB or TiB");
+    let trimmed = text.trim();
+    let (number, unit) = trimmed.split_at(trimmed.bytes().take_while(|b| b.is_ascii_digit() || *b == b'.').count());
+    let prefix = unit.strip_suffix(['B', 'b']).unwrap_or(unit).trim_start();
+    let factor = match SIZES.iter().find(|(_, name)| name.trim_end_matches('B').eq_ignore_ascii_case(prefix)) {
         Some((factor, _)) => *factor,
-        None if unit.is_empty() || unit == "B" => 1,
+        // A fraction of a byte is more likely a thousands separator.
+        None if prefix.is_empty() && !number.contains('.') => 1,
         None => return Err(no_size()),
     };
-    let number: u64 = number.parse().map_err(|_| no_size())?;
-    number.checked_mul(factor).filter(|n| i64::try_from(*n).is_ok()).ok_or(format!("{text:?} is too large"))
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| no_size())?;
+    let scale = u32::try_from(fraction.len()).ok().and_then(|places| 10u128.checked_pow(places)).ok_or_else(no_size)?;
+    match digits.checked_mul(factor.into()).and_then(|scaled| i64::try_from(scaled / scale).ok()) {
+        None => Err(format!("{text:?} is too large")),
+        // Zero means "no limit" for some keys.
+        Some(0) if digits > 0 => Err(format!("{text:?} is less than one byte")),
+        Some(bytes) => Ok(bytes.unsigned_abs()),
+    }
 }
 
 /// A field of the configuration that a [`Value`] can fill and that can be shown as one.
@@ -288,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_whole_numbers_with_a_unit() {
+    fn sizes_are_numbers_with_a_unit() {
         let cases = [
             ("0", 0),
             ("64B", 64),
@@ -298,11 +332,17 @@ mod tests {
             ("500KB", 500_000),
             ("2GB", 2_000_000_000),
             ("1TiB", 1 << 40),
+            ("4M", 4_000_000),
+            (" 4Mi ", 4 << 20),
+            ("1.5MiB", 3 << 19),
+            ("1.1GB", 1_100_000_000),
+            ("1.1KiB", 1_126),
         ];
         for (text, bytes) in cases {
             assert_eq!(parse_size(text), Ok(bytes), "{text}");
         }
-        for text in ["", "MiB", "1.5MiB", "-1", "4Mib5", "4MiB 5", "99999999TiB", "1e3", "4M"] {
+        for text in ["", "MiB", "1.500", "1,5GB", "1.2.3GB", "0.0001kB", "-1", "4Mib5", "4MiB 5", "99999999TiB", "1e3"]
+        {
             assert!(parse_size(text).is_err(), "{text}");
         }
     }

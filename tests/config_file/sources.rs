@@ -49,7 +49,7 @@ fn bare_text_and_toml_are_both_understood() {
     assert_eq!((config.relay.lease, config.relay.barrier), (Duration::from_secs(45), false));
     assert_eq!((config.relay.batch_bytes, config.stream.max_bytes), (8 << 20, 1024));
     assert_eq!((config.relay.backoff.factor, config.stream.subjects.len()), (1.5, 2));
-    assert_eq!(config.nats.tls.ca_file, Some("/srv/app/ca.pem".into()));
+    assert_eq!(config.nats.tls.ca_file, Some(std::path::absolute("ca.pem").unwrap()));
     assert_eq!(config.inbox.handler.len(), 1);
     assert_eq!(loaded.warnings, []);
 }

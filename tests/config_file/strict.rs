@@ -48,7 +48,7 @@ fn an_unknown_table_is_named_with_the_known_ones() {
 #[test]
 fn all_problems_are_told_at_once_in_the_order_of_the_file() {
     let found = problems(
-        "[http]\nlisten = \"8787\"\n[relay]\nmax_atempts = 3\nbatch = 0\nlease = \"soon\"\n[stream]\nreplicas = \"3\"\n\
+        "[http]\nlisten = \"8787\"\n[relay]\nmax_atempts = 3\nbatch = 0\nlease = \"soon\"\n[stream]\nreplicas = \"three\"\n\
          [database]\nsynchronous = \"ful\"\n",
     );
     let starts = [
@@ -56,7 +56,7 @@ fn all_problems_are_told_at_once_in_the_order_of_the_file() {
         "4:1: unknown key \"max_atempts\"",
         "5:9: relay.batch must be a whole number from 1 to 10000, not 0",
         "6:9: relay.lease must be a duration greater than zero, such as \"30s\" or \"5m\": \"soon\" is no duration",
-        "8:12: stream.replicas must be a whole number from 1 to 5, not the string \"3\"",
+        "8:12: stream.replicas must be a whole number from 1 to 5, not the string \"three\"",
         "10:15: database.synchronous must be one of \"full\", \"normal\", not \"ful\"; did you mean \"full\"?",
     ];
     assert_eq!(found.len(), starts.len(), "{found:#?}");
@@ -91,7 +91,8 @@ fn values_that_cannot_be_are_refused() {
         ("[database]\nbusy_timeout = \"0s\"", "it is zero"),
         ("[database]\nbusy_timeout = 5", "database.busy_timeout must be a duration"),
         ("[nats]\nurls = []", "nats.urls must be a list of strings, at least one"),
-        ("[nats]\nurls = \"nats://h\"", "nats.urls must be a list of strings"),
+        ("[nats]\nurls = 4222", "nats.urls must be a list of strings"),
+        ("[nats]\nurls = \",\"", "not an empty list"),
         ("[nats]\nurls = [4222]", "not 4222"),
         ("[stream]\nname = \"a.b\"", "stream.name must be a string: a JetStream name"),
         ("[stream]\nsubjects = [\"events..x\"]", "empty token"),
@@ -100,7 +101,7 @@ fn values_that_cannot_be_are_refused() {
         ("[relay]\nsubject = \"{event}\"", "the first token must be literal"),
         ("[relay]\nsubject = \"events.{evnt}\"", "unknown placeholder {evnt}"),
         ("[relay]\nbatch = 1.5", "not 1.5"),
-        ("[relay]\nenabled = 1", "relay.enabled must be true or false, not 1"),
+        ("[relay]\nenabled = 2", "relay.enabled must be true or false, not 2"),
         ("[relay.backoff]\nfactor = 0.5", "relay.backoff.factor must be a number of at least 1, not 0.5"),
         ("[relay.backoff]\nfactor = inf", "relay.backoff.factor must be"),
         ("[relay.backoff]\nfactor = nan", "relay.backoff.factor must be"),

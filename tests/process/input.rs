@@ -178,3 +178,18 @@ fn a_time_means_the_same_in_every_form() {
     wanted.insert("last".into());
     assert_eq!(ids, wanted.iter().map(String::as_str).collect());
 }
+
+#[test]
+fn a_capital_m_is_a_warning_in_every_place_that_reads_a_duration() {
+    let world = World::new();
+    let mut node = world.node("plant-a");
+    node.set("retention.audit", "5M");
+    node.start().expect("up");
+    assert!(node.log().contains("means months"), "{}", node.log());
+    for command in [&["config", "check"][..], &["doctor"], &["events", "list", "--older-than", "3M"]] {
+        let answer = node.cli(command).expect("an answer");
+        assert_eq!(format!("{}{}", answer.out, answer.err).matches("means months").count(), 1, "{answer:?}");
+    }
+    let answer = node.cli(&["events", "list", "--older-than", "7D"]).expect("an answer");
+    assert_eq!((answer.code, answer.err.as_str()), (Some(0), ""));
+}

@@ -1,0 +1,185 @@
+//! Converts one TOML value to the [`Value`] of a key, accepting the spellings of [`spelling`].
+
+use std::borrow::Cow;
+use std::net::Ipv6Addr;
+
+use toml::Spanned;
+use toml::de::DeValue;
+
+use crate::config::keys::Kind;
+use crate::config::problem::did_you_mean;
+use crate::config::value::{Apply, Field, Value, names, parse_duration, parse_size, quoted};
+use crate::config::{check, spelling};
+
+/// Wraps text that did not come from the TOML parser.
+pub(super) fn string(text: &str) -> Spanned<DeValue<'_>> {
+    Spanned::new(0..text.len(), DeValue::String(Cow::Borrowed(text)))
+}
+
+/// Reads an environment variable as a TOML value or, failing that, as bare text.
+pub(super) fn variable_value<'a>(kind: &Kind, text: &'a str) -> Spanned<DeValue<'a>> {
+    let unquoted = spelling::unquote(text.trim());
+    match kind {
+        // for these kinds bare text is the value, even where it looks like a number
+        Kind::Text { .. } | Kind::Path { .. } | Kind::Choice(_) | Kind::Duration { .. } => {
+            let quoted = DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
+            quoted.unwrap_or_else(|| string(text))
+        }
+        Kind::Texts { .. } => {
+            let list = DeValue::parse(unquoted).ok().filter(|value| value.get_ref().is_array());
+            let quoted = || DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
+            list.or_else(quoted).unwrap_or_else(|| string(text))
+        }
+        Kind::Bool | Kind::Count { .. } | Kind::Size { .. } | Kind::Factor | Kind::Handlers => {
+            DeValue::parse(unquoted).unwrap_or_else(|_| string(unquoted))
+        }
+    }
+}
+
+/// A field with the default of its key.
+///
+/// # Panics
+/// For one that a file could not say; a test reads them all.
+pub(super) fn initial<T: Field + Default>(kind: &Kind, default: &str) -> T {
+    let default = DeValue::parse(default).expect("a default is TOML");
+    let value = match default.get_ref() {
+        DeValue::Array(_) if matches!(kind, Kind::Handlers) => Value::Handlers(Vec::new()),
+        DeValue::Array(texts) => {
+            Value::List(texts.iter().filter_map(|text| text.get_ref().as_str()).map(str::to_owned).collect())
+        }
+        value => scalar(kind, value).expect("a default is allowed"),
+    };
+    let mut field = T::default();
+    field.put(value);
+    field
+}
+
+/// A value that is neither a list nor a table, or what follows "must be {allowed}".
+pub(super) fn scalar(kind: &Kind, value: &DeValue<'_>) -> Result<Value, String> {
+    let wrong = || format!(", not {}", given(value));
+    match kind {
+        Kind::Text { normalize, check, .. } => {
+            text(value.as_str().ok_or_else(wrong)?, *normalize, *check).map(Value::Text)
+        }
+        Kind::Path { .. } => value.as_str().map(|text| Value::Text(text.to_owned())).ok_or_else(wrong),
+        Kind::Bool => {
+            let boolean = match value {
+                DeValue::String(text) => spelling::boolean(text),
+                DeValue::Integer(number) => spelling::boolean(number.as_str()),
+                other => other.as_bool(),
+            };
+            boolean.map(Value::Bool).ok_or_else(wrong)
+        }
+        Kind::Count { min, max } => {
+            integer(value).filter(|n| (min..=max).contains(&n)).map(Value::Count).ok_or_else(wrong)
+        }
+        Kind::Size { min } => {
+            let size = match value.as_str() {
+                Some(text) => parse_size(text).map_err(|why| format!(": {why}"))?,
+                None => integer(value).filter(|n| i64::try_from(*n).is_ok()).ok_or_else(wrong)?,
+            };
+            if size < *min { Err(wrong()) } else { Ok(Value::Bytes(size)) }
+        }
+        Kind::Duration { zero } => {
+            let text = value.as_str().ok_or_else(wrong)?;
+            parse_duration(text, *zero).map(Value::Duration).map_err(|why| format!(": {why}"))
+        }
+        Kind::Factor => {
+            let number = match value {
+                DeValue::Float(float) => float.as_str().parse().ok(),
+                DeValue::String(text) => text.trim().parse().ok(),
+                other => integer(other).map(|n| n as f64),
+            };
+            number.filter(|x: &f64| x.is_finite() && *x >= 1.0).map(Value::Float).ok_or_else(wrong)
+        }
+        Kind::Choice(names) => {
+            let text = value.as_str().ok_or_else(wrong)?;
+            let (names, name) = (names(), spelling::lowercase(text));
+            if names.contains(&name.as_str()) {
+                return Ok(Value::Text(name));
+            }
+            Err(format!(", not {}{}", quoted(text), did_you_mean(&name, names)))
+        }
+        Kind::Texts { least, normalize, check, .. } => {
+            let texts = comma_list(value.as_str().ok_or_else(wrong)?, *normalize, *check)?;
+            if texts.len() < *least { Err(", not an empty list".into()) } else { Ok(Value::List(texts)) }
+        }
+        Kind::Handlers => Err(wrong()),
+    }
+}
+
+type Normalize = fn(&str) -> String;
+type Check = fn(&str) -> Result<(), String>;
+
+/// A normalized string that passes its check, or what follows "must be {allowed}".
+fn text(text: &str, normalize: Normalize, check: Check) -> Result<String, String> {
+    let text = normalize(text);
+    check(&text).map(|()| text).map_err(|why| format!(": {why}"))
+}
+
+/// Reads a list that is written as one comma-separated string.
+fn comma_list(list: &str, normalize: Normalize, check: Check) -> Result<Vec<String>, String> {
+    let entries = spelling::split_list(list);
+    // Credentials are refused first: if a password contains a comma, another message could quote a part of it.
+    for entry in entries.iter().filter(|entry| entry.contains('@')) {
+        text(entry, normalize, check)?;
+    }
+    // Subjects may contain brackets and quotes, so a malformed list would pass their check.
+    let is_ipv6 = |rest: &str| rest.split_once(']').is_some_and(|(host, _)| host.parse::<Ipv6Addr>().is_ok());
+    if list.contains('"') || list.trim().strip_prefix('[').is_some_and(|rest| !is_ipv6(rest)) {
+        return Err(": it is neither a TOML list such as [\"a\", \"b\"] nor a plain list such as a,b".into());
+    }
+    entries.into_iter().map(|entry| text(entry, normalize, check)).collect()
+}
+
+/// Reads one item of a TOML list. It is split at commas only if it is not valid as a whole.
+pub(super) fn list_item(item: &DeValue<'_>, normalize: Normalize, check: Check) -> Result<Vec<String>, String> {
+    let item = item.as_str().ok_or_else(|| format!(", not {}", given(item)))?;
+    match text(item, normalize, check) {
+        Err(_) if item.contains(',') && !spelling::split_list(item).is_empty() => comma_list(item, normalize, check),
+        whole => whole.map(|text| vec![text]),
+    }
+}
+
+/// Reads an integer, which a template may have quoted.
+fn integer(value: &DeValue<'_>) -> Option<u64> {
+    if let Some(text) = value.as_str() {
+        return text.trim().parse().ok();
+    }
+    let integer = value.as_integer()?;
+    u64::from_str_radix(integer.as_str(), integer.radix()).ok()
+}
+
+/// The value of a key of `[[inbox.handler]]`, or what follows "must be".
+pub(super) fn handler_text(name: &str, value: &DeValue<'_>) -> Result<String, String> {
+    let raw = value.as_str().ok_or_else(|| format!("a string, not {}", given(value)))?;
+    let (allowed, checked) = match name {
+        "event_type" => {
+            let allowed = "an event type, a prefix with '*' at its end, or \"*\"";
+            (allowed.to_owned(), text(raw, spelling::trim, check::event_pattern))
+        }
+        "url" if !raw.trim().is_empty() => {
+            let allowed = "an address of this machine, such as \"http://127.0.0.1:3000/outbox\"";
+            (allowed.to_owned(), text(raw, spelling::http_url, check::application))
+        }
+        "apply" => {
+            let kind = Kind::Choice(names::<Apply>);
+            (kind.allowed(), scalar(&kind, value).map(|_| spelling::lowercase(raw)))
+        }
+        _ => return Ok(raw.to_owned()),
+    };
+    checked.map_err(|why| format!("{allowed}{why}"))
+}
+
+/// A value as it was given, for a message.
+pub(super) fn given(value: &DeValue<'_>) -> String {
+    match value {
+        DeValue::String(text) => format!("the string {}", quoted(text)),
+        DeValue::Integer(n) => n.to_string(),
+        DeValue::Float(x) => x.to_string(),
+        DeValue::Boolean(yes) => yes.to_string(),
+        DeValue::Datetime(time) => format!("the time {time}"),
+        DeValue::Array(_) => "a list".into(),
+        DeValue::Table(_) => "a table".into(),
+    }
+}

@@ -1,0 +1,134 @@
+//! Resolves the paths in the configuration file, the environment and the command line.
+//!
+//! A file that exists under the exact name given always wins. Otherwise white space and quotes are removed, `~/` is
+//! expanded, and the database may be named by a connection string.
+
+use std::path::{Path, PathBuf};
+
+use crate::config::connection_string;
+use crate::config::load::exists;
+use crate::config::spelling::unquote;
+
+/// Where a path was written, which decides what it is relative to.
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'a> {
+    /// Relative to the directory of this configuration file.
+    File(&'a Path),
+    /// Relative to the current directory, unless the file exists beside this configuration file. Existing deployments
+    /// rely on that exception.
+    Environment(&'a Path),
+    /// Relative to the current directory.
+    Argument,
+}
+
+/// An absolute path, and a warning if the user may have meant another file.
+pub(super) struct Resolved {
+    pub(super) path: PathBuf,
+    pub(super) warning: Option<String>,
+}
+
+pub(super) struct Resolver<'a> {
+    pub(super) origin: Origin<'a>,
+    /// The value of `HOME`.
+    pub(super) home: Option<&'a str>,
+}
+
+impl Resolver<'_> {
+    /// Resolves the path of any file other than the database.
+    pub(super) fn file(&self, text: &str) -> Result<Resolved, String> {
+        self.prefer_literal(text, self.expand(clean(text)))
+    }
+
+    /// Resolves the path or connection string of the database.
+    pub(super) fn database(&self, text: &str) -> Result<Resolved, String> {
+        self.prefer_literal(text, self.connection_string(clean(text)))
+    }
+
+    fn prefer_literal(&self, text: &str, interpreted: Result<Resolved, String>) -> Result<Resolved, String> {
+        let literal = self.locate(Path::new(text)).path;
+        if text.is_empty() || !exists(&literal) {
+            return interpreted;
+        }
+        let warning = match interpreted {
+            Ok(resolved) if resolved.path == literal => return Ok(resolved),
+            Ok(Resolved { path, .. }) if exists(&path) => {
+                Some(format!("a file with exactly this name exists, so it is used instead of {}", path.display()))
+            }
+            Ok(_) | Err(_) => None,
+        };
+        Ok(Resolved { path: literal, warning })
+    }
+
+    fn connection_string(&self, text: &str) -> Result<Resolved, String> {
+        if text.is_empty() {
+            return Err("it is empty".into());
+        }
+        let mut candidates = Vec::new();
+        for path in connection_string::paths(text)? {
+            let candidate = self.expand(&path)?;
+            if (path.starts_with('$') || path.contains("${")) && !exists(&candidate.path) {
+                return Err("it contains an unexpanded variable; write out its value".into());
+            }
+            candidates.push(candidate);
+        }
+        // In the root directory, the relative and the absolute reading are the same file.
+        candidates.sort_by(|one, other| one.path.cmp(&other.path));
+        candidates.dedup_by(|one, other| one.path == other.path);
+        let names: Vec<_> = candidates.iter().map(|candidate| candidate.path.display().to_string()).collect();
+        if candidates.len() > 1 {
+            candidates.retain(|candidate| exists(&candidate.path));
+        }
+        match <[Resolved; 1]>::try_from(candidates) {
+            Ok([only]) => Ok(only),
+            Err(existing) => Err(format!(
+                "depending on the driver, this URL means {}, and {}; write the plain path",
+                names.join(" or "),
+                if existing.is_empty() { "none of them exists" } else { "more than one of them exists" }
+            )),
+        }
+    }
+
+    fn expand(&self, text: &str) -> Result<Resolved, String> {
+        if text.is_empty() {
+            return Err("it is empty".into());
+        }
+        if text.contains('\0') {
+            return Err("it contains a NUL character".into());
+        }
+        match (text.strip_prefix("~/"), self.origin, self.home) {
+            (None, ..) => Ok(self.locate(Path::new(text))),
+            (Some(_), Origin::File(_), _) => {
+                Err("~ is a different directory for each user who reads this file; write the full path".into())
+            }
+            (Some(_), _, None) => Err("it starts with ~, but HOME is not set; write the full path".into()),
+            (Some(rest), _, Some(home)) => Ok(self.locate(Path::new(&format!("{home}/{rest}")))),
+        }
+    }
+
+    fn locate(&self, path: &Path) -> Resolved {
+        let here = || std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let (path, warning) = match self.origin {
+            Origin::File(file) => (beside(file, path), None),
+            Origin::Environment(file) if exists(&beside(file, path)) => {
+                let (old, here) = (beside(file, path), here());
+                let is_hidden = exists(&here) && here.canonicalize().ok() != old.canonicalize().ok();
+                let warning = is_hidden.then(|| {
+                    format!("{} is used, not {}; write an absolute path to choose", old.display(), here.display())
+                });
+                (old, warning)
+            }
+            Origin::Environment(_) | Origin::Argument => (here(), None),
+        };
+        Resolved { path, warning }
+    }
+}
+
+/// Removes the white space and the quotes around a path.
+pub(super) fn clean(text: &str) -> &str {
+    unquote(text.trim()).trim()
+}
+
+/// Resolves `path` against the directory of `file`.
+pub(super) fn beside(file: &Path, path: &Path) -> PathBuf {
+    file.parent().map_or_else(|| path.to_owned(), |directory| directory.join(path))
+}
