@@ -1,71 +1,159 @@
-//! The contract's forms of an instant, as text, and milliseconds. Pure: no clock is read.
+//! Parses and formats timestamps. Nothing here reads a clock.
 //!
-//! `YYYY-MM-DD`, a blank or `T`, `HH:MM[:SS[.f]]`, then nothing (UTC), `Z` or `+hh:mm` / `-hh:mm`; all else is refused.
-//! The same forms are what the guards of the schema accept (a property test holds the two together), and what SQLite's
-//! own date functions read. Times are instants; there is no local time.
+//! Every entry point (SQL, HTTP, the command line, `db migrate`) accepts the same grammar, with optional white space around it:
+//!
+//! ```text
+//! time = date | date ("T" | " ") hh:mm[:ss[.f]] [" "] [zone] | unix
+//! date = YYYY-MM-DD                                   midnight UTC
+//! zone = Z | UTC | GMT | ±hh | ±hhmm | ±hh:mm         none means UTC
+//!      | ±hhmm ABBREVIATION...                        Go's Time.String
+//!      | (Z | ±hh:mm) "[" name "]"                    RFC 9557, Java's ZonedDateTime
+//! unix = 9 to 11 digits of seconds[.f] | 13 digits of milliseconds[.f]
+//! ```
+//!
+//! Numbers of other lengths are rejected because they are ambiguous: `20261007` and `202610070120` look like dates.
+//!
+//! The triggers in `schema/time_triggers.rs` implement the same grammar in SQL, and a property test keeps the two equal. That is
+//! why this module does not use a date library: none has a grammar that SQLite 3.35 can evaluate as well.
+
+use std::borrow::Cow;
 
 use crate::event::Millis;
+
+/// Expands to [`FORMS`] as a literal, for `RAISE` in a trigger.
+macro_rules! forms {
+    () => {
+        "a time such as 2026-12-01 08:30:00 (UTC) or 2026-12-01T09:30:00+01:00, or Unix seconds or milliseconds"
+    };
+}
+#[cfg(feature = "rusqlite")]
+pub(crate) use forms;
+
+/// Describes the accepted forms. Completes an error message such as "available_at must be ...".
+pub const FORMS: &str = forms!();
 
 const DAY: Millis = 86_400_000;
 /// 0000-01-01T00:00:00Z and 9999-12-31T23:59:59.999Z.
 const RANGE: std::ops::RangeInclusive<Millis> = -62_167_219_200_000..=253_402_300_799_999;
+const BLANKS: [char; 4] = [' ', '\t', '\n', '\r'];
+const DATE_LEN: usize = "YYYY-MM-DD".len();
+const MINUTE_LEN: usize = "YYYY-MM-DD hh:mm".len();
+const SECOND_LEN: usize = "YYYY-MM-DD hh:mm:ss".len();
+/// Digits of a fraction beyond nanoseconds are dropped.
+const MAX_FRACTION: usize = 9;
 
-/// Reads an instant; `None` where the text has another form or names no instant. Fractions are cut at milliseconds.
+/// Parses a time to Unix milliseconds, truncating its fraction. Returns `None` if the text is not in the grammar or the date does
+/// not exist.
 pub fn parse(text: &str) -> Option<Millis> {
-    let b = text.as_bytes();
-    // fixed part: YYYY-MM-DD HH:MM
-    if b.len() < 16 || b[4] != b'-' || b[7] != b'-' || !matches!(b[10], b' ' | b'T') || b[13] != b':' {
-        return None;
-    }
-    let year = two(b, 0)? * 100 + two(b, 2)?;
-    let (month, day, hour, minute) = (two(b, 5)?, two(b, 8)?, two(b, 11)?, two(b, 14)?);
-    let days = days_from_civil(year, month, day);
-    // a date that does not exist comes back as another one
-    let exists = matches!((month, day), (1..=12, 1..=28)) || civil_from_days(days) == (year, month, day);
-    if !exists || hour > 23 || minute > 59 {
-        return None;
-    }
-    let mut at = 16;
-    let (mut second, mut milli) = (0, 0);
-    if b.get(at) == Some(&b':') {
-        second = two(b, at + 1)?;
-        if second > 59 {
-            return None;
-        }
-        at += 3;
-        if b.get(at) == Some(&b'.') {
-            let digits = b[at + 1..].iter().take_while(|c| c.is_ascii_digit()).count();
-            if digits == 0 {
-                return None;
-            }
-            for i in 0..3 {
-                milli = milli * 10 + if i < digits { i64::from(b[at + 1 + i] - b'0') } else { 0 };
-            }
-            at += 1 + digits;
-        }
-    }
-    let offset = zone(&b[at..])?;
-    let millis = days * DAY + ((hour * 60 + minute - offset) * 60 + second) * 1_000 + milli;
-    RANGE.contains(&millis).then_some(millis)
+    let time = Timestamp::parse(text)?;
+    let digit = |i| time.fraction.as_bytes().get(i).map_or(0, |digit| i64::from(digit - b'0'));
+    Some(time.seconds * 1_000 + digit(0) * 100 + digit(1) * 10 + digit(2))
 }
 
-/// The same instant as RFC 3339 in UTC, with its fraction as it was written (at most nine digits); `None` where the text is no
-/// time.
+/// Converts a time to RFC 3339 in UTC, keeping the digits of its fraction.
 pub fn to_rfc3339(text: &str) -> Option<String> {
-    const MINUTES: usize = "YYYY-MM-DD HH:MM".len();
-    const LONGEST: usize = "YYYY-MM-DD HH:MM:SS.nnnnnnnnn".len();
-    let millis = parse(text)?;
-    let zone = text[MINUTES..].trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, ':' | '.'));
-    let seconds = match &text[MINUTES..(text.len() - zone.len()).min(LONGEST)] {
-        "" => ":00",
-        seconds => seconds,
-    };
-    if matches!(zone, "" | "Z") {
-        // nearly all: the digits stand there already
-        return Some([&text[..10], "T", &text[11..MINUTES], seconds, "Z"].concat());
+    let time = Timestamp::parse(text)?;
+    // The relay converts the stored form once per event.
+    if time.is_stored_form {
+        return Some([&text[..DATE_LEN], "T", &text[DATE_LEN + 1..], "Z"].concat());
     }
-    // zones differ by whole minutes
-    Some([&render(millis, 'T', "")[..MINUTES], seconds, "Z"].concat())
+    Some(time.format('T', "Z"))
+}
+
+/// Converts a time to the stored form, `YYYY-MM-DD hh:mm:ss[.f]` in UTC, which compares correctly as text with SQLite's
+/// `CURRENT_TIMESTAMP`.
+pub fn normalize(text: &str) -> Option<String> {
+    Some(Timestamp::parse(text)?.format(' ', ""))
+}
+
+/// Like [`parse`], for the inclusive end of a range: a date without a time of day means the last millisecond of that day.
+pub fn parse_end(text: &str) -> Option<Millis> {
+    let trimmed = text.trim_matches(BLANKS);
+    let is_date = trimmed.len() == DATE_LEN && date(trimmed.as_bytes()).is_some();
+    parse(text).map(|at| if is_date { at + DAY - 1 } else { at })
+}
+
+/// A parsed time.
+struct Timestamp<'a> {
+    /// Whole Unix seconds.
+    seconds: i64,
+    /// The digits after the decimal point.
+    fraction: Cow<'a, str>,
+    /// The text was already what [`normalize`] returns.
+    is_stored_form: bool,
+}
+
+impl<'a> Timestamp<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
+        let trimmed = text.trim_matches(BLANKS);
+        let mut time = Self::civil(trimmed).or_else(|| Self::unix(trimmed))?;
+        time.is_stored_form &= trimmed.len() == text.len();
+        RANGE.contains(&(time.seconds * 1_000)).then_some(time)
+    }
+
+    fn civil(text: &'a str) -> Option<Self> {
+        let b = text.as_bytes();
+        let midnight = date(b)? * 86_400;
+        if b.len() == DATE_LEN {
+            return Some(Self { seconds: midnight, fraction: "".into(), is_stored_form: false });
+        }
+        let (hour, minute) = (two(b, 11)?, two(b, 14)?);
+        if !matches!(b[DATE_LEN], b' ' | b'T' | b't') || b[13] != b':' || hour > 23 || minute > 59 {
+            return None;
+        }
+        let (second, fraction, zone) = match b.get(MINUTE_LEN) {
+            Some(b':') => {
+                let second = two(b, MINUTE_LEN + 1).filter(|second| *second <= 59)?;
+                let (fraction, zone) = split_fraction(&text[SECOND_LEN..])?;
+                (Some(second), fraction, zone)
+            }
+            _ => (None, "", &text[MINUTE_LEN..]),
+        };
+        let offset = offset_minutes(zone.trim_start_matches(' ').as_bytes())?;
+        Some(Self {
+            seconds: midnight + (hour * 60 + minute - offset) * 60 + second.unwrap_or(0),
+            fraction: fraction[..fraction.len().min(MAX_FRACTION)].into(),
+            is_stored_form: b[DATE_LEN] == b' '
+                && second.is_some()
+                && zone.is_empty()
+                && fraction.len() <= MAX_FRACTION,
+        })
+    }
+
+    fn unix(text: &'a str) -> Option<Self> {
+        let (whole, rest) = split_digits(text);
+        let (fraction, "") = split_fraction(rest)? else { return None };
+        let (seconds, fraction) = match whole.parse::<i64>().ok()? {
+            seconds @ 100_000_000..=99_999_999_999 => (seconds, fraction[..fraction.len().min(MAX_FRACTION)].into()),
+            millis @ 1_000_000_000_000..=9_999_999_999_999 => (millis / 1_000, format!("{:03}", millis % 1_000).into()),
+            _ => return None,
+        };
+        Some(Self { seconds, fraction, is_stored_form: false })
+    }
+
+    fn format(&self, separator: char, zone: &str) -> String {
+        let point = if self.fraction.is_empty() { "" } else { "." };
+        [&render(self.seconds * 1_000, separator, "")[..SECOND_LEN], point, &self.fraction, zone].concat()
+    }
+}
+
+/// Parses the `YYYY-MM-DD` at the start of `b` to days since 1970-01-01.
+fn date(b: &[u8]) -> Option<i64> {
+    let (year, month, day) = (two(b, 0)? * 100 + two(b, 2)?, two(b, 5)?, two(b, 8)?);
+    let days = days_from_civil(year, month, day);
+    // A date that does not exist converts back to a different one.
+    let exists = matches!((month, day), (1..=12, 1..=28)) || civil_from_days(days) == (year, month, day);
+    (b[4] == b'-' && b[7] == b'-' && exists).then_some(days)
+}
+
+fn split_digits(text: &str) -> (&str, &str) {
+    text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
+}
+
+/// Splits an optional `.123` off the start of the text. A point without digits is an error.
+fn split_fraction(text: &str) -> Option<(&str, &str)> {
+    let Some(rest) = text.strip_prefix('.') else { return Some(("", text)) };
+    Some(split_digits(rest)).filter(|(digits, _)| !digits.is_empty())
 }
 
 /// The form that outboxd writes: UTC, milliseconds, sorts as text beside SQLite's `CURRENT_TIMESTAMP`.
@@ -87,19 +175,23 @@ fn render(millis: Millis, between: char, end: &str) -> String {
     format!("{year:04}-{month:02}-{day:02}{between}{hour:02}:{minute:02}:{second:02}.{milli:03}{end}")
 }
 
-/// Minutes east of UTC.
-fn zone(b: &[u8]) -> Option<i64> {
-    match b {
-        [] | [b'Z'] => Some(0),
-        [sign @ (b'+' | b'-'), _, _, b':', _, _] => {
-            let (hours, minutes) = (two(b, 1)?, two(b, 4)?);
-            // SQLite reads offsets up to 14:59
-            if hours > 14 || minutes > 59 {
-                return None;
-            }
-            let east = hours * 60 + minutes;
-            Some(if *sign == b'+' { east } else { -east })
-        }
+/// Parses a zone to minutes east of UTC. A name after a numeric offset is ignored.
+fn offset_minutes(zone: &[u8]) -> Option<i64> {
+    let minutes = match zone {
+        b"" | b"Z" | b"z" | b"UTC" | b"GMT" | [b'Z', b'[', .., b']'] => return Some(0),
+        [_, _, _] => 0,
+        [_, _, _, _, _] | [_, _, _, _, _, b' ', b'A'..=b'Z' | b'+' | b'-', ..] => two(zone, 3)?,
+        [_, _, _, b':', _, _] | [_, _, _, b':', _, _, b'[', .., b']'] => two(zone, 4)?,
+        _ => return None,
+    };
+    let hours = two(zone, 1)?;
+    // SQLite reads offsets up to 14:59.
+    if hours > 14 || minutes > 59 {
+        return None;
+    }
+    match zone[0] {
+        b'+' => Some(hours * 60 + minutes),
+        b'-' => Some(-(hours * 60 + minutes)),
         _ => None,
     }
 }
@@ -150,10 +242,32 @@ mod tests {
             "2026-10-07T01:20:00.0009999Z",
             "2026-10-07T10:20:00+09:00",
             "2026-10-06 21:50:00.0-03:30",
+            "2026-10-07t01:20:00z",
+            " 2026-10-07 01:20\r\n",
+            // Python's isoformat and %z, Sequelize, PostgreSQL, Ruby
+            "2026-10-07T01:20:00.000000+00:00",
+            "2026-10-07T10:20:00+0900",
+            "2026-10-07 01:20:00.000 +00:00",
+            "2026-10-07 03:20:00+02",
+            "2026-10-07 01:20:00 UTC",
+            // Go's Time.String, also with a monotonic reading, and Java's ZonedDateTime
+            "2026-10-07 01:20:00 +0000 UTC",
+            "2026-10-06 22:20:00 -0300 -03",
+            "2026-10-07 06:50:00.000000123 +0530 IST m=+0.001234567",
+            "2026-10-07T03:20+02:00[Europe/Paris]",
+            "2026-10-07T01:20Z[UTC]",
+            // Unix times, also as SQLite stores a bound double in a TEXT column
+            "1791336000",
+            "1791336000.0",
+            "1791336000000",
+            "1791336000000.0",
         ] {
             assert_eq!(parse(form), Some(want), "{form}");
         }
-        assert_eq!(parse("2026-10-07 01:20:00.25"), Some(want + 250));
+        for form in ["2026-10-07 01:20:00.25", "1791336000.25", "1791336000250"] {
+            assert_eq!(parse(form), Some(want + 250), "{form}");
+        }
+        assert_eq!(parse("2026-10-07"), Some(want - 80 * 60_000));
     }
 
     #[test]
@@ -161,18 +275,12 @@ mod tests {
         for form in [
             "",
             "now",
-            "2026-10-07",
             "2026-10-07T",
             "2026-10-07 01",
             "01:20:00",
             "2026-10-07 1:20",
             "2026-10-7 01:20",
             "2026-10-07  01:20",
-            " 2026-10-07 01:20",
-            "2026-10-07 01:20 ",
-            "2026-10-07 01:20 Z",
-            "2026-10-07 01:20z",
-            "2026-10-07t01:20",
             "2026-10-07 01:20:00.",
             "2026-10-07 01:20:",
             "2026-10-07 24:00",
@@ -183,14 +291,22 @@ mod tests {
             "2026-00-01 00:00",
             "2026-01-00 00:00",
             "2026-04-31 00:00",
-            "2026-10-07 01:20+0900",
             "2026-10-07 01:20+9:00",
             "2026-10-07 01:20+15:00",
             "2026-10-07 01:20+01:60",
             "2461320.5",
-            "1791336000",
+            "0",
+            "20261007",
+            "202610070120",
+            "20261007012000",
+            "-1791336000",
+            "1791336000.",
+            "1791336000+02:00",
+            "2026-10-07 01:20:00 CET",
+            "2026-10-07 01:20 PM",
+            "2026-10-07 01:20 +10 minutes",
+            "2026-10-07 01:20 +1000 seconds",
             "2026-10-07 01:20:00,5",
-            "2026-10-07T01:20:00 UTC",
             "20261007T012000Z",
             "-2026-10-07 01:20",
             "9999-12-31 23:59-01:00",
@@ -223,10 +339,15 @@ mod tests {
             ("2026-12-31 23:30:59.5-00:45", "2027-01-01T00:15:59.5Z"),
             ("2024-02-29 00:00:00", "2024-02-29T00:00:00Z"),
             ("2024-03-01T00:00+00:01", "2024-02-29T23:59:00Z"),
+            ("2026-10-07 01:20:00\n", "2026-10-07T01:20:00Z"),
+            ("2026-10-07", "2026-10-07T00:00:00Z"),
+            ("1791336000.123456", "2026-10-07T01:20:00.123456Z"),
+            ("1791336000005", "2026-10-07T01:20:00.005Z"),
             ("2026-01-01 00:00:00.1234567890123", "2026-01-01T00:00:00.123456789Z"),
         ];
         for (stored, wanted) in cases {
             assert_eq!(to_rfc3339(stored).as_deref(), Some(wanted), "{stored}");
+            assert_eq!(normalize(stored), Some(wanted.replace('T', " ").replace('Z', "")), "{stored}");
         }
     }
 
@@ -235,7 +356,6 @@ mod tests {
         let cases = [
             "",
             "now",
-            "2026-10-07",
             "2026-10-07x01:20:00",
             "2026-13-07 01:20:00",
             "2026-02-29 01:20:00",
@@ -245,7 +365,6 @@ mod tests {
             "2026-10-07 01:20:60",
             "2026-10-07 01:20:00.",
             "2026-10-07 01:20:0",
-            "2026-10-07 01:20:00 UTC",
             "2026-10-07 01:20:00+9:00",
             "2026-10-07 01:20:00+24:00",
             "2026-10-07 01:20:00+09:00x",

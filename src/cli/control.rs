@@ -35,7 +35,7 @@ fn on_file(context: &Context, request: &Request) -> Result<Reply, StoreError> {
     let path = context.database();
     let settings = Settings { busy_timeout: context.config().database.busy_timeout, ..Settings::default() };
     let mut conn = connection::open(path, Access::Write, &settings)?.conn;
-    schema::require(&conn, path)?;
+    schema::upgrade::prepare_to_write(&mut conn, path)?;
     let tx = connection::begin(&mut conn, path)?;
     let rules = context.config().inbox_rules(&context.source(&tx)?);
     let inboxes = Inboxes::new(&tx, rules, &Handlers::default())?;

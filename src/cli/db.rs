@@ -80,7 +80,7 @@ fn migration_text(migration: &Migration, dry_run: bool) -> String {
     match (&migration.plan, &migration.from) {
         (Some(plan), _) if dry_run => lines.extend(plan_lines(&path.to_string(), plan)),
         (None, Layout::Ours { version }) if dry_run && *version < ddl::VERSION => {
-            lines.push(format!("{path}: schema version {version} would be brought to {}", ddl::VERSION));
+            lines.push(format!("{path}: schema version {version} would be upgraded to {}", ddl::VERSION));
         }
         _ if migration.done.is_empty() => {
             lines.push(format!("{path}: up to date at schema version {}, nothing to do", ddl::VERSION));
@@ -117,7 +117,8 @@ fn plan_lines(path: &str, plan: &Plan) -> Vec<String> {
             "aggregates were not inserted in the order of their versions; seq will follow the versions",
         ),
         (plan.times_rewritten, "rows have a time in another form; it is rewritten as the same instant"),
-        (plan.times_unreadable, "rows have a time that cannot be read; they are due at once"),
+        (plan.times_unreadable, "rows have a time that cannot be read"),
+        (plan.unscheduled, "pending rows have an available_at that cannot be read; they become failed instead of due"),
         (plan.withdrawn, "pending rows can never be published; they become failed, with the reason"),
         (plan.not_json, "rows have a payload that is not JSON; it is kept as it is"),
     ] {
@@ -151,7 +152,8 @@ fn migration_json(migration: &Migration, dry_run: bool) -> Value {
             "rows": plan.rows, "pending": plan.pending, "published": plan.published, "failed": plan.failed,
             "file_bytes": plan.file_bytes, "held_aggregates": plan.held_aggregates,
             "reordered_aggregates": plan.reordered_aggregates, "times_rewritten": plan.times_rewritten,
-            "times_unreadable": plan.times_unreadable, "withdrawn": plan.withdrawn, "not_json": plan.not_json,
+            "times_unreadable": plan.times_unreadable, "unscheduled": plan.unscheduled,
+            "withdrawn": plan.withdrawn, "not_json": plan.not_json,
             "odd": plan.odd.iter().map(|(id, what)| json!({"event_id": id, "what": what})).collect::<Vec<_>>(),
             "indexes": names(&plan.dependents.indexes), "triggers": names(&plan.dependents.triggers),
             "outer_triggers": names(&plan.dependents.outer_triggers), "views": plan.dependents.views,

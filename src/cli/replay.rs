@@ -28,7 +28,7 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<Exit,
     let (dry_run, json) = (options.change.dry_run, options.change.json.json);
     let now = context::now();
     let from = when::instant(&options.from, now)?;
-    let to = options.to.as_deref().map(|text| when::instant(text, now)).transpose()?;
+    let to = options.to.as_deref().map(|text| when::end_of_range(text, now)).transpose()?;
     if to.is_some_and(|to| to < from) {
         return Err(CliError::usage("--to is before --from"));
     }

@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, SetOnce};
 
 use crate::database::anchor::Anchor;
 use crate::database::ear::Ear;
-use outboxd_core::schema::migrate;
+use outboxd_core::schema::upgrade;
 use outboxd_core::sqlite::connection::{self, Access, Identity, Settings};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::holders::Holders;
@@ -94,7 +94,7 @@ impl Store {
         // the same file whatever becomes of the working directory or of a symbolic link on the way
         let path = std::fs::canonicalize(&options.path).map_err(|_| StoreError::unseen(&options.path))?;
         let mut opened = connection::open(&path, Access::Write, &settings)?;
-        opened.notes.extend(migrate::bring_up(&mut opened.conn, &path, migrate::UPGRADES)?);
+        opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
         prove_writable(&opened.conn).map_err(|e| e.of_file(&path))?;
         let file = Identity::of(&path).ok_or_else(|| StoreError::unseen(&path))?;
         Ok(Self(Arc::new(Inner {

@@ -1,7 +1,7 @@
 //! An upgrade at night goes wrong, and the version before comes back. The version to come is planted: its schema has one
 //! step more than that of this program.
 
-use outboxd_core::schema::migrate;
+use outboxd_core::schema::ddl;
 use outboxd_lab::application::{self, Generator};
 
 use super::support::{World, assert_proven, await_published, s};
@@ -18,23 +18,25 @@ fn the_command_that_an_upgrade_names_brings_back_the_version_before_and_its_even
     application.commit(&events.take(10)).expect("committed");
     drop(application);
 
-    let mut conn = application::open(&node.database()).expect("open");
-    let done = migrate::bring_up(
-        &mut conn,
-        &node.database(),
-        &[|tx| {
-            tx.execute_batch("DROP TABLE outboxd_leases").expect("this program cannot do without it");
-            Ok(())
-        }],
-    );
-    let told = done.expect("upgraded").join("\n");
+    let copy = format!("{}.schema-{}.bak", node.database().display(), ddl::VERSION);
+    let conn = application::open(&node.database()).expect("open");
+    conn.execute_batch("UPDATE outboxd_meta SET value = value + 1 WHERE key = 'schema_version'").expect("upgraded");
+    let refused = node.cli(&["run"]).expect("it ran");
+    assert!(refused.code == Some(78) && !refused.err.contains(&copy), "there is no copy to name: {refused:?}");
+    conn.execute_batch("UPDATE outboxd_meta SET value = value - 1 WHERE key = 'schema_version'").expect("undone");
+
+    node.cli(&["db", "backup", &copy]).expect("it ran").ok().expect("the copy that an upgrade saves");
+    conn.execute_batch(
+        "DROP TABLE outboxd_leases; UPDATE outboxd_meta SET value = value + 1 WHERE key = 'schema_version'",
+    )
+    .expect("upgraded");
     conn.execute_batch("CREATE TABLE written_after_the_upgrade (a)").expect("an application writes on");
     drop(conn);
 
     node.init(&[]).expect("the containers of the application start behind it");
     let refused = node.cli(&["run"]).expect("it ran");
-    let command = told.split('`').nth(1).expect("the way back");
-    assert!(refused.code == Some(78) && refused.err.contains(command), "{command}: {refused:?}");
+    let command = format!("outboxd db restore {copy}");
+    assert!(refused.code == Some(78) && refused.err.contains(&command), "{command}: {refused:?}");
     let arguments: Vec<&str> = command.split(' ').skip(1).collect();
     node.cli(&arguments).expect("it ran").ok().expect("the copy is back");
     node.start().expect("the version before runs");

@@ -8,6 +8,7 @@ mod adopt;
 pub mod backfill;
 pub mod table;
 pub mod triggers;
+mod upgrade;
 
 use rusqlite::{Connection, Params, Transaction};
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ use crate::sqlite::statements::Statements;
 pub(crate) use adopt::adopt;
 pub use triggers::Image;
 use triggers::{INBOX_APPLIES, KINDS, Plan};
+pub(crate) use upgrade::upgrade_triggers;
 
 /// What an operator asks for; what is left out is taken from the capture that is there, else the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use rustix::fs::OFlags;
 use crate::event::Millis;
 use crate::outbox::owner::OwnerLock;
 use crate::outbox::pause::{self, Pause};
-use crate::schema::{self, migrate, upkeep};
+use crate::schema::{upgrade, upkeep};
 use crate::sqlite::connection::{self, Access, Settings, sidecar};
 use crate::sqlite::direct;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -53,10 +53,7 @@ impl Candidate {
         let events = upkeep::backup(copy, &file)?.events;
         let candidate = Self { database, file, events, lock };
         let mut opened = connection::open(&candidate.file, Access::Write, &Settings::default())?;
-        schema::require(&opened.conn, copy).or_else(|error| match error {
-            StoreError::Older { .. } => migrate::upgrade(&mut opened.conn, migrate::UPGRADES).map(drop),
-            other => Err(other),
-        })?;
+        upgrade::upgrade_without_copy(&mut opened.conn, copy)?;
         // a pause may have begun or ended since the copy was made. Beside an empty file SQLite would delete the log
         if std::fs::metadata(&candidate.database).is_ok_and(|found| found.len() > 0)
             && let Ok(pause) = read_pause(&candidate.database)
@@ -186,6 +183,7 @@ mod tests {
 
     use super::*;
     use crate::outbox::owner;
+    use crate::schema;
 
     /// A database, and a copy from before its last commit. The application has crashed: that commit is in the log alone.
     fn crashed() -> (tempfile::TempDir, PathBuf, PathBuf) {

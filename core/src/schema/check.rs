@@ -10,7 +10,7 @@ use rusqlite::Connection;
 use serde::Serialize;
 
 use crate::capture;
-use crate::schema::{self, ddl, dependents, tools};
+use crate::schema::{self, Layout, ddl, dependents, tools};
 use crate::sqlite::connection::within;
 use crate::sqlite::direct;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -65,13 +65,23 @@ pub fn check(path: &Path) -> Result<Vec<Finding>> {
 /// Those of reading at all.
 pub fn findings(conn: &Connection, patience: Option<Duration>) -> Result<Vec<Finding>> {
     let mut findings = vec![integrity(conn, patience)?, mode(conn)?];
-    let different = schema::differences(conn)?;
-    findings.push(match different.as_slice() {
-        [] => Finding::ok("schema", format!("version {}", ddl::VERSION)),
-        _ => Finding::fail("schema", different.join("; "), "outboxd db migrate"),
-    });
-    findings.push(triggers(conn)?);
-    findings.push(captures(conn)?);
+    if let Layout::Ours { version } = schema::inspect(conn)?
+        && version != ddl::VERSION
+    {
+        // Triggers can only be compared with this program's definitions, which an upgrade installs anyway.
+        let detail = format!(
+            "version {version}, so triggers were not checked; the daemon or `outboxd db migrate` upgrades it to {}",
+            ddl::VERSION
+        );
+        findings.push(Finding::ok("schema", detail));
+    } else {
+        findings.push(match schema::differences(conn)?.as_slice() {
+            [] => Finding::ok("schema", format!("version {}", ddl::VERSION)),
+            different => Finding::fail("schema", different.join("; "), "outboxd db migrate"),
+        });
+        findings.push(triggers(conn)?);
+        findings.push(captures(conn)?);
+    }
     findings.extend(tools::find(conn)?.into_iter().map(|tool| Finding::ok("migration tool", tool.to_string())));
     for rule in RULES {
         findings.push(rule.judge(conn, patience)?);

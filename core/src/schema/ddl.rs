@@ -5,10 +5,12 @@
 //! argument to json_valid, no 'subsec' · no index on a date expression (library versions round differently) · texts are
 //! written as SQLite stores them, so that `db check` can compare.
 
+use super::time_triggers;
 use crate::sqlite::sql_text::normal;
 
-/// Version of the schema that this program makes, kept in `outboxd_meta`.
-pub const VERSION: i64 = super::migrate::version_after(super::migrate::UPGRADES);
+/// Version of the schema that this program makes, kept in `outboxd_meta`. Numbers are never reused: see
+/// [`super::upgrade`] for the earlier ones.
+pub const VERSION: i64 = 6;
 
 /// One object of the schema.
 #[derive(Clone, Copy, Debug)]
@@ -116,6 +118,7 @@ pub const ASSETS: Object = table(
 );
 
 /// The last version of an asset that the inbox has applied of each source; made by its first use, as [`ASSETS`].
+/// An empty blob as the source marks a version from schema 5, which counts for every source.
 pub const ASSET_VERSIONS: Object = table(
     "CREATE TABLE outboxd_asset_versions (
     asset_id TEXT NOT NULL,
@@ -135,6 +138,10 @@ pub const IDEMPOTENCY: Object = table(
     at      INTEGER NOT NULL
 )",
 );
+
+/// Tables that only some files have: two that are created on first use, and two of schema 5, which an upgrade leaves in place.
+pub const OPTIONAL_TABLES: [&str; 4] =
+    [IDEMPOTENCY.name, ASSET_VERSIONS.name, "outboxd_inbox_failures", "outboxd_inbox_versions"];
 
 /// Tables beside the outbox and `processed_events`.
 pub static TABLES: &[Object] = &[
@@ -277,8 +284,8 @@ pub static INDEXES: &[Object] = &[
 ///
 /// A BEFORE INSERT trigger, because a CHECK lets 'many' and 1.5 pass as a version, OR IGNORE drops a row in silence and
 /// OR REPLACE deletes one: RAISE(ABORT) is overruled by none of them. For a row with the seven columns the condition
-/// alone is evaluated ('now' is the same instant within one statement, so an equal time is the default's); the body
-/// looks closer at the rest and names what is wrong. `NEW.seq` is -1 where the statement gives none.
+/// alone is evaluated; the body looks closer at the rest and names what is wrong. `NEW.seq` is -1 where the statement
+/// gives none. [`TIME_INSERT`] validates the times.
 pub const GUARD_INSERT: Object = trigger(
     "CREATE TRIGGER outboxd_guard_insert BEFORE INSERT ON outbox_events
 WHEN (NEW.seq = -1 AND NEW.status = 'pending'
@@ -291,8 +298,7 @@ WHEN (NEW.seq = -1 AND NEW.status = 'pending'
     AND NEW.attempt_count IS 0 AND NEW.stream_seq IS NULL AND NEW.failing_since IS NULL
     AND json_valid(CAST(NEW.payload_json AS TEXT))
     AND NEW.headers_json IS NULL
-    AND NEW.created_at = strftime('%Y-%m-%d %H:%M:%f', 'now')
-    AND NEW.available_at = NEW.created_at
+    AND NEW.created_at IS NOT NULL AND NEW.available_at IS NOT NULL
 ) IS NOT TRUE
     OR EXISTS (SELECT 1 FROM outbox_events WHERE event_id = NEW.event_id)
     OR EXISTS (SELECT 1 FROM outbox_events WHERE aggregate_type = NEW.aggregate_type
@@ -328,18 +334,8 @@ BEGIN
     FROM json_each(NEW.headers_json) AS h WHERE NEW.headers_json IS NOT NULL
         AND (h.key = '' OR h.key GLOB '*[^-!#$%&''*+.^_`|~0-9A-Za-z]*' OR lower(h.key) GLOB 'nats-*'
             OR lower(h.key) GLOB 'ce-*' OR lower(h.key) GLOB 'outboxd-*');
-    SELECT RAISE(ABORT, 'outboxd: created_at must be YYYY-MM-DD HH:MM[:SS[.f]] in UTC, or with Z or +hh:mm')
-    WHERE (NEW.created_at GLOB '[0-9][0-9][0-9][0-9]-[01][0-9]-[0-3][0-9][ T][012][0-9]:[0-5][0-9]*'
-        AND substr(NEW.created_at, 12) NOT GLOB '*[^0-9:.Z+-]*'
-        AND substr(NEW.created_at, 12, 2) < '24' AND julianday(NEW.created_at) IS NOT NULL
-        AND strftime('%Y-%m-%d', substr(NEW.created_at, 1, 10), '+0 days') = substr(NEW.created_at, 1, 10)
-    ) IS NOT TRUE;
-    SELECT RAISE(ABORT, 'outboxd: available_at must be YYYY-MM-DD HH:MM[:SS[.f]] in UTC, or with Z or +hh:mm')
-    WHERE (NEW.available_at GLOB '[0-9][0-9][0-9][0-9]-[01][0-9]-[0-3][0-9][ T][012][0-9]:[0-5][0-9]*'
-        AND substr(NEW.available_at, 12) NOT GLOB '*[^0-9:.Z+-]*'
-        AND substr(NEW.available_at, 12, 2) < '24' AND julianday(NEW.available_at) IS NOT NULL
-        AND strftime('%Y-%m-%d', substr(NEW.available_at, 1, 10), '+0 days') = substr(NEW.available_at, 1, 10)
-    ) IS NOT TRUE;
+    SELECT RAISE(ABORT, 'outboxd: created_at and available_at cannot be NULL; leave them out for the current time')
+    WHERE NEW.created_at IS NULL OR NEW.available_at IS NULL;
     SELECT RAISE(IGNORE) FROM outbox_events WHERE event_id = NEW.event_id
         AND aggregate_type = NEW.aggregate_type AND aggregate_id = NEW.aggregate_id
         AND aggregate_version = NEW.aggregate_version AND event_type = NEW.event_type
@@ -378,17 +374,15 @@ BEGIN
 END",
 );
 
+/// Validates and normalizes the times of a new row.
+pub const TIME_INSERT: Object = trigger(time_triggers::INSERT);
+
+/// Validates and normalizes `available_at` when it is assigned.
+pub const TIME_UPDATE: Object = trigger(time_triggers::UPDATE);
+
 /// Whoever changes a row behind the relay's read position leaves its aggregate here, in the same transaction. Always
 /// under a new number, so that a relay that has read the one before does not forget this one with it.
-pub const TOUCH_UPDATE: Object = trigger(
-    "CREATE TRIGGER outboxd_touch_update AFTER UPDATE OF status, available_at ON outbox_events
-WHEN OLD.status = 'failed' OR (NEW.status = 'pending'
-    AND (OLD.status <> 'pending' OR OLD.available_at IS NOT NEW.available_at))
-BEGIN
-    DELETE FROM outboxd_touched WHERE aggregate_type = NEW.aggregate_type AND aggregate_id = NEW.aggregate_id;
-    INSERT INTO outboxd_touched (aggregate_type, aggregate_id) VALUES (NEW.aggregate_type, NEW.aggregate_id);
-END",
-);
+pub const TOUCH_UPDATE: Object = trigger(time_triggers::TOUCH_UPDATE);
 
 /// See [`TOUCH_UPDATE`].
 pub const TOUCH_DELETE: Object = trigger(
@@ -495,7 +489,8 @@ END",
 );
 
 /// Triggers of the outbox and of its views.
-pub static TRIGGERS: &[Object] = &[GUARD_INSERT, GUARD_UPDATE, TOUCH_UPDATE, TOUCH_DELETE, EMIT_ID, EMIT_INSERT];
+pub static TRIGGERS: &[Object] =
+    &[GUARD_INSERT, GUARD_UPDATE, TIME_INSERT, TIME_UPDATE, TOUCH_UPDATE, TOUCH_DELETE, EMIT_ID, EMIT_INSERT];
 
 /// Everything that `db init` makes, in the order in which it can be made; `assets` apart.
 pub fn objects() -> impl DoubleEndedIterator<Item = &'static Object> {

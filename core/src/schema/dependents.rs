@@ -72,8 +72,10 @@ pub(crate) fn objects_of_others(conn: &Connection) -> Result<Vec<Stored>> {
 
 /// A name that only we use; that of the classic index is ours too.
 pub(crate) fn is_ours(name: &str) -> bool {
-    let on_demand = [&ddl::IDEMPOTENCY, &ddl::ASSET_VERSIONS, &ddl::DEBEZIUM_INSERT, &ddl::DEBEZIUM_DELETE];
-    name.starts_with(crate::capture::triggers::PREFIX) || ddl::objects().chain(on_demand).any(|o| o.name == name)
+    let on_demand = [&ddl::DEBEZIUM_INSERT, &ddl::DEBEZIUM_DELETE];
+    name.starts_with(crate::capture::triggers::PREFIX)
+        || ddl::OPTIONAL_TABLES.contains(&name)
+        || ddl::objects().chain(on_demand).any(|o| o.name == name)
 }
 
 /// What was tried and what SQLite said: an error, or how many rows break a foreign key.

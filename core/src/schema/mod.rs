@@ -1,7 +1,7 @@
 //! Which tables a file has, and making ours in a file without them.
 //!
 //! Invariants: only [`init`] creates a file · all of it is made in one transaction · what is there already is never
-//! altered here (that is `migrate.rs`).
+//! altered here (that is `migrate.rs` and `upgrade.rs`).
 
 pub mod check;
 pub mod ddl;
@@ -9,7 +9,9 @@ pub mod dependents;
 pub mod migrate;
 pub mod restore;
 pub mod takeover;
+mod time_triggers;
 pub mod tools;
+pub mod upgrade;
 pub mod upkeep;
 
 use std::path::Path;
@@ -88,9 +90,16 @@ pub fn require(conn: &Connection, path: &Path) -> Result<()> {
     let path = path.to_path_buf();
     match inspect(conn)? {
         Layout::Ours { version } if version == ddl::VERSION => Ok(()),
-        Layout::Ours { version: found } if found < ddl::VERSION => {
+        Layout::Ours { version: found } if upgrade::is_released(found) => {
             Err(StoreError::Older { path, found, known: ddl::VERSION })
         }
+        Layout::Ours { version } if version < ddl::VERSION => Err(StoreError::Unsuitable {
+            path,
+            why: format!(
+                "it has schema version {version}, which no release wrote; run `db migrate` of release 1b53c8f first, which \
+                 upgrades versions 2 to 4"
+            ),
+        }),
         Layout::Ours { version: found } => Err(StoreError::Newer { path, found, known: ddl::VERSION }),
         Layout::Empty => Err(StoreError::NoTables { path }),
         Layout::Classic => Err(StoreError::Classic { path }),
@@ -115,8 +124,9 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Made> {
             create(&tx, source)?;
             (true, Vec::new())
         }
+        Err(StoreError::Older { found, .. }) if upgrade::has_lost_tables(&tx, found)? => (false, restore::parts(&tx)?),
         // it may run before each start of an application, whose version is not the daemon's: that one upgrades the file
-        Err(StoreError::Older { .. } | StoreError::Newer { .. }) => (false, Vec::new()),
+        Err(StoreError::Older { .. } | StoreError::Newer { .. } | StoreError::Unsuitable { .. }) => (false, Vec::new()),
         Err(other) => return Err(other),
     };
     let example = example && create_assets(&tx)?;
@@ -192,12 +202,16 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Puts back what [`differences`] finds and what can be made without touching a row: missing tables, and indexes,
-/// triggers and views that are missing or another's. Answers what was done, in words.
+/// Puts back what [`differences`] finds and what can be made without touching a row: missing tables and columns, and
+/// indexes, triggers and views that are missing or another's. Answers what was done, in words.
 pub(crate) fn fix(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "put a part of the schema back";
     let mut done = Vec::new();
-    for object in ddl::objects() {
+    upgrade::add_columns(tx)?;
+    let has_debezium =
+        stored_sql(tx, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::DEBEZIUM_VIEW.is_same(&sql));
+    let debezium = [&ddl::DEBEZIUM_INSERT, &ddl::DEBEZIUM_DELETE].into_iter().filter(|_| has_debezium);
+    for object in ddl::objects().chain(debezium) {
         match stored_sql(tx, object.name)? {
             Some((_, sql)) if object.kind == "table" || object.is_same(&sql) => continue,
             Some((kind, _)) => tx.execute_batch(&format!("DROP {kind} {}", quote(object.name))).step(STEP)?,

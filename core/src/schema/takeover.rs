@@ -39,6 +39,8 @@ pub struct Plan {
     pub times_rewritten: u64,
     /// Rows with a time that cannot be read.
     pub times_unreadable: u64,
+    /// Pending rows whose `available_at` cannot be read; they become failed, with the value in their reason.
+    pub unscheduled: u64,
     /// Pending rows that could never be published; they become failed with their reason, holding nobody.
     pub withdrawn: u64,
     /// Rows whose payload is not JSON; kept as they are.
@@ -68,6 +70,10 @@ const UNPUBLISHABLE: &str = "(status = 'pending' AND (typeof(event_id) <> 'text'
     OR typeof(event_type) <> 'text' OR event_type = '' OR typeof(aggregate_version) <> 'integer'
     OR typeof(schema_version) <> 'integer'))";
 
+/// A pending row whose `available_at` says something that cannot be read. It may be scheduled, so it must not become due.
+const UNSCHEDULED: &str = "(status = 'pending' AND outboxd_time(available_at) IS NULL
+    AND trim(coalesce(available_at, '')) NOT IN ('', '0'))";
+
 /// Registers `outboxd_time(x)`: the time as the classic table writes it, or NULL where it cannot be read.
 fn register(conn: &Connection) -> Result<()> {
     const STEP: &str = "prepare the migration";
@@ -87,27 +93,15 @@ fn oddity(value: ValueRef<'_>) -> i64 {
     }
 }
 
-/// A classic time keeps its text; every other readable one is rewritten in UTC with milliseconds.
+/// A time in the stored form keeps its text; every other readable one is rewritten in UTC with milliseconds.
 fn normal_time(value: ValueRef<'_>) -> Option<String> {
-    const DAY: usize = "YYYY-MM-DD".len();
     let text = match value {
-        ValueRef::Text(bytes) => std::str::from_utf8(bytes).ok()?.trim(),
-        // no application writes milliseconds before 1973 or seconds after 5138
-        ValueRef::Integer(n @ 100_000_000..=99_999_999_999) => return Some(time::text(n * 1_000)),
-        ValueRef::Integer(n @ 100_000_000_000..=99_999_999_999_999) => return Some(time::text(n)),
-        ValueRef::Integer(_) | ValueRef::Real(_) | ValueRef::Blob(_) | ValueRef::Null => return None,
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => std::str::from_utf8(bytes).ok()?.trim().to_owned(),
+        ValueRef::Integer(n) => n.to_string(),
+        ValueRef::Real(x) => x.to_string(),
+        ValueRef::Null => return None,
     };
-    if let Some(millis) = time::parse(text) {
-        let classic = text.as_bytes()[10] == b' '
-            && text.len() >= 19
-            && text[DAY..].bytes().all(|c| matches!(c, b'0'..=b'9' | b':' | b'.' | b' '));
-        return Some(if classic { text.to_owned() } else { time::text(millis) });
-    }
-    let day = (text.len() == DAY).then(|| time::parse(&format!("{text} 00:00"))).flatten();
-    if let Some(millis) = day {
-        return Some(time::text(millis));
-    }
-    normal_time(ValueRef::Integer(text.parse().ok()?))
+    if time::normalize(&text)? == text { Some(text) } else { time::parse(&text).map(time::text) }
 }
 
 /// Reads everything that decides how the file is taken over. Inside a transaction, so that it is one moment.
@@ -197,13 +191,14 @@ fn count_rows(conn: &Connection, plan: &mut Plan) -> Result<()> {
                 OR event_type IS NULL OR schema_version IS NULL OR payload_json IS NULL), 0),
             coalesce(sum({UNPUBLISHABLE}), 0), coalesce(sum(json_valid(CAST(payload_json AS TEXT)) IS NOT 1), 0),
             coalesce(sum(outboxd_odd_times(created_at, available_at)), 0),
-            coalesce(sum(CASE WHEN aggregate_version <= 0 OR schema_version <= 0 THEN 1 ELSE 0 END), 0)
+            coalesce(sum(CASE WHEN aggregate_version <= 0 OR schema_version <= 0 THEN 1 ELSE 0 END), 0),
+            coalesce(sum({UNSCHEDULED}), 0)
         FROM outbox_events"
     );
     let read = |r: &Row<'_>| {
         let n = |i: usize| r.get::<_, i64>(i).map(i64::unsigned_abs);
         (plan.rows, plan.pending, plan.published, plan.failed) = (n(0)?, n(1)?, n(2)?, n(3)?);
-        (plan.withdrawn, plan.not_json) = (n(5)?, n(6)?);
+        (plan.withdrawn, plan.not_json, plan.unscheduled) = (n(5)?, n(6)?, n(9)?);
         let times: i64 = r.get(7)?;
         plan.times_rewritten = times.rem_euclid(UNREADABLE).unsigned_abs();
         plan.times_unreadable = (times / UNREADABLE).unsigned_abs();
@@ -367,6 +362,10 @@ fn summary(plan: &Plan, options: &MigrateOptions) -> Vec<String> {
     for (rows, what) in [
         (plan.times_rewritten, "rows had a time in another form, rewritten as the same instant"),
         (plan.times_unreadable, "rows had a time that cannot be read"),
+        (
+            plan.unscheduled,
+            "pending rows had an unreadable available_at and are failed; `outboxd events retry` sends them",
+        ),
         (plan.withdrawn, "pending rows can never be published and are failed now, with the reason"),
         (plan.reordered_aggregates, "aggregates were not inserted in the order of their versions and are now"),
         (held, "aggregates are held by an old failed row"),
@@ -425,23 +424,24 @@ fn copy(tx: &Transaction<'_>, plan: &Plan, options: &MigrateOptions) -> Result<(
             schema_version, payload_json, headers_json, status, attempt_count, available_at, created_at, published_at,
             last_error, seq, holds{to})
         SELECT event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json,
-            {headers}, CASE WHEN {UNPUBLISHABLE} THEN 'failed' ELSE status END,
+            {headers}, CASE WHEN {UNPUBLISHABLE} OR {UNSCHEDULED} THEN 'failed' ELSE status END,
             CASE WHEN typeof(attempt_count) = 'integer' AND attempt_count >= 0 THEN attempt_count ELSE 0 END,
             coalesce(outboxd_time(available_at), outboxd_time(created_at), ?1),
             coalesce(outboxd_time(created_at), outboxd_time(available_at), ?1),
             coalesce(outboxd_time(published_at), published_at),
             CASE WHEN {UNPUBLISHABLE}
                     THEN 'it can never be published: an id or a type is empty or no text, or a version is no integer'
+                WHEN {UNSCHEDULED} THEN 'available_at was ' || substr(quote(available_at), 1, 100) || ', which is not ' || ?3
                 WHEN status = 'failed' THEN coalesce(nullif(substr(last_error, 1, 500), ''), 'failed before outboxd came')
                 ELSE substr(last_error, 1, 500) END,
-            {place}, CASE WHEN status = 'failed' THEN ?2 WHEN {UNPUBLISHABLE} THEN 0 ELSE 1 END{from}
+            {place}, CASE WHEN status = 'failed' THEN ?2 WHEN {UNPUBLISHABLE} OR {UNSCHEDULED} THEN 0 ELSE 1 END{from}
         FROM main.outbox_events AS o LEFT JOIN temp.outboxd_slots AS s ON s.id = o.event_id ORDER BY {sort}",
         to = extra(""),
         from = extra("o."),
         sort = if plan.renumber { "s.slot" } else { "o._rowid_" },
     );
     let now: String = tx.query_row("SELECT strftime('%Y-%m-%d %H:%M:%f', 'now')", [], |r| r.get(0)).step(STEP)?;
-    tx.execute(&sql, (now, options.failed_hold)).step(STEP)?;
+    tx.execute(&sql, (now, options.failed_hold, time::FORMS)).step(STEP)?;
     tx.execute_batch("DROP TABLE temp.outboxd_slots").step(STEP)
 }
 

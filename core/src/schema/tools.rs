@@ -5,7 +5,7 @@ use std::fmt;
 
 use rusqlite::Connection;
 
-use crate::schema::ddl;
+use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
 
@@ -24,6 +24,15 @@ const RAILS: &str = "in config/initializers/outboxd.rb: ActiveRecord::SchemaDump
     \"inbox_events\", \"processed_events\"]; and after each db:schema:load: outboxd db init";
 const DRIZZLE: &str = "in drizzle.config.ts: tablesFilter: [\"!outbox*\", \"!inbox_events\", \"!processed_events\"]";
 
+const PRISMA: &str = "Prisma";
+
+impl Tool {
+    /// Returns true if the advice names each of our tables, so that a new table outdates it.
+    pub(super) fn lists_tables(&self) -> bool {
+        self.name == PRISMA
+    }
+}
+
 impl fmt::Display for Tool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.name, self.advice)
@@ -37,7 +46,7 @@ pub fn find(conn: &Connection) -> Result<Vec<Tool>> {
         ("alembic_version", "Alembic", ALEMBIC.to_owned()),
         ("django_migrations", "Django", DJANGO.to_owned()),
         ("ar_internal_metadata", "Rails", RAILS.to_owned()),
-        ("_prisma_migrations", "Prisma", prisma()),
+        ("_prisma_migrations", PRISMA, prisma(conn)?),
         ("__drizzle_migrations", "Drizzle", DRIZZLE.to_owned()),
     ];
     let mut found = Vec::new();
@@ -50,10 +59,16 @@ pub fn find(conn: &Connection) -> Result<Vec<Tool>> {
 }
 
 /// It knows no patterns, so every table is named.
-fn prisma() -> String {
-    let tables = ddl::objects().filter(|object| object.kind == "table").map(|object| format!("\"{}\"", object.name));
-    let tables = tables.collect::<Vec<_>>().join(", ");
-    format!("in prisma.config.ts: experimental: {{ externalTables: true }}, tables: {{ external: [{tables}] }}")
+fn prisma(conn: &Connection) -> Result<String> {
+    let mut tables: Vec<&str> =
+        ddl::objects().filter(|object| object.kind == "table").map(|object| object.name).collect();
+    for optional in ddl::OPTIONAL_TABLES {
+        if schema::stored_sql(conn, optional)?.is_some() {
+            tables.push(optional);
+        }
+    }
+    let tables = tables.join("\", \"");
+    Ok(format!("in prisma.config.ts: experimental: {{ externalTables: true }}, tables: {{ external: [\"{tables}\"] }}"))
 }
 
 #[cfg(test)]

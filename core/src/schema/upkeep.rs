@@ -10,7 +10,7 @@ use crate::event::Millis;
 use crate::outbox::retention::{self, Class, Removed};
 use crate::outbox::{audit, owner, rewound};
 use crate::schema::dependents::{self, Dependents};
-use crate::schema::{self, ddl};
+use crate::schema::{self, ddl, upgrade};
 use crate::sqlite::access;
 use crate::sqlite::connection::{self, Access, Settings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -109,7 +109,7 @@ pub fn uninstall(path: &Path, go: bool, force: bool) -> Result<Uninstall> {
     const STEP: &str = "remove what outboxd made";
     let mut conn = connection::open(path, Access::Write, &Settings::default())?.conn;
     let tx = connection::begin(&mut conn, path)?;
-    schema::require(&tx, path)?;
+    upgrade::outdated(&tx, path)?;
     let mut plan = survey(&tx)?;
     let lock = owner::lock_path(path);
     if lock.exists() {
@@ -149,7 +149,12 @@ fn survey(conn: &Connection) -> Result<Uninstall> {
     if schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::DEBEZIUM_VIEW.is_same(&sql)) {
         remove("view", ddl::DEBEZIUM_VIEW.name);
     }
-    for object in ddl::objects().chain([&ddl::IDEMPOTENCY, &ddl::ASSET_VERSIONS]).rev() {
+    for table in ddl::OPTIONAL_TABLES.into_iter().rev() {
+        if schema::stored_sql(conn, table)?.is_some() {
+            remove("table", table);
+        }
+    }
+    for object in ddl::objects().rev() {
         let classic = [ddl::OUTBOX.name, ddl::PROCESSED.name].contains(&object.name);
         if schema::stored_sql(conn, object.name)?.is_some() && !(classic && taken_over) {
             remove(object.kind, object.name);
@@ -213,7 +218,7 @@ pub fn prune(
 ) -> Result<Vec<(&'static str, u64)>> {
     const PIECE: usize = 100;
     let mut conn = connection::open(path, Access::Write, &Settings::default())?.conn;
-    schema::require(&conn, path)?;
+    upgrade::prepare_to_write(&mut conn, path)?;
     // what a power cut brings back is removed again, so that nobody waits for the disk while the lock is held
     connection::set_synchronous(&conn, Synchronous::Normal)?;
     let mut removed = Vec::new();

@@ -71,11 +71,7 @@ pub enum StoreError {
     Foreign { path: PathBuf, table: String, why: String },
     #[error("{} has schema version {found}, older than {known} of this program; `outboxd db migrate` brings it up", path.display())]
     Older { path: PathBuf, found: i64, known: i64 },
-    #[error(
-        "{file} has schema version {found}, newer than {known} of this program; install the newer outboxd again, or go back \
-         to the copy from before the upgrade: `outboxd db restore {file}.schema-{known}.bak`",
-        file = path.display()
-    )]
+    #[error("{} has schema version {found}, newer than {known} of this program; {}", path.display(), downgrade(path, *known))]
     Newer { path: PathBuf, found: i64, known: i64 },
 
     /// The request is refused for a reason of its own; nothing was written.
@@ -94,6 +90,23 @@ pub enum StoreError {
 
 /// `Result` of the store.
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
+
+/// Returns where an upgrade from schema `version` saves its copy of the database.
+pub(crate) fn upgrade_copy(database: &Path, version: i64) -> PathBuf {
+    super::connection::sidecar(database, &format!(".schema-{version}.bak"))
+}
+
+/// The advice for a database that a later release has upgraded. It names a copy only if there is one.
+fn downgrade(database: &Path, version: i64) -> String {
+    let copy = upgrade_copy(database, version);
+    if !copy.exists() {
+        return "install the outboxd that wrote it, or a later one".into();
+    }
+    format!(
+        "install the newer outboxd again, or restore the copy from before the upgrade: `outboxd db restore {}`",
+        copy.display()
+    )
+}
 
 impl StoreError {
     /// Classifies an error of SQLite that happened at `step` (a phrase that continues "cannot ...").

@@ -6,10 +6,10 @@ use std::process::{Command, Stdio};
 
 use outboxd_core::limits;
 use outboxd_core::schema::{self, ddl};
-use outboxd_core::time;
-use proptest::prelude::*;
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
+
+mod times;
 
 fn fresh() -> (tempfile::TempDir, Connection) {
     let dir = tempfile::tempdir().unwrap();
@@ -428,7 +428,7 @@ fn the_ddl_has_nothing_that_sqlite_3_35_cannot_read() {
         " strict",
         "subsec",
         "jsonb",
-        "unixepoch",
+        "unixepoch(",
         "->",
         "iif(",
         "format(",
@@ -453,29 +453,5 @@ fn the_ddl_has_nothing_that_sqlite_3_35_cannot_read() {
             end += 1;
         }
         assert!(literal[end..].starts_with(')'), "more than a literal in RAISE: {}", &rest[..80]);
-    }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
-
-    /// The guard and the parser that the relay uses read the same times.
-    #[test]
-    fn the_guard_takes_exactly_the_times_that_can_be_read(
-        form in prop_oneof![
-            "[0-9]{4}-[01][0-9]-[0-3][0-9][ T][0-2][0-9]:[0-6][0-9](:[0-6][0-9](\\.[0-9]{0,4})?)?(Z|z|[+-][01][0-9]:[0-6][0-9]|)",
-            "[0-9TZ:. +-]{0,26}",
-            "20[0-9]{2}-0[1-9]-[0-2][1-9] [01][0-9]:[0-5][0-9][^\\x00]{0,4}",
-        ]
-    ) {
-        thread_local! {
-            static FILE: (tempfile::TempDir, Connection) = fresh();
-        }
-        FILE.with(|(_, conn)| {
-            conn.execute_batch("DELETE FROM outbox_events").unwrap();
-            let taken = insert(conn, "", &with("available_at", Value::Text(form.clone())), "").is_ok();
-            prop_assert_eq!(taken, time::parse(&form).is_some(), "{:?}", form);
-            Ok(())
-        })?;
     }
 }

@@ -299,11 +299,20 @@ fn what_depends_on_the_outbox_is_kept() {
 #[test]
 fn an_object_that_was_broken_before_does_not_stand_in_the_way() {
     let old = old("CREATE TABLE gone (a); CREATE VIEW broken AS SELECT a FROM gone, outbox_events;
-        CREATE TRIGGER odd AFTER UPDATE ON outbox_events BEGIN SELECT no_such_function(NEW.event_id); END;
+        CREATE TRIGGER odd AFTER UPDATE OF status ON outbox_events BEGIN SELECT no_such_function(NEW.event_id); END;
         DROP TABLE gone;");
     old.insert("e1", "a", 1);
     let (new, _) = old.migrate();
     assert_eq!(number(&new.conn, "SELECT count(*) FROM sqlite_master WHERE name IN ('broken', 'odd')"), 2);
+}
+
+/// SQLite compiles this trigger for every INSERT, because normalizing a time is an UPDATE.
+#[test]
+fn a_broken_trigger_that_would_break_inserts_is_refused() {
+    let old = old("CREATE TRIGGER odd AFTER UPDATE ON outbox_events BEGIN SELECT no_such_function(NEW.event_id); END");
+    let error = migrate::migrate(&old.path, &MigrateOptions::default()).unwrap_err().to_string();
+    assert!(error.contains("insert into outbox_events: no such function: no_such_function"), "{error}");
+    old.insert("e1", "a", 1);
 }
 
 #[test]
@@ -382,6 +391,32 @@ fn odd_times_keep_their_instant_and_unreadable_ones_are_reported() {
     let plan = migration.plan.unwrap();
     assert_eq!((plan.times_rewritten, plan.times_unreadable, plan.odd.len()), (3, 2, 5));
     assert!(plan.odd.iter().any(|(id, what)| id == "e5" && what.contains("'soon' cannot be read")), "{:?}", plan.odd);
+}
+
+#[test]
+fn no_scheduled_event_becomes_due() {
+    let old = old("");
+    let scheduled = [
+        "'2099-01-01 10:00:00.000 +00:00'",
+        "'2099-01-01 11:00:00 +0100 CET m=+0.25'",
+        "'2099-01-01T10:00:00+0000'",
+        "4070944800",
+        "4070944800000.0",
+    ];
+    for (i, value) in scheduled.iter().chain(&["'01/01/2099'", "''", "0"]).enumerate() {
+        old.insert(&format!("e{i}"), "a", i as i64 + 1);
+        old.run(&format!("UPDATE outbox_events SET available_at = {value} WHERE event_id = 'e{i}'"));
+    }
+    let (new, migration) = old.migrate();
+    let rows = list(
+        &new.conn,
+        "SELECT status || ' ' || iif(available_at = created_at, 'due', available_at) FROM outbox_events",
+    );
+    assert_eq!(rows[..5], ["pending 2099-01-01 10:00:00.000"; 5]);
+    assert_eq!(rows[5..], ["failed due", "pending due", "pending due"]);
+    let reason = text(&new.conn, "SELECT last_error FROM outbox_events WHERE status = 'failed'");
+    assert!(reason.starts_with("available_at was '01/01/2099', which is not a time"), "{reason}");
+    assert_eq!(migration.plan.unwrap().unscheduled, 1);
 }
 
 #[test]

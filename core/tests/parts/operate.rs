@@ -135,6 +135,7 @@ fn the_oldest_age_is_that_of_an_event_that_is_due() {
     assert_eq!(age(), 30.0);
     file.run("UPDATE outbox_events SET available_at = '2026-10-07T03:19:20+02:00' WHERE event_id = 'later'");
     assert_eq!(age(), 40.0, "an instant with an offset");
+    file.run("DROP TRIGGER outboxd_time_update");
     file.run("UPDATE outbox_events SET available_at = 'soon', created_at = 'once' WHERE event_id = 'later'");
     assert!(age() > 1e9, "a time that cannot be read is long past");
 }
