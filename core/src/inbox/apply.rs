@@ -256,6 +256,12 @@ pub fn try_waiting(
     job.done(verdicts)
 }
 
+/// Whether this is the empty message that a stream with `subject_delete_marker_ttl` stores when it removes the last message
+/// of a subject.
+fn is_delete_marker(message: &Inbound) -> bool {
+    message.payload.is_empty() && message.headers.iter().any(|(name, _)| name == "Nats-Marker-Reason")
+}
+
 /// A stream sequence as SQLite keeps it.
 pub(crate) fn sql_seq(seq: u64) -> i64 {
     i64::try_from(seq).unwrap_or(i64::MAX)
@@ -330,6 +336,7 @@ impl<'a> Job<'a> {
         let event = identify(message);
         let lane = event.as_ref().ok().and_then(waiting::lane);
         let tried = match &event {
+            Err(_) if is_delete_marker(message) => Ok(Verdict::Skipped),
             Err(cause) => Ok(Verdict::Dead(cause.clone())),
             Ok(event) => match self.route(event) {
                 Err(verdict) => Ok(verdict),
