@@ -114,6 +114,12 @@ pub trait Inlet: Send + Sync + 'static {
     fn deliver(&self, delivery: Delivery);
 }
 
+/// The reason that an inbox shows before its first connection.
+pub const NOT_CONNECTED_YET: &str = "not connected yet";
+
+/// Part of the reason that an inbox shows while another daemon consumes in its place.
+pub const STANDING_BY: &str = "standing by";
+
 /// Where inbound messages come from.
 pub trait Source: Send + Sync + 'static {
     /// Starts to pull for `inlet` and never gives up. Ends at once when the tap is dropped.

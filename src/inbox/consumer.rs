@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use crate::database::writer::Kind;
 use crate::database::{ActorResult, Tools, follow};
 use crate::limits;
-use crate::ports::{Delivery, Inlet, Receipt, Source, Tap};
+use crate::ports::{Delivery, Inlet, Receipt, STANDING_BY, Source, Tap};
 use crate::telemetry::progress::Heart;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
@@ -228,8 +228,8 @@ impl ConsumerState {
             self.tap = None;
             self.queue.clear();
             self.posts.forget();
-            let reason = "standing by: the database has another owner, or none yet";
-            return self.args.tools.board.inbox(&self.args.inbox.rules.durable, |facts| facts.reason = reason.into());
+            let reason = format!("{STANDING_BY}: the database has another owner, or none yet");
+            return self.args.tools.board.inbox(&self.args.inbox.rules.durable, |facts| facts.reason = reason);
         }
         if self.tap.is_none() {
             self.tap = Some(self.args.source.open(Arc::new(Door(self.myself.clone()))));

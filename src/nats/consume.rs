@@ -17,7 +17,7 @@ use crate::limits;
 use crate::nats::connect::Events;
 use crate::nats::connection::{self, End, Stop, Work};
 use crate::nats::consume_session::{self, History};
-use crate::ports::{Inlet, Source, Tap};
+use crate::ports::{Inlet, NOT_CONNECTED_YET, Source, Tap};
 use crate::telemetry::board::Board;
 
 /// What a tap is made from. Of `inbox` only what concerns the pulling counts.
@@ -73,7 +73,7 @@ impl Source for JetStreamSource {
         let closed = CancellationToken::new();
         let closing = closed.clone().drop_guard();
         let durable = self.settings.borrow().inbox.durable.clone();
-        self.board.inbox(&durable, |facts| facts.reason = "not connected yet".into());
+        self.board.inbox(&durable, |facts| facts.reason = NOT_CONNECTED_YET.into());
         let (settings, newest) = (self.settings.borrow().clone(), self.settings.subscribe());
         let context = Context { inlet, settings, newest, board: self.board.clone(), stop: stop.finish.clone() };
         let mut consuming = Consuming { context, history: History::default() };

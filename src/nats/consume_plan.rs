@@ -4,15 +4,21 @@
 //! the sequence after it, so that what was in flight comes again at once and in order. A stream that was re-created
 //! starts at its beginning whatever `deliver` says, because nobody knows what it has got meanwhile. Settings that the
 //! server can change are changed, others are refused with field, old and new value.
+//!
+//! Limits and a pause belong to the consumer's administrator: an update or a re-creation keeps them.
+
+mod consumer_limits;
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::config::{Deliver, Inbox};
 use crate::nats::api::{StreamInfo, nanos};
+use consumer_limits::{ACK_PENDING, DEFAULT_ACK_PENDING};
+pub(super) use consumer_limits::{PullLimits, lower_to_limit};
 use outboxd_core::inbox::progress::{Position, Seen};
 use outboxd_core::subject::matches;
 
@@ -43,7 +49,7 @@ impl StreamInfo {
     }
 
     /// Deleting the only consumer of such a stream deletes the messages that it has not acked.
-    fn lives_by_interest(&self) -> bool {
+    pub(super) fn lives_by_interest(&self) -> bool {
         self.config.retention == "interest"
     }
 }
@@ -59,6 +65,7 @@ pub(super) struct ConsumerFacts {
     pub(super) ack_floor: Sequences,
     pub(super) num_ack_pending: u64,
     pub(super) num_waiting: u64,
+    pub(super) paused: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -86,9 +93,37 @@ pub(super) struct ConsumerConfig {
     pub(super) max_ack_pending: i64,
     pub(super) headers_only: bool,
     pub(super) metadata: HashMap<String, String>,
+    pub(super) priority_groups: Vec<String>,
+    pub(super) replay_policy: String,
+    #[serde(flatten)]
+    pub(super) pull_limits: PullLimits,
+    /// Nanoseconds.
+    pub(super) inactive_threshold: u64,
+    /// RFC 3339; may be in the past.
+    pub(super) pause_until: Option<String>,
+    pub(super) num_replicas: u64,
+    pub(super) mem_storage: bool,
+}
+
+impl ConsumerConfig {
+    /// Its filter subjects; empty if it takes every subject.
+    pub(super) fn filters(&self) -> Vec<String> {
+        let single = Some(&self.filter_subject).filter(|filter| !filter.is_empty());
+        self.filter_subjects.iter().chain(single).cloned().collect()
+    }
+}
+
+/// How to end the pause of an inbox's consumer.
+pub(super) fn resume_advice(inbox: &Inbox) -> String {
+    format!("`nats consumer resume {} {}` ends the pause earlier", inbox.stream, inbox.durable)
 }
 
 impl ConsumerFacts {
+    /// The end of its pause, if it is paused.
+    pub(super) fn paused_until(&self) -> Option<&str> {
+        self.config.pause_until.as_deref().filter(|_| self.paused)
+    }
+
     /// The sequences of the stream among which its unacked messages lie; `None` where it has none.
     pub(super) fn unacked(&self) -> Option<RangeInclusive<u64>> {
         (self.num_ack_pending > 0).then(|| self.ack_floor.stream_seq.saturating_add(1)..=self.delivered.stream_seq)
@@ -113,12 +148,13 @@ pub(super) struct Plan {
 
 /// Messages that may be unacked before the server stops to deliver: more than are on their way.
 pub(super) fn max_ack_pending(batch: usize) -> i64 {
-    i64::try_from(batch.saturating_mul(8).max(8_192)).unwrap_or(i64::MAX)
+    i64::try_from(batch.saturating_mul(8)).unwrap_or(i64::MAX).max(DEFAULT_ACK_PENDING)
 }
 
 /// The configuration of the consumer, as the API takes it. A work queue begins with what is left of it, and the server
 /// takes no other start there.
-pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, floor: u64) -> serde_json::Value {
+pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, floor: u64) -> Value {
+    let ack_pending = max_ack_pending(inbox.batch);
     let mut config = json!({
         "durable_name": inbox.durable,
         "name": inbox.durable,
@@ -127,8 +163,8 @@ pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, 
         "ack_wait": nanos(inbox.ack_wait),
         "max_deliver": -1,
         "replay_policy": "instant",
-        "max_ack_pending": max_ack_pending(inbox.batch),
-        "metadata": { DELIVER: deliver(inbox.deliver), SOURCE: source },
+        "max_ack_pending": ack_pending,
+        "metadata": { DELIVER: deliver(inbox.deliver), SOURCE: source, ACK_PENDING: ack_pending.to_string() },
     });
     if stream.is_queue() {
         config["deliver_policy"] = json!("all");
@@ -242,10 +278,7 @@ fn changes(inbox: &Inbox, have: &ConsumerConfig) -> Result<Vec<&'static str>, St
     if let Some(was) = was.filter(|was| *was != wanted) {
         return refuse("inbox.deliver", &format!("{was:?}"), &format!("{wanted:?}"));
     }
-    let mut old = have.filter_subjects.clone();
-    if !have.filter_subject.is_empty() {
-        old.push(have.filter_subject.clone());
-    }
+    let mut old = have.filters();
     let mut new = inbox.filter_subjects.clone();
     old.sort();
     new.sort();
@@ -254,10 +287,11 @@ fn changes(inbox: &Inbox, have: &ConsumerConfig) -> Result<Vec<&'static str>, St
     }
     let differs = [
         ("ack_wait", have.ack_wait != nanos(inbox.ack_wait)),
-        ("max_ack_pending", have.max_ack_pending != max_ack_pending(inbox.batch)),
+        ("max_ack_pending", have.ack_pending_limit().is_none() && have.max_ack_pending != max_ack_pending(inbox.batch)),
         ("max_deliver", have.max_deliver != -1),
         ("backoff", !have.backoff.is_empty()),
         ("headers_only", have.headers_only),
+        ("priority_groups", !have.priority_groups.is_empty()),
     ];
     Ok(differs.into_iter().filter_map(|(field, differs)| differs.then_some(field)).collect())
 }
@@ -295,6 +329,7 @@ mod tests {
             ack_floor: Sequences { consumer_seq: acked, stream_seq: acked },
             num_ack_pending: pending,
             num_waiting: waiting,
+            paused: false,
         }
     }
 
@@ -385,6 +420,23 @@ mod tests {
         ] {
             assert!(!is_whole(subjects, filters), "{subjects:?} {filters:?}");
         }
+    }
+
+    #[test]
+    fn max_ack_pending_follows_the_batch_only_while_outboxd_has_set_it() {
+        let after = |asked_for_batch, max_ack_pending, batch| {
+            let mut have = consumer(42, 42, 0, 0);
+            let config = consumer_config(&Inbox { batch: asked_for_batch, ..inbox() }, "hub", &stream(0), 0);
+            have.config = ConsumerConfig { max_ack_pending, ..serde_json::from_value(config).unwrap() };
+            let inbox = Inbox { batch, ..inbox() };
+            let mut config = consumer_config(&inbox, "hub", &stream(0), 0);
+            have.config.carry_over(&mut config);
+            let update = plan(&inbox, "hub", &stream(100), Some(&at(42)), Some(&have)).unwrap().update;
+            (config["max_ack_pending"].as_i64().unwrap(), !update.is_empty())
+        };
+        assert_eq!(after(2_000, 16_000, 4_000), (32_000, true));
+        assert_eq!(after(256, 50, 4_000), (50, false));
+        assert_eq!(after(4_000, 10_000, 4_000), (10_000, false));
     }
 
     #[test]

@@ -2,6 +2,11 @@
 //!
 //! Bounds: two batches are with the inbox at most, three more are collected or asked for. A batch that takes long is kept
 //! alive at the server by progress acks. Silence longer than two heartbeats is looked into.
+//!
+//! An idle session reads the consumer's state every few seconds, because the server does not notify clients of a pause.
+//! A refused request makes it read the consumer's limits again. If those do not explain the refusal, the session ends.
+
+mod requests;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,11 +18,11 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::limits;
-use crate::nats::api::nanos;
 use crate::nats::connect::Events;
 use crate::nats::connection::End;
 use crate::nats::consume::Context;
 use crate::nats::consume_batches::Batches;
+use crate::nats::consume_plan::{ConsumerFacts, resume_advice};
 use crate::nats::consume_session::{History, LOST_BATCH, Ready};
 use crate::nats::denied::Denied;
 use crate::nats::durable::Durable;
@@ -25,11 +30,10 @@ use crate::ports::Delivery;
 use outboxd_core::inbox::deliveries;
 use outboxd_core::inbox::identity::{Headers, Inbound};
 use outboxd_core::inbox::progress::Fate;
+use requests::Requests;
 
-/// Life of a pull request. A server that takes no more of them, because it is not allowed any longer, is noticed then.
-const EXPIRES: Duration = Duration::from_secs(20);
-/// The server says so often that a pull request is alive.
-const HEARTBEAT: Duration = Duration::from_secs(5);
+/// Interval at which the consumer's state is read while no messages arrive.
+const POLL: Duration = Duration::from_secs(5);
 /// Silence that is looked into.
 const SILENCE: Duration = Duration::from_secs(11);
 /// An ack whose arrival was not confirmed by then is looked into.
@@ -38,42 +42,9 @@ const CONFIRM: Duration = Duration::from_secs(10);
 const SEND: Duration = Duration::from_secs(10);
 /// Looks in vain, one after the other, that end the session: within twice the silence.
 const MISSES: u32 = 2;
-/// More than any server stores in one message.
-const MOST_BYTES: usize = 2 * limits::PAYLOAD;
 /// Longest time between two looks at the clock.
 const TICK: Duration = Duration::from_secs(1);
 const SHORTEST_TICK: Duration = Duration::from_millis(50);
-/// Pause after the server ended a pull request for a reason of its own.
-const BREATH: Duration = Duration::from_millis(200);
-
-/// What the server may still send.
-struct Requests {
-    /// Messages that were asked for and have not come.
-    credit: usize,
-    last: Instant,
-    /// The server wants a pause until then.
-    not_before: Instant,
-    /// Bytes asked for in one; grows where the next message of the stream is larger, until it has come.
-    most_bytes: usize,
-    usual_bytes: usize,
-}
-
-impl Requests {
-    /// How many messages to ask for now: where the credit runs low and there is room.
-    fn next(&mut self, batch: usize, collected: usize, now: Instant) -> Option<usize> {
-        if now.duration_since(self.last) > EXPIRES + HEARTBEAT {
-            // every request has ended by now, whatever became of the word of it
-            self.credit = 0;
-        }
-        let room = (2 * batch).saturating_sub(collected + self.credit);
-        if self.credit > batch / 2 || room == 0 || now < self.not_before {
-            return None;
-        }
-        let count = room.min(batch);
-        (self.credit, self.last) = (self.credit + count, now);
-        Some(count)
-    }
-}
 
 /// What was heard of the server.
 struct Signs {
@@ -97,14 +68,23 @@ pub(super) struct Pulling<'a> {
     batches: Batches,
     /// Acks whose arrival the server has not confirmed: the ticket of their batch, and until when it has to.
     confirmations: VecDeque<(u64, Instant)>,
-    /// The server has taken a pull request of this session.
+    /// The board says that messages flow.
     flows: bool,
+    paused: bool,
+    next_poll: Instant,
+    /// Why the server refused a request that was within the known limits.
+    refusal: Option<String>,
 }
 
 type Step = Result<(), End>;
 
 fn lost(reason: impl Into<String>) -> End {
     End::Lost { reason: reason.into() }
+}
+
+/// Ends the session over a refused pull request. The next one starts after a growing delay.
+fn refused(description: &str) -> End {
+    End::Down { refused: true, reason: format!("the server refuses pull requests: {description}") }
 }
 
 /// The client's task has ended, whatever it ended over.
@@ -123,7 +103,8 @@ impl<'a> Pulling<'a> {
         let inbox = client.new_inbox();
         let messages = client.subscribe(format!("{inbox}.>")).await.map_err(|e| lost(e.to_string()))?;
         let now = Instant::now();
-        let usual_bytes = limits::INBOX_BATCH_BYTES.max(client.max_payload().saturating_mul(2));
+        let max_bytes = limits::INBOX_BATCH_BYTES.max(client.max_payload().saturating_mul(2));
+        let requests = Requests::new(ready.limits, max_bytes, now);
         Ok(Self {
             context,
             durable,
@@ -131,11 +112,14 @@ impl<'a> Pulling<'a> {
             events,
             inbox,
             messages,
-            requests: Requests { credit: 0, last: now, not_before: now, most_bytes: usual_bytes, usual_bytes },
+            requests,
             signs: Signs { last: now, misses: 0, complaint: String::new() },
             batches: Batches::new(),
             confirmations: VecDeque::new(),
             flows: false,
+            paused: false,
+            next_poll: now + POLL,
+            refusal: None,
         })
     }
 
@@ -146,11 +130,18 @@ impl<'a> Pulling<'a> {
         self.pull().await?;
         // messages flow once the server has taken a request: a message or a heartbeat shows that, or the consumer says so.
         // Its word does not count where a message breaks each connection and cannot be read around
-        if history.blind.is_empty() && matches!(self.durable.info().await, Ok(Some(facts)) if facts.num_waiting > 0) {
-            self.flows();
+        if let Ok(Some(consumer)) = self.durable.info().await {
+            self.observe(&consumer);
+            if history.blind.is_empty() && consumer.num_waiting > 0 {
+                self.flows();
+            }
         }
         loop {
+            self.adapt().await?;
             self.hand_over().await?;
+            // read before the pull, so that a delay that ends in between still wakes the loop
+            let not_before = self.requests.not_before();
+            let is_delayed = not_before > Instant::now();
             self.pull().await?;
             tokio::select! {
                 biased;
@@ -167,14 +158,43 @@ impl<'a> Pulling<'a> {
                 }
                 event = self.events.heard.recv() => self.event(event, history)?,
                 _ = tick.tick() => self.tick().await?,
-                () = tokio::time::sleep_until(self.requests.not_before), if self.requests.not_before > Instant::now() => {}
+                () = tokio::time::sleep_until(not_before), if is_delayed => {}
             }
         }
     }
 
     fn flows(&mut self) {
-        if !std::mem::replace(&mut self.flows, true) {
+        if !self.paused && !std::mem::replace(&mut self.flows, true) {
             self.context.tell(true, "");
+        }
+    }
+
+    /// Takes the limits and the pause from the consumer's state, and returns whether the limits have changed.
+    fn observe(&mut self, consumer: &ConsumerFacts) -> bool {
+        let inbox = &self.context.settings.inbox;
+        let was_paused = std::mem::replace(&mut self.paused, consumer.paused);
+        if let Some(until) = consumer.paused_until() {
+            self.flows = false;
+            self.context.tell(false, &format!("the consumer is paused until {until}; {}", resume_advice(inbox)));
+        } else if was_paused {
+            self.flows();
+        }
+        let changed = self.requests.set_limits(consumer.config.pull_limits);
+        if changed {
+            let limits = consumer.config.limits().join(", ");
+            tracing::info!(durable = inbox.durable, limits, "inbox: the consumer's limits have changed");
+        }
+        changed
+    }
+
+    /// After a refused request, continues under the consumer's new limits or ends the session.
+    async fn adapt(&mut self) -> Step {
+        let Some(description) = self.refusal.take() else { return Ok(()) };
+        match self.durable.info().await {
+            Ok(Some(consumer)) if self.observe(&consumer) => Ok(()),
+            Ok(Some(_)) => Err(refused(&description)),
+            Ok(None) => Err(lost("the consumer was deleted")),
+            Err(fault) => Err(lost(fault.to_string())),
         }
     }
 
@@ -200,9 +220,9 @@ impl<'a> Pulling<'a> {
         let reply = message.reply.take();
         let place = reply.as_ref().and_then(|reply| deliveries::parse(reply));
         let (Some(place), Some(reply)) = (place, reply) else { return self.status(&message) };
+        (self.paused, self.next_poll) = (false, now + POLL);
         self.flows();
-        self.requests.credit = self.requests.credit.saturating_sub(1);
-        self.requests.most_bytes = self.requests.usual_bytes;
+        self.requests.delivered(message.length);
         if !self.ready.deliveries.follows(place) {
             return Err(lost("a delivery was lost or went to another client; going on at the settled position"));
         }
@@ -221,12 +241,13 @@ impl<'a> Pulling<'a> {
     /// What the server says about our requests and acks.
     fn status(&mut self, message: &Message) -> Step {
         let description = message.description.as_deref().unwrap_or_default();
+        // what an ended request had left
+        let left = |name: &str| message.headers.as_ref()?.get(name)?.as_str().parse::<usize>().ok();
+        let subject = message.subject.strip_prefix(self.inbox.as_str()).unwrap_or_default();
         match message.status.map(|status| status.as_u16()) {
             // an ack of an ack
             None => {
-                let number =
-                    message.subject.strip_prefix(self.inbox.as_str()).and_then(|rest| rest.strip_prefix(".a."));
-                if let Some(number) = number.and_then(|number| number.parse::<u64>().ok()) {
+                if let Some(number) = subject.strip_prefix(".a.").and_then(|number| number.parse::<u64>().ok()) {
                     self.confirmations.retain(|(waiting, _)| *waiting > number);
                 }
             }
@@ -237,23 +258,25 @@ impl<'a> Pulling<'a> {
                 return Err(lost("the consumer is gone, or JetStream is off: nobody takes its acks and requests"));
             }
             Some(409) if description.contains("Consumer Deleted") => return Err(lost("the consumer was deleted")),
-            Some(400) => return Err(lost(format!("the server does not take our pull request: {description}"))),
-            Some(code) => {
-                // what the request had left
-                let left = |name: &str| message.headers.as_ref()?.get(name)?.as_str().parse::<usize>().ok();
-                let credit = self.requests.credit;
-                self.requests.credit = left("Nats-Pending-Messages").map_or(0, |left| credit.saturating_sub(left));
-                if description.contains("MaxBytes") {
-                    // it has used up its bytes, as a rule. Where it has used none, the next message was stored when larger ones
-                    // were allowed, or by another server: without it nothing behind it comes
-                    if left("Nats-Pending-Bytes").is_none_or(|left| left >= self.requests.most_bytes) {
-                        self.requests.most_bytes = self.requests.most_bytes.saturating_mul(4).min(MOST_BYTES);
-                    }
-                } else if code == 409 {
-                    tracing::debug!(description, "inbox: the server ended a pull request");
-                    self.requests.not_before = Instant::now() + BREATH;
+            // expired
+            Some(408) => {
+                self.requests.ended(left("Nats-Pending-Messages"));
+                self.flows();
+            }
+            Some(409) if description.contains("Exceeds MaxBytes") => {
+                self.requests.out_of_bytes(left("Nats-Pending-Messages"), left("Nats-Pending-Bytes"));
+            }
+            Some(409) if description.contains("Leadership Change") || description.contains("Server Shutdown") => {
+                tracing::debug!(description, "inbox: the server ended a pull request");
+                self.requests.ended(left("Nats-Pending-Messages"));
+            }
+            // MaxRequestBatch, MaxRequestMaxBytes, MaxRequestExpires, MaxWaiting
+            Some(409) if description.starts_with("Exceeded") => {
+                if self.requests.refused(subject.strip_prefix(".p.").unwrap_or_default()) {
+                    self.refusal = Some(description.to_owned());
                 }
             }
+            Some(code) => return Err(refused(&format!("{description} (status {code})"))),
         }
         Ok(())
     }
@@ -320,15 +343,16 @@ impl<'a> Pulling<'a> {
         if self.batches.is_heavy() {
             return Ok(());
         }
-        let Some(count) = self.requests.next(batch, self.batches.collected(), now) else { return Ok(()) };
-        if self.requests.credit == count {
+        let was_open = self.requests.is_open();
+        let Some(request) = self.requests.next(batch, self.batches.collected(), now) else { return Ok(()) };
+        if !was_open {
             // nothing was asked for until now: nothing could be heard
             self.signs.last = now;
         }
         let send = self.durable.api.client.publish_with_reply(
             self.durable.subject("CONSUMER.MSG.NEXT"),
-            format!("{}.p", self.inbox),
-            pull_request(count, self.requests.most_bytes),
+            format!("{}.p.{}", self.inbox, request.tag),
+            request.body.to_string().into(),
         );
         sent(send).await
     }
@@ -361,9 +385,15 @@ impl<'a> Pulling<'a> {
         let now = Instant::now();
         self.keep_alive(now).await?;
         let unconfirmed = self.confirmations.front().is_some_and(|(_, until)| now > *until);
-        let silent = self.requests.credit > 0 && now.duration_since(self.signs.last) > SILENCE;
+        let silent = self.requests.is_open() && now.duration_since(self.signs.last) > SILENCE;
         if unconfirmed || silent {
             self.look(silent).await?;
+        } else if now >= self.next_poll {
+            self.next_poll = now + POLL;
+            // a failure that lasts is also noticed as silence
+            if let Ok(Some(consumer)) = self.durable.info().await {
+                self.observe(&consumer);
+            }
         }
         self.confirmations.retain(|(_, until)| now <= *until);
         Ok(())
@@ -389,9 +419,14 @@ impl<'a> Pulling<'a> {
     /// Looks whether the consumer is there.
     async fn look(&mut self, silent: bool) -> Step {
         let miss = match self.durable.info().await {
-            Ok(Some(_)) if silent => {
-                self.requests.credit = 0;
-                format!("the server sends neither messages nor heartbeats{}", self.signs.complaint)
+            Ok(Some(consumer)) if silent => {
+                self.requests.ended(None);
+                match consumer.config.pull_limits.waiting().filter(|max| consumer.num_waiting >= *max as u64) {
+                    Some(max) => {
+                        format!("the server drops pull requests: the consumer's max_waiting of {max} is reached")
+                    }
+                    None => format!("the server sends neither messages nor heartbeats{}", self.signs.complaint),
+                }
             }
             Ok(Some(_)) => return Ok(()),
             Ok(None) => return Err(lost("the consumer was deleted")),
@@ -426,17 +461,6 @@ impl<'a> Pulling<'a> {
             self.batches.close(ticket);
         }
     }
-}
-
-/// The server ends a pull request after [`EXPIRES`] and says every [`HEARTBEAT`] that it lives.
-fn pull_request(count: usize, bytes: usize) -> Bytes {
-    let request = serde_json::json!({
-        "batch": count,
-        "max_bytes": bytes,
-        "expires": nanos(EXPIRES),
-        "idle_heartbeat": nanos(HEARTBEAT),
-    });
-    request.to_string().into()
 }
 
 /// The ack of the protocol (nats-architecture-and-design, ADR-13; `+TERM` with its reason since server 2.10.4).

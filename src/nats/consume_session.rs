@@ -16,10 +16,10 @@ use crate::nats::api::{ApiFault, StreamInfo};
 use crate::nats::connect::Events;
 use crate::nats::connection::{End, down};
 use crate::nats::consume::{Context, PullSettings};
-use crate::nats::consume_plan::{self, ConsumerFacts, Plan};
+use crate::nats::consume_plan::{self, ConsumerConfig, ConsumerFacts, Plan, PullLimits};
 use crate::nats::consume_pull::Pulling;
 use crate::nats::durable::Durable;
-use crate::ports::{Delivery, Receipt};
+use crate::ports::{Delivery, Receipt, STANDING_BY};
 use outboxd_core::inbox::deliveries::Deliveries;
 use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::inbox::progress::{Position, Seen};
@@ -36,6 +36,8 @@ pub(super) struct History {
     pub(super) progressed: bool,
     /// Why such a message could not be read around, to be told where the connection breaks again.
     pub(super) blind: String,
+    /// The consumer that was deleted in order to be re-created, until its successor exists.
+    replaced: Option<ConsumerConfig>,
 }
 
 /// Runs one session to its end.
@@ -75,6 +77,7 @@ pub(super) struct Ready {
     pub(super) deliveries: Deliveries,
     /// When the consumer was made.
     pub(super) consumer_created: String,
+    pub(super) limits: PullLimits,
 }
 
 /// Adds what the server has said beside a request that it did not answer.
@@ -95,6 +98,16 @@ impl From<ApiFault> for End {
     }
 }
 
+/// A consumer configuration that the server rejects, for example above `max_consumers`, is retried after a growing delay.
+fn not_configured(fault: ApiFault) -> End {
+    match fault {
+        ApiFault::Refused { ref error, .. } if error.code == 400 => {
+            End::Down { refused: true, reason: fault.to_string() }
+        }
+        fault => fault.into(),
+    }
+}
+
 fn no_position(reason: String) -> End {
     down(format!("the database does not give the position of the inbox: {reason}"))
 }
@@ -110,7 +123,10 @@ impl Preparation<'_> {
     /// Everything before the first pull.
     async fn prepare(&mut self) -> Result<Ready, End> {
         if self.history.broken {
-            self.read_around().await?;
+            // reading the stream directly would bypass a pause
+            if !matches!(self.durable.info().await, Ok(Some(consumer)) if consumer.paused) {
+                self.read_around().await?;
+            }
             self.ack_settled().await?;
             self.history.broken = false;
         }
@@ -123,6 +139,7 @@ impl Preparation<'_> {
         }
         let whole = stream.is_covered_by(&self.settings.inbox.filter_subjects);
         if plan.recreate {
+            self.history.replaced = consumer.as_ref().map(|consumer| consumer.config.clone());
             match self.durable.delete().await {
                 Ok(()) => consumer = None,
                 // not for this user: it goes on with what is unacked
@@ -134,16 +151,21 @@ impl Preparation<'_> {
         }
         let next = if let Some(consumer) = &consumer {
             if !plan.update.is_empty() {
-                self.durable.update(&stream, consumer).await?;
+                self.durable.update(&stream, consumer).await.map_err(not_configured)?;
                 tracing::info!(fields = plan.update.join(", "), "inbox: changed the consumer's settings");
             }
             self.durable.release(consumer).await?;
             consumer.delivered.consumer_seq + 1
         } else {
-            self.durable.create(&stream, plan.floor).await?;
+            self.durable.create(&stream, plan.floor, self.history.replaced.as_ref()).await.map_err(not_configured)?;
             1
         };
+        self.history.replaced = None;
         let consumer = self.durable.info().await?.unwrap_or_default();
+        let limits = consumer.config.limits().join(", ");
+        if !limits.is_empty() {
+            tracing::info!(durable = self.settings.inbox.durable, limits, "inbox: the consumer has limits");
+        }
         Ok(Ready {
             stream: self.settings.inbox.stream.as_str().into(),
             stream_created: stream.created.into(),
@@ -151,6 +173,7 @@ impl Preparation<'_> {
             whole,
             deliveries: Deliveries { next, newest: plan.floor, skipped: false },
             consumer_created: consumer.created,
+            limits: consumer.config.pull_limits,
         })
     }
 
@@ -173,7 +196,7 @@ impl Preparation<'_> {
                 plan.establish = plan.establish.or(position.filter(|position| recorded.as_ref() != Some(position)));
                 return Ok((stream, consumer, plan));
             }
-            self.context.tell(false, "another daemon pulls from the durable; standing by");
+            self.context.tell(false, &format!("another daemon pulls from the durable; {STANDING_BY}"));
             tokio::select! {
                 () = self.context.stop.cancelled() => return Err(End::Stopped),
                 () = self.context.changed() => return Err(End::Again),

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::nats::api::{self, ANSWER, Api, ApiFault, StreamInfo};
 use crate::nats::connect::Denials;
 use crate::nats::consume::PullSettings;
-use crate::nats::consume_plan::{ConsumerFacts, consumer_config};
+use crate::nats::consume_plan::{ConsumerConfig, ConsumerFacts, consumer_config, lower_to_limit};
 use outboxd_core::relay::codes::CONSUMER_NOT_FOUND;
 
 /// A durable of a stream, whether it exists or not.
@@ -44,16 +44,27 @@ impl Durable {
         api::unless(CONSUMER_NOT_FOUND, self.api.request(WHAT, self.subject(WHAT), Bytes::new()).await)
     }
 
-    /// Makes the consumer, from the sequence after `floor`.
-    pub(super) async fn create(&self, stream: &StreamInfo, floor: u64) -> Result<(), ApiFault> {
+    /// Makes the consumer, from the sequence after `floor`, with the limits and the pause of the one that it replaces.
+    pub(super) async fn create(
+        &self,
+        stream: &StreamInfo,
+        floor: u64,
+        replaced: Option<&ConsumerConfig>,
+    ) -> Result<(), ApiFault> {
         let PullSettings { inbox, source, .. } = &*self.settings;
-        self.put("CONSUMER.CREATE", "create", consumer_config(inbox, source, stream, floor)).await
+        let mut config = consumer_config(inbox, source, stream, floor);
+        if let Some(replaced) = replaced {
+            replaced.carry_over(&mut config);
+        }
+        self.put("CONSUMER.CREATE", "create", config).await
     }
 
     /// Changes settings of the consumer. Its start is what it was made with: the server refuses another one.
     pub(super) async fn update(&self, stream: &StreamInfo, have: &ConsumerFacts) -> Result<(), ApiFault> {
         let PullSettings { inbox, source, .. } = &*self.settings;
         let mut config = consumer_config(inbox, source, stream, 0);
+        have.config.carry_over(&mut config);
+        config["replay_policy"] = json!(have.config.replay_policy);
         config["deliver_policy"] = json!(have.config.deliver_policy);
         // null is the same to the server as none
         config["opt_start_seq"] = json!(have.config.opt_start_seq);
@@ -61,9 +72,15 @@ impl Durable {
         self.put("an update of the consumer", "update", config).await
     }
 
-    async fn put(&self, what: &'static str, action: &str, config: Value) -> Result<(), ApiFault> {
-        let body = json!({ "stream_name": self.api.stream, "config": config, "action": action }).to_string();
-        self.api.request::<ConsumerFacts>(what, self.subject("CONSUMER.CREATE"), body.into()).await.map(drop)
+    /// Sends a configuration, and again with a lower value for each setting that exceeds a limit.
+    async fn put(&self, what: &'static str, action: &str, mut config: Value) -> Result<(), ApiFault> {
+        loop {
+            let body = json!({ "stream_name": self.api.stream, "config": config, "action": action }).to_string();
+            match self.api.request::<ConsumerFacts>(what, self.subject("CONSUMER.CREATE"), body.into()).await {
+                Err(ApiFault::Refused { error, .. }) if lower_to_limit(&mut config, &error) => {}
+                answer => return answer.map(drop),
+            }
+        }
     }
 
     /// Deletes the consumer; one that is not there is fine.

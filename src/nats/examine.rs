@@ -10,12 +10,13 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::nats::Settings;
 use crate::nats::api::{Api, Read, StreamInfo};
 use crate::nats::consume::PullSettings;
-use crate::nats::consume_plan;
+use crate::nats::consume_plan::{self, ConsumerFacts};
 use crate::nats::denied::Denied;
 use crate::nats::durable::Durable;
 use crate::nats::inspect::{Inspector, NotRead};
@@ -40,6 +41,10 @@ pub struct StreamExam {
     pub used: Option<f64>,
     /// The server's clock when it answered.
     pub now: Option<Millis>,
+    /// The consumers' filters, if retention is by interest and they do not cover all subjects of the relay.
+    pub partial_interest: Option<Vec<String>>,
+    /// Streams that listen on the destination of this stream's `republish`. They refuse the relay's events.
+    pub republished_to: Vec<String>,
 }
 
 /// What became of a message that was sent to be traced and not to be stored.
@@ -47,6 +52,10 @@ pub struct StreamExam {
 pub enum TrialPublish {
     /// Whether our stream would have stored it, and the other domains whose stream of the same name would have too.
     Stored { here: bool, copies: Vec<String> },
+    /// Our stream would have acknowledged and dropped it: retention is by interest, and no consumer takes the subject.
+    Dropped,
+    /// It crosses into this account, where the trace ends unless the export has `allow_trace`.
+    Imported { account: String },
     /// It may be published; where it goes could not be seen.
     Allowed,
     /// This user may not publish to the subject.
@@ -63,6 +72,14 @@ pub enum DurableExam {
     Refused(String),
     /// There is none; the daemon makes it.
     Missing,
+    /// There is none, and the stream has reached its `max_consumers`.
+    NoRoom {
+        max_consumers: usize,
+    },
+    Paused {
+        until: String,
+        advice: String,
+    },
     Usable {
         /// Settings that the daemon changes when it connects.
         update: Vec<&'static str>,
@@ -72,6 +89,10 @@ pub enum DurableExam {
         unacked: u64,
         /// Something that a person should know.
         note: Option<String>,
+        /// Name and value of each limit that the inbox adapts to.
+        limits: Vec<String>,
+        /// The consumer's `inactive_threshold`, if the stream drops the consumer's messages when it is deleted.
+        loses_messages_after: Option<Duration>,
     },
 }
 
@@ -81,10 +102,15 @@ impl Inspector {
     /// # Errors
     /// In words, with what is missing: JetStream, a permission, a leader.
     pub async fn examine(&self, settings: &Settings) -> Result<Option<StreamExam>, NotRead> {
-        let found = self.api(settings).find().await.map_err(|fault| NotRead(topology::explain(&fault, settings)))?;
-        Ok(found.map(|info| {
-            let seen = topology::judge(&info, settings, &self.server(), false);
-            StreamExam { seen, used: used(&info), now: time::parse(&info.ts) }
+        let api = self.api(settings);
+        let found = api.find().await.map_err(|fault| NotRead(topology::explain(&fault, settings)))?;
+        let Some(info) = found else { return Ok(None) };
+        Ok(Some(StreamExam {
+            seen: topology::judge(&info, settings, &self.server(), false),
+            used: used(&info),
+            now: time::parse(&info.ts),
+            partial_interest: partial_interest(&api, &info, settings).await,
+            republished_to: republished_to(&api, &info).await.unwrap_or_default(),
         }))
     }
 
@@ -161,12 +187,25 @@ impl Inspector {
             Ok(plan) => plan,
             Err(refusal) => return Ok(DurableExam::Refused(refusal)),
         };
-        let Some(consumer) = consumer else { return Ok(DurableExam::Missing) };
+        let Some(consumer) = consumer else {
+            return Ok(match usize::try_from(stream.config.max_consumers) {
+                Ok(max) if max > 0 && stream.state.consumer_count >= max => DurableExam::NoRoom { max_consumers: max },
+                _ => DurableExam::Missing,
+            });
+        };
+        if let Some(until) = consumer.paused_until() {
+            return Ok(DurableExam::Paused {
+                until: until.into(),
+                advice: consume_plan::resume_advice(&settings.inbox),
+            });
+        }
         Ok(DurableExam::Usable {
             update: plan.update,
             behind: stream.state.last_seq.saturating_sub(plan.floor),
             unacked: consumer.num_ack_pending,
             note: plan.note,
+            limits: consumer.config.limits(),
+            loses_messages_after: consumer.config.inactive_threshold().filter(|_| stream.lives_by_interest()),
         })
     }
 
@@ -184,6 +223,51 @@ impl Inspector {
     }
 }
 
+/// See [`StreamExam::partial_interest`]. Also `None` if this user may not list the consumers.
+async fn partial_interest(api: &Api, info: &StreamInfo, settings: &Settings) -> Option<Vec<String>> {
+    #[derive(Deserialize)]
+    struct Page {
+        total: usize,
+        consumers: Vec<ConsumerFacts>,
+    }
+    // filters apply to transformed subjects, which the relay's template does not describe
+    if !info.lives_by_interest() || info.state.consumer_count == 0 || info.config.subject_transform.is_some() {
+        return None;
+    }
+    let (mut filters, mut offset) = (BTreeSet::new(), 0);
+    loop {
+        let page: Page = api.ask("CONSUMER.LIST", json!({ "offset": offset }).to_string().into()).await.ok()?;
+        for consumer in &page.consumers {
+            match consumer.config.filters() {
+                all_subjects if all_subjects.is_empty() => return None,
+                some => filters.extend(some),
+            }
+        }
+        offset += page.consumers.len();
+        if page.consumers.is_empty() || offset >= page.total {
+            let filters: Vec<String> = filters.into_iter().collect();
+            return (!(settings.covers)(&filters)).then_some(filters);
+        }
+    }
+}
+
+/// See [`StreamExam::republished_to`]. `None` if there are none, or if this user may not list the streams.
+async fn republished_to(api: &Api, info: &StreamInfo) -> Option<Vec<String>> {
+    #[derive(Deserialize)]
+    struct Names {
+        streams: Option<Vec<String>>,
+    }
+    const WHAT: &str = "STREAM.NAMES";
+    let destination = info.config.republish.as_ref()?["dest"].as_str()?;
+    // `$1` and `{{wildcard(1)}}` stand for tokens of the original subject
+    let is_variable =
+        |token: &str| token.contains("{{") || token.strip_prefix('$').is_some_and(|n| n.parse::<u8>().is_ok());
+    let tokens: Vec<&str> = destination.split('.').map(|token| if is_variable(token) { "*" } else { token }).collect();
+    let body = json!({ "subject": tokens.join(".") }).to_string();
+    let names: Names = api.request(WHAT, format!("{}.{WHAT}", api.prefix), body.into()).await.ok()?;
+    names.streams
+}
+
 /// How full the tightest limit is at which the stream refuses messages.
 fn used(info: &StreamInfo) -> Option<f64> {
     let (config, state) = (&info.config, &info.state);
@@ -199,13 +283,25 @@ struct Route<'a> {
     sent_to: BTreeSet<String>,
     heard_of: BTreeSet<String>,
     here: bool,
+    /// Our stream has no consumer for the subject, and keeps only what has one.
+    dropped: bool,
     copies: BTreeSet<String>,
+    /// The last account that it crossed into.
+    account: Option<String>,
 }
 
 impl<'a> Route<'a> {
     fn new(api: &'a Api) -> Self {
         let sent_to = BTreeSet::from([String::new()]);
-        Self { api, sent_to, heard_of: BTreeSet::new(), here: false, copies: BTreeSet::new() }
+        Self {
+            api,
+            sent_to,
+            heard_of: BTreeSet::new(),
+            here: false,
+            dropped: false,
+            copies: BTreeSet::new(),
+            account: None,
+        }
     }
 
     /// Takes what one server tells of the message: an event has `hop` where it went on to another server, and `stream` where
@@ -215,6 +311,10 @@ impl<'a> Route<'a> {
         self.heard_of.insert(text(&trace["request"]["header"]["Nats-Trace-Hop"][0]));
         for event in trace["events"].as_array().into_iter().flatten() {
             self.sent_to.extend(event["hop"].as_str().map(str::to_owned));
+            // a service import or a stream export
+            if event["type"] == "si" || event["type"] == "se" {
+                self.account = Some(text(&event["acc"]));
+            }
             // a stream of another name refuses our events, because they name their stream
             if event["stream"] == self.api.stream {
                 let domain = text(&trace["server"]["domain"]);
@@ -222,6 +322,7 @@ impl<'a> Route<'a> {
                     self.copies.insert(domain);
                 } else {
                     self.here = true;
+                    self.dropped |= event["nointerest"] == true;
                 }
             }
         }
@@ -232,6 +333,10 @@ impl<'a> Route<'a> {
     }
 
     fn trial(&self) -> TrialPublish {
-        TrialPublish::Stored { here: self.here, copies: self.copies.iter().cloned().collect() }
+        match &self.account {
+            Some(account) if !self.here => TrialPublish::Imported { account: account.clone() },
+            _ if self.dropped => TrialPublish::Dropped,
+            _ => TrialPublish::Stored { here: self.here, copies: self.copies.iter().cloned().collect() },
+        }
     }
 }

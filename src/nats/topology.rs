@@ -335,7 +335,16 @@ fn doubts(config: &StreamConfig, settings: &Settings, version: &str, found: &mut
     if config.retention != "limits" {
         let fix = "messages leave this stream when they are consumed, and their ids are forgotten at a restart: an event \
                    that is sent again may be stored twice, and verify cannot find it";
-        warn("retention", &config.retention, "limits", fix);
+        let dropped = match config.retention.as_str() {
+            "interest" => "an event on a subject without a consumer is acknowledged and dropped; ",
+            _ => "",
+        };
+        warn("retention", &config.retention, "limits", &format!("{dropped}{fix}"));
+    }
+    if config.persist_mode == "async" {
+        let fix = "the server acknowledges events before it writes them, so a crash of the server can lose them even with \
+                   sync_interval: always; the mode cannot be edited: create the stream again without it";
+        warn("persist_mode", "async", "default", fix);
     }
     if config.storage != "file" {
         let fix = "a restart of the server loses what was acknowledged; make the stream with file storage";

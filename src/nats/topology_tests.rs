@@ -91,6 +91,8 @@ fn what_only_weakens_is_a_warning() {
     use Severity::Warning;
     assert_eq!(found(|i| i.config.retention = "interest".into()), [(Warning, "retention")]);
     assert_eq!(found(|i| i.config.storage = "memory".into()), [(Warning, "storage")]);
+    assert_eq!(found(|i| i.config.persist_mode = "async".into()), [(Warning, "persist_mode")]);
+    assert_eq!(found(|i| i.config.persist_mode = "default".into()), []);
     assert_eq!(found(|i| i.config.discard = "old".into()), [(Warning, "discard")]);
     assert_eq!(found(|i| i.config.max_bytes = -1), [(Warning, "max_age")]);
     assert_eq!(found(|i| i.config.max_msgs_per_subject = 1), [(Warning, "max_msgs_per_subject")]);

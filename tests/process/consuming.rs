@@ -1,5 +1,7 @@
 //! The consuming node beside a broker that comes and goes, and beside its own crashes.
 
+mod limits;
+
 use outboxd_lab::application::{self, Generator};
 use outboxd_lab::node::Node;
 

@@ -1,5 +1,7 @@
 //! `doctor`: each thing is broken in turn, and its line is read.
 
+mod streams;
+
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -48,7 +48,7 @@ fn examine(options: &LoadOptions) -> Vec<Finding> {
     found.extend(on_file);
     found.push(neighbours::judge(&neighbours));
     found.push(neighbours::attached(&neighbours, exam.as_ref().is_some_and(|exam| exam.alone)));
-    found.extend(nats::examine(&context, exam.as_ref()));
+    found.extend(nats::examine(&context, exam.as_ref(), daemon::status(&daemon)));
     found.extend(application::examine(context.config()));
     found.extend(daemon::judge(&context, &daemon, loaded.as_ref(), exam.as_ref()));
     found

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::admin::status::Status;
 use crate::cli::context::{self, Context};
 use crate::cli::render::{bytes, span};
 use crate::cli::verify;
@@ -12,9 +13,10 @@ use crate::nats::consume::PullSettings;
 use crate::nats::examine::{DurableExam, StreamExam, TrialPublish};
 use crate::nats::inspect::Inspector;
 use crate::nats::{Severity, topology};
+use crate::ports::{NOT_CONNECTED_YET, STANDING_BY};
 use outboxd_core::inbox::progress::Position;
 use outboxd_core::outbox::exam::{self, Exam};
-use outboxd_core::schema::check::Finding;
+use outboxd_core::schema::check::{Finding, Level};
 use outboxd_core::sqlite::direct;
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::subject::Fields;
@@ -34,7 +36,7 @@ const SKEW: i64 = 5_000;
 /// Newest messages of the stream that are compared with the outbox.
 const NEWEST: u64 = 100;
 
-pub(super) fn examine(context: &Context, exam: Option<&Exam>) -> Vec<Finding> {
+pub(super) fn examine(context: &Context, exam: Option<&Exam>, daemon: Option<&Status>) -> Vec<Finding> {
     let config = context.config();
     if !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
         return vec![Finding::ok("nats", "not used: relay.enabled and inbox.enabled are false")];
@@ -44,7 +46,8 @@ pub(super) fn examine(context: &Context, exam: Option<&Exam>) -> Vec<Finding> {
         Err(error) => return vec![Finding::fail("nats", error.what, "free some memory or threads")],
     };
     let mut found = Vec::new();
-    let look = runtime.block_on(async { tokio::time::timeout(PATIENCE, look(context, exam, &mut found)).await });
+    let look =
+        runtime.block_on(async { tokio::time::timeout(PATIENCE, look(context, exam, daemon, &mut found)).await });
     if look.is_err() {
         let what = format!("no end within {} s", PATIENCE.as_secs());
         found.push(Finding::fail("nats", what, "look at the server and at the network between"));
@@ -52,7 +55,7 @@ pub(super) fn examine(context: &Context, exam: Option<&Exam>) -> Vec<Finding> {
     found
 }
 
-async fn look(context: &Context, exam: Option<&Exam>, found: &mut Vec<Finding>) {
+async fn look(context: &Context, exam: Option<&Exam>, daemon: Option<&Status>, found: &mut Vec<Finding>) {
     let config = context.config();
     let inspector = match Inspector::connect(&config.nats).await {
         Ok(inspector) => inspector,
@@ -78,9 +81,12 @@ async fn look(context: &Context, exam: Option<&Exam>, found: &mut Vec<Finding>) 
     for (index, inbox) in config.inboxes().enumerate().filter(|(_, inbox)| inbox.enabled) {
         let position = exam.and_then(|exam| exam.positions.get(index)?.as_ref());
         let source = exam.map_or(config.source.as_str(), |exam| source_of(config, exam));
+        let stalled = daemon.and_then(|status| stalled(status, &inbox.durable));
         let (nats, inbox, source) = (config.nats.clone(), inbox.clone(), source.into());
         let settings = PullSettings { nats, inbox, source, owns: false };
-        found.push(consuming(settings, position, &inspector).await);
+        let finding = consuming(settings, position, &inspector).await;
+        // some refusals are seen only by the client that creates the consumer or pulls from it
+        found.push(stalled.filter(|_| finding.level == Level::Ok).unwrap_or(finding));
     }
 }
 
@@ -134,7 +140,7 @@ fn no_stream(config: &Config) -> Finding {
 }
 
 fn judge(name: &str, stream: &StreamExam) -> Vec<Finding> {
-    let StreamExam { seen, used, now } = stream;
+    let StreamExam { seen, used, now, partial_interest, republished_to } = stream;
     let mut found = Vec::new();
     for finding in &seen.findings {
         let what = format!("{name}: {}", finding.what());
@@ -142,6 +148,23 @@ fn judge(name: &str, stream: &StreamExam) -> Vec<Finding> {
             Severity::Fatal => Finding::fail("stream", what, finding.fix.clone()),
             Severity::Warning => Finding::warn("stream", what, finding.fix.clone()),
         });
+    }
+    if let Some(filters) = partial_interest {
+        let what = format!(
+            "{name}: retention is interest and its consumers take only {}: events on other subjects are acknowledged and \
+             dropped",
+            filters.join(", ")
+        );
+        let fix = format!("add a consumer for the other subjects, or nats stream edit {name} --retention=limits");
+        found.push(Finding::warn("stream", what, fix));
+    }
+    for other in republished_to {
+        let what = format!(
+            "{name}: republish feeds the stream {other}, which refuses events of outboxd because their \
+             Nats-Expected-Stream header names {name}"
+        );
+        let fix = format!("let {other} source from {name} instead: nats stream edit {other} --source={name}");
+        found.push(Finding::warn("stream", what, fix));
     }
     let holds = format!("{name}: {} messages, {}", seen.size.messages, bytes(seen.size.bytes));
     let more = format!("nats stream edit {name} --max-bytes=... or --max-msgs=..., or purge what nobody needs");
@@ -152,14 +175,16 @@ fn judge(name: &str, stream: &StreamExam) -> Vec<Finding> {
         }
         (None, _) => Finding::ok("stream", holds),
     });
-    if !seen.topology.atomic {
+    // such a stream allows neither batches nor replicas, and no sync_interval makes it safe
+    let is_async = seen.findings.iter().any(|finding| finding.field == "persist_mode");
+    if !seen.topology.atomic && !is_async {
         let why = "long runs of one aggregate go out one by one, not as atomic batches";
         found.push(Finding {
             fix: format!("nats-server 2.12.1 or later, and nats stream edit {name} --allow-batch"),
             ..Finding::ok("atomic batches", why)
         });
     }
-    if seen.topology.replicas < 2 {
+    if seen.topology.replicas < 2 && !is_async {
         let why = "one copy: a power cut of the server can take back what it acknowledged since its last sync";
         found.push(Finding {
             fix: "jetstream { sync_interval: always } in nats-server.conf, or a cluster and replicas = 3".into(),
@@ -207,6 +232,17 @@ fn publish(subject: &str, stream: &str, trial: TrialPublish) -> Finding {
             let what = format!("{subject} is stored by the stream {stream} of {} too", others.join(" and "));
             Finding::warn(NAME, what, topology::APART)
         }
+        TrialPublish::Dropped => Finding::warn(
+            NAME,
+            format!(
+                "{stream} acknowledges and drops {subject}: retention is interest, and no consumer takes this subject"
+            ),
+            format!("add a consumer for it, or nats stream edit {stream} --retention=limits"),
+        ),
+        TrialPublish::Imported { account } => Finding {
+            fix: "allow_trace: true on the export lets doctor follow it to the stream".into(),
+            ..Finding::ok(NAME, format!("{subject} is allowed and goes to account {account}"))
+        },
         TrialPublish::Allowed => Finding::ok(NAME, format!("{subject} is allowed")),
         TrialPublish::Forbidden => Finding::fail(
             NAME,
@@ -245,6 +281,14 @@ fn source_of<'a>(config: &'a Config, exam: &'a Exam) -> &'a str {
     if config.source.is_empty() { &exam.counts.source } else { &config.source }
 }
 
+/// Why the running daemon does not pull from this durable, unless it is starting or standing by.
+fn stalled(status: &Status, durable: &str) -> Option<Finding> {
+    let reason = &status.inbox.durables.iter().find(|d| d.counts.durable == durable)?.facts.reason;
+    let is_normal = reason.is_empty() || reason == NOT_CONNECTED_YET || reason.contains(STANDING_BY);
+    let fix = "remove the cause on the server; the daemon retries at least every 30 s";
+    (!is_normal).then(|| Finding::warn("inbox", format!("durable {durable}: the daemon does not pull: {reason}"), fix))
+}
+
 async fn consuming(settings: PullSettings, position: Option<&Position>, inspector: &Inspector) -> Finding {
     const NAME: &str = "inbox";
     let inbox = settings.inbox.clone();
@@ -258,9 +302,24 @@ async fn consuming(settings: PullSettings, position: Option<&Position>, inspecto
         }
         Ok(DurableExam::Refused(why)) => Finding::fail(NAME, why, "restore the value, or take another inbox.durable"),
         Ok(DurableExam::Missing) => Finding::ok(NAME, format!("{durable}: not there yet; the daemon makes it")),
-        Ok(DurableExam::Usable { update, behind, unacked, note }) => {
+        Ok(DurableExam::NoRoom { max_consumers }) => Finding::fail(
+            NAME,
+            format!("{durable} cannot be created: the stream has reached its max_consumers of {max_consumers}"),
+            format!("remove a consumer that is not needed: nats consumer ls {}", inbox.stream),
+        ),
+        Ok(DurableExam::Paused { until, advice }) => {
+            Finding::warn(NAME, format!("{durable} is paused until {until}"), advice)
+        }
+        Ok(DurableExam::Usable { update, behind, unacked, note, limits, loses_messages_after }) => {
             let note = note.map_or(String::new(), |note| format!("; {note}"));
-            let what = format!("{durable}: {behind} messages behind, {unacked} unacknowledged{note}");
+            let limits = if limits.is_empty() { String::new() } else { format!("; limits: {}", limits.join(", ")) };
+            let what = format!("{durable}: {behind} messages behind, {unacked} unacknowledged{note}{limits}");
+            if let Some(threshold) = loses_messages_after.map(humantime::format_duration) {
+                let what =
+                    format!("{what}; retention is interest, so events are lost if the inbox is down for {threshold}");
+                let fix = "remove inactive_threshold from the consumer and from the stream's consumer_limits";
+                return Finding::warn(NAME, what, fix);
+            }
             if update.is_empty() {
                 return Finding::ok(NAME, what);
             }

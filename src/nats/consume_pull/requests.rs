@@ -1,0 +1,224 @@
+//! Sizes and schedules pull requests so that they stay within the limits of the consumer. Performs no I/O.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::nats::api::nanos;
+use crate::nats::consume_plan::PullLimits;
+
+/// Longest life of a pull request. A revoked permission to pull is noticed at the next request.
+const EXPIRES: Duration = Duration::from_secs(20);
+/// Longest interval between the idle heartbeats of a request.
+const HEARTBEAT: Duration = Duration::from_secs(5);
+/// Shortest interval between requests that the server ends before they are filled.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// One pull request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Request {
+    /// Last tokens of its reply subject, by which [`Requests::refused`] identifies it.
+    pub(super) tag: String,
+    pub(super) body: Value,
+}
+
+/// The open pull requests of a session.
+pub(super) struct Requests {
+    limits: PullLimits,
+    /// Number of times that `limits` has changed.
+    generation: u64,
+    /// Most bytes of a request, unless the consumer allows fewer.
+    own_max_bytes: usize,
+    /// Messages that were requested and have not arrived.
+    credit: usize,
+    /// Bytes left of the open request, if there is exactly one and it has a byte limit.
+    bytes_left: Option<usize>,
+    /// The next message is expected to exceed the byte limit of a request.
+    oversized: bool,
+    last_sent: Instant,
+    not_before: Instant,
+}
+
+impl Requests {
+    pub(super) fn new(limits: PullLimits, own_max_bytes: usize, now: Instant) -> Self {
+        Self {
+            limits,
+            generation: 0,
+            own_max_bytes,
+            credit: 0,
+            bytes_left: None,
+            oversized: false,
+            last_sent: now,
+            not_before: now,
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.credit > 0
+    }
+
+    /// The earliest time of the next request.
+    pub(super) fn not_before(&self) -> Instant {
+        self.not_before
+    }
+
+    /// Applies the consumer's current limits to later requests, and returns whether they have changed.
+    pub(super) fn set_limits(&mut self, limits: PullLimits) -> bool {
+        let changed = std::mem::replace(&mut self.limits, limits) != limits;
+        self.generation += u64::from(changed);
+        changed
+    }
+
+    fn max_bytes(&self) -> usize {
+        self.limits.bytes().map_or(self.own_max_bytes, |limit| limit.min(self.own_max_bytes))
+    }
+
+    /// The request to send now, if any. `batch` is `inbox.batch`; `collected` messages have not been handed over yet.
+    pub(super) fn next(&mut self, batch: usize, collected: usize, now: Instant) -> Option<Request> {
+        if now.duration_since(self.last_sent) > EXPIRES + HEARTBEAT {
+            // every request has expired, even if its status message was lost
+            self.credit = 0;
+        }
+        let size = if self.oversized { 1 } else { self.limits.batch().map_or(batch, |limit| limit.min(batch)) };
+        // The server sends no status when it drops a request above `max_waiting`, or when a request uses exactly its bytes.
+        // Both can be accounted for only if requests do not overlap.
+        let may_overlap = self.limits.waiting().is_none() && self.limits.bytes().is_none();
+        let low_water = if may_overlap { size / 2 } else { 0 };
+        let room = (2 * batch).saturating_sub(collected + self.credit);
+        if self.credit > low_water || room == 0 || now < self.not_before {
+            return None;
+        }
+        let count = room.min(size);
+        let expires = self.limits.expires().map_or(EXPIRES, |limit| limit.min(EXPIRES));
+        // An oversized message would block all later ones. It is requested alone, without a byte limit.
+        let max_bytes = (!self.oversized).then(|| self.max_bytes());
+        self.bytes_left = max_bytes.filter(|_| self.credit == 0);
+        (self.credit, self.last_sent) = (self.credit + count, now);
+        let body = json!({
+            "batch": count,
+            "max_bytes": max_bytes.unwrap_or(0),
+            "expires": nanos(expires),
+            "idle_heartbeat": nanos(HEARTBEAT.min(expires / 2)),
+        });
+        Some(Request { tag: format!("{}.{count}", self.generation), body })
+    }
+
+    /// A message has arrived. `bytes` counts subject, reply subject, headers and payload, as the server does.
+    pub(super) fn delivered(&mut self, bytes: usize) {
+        self.oversized = bytes > self.max_bytes();
+        self.bytes_left = self.bytes_left.and_then(|left| left.checked_sub(bytes));
+        self.credit = if self.bytes_left == Some(0) { 0 } else { self.credit.saturating_sub(1) };
+    }
+
+    /// The server has ended a request that had `messages` left. `None` ends all open requests.
+    pub(super) fn ended(&mut self, messages: Option<usize>) {
+        self.release(messages);
+        self.not_before = self.last_sent + RETRY;
+    }
+
+    /// The server has ended a request because the next message exceeds the `bytes` that it had left.
+    pub(super) fn out_of_bytes(&mut self, messages: Option<usize>, bytes: Option<usize>) {
+        self.release(messages);
+        self.oversized |= bytes.is_none_or(|left| left >= self.max_bytes());
+    }
+
+    /// The server has refused the request with this tag. Returns whether it was made under the current limits.
+    pub(super) fn refused(&mut self, tag: &str) -> bool {
+        let parsed =
+            tag.split_once('.').and_then(|(generation, count)| generation.parse().ok().zip(count.parse().ok()));
+        self.ended(parsed.map(|(_, count)| count));
+        parsed.is_none_or(|(generation, _): (u64, usize)| generation == self.generation)
+    }
+
+    fn release(&mut self, messages: Option<usize>) {
+        self.credit = messages.map_or(0, |messages| self.credit.saturating_sub(messages));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BATCH: usize = 256;
+
+    fn limits(config: Value) -> PullLimits {
+        serde_json::from_value(config).unwrap()
+    }
+
+    /// Messages and bytes of the next request.
+    fn next(requests: &mut Requests, now: Instant) -> Option<(u64, u64)> {
+        let body = requests.next(BATCH, 0, now)?.body;
+        body["batch"].as_u64().zip(body["max_bytes"].as_u64())
+    }
+
+    #[test]
+    fn a_request_stays_within_every_limit() {
+        let now = Instant::now();
+        let body = |config| Requests::new(limits(config), 8_000, now).next(BATCH, 0, now).unwrap().body;
+        let (expires, heartbeat) = (nanos(EXPIRES), nanos(HEARTBEAT));
+        let usual = json!({ "batch": 256, "max_bytes": 8_000, "expires": expires, "idle_heartbeat": heartbeat });
+        assert_eq!(body(json!({ "max_waiting": 512 })), usual);
+        assert_eq!(body(json!({ "max_batch": 999, "max_bytes": 9_000, "max_expires": 2 * expires })), usual);
+        assert_eq!(
+            body(json!({ "max_batch": 7, "max_bytes": 500, "max_expires": 1_000_000_000 })),
+            json!({ "batch": 7, "max_bytes": 500, "expires": 1_000_000_000, "idle_heartbeat": 500_000_000 })
+        );
+    }
+
+    #[test]
+    fn requests_overlap_unless_their_number_or_bytes_are_limited() {
+        let now = Instant::now();
+        for (config, overlap) in
+            [(json!({}), true), (json!({ "max_waiting": 1 }), false), (json!({ "max_bytes": 7_000 }), false)]
+        {
+            let mut requests = Requests::new(limits(config), 8_000, now);
+            assert!(next(&mut requests, now).is_some());
+            (1..BATCH).for_each(|_| requests.delivered(1));
+            assert_eq!(next(&mut requests, now).is_some(), overlap);
+            requests.delivered(1);
+            assert_eq!(next(&mut requests, now).is_some(), !overlap);
+        }
+    }
+
+    #[test]
+    fn a_request_that_uses_exactly_its_bytes_is_over() {
+        let now = Instant::now();
+        let mut requests = Requests::new(limits(json!({ "max_bytes": 1_000 })), 8_000, now);
+        assert_eq!(next(&mut requests, now), Some((256, 1_000)));
+        requests.delivered(500);
+        assert_eq!(next(&mut requests, now), None);
+        requests.delivered(500);
+        assert_eq!(next(&mut requests, now), Some((256, 1_000)));
+    }
+
+    #[test]
+    fn oversized_messages_are_requested_one_at_a_time() {
+        let now = Instant::now();
+        let mut requests = Requests::new(limits(json!({ "max_bytes": 1_000 })), 8_000, now);
+        assert_eq!(next(&mut requests, now), Some((256, 1_000)));
+        requests.delivered(600);
+        requests.out_of_bytes(Some(255), Some(400));
+        assert_eq!(next(&mut requests, now), Some((256, 1_000)), "it may fit into a new request");
+        requests.out_of_bytes(Some(256), Some(1_000));
+        for bytes in [5_000, 5_000, 600] {
+            assert_eq!((next(&mut requests, now), next(&mut requests, now)), (Some((1, 0)), None));
+            requests.delivered(bytes);
+        }
+        assert_eq!(next(&mut requests, now), Some((256, 1_000)));
+    }
+
+    #[test]
+    fn a_refused_or_expired_request_is_not_repeated_at_once() {
+        let now = Instant::now();
+        let mut requests = Requests::new(PullLimits::default(), 8_000, now);
+        let first = requests.next(BATCH, 0, now).unwrap();
+        assert!(requests.refused(&first.tag));
+        assert!(requests.set_limits(limits(json!({ "max_batch": 10 }))));
+        assert!(!requests.refused(&first.tag), "it was made under the earlier limits");
+        assert_eq!((next(&mut requests, now), next(&mut requests, now + RETRY)), (None, Some((10, 8_000))));
+        requests.ended(Some(10));
+        assert_eq!(next(&mut requests, now + RETRY), None);
+        assert_eq!(next(&mut requests, now + 2 * RETRY), Some((10, 8_000)));
+    }
+}
