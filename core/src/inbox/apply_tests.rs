@@ -211,7 +211,7 @@ fn no_source_silences_an_asset_of_another_by_a_huge_version() {
         let id = format!("e-{seq}");
         message.headers = [("ce-source", source), ("ce-id", &id), ("ce-type", "asset.updated")].into_iter().collect();
         message.payload = format!(
-            r#"{{"event_type":"asset.updated","aggregate_type":"asset","aggregate_id":"a","aggregate_version":{version},"data":{{"name":"{source} {version}","material":"m"}}}}"#
+            r#"{{"event_id":"{id}","event_type":"asset.updated","aggregate_type":"asset","aggregate_id":"a","aggregate_version":{version},"data":{{"name":"{source} {version}","material":"m"}}}}"#
         )
         .into();
         message
