@@ -1,20 +1,14 @@
-//! What a session does about the answers to its publishes. What they mean is decided by `outboxd_core::relay::answers`,
-//! and whose they are in a convoy by `outboxd_core::relay::convoy`.
+//! What a session does about the answers to its publishes. What they mean is decided by `outboxd_core::relay::answers`.
 
-use std::ops::Range;
-
-use async_nats::StatusCode;
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::limits;
-use crate::nats::api::{ApiFault, Read};
-use crate::nats::publish::{Addressee, Reply};
+use crate::nats::api::ApiFault;
 use crate::nats::readback;
 use crate::nats::session::{Learned, Session};
 use outboxd_core::relay::answers::{Ack, Answer, Compared, Proof};
 use outboxd_core::relay::codes::{self, ApiError};
-use outboxd_core::relay::convoy::{Heard, Step, Unclaimed};
 use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
 
 /// An ack that cannot be believed before the stream's last sequence is known.
@@ -27,97 +21,33 @@ pub(super) struct OpenAck {
 }
 
 impl Session {
-    pub(super) fn on_ack(&mut self, message: async_nats::Message, now: Instant) {
-        let reply = (message.status, message.payload);
-        match self.dispatch.addressee(&message.subject) {
-            Some(Addressee::Flight(id)) => self.on_reply(id, &reply, now),
-            Some(Addressee::Convoy(number)) => self.on_convoy_reply(number, &reply, now),
-            None => {}
-        }
-    }
-
-    fn on_reply(&mut self, id: u64, (status, body): &Reply, now: Instant) {
-        let ack = parse(body);
+    pub(super) fn on_ack(&mut self, message: &async_nats::Message, now: Instant) {
+        let Some(id) = self.dispatch.id_of(&message.subject) else { return };
+        let ack = Ack::parse(&message.payload).filter(|_| message.payload.len() <= limits::ACK);
         let Some(count) = self.dispatch.flight(id).map(|flight| flight.count) else {
-            // its fate is known: this is a second answer, or one that took too long
-            return self.on_stray(ack.as_ref(), now);
+            // its fate is known: this is a second ack, or one that took too long
+            if let Some(ack) = &ack {
+                self.note_copy(ack);
+            }
+            return;
         };
-        if *status == Some(StatusCode::NO_RESPONDERS) {
+        if message.status == Some(async_nats::StatusCode::NO_RESPONDERS) {
             let last = self.looks.last();
             self.unheard.entry(id).or_insert(last);
             self.looks.want();
             return;
         }
         let Some(ack) = ack else {
-            self.note(id, "a plain responder on the subject answered, JetStream did not".into());
-            return self.on_stray(None, now);
+            return self.note(id, "a plain responder on the subject answered, JetStream did not".into());
         };
-        match self.read(&ack, count, now) {
+        match ack.read(&self.settings.stream.name, count, &self.belief, self.dispatch.sent(), now.into_std()) {
             Answer::Stored => self.stored(id, ack.seq, Duplicate::No, now),
             Answer::Compare(as_) => self.compare(id, ack.seq, as_),
             Answer::Refused(error, outcome) => self.on_refusal(id, &error, outcome),
             Answer::NotIt(note) => {
                 self.note(id, note);
-                self.on_stray(Some(&ack), now);
+                self.note_copy(&ack);
             }
-        }
-    }
-
-    fn on_convoy_reply(&mut self, number: u64, reply: &Reply, now: Instant) {
-        let heard = match parse(&reply.1) {
-            _ if reply.0 == Some(StatusCode::NO_RESPONDERS) => Heard::Refused(reply.clone()),
-            None => return self.on_stray(None, now),
-            Some(ack) => match self.read(&ack, 1, now) {
-                Answer::Stored => {
-                    // the line lives, although no flight ends yet
-                    self.trial.on_answer(now);
-                    Heard::Stored(ack.seq)
-                }
-                Answer::Compare(as_) => Heard::Doubtful(ack.seq, as_),
-                Answer::Refused(..) => Heard::Refused(reply.clone()),
-                Answer::NotIt(_) => return self.on_stray(Some(&ack), now),
-            },
-        };
-        let steps = self.dispatch.convoys.hear(number, heard, now.into_std());
-        self.follow(steps, now);
-    }
-
-    fn read(&self, ack: &Ack<'_>, count: usize, now: Instant) -> Answer {
-        ack.read(&self.settings.stream.name, count, &self.belief, self.dispatch.sent(), now.into_std())
-    }
-
-    /// Does what follows from the answers to a convoy.
-    pub(super) fn follow(&mut self, steps: impl IntoIterator<Item = Step<Reply>>, now: Instant) {
-        for step in steps {
-            match step {
-                Step::Stored { id, seq } => self.stored(id, seq, Duplicate::No, now),
-                Step::Refused { ids, refusal } => ids.for_each(|id| self.on_reply(id, &refusal, now)),
-                Step::Identify(ack) => self.read_back(ack.seq, |read| Learned::Identified(ack, read)),
-            }
-        }
-    }
-
-    pub(super) fn on_identified(&mut self, ack: Unclaimed, read: Result<Option<Read>, ApiFault>) {
-        let Unclaimed { convoy, ids, seq, as_ } = ack;
-        let read = match read {
-            Ok(read) => read,
-            Err(fault) => return self.on_unreadable(ids, seq, &fault),
-        };
-        let Some((id, kept)) = read.as_ref().and_then(|read| self.dispatch.find(ids, read.msg_id.as_deref()?)) else {
-            return;
-        };
-        self.on_compared(id, seq, as_, Ok(readback::compare(read.as_ref(), kept)));
-        if self.dispatch.flight(id).is_none() {
-            let step = self.dispatch.convoys.identified(convoy);
-            self.follow(step, Instant::now());
-        }
-    }
-
-    /// An answer that counts for no flight.
-    fn on_stray(&mut self, ack: Option<&Ack<'_>>, now: Instant) {
-        self.dispatch.convoys.note_trouble(now.into_std());
-        if let Some(ack) = ack {
-            self.note_copy(ack);
         }
     }
 
@@ -140,10 +70,6 @@ impl Session {
         let Some(count) = self.dispatch.flight(id).map(|flight| flight.count) else { return };
         if duplicate == Duplicate::No {
             self.belief.stored(count, seq);
-        }
-        // the acks of a convoy may have to be read back
-        if self.shape.keeps {
-            self.dispatch.convoys.note_ack(now.into_std());
         }
         if self.trial.on_stored(now) {
             self.owner.proven();
@@ -191,20 +117,12 @@ impl Session {
             return;
         };
         flight.doubtful += 1;
-        let kept = flight.kept.clone();
-        self.dispatch.convoys.note_trouble(Instant::now().into_std());
-        self.read_back(seq, move |read| {
-            let result = read.map(|read| readback::compare(read.as_ref(), &kept));
-            Learned::Compared { id, seq, as_, result }
-        });
-    }
-
-    /// Asks the leader for the message at this sequence.
-    fn read_back(&mut self, seq: u64, learn: impl FnOnce(Result<Option<Read>, ApiFault>) -> Learned + Send + 'static) {
-        let (api, readers) = (self.api.clone(), self.readers.clone());
+        let (kept, api, readers) = (flight.kept.clone(), self.api.clone(), self.readers.clone());
         self.asked.push(Box::pin(async move {
             let _permit = readers.acquire().await;
-            learn(api.message(json!({ "seq": seq })).await)
+            let read = api.message(json!({ "seq": seq })).await;
+            let result = read.map(|read| readback::compare(read.as_ref(), &kept));
+            Learned::Compared { id, seq, as_, result }
         }));
     }
 
@@ -217,14 +135,11 @@ impl Session {
                 self.dispatch.land(id, Outcome::Collision { stream_seq: seq, detail });
             }
             Ok(Proof::None) => self.note(id, format!("an ack named sequence {seq}, which holds another message")),
-            Err(fault) => self.on_unreadable(id..id + 1, seq, &fault),
+            Err(fault) => {
+                self.looks.want();
+                self.note(id, format!("an ack named sequence {seq}, which cannot be read: {fault}"));
+            }
         }
-    }
-
-    /// The ack for one of these flights cannot be checked; they go on waiting.
-    fn on_unreadable(&mut self, ids: Range<u64>, seq: u64, fault: &ApiFault) {
-        self.looks.want();
-        ids.for_each(|id| self.note(id, format!("an ack named sequence {seq}, which cannot be read: {fault}")));
     }
 
     /// Decides the acks that are older than look number `look`, which saw the stream end at `last_seq`.
@@ -249,9 +164,4 @@ impl Session {
             self.looks.want();
         }
     }
-}
-
-/// `None` where it was not JetStream that answered.
-fn parse(body: &[u8]) -> Option<Ack<'_>> {
-    Ack::parse(body).filter(|_| body.len() <= limits::ACK)
 }

@@ -1,21 +1,20 @@
 //! What is on its way: shipments that wait for the client, publishes that wait for their ack, reports that go home.
 //!
 //! Invariants: every ticket is reported exactly once: a [`Consignment`] or [`Dispatch`] that is dropped, for whatever
-//! reason, reports what it still holds. Numbers of flights and convoys are never used twice on a connection, and the ack inbox
-//! belongs to one connection: a late ack finds nothing. At most [`RUNS`] atomic batches are taken at a time; what comes above is
+//! reason, reports what it still holds. Ids of flights are never used twice on a connection, and the ack inbox belongs
+//! to one connection: a late ack finds nothing. At most [`RUNS`] atomic batches are taken at a time; what comes above is
 //! to be sent one by one, which is faster than waiting: the server stages each batch in files of its own.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use async_nats::Client;
 use async_nats::client::PublishErrorKind;
 use async_nats::header::{HeaderMap, NATS_EXPECTED_STREAM, NATS_MESSAGE_ID};
 use async_nats::message::OutboundMessage;
-use async_nats::{Client, StatusCode};
 use bytes::Bytes;
 use futures_util::Sink;
 use tokio::time::Instant;
@@ -24,7 +23,6 @@ use crate::nats::block::{BATCH_COMMIT, BATCH_ID, BATCH_SEQUENCE, Block};
 use crate::ports::{Message, Report, ReportSink, Shipment};
 use outboxd_core::head::{Head, all_bytes};
 use outboxd_core::relay::codes;
-use outboxd_core::relay::convoy::{Convoys, Step};
 use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
 use outboxd_core::relay::stream::Messages;
 use outboxd_core::relay::under_way::UnderWay;
@@ -99,21 +97,9 @@ pub(super) struct Flight {
     pub(super) doubtful: u32,
 }
 
-/// Whom an answer is for, by its subject.
-pub(super) enum Addressee {
-    Flight(u64),
-    Convoy(u64),
-}
-
-/// Stands in a reply subject before the number of a convoy.
-const CONVOY: &str = "c";
-
-/// An answer as it came: its status and its body.
-pub(super) type Reply = (Option<StatusCode>, Bytes);
-
 /// Everything on its way over one connection.
 pub(super) struct Dispatch {
-    /// `_INBOX.xyz.`: the [`Addressee`] follows.
+    /// `_INBOX.xyz.`: a flight's id follows.
     inbox: String,
     stream: Arc<str>,
     /// The line that names the stream, with its end.
@@ -125,7 +111,6 @@ pub(super) struct Dispatch {
     singles: VecDeque<Parcel>,
     runs: VecDeque<Parcel>,
     flights: UnderWay<Flight>,
-    pub(super) convoys: Convoys<Reply>,
     runs_flying: usize,
     /// Refused by the client for their size, which may know an old limit: see [`Dispatch::settle_oversized`].
     oversized: Vec<(ReportSink, Landed)>,
@@ -167,7 +152,6 @@ impl Dispatch {
             singles: VecDeque::new(),
             runs: VecDeque::new(),
             flights: UnderWay::default(),
-            convoys: Convoys::new(Instant::now().into_std()),
             runs_flying: 0,
             oversized: Vec::new(),
             stored: 0,
@@ -248,13 +232,9 @@ impl Dispatch {
             let detail = format!("illegal subject {subject:?}");
             return Handed::Refused(parcel.fault(detail));
         }
-        let bytes = kept.head.weight() + kept.size;
-        let convoy = self.convoys.offer(id, bytes, !self.singles.is_empty(), now.into_std());
-        let convoy = convoy.filter(|_| parcel.count == 1);
-        let (kind, number) = convoy.map_or(("", id), |number| (CONVOY, number));
         let outbound = OutboundMessage {
             subject: subject.into(),
-            reply: last.then(|| [self.inbox.as_str(), kind, itoa::Buffer::new().format(number)].concat().into()),
+            reply: last.then(|| [self.inbox.as_str(), itoa::Buffer::new().format(id)].concat().into()),
             payload,
             headers: Some(headers),
         };
@@ -271,9 +251,6 @@ impl Dispatch {
                 // the client's task is gone: nothing was queued
                 PublishErrorKind::Send => Handed::Refused(Outcome::NotSent),
             };
-        }
-        if let Some(number) = convoy {
-            self.convoys.join(number, id, bytes);
         }
         if last {
             let count = parcel.count;
@@ -314,24 +291,9 @@ impl Dispatch {
         block.into_map()
     }
 
-    pub(super) fn addressee(&self, subject: &str) -> Option<Addressee> {
-        let name = subject.strip_prefix(self.inbox.as_str())?;
-        match name.strip_prefix(CONVOY) {
-            Some(number) => number.parse().ok().map(Addressee::Convoy),
-            None => name.parse().ok().map(Addressee::Flight),
-        }
-    }
-
-    /// The one of these flights whose message has this id.
-    pub(super) fn find(&self, ids: Range<u64>, msg_id: &str) -> Option<(u64, &Kept)> {
-        let mut flights = ids.filter_map(|id| Some((id, &self.flights.get(id)?.kept)));
-        flights.find(|(_, kept)| kept.head.msg_id() == msg_id)
-    }
-
-    /// Forgets the convoys that are over, and gives up on an ack that one has waited for in vain.
-    pub(super) fn mind_convoys(&mut self, now: Instant) -> Vec<Step<Reply>> {
-        self.convoys.forget_before(self.flights.iter().next().map_or(u64::MAX, |(id, _)| id));
-        self.convoys.expire(now.into_std())
+    /// The id of the flight that a reply belongs to.
+    pub(super) fn id_of(&self, reply: &str) -> Option<u64> {
+        reply.strip_prefix(self.inbox.as_str())?.parse().ok()
     }
 
     pub(super) fn flight(&mut self, id: u64) -> Option<&mut Flight> {
@@ -344,8 +306,6 @@ impl Dispatch {
             // other answers overtake what the server has yet to store
             if let Outcome::Stored { duplicate: Duplicate::No, .. } = outcome {
                 self.stored = self.stored.max(id);
-            } else {
-                self.convoys.note_trouble(Instant::now().into_std());
             }
             self.runs_flying -= usize::from(flight.count > 1);
             self.settled += flight.count as u64;
@@ -396,11 +356,11 @@ impl Dispatch {
         Some((if id < self.stored { at } else { at.max(heard + self.ack_wait) }, id))
     }
 
-    /// When [`Dispatch::expire`] or [`Dispatch::mind_convoys`] has something to do.
+    /// When [`Dispatch::expire`] has something to do.
     pub(super) fn next_expiry(&self, heard: Instant) -> Option<Instant> {
         let first = self.first_expiry(heard).map(|(at, _)| at);
         let queues = [&self.singles, &self.runs].into_iter().filter_map(|q| q.front()).map(|p| p.expires);
-        queues.chain(first).chain(self.convoys.next_expiry().map(Instant::from_std)).min()
+        queues.chain(first).min()
     }
 
     /// Nothing that waits for the client is sent any more.

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::limits;
 use crate::nats::Settings;
 use crate::nats::answers::OpenAck;
-use crate::nats::api::{Api, ApiFault, Read};
+use crate::nats::api::{Api, ApiFault};
 use crate::nats::connect::{self, Events};
 use crate::nats::connection::End;
 use crate::nats::denied::Denied;
@@ -37,7 +37,6 @@ use crate::nats::topology::{self, Shape, StreamView};
 use crate::ports::{Found, Sought, Unreadable};
 use outboxd_core::relay::answers::Compared;
 use outboxd_core::relay::belief::Belief;
-use outboxd_core::relay::convoy::Unclaimed;
 use outboxd_core::relay::decide::Duplicate;
 
 /// What outlets and the daemon ask of a session.
@@ -73,8 +72,6 @@ pub(super) enum Learned {
         as_: Duplicate,
         result: Result<Compared, ApiFault>,
     },
-    /// The message that an ack to a convoy names.
-    Identified(Unclaimed, Result<Option<Read>, ApiFault>),
     /// `max_payload` as the server says it now.
     Limit(Option<usize>),
 }
@@ -179,7 +176,7 @@ impl Session {
                 Some(event) = events.heard.recv() => self.on_event(event),
                 Some(done) = self.asked.next() => self.on_learned(done),
                 ack = acks.next() => match ack {
-                    Some(ack) => self.on_ack(ack, Instant::now()),
+                    Some(ack) => self.on_ack(&ack, Instant::now()),
                     None => return self.lost(),
                 },
                 Some(command) = commands.recv() => self.on_command(command),
@@ -206,7 +203,7 @@ impl Session {
         let now = Instant::now();
         for _ in 0..TURN {
             let Some(Some(ack)) = acks.next().now_or_never() else { break };
-            self.on_ack(ack, now);
+            self.on_ack(&ack, now);
         }
         while let Some(Some(done)) = self.asked.next().now_or_never() {
             self.on_learned(done);
@@ -228,8 +225,6 @@ impl Session {
         if expired > 0 {
             self.on_silence(expired, now);
         }
-        let steps = self.dispatch.mind_convoys(now);
-        self.follow(steps, now);
         if self.trial.is_over(now) {
             self.owner.proven();
         }
@@ -294,7 +289,6 @@ impl Session {
         match learned {
             Learned::Looked(look) => self.on_look(*look),
             Learned::Compared { id, seq, as_, result } => self.on_compared(id, seq, as_, result),
-            Learned::Identified(ack, read) => self.on_identified(ack, read),
             Learned::Limit(limit) => self.on_limit(limit),
         }
     }

@@ -1,7 +1,6 @@
 //! The broker on real nats-servers. What its tests share: a server, the broker on it, one outlet whose reports are counted.
 
 mod auth;
-mod convoys;
 mod domain;
 mod outage;
 #[path = "../support/proxy.rs"]

@@ -1,5 +1,7 @@
 //! The broker is away, frozen, mute or without its stream: events wait, none pays for it.
 
+mod routes;
+
 use std::time::{Duration, Instant};
 
 use outboxd_lab::application::{self, Generator};

@@ -35,7 +35,7 @@
 //! measures whether batches are faster, `throttle` keeps to a rate, `stream_end` knows where the stream ends, `rules` are the
 //! configuration, `jobs` the transactions, and `happening` is what people are told.
 //!
-//! The client of NATS asks here what an answer means (`answers`, `codes`, `belief`), whose it is (`convoy`), and how events are found
+//! The client of NATS asks here what an answer means (`answers`, `codes`, `belief`), and how events are found
 //! in the stream (`search`, `recalled`). Both keep their flights in an `under_way`.
 //!
 //! [`owner::Owner`] stands above the publishers: it decides which daemon relays, and starts and ends them.
@@ -43,7 +43,6 @@
 pub mod answers;
 pub mod belief;
 pub mod codes;
-pub mod convoy;
 pub mod decide;
 mod flights;
 pub mod happening;

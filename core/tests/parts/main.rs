@@ -1,7 +1,6 @@
 //! The parts of the core, each by itself, most of them on real SQLite files. The relay as a whole is played by the simulation.
 
 mod capture;
-mod convoy;
 mod guards;
 mod inbox_docs;
 mod lease;

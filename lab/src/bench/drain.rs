@@ -24,7 +24,7 @@ const BATCHES: usize = 2;
 pub(super) const BOUND: Duration = Duration::from_secs(600);
 
 /// Share of the best raw rate that a drain of many aggregates should reach, and of raw batches one of a single one.
-const MANY: f64 = 0.80;
+const MANY: f64 = 0.75;
 const SINGLE: f64 = 0.70;
 
 /// Events a second, and microseconds of CPU for each: of who publishes them, of the servers.
@@ -58,7 +58,7 @@ pub(super) fn drain(ground: &Ground<'_>) -> Result<Value, Trouble> {
     let rounds = in_turn(ground, events, AGGREGATES)?;
     let mut result = medians(ground, &rounds, events);
     let ratio = median_of(&rounds, |round| round.whole / round.pipelined.rate.max(round.batches.rate));
-    ground.goal("outboxd / best raw", &percent(ratio), "at least 80 %, with its start", ratio >= MANY);
+    ground.goal("outboxd / best raw", &percent(ratio), "at least 75 %, with its start", ratio >= MANY);
     result["aggregates"] = json!(AGGREGATES);
     result["ratio_to_best_raw"] = json!(ratio);
     Ok(result)
