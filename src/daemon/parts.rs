@@ -2,7 +2,6 @@
 //!
 //! A test changes every key that a reload may change and looks whether some part is given something else.
 
-use std::num::NonZero;
 use std::sync::Arc;
 
 use crate::config::{Config, Http, OnFailed, Ordering};
@@ -16,9 +15,8 @@ pub(super) fn durability(config: &Config) -> Durability {
     Durability { settle: config.database.synchronous, barrier: config.relay.barrier }
 }
 
-/// The publishers for this machine.
 pub(super) fn crew(config: &Config) -> Crew {
-    Crew::new(config.relay.publishers, std::thread::available_parallelism().map_or(1, NonZero::get))
+    Crew::new(config.relay.publishers)
 }
 
 /// The relay's rules as the configuration says them.

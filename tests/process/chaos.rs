@@ -110,7 +110,9 @@ impl Chaos {
                     .set("relay.backoff.cap", "1s");
             }
         }
-        let [nodes, receivers] = sides;
+        let [mut nodes, receivers] = sides;
+        // every takeover switches between one publisher and several
+        nodes[1].set("relay.publishers", 3);
         let mut chaos = Self {
             world,
             links,

@@ -14,9 +14,18 @@ use super::support::{World, assert_proven, await_published, eventually, s};
 
 #[test]
 fn rows_of_a_killed_daemon_go_out_at_once_and_not_after_its_lease() {
+    kill_with_leases(1);
+}
+
+#[test]
+fn rows_of_three_killed_publishers_go_out_at_once_and_not_after_their_leases() {
+    kill_with_leases(3);
+}
+
+fn kill_with_leases(publishers: i64) {
     let mut world = World::new();
     let mut node = world.node("plant-a");
-    node.set("relay.lease", "10m").set("relay.ack_wait", "5s");
+    node.set("relay.publishers", publishers).set("relay.lease", "10m").set("relay.ack_wait", "5s");
     node.start().expect("up");
     let mut application = world.application(&node);
     application.commit(&Generator::new("warm", 5).take(5)).expect("committed");
@@ -71,19 +80,36 @@ fn consumer(world: &World) -> Node {
     node
 }
 
+/// The number of publishers in the daemon's log.
+fn started_publishers(node: &Node) -> i64 {
+    let log = node.log();
+    let line = log.lines().rfind(|line| line.contains("this daemon relays")).expect("it relays");
+    let (_, rest) = line.split_once("publishers").expect("a field");
+    let digits = rest.split(|c: char| !c.is_ascii_digit()).find(|digits| !digits.is_empty());
+    digits.expect("a value").parse().expect("a number")
+}
+
 fn effects(node: &Node) -> i64 {
     application::number(&node.database(), "SELECT count(*) FROM effects").expect("readable")
 }
 
 #[test]
 fn twenty_kills_under_load_lose_nothing_and_double_nothing() {
+    twenty_kills_under_load(1);
+}
+
+#[test]
+fn twenty_kills_of_three_publishers_lose_nothing_and_double_nothing() {
+    twenty_kills_under_load(3);
+}
+
+fn twenty_kills_under_load(publishers: i64) {
     let seed = rand::random::<u64>();
     println!("seed {seed}");
     let mut dice = StdRng::seed_from_u64(seed);
     let world = World::new();
     let (mut a, mut b) = (world.node("plant-a"), consumer(&world));
-    // two of them where there are two cores
-    a.set("relay.publishers", 4);
+    a.set("relay.publishers", publishers);
     let client = world.client();
     a.start().expect("up");
     b.start().expect("up");
@@ -130,6 +156,7 @@ fn twenty_kills_under_load_lose_nothing_and_double_nothing() {
     eventually("the fresh effect", s(20), || if effects(&b) > committed as i64 { Ok(()) } else { Err(effects(&b)) });
 
     assert_proven(&world);
+    assert_eq!(started_publishers(&a), publishers);
     let distinct =
         application::number(&b.database(), "SELECT count(DISTINCT event_id) FROM effects").expect("readable");
     assert_eq!((effects(&b), distinct), (committed as i64 + 1, committed as i64 + 1), "each effect once");

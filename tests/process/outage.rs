@@ -51,8 +51,18 @@ fn a_daemon_that_starts_before_the_broker_waits_and_then_works() {
 
 #[test]
 fn a_broker_that_restarts_under_load_costs_no_event_anything() {
+    restart_the_broker_under_load(1);
+}
+
+#[test]
+fn a_broker_that_restarts_under_three_publishers_costs_no_event_anything() {
+    restart_the_broker_under_load(3);
+}
+
+fn restart_the_broker_under_load(publishers: i64) {
     let mut world = World::new();
     let mut node = impatient(&world);
+    node.set("relay.publishers", publishers);
     node.start().expect("up");
     let producer = Producer::start(world.application(&node), Generator::new("asset", 30), 2, Duration::from_millis(5));
     for round in 0..6 {

@@ -9,7 +9,7 @@ use crate::relay::decide::RetryRules;
 use crate::subject::{Fields, Template};
 
 /// The publishers of a relay. Two of them read every page of the outbox twice and write it twice, which costs a third
-/// more CPU an event (docs/adr/0005): with less than four cores that is CPU that the server lacks.
+/// more CPU an event (docs/adr/0005), so the default is one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Crew {
     /// How many work; an aggregate belongs to one of them.
@@ -19,10 +19,10 @@ pub struct Crew {
 }
 
 impl Crew {
-    /// `wanted` publishers (`relay.publishers`) on a machine with four cores or more, in proportion on a smaller one.
-    pub fn new(wanted: usize, cores: usize) -> Self {
-        let publishers = (wanted * cores.min(4) / 4).max(1);
-        Self { publishers, batches: wanted.div_ceil(publishers).max(1) }
+    /// Exactly `publishers` (`relay.publishers`), on any machine. A single publisher leases two batches at a time, so that
+    /// the default batch size fills [`limits::WINDOW`].
+    pub fn new(publishers: usize) -> Self {
+        Self { publishers, batches: if publishers == 1 { 2 } else { 1 } }
     }
 }
 
@@ -163,13 +163,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_small_machine_has_fewer_publishers_with_as_much_in_hand() {
-        let crew = |wanted, cores| {
-            let Crew { publishers, batches } = Crew::new(wanted, cores);
-            (publishers, batches)
-        };
-        assert_eq!([crew(2, 4), crew(2, 64), crew(8, 4), crew(1, 4)], [(2, 1), (2, 1), (8, 1), (1, 1)]);
-        assert_eq!([crew(2, 1), crew(2, 2), crew(2, 3), crew(1, 1)], [(1, 2), (1, 2), (1, 2), (1, 1)]);
-        assert_eq!([crew(4, 2), crew(5, 2)], [(2, 2), (2, 3)]);
+    fn the_number_of_publishers_is_the_configured_one_and_a_single_one_leases_two_batches() {
+        let crews = [1, 2, 5, 64].map(Crew::new).map(|crew| (crew.publishers, crew.batches));
+        assert_eq!(crews, [(1, 2), (2, 1), (5, 1), (64, 1)]);
     }
 }

@@ -143,7 +143,7 @@ impl World {
         }
         let is_paused = pause::read(self.database.conn()).expect("a pause").is_some();
         let is_paused = is_paused && self.plant != Some(Plant::LeasesInPause);
-        let crew = Crew { publishers: self.configuration.publishers, batches: 1 };
+        let crew = Crew::new(self.configuration.publishers);
         self.daemons.push(Daemon {
             is_alive: true,
             frozen_until: None,

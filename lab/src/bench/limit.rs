@@ -12,7 +12,7 @@ use outboxd_core::sqlite::connection::{self, Access, Settings, Synchronous};
 use outboxd_core::sqlite::error::{Result, Step};
 use outboxd_core::sqlite::wal;
 
-/// Rows and bytes that a relay leases at a time by default: a batch for each of two publishers.
+/// Rows and bytes that a relay leases at a time by default: two batches for its one publisher.
 const BATCH: Share = Share { publisher: 0, publishers: 1, rows: 1_024, bytes: 8 << 20 };
 
 /// Leases and settles every pending row as cheaply as the relay can: one connection reads, one writes, and a lease and a settlement
