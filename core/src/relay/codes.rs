@@ -20,6 +20,19 @@ pub struct ApiError {
     pub description: String,
 }
 
+impl ApiError {
+    /// Whether the store refused this message for its size. Some server versions write "to large".
+    pub fn is_too_large_for_store(&self) -> bool {
+        self.err_code == STORE_FAILED && matches!(self.description.as_str(), "message too large" | "message to large")
+    }
+
+    /// Whether the stream, the account or the server has no storage for messages. `STREAM.INFO` may succeed all the while, so
+    /// only a publish shows that such an outage is over.
+    pub fn is_out_of_room(&self) -> bool {
+        matches!(self.err_code, 10_002 | 10_023 | 10_028 | 10_047 | STORE_FAILED | 10_120)
+    }
+}
+
 impl std::fmt::Display for ApiError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let words = if self.description.is_empty() { "refused without a reason" } else { &self.description };
@@ -78,6 +91,9 @@ fn class_of(error: &ApiError) -> Class {
     if error.err_code == STORE_FAILED && error.description.contains("per subject") {
         return Class::Subject;
     }
+    if error.is_too_large_for_store() {
+        return Class::Row;
+    }
     let entry = CODES.iter().find(|(codes, ..)| codes.contains(&error.err_code));
     // an answer to another kind of request, or a code of a later server: its HTTP-like class decides
     entry.and_then(|(_, class, _)| *class).unwrap_or(match error.code {
@@ -88,24 +104,27 @@ fn class_of(error: &ApiError) -> Class {
 }
 
 /// Every code of nats-server 2.15, what it means for an event that was refused with it, and why. `None`: no publish is
-/// answered with it.
+/// answered with it. A state of the account or the cluster is an outage even if only other requests are known to get its code.
 pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
     use Class::{Outage, Row, Subject};
     &[
         (10_002..=10_002, Some(Outage), "the account has no room left: everybody's events wait until it has"),
         (10_003..=10_003, None, "a request that the server cannot read"),
-        (10_004..=10_009, Some(Outage), "the cluster has no peers, no leader or another assignment at the moment"),
-        (10_010..=10_022, None, "clustering, consumers, external prefixes"),
+        (10_004..=10_010, Some(Outage), "the cluster has no peers, no leader or another assignment at the moment"),
+        (10_011..=10_022, None, "placement, consumers, external prefixes"),
         (10_023..=10_023, Some(Outage), "the server has no resources left"),
-        (10_024..=10_027, None, "configuration of streams and consumers"),
+        (10_024..=10_026, None, "configuration of streams and consumers"),
+        (10_027..=10_027, Some(Outage), "the account has too many streams"),
         (10_028..=10_028, Some(Outage), "memory storage is full"),
         (10_029..=10_034, None, "mirrors"),
         (10_035..=10_035, Some(Outage), "the account is not known to this server"),
         (10_036..=10_038, None, "reads and requests of the API"),
         (10_039..=10_039, Some(Outage), "JetStream is off for the account"),
-        (10_040..=10_040, None, "membership of the cluster"),
+        (10_040..=10_040, Some(Outage), "a peer is not a member of the cluster"),
         (10_041..=10_041, Some(Outage), "the replicas cannot agree"),
-        (10_042..=10_046, None, "restores, membership, sources"),
+        (10_042..=10_043, None, "restores, reads"),
+        (10_044..=10_044, Some(Outage), "the server is not a member of the cluster"),
+        (10_045..=10_046, None, "sources"),
         (10_047..=10_047, Some(Outage), "the server's disk or its storage limit is full"),
         (10_048..=10_050, None, "making and deleting streams"),
         (10_051..=10_051, Some(Outage), "a fault of the stream as a whole"),
@@ -128,9 +147,17 @@ pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
         (10_109..=10_109, Some(Outage), "the stream is sealed: nothing is taken any more"),
         (10_110..=10_110, None, "purges"),
         (10_111..=10_111, Some(Row), "a header of a rollup that the stream does not take"),
-        (10_112..=10_117, None, "consumers, limits, subject details"),
+        (10_112..=10_112, None, "consumers"),
+        (10_113..=10_113, Some(Outage), "the account requires max_bytes on its streams"),
+        (10_114..=10_117, None, "consumers, subject details"),
         (10_118..=10_118, Some(Outage), "the stream is offline"),
-        (10_119..=10_157, None, "consumers, mirrors, sources, moves"),
+        (10_119..=10_119, None, "consumers"),
+        (10_120..=10_120, Some(Outage), "the account has no limits for the stream's tier, and so no storage"),
+        (10_121..=10_121, None, "consumers"),
+        (10_122..=10_122, Some(Outage), "max_bytes of the stream is above the account's limit"),
+        (10_123..=10_123, None, "configuration of streams"),
+        (10_124..=10_124, Some(Outage), "the stream is being moved"),
+        (10_125..=10_157, None, "consumers, mirrors, sources"),
         (10_158..=10_158, None, "see Meaning::InProcess"),
         (10_159..=10_162, None, "priority groups"),
         (10_163..=10_164, Some(Subject), "a condition on the last message, which may hold later"),
@@ -153,7 +180,7 @@ pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
         (10_194..=10_194, Some(Outage), "the stream is offline"),
         (10_195..=10_198, None, "consumers, mirrors"),
         (10_199..=10_201, Some(Subject), "of a batch: its messages pass one by one"),
-        (10_202..=10_202, None, "membership of the cluster"),
+        (10_202..=10_202, Some(Outage), "the members of the cluster are changing"),
         (10_203..=10_203, Some(Row), "a schedule's header that the stream does not take"),
         (10_204..=10_204, None, "consumers"),
         (10_205..=10_208, Some(Subject), "of a batch: its messages pass one by one"),
@@ -162,7 +189,8 @@ pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
         (10_212..=10_212, Some(Row), "a schedule's header that the stream does not take"),
         (10_213..=10_222, None, "mirrors, sources, consumers"),
         (10_223..=10_223, Some(Row), "a schedule's header that the stream does not take"),
-        (10_224..=10_226, None, "the cluster, consumers, moves"),
+        (10_224..=10_225, None, "rescue of a cluster, consumers"),
+        (10_226..=10_226, Some(Outage), "the stream is being reconfigured"),
     ]
 };
 
@@ -207,6 +235,13 @@ mod tests {
             (503, 10_077, "maximum bytes exceeded", Outage),
             (503, 10_077, "maximum messages per subject exceeded", Subject),
             (503, 10_077, "no space left on device", Outage),
+            (503, 10_077, "message too large", Row),
+            (503, 10_077, "message to large", Row),
+            (503, 10_077, "write 1.blk: file too large", Outage),
+            (400, 10_120, "no JetStream default or applicable tiered limit present", Outage),
+            (400, 10_044, "server is not a member of the cluster", Outage),
+            (400, 10_124, "stream move already in progress", Outage),
+            (400, 10_202, "cluster member change is in progress", Outage),
             (503, 10_023, "insufficient resources", Outage),
             (500, 10_047, "insufficient storage resources available", Outage),
             (400, 10_002, "resource limits exceeded for account", Outage),
@@ -254,7 +289,8 @@ mod tests {
         for code in [10_054, 10_071, 10_164, 10_165, 10_167, 10_174, 10_176, 10_177, 10_199, 10_201, 10_210, 10_003] {
             assert_eq!(of_publish(&error(400, code, ""), true), Meaning::Unbundle, "{code}");
         }
-        for code in [10_059, 10_076, 10_077, 10_109, 10_023] {
+        assert_eq!(of_publish(&error(503, 10_077, "message too large"), true), Meaning::Unbundle);
+        for code in [10_059, 10_076, 10_077, 10_109, 10_023, 10_120] {
             assert_eq!(of_publish(&error(503, code, ""), true), Meaning::Refused(Class::Outage), "{code}");
         }
     }
