@@ -6,7 +6,9 @@
 //!
 //! Invariants: no secret is ever part of an error or a log line.
 
-use std::path::{Path, PathBuf};
+mod files;
+
+use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,6 +22,7 @@ use tokio::time::timeout;
 use crate::config::Nats;
 use crate::limits;
 use crate::nats::denied::{self, Denied};
+pub(super) use files::Secrets;
 
 /// Longest wait for one address: TCP, TLS, INFO and the answer to CONNECT.
 const CONNECT: Duration = Duration::from_secs(5);
@@ -46,39 +49,6 @@ pub struct DialError {
 /// Something is wrong before any server has judged the credentials.
 fn fault(reason: String) -> DialError {
     DialError { refused: false, reason }
-}
-
-/// What the credential files held. Compared, never shown.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(super) struct Secrets {
-    password: Option<String>,
-    token: Option<String>,
-    nkey_seed: Option<String>,
-    credentials: Option<String>,
-    /// Told by the client where one cannot be read.
-    tls: [Option<Vec<u8>>; 3],
-}
-
-impl Secrets {
-    /// Reads every file that the configuration names.
-    pub(super) fn read(nats: &Nats) -> Result<Self, DialError> {
-        let read = |key: &str, path: &Option<PathBuf>| path.as_ref().map(|path| read_secret(key, path)).transpose();
-        Ok(Self {
-            password: read("password_file", &nats.password_file)?,
-            token: read("token_file", &nats.token_file)?,
-            nkey_seed: read("nkey_seed_file", &nats.nkey_seed_file)?,
-            credentials: read("credentials_file", &nats.credentials_file)?,
-            tls: [&nats.tls.ca_file, &nats.tls.cert_file, &nats.tls.key_file]
-                .map(|path| path.as_ref().and_then(|path| std::fs::read(path).ok())),
-        })
-    }
-}
-
-fn read_secret(key: &str, path: &Path) -> Result<String, DialError> {
-    let no_secret = |what: String| fault(format!("nats.{key} {}: {what}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| no_secret(error.to_string()))?;
-    let text = text.trim_end_matches(['\r', '\n']);
-    if text.is_empty() { Err(no_secret("is empty".into())) } else { Ok(text.to_owned()) }
 }
 
 /// What the client notices once it is connected: a lost connection, errors of the server, lame duck mode.
@@ -158,14 +128,23 @@ async fn dial_as(nats: &Nats, secrets: &Secrets, name: &str, change: fn(ConnectO
         address
     };
     let connect = |addresses: Vec<ServerAddr>| async move {
-        let (sink, heard) = mpsc::unbounded_channel();
-        let events = Events { heard, denials: Denials::new() };
-        let connected = Arc::new(AtomicBool::new(false));
-        let options = change(options(nats, secrets, name, sink, events.denials.clone(), connected.clone())?);
-        let client = options.connect(addresses.as_slice()).await.map_err(|error| explain(&error, nats))?;
-        // nothing can run between the line above and this one: the first reconnect attempt sees it
-        connected.store(true, Ordering::SeqCst);
-        Ok((client, events))
+        let mut reading = 0;
+        loop {
+            let (sink, heard) = mpsc::unbounded_channel();
+            let (denials, connected) = (Denials::new(), Arc::new(AtomicBool::new(false)));
+            let options = change(options(nats, name, sink, denials.clone(), connected.clone()));
+            let mut copies = Vec::new();
+            let options = with_tls(with_login(options, nats, secrets, reading)?, nats, secrets, &mut copies)?;
+            match options.connect(addresses.as_slice()).await {
+                Ok(client) => {
+                    // nothing can run between the connect and this line: the first reconnect attempt sees it
+                    connected.store(true, Ordering::SeqCst);
+                    return Ok((client, Events { heard, denials }));
+                }
+                Err(error) if denied::is_refusal(error.kind()) && reading + 1 < secrets.readings() => reading += 1,
+                Err(error) => return Err(explain(&error, nats)),
+            }
+        }
     };
     let silence = || Err(fault(format!("{} does not resolve within {LOOK_UP:?}", nats.urls.join(", "))));
     first(addresses(&nats.urls)?, look_up, connect).await.unwrap_or_else(silence)
@@ -203,13 +182,12 @@ fn addresses(urls: &[String]) -> Result<Vec<ServerAddr>, DialError> {
 
 fn options(
     nats: &Nats,
-    secrets: &Secrets,
     name: &str,
     events: mpsc::UnboundedSender<Event>,
     denials: Denials,
     connected: Arc<AtomicBool>,
-) -> Result<ConnectOptions, DialError> {
-    let mut options = ConnectOptions::new()
+) -> ConnectOptions {
+    ConnectOptions::new()
         .name(name)
         .connection_timeout(CONNECT)
         .ping_interval(nats.ping_interval)
@@ -231,48 +209,53 @@ fn options(
         .reconnect_delay_callback(move |_| {
             // it goes from address to address at once, but a connection that is lost stays lost
             if connected.load(Ordering::SeqCst) { Duration::from_secs(u64::from(u32::MAX)) } else { Duration::ZERO }
-        });
-    if let Some(token) = &secrets.token {
+        })
+}
+
+/// `reading` selects among the readings of the password or token.
+fn with_login(
+    mut options: ConnectOptions,
+    nats: &Nats,
+    secrets: &Secrets,
+    reading: usize,
+) -> Result<ConnectOptions, DialError> {
+    if let Some(token) = secrets.token.get(reading) {
         options = options.token(token.clone());
     }
     if !nats.user.is_empty() {
-        options = options.user_and_password(nats.user.clone(), secrets.password.clone().unwrap_or_default());
+        let password = secrets.password.get(reading).cloned().unwrap_or_default();
+        options = options.user_and_password(nats.user.clone(), password);
     }
     if let Some(seed) = &secrets.nkey_seed {
-        options = options.nkey(seed.trim().to_owned());
+        options = options.nkey(seed.clone());
     }
     if let (Some(credentials), Some(path)) = (&secrets.credentials, &nats.credentials_file) {
-        // the client's parser wants the last line ended
-        let credentials = format!("{credentials}\n");
         let unreadable = |error| fault(format!("nats.credentials_file {}: {error}", path.display()));
-        options = options.credentials(&credentials).map_err(unreadable)?;
+        options = options.credentials(credentials).map_err(unreadable)?;
     }
-    with_tls(options, nats)
+    Ok(options)
 }
 
-fn with_tls(mut options: ConnectOptions, nats: &Nats) -> Result<ConnectOptions, DialError> {
-    let tls = &nats.tls;
-    for (key, path) in [("ca_file", &tls.ca_file), ("cert_file", &tls.cert_file), ("key_file", &tls.key_file)] {
-        // the client's own message does not name the file
-        if let Some(path) = path
-            && let Err(error) = std::fs::File::open(path)
-        {
-            return Err(fault(format!("nats.tls.{key} {}: {error}", path.display())));
-        }
+/// `copies` receives files that must stay open until the client has connected.
+fn with_tls(
+    mut options: ConnectOptions,
+    nats: &Nats,
+    secrets: &Secrets,
+    copies: &mut Vec<File>,
+) -> Result<ConnectOptions, DialError> {
+    if let Some(ca) = &secrets.ca {
+        options = options.add_root_certificates(ca.path(copies)?).require_tls(true);
     }
-    if let Some(ca) = &tls.ca_file {
-        options = options.add_root_certificates(ca.clone()).require_tls(true);
-    }
-    match (&tls.cert_file, &tls.key_file) {
+    match (&secrets.cert, &secrets.key) {
         (Some(cert), Some(key)) => {
-            options = options.add_client_certificate(cert.clone(), key.clone()).require_tls(true);
+            options = options.add_client_certificate(cert.path(copies)?, key.path(copies)?).require_tls(true);
         }
         (None, None) => {}
         (Some(_), None) | (None, Some(_)) => {
             return Err(fault("nats.tls.cert_file and nats.tls.key_file belong together: set both or none".into()));
         }
     }
-    Ok(if tls.first { options.tls_first().require_tls(true) } else { options })
+    Ok(if nats.tls.first { options.tls_first().require_tls(true) } else { options })
 }
 
 /// An error of the client in words, with what to look at.
@@ -306,31 +289,6 @@ fn explain(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
-
-    fn nats() -> Nats {
-        Config::default().nats
-    }
-
-    #[test]
-    fn a_secret_loses_its_final_line_end_only() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("password");
-        std::fs::write(&path, " p w \r\n").unwrap();
-        let nats = Nats { password_file: Some(path), ..nats() };
-        assert_eq!(Secrets::read(&nats).unwrap_or_default().password.as_deref(), Some(" p w "));
-    }
-
-    #[test]
-    fn a_missing_or_empty_secret_names_key_and_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("token");
-        let nats = Nats { token_file: Some(path.clone()), ..nats() };
-        let reason = |nats: &Nats| Secrets::read(nats).err().map(|e| e.reason).unwrap_or_default();
-        assert!(reason(&nats).starts_with(&format!("nats.token_file {}: ", path.display())), "{}", reason(&nats));
-        std::fs::write(&path, "\n").unwrap();
-        assert!(reason(&nats).ends_with("is empty"), "{}", reason(&nats));
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_name_that_is_not_answered_for_holds_up_no_other_address() {

@@ -1,5 +1,7 @@
 //! Credentials and TLS on a real nats-server: every key of `[nats]`, wrong and right, and files that change.
 
+mod encodings;
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -62,41 +64,70 @@ fn an_nkey_seed_file() {
     is_refused(settings);
 }
 
+const UNLIMITED: &str = r#""mem_storage":-1,"disk_storage":-1,"streams":-1,"consumer":-1"#;
+
+/// The keys of a server in operator mode with one account and one user.
+struct Operator {
+    operator: nkeys::KeyPair,
+    system: nkeys::KeyPair,
+    account: nkeys::KeyPair,
+    user: nkeys::KeyPair,
+}
+
+impl Operator {
+    fn new() -> Self {
+        let (system, account) = (nkeys::KeyPair::new_account(), nkeys::KeyPair::new_account());
+        Self { operator: nkeys::KeyPair::new_operator(), system, account, user: nkeys::KeyPair::new_user() }
+    }
+
+    /// The server's configuration; `jetstream` has the JetStream limits of the account, as JSON members.
+    fn server(&self, jetstream: &str) -> String {
+        let Self { operator, system, account, .. } = self;
+        let operator_jwt = jwt(operator, operator, "operator", r#"{"type":"operator","version":2}"#);
+        let limits =
+            r#""subs":-1,"data":-1,"payload":-1,"imports":-1,"exports":-1,"wildcards":true,"conn":-1,"leaf":-1"#;
+        let claims = format!(r#"{{"type":"account","version":2,"limits":{{{limits},{jetstream}}}}}"#);
+        let account_jwt = jwt(operator, account, "account", &claims);
+        let system_jwt = jwt(operator, system, "system", r#"{"type":"account","version":2}"#);
+        format!(
+            "operator: {operator_jwt}\nsystem_account: {0}\nresolver: MEMORY\n\
+             resolver_preload: {{ {0}: {system_jwt}, {1}: {account_jwt} }}",
+            system.public_key(),
+            account.public_key()
+        )
+    }
+
+    /// A credentials file for the user, issued by `account`, with this payload limit (-1: none).
+    fn credentials(&self, account: &nkeys::KeyPair, payload: i64) -> String {
+        let claims = format!(r#"{{"type":"user","version":2,"subs":-1,"data":-1,"payload":{payload}}}"#);
+        let (user_jwt, seed) = (jwt(account, &self.user, "user", &claims), self.user.seed().expect("a seed"));
+        format!(
+            "-----BEGIN NATS USER JWT-----\n{user_jwt}\n------END NATS USER JWT------\n\n\
+             -----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
+        )
+    }
+
+    /// A running server, and the settings of its user.
+    fn start(&self, jetstream: &str, payload: i64) -> (Site, Settings) {
+        let site = Site::with(&self.server(jetstream));
+        let mut settings = site.settings();
+        settings.nats.credentials_file = Some(site.file("app.creds", &self.credentials(&self.account, payload)));
+        (site, settings)
+    }
+}
+
 #[test]
 fn a_credentials_file() {
-    let account = nkeys::KeyPair::new_account();
-    let system = nkeys::KeyPair::new_account();
-    let operator = nkeys::KeyPair::new_operator();
-    let user = nkeys::KeyPair::new_user();
-    let operator_jwt = jwt(&operator, &operator, "operator", r#"{"type":"operator","version":2}"#);
-    let limits = r#"{"subs":-1,"data":-1,"payload":-1,"imports":-1,"exports":-1,"wildcards":true,"conn":-1,"leaf":-1,"mem_storage":-1,"disk_storage":-1,"streams":-1,"consumer":-1}"#;
-    let account_jwt =
-        jwt(&operator, &account, "account", &format!(r#"{{"type":"account","version":2,"limits":{limits}}}"#));
-    let user_jwt = jwt(&account, &user, "user", r#"{"type":"user","version":2,"subs":-1,"data":-1,"payload":-1}"#);
-    let system_jwt = jwt(&operator, &system, "system", r#"{"type":"account","version":2}"#);
-    let conf = format!(
-        "operator: {operator_jwt}\nsystem_account: {0}\nresolver: MEMORY\n\
-         resolver_preload: {{ {0}: {system_jwt}, {1}: {account_jwt} }}",
-        system.public_key(),
-        account.public_key()
-    );
-    let site = Site::with(&conf);
-    let seed = user.seed().expect("a seed");
-    let creds = format!(
-        "-----BEGIN NATS USER JWT-----\n{user_jwt}\n------END NATS USER JWT------\n\n\
-         -----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
-    );
-    let mut settings = site.settings();
-    settings.nats.credentials_file = Some(site.file("app.creds", &creds));
+    let keys = Operator::new();
+    let (site, mut settings) = keys.start(UNLIMITED, -1);
     flows(settings.clone());
     let path = site.file("broken.creds", "nothing of the kind");
     settings.nats.credentials_file = Some(path.clone());
     let rig = Rig::start(settings.clone());
     rig.await_down(&format!("nats.credentials_file {}", path.display()));
     drop(rig);
-    let other = nkeys::KeyPair::new_account();
-    let foreign = jwt(&other, &user, "user", r#"{"type":"user","version":2,"subs":-1,"data":-1,"payload":-1}"#);
-    settings.nats.credentials_file = Some(site.file("foreign.creds", &creds.replace(&user_jwt, &foreign)));
+    let foreign = keys.credentials(&nkeys::KeyPair::new_account(), -1);
+    settings.nats.credentials_file = Some(site.file("foreign.creds", &foreign));
     is_refused(settings);
 }
 

@@ -1,0 +1,201 @@
+//! Reads the credential and TLS files of `[nats]` as editors and shells save them: with a byte order mark, as UTF-16, with any
+//! line endings, or with stray white space.
+//!
+//! Invariant: an error names the key and the file, and never quotes the contents.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use async_nats::rustls::pki_types::pem::{PemObject, SectionKind};
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::{DialError, fault};
+use crate::config::Nats;
+use outboxd_core::text;
+
+/// The contents of the files. Compared, never shown.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(in crate::nats) struct Secrets {
+    /// The [`readings`] of the password file; empty if there is none.
+    pub(super) password: Vec<String>,
+    /// The same for the token file.
+    pub(super) token: Vec<String>,
+    pub(super) nkey_seed: Option<String>,
+    pub(super) credentials: Option<String>,
+    pub(super) ca: Option<Pem>,
+    pub(super) cert: Option<Pem>,
+    pub(super) key: Option<Pem>,
+}
+
+impl Secrets {
+    /// Reads every file that the configuration names.
+    pub(in crate::nats) fn read(nats: &Nats) -> Result<Self, DialError> {
+        let seed = |_: &Path, bytes: &[u8]| not_empty(text::decode_trimmed(bytes).map_err(|error| error.to_string())?);
+        let credentials =
+            |_: &Path, bytes: &[u8]| not_empty(trim_lines(&text::decode(bytes).map_err(|error| error.to_string())?));
+        Ok(Self {
+            password: read("password_file", &nats.password_file, |_, bytes| readings(bytes))?.unwrap_or_default(),
+            token: read("token_file", &nats.token_file, |_, bytes| readings(bytes))?.unwrap_or_default(),
+            nkey_seed: read("nkey_seed_file", &nats.nkey_seed_file, seed)?,
+            credentials: read("credentials_file", &nats.credentials_file, credentials)?,
+            ca: read("tls.ca_file", &nats.tls.ca_file, Pem::certificates)?,
+            cert: read("tls.cert_file", &nats.tls.cert_file, Pem::certificates)?,
+            key: read("tls.key_file", &nats.tls.key_file, Pem::private_key)?,
+        })
+    }
+
+    /// The number of readings of the password or token that can be tried.
+    pub(super) fn readings(&self) -> usize {
+        self.password.len().max(self.token.len())
+    }
+}
+
+fn read<T>(
+    key: &str,
+    path: &Option<PathBuf>,
+    parse: impl FnOnce(&Path, &[u8]) -> Result<T, String>,
+) -> Result<Option<T>, DialError> {
+    let Some(path) = path else { return Ok(None) };
+    let named = |cause: &dyn Display| fault(format!("nats.{key} {}: {cause}", path.display()));
+    let bytes = std::fs::read(path).map_err(|error| named(&error))?;
+    parse(path, &bytes).map(Some).map_err(|cause| named(&cause))
+}
+
+fn not_empty(text: String) -> Result<String, String> {
+    if text.is_empty() { Err("is empty".into()) } else { Ok(text) }
+}
+
+/// What a password or token file may mean, most likely first. White space and even a byte order mark can be part of a password,
+/// and only the server can tell whether they are.
+fn readings(bytes: &[u8]) -> Result<Vec<String>, String> {
+    const LINE_END: [char; 2] = ['\r', '\n'];
+    let decoded = text::decode(bytes).map_err(|error| error.to_string())?;
+    let mut readings = vec![not_empty(decoded.trim_end_matches(LINE_END).to_owned())?];
+    let verbatim = std::str::from_utf8(bytes).unwrap_or_default().trim_end_matches(LINE_END);
+    for reading in [decoded.trim(), verbatim] {
+        if !reading.is_empty() && !readings.iter().any(|known| known == reading) {
+            readings.push(reading.to_owned());
+        }
+    }
+    Ok(readings)
+}
+
+/// The non-empty lines, trimmed, each ended by LF. Concatenated files have byte order marks in the middle.
+fn trim_lines(text: &str) -> String {
+    let lines = text.split(['\r', '\n']).map(|line| line.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}'));
+    lines.filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect()
+}
+
+/// A PEM file.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Pem {
+    path: PathBuf,
+    /// Its text, normalised.
+    text: String,
+    /// Whether the client would miss something in the file itself.
+    needs_copy: bool,
+}
+
+impl Pem {
+    fn certificates(path: &Path, bytes: &[u8]) -> Result<Self, String> {
+        Self::parse(path, bytes, &[SectionKind::Certificate], "certificate (-----BEGIN CERTIFICATE-----)")
+    }
+
+    fn private_key(path: &Path, bytes: &[u8]) -> Result<Self, String> {
+        let kinds = [SectionKind::PrivateKey, SectionKind::RsaPrivateKey, SectionKind::EcPrivateKey];
+        Self::parse(path, bytes, &kinds, "unencrypted private key (-----BEGIN PRIVATE KEY-----)")
+    }
+
+    fn parse(path: &Path, bytes: &[u8], kinds: &[SectionKind], wanted: &str) -> Result<Self, String> {
+        let count = |pem: &[u8]| {
+            let sections = <(SectionKind, Vec<u8>)>::pem_slice_iter(pem).map_while(Result::ok);
+            sections.filter(|(kind, _)| kinds.contains(kind)).count()
+        };
+        // the comments between the sections may be in any encoding
+        let decoded = text::decode(bytes);
+        let text = trim_lines(&decoded.clone().unwrap_or_else(|_| String::from_utf8_lossy(bytes)));
+        match (count(bytes), count(text.as_bytes())) {
+            (0, 0) => {
+                let cause = decoded.err().map(|error| format!(": {error}")).unwrap_or_default();
+                Err(format!("contains no {wanted} in PEM format{cause}"))
+            }
+            (as_saved, normalised) => Ok(Self { path: path.to_owned(), text, needs_copy: normalised > as_saved }),
+        }
+    }
+
+    /// A path for the client, which takes no contents. If the client cannot read the file itself, the path names a normalised
+    /// copy in memory, which is valid as long as `copies` holds it.
+    pub(super) fn path(&self, copies: &mut Vec<File>) -> Result<PathBuf, DialError> {
+        if !self.needs_copy {
+            return Ok(self.path.clone());
+        }
+        let copy = self.copy().map_err(|error| {
+            let path = self.path.display();
+            fault(format!("cannot convert {path} ({error}); save it as UTF-8 without a byte order mark or indentation"))
+        })?;
+        let path = format!("/proc/self/fd/{}", copy.as_raw_fd()).into();
+        copies.push(copy);
+        Ok(path)
+    }
+
+    fn copy(&self) -> std::io::Result<File> {
+        let mut copy = File::from(memfd_create("outboxd-pem", MemfdFlags::CLOEXEC)?);
+        copy.write_all(self.text.as_bytes())?;
+        Ok(copy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+
+    #[test]
+    fn a_password_is_tried_with_its_white_space_first() {
+        let read = |text: &str| readings(text.as_bytes()).unwrap();
+        assert_eq!(read("p w\r\n"), ["p w"]);
+        assert_eq!(read(" p w \r\n"), [" p w ", "p w"]);
+        assert_eq!(read("\u{feff}p w\n"), ["p w", "\u{feff}p w"]);
+        assert_eq!(read("  \n"), ["  "]);
+    }
+
+    #[test]
+    fn a_missing_empty_or_undecodable_secret_names_key_and_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("token");
+        let nats = Nats { token_file: Some(path.clone()), ..Config::default().nats };
+        let reason = || Secrets::read(&nats).err().map(|error| error.reason).unwrap_or_default();
+        assert!(reason().starts_with(&format!("nats.token_file {}: ", path.display())), "{}", reason());
+        for (contents, cause) in [
+            (&b"\n"[..], "is empty"),
+            (b"\xEF\xBB\xBF\r\n", "is empty"),
+            (b"t\0o\0k\0", "line 1 is not UTF-8 text; save the file as UTF-8"),
+        ] {
+            std::fs::write(&path, contents).unwrap();
+            assert_eq!(reason(), format!("nats.token_file {}: {cause}", path.display()));
+        }
+    }
+
+    #[test]
+    fn a_pem_file_is_copied_only_if_the_client_would_miss_a_section() {
+        let needs_copy = |bytes: &[u8]| Pem::certificates(Path::new("ca.pem"), bytes).map(|pem| pem.needs_copy);
+        assert_eq!(needs_copy(CERTIFICATE.as_bytes()), Ok(false));
+        assert_eq!(needs_copy(CERTIFICATE.replace('\n', "\r\n").as_bytes()), Ok(false));
+        assert_eq!(needs_copy(&[b"subject=M\xFCller\n", CERTIFICATE.as_bytes()].concat()), Ok(false));
+        assert_eq!(needs_copy(format!("{CERTIFICATE}\u{feff}{CERTIFICATE}").as_bytes()), Ok(true));
+    }
+
+    #[test]
+    fn a_file_without_the_expected_section_says_what_is_missing() {
+        let path = Path::new("file");
+        let cause = Pem::private_key(path, CERTIFICATE.as_bytes()).err().unwrap();
+        assert!(cause.starts_with("contains no unencrypted private key"), "{cause}");
+        let cause = Pem::certificates(path, b"\x30\x82\x01\x00").err().unwrap();
+        assert!(cause.starts_with("contains no certificate") && cause.contains("not UTF-8"), "{cause}");
+    }
+}

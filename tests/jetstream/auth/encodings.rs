@@ -1,0 +1,85 @@
+//! Credential and TLS files as editors and shells save them.
+
+use std::path::{Path, PathBuf};
+
+use super::{Operator, Pki, TOKEN, UNLIMITED, USER, nkey};
+use crate::{Rig, Site};
+use outboxd::nats::Settings;
+use outboxd::ports::Link;
+
+/// The ways in which `text` may end up in a file.
+fn saved_forms(text: &str) -> Vec<Vec<u8>> {
+    let windows = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));
+    let padded: String = text.lines().map(|line| format!(" \t{line} \n")).collect();
+    vec![
+        windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        windows.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        windows.into(),
+        format!("\n{padded}\n").into(),
+        format!("\u{feff}{padded}").into(),
+    ]
+}
+
+fn assert_connects(settings: &Settings, what: &str) {
+    let is_decided = |link: &Link| !matches!(link, Link::Down { reason, .. } if reason == "not connected yet");
+    let link = Rig::start(settings.clone()).await_link(what, is_decided);
+    assert!(link.topology().is_some(), "{what}: {link:?}");
+}
+
+/// Rewrites the file in every form, and connects with each.
+fn assert_every_form_connects(settings: &Settings, path: &Path) {
+    let clean = std::fs::read_to_string(path).expect("readable");
+    for (index, form) in saved_forms(&clean).into_iter().enumerate() {
+        std::fs::write(path, form).expect("written");
+        assert_connects(settings, &format!("form {index} of {}", path.display()));
+    }
+}
+
+fn check_login(server: &str, secret: &str, key: fn(&mut Settings) -> &mut Option<PathBuf>) {
+    let site = Site::with(server);
+    let (mut settings, path) = (site.settings(), site.file("secret", secret));
+    *key(&mut settings) = Some(path.clone());
+    assert_every_form_connects(&settings, &path);
+}
+
+#[test]
+fn a_token_a_password_and_a_seed() {
+    check_login(TOKEN, "s3cr3t-token", |settings| &mut settings.nats.token_file);
+    check_login(USER, "s3cr3t-password", |settings| {
+        settings.nats.user = "app".into();
+        &mut settings.nats.password_file
+    });
+    let (public, seed) = nkey();
+    let server = format!("authorization {{ users: [ {{ nkey: {public} }} ] }}");
+    check_login(&server, &seed, |settings| &mut settings.nats.nkey_seed_file);
+}
+
+#[test]
+fn a_credentials_file() {
+    let (site, settings) = Operator::new().start(UNLIMITED, -1);
+    assert_every_form_connects(&settings, &site.path().join("app.creds"));
+}
+
+#[test]
+fn a_ca_a_certificate_and_a_key() {
+    let pki = Pki::new();
+    let site = Site::with(&pki.server(true));
+    let mut settings = site.settings();
+    let paths = ["ca.pem", "client.pem", "client.key"].map(|name| pki.path(name));
+    let tls = &mut settings.nats.tls;
+    [tls.ca_file, tls.cert_file, tls.key_file] = paths.clone().map(Some);
+    for path in paths {
+        assert_every_form_connects(&settings, &path);
+    }
+}
+
+#[test]
+fn white_space_and_a_byte_order_mark_can_be_part_of_a_password() {
+    for password in ["inner space", " edge spaces ", "\u{feff}marked"] {
+        let site = Site::with(&format!("authorization {{ user: app, password: \"{password}\" }}"));
+        let mut settings = site.settings();
+        settings.nats.user = "app".into();
+        settings.nats.password_file = Some(site.file("password", &format!("{password}\n")));
+        assert_connects(&settings, password);
+    }
+}
