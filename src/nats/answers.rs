@@ -5,6 +5,7 @@ use tokio::time::Instant;
 
 use crate::limits;
 use crate::nats::api::ApiFault;
+use crate::nats::publish::FILE_STORE_RECORD;
 use crate::nats::readback;
 use crate::nats::session::{Learned, Session};
 use outboxd_core::relay::answers::{Ack, Answer, Compared, Proof};
@@ -82,15 +83,15 @@ impl Session {
         if outcome == Outcome::RunRefused && error.err_code != codes::KNOWN_ID_IN_BATCH {
             self.looks.want();
         }
-        if let Outcome::Refused { class, code, detail } = &mut outcome
-            && let Some(why) = self.too_large(id, *code)
+        if let Outcome::Refused { class, detail, .. } = &mut outcome
+            && let Some(why) = self.too_large(id, error)
         {
             (*class, *detail) = (Class::Row, why);
         }
         let is_outage = matches!(outcome, Outcome::Refused { class: Class::Outage, .. });
         self.dispatch.land(id, outcome);
         if is_outage {
-            if error.err_code == codes::STORE_FAILED {
+            if error.is_out_of_room() {
                 self.trial.on_refusal(Instant::now());
             }
             self.unusable(format!("stream {} refuses everything: {error}", self.settings.stream.name));
@@ -99,16 +100,17 @@ impl Session {
 
     /// The server says neither how large the message is nor how large it may be. One that is larger than the whole stream may
     /// be is refused as if the stream were full.
-    fn too_large(&mut self, id: u64, code: u32) -> Option<String> {
-        let (size, count) = self.dispatch.flight(id).map(|flight| (flight.kept.size, flight.count))?;
-        let limit = self.max_message;
-        let is_too_large =
-            code == codes::MESSAGE_TOO_LARGE || (code == codes::STORE_FAILED && count == 1 && size > limit);
-        is_too_large.then(|| {
-            format!(
-                "too large: {size} bytes and its headers, and the stream takes {limit} bytes (max_msg_size, max_bytes)"
-            )
-        })
+    fn too_large(&mut self, id: u64, error: &ApiError) -> Option<String> {
+        let (size, count) = self.dispatch.flight(id).map(|flight| (flight.size.payload, flight.count))?;
+        let (limit, code) = (self.max_message, error.err_code);
+        let limit = if code == codes::MESSAGE_TOO_LARGE || (code == codes::STORE_FAILED && count == 1 && size > limit) {
+            format!("the stream takes {limit} bytes (max_msg_size, max_bytes)")
+        } else if error.is_too_large_for_store() {
+            format!("a stream with file storage takes {} MiB, subject included", FILE_STORE_RECORD >> 20)
+        } else {
+            return None;
+        };
+        Some(format!("too large: {size} bytes with its headers, and {limit}"))
     }
 
     /// Reads back what stands at the sequence of an ack that is a duplicate's, or that does not fit.

@@ -59,6 +59,12 @@ impl Block {
         self.text.push_str(lines);
     }
 
+    /// The length of the header block on the wire.
+    pub(super) fn wire_len(&self) -> usize {
+        let first: &str = self.first.as_ref();
+        "NATS/1.0\r\n".len() + first.len() + ": ".len() + self.text.len() + END.len()
+    }
+
     /// What the client writes out.
     pub(super) fn into_map(mut self) -> Result<HeaderMap, String> {
         // the client writes the last line's end

@@ -7,6 +7,7 @@
 //! Invariants: no secret is ever part of an error or a log line.
 
 mod files;
+pub(super) mod probe;
 
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +18,7 @@ use async_nats::{Client, ConnectErrorKind, ConnectOptions, Event, ServerAddr};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::config::Nats;
 use crate::limits;
@@ -55,6 +56,8 @@ fn fault(reason: String) -> DialError {
 pub(super) struct Events {
     pub(super) heard: mpsc::UnboundedReceiver<Event>,
     pub(super) denials: Denials,
+    /// How long it took to connect, which is at least two round trips.
+    handshake: Duration,
 }
 
 /// What the server does not allow on one connection.
@@ -135,11 +138,12 @@ async fn dial_as(nats: &Nats, secrets: &Secrets, name: &str, change: fn(ConnectO
             let options = change(options(nats, name, sink, denials.clone(), connected.clone()));
             let mut copies = Vec::new();
             let options = with_tls(with_login(options, nats, secrets, reading)?, nats, secrets, &mut copies)?;
+            let begun = Instant::now();
             match options.connect(addresses.as_slice()).await {
                 Ok(client) => {
                     // nothing can run between the connect and this line: the first reconnect attempt sees it
                     connected.store(true, Ordering::SeqCst);
-                    return Ok((client, Events { heard, denials }));
+                    return Ok((client, Events { heard, denials, handshake: begun.elapsed() }));
                 }
                 Err(error) if denied::is_refusal(error.kind()) && reading + 1 < secrets.readings() => reading += 1,
                 Err(error) => return Err(explain(&error, nats)),

@@ -14,12 +14,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Nats;
 use crate::nats::Settings;
-use crate::nats::connect::Events;
+use crate::nats::connect::{Events, probe};
 use crate::nats::connection::{self, End, Stop, Work};
 use crate::nats::session::{Command, Inlets, Session};
 use crate::nats::topology::{Finding, StreamView};
 use crate::ports::{Clock, Link, Topology};
 use outboxd_core::event::Millis;
+use outboxd_core::relay::protocol_limits::ProtocolLimits;
 
 /// Told once how the first look of a link went that wants to take over.
 pub(super) type FirstLook = oneshot::Sender<Result<(), String>>;
@@ -253,7 +254,7 @@ impl LinkThread {
         let (session, _) = mpsc::unbounded_channel();
         let first = Arc::new(Mutex::new(first));
         let owner = Owner { shared: shared.clone(), id, generation: 0, session, first };
-        let mut link = Publishing { owner, settings, retire: stop.finish.clone() };
+        let mut link = Publishing { owner, settings, retire: stop.finish.clone(), limits: ProtocolLimits::default() };
         std::thread::Builder::new().name("outboxd-nats".into()).spawn(move || {
             connection::keep(&mut link, &stop, None);
             link.tell(STOPPED.into());
@@ -286,6 +287,7 @@ struct Publishing {
     owner: Owner,
     settings: Arc<Settings>,
     retire: CancellationToken,
+    limits: ProtocolLimits,
 }
 
 impl Work for Publishing {
@@ -299,11 +301,17 @@ impl Work for Publishing {
     }
 
     async fn run(&mut self, client: Client, events: Events) -> End {
+        if let Some(probe) = self.limits.next_probe() {
+            let result = probe::run(client, events, probe).await;
+            tracing::debug!(target: "outboxd::nats", ?probe, ?result, "probed a size limit of the server");
+            self.limits.record(probe, result);
+            return End::Again;
+        }
         let (session, commands) = mpsc::unbounded_channel();
         self.owner.session = session;
         self.owner.generation = self.owner.shared.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let inlets = Inlets { commands, events, retire: self.retire.clone() };
-        Session::run(client, self.owner.clone(), self.settings.clone(), inlets).await
+        Session::run(client, self.owner.clone(), self.settings.clone(), inlets, &mut self.limits).await
     }
 
     fn tell(&self, reason: String) {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use async_nats::Client;
 use async_nats::client::PublishErrorKind;
-use async_nats::header::{HeaderMap, NATS_EXPECTED_STREAM, NATS_MESSAGE_ID};
+use async_nats::header::{NATS_EXPECTED_STREAM, NATS_MESSAGE_ID};
 use async_nats::message::OutboundMessage;
 use bytes::Bytes;
 use futures_util::Sink;
@@ -24,6 +24,7 @@ use crate::ports::{Message, Report, ReportSink, Shipment};
 use outboxd_core::head::{Head, all_bytes};
 use outboxd_core::relay::codes;
 use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
+use outboxd_core::relay::protocol_limits::{Limit, ProtocolLimits, WireSize};
 use outboxd_core::relay::stream::Messages;
 use outboxd_core::relay::under_way::UnderWay;
 
@@ -32,6 +33,10 @@ const RUNS: usize = 24;
 
 /// Messages handed to the client at a time, before its own task gets the thread to write them.
 const SLICE: usize = 64;
+
+/// The largest record of a file store in bytes. A record has the subject, the headers, the body and [`RECORD_OVERHEAD`].
+pub(super) const FILE_STORE_RECORD: usize = 32 << 20;
+const RECORD_OVERHEAD: usize = 34;
 
 /// Shipments of one outlet; what is not taken out is reported as not sent.
 pub(super) struct Consignment {
@@ -54,8 +59,6 @@ impl Drop for Consignment {
 pub(super) struct Kept {
     pub(super) head: Head,
     pub(super) event: Bytes,
-    /// Bytes of its body.
-    pub(super) size: usize,
 }
 
 /// A shipment that the client has not taken whole yet.
@@ -67,6 +70,8 @@ struct Parcel {
     count: usize,
     /// The name of its atomic batch, where it is a run.
     batch_id: Option<String>,
+    /// The largest sizes among the messages that the client has taken.
+    size: WireSize,
     expires: Instant,
 }
 
@@ -78,6 +83,11 @@ impl Parcel {
             Some(_) => Outcome::RunRefused,
             None => Outcome::Refused { class: Class::Row, code: 0, detail },
         }
+    }
+
+    /// One of its messages exceeds a limit of the server. A single message fails only after the limit is confirmed.
+    fn oversized(&self, detail: String) -> Handed {
+        if self.count == 1 { Handed::Oversized(self.fault(detail)) } else { Handed::Refused(self.fault(detail)) }
     }
 }
 
@@ -91,6 +101,8 @@ pub(super) struct Flight {
     pub(super) kept: Kept,
     /// Messages: 1, or the length of the run.
     pub(super) count: usize,
+    /// The largest sizes among its messages.
+    pub(super) size: WireSize,
     /// What was seen that is no answer yet: told if none comes.
     pub(super) note: Option<String>,
     /// Answers that were looked into, because they could not be believed as they were.
@@ -112,7 +124,10 @@ pub(super) struct Dispatch {
     runs: VecDeque<Parcel>,
     flights: UnderWay<Flight>,
     runs_flying: usize,
-    /// Refused by the client for their size, which may know an old limit: see [`Dispatch::settle_oversized`].
+    pub(super) limits: ProtocolLimits,
+    /// The largest sizes that were stored over this connection.
+    largest_stored: WireSize,
+    /// Not sent because of a limit that may have been raised since: see [`Dispatch::settle_oversized`].
     oversized: Vec<(ReportSink, Landed)>,
     /// The latest flight that was stored just now.
     stored: u64,
@@ -141,7 +156,7 @@ enum Handed {
 }
 
 impl Dispatch {
-    pub(super) fn new(inbox: String, stream: &str, ack_wait: Duration) -> Self {
+    pub(super) fn new(inbox: String, stream: &str, ack_wait: Duration, limits: ProtocolLimits) -> Self {
         Self {
             inbox,
             stream: stream.into(),
@@ -153,6 +168,8 @@ impl Dispatch {
             runs: VecDeque::new(),
             flights: UnderWay::default(),
             runs_flying: 0,
+            limits,
+            largest_stored: WireSize::default(),
             oversized: Vec::new(),
             stored: 0,
             home: Vec::new(),
@@ -184,6 +201,7 @@ impl Dispatch {
                 messages: messages.into_iter(),
                 count,
                 batch_id: is_run.then(batch_id),
+                size: WireSize::default(),
                 expires,
             });
         }
@@ -222,42 +240,47 @@ impl Dispatch {
         let Some(Message { head, payload, event }) = parcel.messages.next() else { return Handed::Done };
         let last = parcel.messages.len() == 0;
         let id = self.flights.next_number();
-        let headers = match self.headers(&head, parcel) {
+        let (header_bytes, headers) = match self.headers(&head, parcel).and_then(|b| Ok((b.wire_len(), b.into_map()?)))
+        {
             Ok(headers) => headers,
             Err(detail) => return Handed::Refused(parcel.fault(detail)),
         };
-        let kept = Kept { head, event, size: payload.len() };
+        let kept = Kept { head, event };
         let subject = kept.head.subject();
         if subject.is_empty() || !all_bytes(subject, |b| b != b' ' && !b.is_ascii_control()) {
             let detail = format!("illegal subject {subject:?}");
             return Handed::Refused(parcel.fault(detail));
         }
-        let outbound = OutboundMessage {
-            subject: subject.into(),
-            reply: last.then(|| [self.inbox.as_str(), itoa::Buffer::new().format(id)].concat().into()),
-            payload,
-            headers: Some(headers),
-        };
+        let reply = last.then(|| [self.inbox.as_str(), itoa::Buffer::new().format(id)].concat());
+        let size = WireSize::new(subject, reply.as_deref(), header_bytes, payload.len());
+        if let Some(detail) = self.limits.violation(size) {
+            return parcel.oversized(detail);
+        }
+        // The server stages a batch before it stores it. Sent by itself, such a message gets a plain refusal.
+        if parcel.count > 1 && subject.len() + size.payload + RECORD_OVERHEAD > FILE_STORE_RECORD {
+            return Handed::Refused(Outcome::RunRefused);
+        }
+        let outbound =
+            OutboundMessage { subject: subject.into(), reply: reply.map(Into::into), payload, headers: Some(headers) };
         if let Err(error) = Pin::new(client).start_send(outbound) {
             let detail = detail(&error);
             return match error.kind() {
                 // checked against the server's max_payload, headers included: the server would drop the connection
-                PublishErrorKind::MaxPayloadExceeded if parcel.count == 1 => {
-                    Handed::Oversized(parcel.fault(format!("too large for the max_payload of the server: {detail}")))
+                PublishErrorKind::MaxPayloadExceeded => {
+                    parcel.oversized(format!("too large for the max_payload of the server: {detail}"))
                 }
-                PublishErrorKind::MaxPayloadExceeded | PublishErrorKind::InvalidSubject => {
-                    Handed::Refused(parcel.fault(detail))
-                }
+                PublishErrorKind::InvalidSubject => Handed::Refused(parcel.fault(detail)),
                 // the client's task is gone: nothing was queued
                 PublishErrorKind::Send => Handed::Refused(Outcome::NotSent),
             };
         }
+        parcel.size = parcel.size.max(size);
         if last {
-            let count = parcel.count;
+            let (count, size) = (parcel.count, parcel.size);
             self.runs_flying += usize::from(count > 1);
             self.sent += count as u64;
             let (sink, ticket, expires) = (parcel.sink.clone(), parcel.ticket, now + self.ack_wait);
-            self.flights.add(Flight { sink, ticket, expires, kept, count, note: None, doubtful: 0 });
+            self.flights.add(Flight { sink, ticket, expires, kept, count, size, note: None, doubtful: 0 });
         }
         Handed::Done
     }
@@ -276,7 +299,7 @@ impl Dispatch {
 
     /// The whole header block of the message that was taken from a parcel last: its id, the stream that must take it, its
     /// place in a run, its own lines.
-    fn headers(&self, head: &Head, parcel: &Parcel) -> Result<HeaderMap, String> {
+    fn headers(&self, head: &Head, parcel: &Parcel) -> Result<Block, String> {
         let mut block = Block::new(NATS_MESSAGE_ID, head.msg_id(), self.stream_line.len() + head.lines().len())?;
         block.lines(&self.stream_line);
         if let Some(batch_id) = &parcel.batch_id {
@@ -288,7 +311,7 @@ impl Dispatch {
             }
         }
         block.lines(head.lines());
-        block.into_map()
+        Ok(block)
     }
 
     /// The id of the flight that a reply belongs to.
@@ -306,6 +329,7 @@ impl Dispatch {
             // other answers overtake what the server has yet to store
             if let Outcome::Stored { duplicate: Duplicate::No, .. } = outcome {
                 self.stored = self.stored.max(id);
+                self.largest_stored = self.largest_stored.max(flight.size);
             }
             self.runs_flying -= usize::from(flight.count > 1);
             self.settled += flight.count as u64;
@@ -371,6 +395,14 @@ impl Dispatch {
         }
     }
 
+    /// The connection was lost, perhaps because of a message that is still unanswered. `named` is the limit in the server's
+    /// last error.
+    pub(super) fn suspect_unanswered(&mut self, named: Option<Limit>) {
+        let begun = self.runs.front().filter(|run| run.messages.len() < run.count).map(|run| run.size);
+        let unanswered: Vec<WireSize> = self.flights.iter().map(|(_, flight)| flight.size).chain(begun).collect();
+        self.limits.on_connection_lost(named, self.largest_stored, &unanswered);
+    }
+
     /// The connection is gone: what was sent may be stored or not.
     pub(super) fn abandon(&mut self, why: &str) {
         self.give_back_unsent();
@@ -430,11 +462,11 @@ mod tests {
     fn flying(subjects: &[&str], sent: Instant) -> (Dispatch, mpsc::UnboundedReceiver<Vec<Report>>) {
         let (told, reports) = mpsc::unbounded_channel();
         let sink: ReportSink = Arc::new(move |group| drop(told.send(group)));
-        let mut dispatch = Dispatch::new("_INBOX.a.".into(), "EVENTS", WAIT);
+        let mut dispatch = Dispatch::new("_INBOX.a.".into(), "EVENTS", WAIT, ProtocolLimits::default());
         for (ticket, subject) in (0..).zip(subjects) {
-            let kept = Kept { head: Head::new(subject, "a:1", 0), event: Bytes::new(), size: 0 };
-            let (sink, expires) = (sink.clone(), sent + WAIT);
-            dispatch.flights.add(Flight { sink, ticket, expires, kept, count: 1, note: None, doubtful: 0 });
+            let kept = Kept { head: Head::new(subject, "a:1", 0), event: Bytes::new() };
+            let (sink, expires, size) = (sink.clone(), sent + WAIT, WireSize::default());
+            dispatch.flights.add(Flight { sink, ticket, expires, kept, count: 1, size, note: None, doubtful: 0 });
         }
         (dispatch, reports)
     }

@@ -19,14 +19,15 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, Sink, StreamExt};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::coop::unconstrained;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::limits;
 use crate::nats::Settings;
 use crate::nats::answers::OpenAck;
 use crate::nats::api::{Api, ApiFault};
-use crate::nats::connect::{self, Events};
+use crate::nats::connect::Events;
+use crate::nats::connect::probe::{self, CurrentLimits};
 use crate::nats::connection::End;
 use crate::nats::denied::Denied;
 use crate::nats::link::{self, Owner};
@@ -38,6 +39,7 @@ use crate::ports::{Found, Sought, Unreadable};
 use outboxd_core::relay::answers::Compared;
 use outboxd_core::relay::belief::Belief;
 use outboxd_core::relay::decide::Duplicate;
+use outboxd_core::relay::protocol_limits::{Limit, ProtocolLimits};
 
 /// What outlets and the daemon ask of a session.
 pub(super) enum Command {
@@ -66,14 +68,8 @@ const DEAF: u64 = 40;
 /// The answer to something that the session has asked for beside its turns.
 pub(super) enum Learned {
     Looked(Box<Look>),
-    Compared {
-        id: u64,
-        seq: u64,
-        as_: Duplicate,
-        result: Result<Compared, ApiFault>,
-    },
-    /// `max_payload` as the server says it now.
-    Limit(Option<usize>),
+    Compared { id: u64, seq: u64, as_: Duplicate, result: Result<Compared, ApiFault> },
+    Limits(CurrentLimits),
 }
 
 /// A look at the stream that has ended.
@@ -124,26 +120,37 @@ pub(super) struct Inlets {
 }
 
 impl Session {
-    /// Runs until the connection ends; every ticket is reported when it returns.
-    pub(super) async fn run(client: Client, owner: Owner, settings: Arc<Settings>, mut inlets: Inlets) -> End {
+    /// Runs until the connection ends; every ticket is reported when it returns. `limits` is updated with what the
+    /// connection has shown.
+    pub(super) async fn run(
+        client: Client,
+        owner: Owner,
+        settings: Arc<Settings>,
+        mut inlets: Inlets,
+        limits: &mut ProtocolLimits,
+    ) -> End {
         let inbox = format!("{}.", client.new_inbox());
         let subscribed = client.subscribe(format!("{inbox}*")).await;
         let denials = inlets.events.denials.clone();
         let api = Api::new(client.clone(), denials, &settings.stream.domain, &settings.stream.name);
-        let mut session = Self::new(api, owner, settings, inbox);
+        let mut session = Self::new(api, owner, settings, inbox, std::mem::take(limits));
         let end = match subscribed {
             Ok(mut acks) => session.turns(&mut inlets, &mut acks).await,
             Err(error) => End::Lost { reason: error.to_string() },
         };
+        if let End::Lost { reason } = &end {
+            session.dispatch.suspect_unanswered(Limit::named_by(reason));
+        }
         session.close(&mut inlets.commands, &end).await;
+        *limits = std::mem::take(&mut session.dispatch.limits);
         end
     }
 
-    fn new(api: Api, owner: Owner, settings: Arc<Settings>, inbox: String) -> Self {
+    fn new(api: Api, owner: Owner, settings: Arc<Settings>, inbox: String, limits: ProtocolLimits) -> Self {
         let (client, api) = (api.client.clone(), Arc::new(api));
         let now = Instant::now();
         Self {
-            dispatch: Dispatch::new(inbox, &api.stream, settings.ack_wait),
+            dispatch: Dispatch::new(inbox, &api.stream, settings.ack_wait, limits),
             owner,
             settings,
             client,
@@ -231,7 +238,7 @@ impl Session {
         // the client's queue is asked without tokio's budget: "full" must mean full
         self.pumped = unconstrained(poll_fn(|cx| Poll::Ready(self.dispatch.pump(&mut self.client, cx, now)))).await;
         self.look_if_due(now);
-        self.ask_limit();
+        self.ask_limits(now);
         self.dispatch.flush();
         let leave_by = self.leave_by?;
         let is_done = self.dispatch.is_empty() && inlets.commands.is_empty();
@@ -289,32 +296,37 @@ impl Session {
         match learned {
             Learned::Looked(look) => self.on_look(*look),
             Learned::Compared { id, seq, as_, result } => self.on_compared(id, seq, as_, result),
-            Learned::Limit(limit) => self.on_limit(limit),
+            Learned::Limits(current) => self.on_limits(current),
         }
     }
 
-    /// The client keeps the `max_payload` that the server had when it connected. Before events fail for it, another
-    /// connection asks for it again: one for all events that come within a moment.
-    fn ask_limit(&mut self) {
+    /// The known limits may have been raised since. Before events fail for them, another connection checks: one for all
+    /// events that come within a moment.
+    fn ask_limits(&mut self, now: Instant) {
         if self.asking_limit || !self.dispatch.has_oversized() {
             return;
         }
+        let Some(probes) = self.dispatch.limits.recheck(now.into_std()) else {
+            return self.dispatch.settle_oversized(true);
+        };
         self.asking_limit = true;
-        let settings = self.settings.clone();
+        // whether a server answers or not, a ticket is reported in time
+        let current = probe::current_limits(self.settings.nats.clone(), probes, self.settings.ack_wait);
         self.asked.push(Box::pin(async move {
             sleep(limits::PROBE).await;
-            // whether a server answers or not, a ticket is reported in time
-            let connected = timeout(settings.ack_wait, connect::dial(&settings.nats, "outboxd look-up")).await;
-            Learned::Limit(connected.ok().and_then(Result::ok).map(|(client, _)| client.max_payload()))
+            Learned::Limits(current.await)
         }));
     }
 
-    fn on_limit(&mut self, limit: Option<usize>) {
+    fn on_limits(&mut self, CurrentLimits { max_payload, probed }: CurrentLimits) {
         self.asking_limit = false;
-        let still_holds = limit.is_none_or(|limit| limit == self.client.max_payload());
-        self.dispatch.settle_oversized(still_holds);
-        if !still_holds {
-            self.leave("the server has another max_payload now; connecting again");
+        let mut changed = max_payload.is_some_and(|limit| limit != self.client.max_payload());
+        for (probe, result) in probed {
+            changed |= self.dispatch.limits.record(probe, result);
+        }
+        self.dispatch.settle_oversized(!changed);
+        if changed {
+            self.leave("the server's size limits have changed; connecting again");
         }
     }
 

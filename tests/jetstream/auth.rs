@@ -1,5 +1,6 @@
 //! Credentials and TLS on a real nats-server: every key of `[nats]`, wrong and right, and files that change.
 
+mod account_limits;
 mod encodings;
 
 use std::path::PathBuf;

@@ -171,6 +171,34 @@ fn a_message_that_fits_in_no_part_of_the_stream_pays_alone() {
 }
 
 #[test]
+fn a_message_whose_headers_exceed_the_whole_stream_pays_alone() {
+    let site = Site::new();
+    site.make_stream(|config| {
+        (config.max_bytes, config.discard) = (100_000, async_nats::jetstream::stream::DiscardPolicy::New)
+    });
+    let outcome = Rig::up(site.settings()).send(1, message("a", "1", &"x".repeat(99_990)));
+    assert_eq!(refusal(&outcome).0, Class::Row, "{outcome:?}");
+}
+
+#[test]
+fn a_message_above_the_limit_of_the_file_store_fails_alone_also_in_a_batch() {
+    let site = Site::with("max_payload: 64MB");
+    let mut rig = Rig::up(site.settings());
+    let (link, large) = (rig.link(), message("a", "large", &"x".repeat(32 << 20)));
+    for place in 0..3 {
+        let mut run = vec![message("a", "1", "{}"), message("a", "2", "{}")];
+        run.insert(place, large.clone());
+        rig.ship_run(place as u64, run);
+        assert_eq!(rig.outcome(place as u64), Outcome::RunRefused);
+    }
+    let outcome = rig.send(3, large);
+    let (class, code, detail) = refusal(&outcome);
+    assert!((class, code) == (Class::Row, 10_077) && detail.contains("32 MiB"), "{outcome:?}");
+    assert_eq!(rig.send(4, message("a", "1", "{}")), stored(1));
+    assert_eq!(rig.link(), link, "there was no outage");
+}
+
+#[test]
 fn what_the_wire_cannot_carry_is_refused_and_harms_nobody() {
     let site = Site::new();
     let mut rig = Rig::up(site.settings());

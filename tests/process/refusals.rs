@@ -1,5 +1,7 @@
 //! The broker refuses some events, or everything: who waits, who pays, and what is said about it.
 
+mod size_limits;
+
 use outboxd_lab::application::{self, Generator, NewEvent};
 use outboxd_lab::node::Node;
 

@@ -35,8 +35,8 @@
 //! measures whether batches are faster, `throttle` keeps to a rate, `stream_end` knows where the stream ends, `rules` are the
 //! configuration, `jobs` the transactions, and `happening` is what people are told.
 //!
-//! The client of NATS asks here what an answer means (`answers`, `codes`, `belief`), and how events are found
-//! in the stream (`search`, `recalled`). Both keep their flights in an `under_way`.
+//! The client of NATS asks here what an answer means (`answers`, `codes`, `belief`), which sizes the server rejects
+//! (`protocol_limits`), and how events are found in the stream (`search`, `recalled`). Both keep their flights in an `under_way`.
 //!
 //! [`owner::Owner`] stands above the publishers: it decides which daemon relays, and starts and ends them.
 
@@ -55,6 +55,7 @@ pub mod machine;
 mod outcomes;
 pub mod owner;
 pub mod pace;
+pub mod protocol_limits;
 pub mod recalled;
 pub mod rules;
 pub mod search;

@@ -69,7 +69,7 @@ fn not_empty(text: String) -> Result<String, String> {
 }
 
 /// What a password or token file may mean, most likely first. White space and even a byte order mark can be part of a password,
-/// and only the server can tell whether they are.
+/// and only the server knows whether they are.
 fn readings(bytes: &[u8]) -> Result<Vec<String>, String> {
     const LINE_END: [char; 2] = ['\r', '\n'];
     let decoded = text::decode(bytes).map_err(|error| error.to_string())?;

@@ -1,0 +1,98 @@
+//! Asks the server whether it accepts a message size, without sending a message. See
+//! [`outboxd_core::relay::protocol_limits`].
+//!
+//! The server checks both limits when it has read the control line of a publish. A probe sends only that line, so nothing is
+//! published, no permission is needed, and a slow link carries no filler. Above all, the client is not writing when the server
+//! closes the connection: a failed write would make it discard the server's error unread.
+
+use std::time::Duration;
+
+use async_nats::message::OutboundMessage;
+use async_nats::{Client, Event};
+use bytes::Bytes;
+use futures_util::SinkExt;
+use tokio::runtime::Builder;
+use tokio::time::timeout;
+
+use super::{Events, dial};
+use crate::config::Nats;
+use outboxd_core::relay::protocol_limits::{Limit, Probe, ProbeResult};
+
+/// Silence for this long, plus twice the duration of the handshake, means that the server waits for the payload. If it was merely
+/// slow, the message is sent, the connection is lost, and the size is probed again.
+const SILENCE: Duration = Duration::from_millis(200);
+
+/// The payload size that a probe of the control line announces. The line ends and pings that follow do not complete it.
+const SMALL_PAYLOAD: &str = "64";
+
+/// Runs a probe on a fresh connection, which cannot be used afterwards.
+pub(in crate::nats) async fn run(mut client: Client, mut events: Events, probe: Probe) -> ProbeResult {
+    // The client writes the subject verbatim after "PUB ". What it writes after that becomes the start of the payload.
+    let subject = format!("{}\r\n", arguments(probe)).into();
+    if client.send(OutboundMessage { subject, reply: None, payload: Bytes::new(), headers: None }).await.is_err() {
+        return ProbeResult::Inconclusive;
+    }
+    let patience = SILENCE + 2 * events.handshake;
+    let objection = async {
+        loop {
+            match events.heard.recv().await {
+                Some(Event::ServerError(error)) if Limit::named_by(&error.to_string()) == Some(probe.limit) => {
+                    return ProbeResult::Rejected;
+                }
+                Some(Event::Disconnected | Event::Closed) | None => return ProbeResult::Inconclusive,
+                Some(_) => {}
+            }
+        }
+    };
+    timeout(patience, objection).await.unwrap_or(ProbeResult::Accepted)
+}
+
+/// The arguments of a `PUB` that has the size to be tested.
+fn arguments(Probe { limit, size }: Probe) -> String {
+    match limit {
+        Limit::Payload => format!("_ {size}"),
+        Limit::ControlLine => format!("{:_>size$}", format!("_ {SMALL_PAYLOAD}")),
+    }
+}
+
+/// The limits of the server as new connections find them.
+#[derive(Debug, Default)]
+pub(in crate::nats) struct CurrentLimits {
+    /// From the server's greeting; `None` if there was no connection.
+    pub(in crate::nats) max_payload: Option<usize>,
+    pub(in crate::nats) probed: Vec<(Probe, ProbeResult)>,
+}
+
+/// Reads `max_payload` and runs the probes, on connections of their own. Returns what is known after `patience`.
+pub(in crate::nats) async fn current_limits(nats: Nats, probes: Vec<Probe>, patience: Duration) -> CurrentLimits {
+    // A client whose connection was closed keeps its task and socket until its runtime ends, so this has a runtime of its own.
+    let on_own_runtime = move || {
+        let runtime = Builder::new_current_thread().enable_all().build().ok()?;
+        let mut current = CurrentLimits::default();
+        runtime.block_on(async { timeout(patience, ask(&nats, &probes, &mut current)).await.ok() });
+        runtime.shutdown_background();
+        Some(current)
+    };
+    tokio::task::spawn_blocking(on_own_runtime).await.ok().flatten().unwrap_or_default()
+}
+
+async fn ask(nats: &Nats, probes: &[Probe], current: &mut CurrentLimits) {
+    for index in 0..probes.len().max(1) {
+        let Ok((client, events)) = dial(nats, "outboxd look-up").await else { return };
+        current.max_payload = Some(client.max_payload());
+        if let Some(&probe) = probes.get(index) {
+            current.probed.push((probe, run(client, events, probe).await));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_probe_has_exactly_the_size_under_test() {
+        assert_eq!(arguments(Probe { limit: Limit::Payload, size: 65_537 }), "_ 65537");
+        assert_eq!(arguments(Probe { limit: Limit::ControlLine, size: 10 }), "_______ 64");
+    }
+}
