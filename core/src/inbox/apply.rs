@@ -177,6 +177,7 @@ pub fn apply(
         return Err(StoreError::Conflict(why));
     }
     let forgotten = position::forgotten(tx, rules, &batch.stream_created, now)?;
+    let dead = position::DeadBeforeUpgrade::read(tx, &rules.durable)?;
     let mut job = Job::new(tx, inbox, Arc::clone(&batch.stream), now)?;
     let (mut verdicts, mut seen) = (Vec::with_capacity(range.len()), Seen::default());
     for message in &batch.messages[range] {
@@ -188,7 +189,8 @@ pub fn apply(
         job.applied.missed += if batch.whole { seq - settled - 1 } else { 0 };
         let is_forgotten =
             seq <= forgotten.stream_seq && message.stored_at < forgotten.stored_at && !inbox.was_emptied(tx, seq)?;
-        verdicts.push(if is_forgotten { Verdict::Duplicate } else { job.one(message, None, blame.map(Err))? });
+        let is_repeat = is_forgotten || dead.contains(message);
+        verdicts.push(if is_repeat { Verdict::Duplicate } else { job.one(message, None, blame.map(Err))? });
         settled = seq;
         seen = Seen { stream_seq: seq, stored_at: message.stored_at };
         if job.is_long() {

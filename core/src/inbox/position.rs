@@ -6,7 +6,9 @@ use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
 use crate::inbox::apply::sql_seq;
+use crate::inbox::identity::Inbound;
 use crate::inbox::progress::{InboxRules, Position, Seen, Verdict, with_bare_keys};
+use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 
@@ -104,4 +106,35 @@ pub(crate) fn count(tx: &Transaction<'_>, durable: &str, verdicts: &[Verdict], m
     }
     let row = (durable, processed, duplicates, stale, sql_seq(missed));
     tx.change(SQL, row).map(drop).step("count inbound messages")
+}
+
+/// Messages beyond the settled sequence that became dead letters under schema 5.
+///
+/// That release settled messages out of order, so the stream delivers these again after the upgrade. A dead letter has no dedupe
+/// record, and without this list it would be stored twice, or applied although an operator has discarded it.
+#[derive(Debug, Default)]
+pub(crate) struct DeadBeforeUpgrade {
+    seqs: Vec<i64>,
+    /// A message that was stored later is another one, which has the same sequence because the server lost its last writes.
+    stored_until: i64,
+}
+
+impl DeadBeforeUpgrade {
+    pub(crate) fn read(conn: &Connection, durable: &str) -> Result<Self> {
+        const SQL: &str =
+            "SELECT stream_seq FROM outboxd_inbox_failures WHERE durable = ?1 AND failures < 0 ORDER BY 1";
+        match read(conn, durable)? {
+            Some(Position { settled_seq, seen, .. })
+                if seen.stream_seq > settled_seq && schema::stored_sql(conn, "outboxd_inbox_failures")?.is_some() =>
+            {
+                let seqs = conn.list(SQL, [durable], |row| row.get(0)).step("read the dead letters of schema 5")?;
+                Ok(Self { seqs, stored_until: seen.stored_at })
+            }
+            _ => Ok(Self::default()),
+        }
+    }
+
+    pub(crate) fn contains(&self, message: &Inbound) -> bool {
+        message.stored_at <= self.stored_until && self.seqs.binary_search(&sql_seq(message.stream_seq)).is_ok()
+    }
 }
