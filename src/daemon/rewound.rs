@@ -16,7 +16,7 @@ use crate::database::writer::Kind;
 use crate::limits;
 use crate::nats::JetStream;
 use crate::nats::inspect::Inspector;
-use crate::nats::recall::{QUESTIONS, Recall};
+use crate::nats::recall::Recall;
 use crate::ports::{Broker, Clock, Found, Link, Outlet, ReportSink, Sought, Unreadable};
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::rewound::{Comparison, Lost};
@@ -31,6 +31,9 @@ const LOOK: Duration = Duration::from_secs(2);
 /// At the start the link is shown as down for so long, so that the take-over comes first. A daemon that stands by then shows it as
 /// it is.
 const TAKE_OVER: Duration = Duration::from_secs(1);
+
+/// Failed comparisons after which the stream that a copy published to is skipped if it cannot be read.
+const PATIENCE: u32 = 3;
 
 /// The broker as the relay sees it.
 pub(super) struct Gate {
@@ -71,16 +74,15 @@ impl Gate {
         if relays {
             let _ = tokio::time::timeout(TAKE_OVER, owner.wait_for(|epoch| *epoch > 0)).await;
         }
-        let (mut compared, mut questions) = (0, QUESTIONS);
+        let (mut compared, mut failures) = (0, 0_u32);
         loop {
             let (now, epoch) = (link.borrow_and_update().clone(), *owner.borrow_and_update());
             let is_up = now.topology().is_some();
             if compared != epoch && is_up {
-                if self.compare(&tools, &source, epoch, &link, questions).await {
-                    (compared, questions) = (epoch, QUESTIONS);
+                if self.compare(&tools, &source, epoch, &link, failures).await {
+                    (compared, failures) = (epoch, 0);
                 } else {
-                    // over a slow line fewer answers come in time
-                    questions = (questions / 4).max(1);
+                    failures = failures.saturating_add(1);
                 }
             }
             self.show(now, compared);
@@ -100,7 +102,7 @@ impl Gate {
         source: &str,
         epoch: Epoch,
         link: &watch::Receiver<Link>,
-        questions: usize,
+        failures: u32,
     ) -> bool {
         let change = |comparison: Comparison, page: Page| {
             if comparison.is_needed() {
@@ -113,7 +115,7 @@ impl Gate {
                 tools.store.read(move |conn| Comparison::begin(conn, Some(epoch))).await.map_err(Unfinished::early)?;
             let needed = comparison.is_needed();
             let recall = self.broker.recall().await.map_err(|error| Unfinished { needed, why: error.to_string() })?;
-            compare(recall, source, questions, comparison, change).await
+            compare(recall, source, failures, comparison, change).await
         };
         match compared.await {
             Ok(None) => true,
@@ -179,7 +181,7 @@ pub async fn compare_file(config: &Config, file: &Path, source: &str, actor: &st
     let change = |comparison: Comparison, page: Page| {
         std::future::ready(direct::change(file, |tx| comparison.take(tx, &page, actor)))
     };
-    compare(recall, source, QUESTIONS, comparison, change).await.map_err(|unfinished| unfinished.why)
+    compare(recall, source, 0, comparison, change).await.map_err(|unfinished| unfinished.why)
 }
 
 /// A comparison that was broken off.
@@ -200,7 +202,7 @@ impl Unfinished {
 async fn compare<F: Future<Output = Result<Comparison, StoreError>>>(
     mut recall: Recall,
     source: &str,
-    questions: usize,
+    failures: u32,
     mut comparison: Comparison,
     change: impl Fn(Comparison, Page) -> F,
 ) -> Result<Option<Lost>, Unfinished> {
@@ -213,10 +215,10 @@ async fn compare<F: Future<Output = Result<Comparison, StoreError>>>(
     while !comparison.is_done() && (comparison.is_needed() || begun.elapsed() < LOOK) {
         let needed = comparison.is_needed();
         let stream = former.as_mut().filter(|_| comparison.former.is_some()).unwrap_or(&mut recall);
-        let page = match stream.older(source, questions).await {
+        let page = match stream.older(source).await {
             Ok(page) => page,
             // nothing is published there now
-            Err(_) if questions == 1 && comparison.former.take().is_some() => continue,
+            Err(_) if failures >= PATIENCE && comparison.former.take().is_some() => continue,
             Err(error) => return Err(Unfinished { needed, why: error.to_string() }),
         };
         comparison = change(comparison, page).await.map_err(Unfinished::early)?;

@@ -7,21 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::client::RequestErrorKind;
-use async_nats::connection::State;
-use async_nats::header::{NATS_MESSAGE_ID, NATS_SEQUENCE, NATS_SUBJECT};
-use async_nats::{Client, HeaderName, Request};
+use async_nats::{Client, Message, Request, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::stream::{self, Stream, StreamExt};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::limits;
 use crate::nats::connect::Denials;
 use crate::nats::denied::Denied;
+use crate::nats::{readback, reader};
 use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::inbox::raw;
 use outboxd_core::relay::codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
@@ -29,15 +28,11 @@ use outboxd_core::relay::codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
 /// Longest wait for an answer of the API: above it JetStream counts as silent.
 pub(super) const ANSWER: Duration = Duration::from_secs(2);
 
-/// Bytes of one batch of direct gets; one message is always read.
-const BATCH_BYTES: usize = 8 << 20;
-
 const KIB: usize = 1_024;
 
 /// Begins the subjects of the API where no domain is named.
 const NO_DOMAIN: &str = "$JS.API";
 
-const DIRECT_GET: &str = "DIRECT.GET";
 const MSG_GET: &str = "STREAM.MSG.GET";
 
 /// Why a request to the API gave nothing; `what` names the request.
@@ -56,6 +51,9 @@ pub(super) enum ApiFault {
     Garbled { what: &'static str, detail: String },
     #[error("the connection is gone ({what}: {detail})")]
     Lost { what: &'static str, detail: String },
+    /// Reading the stream stopped before it had a result.
+    #[error("{why}")]
+    Incomplete { why: String },
 }
 
 impl ApiFault {
@@ -85,6 +83,10 @@ pub(super) struct Api {
     pub(super) domain: String,
     /// Of what may be read back now, in KiB.
     room: Arc<Semaphore>,
+    /// What the readers of this stream share.
+    pub(super) readers: Arc<reader::ReaderState>,
+    /// What its lookups share.
+    pub(super) lookups: Arc<readback::LookupState>,
 }
 
 impl Api {
@@ -94,7 +96,13 @@ impl Api {
         let domain =
             if domain.is_empty() { client.server_info().domain.unwrap_or_default() } else { domain.to_owned() };
         let room = Arc::new(Semaphore::new(limits::READ_BACK / KIB));
-        Self { client, denials, prefix, stream: stream.to_owned(), domain, room }
+        let (readers, lookups) = Default::default();
+        Self { client, denials, prefix, stream: stream.to_owned(), domain, room, readers, lookups }
+    }
+
+    /// The API of another stream in the same domain.
+    pub(super) fn of_stream(&self, name: &str) -> Self {
+        Self { stream: name.to_owned(), readers: Arc::default(), lookups: Arc::default(), ..self.clone() }
     }
 
     /// This API over another connection.
@@ -108,7 +116,7 @@ impl Api {
     }
 
     /// Waits until `bytes` more may be read back.
-    async fn room(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+    pub(super) async fn room(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         let kib = bytes.min(limits::READ_BACK).div_ceil(KIB);
         // never closed
         self.room.acquire_many(u32::try_from(kib).unwrap_or(u32::MAX)).await.ok()
@@ -126,24 +134,55 @@ impl Api {
         subject: String,
         body: Bytes,
     ) -> Result<T, ApiFault> {
+        let answer = self.send(what, subject, body).await?;
+        let size = answer.payload.len();
+        if size > limits::API_ANSWER && what != MSG_GET {
+            return Err(ApiFault::Garbled { what, detail: format!("it has {size} bytes") });
+        }
+        decode(what, &answer.payload)
+    }
+
+    /// Sends a request and returns the answer as it arrives.
+    pub(super) async fn send(&self, what: &'static str, subject: String, body: Bytes) -> Result<Message, ApiFault> {
         let request = Request::new().payload(body).timeout(Some(ANSWER));
         let denied = self.denials.watch(&subject);
         let answer = tokio::select! {
             answer = self.client.send_request(subject, request) => answer,
             denied = denied => return Err(ApiFault::Denied { denied }),
         };
-        let answer = answer.map_err(|error| match error.kind() {
+        answer.map_err(|error| match error.kind() {
             RequestErrorKind::TimedOut => ApiFault::Silent { what },
             RequestErrorKind::NoResponders => self.absent(what),
             RequestErrorKind::InvalidSubject | RequestErrorKind::MaxPayloadExceeded | RequestErrorKind::Other => {
                 ApiFault::Lost { what, detail: error.to_string() }
             }
-        })?;
-        let size = answer.payload.len();
-        if size > limits::API_ANSWER && what != MSG_GET {
-            return Err(ApiFault::Garbled { what, detail: format!("it has {size} bytes") });
-        }
-        decode(what, &answer.payload)
+        })
+    }
+
+    /// Sends a request that has several answers. The caller knows which is the last; each must arrive within [`ANSWER`].
+    pub(super) async fn send_for_many(
+        &self,
+        what: &'static str,
+        subject: String,
+        body: Bytes,
+    ) -> Result<impl Stream<Item = Result<Message, ApiFault>> + Send, ApiFault> {
+        let lost = move |error: &dyn std::fmt::Display| ApiFault::Lost { what, detail: error.to_string() };
+        let inbox = self.client.new_inbox();
+        let answers = self.client.subscribe(inbox.clone()).await.map_err(|error| lost(&error))?;
+        let denied = Box::pin(self.denials.watch(&subject));
+        self.client.publish_with_reply(subject, inbox, body).await.map_err(|error| lost(&error))?;
+        Ok(stream::unfold((answers, denied), move |(mut answers, mut denied)| async move {
+            let answer = tokio::select! {
+                answer = tokio::time::timeout(ANSWER, answers.next()) => match answer {
+                    Ok(Some(answer)) if is_no_responders(&answer) => Err(self.absent(what)),
+                    Ok(Some(answer)) => Ok(answer),
+                    Ok(None) => Err(lost(&"no more answers")),
+                    Err(_) => Err(ApiFault::Silent { what }),
+                },
+                denied = &mut denied => Err(ApiFault::Denied { denied }),
+            };
+            Some((answer, (answers, denied)))
+        }))
     }
 
     fn absent(&self, what: &'static str) -> ApiFault {
@@ -187,43 +226,12 @@ impl Api {
         let no_base64 = || ApiFault::Garbled { what: MSG_GET, detail: "a message that is no base64".into() };
         got.map(|got| got.message.inbound().ok_or_else(no_base64)).transpose()
     }
+}
 
-    /// The next messages of a subject from a sequence on, at most `count`, each handed over as it arrives: in order, as some
-    /// replica holds them (`DIRECT.GET` with `batch`, since 2.11), perhaps not the newest, never with a gap.
-    pub(super) async fn batch(
-        &self,
-        filter: &str,
-        from: u64,
-        count: usize,
-        mut each: impl FnMut(Read),
-    ) -> Result<(), ApiFault> {
-        let body = json!({ "seq": from, "next_by_subj": filter, "batch": count, "max_bytes": BATCH_BYTES });
-        let lost = |error: &dyn std::fmt::Display| ApiFault::Lost { what: DIRECT_GET, detail: error.to_string() };
-        if self.client.connection_state() == State::Disconnected {
-            return Err(lost(&"a message ended it that cannot be parsed"));
-        }
-        let _room = self.room(BATCH_BYTES.max(self.client.max_payload())).await;
-        let inbox = self.client.new_inbox();
-        let mut answers = self.client.subscribe(inbox.clone()).await.map_err(|e| lost(&e))?;
-        let mut denied = std::pin::pin!(self.denials.watch(&self.subject(DIRECT_GET)));
-        let request = self.client.publish_with_reply(self.subject(DIRECT_GET), inbox, body.to_string().into());
-        request.await.map_err(|e| lost(&e))?;
-        loop {
-            let answer = tokio::select! {
-                answer = tokio::time::timeout(ANSWER, answers.next()) => answer,
-                denied = &mut denied => return Err(ApiFault::Denied { denied }),
-            };
-            let answer = answer.map_err(|_| ApiFault::Silent { what: DIRECT_GET })?;
-            let answer = answer.ok_or_else(|| lost(&"no more answers"))?;
-            match answer.status.map(|status| status.as_u16()) {
-                None => each(Read::of_replica(answer)?),
-                // end of batch · nothing found
-                Some(204 | 404) => return Ok(()),
-                Some(503) => return Err(self.absent(DIRECT_GET)),
-                Some(code) => return Err(ApiFault::Garbled { what: DIRECT_GET, detail: format!("status {code}") }),
-            }
-        }
-    }
+/// A stored message can carry the same status, but it has a reply subject (from a consumer) or a sequence (from a direct get).
+fn is_no_responders(answer: &Message) -> bool {
+    let has_sequence = || answer.headers.as_ref().is_some_and(|headers| headers.get("Nats-Sequence").is_some());
+    answer.status == Some(StatusCode::NO_RESPONDERS) && answer.reply.is_none() && !has_sequence()
 }
 
 /// A message that was read back.
@@ -240,15 +248,6 @@ impl Read {
         let msg_id = message.headers.iter().find(|(name, _)| *name == "Nats-Msg-Id");
         let msg_id = msg_id.map(|(_, id)| id.to_owned());
         Self { seq: message.stream_seq, msg_id, payload: message.payload }
-    }
-
-    fn of_replica(message: async_nats::Message) -> Result<Self, ApiFault> {
-        let header = |name: HeaderName| message.headers.as_ref()?.get(name).map(|value| value.as_str().to_owned());
-        let seq = header(NATS_SEQUENCE).and_then(|seq| seq.parse().ok());
-        let (Some(seq), Some(_)) = (seq, header(NATS_SUBJECT)) else {
-            return Err(ApiFault::Garbled { what: DIRECT_GET, detail: "neither sequence nor subject".into() });
-        };
-        Ok(Self { seq, msg_id: header(NATS_MESSAGE_ID), payload: message.payload })
     }
 }
 
@@ -273,11 +272,10 @@ struct Stored {
 impl Stored {
     /// `None` where it is not base64.
     fn inbound(self) -> Option<Inbound> {
-        let nanos = |time: jiff::Timestamp| i64::try_from(time.as_nanosecond()).ok();
         let (headers, unreadable) = raw::headers(&BASE64.decode(&self.hdrs).ok()?);
         Some(Inbound {
             stream_seq: self.seq,
-            stored_at: self.time.parse().ok().and_then(nanos).unwrap_or(0),
+            stored_at: unix_nanos(&self.time),
             subject: self.subject,
             headers,
             payload: BASE64.decode(&self.data).ok()?.into(),
@@ -297,6 +295,11 @@ fn decode<T: DeserializeOwned>(what: &'static str, payload: &[u8]) -> Result<T, 
         return Err(ApiFault::Refused { what, error });
     }
     serde_json::from_slice(payload).map_err(|error| ApiFault::Garbled { what, detail: error.to_string() })
+}
+
+/// A time in RFC 3339 as nanoseconds since 1970, or 0 if it is invalid.
+pub(super) fn unix_nanos(time: &str) -> i64 {
+    time.parse::<jiff::Timestamp>().ok().and_then(|time| i64::try_from(time.as_nanosecond()).ok()).unwrap_or(0)
 }
 
 /// A duration as the API writes it.
@@ -325,6 +328,8 @@ pub(super) struct StreamInfo {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct Cluster {
+    /// Empty for a server that is in no cluster.
+    pub(super) name: String,
     /// Empty where there is none: then a follower answers, and lists itself among the replicas.
     pub(super) leader: String,
     pub(super) replicas: Vec<Replica>,

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use async_nats::{Client, ServerInfo};
 
 use crate::config::Nats;
-use crate::nats::api::{Api, ApiFault, StreamInfo};
+use crate::nats::api::{Api, ApiFault};
 use crate::nats::connect::{self, Denials, DialError};
+use crate::nats::reader::Reader;
 
 /// A connection that was made once and is not made again.
 pub struct Inspector {
@@ -38,11 +39,11 @@ impl Inspector {
         self.client.server_info()
     }
 
-    /// The API of a stream, and its `STREAM.INFO`; `None` where there is no such stream.
-    pub(super) async fn info(&self, stream: &str, domain: &str) -> Result<Option<(Arc<Api>, StreamInfo)>, NotRead> {
+    /// A reader of a stream, or `None` if there is no such stream.
+    pub(super) async fn reader(&self, stream: &str, domain: &str) -> Result<Option<Reader>, NotRead> {
         let api = Arc::new(Api::new(self.client.clone(), self.denials.clone(), domain, stream));
         let info = api.find().await.map_err(|fault| NotRead(format!("stream {stream}: {fault}")))?;
-        Ok(info.map(|info| (api, info)))
+        Ok(info.map(|info| Reader::new(api, self.nats.clone(), info)))
     }
 
     /// Whether the server has refused something to the user of this connection.

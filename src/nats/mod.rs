@@ -14,6 +14,7 @@
 //!  publish.rs     what is on its way                    block.rs     the headers of a message, as one text
 //!  answers.rs     what is done about the answers        denied.rs    what the server does not allow
 //!  readback.rs    look before you send                  recall.rs    what the stream still knows of a source
+//!  reader/        reads stored messages, for these two, the inbox and the commands
 //!  presence.rs    whether another relay publishes under our source
 //!
 //!  consume*.rs    the inbox's side: a durable that is pulled from
@@ -39,6 +40,7 @@ mod link;
 pub mod presence;
 mod publish;
 mod readback;
+mod reader;
 pub mod recall;
 mod session;
 mod standing;

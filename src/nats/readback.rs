@@ -1,129 +1,198 @@
-//! Reading messages back: what a duplicate ack stands for, and whether a message of unknown fate is in the stream.
-//!
-//! "It is not there" must be true before something is sent again, so the last word is the leader's
-//! (`STREAM.MSG.GET`). A subject with many messages is first walked by batched direct gets: any replica serves them and
-//! may lag, but what it has is a prefix of the stream, and the leader is asked from there on. Batches come as messages,
-//! and headers that some publisher garbled cost the client its connection: they are read over another one.
+//! Resolves uncertain outcomes by reading the stream: what a duplicate ack stands for, and whether a message whose ack was
+//! lost is stored. `outboxd_core::relay::search` decides what a lookup reads.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use serde_json::json;
-use tokio::sync::OnceCell;
 
 use crate::config::Nats;
 use crate::nats::api::{Api, ApiFault, Read};
-use crate::nats::connect;
 use crate::nats::publish::Kept;
+use crate::nats::reader::{self, Entry, msg_id};
 use crate::nats::topology::Shape;
 use crate::ports::{Found, Sought, Unreadable, Whereabouts};
+use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::relay::answers::Compared;
-use outboxd_core::relay::search::{self, Walk};
+use outboxd_core::relay::search::{Index, Location, Search, Step};
 
-/// Subjects that are walked at the same time.
-const WALKS: usize = 64;
-
-/// Messages of a subject that are read one by one before batches are worth their set-up.
-const STEPS: usize = 16;
-
-/// Messages of one batch.
-const BATCH: usize = 512;
-
-/// Longest look-up; beyond it the caller asks again, with fewer or later.
+/// Time limit of one lookup, because a publisher waits for it. The next lookup continues where this one stopped.
 const LOOK_UP: Duration = Duration::from_secs(20);
 
+/// An index that was not used for this long is discarded.
+const INDEX_IDLE: Duration = Duration::from_secs(600);
+
+/// If more messages than this remain to be read, the expected subjects are tried first.
+const LONG_SCAN: u64 = 20_000;
+
+/// Messages that are read under each expected subject.
+const PER_SUBJECT: usize = 16;
+
+/// Upper bound of the headers that publishing adds to those of an event.
+const ADDED_HEADERS: usize = 512;
+
+/// What the lookups in one stream on one connection share.
+#[derive(Debug, Default)]
+pub(super) struct LookupState {
+    /// With the time of its last use.
+    index: Mutex<Option<(Arc<Mutex<Index>>, Instant)>>,
+    /// Held while a page is read into the index, so that concurrent lookups do not read it twice.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl LookupState {
+    /// The highest sequence that a lookup has read.
+    fn highest(&self) -> u64 {
+        lock(&self.index).as_ref().map_or(0, |(index, _)| lock(index).highest())
+    }
+
+    /// The index for a lookup: the current one if it is still valid, or else a new one.
+    fn index(&self, created: &str, was_truncated: bool, sought: &[Sought]) -> Arc<Mutex<Index>> {
+        let mut slot = lock(&self.index);
+        let current = slot.take().filter(|(index, used)| {
+            !was_truncated && used.elapsed() < INDEX_IDLE && lock(index).serves(created, sought)
+        });
+        let index = current.map_or_else(|| Arc::new(Mutex::new(Index::new(created, sought))), |(index, _)| index);
+        slot.insert((index, Instant::now())).0.clone()
+    }
+}
+
 /// Compares the message at the sequence of an ack, if there is one, with what was sent.
+pub(super) async fn compare_stored(api: Arc<Api>, nats: Nats, seq: u64, sent: &Kept) -> Result<Compared, ApiFault> {
+    let size = sent.size + sent.head.weight() + ADDED_HEADERS;
+    let stored = reader::Reader::recent(api, nats).await?.get(seq, size).await?;
+    Ok(Compared::of(stored.as_ref().map(|stored| (msg_id(stored), &*stored.payload)), sent.head.msg_id(), &sent.event))
+}
+
+/// Compares a message that was read from the leader with what was sent.
 pub(super) fn compare(read: Option<&Read>, kept: &Kept) -> Compared {
     Compared::of(read.map(|read| (read.msg_id.as_deref(), &*read.payload)), kept.head.msg_id(), &kept.event)
 }
 
-/// Where a walk has found messages, by the index of the question.
-type Finds = Vec<(usize, Whereabouts)>;
-
-/// A stream whose messages are read back.
-pub(super) struct Reader {
-    pub(super) api: Arc<Api>,
-    pub(super) shape: Shape,
-    nats: Nats,
-    /// The connection for batches, made where it is first needed.
-    aside: OnceCell<Option<Api>>,
-}
+/// The arguments of [`look_up`].
+pub(super) struct Reader(Arc<Api>, Nats);
 
 impl Reader {
-    pub(super) fn new(api: Arc<Api>, shape: Shape, nats: Nats) -> Self {
-        Self { api, shape, nats, aside: OnceCell::new() }
+    pub(super) fn new(api: Arc<Api>, _: Shape, nats: Nats) -> Self {
+        Self(api, nats)
     }
 
-    /// The API over the connection for batches.
-    pub(super) async fn aside(&self) -> Option<&Api> {
-        let make = || async {
-            // nobody listens to its events: what fails is read from the leader
-            let (client, events) = connect::dial(&self.nats, "outboxd look-up").await.ok()?;
-            Some(self.api.over(client, events.denials))
-        };
-        self.aside.get_or_init(make).await.as_ref()
-    }
-
-    /// A message has ended the connection for batches: another one is made where it is needed next.
-    pub(super) fn renew(&mut self) {
-        self.aside = OnceCell::new();
-    }
-
-    /// Looks for messages in the stream, by id under each of their subjects.
-    ///
-    /// What is stored after the look began is not waited for: the connection that could still do so is dropped by then, or
-    /// it is this one, whose commands the server takes in order; and the duplicate window covers what is on its way.
-    pub(super) async fn look_up(&self, sought: Vec<Sought>) -> Result<Found, Unreadable> {
-        let searching = async {
-            let info = self.api.info().await?;
-            let last = info.state.last_seq;
-            let walks = search::walks(self.shape.transformed, &info.created, last, &sought);
-            let found: Vec<Finds> = stream::iter(walks)
-                .map(|walk| self.follow(walk, last, &sought))
-                .buffer_unordered(WALKS)
-                .try_collect()
-                .await?;
-            Ok::<_, ApiFault>(found)
-        };
-        let found = tokio::time::timeout(LOOK_UP, searching)
-            .await
-            .map_err(|_| Unreadable(format!("not done within {LOOK_UP:?}")))?
-            .map_err(|fault| Unreadable(fault.to_string()))?;
-        let places = search::places(sought.len(), found.into_iter().flatten());
-        Ok(Found { stream: self.api.stream.as_str().into(), places })
-    }
-
-    async fn follow(&self, mut walk: Walk, last: u64, sought: &[Sought]) -> Result<Finds, ApiFault> {
-        let mut found = Finds::new();
-        let mut batches = self.shape.direct;
-        let mut steps = 0;
-        while !walk.is_over(last) {
-            if batches && steps >= STEPS {
-                let mut reads = Vec::new();
-                let is_whole = match self.aside().await {
-                    Some(aside) => aside.batch(&walk.filter, walk.from, BATCH, |read| reads.push(read)).await.is_ok(),
-                    None => false,
-                };
-                // where it broke off, what came has no gap and counts
-                reads.iter().for_each(|read| meet(&mut walk, read, sought, &mut found));
-                // nothing more there, or no batches there: the leader goes on
-                batches = is_whole && !reads.is_empty();
-                continue;
-            }
-            steps += 1;
-            let request = json!({ "next_by_subj": walk.filter, "seq": walk.from });
-            let Some(read) = self.api.message(request).await? else { break };
-            if read.seq < walk.from {
-                let detail = format!("asked for {} or later, got sequence {}", walk.from, read.seq);
-                return Err(ApiFault::Garbled { what: "STREAM.MSG.GET", detail });
-            }
-            meet(&mut walk, &read, sought, &mut found);
-        }
-        Ok(found)
+    pub(super) async fn look_up(self, sought: Vec<Sought>) -> Result<Found, Unreadable> {
+        look_up(self.0, self.1, sought).await
     }
 }
 
-fn meet(walk: &mut Walk, read: &Read, sought: &[Sought], found: &mut Finds) {
-    walk.meet(read.seq, read.msg_id.as_deref(), &read.payload, sought, found);
+/// Looks for messages in the stream, within the time that a publisher can wait.
+///
+/// Messages that are stored after the lookup began are not waited for. The connection that could still deliver one is
+/// closed by then, or it is this one, whose commands the server takes in order; the duplicate window covers the rest.
+pub(super) async fn look_up(api: Arc<Api>, nats: Nats, sought: Vec<Sought>) -> Result<Found, Unreadable> {
+    let stream = api.stream.as_str().into();
+    let places = search(api, nats, &sought, Some(LOOK_UP)).await.map_err(|fault| Unreadable(fault.to_string()))?;
+    Ok(Found { stream, places })
+}
+
+/// Returns where each sought message is stored, in order.
+pub(super) async fn search(
+    api: Arc<Api>,
+    nats: Nats,
+    sought: &[Sought],
+    limit: Option<Duration>,
+) -> Result<Vec<Whereabouts>, ApiFault> {
+    if sought.is_empty() {
+        return Ok(Vec::new());
+    }
+    // Taken before STREAM.INFO, because a concurrent lookup may read beyond the end that it reports.
+    let highest = api.lookups.highest();
+    let reader = reader::Reader::open(api, nats).await?;
+    let (created, last) = (&reader.info.created, reader.info.state.last_seq);
+    let index = reader.api.lookups.index(created, last < highest, sought);
+    let mut search = Search::new(created, last, sought);
+    search.resume(&mut lock(&index));
+    let result = tokio::time::timeout(limit.unwrap_or(Duration::MAX), run(&reader, &mut search, &index)).await;
+    let fault = match result {
+        Ok(Ok(())) => return Ok(search.into_places()),
+        Ok(Err(fault)) => fault,
+        Err(_) => {
+            let next = search.next().unwrap_or(last);
+            ApiFault::Incomplete {
+                why: format!("the lookup has reached sequence {next} of {last}, and will continue there"),
+            }
+        }
+    };
+    search.suspend(&mut lock(&index));
+    Err(fault)
+}
+
+async fn run(reader: &reader::Reader, search: &mut Search<'_>, index: &Mutex<Index>) -> Result<(), ApiFault> {
+    // Across a leaf node connection each subject would need a consumer of its own.
+    let mut may_try_subjects = !reader.is_limited();
+    loop {
+        let turn = reader.api.lookups.turn.lock().await;
+        let step = search.step(&lock(index));
+        match step {
+            Step::Done => return Ok(()),
+            Step::Fetch(locations) => {
+                drop(turn);
+                fetch(reader, search, locations).await?;
+            }
+            Step::Scan(gap) if may_try_subjects && gap.end() - gap.start() > LONG_SCAN => {
+                drop(turn);
+                may_try_subjects = false;
+                // Only a shortcut: it must leave time for the scan, which also finds whatever this misses.
+                let _ = tokio::time::timeout(LOOK_UP / 4, try_subjects(reader, search)).await;
+            }
+            Step::Scan(gap) => {
+                lock(index).make_room();
+                let each = |Entry { message, size, has_payload }| {
+                    let Some(id) = msg_id(&message) else { return };
+                    lock(index).record(id, Location { stream_seq: message.stream_seq, size });
+                    if has_payload {
+                        offer(search, &message);
+                    }
+                };
+                let next = reader.page(gap.clone(), each).await?;
+                lock(index).cover(*gap.start()..next);
+            }
+        }
+    }
+}
+
+async fn fetch(reader: &reader::Reader, search: &mut Search<'_>, locations: Vec<Location>) -> Result<(), ApiFault> {
+    let read = |Location { stream_seq, size }| async move {
+        reader.fetch(stream_seq, size).await.map(|message| (stream_seq, message))
+    };
+    let mut fetched = stream::iter(locations).map(read).buffer_unordered(reader.width());
+    while let Some((stream_seq, message)) = fetched.try_next().await? {
+        if let Some(message) = message {
+            offer(search, &message);
+        }
+        search.dismiss(stream_seq);
+    }
+    Ok(())
+}
+
+/// Reads the first messages under each subject that a sought message was published to.
+async fn try_subjects(reader: &reader::Reader, search: &mut Search<'_>) -> Result<(), ApiFault> {
+    let subjects = search.subjects();
+    let search = &Mutex::new(search);
+    let follow = |(subject, mut from): (String, u64)| async move {
+        for _ in 0..PER_SUBJECT {
+            let Some(Entry { message, .. }) = reader.first(from, &subject).await? else { break };
+            from = message.stream_seq.saturating_add(1);
+            offer(&mut lock(search), &message);
+        }
+        Ok(())
+    };
+    stream::iter(subjects).map(follow).buffer_unordered(reader.width()).try_collect().await
+}
+
+fn offer(search: &mut Search<'_>, message: &Inbound) {
+    if let Some(id) = msg_id(message) {
+        search.compare(message.stream_seq, id, &message.payload);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,34 +1,27 @@
-//! Whether a stream holds what the outbox says it holds: many messages read back in batches, and nothing called missing
-//! before the stream's leader has said so.
+//! Checks whether a stream holds what the outbox says it holds.
 //!
-//! A batch of direct gets is served by any replica, which may lag, so what it does not show is asked of the leader
-//! (`STREAM.MSG.GET`), and what does not stand at its sequence is looked for on the whole of its subjects.
+//! Each event is first read at its recorded sequence. One that is not there is searched for in the whole stream before it
+//! is reported as missing.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use serde_json::json;
 
-use crate::nats::api::{Api, ApiFault, Read, StreamInfo};
+use crate::nats::api::{ApiFault, StreamInfo};
 use crate::nats::inspect::{Inspector, NotRead};
-use crate::nats::readback::Reader;
-use crate::nats::topology;
-use crate::ports::{Sought, Unreadable, Whereabouts};
+use crate::nats::reader::{Entry, Reader, msg_id};
+use crate::nats::{readback, topology};
+use crate::ports::{Sought, Whereabouts};
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::{message, time};
-
-/// Messages of one batch: at 1,000 a server hands out about 100,000 a second.
-const BATCH: usize = 1_000;
 
 /// Sequences of others between two of ours that are read along rather than skipped by another request.
 const GAP: u64 = 64;
 
-/// Batches that are read at the same time.
-const BATCHES: usize = 4;
-
-/// Questions to the leader at the same time.
-const QUESTIONS: usize = 64;
+/// The same across a leaf node connection, where a request costs more and returns only headers.
+const LEAF_GAP: u64 = 1_024;
 
 /// A clock of the application may be this much behind the server's.
 const SKEW: Millis = 60_000;
@@ -63,28 +56,25 @@ pub enum Held {
 /// A claim by its place, and why it does not stand at its sequence.
 type Gone = (usize, String);
 
+/// The result of reading a claim's sequence, or why its event is not there.
+type Verdict = Result<Held, String>;
+
 /// A stream that is asked about messages.
 pub struct Witness {
     reader: Reader,
-    info: StreamInfo,
 }
 
 impl Inspector {
     /// A witness of a stream; `None` where there is no such stream.
     pub async fn witness(&self, stream: &str, domain: &str) -> Result<Option<Witness>, NotRead> {
-        let server = self.server().version;
-        let found = self.info(stream, domain).await?;
-        Ok(found.map(|(api, info)| {
-            let shape = topology::shape_of(&info.config, topology::version_of_stream(&info.config, &server));
-            Witness { reader: Reader::new(api, shape, self.nats.clone()), info }
-        }))
+        Ok(self.reader(stream, domain).await?.map(|reader| Witness { reader }))
     }
 }
 
 impl Witness {
     /// For how long the stream remembers message ids.
     pub fn duplicate_window(&self) -> Duration {
-        topology::duration(self.info.config.duplicate_window)
+        topology::duration(self.reader.info.config.duplicate_window)
     }
 
     /// Compares rows with the stream; one answer a claim, in the same order.
@@ -92,72 +82,47 @@ impl Witness {
     /// # Errors
     /// The stream cannot be read now: nothing is known.
     pub async fn compare(&mut self, claims: &[Claim]) -> Result<Vec<Held>, NotRead> {
+        self.reader.info = self.reader.api.info().await?;
         let mut answers: Vec<Option<Held>> = vec![None; claims.len()];
-        if self.reader.shape.direct && !self.read_batches(claims, &mut answers).await {
-            self.reader.renew();
-        }
-        let open = self.ask_leader(claims, &mut answers).await?;
-        if !open.is_empty() {
-            self.search(claims, &open, &mut answers).await?;
-        }
-        let unanswered = || Held::Missing("nothing answered for it".into());
-        Ok(answers.into_iter().map(|answer| answer.unwrap_or_else(unanswered)).collect())
-    }
-
-    /// Fills in what batches show; false where one of them failed. The leader is asked about the rest.
-    async fn read_batches(&self, claims: &[Claim], answers: &mut [Option<Held>]) -> bool {
-        let Some(aside) = self.reader.aside().await else { return false };
-        let mut wanted: Vec<(u64, usize)> = claims.iter().enumerate().map(|(i, c)| (c.stream_seq, i)).collect();
-        wanted.sort_unstable();
-        let runs = wanted.chunk_by(|a, b| b.0 - a.0 <= GAP).filter(|run| run.len() > 1);
-        let read = |run| read_run(aside, run, claims);
-        let runs: Vec<(Vec<(usize, Held)>, bool)> =
-            stream::iter(runs).map(read).buffer_unordered(BATCHES).collect().await;
-        let is_whole = runs.iter().all(|(_, is_whole)| *is_whole);
-        for (index, held) in runs.into_iter().flat_map(|(found, _)| found) {
-            answers[index] = Some(held);
-        }
-        is_whole
-    }
-
-    /// Asks the leader about what is still open; answers what does not stand at its sequence, with the reason.
-    async fn ask_leader(&self, claims: &[Claim], answers: &mut [Option<Held>]) -> Result<Vec<Gone>, ApiFault> {
-        let open: Vec<usize> = (0..claims.len()).filter(|i| answers[*i].is_none()).collect();
-        if open.is_empty() {
-            return Ok(Vec::new());
-        }
-        let api = &self.reader.api;
-        // sequences that the stream has never given out need no question
-        let state = api.info().await?.state;
-        let ask = |index: usize| async move {
-            let claim = &claims[index];
-            if claim.stream_seq > state.last_seq {
-                return Ok((index, Err(format!("the stream ends at {}", state.last_seq))));
-            }
-            if claim.stream_seq < state.first_seq {
-                return Ok((index, Err(format!("the stream begins at {}", state.first_seq))));
-            }
-            let Some(read) = api.message(json!({ "seq": claim.stream_seq })).await? else {
-                return Ok((index, Err("nothing stands at its sequence".into())));
-            };
-            let id = read.msg_id.as_deref().unwrap_or("without id");
-            let other = || format!("another message stands at its sequence ({id})");
-            Ok::<_, ApiFault>((index, judge(claim, &read).ok_or_else(other)))
-        };
         let mut gone = Vec::new();
-        let mut asked = stream::iter(open).map(ask).buffer_unordered(QUESTIONS);
-        while let Some((index, answer)) = asked.try_next().await? {
+        for (index, answer) in self.read_claimed(claims).await?.into_iter().enumerate() {
             match answer {
                 Ok(held) => answers[index] = Some(held),
                 Err(why) => gone.push((index, why)),
             }
         }
-        Ok(gone)
+        if !gone.is_empty() {
+            self.search(claims, &gone, &mut answers).await?;
+        }
+        let unanswered = || Held::Missing("nothing answered for it".into());
+        Ok(answers.into_iter().map(|answer| answer.unwrap_or_else(unanswered)).collect())
     }
 
-    /// Looks for what does not stand at its sequence on its subjects, and tells lost from expired.
+    /// Compares each claim with the message at its sequence.
+    async fn read_claimed(&self, claims: &[Claim]) -> Result<Vec<Verdict>, ApiFault> {
+        let (reader, state) = (&self.reader, &self.reader.info.state);
+        let absent = |claim: &Claim| match claim.stream_seq {
+            seq if seq > state.last_seq => Err(format!("the stream ends at {}", state.last_seq)),
+            seq if seq < state.first_seq => Err(format!("the stream begins at {}", state.first_seq)),
+            _ => Err("nothing stands at its sequence".into()),
+        };
+        let mut verdicts: Vec<Verdict> = claims.iter().map(absent).collect();
+        let mut wanted: Vec<(u64, usize)> = claims.iter().enumerate().map(|(i, c)| (c.stream_seq, i)).collect();
+        wanted.retain(|(seq, _)| (state.first_seq..=state.last_seq).contains(seq));
+        wanted.sort_unstable();
+        // Across a leaf node connection each run takes a consumer, and an account may allow few.
+        let (gap, width) = if reader.is_limited() { (LEAF_GAP, 1) } else { (GAP, reader.width()) };
+        let runs = wanted.chunk_by(|a, b| b.0 - a.0 <= gap);
+        let mut read = stream::iter(runs).map(|run| read_run(reader, run, claims)).buffer_unordered(width);
+        while let Some(found) = read.try_next().await? {
+            found.into_iter().for_each(|(index, verdict)| verdicts[index] = verdict);
+        }
+        Ok(verdicts)
+    }
+
+    /// Searches for the events that are not at their sequences, and tells lost from expired.
     async fn search(&mut self, claims: &[Claim], gone: &[Gone], answers: &mut [Option<Held>]) -> Result<(), NotRead> {
-        self.info = self.reader.api.info().await?;
+        self.reader.info = self.reader.api.info().await?;
         let lost: Vec<&Gone> = gone.iter().filter(|(index, _)| !self.has_expired(&claims[*index])).collect();
         let sought = lost.iter().map(|(index, _)| {
             let claim = &claims[*index];
@@ -169,13 +134,13 @@ impl Witness {
                 stream_created: String::new(),
             }
         });
-        let places = self.reader.look_up(sought.collect()).await;
-        let places = places.map_err(|Unreadable(why)| NotRead(format!("the stream cannot be read: {why}")))?;
+        let sought: Vec<Sought> = sought.collect();
+        let places = readback::search(self.reader.api.clone(), self.reader.nats.clone(), &sought, None).await?;
         // all but the lost ones, whose answers follow
         for (index, _) in gone {
             answers[*index] = Some(Held::Expired);
         }
-        for ((index, why), place) in lost.into_iter().zip(places.places) {
+        for ((index, why), place) in lost.into_iter().zip(places) {
             answers[*index] = Some(match place {
                 Whereabouts::Stored { stream_seq } => Held::Moved(stream_seq),
                 Whereabouts::Differs { detail, .. } => Held::Differs(detail),
@@ -189,7 +154,7 @@ impl Witness {
     /// Whether the stream may have removed this one by itself: a queue removes what was acked, a stream with limits its
     /// oldest messages.
     fn has_expired(&self, claim: &Claim) -> bool {
-        let StreamInfo { config, state, .. } = &self.info;
+        let StreamInfo { config, state, .. } = &self.reader.info;
         let limited =
             config.max_age > 0 || config.max_msgs > 0 || config.max_bytes > 0 || config.max_msgs_per_subject > 0;
         let is_queue = config.retention != "limits" && !config.retention.is_empty();
@@ -200,7 +165,7 @@ impl Witness {
 
     /// Whether the stream existed when the event was published: one that was made later never had it.
     fn took(&self, claim: &Claim) -> bool {
-        match (time::parse(&self.info.created), claim.published_at) {
+        match (time::parse(&self.reader.info.created), claim.published_at) {
             (Some(created), Some(published)) => created <= published.saturating_add(SKEW),
             _ => true,
         }
@@ -208,12 +173,11 @@ impl Witness {
 
     /// Whether a later message of its subject pushed it out (`max_msgs_per_subject`).
     async fn was_replaced(&self, claim: &Claim) -> Result<bool, ApiFault> {
-        if self.info.config.max_msgs_per_subject <= 0 || !self.took(claim) {
+        if self.reader.info.config.max_msgs_per_subject <= 0 || !self.took(claim) {
             return Ok(false);
         }
         for subject in &claim.subjects {
-            let last = self.reader.api.message(json!({ "last_by_subj": subject })).await?;
-            if last.is_some_and(|last| last.seq > claim.stream_seq) {
+            if self.reader.first(claim.stream_seq.saturating_add(1), subject).await?.is_some() {
                 return Ok(true);
             }
         }
@@ -221,41 +185,38 @@ impl Witness {
     }
 }
 
-/// The answers that batches give for a run of two claims or more; false where one of them failed.
-async fn read_run(aside: &Api, run: &[(u64, usize)], claims: &[Claim]) -> (Vec<(usize, Held)>, bool) {
-    let mut found = Vec::new();
-    let &[(mut from, _), .., (last, _)] = run else { return (found, true) };
-    while from <= last {
-        let count = usize::try_from(last - from + 1).unwrap_or(BATCH).min(BATCH);
-        let before = from;
-        let read = aside.batch(">", from, count, |read| {
-            from = from.max(read.seq.saturating_add(1));
-            // the run is in order, and more than one row can name a sequence
-            let at = run.partition_point(|(seq, _)| *seq < read.seq);
-            for (_, index) in run[at..].iter().take_while(|(seq, _)| *seq == read.seq) {
-                // another message at this sequence is for the leader to confirm
-                found.extend(judge(&claims[*index], &read).map(|held| (*index, held)));
+/// Reads a sorted run of claimed sequences. Returns a verdict for each claim whose sequence holds a message.
+async fn read_run(reader: &Reader, run: &[(u64, usize)], claims: &[Claim]) -> Result<Vec<(usize, Verdict)>, ApiFault> {
+    let (mut verdicts, mut incomplete) = (Vec::new(), Vec::new());
+    let (Some(first), Some(last)) = (run.first(), run.last()) else { return Ok(verdicts) };
+    let each = |Entry { message, size, has_payload }| {
+        // more than one row can name a sequence
+        let at = run.partition_point(|(seq, _)| *seq < message.stream_seq);
+        for &(seq, index) in run[at..].iter().take_while(|(seq, _)| *seq == message.stream_seq) {
+            match judge(&claims[index], &message) {
+                Ok(_) if !has_payload => incomplete.push((index, seq, size)),
+                verdict => verdicts.push((index, verdict)),
             }
-        });
-        if read.await.is_err() {
-            return (found, false);
         }
-        if from == before {
-            break;
-        }
+    };
+    reader.scan(first.0..=last.0, each).await?;
+    let fetch = |(index, seq, size)| async move { Ok::<_, ApiFault>((index, reader.fetch(seq, size).await?)) };
+    let mut fetched = stream::iter(incomplete).map(fetch).buffer_unordered(reader.width());
+    while let Some((index, message)) = fetched.try_next().await? {
+        verdicts.extend(message.map(|message| (index, judge(&claims[index], &message))));
     }
-    (found, true)
+    Ok(verdicts)
 }
 
-/// Compares a message with a claim; `None` where it is the message of another event.
-fn judge(claim: &Claim, read: &Read) -> Option<Held> {
-    if !read.msg_id.as_deref().is_some_and(|id| message::names_event(id, &claim.event_id)) {
-        return None;
+/// Compares a claim with the message at its sequence.
+fn judge(claim: &Claim, stored: &Inbound) -> Verdict {
+    let id = msg_id(stored);
+    if !id.is_some_and(|id| message::names_event(id, &claim.event_id)) {
+        return Err(format!("another message stands at its sequence ({})", id.unwrap_or("without id")));
     }
-    if message::carries(&read.payload, &claim.payload) {
-        return Some(Held::Same);
+    if message::carries(&stored.payload, &claim.payload) {
+        return Ok(Held::Same);
     }
-    let (theirs, ours) = (read.payload.len(), claim.payload.len());
-    let detail = format!("its payload has {theirs} bytes in the stream and {ours} in the outbox, and they differ");
-    Some(Held::Differs(detail))
+    let (theirs, ours) = (stored.payload.len(), claim.payload.len());
+    Ok(Held::Differs(format!("its payload has {theirs} bytes in the stream and {ours} in the outbox, and they differ")))
 }

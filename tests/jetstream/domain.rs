@@ -1,5 +1,7 @@
 //! A leaf node and its hub: streams over the same subjects, of which only one is ours.
 
+mod large;
+
 use std::time::Duration;
 
 use super::{Rig, SOON, Site, message, sought, stored};

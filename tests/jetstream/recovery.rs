@@ -1,5 +1,7 @@
 //! How soon an outage is over once its cause is gone: well within a second, whatever the cause was.
 
+mod lookup;
+
 use std::time::{Duration, Instant};
 
 use super::proxy::Proxy;

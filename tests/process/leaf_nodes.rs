@@ -1,6 +1,8 @@
 //! `docs/leaf-nodes.md`: two sites and a hub with the settings of the page. Both sites write while the links to the hub are
 //! cut again and again.
 
+mod large;
+
 use std::time::Duration;
 
 use outboxd_lab::application::{Application, Generator, Ledger};

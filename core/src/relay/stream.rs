@@ -99,7 +99,7 @@ impl Link {
 /// A message whose fate is unknown, to be looked for in the stream.
 #[derive(Clone, Debug)]
 pub struct Sought {
-    /// Where it may stand: the rules for subjects may have changed since it was sent.
+    /// The subjects that it may have been published to. Only a hint: the server may have stored it under another one.
     pub subjects: Vec<String>,
     pub msg_id: String,
     /// Its `payload_json`, in whatever format it was sent.

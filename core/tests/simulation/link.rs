@@ -18,7 +18,7 @@ use outboxd_core::relay::codes;
 use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
 use outboxd_core::relay::lanes::Ticket;
 use outboxd_core::relay::machine::Input;
-use outboxd_core::relay::search;
+use outboxd_core::relay::search::Search;
 use outboxd_core::relay::stream::{Found, Link, Report, Shipment, Sought, Topology, Unreadable};
 
 use super::database::SOURCE;
@@ -511,14 +511,12 @@ impl World {
         };
         let stream = self.stream_of(name);
         let State { created, last_seq: last, .. } = stream.state();
-        let mut found = Vec::new();
-        for mut walk in search::walks(false, &created, last, sought) {
-            while !walk.is_over(last) {
-                let Some((seq, message)) = stream.next_by_subject(&walk.filter, walk.from) else { break };
-                walk.meet(seq, Some(&message.msg_id), &message.body, sought, &mut found);
-            }
+        let mut search = Search::new(&created, last, sought);
+        while let Some((seq, message)) = search.next().and_then(|from| stream.next_by_subject(">", from)) {
+            search.compare(seq, &message.msg_id, &message.body);
+            search.advance(seq + 1);
         }
-        let mut places = search::places(sought.len(), found);
+        let mut places = search.into_places();
         let plant = self.plant;
         plants::compare_by_rules(plant, self.stream_of(name), sought, &mut places);
         let delay = self.chance.within(1, 50);

@@ -1,0 +1,115 @@
+//! What earlier searches have learned about a stream.
+//!
+//! After a crash, events in doubt are searched for in many small groups, and each group would read the same part of the
+//! stream. The index records where that part holds messages of our source. It is a cache: when it is full, it starts over.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::{Range, RangeInclusive};
+
+use crate::relay::stream::Sought;
+
+/// Entries of each kind that an index keeps: about 10 MB in all.
+pub(super) const CAPACITY: usize = 100_000;
+
+/// Where a message is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Location {
+    pub stream_seq: u64,
+    /// Bytes of its subject, headers and payload.
+    pub size: usize,
+}
+
+/// The message ids with one prefix in some ranges of one stream.
+#[derive(Debug)]
+pub struct Index {
+    created: String,
+    prefix: String,
+    /// By hash of the message id. A collision only costs a read.
+    locations: BTreeSet<(u64, Location)>,
+    /// Start and exclusive end of the ranges whose messages are all recorded. They neither overlap nor touch.
+    covered: BTreeMap<u64, u64>,
+    /// For a message id, a range that does not hold it.
+    absences: HashMap<String, Range<u64>>,
+    /// The highest sequence that was ever covered.
+    highest: u64,
+}
+
+impl Index {
+    /// An empty index for the source of these messages, in the stream that was created at `created`.
+    pub fn new(created: &str, sought: &[Sought]) -> Self {
+        let source = sought.first().and_then(|one| one.msg_id.split_inclusive(':').next());
+        let prefix = source.filter(|source| sought.iter().all(|one| one.msg_id.starts_with(source)));
+        Self {
+            created: created.to_owned(),
+            prefix: prefix.unwrap_or_default().to_owned(),
+            locations: BTreeSet::new(),
+            covered: BTreeMap::new(),
+            absences: HashMap::new(),
+            highest: 0,
+        }
+    }
+
+    /// Whether this index can be used to search that stream for these messages.
+    pub fn serves(&self, created: &str, sought: &[Sought]) -> bool {
+        self.created == created && sought.iter().all(|one| one.msg_id.starts_with(&self.prefix))
+    }
+
+    /// The highest sequence that was read. If the stream ends below it, the stream has lost messages and the index is void.
+    pub fn highest(&self) -> u64 {
+        self.highest
+    }
+
+    /// Empties a full index. Call it before a range is recorded, not between [`Index::record`] and [`Index::cover`].
+    pub fn make_room(&mut self) {
+        if self.locations.len().max(self.covered.len()) >= CAPACITY {
+            self.locations.clear();
+            self.covered.clear();
+        }
+    }
+
+    /// Records a stored message.
+    pub fn record(&mut self, msg_id: &str, location: Location) {
+        if msg_id.starts_with(&self.prefix) {
+            self.locations.insert((hash(msg_id), location));
+        }
+    }
+
+    /// Declares that all messages in this range are recorded.
+    pub fn cover(&mut self, Range { mut start, mut end }: Range<u64>) {
+        while let Some((&from, &to)) = self.covered.range(..=end).next_back().filter(|(_, to)| **to >= start) {
+            self.covered.remove(&from);
+            (start, end) = (start.min(from), end.max(to));
+        }
+        self.covered.insert(start, end);
+        self.highest = self.highest.max(end.saturating_sub(1));
+    }
+
+    /// The first range within `from..=last` that is not covered.
+    pub fn first_gap(&self, from: u64, last: u64) -> Option<RangeInclusive<u64>> {
+        let start = self.covered.range(..=from).next_back().map_or(from, |(_, end)| from.max(*end));
+        let end = self.covered.range(start..).next().map_or(last, |(next, _)| last.min(next.saturating_sub(1)));
+        (start <= end).then_some(start..=end)
+    }
+
+    pub(super) fn locations(&self, msg_id: &str) -> impl Iterator<Item = Location> {
+        let hash = hash(msg_id);
+        let from_lowest = self.locations.range((hash, Location { stream_seq: 0, size: 0 })..);
+        from_lowest.take_while(move |(other, _)| *other == hash).map(|(_, location)| *location)
+    }
+
+    pub(super) fn save_absence(&mut self, msg_id: &str, range: Range<u64>) {
+        if self.absences.len() >= CAPACITY {
+            self.absences.clear();
+        }
+        self.absences.insert(msg_id.to_owned(), range);
+    }
+
+    pub(super) fn take_absence(&mut self, msg_id: &str) -> Option<Range<u64>> {
+        self.absences.remove(msg_id)
+    }
+}
+
+fn hash(msg_id: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(msg_id)
+}

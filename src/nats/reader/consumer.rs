@@ -1,0 +1,144 @@
+//! Reading with a temporary consumer: the only way to get a message at its stored size, or its headers alone.
+//!
+//! Each read creates a consumer, pulls once and deletes it. The consumer may run on a replica that lags, so the end of its
+//! messages does not prove the end of the stream.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use async_nats::Message;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use super::page::{ALL, Entry, Page, stored_headers};
+use super::route::SUBJECT;
+use crate::nats::api::{Api, ApiFault, nanos};
+use outboxd_core::inbox::identity::Inbound;
+
+pub(super) const CREATE: &str = "CONSUMER.CREATE";
+const NEXT: &str = "CONSUMER.MSG.NEXT";
+const DELETE: &str = "CONSUMER.DELETE";
+
+/// The server removes a consumer that we could not delete after this time.
+const INACTIVE: Duration = Duration::from_secs(5);
+
+/// The size of the omitted payload, appended by the server.
+const PAYLOAD_SIZE: &str = "Nats-Msg-Size";
+
+/// What to deliver of each message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    Headers,
+    Whole,
+}
+
+#[derive(Deserialize)]
+struct Created {
+    num_pending: u64,
+    config: Limits,
+}
+
+/// What the account or the server imposes on a consumer.
+#[derive(Deserialize)]
+struct Limits {
+    #[serde(default)]
+    max_batch: usize,
+}
+
+/// A consumer that starts at the next message of a page.
+pub(super) struct Consumer {
+    name: String,
+    content: Content,
+    /// How many messages one pull can return.
+    available: usize,
+}
+
+impl Consumer {
+    pub(super) async fn create(api: &Api, from: u64, filter: &str, content: Content) -> Result<Self, ApiFault> {
+        let name = format!("outboxd-read-{}", uuid::Uuid::now_v7().simple());
+        let config = json!({
+            "name": name,
+            "deliver_policy": "by_start_sequence",
+            "opt_start_seq": from,
+            "filter_subject": if filter == ALL { "" } else { filter },
+            "headers_only": content == Content::Headers,
+            "ack_policy": "none",
+            "num_replicas": 1,
+            "mem_storage": true,
+            "inactive_threshold": nanos(INACTIVE),
+        });
+        let request = json!({ "stream_name": api.stream, "config": config }).to_string();
+        let subject = format!("{}.{name}", api.subject(CREATE));
+        let Created { num_pending, config } = api.request(CREATE, subject, request.into()).await?;
+        let pending = usize::try_from(num_pending).unwrap_or(usize::MAX);
+        let available = if config.max_batch > 0 { pending.min(config.max_batch) } else { pending };
+        Ok(Self { name, content, available })
+    }
+
+    /// Reads up to `most` messages into the page.
+    pub(super) async fn pull(&self, api: &Api, page: &mut Page<'_>, most: usize) -> Result<(), ApiFault> {
+        let count = page.remaining().min(most).min(self.available);
+        if count == 0 {
+            return Ok(());
+        }
+        // The server counts the subject and the reply subject too.
+        let max_bytes = api.client.max_payload() + 2 * SUBJECT;
+        let _room = api.room(max_bytes).await;
+        let request = json!({ "batch": count, "max_bytes": max_bytes, "no_wait": true }).to_string();
+        let subject = format!("{}.{}", api.subject(NEXT), self.name);
+        let mut answers = pin!(api.send_for_many(NEXT, subject, request.into()).await?);
+        for number in (1..).take(count) {
+            let Some(answer) = answers.next().await.transpose()? else { break };
+            match self.parse(&answer, &api.stream) {
+                Some((delivery, entry)) if delivery == number => page.push(entry),
+                // a delivery was lost on the way
+                Some(_) => break,
+                // no more messages
+                None if answer.status.is_some_and(|status| matches!(status.as_u16(), 404 | 408)) => break,
+                None => {
+                    let detail = answer.description.unwrap_or_else(|| "no delivery of our consumer".into());
+                    return Err(ApiFault::Garbled { what: NEXT, detail });
+                }
+            }
+            if page.remaining() == 0 {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete(self, api: &Api) {
+        let subject = format!("{}.{}", api.subject(DELETE), self.name);
+        if let Err(fault) = api.request::<IgnoredAny>(DELETE, subject, Bytes::new()).await {
+            tracing::debug!(%fault, consumer = self.name, "leaving a temporary consumer to expire");
+        }
+    }
+
+    /// Returns the consumer's sequence and the message, or `None` if this is no delivery of our consumer.
+    fn parse(&self, answer: &Message, stream: &str) -> Option<(u64, Entry)> {
+        // $JS.ACK[.<domain>.<account>].<stream>.<consumer>.<deliveries>.<stream seq>.<consumer seq>.<time>.<pending>
+        let reply = answer.reply.as_deref()?;
+        let (_, numbers) = reply.split_once(&format!(".{stream}.{}.", self.name))?;
+        let mut numbers = numbers.split('.').skip(1).map(|number| number.parse::<u64>().ok());
+        let (stream_seq, delivery, time) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let (omitted, added) = match self.content {
+            Content::Whole => (0, &[][..]),
+            Content::Headers => {
+                (answer.headers.as_ref()?.get_last(PAYLOAD_SIZE)?.as_str().parse().ok()?, &[PAYLOAD_SIZE][..])
+            }
+        };
+        let message = Inbound {
+            stream_seq,
+            stored_at: i64::try_from(time).ok()?,
+            subject: answer.subject.to_string(),
+            headers: answer.headers.as_ref().map(|headers| stored_headers(headers, added)).unwrap_or_default(),
+            payload: answer.payload.clone(),
+            unreadable: None,
+        };
+        let size = answer.length.saturating_sub(reply.len()).saturating_add(omitted);
+        Some((delivery, Entry { message, size, has_payload: omitted == 0 }))
+    }
+}

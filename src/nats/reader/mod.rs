@@ -1,0 +1,397 @@
+//! Reads stored messages back from a stream, for every part of outboxd that needs to.
+//!
+//! A [`Reader`] skips no message, and returns none from another stream. It chooses between three ways to read:
+//!
+//! | way | used | weakness |
+//! |---|---|---|
+//! | `STREAM.MSG.GET` | by default, and to confirm the end of the stream | one message a request; base64 |
+//! | `DIRECT.GET` ([`direct`]) | for long ranges, and instead of a consumer | needs `allow_direct`; mirrors answer too |
+//! | a temporary [`consumer`] | across a leaf node connection ([`route`]), and for long ranges without batches | needs more permissions |
+//!
+//! Only the stream's leader answers `STREAM.MSG.GET`, so only it can say that there is no further message.
+
+mod connection;
+mod consumer;
+mod direct;
+mod history;
+mod page;
+mod route;
+
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use serde_json::json;
+
+use crate::config::Nats;
+use crate::nats::api::{Api, ApiFault, StreamInfo};
+use connection::{Connection, Pool, while_open};
+use consumer::{Consumer, Content};
+use history::History;
+use outboxd_core::inbox::identity::Inbound;
+use page::{ALL, Page};
+pub(super) use page::{Entry, msg_id};
+use route::Route;
+
+/// Ranges up to this length are not worth a second connection.
+const SHORT: usize = 64;
+
+/// Longer ranges than this are worth a consumer if there are no batches.
+const LONG: usize = 2_048;
+
+/// Messages of one page for each concurrent request that the link can take: from the leader, and as headers from a consumer.
+const LEADER_PAGE: usize = 4;
+const CONSUMER_PAGE: usize = 64;
+
+/// Direct gets that are sent before the leader is asked, because a mirror answers about every second one.
+const DIRECT_ATTEMPTS: usize = 4;
+
+/// How many times more often replicas are asked for a message that should exist.
+const INSISTENCE: usize = 4;
+
+/// Pause between two attempts, for a replica that lags.
+const LAG: Duration = Duration::from_millis(25);
+
+/// How long [`Reader::recent`] reuses a `STREAM.INFO`.
+const RECENT: Duration = Duration::from_secs(5);
+
+/// The error code of a cluster that has no leader at the moment.
+const CLUSTER_UNAVAILABLE: u32 = 10_008;
+
+/// What the readers of one stream on one connection share.
+#[derive(Debug, Default)]
+pub(super) struct ReaderState {
+    pool: Pool,
+    history: Mutex<History>,
+    info: tokio::sync::Mutex<Option<(Instant, StreamInfo)>>,
+}
+
+/// A stream, as one `STREAM.INFO` described it.
+pub(super) struct Reader {
+    pub(super) api: Arc<Api>,
+    pub(super) nats: Nats,
+    pub(super) info: StreamInfo,
+    route: Route,
+    connection: Connection,
+    /// Direct gets do not work, for instance for lack of permission.
+    direct_failed: AtomicBool,
+}
+
+/// A way to read that does not go to the leader.
+#[derive(Clone, Copy)]
+enum Replica {
+    Consumer(Content),
+    Direct,
+}
+
+impl Reader {
+    pub(super) fn new(api: Arc<Api>, nats: Nats, info: StreamInfo) -> Self {
+        let route = Route::new(&info, &api.client.server_info());
+        Self { api, nats, info, route, connection: Connection::default(), direct_failed: AtomicBool::new(false) }
+    }
+
+    /// A reader of the stream as it is now.
+    pub(super) async fn open(api: Arc<Api>, nats: Nats) -> Result<Self, ApiFault> {
+        let info = api.info().await?;
+        Ok(Self::new(api, nats, info))
+    }
+
+    /// A reader whose `info` may be a few seconds old, for callers that read one message each.
+    pub(super) async fn recent(api: Arc<Api>, nats: Nats) -> Result<Self, ApiFault> {
+        let mut cached = api.readers.info.lock().await;
+        let info = match cached.as_ref().filter(|(at, _)| at.elapsed() < RECENT) {
+            Some((_, info)) => info.clone(),
+            None => cached.insert((Instant::now(), api.info().await?)).1.clone(),
+        };
+        drop(cached);
+        Ok(Self::new(api, nats, info))
+    }
+
+    /// Whether large answers may have to cross a leaf node connection. Each page then costs several round trips.
+    pub(super) fn is_limited(&self) -> bool {
+        self.route.is_limited()
+    }
+
+    /// How many reads to run at a time.
+    pub(super) fn width(&self) -> usize {
+        self.history().width()
+    }
+
+    /// Passes every message in the range to `each`, once and in any order.
+    pub(super) async fn scan(
+        &self,
+        range: RangeInclusive<u64>,
+        mut each: impl FnMut(Entry) + Send,
+    ) -> Result<(), ApiFault> {
+        let (mut next, last) = range.into_inner();
+        while next <= last {
+            next = self.page(next..=last, &mut each).await?;
+        }
+        Ok(())
+    }
+
+    /// Does the same for the start of the range, and returns the sequence at which to continue.
+    pub(super) async fn page(
+        &self,
+        range: RangeInclusive<u64>,
+        mut each: impl FnMut(Entry) + Send,
+    ) -> Result<u64, ApiFault> {
+        let (from, last) = range.into_inner();
+        let next = from.max(self.info.state.first_seq).max(1);
+        if next > last {
+            return Ok(last.saturating_add(1));
+        }
+        let mut page = Page { next, last, filter: ALL, limit: usize::MAX, each: &mut each };
+        self.read(&mut page).await?;
+        Ok(page.next)
+    }
+
+    /// The first message at or above `from` whose subject matches `filter`, up to the last one in `info`.
+    pub(super) async fn first(&self, from: u64, filter: &str) -> Result<Option<Entry>, ApiFault> {
+        let mut found = None;
+        let each = &mut |entry| found = Some(entry);
+        let mut page = Page { next: from.max(1), last: self.info.state.last_seq, filter, limit: 1, each };
+        if page.remaining() > 0 {
+            self.read(&mut page).await?;
+        }
+        Ok(found)
+    }
+
+    /// The same, always with its payload.
+    pub(super) async fn first_whole(&self, mut from: u64, filter: &str) -> Result<Option<Inbound>, ApiFault> {
+        while let Some(Entry { message, size, has_payload }) = self.first(from, filter).await? {
+            from = message.stream_seq.saturating_add(1);
+            let whole = if has_payload { Some(message) } else { self.fetch(message.stream_seq, size).await? };
+            if whole.is_some() {
+                return Ok(whole);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The message at `seq`, which is expected to have about `size` bytes. `None` if there is none.
+    pub(super) async fn get(&self, seq: u64, size: usize) -> Result<Option<Inbound>, ApiFault> {
+        // Another message may be stored there, and a direct get has more room for a larger one.
+        if self.is_limited()
+            && self.route.fits_direct(size)
+            && let Some(api) = self.second_connection().await
+        {
+            let _room = api.room(api.client.max_payload()).await;
+            if let Ok(Some(entry)) = while_open(&api, direct::get(&api, json!({ "seq": seq }))).await {
+                return Ok(Some(entry.message));
+            }
+        }
+        self.read_whole(seq, size).await
+    }
+
+    /// The message at `seq`, with the size from its [`Entry`]. `None` if it was deleted since.
+    pub(super) async fn fetch(&self, seq: u64, size: usize) -> Result<Option<Inbound>, ApiFault> {
+        if !self.route.fits(size.saturating_sub(route::SUBJECT)) {
+            let why =
+                format!("message {seq} has {size} bytes, more than max_payload of the leaf node: raise that limit");
+            return Err(ApiFault::Incomplete { why });
+        }
+        self.read_whole(seq, size).await
+    }
+
+    async fn read_whole(&self, seq: u64, size: usize) -> Result<Option<Inbound>, ApiFault> {
+        if self.route.fits_json(size) {
+            return self.api.stored(json!({ "seq": seq })).await;
+        }
+        let mut found = None;
+        let each = &mut |entry: Entry| found = Some(entry.message);
+        let mut page = Page { next: seq, last: seq, filter: ALL, limit: 1, each };
+        let mut works = self.route.fits_direct(size) && self.read_replica(Replica::Direct, &mut page).await?;
+        if page.next == seq {
+            works |= self.read_replica(Replica::Consumer(Content::Whole), &mut page).await?;
+        }
+        if !works {
+            return Err(self.too_large(&format!("message {seq} is too large for the leaf node connection")));
+        }
+        if page.next == seq {
+            // No replica has it, so it was most likely deleted.
+            return self.api.stored(json!({ "seq": seq })).await;
+        }
+        Ok(found)
+    }
+
+    /// Reads at least one sequence of the page.
+    async fn read(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {
+        let range = page.next..=page.last;
+        let result = if self.is_limited() { self.read_limited(page).await } else { self.read_unlimited(page).await };
+        match result {
+            Ok(()) => self.history().succeeded(&(*range.start()..=page.next - 1)),
+            Err(ApiFault::Silent { .. }) => self.history().timed_out(),
+            Err(_) => {}
+        }
+        result
+    }
+
+    async fn read_unlimited(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {
+        let start = page.next;
+        if self.route.batches && page.remaining() > SHORT {
+            // The leader can answer whatever a batch cannot.
+            match self.attempt(Replica::Direct, page).await {
+                None | Some(Ok(()) | Err(ApiFault::Lost { .. })) => {}
+                Some(Err(_)) => self.direct_failed.store(true, Ordering::Relaxed),
+            }
+        }
+        if page.next == start && page.remaining() > LONG {
+            self.read_replica(Replica::Consumer(Content::Headers), page).await?;
+        }
+        if page.next == start { self.read_leader(page).await } else { Ok(()) }
+    }
+
+    async fn read_limited(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {
+        let (start, range) = (page.next, page.next..=page.last);
+        let is_direct = !self.route.needs_consumer() && self.read_replica(Replica::Direct, page).await?;
+        if is_direct || self.read_replica(Replica::Consumer(Content::Headers), page).await? {
+            // If the replicas return nothing, the stream ends here or the client cannot parse the next message.
+            return if page.next == start { self.read_leader_next(page).await } else { Ok(()) };
+        }
+        // Nothing safe is left. What follows works unless a message is close to max_payload.
+        let doubt = || {
+            let what = format!("reads from sequence {start} get no answer");
+            self.too_large(&format!("{what}, perhaps because a message is too large for the leaf node connection"))
+        };
+        if self.history().is_suspended(&range, Instant::now()) {
+            return Err(doubt());
+        }
+        let result = match self.read_replica(Replica::Direct, page).await {
+            Ok(_) if page.next == start => self.read_leader(page).await,
+            result => result.map(drop),
+        };
+        if let Err(ApiFault::Silent { .. }) = result {
+            self.history().timed_out();
+            self.history().strike(range, Instant::now());
+            return Err(doubt());
+        }
+        result
+    }
+
+    /// Tries to advance the page without the leader. Returns false if this way to read is not available.
+    async fn read_replica(&self, way: Replica, page: &mut Page<'_>) -> Result<bool, ApiFault> {
+        let (start, state) = (page.next, &self.info.state);
+        let should_exist = page.filter == ALL && state.messages > 0 && start <= state.last_seq;
+        let attempts = if matches!(way, Replica::Direct) { DIRECT_ATTEMPTS } else { 1 };
+        let (mut attempts, mut unanswered) = (if should_exist { attempts * INSISTENCE } else { attempts }, false);
+        loop {
+            let Some(result) = self.attempt(way, page).await else { return Ok(false) };
+            match result {
+                _ if page.next > start => break,
+                Ok(()) if attempts > 1 => {
+                    attempts -= 1;
+                    tokio::time::sleep(LAG).await;
+                }
+                Ok(()) | Err(ApiFault::Lost { .. }) => break,
+                Err(fault) if fault.code() == CLUSTER_UNAVAILABLE => return Err(fault),
+                // Either the link is down, or the hub does not let this request through. STREAM.INFO tells which.
+                Err(ApiFault::Absent { .. } | ApiFault::Silent { what: consumer::CREATE }) if !unanswered => {
+                    self.api.info().await?;
+                    unanswered = true;
+                }
+                Err(fault @ ApiFault::Silent { what }) if what != consumer::CREATE => return Err(fault),
+                Err(fault) => {
+                    self.give_up(way, &fault);
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads once. `None` if this way to read is known not to be available.
+    async fn attempt(&self, way: Replica, page: &mut Page<'_>) -> Option<Result<(), ApiFault>> {
+        let is_available = match way {
+            Replica::Direct => self.route.direct && !self.direct_failed.load(Ordering::Relaxed),
+            Replica::Consumer(_) => self.route.consumers && self.history().refusal(Instant::now()).is_none(),
+        };
+        if !is_available {
+            return None;
+        }
+        let (api, width) = (self.second_connection().await?, self.width());
+        Some(match way {
+            Replica::Direct if self.route.batches && page.remaining() > 1 => {
+                while_open(&api, direct::read_batch(&api, page)).await
+            }
+            Replica::Direct => while_open(&api, direct::read_singly(&api, page, width)).await,
+            Replica::Consumer(content) => match Consumer::create(&api, page.next, page.filter, content).await {
+                Ok(consumer) => {
+                    let result = while_open(&api, consumer.pull(&api, page, width * CONSUMER_PAGE)).await;
+                    consumer.delete(&self.api).await;
+                    result
+                }
+                Err(fault) => Err(fault),
+            },
+        })
+    }
+
+    fn give_up(&self, way: Replica, fault: &ApiFault) {
+        match way {
+            Replica::Direct => self.direct_failed.store(true, Ordering::Relaxed),
+            Replica::Consumer(_) => {
+                if self.history().consumer_refused(fault.to_string(), Instant::now()) && self.is_limited() {
+                    let risk = self.too_large("reading a large message back can close the leaf node connection");
+                    tracing::warn!(stream = self.api.stream, "{risk}");
+                }
+            }
+        }
+    }
+
+    /// Reads the start of the page from the leader, with concurrent requests if possible.
+    async fn read_leader(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {
+        if !page.is_contiguous() {
+            return self.read_leader_next(page).await;
+        }
+        let width = self.width();
+        let end = page.next + page.remaining().min(width * LEADER_PAGE) as u64;
+        let read = |seq: u64| self.api.stored(json!({ "seq": seq }));
+        let mut answers = stream::iter(page.next..end).map(read).buffer_unordered(width);
+        let mut is_empty = true;
+        while let Some(answer) = answers.try_next().await? {
+            if let Some(message) = answer {
+                is_empty = false;
+                (page.each)(Entry::whole(message));
+            }
+        }
+        page.next = end;
+        // Skip a long run of deleted messages with one request.
+        if is_empty && page.remaining() > 0 { self.read_leader_next(page).await } else { Ok(()) }
+    }
+
+    async fn read_leader_next(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {
+        match self.api.stored(json!({ "seq": page.next, "next_by_subj": page.filter })).await? {
+            Some(message) if message.stream_seq < page.next => {
+                let detail = format!("asked for {} or later, got sequence {}", page.next, message.stream_seq);
+                return Err(ApiFault::Garbled { what: "STREAM.MSG.GET", detail });
+            }
+            Some(message) => page.push(Entry::whole(message)),
+            None => page.next = page.last.saturating_add(1),
+        }
+        Ok(())
+    }
+
+    /// Adds to `what` why no temporary consumer is used, and the remedies.
+    fn too_large(&self, what: &str) -> ApiFault {
+        let cause = match self.history().refusal(Instant::now()) {
+            Some(refusal) => refusal.to_owned(),
+            None if self.route.consumers => "there is no second connection to the server".to_owned(),
+            None => format!("the stream has {} retention", self.info.config.retention),
+        };
+        let why = format!(
+            "{what}; a temporary consumer avoids that, but is not available ({cause}). Allow temporary consumers, or \
+             keep messages well below max_payload of the leaf node: see \"Large events\" in docs/leaf-nodes.md"
+        );
+        ApiFault::Incomplete { why }
+    }
+
+    async fn second_connection(&self) -> Option<Arc<Api>> {
+        self.connection.get(&self.api.readers.pool, &self.api, &self.nats).await
+    }
+
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.api.readers.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

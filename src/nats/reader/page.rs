@@ -1,0 +1,78 @@
+//! What a read asks for and what it returns, whichever way the stream is read.
+
+use async_nats::HeaderMap;
+
+use outboxd_core::inbox::identity::{Headers, Inbound};
+
+/// The filter that matches every subject.
+pub(super) const ALL: &str = ">";
+
+/// A stored message.
+#[derive(Clone, Debug)]
+pub(in crate::nats) struct Entry {
+    pub(in crate::nats) message: Inbound,
+    /// Bytes of subject, headers and payload in the stream.
+    pub(in crate::nats) size: usize,
+    /// If false, only the headers were read; `Reader::fetch` reads the rest.
+    pub(in crate::nats) has_payload: bool,
+}
+
+impl Entry {
+    pub(super) fn whole(message: Inbound) -> Self {
+        // ": " and a line end for each header, and the first and last line of the block
+        let framing = 4 * message.headers.iter().count() + "NATS/1.0\r\n\r\n".len();
+        Self { size: message.bytes() + framing, message, has_payload: true }
+    }
+}
+
+/// The id by which the server deduplicates a message.
+pub(in crate::nats) fn msg_id(message: &Inbound) -> Option<&str> {
+    message.headers.iter().find(|(name, _)| *name == "Nats-Msg-Id").map(|(_, id)| id)
+}
+
+/// The headers as they are stored. The server appends its own, `added`, after any stored ones of the same names.
+pub(super) fn stored_headers(headers: &HeaderMap, added: &[&str]) -> Headers {
+    let fields = headers.iter().flat_map(|(name, values)| {
+        let name: &str = name.as_ref();
+        let stored = values.len().saturating_sub(usize::from(added.contains(&name)));
+        values[..stored].iter().map(move |value| (name, value.as_str()))
+    });
+    // The map has no order, and `Headers` drops what exceeds its limit: the id must not be among that.
+    let (id, others): (Vec<_>, Vec<_>) = fields.partition(|(name, _)| *name == "Nats-Msg-Id");
+    id.into_iter().chain(others).collect()
+}
+
+/// A read in progress.
+pub(super) struct Page<'a> {
+    /// Every matching message below this sequence has been passed on.
+    pub(super) next: u64,
+    /// The last sequence of interest.
+    pub(super) last: u64,
+    pub(super) filter: &'a str,
+    /// How many more messages are wanted.
+    pub(super) limit: usize,
+    pub(super) each: &'a mut (dyn FnMut(Entry) + Send),
+}
+
+impl Page<'_> {
+    /// Takes the next matching message, which also proves that none lies between `next` and it.
+    pub(super) fn push(&mut self, entry: Entry) {
+        let seq = entry.message.stream_seq;
+        if (self.next..=self.last).contains(&seq) {
+            self.limit = self.limit.saturating_sub(1);
+            (self.each)(entry);
+        }
+        self.next = self.next.max(seq.min(self.last).saturating_add(1));
+    }
+
+    /// How many more messages can belong to this page.
+    pub(super) fn remaining(&self) -> usize {
+        let sequences = self.last.saturating_add(1).saturating_sub(self.next);
+        usize::try_from(sequences).unwrap_or(usize::MAX).min(self.limit)
+    }
+
+    /// Whether the next messages can be requested by their sequences, concurrently.
+    pub(super) fn is_contiguous(&self) -> bool {
+        self.filter == ALL && self.limit > 1
+    }
+}
