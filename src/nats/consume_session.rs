@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{Client, Event};
-use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::limits;
@@ -19,6 +18,7 @@ use crate::nats::consume::{Context, PullSettings};
 use crate::nats::consume_plan::{self, ConsumerConfig, ConsumerFacts, Plan, PullLimits};
 use crate::nats::consume_pull::Pulling;
 use crate::nats::durable::Durable;
+use crate::nats::reader::Reader;
 use crate::ports::{Delivery, Receipt, STANDING_BY};
 use outboxd_core::inbox::deliveries::Deliveries;
 use outboxd_core::inbox::identity::Inbound;
@@ -217,7 +217,8 @@ impl Preparation<'_> {
         if seen == 0 || position.stream != self.settings.inbox.stream || position.stream_created != stream.created {
             return Ok(position);
         }
-        match self.next(seen, ">").await {
+        let reader = Reader::new(Arc::new(self.durable.api.clone()), self.settings.nats.clone(), stream.clone());
+        match reader.first(seen, ">").await.map(|found| found.map(|entry| entry.message)) {
             // the message itself; or it has expired, and what follows is younger
             Ok(Some(next)) if next.stream_seq != seen || next.stored_at == stored_at => return Ok(position),
             Ok(None) if stream.state.last_seq >= seen => return Ok(position),
@@ -232,7 +233,7 @@ impl Preparation<'_> {
         let (mut low, mut high) = (stream.state.first_seq.max(1), stream.state.last_seq.saturating_add(1));
         while low < high {
             let middle = low + (high - low) / 2;
-            match self.next(middle, ">").await? {
+            match reader.first(middle, ">").await?.map(|entry| entry.message) {
                 Some(next) if next.stored_at <= stored_at => low = next.stream_seq.saturating_add(1),
                 Some(_) | None => high = middle,
             }
@@ -305,21 +306,17 @@ impl Preparation<'_> {
         Ok(())
     }
 
-    /// The first message at or above `seq` whose subject matches `filter`.
-    async fn next(&self, seq: u64, filter: &str) -> Result<Option<Inbound>, ApiFault> {
-        self.durable.api.stored(json!({ "seq": seq, "next_by_subj": filter })).await
-    }
-
     /// Up to a batch of messages above `floor`.
     async fn window(&self, floor: u64) -> Result<Vec<Inbound>, ApiFault> {
         let inbox = &self.settings.inbox;
+        let reader = Reader::open(Arc::new(self.durable.api.clone()), self.settings.nats.clone()).await?;
         let mut window = Vec::new();
         let mut next = floor.saturating_add(1);
         let mut bytes = 0;
         while window.len() < inbox.batch && bytes < limits::INBOX_BATCH_BYTES {
             let mut first: Option<Inbound> = None;
             for filter in &inbox.filter_subjects {
-                if let Some(found) = self.next(next, filter).await?
+                if let Some(found) = reader.first_whole(next, filter).await?
                     && first.as_ref().is_none_or(|first| found.stream_seq < first.stream_seq)
                 {
                     first = Some(found);

@@ -9,17 +9,18 @@ use std::time::Duration;
 
 use async_nats::HeaderMap;
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::StreamExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::nats::Settings;
-use crate::nats::api::{Api, Read, StreamInfo};
+use crate::nats::api::{Api, StreamInfo};
 use crate::nats::consume::PullSettings;
 use crate::nats::consume_plan::{self, ConsumerFacts};
 use crate::nats::denied::Denied;
 use crate::nats::durable::Durable;
 use crate::nats::inspect::{Inspector, NotRead};
+use crate::nats::reader::{Entry, Reader, msg_id};
 use crate::nats::topology::{self, StreamView};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::progress::Position;
@@ -28,9 +29,6 @@ use outboxd_core::time;
 
 /// Longest wait for what a trial message meets on its way, also behind a leaf node.
 const TRIAL: Duration = Duration::from_secs(2);
-
-/// Messages that are asked for at the same time.
-const QUESTIONS: usize = 16;
 
 /// The stream of the relay.
 #[derive(Clone, Debug)]
@@ -209,17 +207,19 @@ impl Inspector {
         })
     }
 
-    /// Sequence and message id of the stream's newest messages, at most `count`. They are read one by one, because any of
-    /// them can have headers that cost the client its connection.
+    /// Sequence and message id of the stream's newest messages, at most `count`.
     ///
     /// # Errors
     /// The stream cannot be read back, in words.
     pub async fn newest(&self, settings: &Settings, last_seq: u64, count: u64) -> Result<Vec<(u64, String)>, NotRead> {
         let from = last_seq.saturating_sub(count).saturating_add(1).max(1);
-        let api = self.api(settings);
-        let read = |seq: u64| api.message(json!({ "seq": seq }));
-        let read: Vec<Option<Read>> = stream::iter(from..=last_seq).map(read).buffered(QUESTIONS).try_collect().await?;
-        Ok(read.into_iter().flatten().filter_map(|read| Some((read.seq, read.msg_id?))).collect())
+        let reader = Reader::open(Arc::new(self.api(settings)), self.nats.clone()).await?;
+        let mut newest = Vec::new();
+        let each =
+            |Entry { message, .. }| newest.extend(msg_id(&message).map(|id| (message.stream_seq, id.to_owned())));
+        reader.scan(from..=last_seq, each).await?;
+        newest.sort_unstable();
+        Ok(newest)
     }
 }
 

@@ -59,7 +59,8 @@ impl LookupState {
 
 /// Compares the message at the sequence of an ack, if there is one, with what was sent.
 pub(super) async fn compare_stored(api: Arc<Api>, nats: Nats, seq: u64, sent: &Kept) -> Result<Compared, ApiFault> {
-    let size = sent.size + sent.head.weight() + ADDED_HEADERS;
+    // An upper bound: a structured CloudEvent repeats its headers in the body.
+    let size = sent.event.len() + 2 * sent.head.weight() + ADDED_HEADERS;
     let stored = reader::Reader::recent(api, nats).await?.get(seq, size).await?;
     Ok(Compared::of(stored.as_ref().map(|stored| (msg_id(stored), &*stored.payload)), sent.head.msg_id(), &sent.event))
 }
