@@ -19,6 +19,7 @@ use crate::admin::http::routes::{Caller, Role};
 use crate::admin::keys;
 use crate::admin::socket::NOBODY;
 use crate::limits;
+use outboxd_core::text;
 
 /// Largest file that is read.
 const LARGEST: u64 = 64 * 1024;
@@ -102,7 +103,9 @@ impl Tokens {
 /// The bearer token of a request.
 fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let (scheme, given) = headers.get(header::AUTHORIZATION)?.as_bytes().split_at_checked(7)?;
-    Some(given.trim_ascii()).filter(|given| scheme.eq_ignore_ascii_case(b"bearer ") && !given.is_empty())
+    // A client that reads the token file without decoding it sends the byte order mark too.
+    Some(text::strip_bom(given.trim_ascii()).trim_ascii())
+        .filter(|given| scheme.eq_ignore_ascii_case(b"bearer ") && !given.is_empty())
 }
 
 /// Whether a request carries this key. Compared in a time that does not depend on where they differ.
@@ -115,8 +118,16 @@ fn is_same(given: &[u8], token: &[u8]) -> bool {
     !token.is_empty() && given.len() == token.len() && differing == 0
 }
 
-fn single(path: &Path, text: &[u8]) -> Vec<u8> {
-    let token = text.trim_ascii();
+fn single(path: &Path, bytes: &[u8]) -> Vec<u8> {
+    // A token that is not UTF-8 is compared as it is.
+    let decoded = text::decode_trimmed(bytes);
+    let token = decoded.as_ref().map_or(bytes.trim_ascii(), String::as_bytes);
+    if token.iter().any(|byte| byte.is_ascii_control() && *byte != b'\t') {
+        tracing::warn!(
+            path = %path.display(),
+            "http.token_file has several lines or is not UTF-8, so no request can match it; save only the token, as UTF-8"
+        );
+    }
     if token.len() < limits::TOKEN {
         tracing::warn!(
             path = %path.display(),
@@ -127,9 +138,11 @@ fn single(path: &Path, text: &[u8]) -> Vec<u8> {
     token.to_vec()
 }
 
-fn lines(path: &Path, text: &[u8]) -> Vec<Named> {
-    let text = String::from_utf8_lossy(text);
-    let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
+fn lines(path: &Path, bytes: &[u8]) -> Vec<Named> {
+    // A comment in another encoding must not invalidate the tokens.
+    let text = text::decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes));
+    let lines = text.lines().flat_map(|line| line.split('\r')).map(|line| line.trim_start_matches('\u{feff}').trim());
+    let lines = (1..).zip(lines).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let read = lines.filter_map(|(number, line)| {
         let named = line_of(line);
         if named.is_none() {
@@ -164,7 +177,11 @@ fn line_of(line: &str) -> Option<Named> {
 pub fn issue(path: &Path, name: &str, role: Role) -> io::Result<String> {
     let token = keys::random()?;
     let hash = Sha256::digest(token.as_bytes());
-    let has_open_line = std::fs::read(path).is_ok_and(|text| !text.is_empty() && !text.ends_with(b"\n"));
+    let existing = std::fs::read(path).unwrap_or_default();
+    if let [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] = existing[..] {
+        return Err(io::Error::other("the file is UTF-16; save it as UTF-8 to add a token"));
+    }
+    let has_open_line = !existing.is_empty() && !existing.ends_with(b"\n");
     let before = if has_open_line { "\n" } else { "" };
     // everybody may read it, the daemon's user among them: from the hash nobody finds 256 random bits
     let mut file = File::options()
@@ -261,6 +278,42 @@ mod tests {
         assert_eq!((who("Bearer one"), who("Bearer two")), (no, yes));
         std::fs::write(&path, "").unwrap();
         assert_eq!((who("Bearer two"), who("Bearer ")), (no, no));
+    }
+
+    /// The ways in which editors and shells save a line.
+    fn saved_forms(line: &str) -> Vec<Vec<u8>> {
+        let utf16 = format!("\u{feff}{line}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf8 = [format!("\u{feff}{line}\r\n"), format!("\n \t{line}\u{a0}\n\n"), format!("{line}\r")];
+        utf8.map(String::into_bytes).into_iter().chain([utf16]).collect()
+    }
+
+    #[test]
+    fn token_files_are_read_however_they_were_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, token) = (dir.path().join("file"), "0123456789abcdef".repeat(4));
+        let who = |tokens: Tokens, sent: &str| tokens.caller(&headers(&format!("Bearer {sent}")), None).unwrap().0;
+        for saved in saved_forms(&token) {
+            std::fs::write(&path, &saved).unwrap();
+            for sent in [token.clone(), format!("\u{feff}{token}")] {
+                assert_eq!(who(Tokens::new(Some(path.clone()), None), &sent), Caller::Trusted, "{saved:?}");
+            }
+        }
+        let line = format!("shop produce {:x}", Sha256::digest(&token));
+        let latin1_comment = [b"\xEF\xBB\xBF  # f\xFCr den Shop\r", line.as_bytes()].concat();
+        for saved in saved_forms(&line).into_iter().chain([latin1_comment]) {
+            std::fs::write(&path, &saved).unwrap();
+            let named = Tokens::new(None, Some(path.clone())).caller(&headers(&format!("Bearer {token}")), None);
+            assert_eq!(named.unwrap(), (Caller::With(Role::Produce), "shop".into()), "{saved:?}");
+        }
+    }
+
+    #[test]
+    fn a_token_is_not_appended_to_a_utf16_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, saved) = (dir.path().join("tokens"), saved_forms("# tokens").pop().unwrap());
+        std::fs::write(&path, &saved).unwrap();
+        assert!(issue(&path, "shop", Role::Produce).unwrap_err().to_string().contains("UTF-16"));
+        assert_eq!(std::fs::read(&path).unwrap(), saved);
     }
 
     #[test]
