@@ -66,6 +66,7 @@ async fn serve_one(connection: Connection, guest: Guest, router: Router, stop: C
         .timer(TokioTimer::new())
         .header_read_timeout(limits::HTTP_IDLE)
         .max_headers(limits::HTTP_HEADERS)
+        .max_header_size(limits::HTTP_BUFFER)
         .max_buf_size(limits::HTTP_BUFFER)
         .serve_connection(TokioIo::new(connection), service);
     let mut serving = std::pin::pin!(serving);
