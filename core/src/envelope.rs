@@ -1,7 +1,11 @@
 //! The envelope of an event as it comes from outside: read strictly, its bytes kept as they are.
+//! The one exception is an `occurred_at` that is not RFC 3339 in UTC, which is rewritten in that form.
 //!
 //! Everything that the outbox, the wire or a strict consumer could stumble over is refused here with the place in the
 //! document, so that the producer hears of it and not an operator.
+
+pub mod cloudevent;
+pub mod json;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::limits;
-use crate::time::to_rfc3339;
+use crate::time;
+use cloudevent::CloudEvent;
 
 /// An event that can be inserted: the columns that identify it, and the bytes that become `payload_json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,12 +87,37 @@ impl Fault {
     }
 }
 
+/// An event as a producer submits it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Posted {
+    Envelope(NewEvent),
+    Cloud(CloudEvent),
+}
+
+impl Posted {
+    /// The `event_id` of its row in the outbox.
+    pub fn event_id(&self) -> &str {
+        match self {
+            Self::Envelope(event) => &event.event_id,
+            Self::Cloud(event) => &event.event_id,
+        }
+    }
+}
+
 /// What a request holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Document {
-    One(NewEvent),
-    /// In their order; at least one.
-    Many(Vec<NewEvent>),
+    One(Posted),
+    /// In their order. Only a batch of CloudEvents may be empty.
+    Many(Vec<Posted>),
+}
+
+/// The kinds of event that a document may contain, according to its media type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Accept {
+    /// Envelopes, and structured CloudEvents that are recognized by their `specversion`.
+    Any,
+    CloudEvents,
 }
 
 const MEMBERS: [&str; 8] = [
@@ -103,33 +133,42 @@ const MEMBERS: [&str; 8] = [
 
 /// Reads one event, or an array of them. The index of a faulty element is answered beside its fault.
 ///
+/// `own_source` is the source of this database, on which the `event_id` of a CloudEvent depends.
+///
 /// # Errors
 /// What is wrong first, and in which element.
-pub fn document(bytes: &Bytes) -> Result<Document, (Option<usize>, Fault)> {
-    let text = utf8(bytes).map_err(|fault| (None, fault))?;
-    if !text.trim_ascii_start().starts_with('[') {
-        return one(bytes, text).map(Document::One).map_err(|fault| (None, fault));
+pub fn document(bytes: &Bytes, accept: Accept, own_source: &str) -> Result<Document, (Option<usize>, Fault)> {
+    let text = text(bytes).map_err(|fault| (None, fault))?;
+    if !text.starts_with('[') {
+        return posted(bytes, text, accept, own_source).map(Document::One).map_err(|fault| (None, fault));
     }
     let Elements(elements) = serde_json::from_str(text).map_err(|e| (None, not_json(&e)))?;
     if elements.len() > limits::EVENT_ARRAY {
         return Err((None, Fault::TooMany));
     }
-    if elements.is_empty() {
+    if elements.is_empty() && accept == Accept::Any {
         return Err((None, Fault::invalid("", "the array is empty; it must hold at least one event")));
     }
     let events = elements.into_iter().enumerate().map(|(index, raw)| {
-        let part = raw.get();
-        one(&bytes.slice_ref(part.as_bytes()), part).map_err(|fault| (Some(index), fault.within(index)))
+        posted(bytes, raw.get(), accept, own_source).map_err(|fault| (Some(index), fault.within(index)))
     });
     events.collect::<Result<_, _>>().map(Document::Many)
 }
 
-/// Reads one event, as a line of NDJSON holds it.
+/// Reads a line of NDJSON: an envelope or a structured CloudEvent.
+///
+/// # Errors
+/// What is wrong first.
+pub fn line(bytes: &Bytes, own_source: &str) -> Result<Posted, Fault> {
+    posted(bytes, text(bytes)?, Accept::Any, own_source)
+}
+
+/// Reads one envelope.
 ///
 /// # Errors
 /// What is wrong first.
 pub fn event(bytes: &Bytes) -> Result<NewEvent, Fault> {
-    one(bytes, utf8(bytes)?)
+    one(bytes, text(bytes)?)
 }
 
 /// Reads one event of a program that holds the file open itself: how large it may be is between it and the server.
@@ -137,12 +176,15 @@ pub fn event(bytes: &Bytes) -> Result<NewEvent, Fault> {
 /// # Errors
 /// What is wrong first.
 pub fn event_of_any_size(bytes: &Bytes) -> Result<NewEvent, Fault> {
-    read(bytes, utf8(bytes)?)
+    read(bytes, text(bytes)?)
 }
 
-fn utf8(bytes: &Bytes) -> Result<&str, Fault> {
-    std::str::from_utf8(bytes).map_err(|e| {
-        Fault::NotJson(format!("the text is not UTF-8, byte {} is the first that is none", e.valid_up_to()))
+fn text(bytes: &[u8]) -> Result<&str, Fault> {
+    json::text(bytes).map_err(|error| {
+        Fault::NotJson(match error {
+            json::EncodingError::Utf16 => "the text is UTF-16; send it as UTF-8".into(),
+            json::EncodingError::Invalid(at) => format!("the text is not UTF-8, byte {at} is the first that is none"),
+        })
     })
 }
 
@@ -150,30 +192,53 @@ fn not_json(error: &serde_json::Error) -> Fault {
     Fault::NotJson(format!("no JSON: {error}"))
 }
 
-fn one(bytes: &Bytes, text: &str) -> Result<NewEvent, Fault> {
-    let event = read(bytes, text)?;
-    match event.payload.len() {
-        ..=limits::EVENT_BYTES => Ok(event),
-        bytes => Err(Fault::TooLarge { pointer: String::new(), bytes }),
+/// `text` is a part of `bytes`, here and in the functions below.
+fn posted(bytes: &Bytes, text: &str, accept: Accept, own_source: &str) -> Result<Posted, Fault> {
+    if accept == Accept::CloudEvents {
+        return cloudevent::structured(text, own_source);
+    }
+    match one(bytes, text) {
+        Err(Fault::Invalid { .. }) if cloudevent::is_structured(text) => cloudevent::structured(text, own_source),
+        read => read.map(Posted::Envelope),
     }
 }
 
-fn read(bytes: &Bytes, text: &str) -> Result<NewEvent, Fault> {
-    let text = text.trim_matches([' ', '\t', '\r', '\n']);
-    if !text.starts_with('{') {
-        serde_json::from_str::<IgnoredAny>(text).map_err(|e| not_json(&e))?;
-        return Err(Fault::invalid("", "an event must be a JSON object"));
+fn one(bytes: &Bytes, text: &str) -> Result<NewEvent, Fault> {
+    let event = read(bytes, text)?;
+    check_size(event.payload.len())?;
+    Ok(event)
+}
+
+fn check_size(bytes: usize) -> Result<(), Fault> {
+    if bytes > limits::EVENT_BYTES { Err(Fault::TooLarge { pointer: String::new(), bytes }) } else { Ok(()) }
+}
+
+fn expect_object(text: &str) -> Result<(), Fault> {
+    if text.starts_with('{') {
+        return Ok(());
     }
-    let members: Members = serde_json::from_str(text).map_err(|e| not_json(&e))?;
-    if let Some(name) = members.twice {
+    serde_json::from_str::<IgnoredAny>(text).map_err(|e| not_json(&e))?;
+    Err(Fault::invalid("", "an event must be a JSON object"))
+}
+
+fn read(bytes: &Bytes, text: &str) -> Result<NewEvent, Fault> {
+    expect_object(text)?;
+    let position = |name: &str| MEMBERS.iter().position(|known| *known == name);
+    let (mut known, mut twice, mut others) = ([None; MEMBERS.len()], None, Ok(()));
+    let collect = |name: Cow<'_, str>, raw| match position(&name) {
+        Some(index) if known[index].is_some() => twice = Some(MEMBERS[index]),
+        Some(index) => known[index] = Some(raw),
+        None if others.is_ok() => others = check("", "the event", raw),
+        None => {}
+    };
+    json::members(text, collect).map_err(|e| not_json(&e))?;
+    if let Some(name) = twice {
         return Err(Fault::member(name, "is given twice"));
     }
-    for raw in &members.others {
-        check("", "the event", raw)?;
-    }
+    others?;
     let get = |name: &'static str| {
-        let raw = MEMBERS.iter().position(|known| *known == name).and_then(|index| members.known[index]);
-        raw.map(|raw| (name, raw.get())).ok_or_else(|| Fault::member(name, "is missing"))
+        let raw = position(name).and_then(|index| known[index]);
+        raw.map(|raw| (name, raw)).ok_or_else(|| Fault::member(name, "is missing"))
     };
     let event = NewEvent {
         event_id: id(get("event_id")?)?,
@@ -182,15 +247,34 @@ fn read(bytes: &Bytes, text: &str) -> Result<NewEvent, Fault> {
         aggregate_type: word(get("aggregate_type")?)?,
         aggregate_id: word(get("aggregate_id")?)?,
         aggregate_version: number(get("aggregate_version")?)?,
-        payload: bytes.slice_ref(text.as_bytes()),
+        payload: with_utc_time(bytes, text, get("occurred_at")?)?,
     };
-    instant(get("occurred_at")?)?;
     let (_, data) = get("data")?;
     if !data.starts_with('{') {
         return Err(Fault::member("data", "must be an object"));
     }
     check("/data", "data", data)?;
     Ok(event)
+}
+
+/// Returns the envelope with `occurred_at` in RFC 3339 and UTC.
+///
+/// `YYYY-MM-DDTHH:MM[:SS[.f]]Z` is kept as written, also without seconds or with more than nine fractional digits: a retry
+/// must match the stored payload byte for byte.
+fn with_utc_time(bytes: &Bytes, text: &str, occurred_at: Member<'_>) -> Result<Bytes, Fault> {
+    let utc = instant(occurred_at)?;
+    let is_utc = |given: &str| match given.as_bytes() {
+        [_, _, _, _, b'-', _, _, b'-', _, _, b'T', _, _, b':', rest @ .., b'Z'] => {
+            rest.iter().all(|byte| matches!(byte, b'0'..=b'9' | b':' | b'.'))
+        }
+        _ => false,
+    };
+    if string(occurred_at).is_ok_and(|given| is_utc(&given)) {
+        return Ok(bytes.slice_ref(text.as_bytes()));
+    }
+    let (_, raw) = occurred_at;
+    let start = raw.as_ptr().addr() - text.as_ptr().addr();
+    Ok(format!("{}\"{utc}\"{}", &text[..start], &text[start + raw.len()..]).into())
 }
 
 type Member<'a> = (&'static str, &'a str);
@@ -224,13 +308,19 @@ pub fn refuse_word(text: &str) -> Option<String> {
     text.contains('\0').then(|| "must not contain a zero byte".into())
 }
 
-/// An id becomes part of `Nats-Msg-Id`, which carries no control characters and loses blanks at its end.
 fn id(member: Member<'_>) -> Result<String, Fault> {
-    let (name, text) = (member.0, word(member)?);
-    if text.chars().any(char::is_control) || text.trim() != text {
-        return Err(Fault::member(name, "must not contain control characters, nor begin or end with a blank"));
+    let (name, text) = (member.0, string(member)?);
+    match refuse_id(&text) {
+        Some(why) => Err(Fault::member(name, why)),
+        None => Ok(text.into_owned()),
     }
-    Ok(text)
+}
+
+/// An id becomes part of `Nats-Msg-Id`, which carries no control characters and loses blanks at its end.
+fn refuse_id(text: &str) -> Option<String> {
+    let is_illegal = text.chars().any(char::is_control) || text.trim() != text;
+    refuse_word(text)
+        .or_else(|| is_illegal.then(|| "must not contain control characters, nor begin or end with a blank".into()))
 }
 
 fn number((name, raw): Member<'_>) -> Result<i64, Fault> {
@@ -241,13 +331,11 @@ fn number((name, raw): Member<'_>) -> Result<i64, Fault> {
     })
 }
 
-fn instant(member: Member<'_>) -> Result<(), Fault> {
-    let (name, text) = (member.0, string(member)?);
-    if text.as_bytes().get(10) == Some(&b'T') && text.ends_with('Z') && to_rfc3339(&text).is_some() {
-        return Ok(());
-    }
-    let given = shown(&text);
-    Err(Fault::member(name, format!("must be an instant in UTC such as 2026-12-01T12:00:00.250Z, not {given}")))
+/// Converts a string or a number in any of the [`time::FORMS`] to RFC 3339 in UTC.
+fn instant(member: Member<'_>) -> Result<String, Fault> {
+    let (name, raw) = member;
+    let text = if raw.starts_with('"') { string(member)? } else { Cow::Borrowed(raw) };
+    time::to_rfc3339(&text).ok_or_else(|| Fault::member(name, format!("must be {}, not {}", time::FORMS, shown(raw))))
 }
 
 /// What was given, cut to what a person reads.
@@ -272,44 +360,6 @@ fn check(pointer: &str, name: &str, raw: &str) -> Result<(), Fault> {
     };
     Err(Fault::invalid(pointer, format!("{name} {why}")))
 }
-
-/// The members of an envelope as they stand in the text.
-#[derive(Default)]
-struct Members<'a> {
-    /// In the order of [`MEMBERS`].
-    known: [Option<&'a RawValue>; MEMBERS.len()],
-    others: Vec<&'a str>,
-    twice: Option<&'static str>,
-}
-
-impl<'de> Deserialize<'de> for Members<'de> {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self::default())
-    }
-}
-
-impl<'de> Visitor<'de> for Members<'de> {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((Name(name), raw)) = map.next_entry::<Name<'_>, &RawValue>()? {
-            match MEMBERS.iter().position(|known| *known == name) {
-                None => self.others.push(raw.get()),
-                Some(index) if self.known[index].is_some() => self.twice = Some(MEMBERS[index]),
-                Some(index) => self.known[index] = Some(raw),
-            }
-        }
-        Ok(self)
-    }
-}
-
-/// The name of a member, copied only where it is written with escapes.
-#[derive(Deserialize)]
-struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// The elements of an array; where there are too many, one more than a request may have.
 struct Elements<'a>(Vec<&'a RawValue>);

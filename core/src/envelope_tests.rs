@@ -37,9 +37,7 @@ fn the_bytes_are_kept_and_the_columns_are_read() {
 
 #[test]
 fn what_is_no_json_is_told_with_its_place() {
-    for text in
-        ["", " ", "{", "{]", "{\"a\":}", "nul", "\u{feff}{}", "{'a':1}", "{\"a\":1}{\"b\":2}", "{\"a\":01}", "[1,"]
-    {
+    for text in ["", " ", "{", "{]", "{\"a\":}", "nul", "{}\0", "{'a':1}", "{\"a\":1}{\"b\":2}", "{\"a\":01}", "[1,"] {
         assert!(matches!(read(text), Err(Fault::NotJson(_))), "{text:?}: {:?}", read(text));
     }
     let error = read("{\"event_id\":\n tru}").unwrap_err().to_string();
@@ -98,25 +96,64 @@ fn a_name_is_a_text_that_can_go_into_a_column_and_a_subject() {
 }
 
 #[test]
-fn a_time_is_an_instant_in_utc() {
-    for good in ["2026-12-01T12:00:00Z", "2024-02-29T23:59:59.123456789Z", "2026-12-01T12:00Z"] {
-        assert!(read(&with("occurred_at", &format!("{good:?}"))).is_ok(), "{good}");
+fn a_time_in_utc_is_kept_as_written() {
+    for utc in
+        ["2026-12-01T12:00:00Z", "2024-02-29T23:59:59.1234567890123Z", "2026-12-01T12:00Z", "2026-12-01T12:00\\u005a"]
+    {
+        let text = with("occurred_at", &format!("\"{utc}\""));
+        assert_eq!(read(&text).unwrap().payload, text.as_bytes());
     }
+}
+
+#[test]
+fn any_other_time_is_rewritten_in_place() {
+    for (given, utc) in [
+        (r#""2026-12-01T12:00:00.123456+00:00""#, "2026-12-01T12:00:00.123456Z"),
+        (r#""2026-12-01T13:00:00+0100""#, "2026-12-01T12:00:00Z"),
+        (r#""2026-12-01 12:00:00.000 +00:00""#, "2026-12-01T12:00:00.000Z"),
+        (r#""2026-12-01 13:00:00.5 +0100 CET""#, "2026-12-01T12:00:00.5Z"),
+        (r#""2026-12-01 12:00:00Z""#, "2026-12-01T12:00:00Z"),
+        (r#""2026-12-01T12:00:00 Z""#, "2026-12-01T12:00:00Z"),
+        (r#""2026-12-01T12:00:00""#, "2026-12-01T12:00:00Z"),
+        (r#""2026-12-01""#, "2026-12-01T00:00:00Z"),
+        (r#""1796126400""#, "2026-12-01T12:00:00Z"),
+        ("1796126400.25", "2026-12-01T12:00:00.25Z"),
+        ("1796126400250", "2026-12-01T12:00:00.250Z"),
+    ] {
+        // The same text inside the data must stay as it is.
+        let envelope =
+            |time: &str| format!("{{\"before\":{given},{}", &GOOD[1..].replace("\"2026-12-01T12:00:00Z\"", time));
+        assert_eq!(read(&envelope(given)).unwrap().payload, envelope(&format!("\"{utc}\"")).as_bytes(), "{given}");
+    }
+}
+
+#[test]
+fn an_invalid_time_is_rejected() {
     for bad in [
-        "2026-12-01 12:00:00Z",
-        "2026-12-01T12:00:00",
-        "2026-12-01T12:00:00+00:00",
         "2026-02-29T00:00:00Z",
         "2026-13-01T00:00:00Z",
         "2026-12-01T24:00:00Z",
         "yesterday",
         "",
-        "2026-12-01",
+        "01/02/2026",
         "２026-12-01T12:00:00Z",
     ] {
         assert_eq!(pointer(&with("occurred_at", &format!("{bad:?}"))).0, "/occurred_at", "{bad}");
     }
-    assert_eq!(pointer(&with("occurred_at", "1700000000")).0, "/occurred_at");
+    for bad in ["20261201", "true", "[1796126400]"] {
+        assert_eq!(pointer(&with("occurred_at", bad)).0, "/occurred_at", "{bad}");
+    }
+}
+
+#[test]
+fn a_byte_order_mark_is_dropped_and_utf16_is_named() {
+    assert_eq!(read(&format!("\u{feff} {GOOD}\u{a0}\r\n")).unwrap().payload, GOOD.as_bytes());
+    for text in [GOOD.to_owned(), format!("\u{feff}{GOOD}")] {
+        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            let bytes: Vec<u8> = text.encode_utf16().flat_map(unit).collect();
+            assert_eq!(event(&bytes.into()), Err(Fault::NotJson("the text is UTF-16; send it as UTF-8".into())));
+        }
+    }
 }
 
 #[test]
@@ -148,9 +185,9 @@ fn the_size_of_an_event_is_limited_to_the_byte() {
 
 #[test]
 fn an_array_names_the_element_that_is_wrong() {
-    let read = |text: &str| document(&Bytes::copy_from_slice(text.as_bytes()));
+    let read = |text: &str| document(&Bytes::copy_from_slice(text.as_bytes()), Accept::Any, "test");
     let Ok(Document::Many(events)) = read(&format!("[ {GOOD} ,\n{GOOD}]")) else { panic!("two events") };
-    assert!(events.len() == 2 && events[1].payload == GOOD.as_bytes());
+    assert!(events.len() == 2 && matches!(&events[1], Posted::Envelope(event) if event.payload == GOOD.as_bytes()));
     assert!(matches!(read(GOOD), Ok(Document::One(_))));
     let (index, fault) = read(&format!("[{GOOD},{}]", with("aggregate_version", "1.5"))).unwrap_err();
     assert_eq!(index, Some(1));

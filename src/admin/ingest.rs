@@ -7,13 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::{Connection, Transaction};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::database::pool::Store;
 use crate::database::writer::{Kind, Writer};
 use crate::limits;
+use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::subject::Template;
 
 /// Bytes of a body that are counted against [`limits::HTTP_HELD`] until this is dropped.
 pub type Reserved = OwnedSemaphorePermit;
@@ -51,6 +53,7 @@ pub struct Ingest {
     bytes: Arc<Semaphore>,
     closing: CancellationToken,
     patience: Duration,
+    subject_rule: watch::Sender<Option<Arc<SubjectRule>>>,
 }
 
 impl Ingest {
@@ -62,7 +65,22 @@ impl Ingest {
             bytes: Arc::new(Semaphore::new(limits::HTTP_HELD)),
             closing: CancellationToken::new(),
             patience: limits::HTTP_COMMIT,
+            subject_rule: watch::Sender::new(None),
         }
+    }
+
+    /// Sets how the relay derives subjects, so that events with an oversized subject can be rejected.
+    pub fn set_subject_rule(&self, template: Template, source: &str) {
+        self.subject_rule.send_replace(Some(Arc::new(SubjectRule { template, source: source.to_owned() })));
+    }
+
+    pub fn subject_rule(&self) -> Option<Arc<SubjectRule>> {
+        self.subject_rule.borrow().clone()
+    }
+
+    /// The source of this database; empty before [`set_subject_rule`](Self::set_subject_rule).
+    pub fn source(&self) -> String {
+        self.subject_rule().map(|rule| rule.source.clone()).unwrap_or_default()
     }
 
     /// Counts bytes that are about to be held; `None` where too many are.

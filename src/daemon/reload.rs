@@ -96,6 +96,7 @@ impl Daemon {
             tracing::error!(%error, "the level of the log stays as it was");
         }
         self.database.adopt(config, inboxes, plan).await;
+        self.services.ingest.set_subject_rule(config.relay.template(), &self.database.source);
         self.services.board.write(|facts| facts.relay_limit = config.relay.max_rate.words());
         // nobody serves where HTTP has ended for good
         let _ = self.http_rules.send(http_rules(config));

@@ -74,6 +74,7 @@ impl Daemon {
             control: control_sender,
             inboxes: database.consuming.running(),
         };
+        services.ingest.set_subject_rule(config.relay.template(), source);
         let sampled = services.clone();
         tokio::spawn(async move { sampled.rates.run(&sampled.metrics).await });
         tokio::spawn(history::run(services.clone(), store.clone()));

@@ -39,12 +39,14 @@ pub(crate) const JOBS: &str = "core/src/relay/jobs.rs";
 /// Modules of the rules that decide by values alone: time and chance are arguments.
 pub(crate) const PURE: &[&str] = &[
     "core/src/backoff.rs",
+    "core/src/envelope",
     "core/src/envelope.rs",
     "core/src/event.rs",
     "core/src/head.rs",
     "core/src/headers.rs",
     "core/src/inbox/application.rs",
     "core/src/inbox/deliveries.rs",
+    "core/src/inbox/identity",
     "core/src/inbox/identity.rs",
     "core/src/inbox/progress.rs",
     "core/src/inbox/raw.rs",

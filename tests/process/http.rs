@@ -21,6 +21,22 @@ fn serving(world: &World, relay: bool) -> Node {
 }
 
 #[test]
+fn the_subject_limit_follows_the_configured_template() {
+    let world = World::new();
+    let mut node = serving(&world, true);
+    let event = serde_json::json!({"specversion": "1.0", "id": "1", "source": "plant-a", "type": "t", "subject": "部".repeat(120)});
+    let post = |node: &Node| {
+        let mut http = node.http_with_key().expect("connected");
+        http.post("/v1/events", "application/json", &event.to_string()).expect("answered")
+    };
+    assert_eq!(post(&node).status, 422);
+    node.set("relay.subject", "events.{aggregate_type}.{event}").write_config().expect("config.toml");
+    node.cli(&["reload"]).and_then(|answer| answer.ok()).expect("reloaded");
+    assert_eq!(post(&node).body, "{\"event_id\":\"1\",\"result\":\"created\"}\n");
+    await_published(&node, 1, s(20));
+}
+
+#[test]
 fn events_and_assets_by_http_reach_the_stream_byte_for_byte() {
     let world = World::new();
     let node = serving(&world, true);

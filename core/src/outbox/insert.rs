@@ -3,13 +3,13 @@
 //! Invariants: the columns say what the payload says · the guards of the schema decide, nothing is decided twice · a
 //! refused event leaves the transaction as it was.
 
-use rusqlite::{Connection, Transaction, params};
+use rusqlite::{Connection, params};
 
 use crate::enqueue::INSERT;
 use crate::envelope::NewEvent;
+use crate::limits;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
-use crate::{limits, message};
 
 /// What a producer may say about an event beside its envelope.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct Extras {
     pub headers_json: Option<String>,
     /// A time in a form of the contract.
     pub available_at: Option<String>,
-    /// Largest message that can be sent now, in bytes; `None` where nobody knows.
+    /// Largest message that can be sent now, in bytes; `None` where nobody knows. Checked by `submit`.
     pub largest: Option<usize>,
 }
 
@@ -46,13 +46,6 @@ pub enum Enqueued {
 /// # Errors
 /// What concerns the file and not the event; the transaction cannot go on then.
 pub fn enqueue(tx: &Connection, event: &NewEvent, extras: &Extras) -> Result<Enqueued> {
-    let size = message::most_bytes(event, extras.headers_json.as_deref());
-    if let Some(largest) = extras.largest.filter(|largest| size > *largest) {
-        // it would fail later, and hold its aggregate
-        let what =
-            format!("the event can make a message of {size} bytes, and the server that is connected takes {largest}");
-        return Ok(Enqueued::Refused { what });
-    }
     match insert(tx, event, extras).step("insert an event") {
         Ok(1..) => Ok(Enqueued::Created),
         Ok(0) => Ok(Enqueued::Exists),
@@ -109,32 +102,6 @@ fn known_version(tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
     Ok(Enqueued::KnownVersion { what })
 }
 
-/// Inserts all of them or none. The first that cannot be inserted is answered with its index, and nothing is left.
-///
-/// # Errors
-/// Those of [`enqueue`].
-pub fn enqueue_all(
-    tx: &Transaction<'_>,
-    events: &[NewEvent],
-    extras: &Extras,
-) -> Result<std::result::Result<Vec<Enqueued>, (usize, Enqueued)>> {
-    let sql = |text| tx.change(text, []).step("use a savepoint");
-    sql("SAVEPOINT events")?;
-    let mut done = Vec::with_capacity(events.len());
-    for (index, event) in events.iter().enumerate() {
-        match enqueue(tx, event, extras)? {
-            fine @ (Enqueued::Created | Enqueued::Exists) => done.push(fine),
-            refused @ (Enqueued::KnownId { .. } | Enqueued::KnownVersion { .. } | Enqueued::Refused { .. }) => {
-                sql("ROLLBACK TO events")?;
-                sql("RELEASE events")?;
-                return Ok(Err((index, refused)));
-            }
-        }
-    }
-    sql("RELEASE events")?;
-    Ok(Ok(done))
-}
-
 /// The next version of an aggregate, from the counter of `outboxd_emit`: it never goes back when old events are pruned.
 ///
 /// # Errors
@@ -171,18 +138,13 @@ pub fn whole<T, E: From<StoreError>>(
     done
 }
 
-/// Why a time cannot be `available_at`; `None` where it can.
-pub fn refuse_time(text: &str) -> Option<StoreError> {
-    crate::time::parse(text).is_none().then(|| {
-        StoreError::Refused(format!("{text:?} is no time: YYYY-MM-DD HH:MM[:SS[.f]] in UTC, or with Z or +hh:mm"))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema;
+    use crate::envelope::Posted;
+    use crate::outbox::submit::Submission;
     use crate::sqlite::connection::{self, Access, Settings};
+    use crate::{message, schema};
 
     fn fresh() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
@@ -244,7 +206,6 @@ mod tests {
         let sql = "SELECT group_concat(headers_json || ' ' || (available_at > created_at), ';') FROM outbox_events";
         let all: String = tx.query_row(sql, [], |r| r.get(0)).unwrap();
         assert_eq!(all, "{\"x\":\"1\"} 1;{\"x\":\"1\"} 0");
-        assert!(refuse_time("tomorrow").is_some() && refuse_time("2030-01-01 00:00").is_none());
     }
 
     #[test]
@@ -253,19 +214,26 @@ mod tests {
         let tx = conn.transaction().unwrap();
         let (one, headers_json) = (event("e1", 1), Some("{\"x\":\"1\"}".to_owned()));
         let size = message::most_bytes(&one, headers_json.as_deref());
-        let put =
-            |largest| enqueue(&tx, &one, &Extras { headers_json: headers_json.clone(), largest, ..Extras::default() });
+        let put = |largest| {
+            let extras = Extras { headers_json: headers_json.clone(), largest, ..Extras::default() };
+            Submission { extras, subjects: None, now: 0 }.insert(&tx, &Posted::Envelope(one.clone()))
+        };
         let Enqueued::Refused { what } = put(Some(size - 1)).unwrap() else { panic!() };
         assert!(what.contains(&format!("takes {}", size - 1)), "{what}");
         assert_eq!(put(Some(size)).unwrap(), Enqueued::Created);
         assert_eq!(put(None).unwrap(), Enqueued::Exists);
+        assert_eq!(put(Some(size - 1)).unwrap(), Enqueued::Exists, "a retry still finds its event");
     }
 
     #[test]
     fn an_array_is_inserted_whole_or_not_at_all() {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
-        let all = |events: &[NewEvent]| enqueue_all(&tx, events, &Extras::default()).unwrap();
+        let submission = Submission { extras: Extras::default(), subjects: None, now: 0 };
+        let all = |events: &[NewEvent]| {
+            let events: Vec<Posted> = events.iter().cloned().map(Posted::Envelope).collect();
+            submission.insert_all(&tx, &events).unwrap()
+        };
         assert_eq!(all(&[event("e1", 1), event("e1", 1)]), Ok(vec![Enqueued::Created, Enqueued::Exists]));
         let (index, why) = all(&[event("e2", 2), event("e3", 3), event("e4", 1)]).unwrap_err();
         assert!(index == 2 && matches!(why, Enqueued::KnownVersion { .. }));

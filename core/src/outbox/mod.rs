@@ -23,3 +23,4 @@ pub mod retention;
 pub mod rewound;
 pub mod rows;
 pub mod subjects;
+pub mod submit;

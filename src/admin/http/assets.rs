@@ -10,17 +10,20 @@ use axum::response::Response;
 use serde_json::{Value, json};
 
 use crate::admin::http::body::{self, Media};
-use crate::admin::http::events::troubled;
+use crate::admin::http::events::{submission, troubled};
 use crate::admin::http::problem::{Problem, bad};
 use crate::admin::http::{Answer, App, json_response};
 use crate::admin::ingest::Patience;
 use crate::database::writer::Kind;
 use crate::limits;
-use outboxd_core::envelope::refuse_word;
+use outboxd_core::envelope::{Envelope, NewEvent, refuse_word};
 use outboxd_core::example::assets::{self, Change, Seen};
 use outboxd_core::example::idempotency::{self, Kept};
 use outboxd_core::headers::Object;
+use outboxd_core::outbox::insert::Extras;
+use outboxd_core::outbox::submit::Submission;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::time;
 
 /// The id in the path of a request.
 type AssetPath = Result<Path<String>, PathRejection>;
@@ -48,7 +51,8 @@ pub(super) async fn put(State(app): State<App>, path: AssetPath, headers: Header
     let (bytes, held) = body::read(&app.services.ingest, body, limits::EVENT_BYTES).await?;
     let (name, material) = content(&bytes)?;
     let (wanted, clock) = (Wanted { id, seen, key, name, material }, app.services.clock.clone());
-    let job = move |tx: &rusqlite::Transaction<'_>| change(tx, &wanted, clock.now());
+    let refusal = unpublishable(&wanted, &submission(&app, Extras::default()));
+    let job = move |tx: &rusqlite::Transaction<'_>| change(tx, &wanted, refusal.as_deref(), clock.now());
     let begun = Instant::now();
     let written = app.services.ingest.write(Kind::Asset, Some(held), Patience::None, job).await;
     app.services.metrics.ingest_committed(begun.elapsed());
@@ -72,9 +76,39 @@ struct Wanted {
     material: String,
 }
 
+/// Returns why the relay could never publish the event of this change, if there is a reason.
+fn unpublishable(wanted: &Wanted, submission: &Submission) -> Option<String> {
+    // The id and the version are assigned in the transaction; these stand-ins are at least as long.
+    let envelope = Envelope {
+        event_id: "00000000-0000-0000-0000-000000000000",
+        event_type: if wanted.seen == Seen::Nothing { "asset.created" } else { "asset.updated" },
+        schema_version: 1,
+        aggregate_type: "asset",
+        aggregate_id: &wanted.id,
+        aggregate_version: limits::VERSION,
+        occurred_at: &time::rfc3339(submission.now),
+        data: json!({"name": wanted.name, "material": wanted.material}),
+    };
+    let event = NewEvent {
+        event_id: envelope.event_id.into(),
+        event_type: envelope.event_type.into(),
+        schema_version: envelope.schema_version,
+        aggregate_type: envelope.aggregate_type.into(),
+        aggregate_id: envelope.aggregate_id.into(),
+        aggregate_version: envelope.aggregate_version,
+        payload: json!(envelope).to_string().into(),
+    };
+    submission.refusal(&event)
+}
+
 /// The transaction; the inner error is a change that it refuses. An answer is kept only where something was written: a refused
 /// change is judged again.
-fn change(tx: &rusqlite::Transaction<'_>, wanted: &Wanted, now: i64) -> Result<Result<Value, Problem>, StoreError> {
+fn change(
+    tx: &rusqlite::Transaction<'_>,
+    wanted: &Wanted,
+    refusal: Option<&str>,
+    now: i64,
+) -> Result<Result<Value, Problem>, StoreError> {
     let Wanted { id, seen, key, name, material } = wanted;
     // the precondition is no part of it: who did not hear the answer may have read the asset again since
     let request = json!({"put": id, "name": name, "material": material}).to_string();
@@ -84,6 +118,9 @@ fn change(tx: &rusqlite::Transaction<'_>, wanted: &Wanted, now: i64) -> Result<R
         let answer = serde_json::from_str(&kept.answer).ok().filter(|_| kept.request == request);
         let what = "this Idempotency-Key was used for another request within 24 h; take a new key";
         return Ok(answer.ok_or_else(|| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, what)));
+    }
+    if let Some(why) = refusal {
+        return Ok(Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why)));
     }
     let answer = match assets::put(tx, id, seen, name, material, now)? {
         Change::Conflict { current } => {
@@ -196,7 +233,7 @@ fn content(bytes: &[u8]) -> Result<(String, String), Problem> {
     let unfit = |pointer: &str, what: String| {
         Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, what).with("pointer", pointer))
     };
-    let Object(members) = match serde_json::from_slice(bytes) {
+    let Object(members) = match serde_json::from_str(body::json_text(bytes)?) {
         Ok(members) => members,
         Err(error) if error.is_data() => return unfit("", "an asset is a JSON object with name and material".into()),
         Err(error) => return Err(bad(format!("no JSON: {error}"))),

@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::admin::http::problem::{Problem, bad};
 use crate::admin::ingest::{Ingest, Reserved};
 use crate::limits;
+use outboxd_core::envelope::json;
 
 /// Media types that are taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub(super) enum Media {
     Json,
     /// One JSON text a line.
     Ndjson,
+    CloudEvent,
+    CloudEventBatch,
 }
 
 impl Media {
@@ -28,11 +31,7 @@ impl Media {
             let accepted = HeaderValue::from_str(&names.join(", ")).expect("names of media types are ASCII");
             Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, what).header(header::ACCEPT, accepted)
         };
-        if let Some(encoding) = headers.get(header::CONTENT_ENCODING)
-            && !encoding.as_bytes().eq_ignore_ascii_case(b"identity")
-        {
-            return Err(refuse("a body must not be compressed (Content-Encoding)".into()));
-        }
+        refuse_compressed(headers)?;
         let given = headers.get(header::CONTENT_TYPE).map(|v| v.to_str().unwrap_or("")).unwrap_or("");
         let mut parts = given.split(';').map(str::trim);
         let essence = parts.next().unwrap_or("");
@@ -55,8 +54,33 @@ impl Media {
         match self {
             Media::Json => "application/json",
             Media::Ndjson => "application/x-ndjson",
+            Media::CloudEvent => "application/cloudevents+json",
+            Media::CloudEventBatch => "application/cloudevents-batch+json",
         }
     }
+}
+
+/// Whether `Content-Type` announces structured or batched CloudEvents, in any event format.
+pub(super) fn is_cloudevents_type(headers: &HeaderMap) -> bool {
+    const PREFIX: &[u8] = b"application/cloudevents";
+    let start = headers.get(header::CONTENT_TYPE).and_then(|value| value.as_bytes().get(..PREFIX.len()));
+    start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+}
+
+pub(super) fn refuse_compressed(headers: &HeaderMap) -> Result<(), Problem> {
+    match headers.get(header::CONTENT_ENCODING) {
+        Some(encoding) if !encoding.as_bytes().eq_ignore_ascii_case(b"identity") => {
+            let what = "a body must not be compressed (Content-Encoding)";
+            let problem = Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, what);
+            Err(problem.header(header::ACCEPT_ENCODING, HeaderValue::from_static("identity")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns a JSON body as text, without a byte order mark or surrounding white space.
+pub(super) fn json_text(bytes: &[u8]) -> Result<&str, Problem> {
+    json::text(bytes).map_err(|error| bad(format!("the body is {error}")))
 }
 
 /// Reads a whole body of at most `limit` bytes, which are held for it.

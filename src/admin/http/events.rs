@@ -1,40 +1,51 @@
 //! `POST /v1/events`: one event, an array of them, or a stream of lines (`stream.rs`).
 //!
-//! An event is the envelope, and its bytes become `payload_json`. What else an INSERT may say, request headers say, for
-//! every event of the request: `Outboxd-Headers`, `Outboxd-Available-At`, and `traceparent` with `tracestate`.
+//! An event is an envelope, whose bytes become `payload_json`, or a CloudEvent. What else an INSERT may say, request headers
+//! say, for every event of the request: `Outboxd-Headers`, `Outboxd-Available-At`, and `traceparent` with `tracestate`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
+use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::admin::http::body::{self, Media};
 use crate::admin::http::problem::{Problem, bad};
-use crate::admin::http::{Answer, App, json_response, stream};
+use crate::admin::http::{Answer, App, json_response, stream, trace_context};
 use crate::admin::ingest::{IngestError, Patience, Reserved};
 use crate::database::writer::Kind;
 use crate::limits;
 use crate::telemetry::metrics::{Taken, Turned};
-use outboxd_core::envelope::{self, Document, NewEvent};
-use outboxd_core::headers;
-use outboxd_core::outbox::insert as store;
+use outboxd_core::envelope::{self, Accept, Document, Fault, Posted, cloudevent};
 use outboxd_core::outbox::insert::{Enqueued, Extras};
+use outboxd_core::outbox::submit::Submission;
+use outboxd_core::{headers, time};
+
+/// How a request carries its events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// One JSON document: an event or an array.
+    Document(Accept),
+    Ndjson,
+    /// A CloudEvent with its attributes in `ce-*` headers and its data in the body.
+    Binary,
+}
 
 /// See the module.
 pub(super) async fn post(State(app): State<App>, headers: HeaderMap, body: Body) -> Answer {
-    let (media, mut extras) = match asked(&headers) {
+    let (mode, extras) = match mode(&headers).and_then(|mode| Ok((mode, extras(&headers)?))) {
         Ok(asked) => asked,
         Err(problem) => return Err(body::linger(body.into_data_stream(), problem).await),
     };
-    extras.largest = app.services.board.write(|facts| facts.nats_takes);
-    if media == Media::Ndjson {
+    if mode == Mode::Ndjson {
         return Ok(stream::serve(&app, extras, body));
     }
     let (bytes, held) = body::read(&app.services.ingest, body, limits::HTTP_BODY).await?;
-    match envelope::document(&bytes) {
+    match parse(mode, &headers, &bytes, &app.services.ingest.source()) {
         Ok(Document::One(event)) => one(&app, event, extras, held).await,
         Ok(Document::Many(events)) => many(&app, events, extras, held).await,
         Err((index, fault)) => {
@@ -44,40 +55,69 @@ pub(super) async fn post(State(app): State<App>, headers: HeaderMap, body: Body)
     }
 }
 
-fn asked(headers: &HeaderMap) -> Result<(Media, Extras), Problem> {
-    Ok((Media::of(headers, &[Media::Json, Media::Ndjson])?, extras(headers)?))
+/// As the CloudEvents HTTP binding specifies, a CloudEvents media type takes precedence over `ce-*` headers.
+fn mode(headers: &HeaderMap) -> Result<Mode, Problem> {
+    if headers.contains_key("ce-specversion") && !body::is_cloudevents_type(headers) {
+        return body::refuse_compressed(headers).map(|()| Mode::Binary);
+    }
+    Ok(match Media::of(headers, &[Media::Json, Media::Ndjson, Media::CloudEvent, Media::CloudEventBatch])? {
+        Media::Json => Mode::Document(Accept::Any),
+        Media::Ndjson => Mode::Ndjson,
+        Media::CloudEvent | Media::CloudEventBatch => Mode::Document(Accept::CloudEvents),
+    })
 }
 
-async fn one(app: &App, event: NewEvent, extras: Extras, held: Reserved) -> Answer {
-    let (begun, id) = (Instant::now(), event.event_id.clone());
-    let job = move |tx: &rusqlite::Transaction<'_>| store::enqueue(tx, &event, &extras);
+fn parse(mode: Mode, headers: &HeaderMap, bytes: &Bytes, source: &str) -> Result<Document, (Option<usize>, Fault)> {
+    let binary = || {
+        let fields: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+        cloudevent::binary(&fields, bytes, source).map(Document::One).map_err(|fault| (None, fault))
+    };
+    let Mode::Document(accept) = mode else { return binary() };
+    match envelope::document(bytes, accept, source) {
+        // A binary CloudEvent without `ce-specversion`: report that, not the missing `event_id`.
+        Err((None, Fault::Invalid { .. })) if accept == Accept::Any && headers.contains_key("ce-id") => binary(),
+        parsed => parsed,
+    }
+}
+
+/// Combines the request's headers with the limits that are currently in force.
+pub(super) fn submission(app: &App, extras: Extras) -> Submission {
+    let largest = app.services.board.write(|facts| facts.nats_takes);
+    let subjects = app.services.ingest.subject_rule();
+    Submission { extras: Extras { largest, ..extras }, subjects, now: app.services.clock.now() }
+}
+
+async fn one(app: &App, event: Posted, extras: Extras, held: Reserved) -> Answer {
+    let (begun, event, submission) = (Instant::now(), Arc::new(event), submission(app, extras));
+    let shared = Arc::clone(&event);
+    let job = move |tx: &rusqlite::Transaction<'_>| submission.insert(tx, &shared);
     let done = app.services.ingest.write(Kind::Enqueue, Some(held), Patience::None, job).await;
     let done = done.map_err(|trouble| troubled(app, &trouble))?;
     count(app, std::slice::from_ref(&done), begun);
-    let (code, word) = taken(&done, "")?;
-    Ok(json_response(code, &json!({"result": word, "event_id": id})))
+    let (code, word) = taken(&event, &done, "")?;
+    Ok(json_response(code, &json!({"result": word, "event_id": event.event_id()})))
 }
 
-async fn many(app: &App, events: Vec<NewEvent>, extras: Extras, held: Reserved) -> Answer {
-    let begun = Instant::now();
-    let ids: Vec<String> = events.iter().map(|event| event.event_id.clone()).collect();
-    let job = move |tx: &rusqlite::Transaction<'_>| store::enqueue_all(tx, &events, &extras);
+async fn many(app: &App, events: Vec<Posted>, extras: Extras, held: Reserved) -> Answer {
+    let (begun, events, submission) = (Instant::now(), Arc::new(events), submission(app, extras));
+    let shared = Arc::clone(&events);
+    let job = move |tx: &rusqlite::Transaction<'_>| submission.insert_all(tx, &shared);
     let done = app.services.ingest.write(Kind::Enqueue, Some(held), Patience::None, job).await;
     match done.map_err(|trouble| troubled(app, &trouble))? {
         Ok(done) => {
             count(app, &done, begun);
             let mut results = Vec::with_capacity(done.len());
-            for (id, done) in ids.iter().zip(&done) {
+            for (event, done) in events.iter().zip(&done) {
                 // all were taken: one that is refused takes the others with it, and comes as the error below
-                let (_, word) = taken(done, "")?;
-                results.push(json!({"result": word, "event_id": id}));
+                let (_, word) = taken(event, done, "")?;
+                results.push(json!({"result": word, "event_id": event.event_id()}));
             }
             let code = if done.contains(&Enqueued::Created) { StatusCode::CREATED } else { StatusCode::OK };
             Ok(json_response(code, &Value::Array(results)))
         }
         Err((index, refused)) => {
             count(app, std::slice::from_ref(&refused), begun);
-            let problem = taken(&refused, &format!("/{index}")).err();
+            let problem = taken(&events[index], &refused, &format!("/{index}")).err();
             let problem = problem.unwrap_or_else(|| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "refused"));
             Err(problem.with("index", index))
         }
@@ -85,12 +125,16 @@ async fn many(app: &App, events: Vec<NewEvent>, extras: Extras, held: Reserved) 
 }
 
 /// The status of an event that was taken, and what became of it in a word. `at` is the pointer to one that was not.
-pub(super) fn taken(done: &Enqueued, at: &str) -> Result<(StatusCode, &'static str), Problem> {
+pub(super) fn taken(event: &Posted, done: &Enqueued, at: &str) -> Result<(StatusCode, &'static str), Problem> {
+    let (id, version) = match event {
+        Posted::Envelope(_) => ("/event_id", "/aggregate_version"),
+        Posted::Cloud(_) => ("/id", "/aggregateversion"),
+    };
     let (status, member, what) = match done {
         Enqueued::Created => return Ok((StatusCode::CREATED, "created")),
         Enqueued::Exists => return Ok((StatusCode::OK, "exists")),
-        Enqueued::KnownId { what } => (StatusCode::CONFLICT, "/event_id", what),
-        Enqueued::KnownVersion { what } => (StatusCode::CONFLICT, "/aggregate_version", what),
+        Enqueued::KnownId { what } => (StatusCode::CONFLICT, id, what),
+        Enqueued::KnownVersion { what } => (StatusCode::CONFLICT, version, what),
         Enqueued::Refused { what } => (StatusCode::UNPROCESSABLE_ENTITY, "", what),
     };
     Err(Problem::new(status, what).with("pointer", format!("{at}{member}")))
@@ -155,21 +199,11 @@ fn extras(given: &HeaderMap) -> Result<Extras, Problem> {
         None => BTreeMap::new(),
         Some(json) => parse(&json)?.into_iter().collect(),
     };
-    // a trace that goes on through the outbox; what is no trace context is ignored, as W3C asks for
-    let named = |members: &BTreeMap<String, String>, name: &str| members.keys().any(|k| k.eq_ignore_ascii_case(name));
-    if let Some(parent) = text("traceparent").ok().flatten().filter(|parent| is_trace_parent(parent))
-        && !named(&members, "traceparent")
-    {
-        members.insert("traceparent".into(), parent);
-        let state = text("tracestate").ok().flatten().filter(|state| !state.contains('\t'));
-        if let Some(state) = state.filter(|_| !named(&members, "tracestate")) {
-            members.insert("tracestate".into(), state);
-        }
-    }
-    let available_at = text(AVAILABLE_AT)?;
-    if let Some(why) = available_at.as_deref().and_then(store::refuse_time) {
-        return Err(wrong(AVAILABLE_AT, &why.to_string()));
-    }
+    add_trace_context(&mut members, given);
+    // The column's own form, which sorts correctly as text.
+    let available_at = text(AVAILABLE_AT)?
+        .map(|at| time::normalize(&at).ok_or_else(|| wrong(AVAILABLE_AT, &format!("must be {}", time::FORMS))));
+    let available_at = available_at.transpose()?;
     let headers_json = (!members.is_empty()).then(|| json!(members).to_string());
     if let Some(json) = &headers_json {
         parse(json)?;
@@ -184,11 +218,23 @@ fn wrong(name: &str, what: &str) -> Problem {
     bad(format!("the header {name}: {what}"))
 }
 
-/// `traceparent` of W3C Trace Context, any version.
-fn is_trace_parent(text: &str) -> bool {
-    let parts: Vec<&str> = text.split('-').collect();
-    let hex = |part: &str| part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    parts.len() >= 4 && parts.iter().zip([2, 32, 16, 2]).all(|(part, length)| part.len() == length && hex(part))
+/// Adds the request's trace context, unless `Outboxd-Headers` sets one. If the headers would become too large, members are
+/// dropped from the end of `tracestate`, and then `traceparent` too.
+fn add_trace_context(members: &mut BTreeMap<String, String>, given: &HeaderMap) {
+    let is_set = |name: &str| members.keys().any(|key| key.eq_ignore_ascii_case(name));
+    let Some(parent) = trace_context::parent(given).filter(|_| !is_set("traceparent")) else { return };
+    let state = if is_set("tracestate") { Vec::new() } else { trace_context::state(given) };
+    for length in (0..=state.len()).rev() {
+        let mut traced = members.clone();
+        traced.insert("traceparent".into(), parent.into());
+        if length > 0 {
+            traced.insert("tracestate".into(), state[..length].join(","));
+        }
+        if json!(traced).to_string().len() <= limits::HEADERS_JSON {
+            *members = traced;
+            return;
+        }
+    }
 }
 
 #[cfg(test)]
@@ -217,8 +263,30 @@ mod tests {
         for ignored in ["", "x", "00-4BF92F3577B34DA6A3CE929D0E0E4736-00f067aa0ba902b7-01", "00-4bf9-00f0-01"] {
             assert_eq!(json(&[("traceparent", ignored)]), None, "{ignored}");
         }
-        let later = of(&[("outboxd-available-at", "2030-01-01T00:00:00+09:00")]).unwrap();
-        assert_eq!(later.available_at.as_deref(), Some("2030-01-01T00:00:00+09:00"));
+    }
+
+    #[test]
+    fn available_at_is_stored_in_utc() {
+        for form in ["2030-01-01T09:00:00+09:00", "2030-01-01 00:00:00+0000", "2030-01-01", "1893456000"] {
+            let extras = of(&[("outboxd-available-at", form)]).unwrap();
+            assert_eq!(extras.available_at.as_deref(), Some("2030-01-01 00:00:00"), "{form}");
+        }
+    }
+
+    #[test]
+    fn trace_context_is_truncated_instead_of_failing_the_request() {
+        const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+        let names = |room: usize| {
+            let own = format!("{{\"x\":\"{}\"}}", "v".repeat(limits::HEADERS_JSON - 8 - room));
+            let fields = [("outboxd-headers", own.as_str()), ("traceparent", PARENT), ("tracestate", "a=1,b=2")];
+            let given = fields.map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
+            let stored: Value = extras(&HeaderMap::from_iter(given)).unwrap().headers_json.unwrap().parse().unwrap();
+            (stored["traceparent"].is_string(), stored["tracestate"].clone())
+        };
+        assert_eq!(names(95), (true, json!("a=1,b=2")));
+        assert_eq!(names(94), (true, json!("a=1")));
+        assert_eq!(names(72), (true, Value::Null));
+        assert_eq!(names(71), (false, Value::Null));
     }
 
     #[test]
@@ -227,7 +295,7 @@ mod tests {
             assert_eq!(of(&[("outboxd-headers", bad)]), Err(400), "{bad}");
         }
         assert_eq!(of(&[("outboxd-headers", "{}"), ("outboxd-headers", "{}")]), Err(400));
-        for bad in ["", "tomorrow", "2030-01-01", "2030-02-30T00:00:00Z", "1893456000"] {
+        for bad in ["", "tomorrow", "2030-02-30T00:00:00Z", "01/02/2030"] {
             assert_eq!(of(&[("outboxd-available-at", bad)]), Err(400), "{bad}");
         }
     }

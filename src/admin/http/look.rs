@@ -33,10 +33,10 @@ pub(super) struct Which {
     aggregate: Option<String>,
     #[serde(rename = "type")]
     event_type: Option<String>,
-    /// Created at this instant or later, in milliseconds since 1970.
-    from: Option<Millis>,
-    /// Created before this instant.
-    to: Option<Millis>,
+    /// Created at this instant or later.
+    from: Option<String>,
+    /// Created before this instant. A date includes that day.
+    to: Option<String>,
     /// `seq` of `next` in the answer before.
     after: Option<Seq>,
     limit: Option<u32>,
@@ -71,8 +71,8 @@ pub(super) struct Limit {
 #[serde(deny_unknown_fields)]
 pub(super) struct Past {
     span: Option<Span>,
-    /// Only those after this instant, in milliseconds since 1970.
-    since: Option<i64>,
+    /// Only those after this instant.
+    since: Option<String>,
 }
 
 pub(super) async fn events(State(app): State<App>, which: Result<Query<Which>, QueryRejection>) -> Answer {
@@ -90,7 +90,9 @@ pub(super) async fn events(State(app): State<App>, which: Result<Query<Which>, Q
         Status::Published => "published".to_owned(),
         Status::Failed => "failed".to_owned(),
     });
-    let filter = Filter { status, aggregate, event_type, created_since: from, created_before: to, after };
+    let created_since = from.map(|text| instant("from", &text)).transpose()?;
+    let created_before = to.map(|text| upper_bound("to", &text)).transpose()?;
+    let filter = Filter { status, aggregate, event_type, created_since, created_before, after };
     let now = app.services.clock.now();
     // one search at a time, so that metrics and status keep a connection; the semaphore is never closed
     let _turn = app.searches.acquire().await;
@@ -104,7 +106,9 @@ pub(super) async fn events(State(app): State<App>, which: Result<Query<Which>, Q
         row
     };
     let rows: Vec<Value> = found.events.iter().map(row).collect();
-    Ok(json_response(StatusCode::OK, &json!({"events": rows, "next": found.next})))
+    // Deprecated in favor of `next`: false if the search timed out before it reached the limit or the last event.
+    let complete = found.next.is_none() || rows.len() >= limit as usize;
+    Ok(json_response(StatusCode::OK, &json!({"events": rows, "next": found.next, "complete": complete})))
 }
 
 pub(super) async fn event(State(app): State<App>, id: Result<Path<String>, PathRejection>) -> Answer {
@@ -144,6 +148,7 @@ pub(super) async fn audit(State(app): State<App>, limit: Result<Query<Limit>, Qu
 
 pub(super) async fn history(State(app): State<App>, past: Result<Query<Past>, QueryRejection>) -> Answer {
     let Past { span, since } = query(past)?;
+    let since = since.map(|text| instant("since", &text)).transpose()?;
     let samples = app.services.history.samples(span.unwrap_or_default(), since.unwrap_or(0));
     Ok(json_response(StatusCode::OK, &json!(samples)))
 }
@@ -176,6 +181,18 @@ fn rows(limit: Option<u32>) -> Result<u32, Problem> {
         limit @ 1..=limits::HTTP_LIST => Ok(limit),
         other => Err(bad(format!("limit is from 1 to {}, not {other}", limits::HTTP_LIST))),
     }
+}
+
+/// Parses a query parameter as a time. An integer that is none of the [`time::FORMS`] is milliseconds since 1970.
+fn instant(name: &str, text: &str) -> Result<Millis, Problem> {
+    let invalid = || bad(format!("{name} must be {} (write + as %2B)", time::FORMS));
+    time::parse(text).or_else(|| text.parse().ok()).ok_or_else(invalid)
+}
+
+/// Parses an exclusive upper bound. A date without a time includes that day.
+fn upper_bound(name: &str, text: &str) -> Result<Millis, Problem> {
+    let start = instant(name, text)?;
+    Ok(time::parse_end(text).filter(|end| *end > start).map_or(start, |end| end + 1))
 }
 
 fn query<T>(given: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {

@@ -20,6 +20,7 @@ mod problem;
 mod routes;
 mod stream;
 mod token;
+mod trace_context;
 
 use std::sync::Arc;
 use std::time::Duration;

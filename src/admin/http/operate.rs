@@ -43,7 +43,7 @@ enum Order {
 impl Order {
     fn read(bytes: &[u8]) -> Result<Request, Problem> {
         let document: Value =
-            serde_json::from_slice(bytes).map_err(|error| bad(format!("this is no JSON: {error}")))?;
+            serde_json::from_str(body::json_text(bytes)?).map_err(|error| bad(format!("this is no JSON: {error}")))?;
         let order = serde_json::from_value::<Self>(document).map_err(|error| unfit(error.to_string()))?;
         order.into_request()
     }

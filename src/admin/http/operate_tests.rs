@@ -108,6 +108,10 @@ async fn lists_are_read_by_time_and_page_by_page_and_say_what_each_event_waits_f
     };
     let held = "evt-2: behind evt-1 (failed) of the same aggregate";
     assert_eq!(list(format!("from={noon}&to={}", noon + 1)).await, [held]);
+    for range in ["from=2026-12-01T13:00:00%2B01:00&to=2026-12-01+12:30", "from=1796126400&to=1796126401"] {
+        assert_eq!(list(range.into()).await, [held], "{range}");
+    }
+    assert_eq!(list("from=2026-12-01&to=2026-12-01&type=asset.moved".into()).await.len(), 2, "a date includes its day");
     let waiting = list("status=pending&limit=1".into()).await;
     assert_eq!(waiting, [held]);
     let next = list("status=pending&limit=1&after=2".into()).await;
@@ -116,6 +120,9 @@ async fn lists_are_read_by_time_and_page_by_page_and_say_what_each_event_waits_f
     let next = async |query| ask(query).await["next"].take();
     assert_eq!(next("status=pending&limit=1").await, json!({"seq": 2, "created_at": "2026-12-01 12:00:00.000"}));
     assert_eq!(next("status=pending&after=2").await, json!(null));
+    for query in ["status=pending&limit=1", "status=pending&after=2"] {
+        assert_eq!(ask(query).await["complete"], true, "{query}");
+    }
 }
 
 #[tokio::test]

@@ -19,14 +19,13 @@ use tokio::sync::mpsc;
 
 use crate::admin::http::App;
 use crate::admin::http::body::{crowded, discard};
-use crate::admin::http::events::{count, taken, troubled};
+use crate::admin::http::events::{count, submission, taken, troubled};
 use crate::admin::http::problem::Problem;
 use crate::admin::ingest::{Patience, Reserved};
 use crate::database::writer::Kind;
 use crate::limits;
 use crate::telemetry::metrics::Taken;
-use outboxd_core::envelope::{self, NewEvent};
-use outboxd_core::outbox::insert as store;
+use outboxd_core::envelope::{self, Posted, json};
 use outboxd_core::outbox::insert::{Enqueued, Extras};
 
 /// Answers at once; the body of the answer grows with that of the request.
@@ -42,7 +41,7 @@ pub(super) fn serve(app: &App, extras: Extras, body: Body) -> Response {
 /// A line as it was read.
 struct Line {
     number: u64,
-    read: Result<NewEvent, Problem>,
+    read: Result<Posted, Problem>,
 }
 
 /// What a group is answered, a line for each of its lines; or why the stream is over, and from which line on.
@@ -124,10 +123,10 @@ impl Producer {
 
     /// Reads lines that have arrived into the group; whether it was begun with them.
     fn fill(&mut self) -> bool {
-        let was_empty = self.group.is_empty();
+        let (was_empty, source) = (self.group.is_empty(), self.app.services.ingest.source());
         while !self.is_full() && self.lines.number < limits::HTTP_STREAM_LINES {
             let Some((number, line)) = self.lines.next() else { break };
-            let read = line.and_then(|line| envelope::event(&line).map_err(|fault| Problem::of_fault(&fault)));
+            let read = line.and_then(|line| envelope::line(&line, &source).map_err(|fault| Problem::of_fault(&fault)));
             self.group.push(Line { number, read });
         }
         if self.group.is_empty() {
@@ -150,10 +149,10 @@ impl Producer {
                 app.services.metrics.ingested(Taken::refused, group.len() as u64);
                 vec![refused(); group.len()]
             } else {
-                let lines = Arc::clone(&group);
+                let (lines, submission) = (Arc::clone(&group), submission(&app, extras));
                 let job = move |tx: &rusqlite::Transaction<'_>| {
                     let enqueue = |line: &Line| match &line.read {
-                        Ok(event) => store::enqueue(tx, event, &extras),
+                        Ok(event) => submission.insert(tx, event),
                         Err(_) => Ok(refused()),
                     };
                     lines.iter().map(enqueue).collect::<Result<Vec<_>, _>>()
@@ -192,12 +191,12 @@ fn too_long() -> Problem {
 /// The line that answers a line.
 fn result(Line { number, read }: &Line, done: &Enqueued) -> String {
     let problem = match read {
-        Ok(event) => match taken(done, "") {
+        Ok(event) => match taken(event, done, "") {
             Ok((code, word)) => {
-                let (code, id) = (code.as_u16(), Value::from(event.event_id.as_str()));
+                let (code, id) = (code.as_u16(), Value::from(event.event_id()));
                 return format!("{{\"line\":{number},\"status\":{code},\"result\":\"{word}\",\"event_id\":{id}}}\n");
             }
-            Err(problem) => problem.with("event_id", event.event_id.clone()),
+            Err(problem) => problem.with("event_id", event.event_id()),
         },
         Err(problem) => problem.clone(),
     };
@@ -257,7 +256,7 @@ impl Lines {
             if line.len() - 1 > LONGEST {
                 return Some((self.number, Err(too_large())));
             }
-            if !line.trim_ascii().is_empty() {
+            if !is_blank(&line) {
                 return Some((self.number, Ok(line.freeze())));
             }
         }
@@ -277,6 +276,11 @@ impl Lines {
         self.number += 1;
         Some((self.number, Err(too_large())))
     }
+}
+
+/// Whether a line has only white space and byte order marks.
+fn is_blank(line: &[u8]) -> bool {
+    !line.starts_with(b"{") && json::text(line).is_ok_and(str::is_empty)
 }
 
 /// An event with some blanks around it.

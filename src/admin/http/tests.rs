@@ -1,5 +1,7 @@
 //! HTTP over a real socket, with a board and figures of the test's own, a real file and a real writer.
 
+#[path = "input_tests.rs"]
+mod input_tests;
 #[path = "operate_tests.rs"]
 mod operate_tests;
 #[path = "rights_tests.rs"]

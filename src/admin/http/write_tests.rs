@@ -57,8 +57,8 @@ fn unchunked(mut body: &str) -> String {
     whole
 }
 
-const JSON: &str = "Content-Type: application/json\r\n";
-const NDJSON: &str = "Content-Type: application/x-ndjson\r\n";
+pub(super) const JSON: &str = "Content-Type: application/json\r\n";
+pub(super) const NDJSON: &str = "Content-Type: application/x-ndjson\r\n";
 
 impl World {
     /// One request on a connection of its own.
@@ -72,16 +72,16 @@ impl World {
         Answer::of(&self.ask(&request).await.1)
     }
 
-    async fn post(&self, media: &str, body: &str) -> Answer {
+    pub(super) async fn post(&self, media: &str, body: &str) -> Answer {
         self.send(Method::POST, "/v1/events", &format!("{}{media}", self.key), body).await
     }
 
-    async fn put(&self, id: &str, seen: &str, body: &str) -> Answer {
+    pub(super) async fn put(&self, id: &str, seen: &str, body: &str) -> Answer {
         let headers = format!("{}{JSON}{seen}\r\n", self.key);
         self.send(Method::PUT, &format!("/v1/assets/{id}"), &headers, body).await
     }
 
-    fn database(&self) -> Connection {
+    pub(super) fn database(&self) -> Connection {
         Connection::open(self.dir.path().join("app.db")).unwrap()
     }
 
@@ -89,7 +89,7 @@ impl World {
         self.database().query_row(sql, [], |row| row.get(0)).unwrap()
     }
 
-    fn events(&self) -> i64 {
+    pub(super) fn events(&self) -> i64 {
         self.number("SELECT count(*) FROM outbox_events")
     }
 }

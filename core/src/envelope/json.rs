@@ -1,0 +1,67 @@
+//! JSON helpers shared by the HTTP and inbox parsers.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer as _};
+use serde_json::value::RawValue;
+
+/// The bytes are not UTF-8, which RFC 8259 requires of JSON exchanged between systems.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EncodingError {
+    #[error("UTF-16 instead of UTF-8")]
+    Utf16,
+    #[error("not UTF-8 at byte {0}")]
+    Invalid(usize),
+}
+
+/// Returns a JSON document as text, without byte order marks and white space around it.
+///
+/// # Errors
+/// The bytes are not UTF-8.
+pub fn text(bytes: &[u8]) -> Result<&str, EncodingError> {
+    // A document starts with an ASCII character, so UTF-16 without a byte order mark has a NUL beside it.
+    if let [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] | [1..0x80, 0, _, 0, ..] | [0, 1..0x80, 0, ..] = bytes {
+        return Err(EncodingError::Utf16);
+    }
+    let text = std::str::from_utf8(bytes).map_err(|error| EncodingError::Invalid(error.valid_up_to()))?;
+    // Trimming bytes first is much faster for long runs of spaces.
+    Ok(text.trim_ascii().trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}'))
+}
+
+/// Calls `visit` with the name and the unparsed value of each member of an object, in order, duplicates included.
+///
+/// # Errors
+/// The text is not a JSON object.
+pub fn members<'a>(object: &'a str, visit: impl FnMut(Cow<'a, str>, &'a str)) -> serde_json::Result<()> {
+    let mut deserializer = serde_json::Deserializer::from_str(object);
+    deserializer.deserialize_map(MemberVisitor(visit))?;
+    deserializer.end()
+}
+
+/// Returns the content of a JSON string, or `None` for any other value.
+pub fn string(raw: &str) -> Option<Cow<'_, str>> {
+    serde_json::from_str(raw).ok().map(|Text(text)| text)
+}
+
+/// A string that is copied only if it contains escapes.
+#[derive(Deserialize)]
+struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+
+struct MemberVisitor<F>(F);
+
+impl<'de, F: FnMut(Cow<'de, str>, &'de str)> Visitor<'de> for MemberVisitor<F> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
+        while let Some((Text(name), raw)) = map.next_entry::<Text<'de>, &'de RawValue>()? {
+            (self.0)(name, raw.get());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,131 @@
+//! Inserts events submitted over HTTP, and rejects those that the relay could never publish.
+//!
+//! A rejected event leaves the transaction as it was, including the version counter of its aggregate.
+
+use std::sync::Arc;
+
+use rusqlite::Connection;
+
+use crate::envelope::cloudevent::CloudEvent;
+use crate::envelope::{NewEvent, Posted};
+use crate::event::Millis;
+use crate::outbox::insert::{self, Enqueued, Extras};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::Statements;
+use crate::subject::{Fields, Template};
+use crate::{message, time};
+
+/// How the relay derives subjects: `relay.subject` and the source of this database.
+#[derive(Clone, Debug)]
+pub struct SubjectRule {
+    pub template: Template,
+    pub source: String,
+}
+
+/// What applies to every event of a request.
+#[derive(Clone, Debug)]
+pub struct Submission {
+    pub extras: Extras,
+    pub subjects: Option<Arc<SubjectRule>>,
+    /// The time of CloudEvents that have none.
+    pub now: Millis,
+}
+
+/// Why a savepoint is rolled back.
+enum Rollback<T> {
+    Rejected(T),
+    Store(StoreError),
+}
+
+impl<T> From<StoreError> for Rollback<T> {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
+    }
+}
+
+impl Submission {
+    /// Returns why the relay could not publish this event, if its subject or its size is beyond a known limit.
+    pub fn refusal(&self, event: &NewEvent) -> Option<String> {
+        if let Some(SubjectRule { template, source }) = self.subjects.as_deref() {
+            let NewEvent { event_id, event_type, aggregate_type, aggregate_id, .. } = event;
+            let schema_version = event.schema_version;
+            let fields = Fields { aggregate_type, aggregate_id, event_type, event_id, schema_version, source };
+            if let Err(error) = template.render(&fields) {
+                return Some(format!("the event cannot be published: {error} (an escaped byte counts as three)"));
+            }
+        }
+        let size = message::most_bytes(event, self.extras.headers_json.as_deref());
+        let largest = self.extras.largest.filter(|largest| size > *largest)?;
+        Some(format!("the event can make a message of {size} bytes, and the server that is connected takes {largest}"))
+    }
+
+    /// Inserts one event in the open transaction.
+    ///
+    /// # Errors
+    /// A database error. A rejected event is not an error.
+    pub fn insert(&self, tx: &Connection, event: &Posted) -> Result<Enqueued> {
+        match event {
+            Posted::Envelope(event) => self.insert_envelope(tx, event),
+            Posted::Cloud(event) => self.insert_cloudevent(tx, event),
+        }
+    }
+
+    /// Inserts all events or none. The inner error is the first rejected event with its index.
+    ///
+    /// # Errors
+    /// A database error.
+    pub fn insert_all(
+        &self,
+        tx: &Connection,
+        events: &[Posted],
+    ) -> Result<std::result::Result<Vec<Enqueued>, (usize, Enqueued)>> {
+        let insert = |(index, event)| match self.insert(tx, event)? {
+            accepted @ (Enqueued::Created | Enqueued::Exists) => Ok(accepted),
+            rejected => Err(Rollback::Rejected((index, rejected))),
+        };
+        match insert::whole(tx, || events.iter().enumerate().map(insert).collect()) {
+            Ok(results) => Ok(Ok(results)),
+            Err(Rollback::Rejected(rejected)) => Ok(Err(rejected)),
+            Err(Rollback::Store(error)) => Err(error),
+        }
+    }
+
+    fn insert_envelope(&self, tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
+        const KNOWN: &str = "SELECT 1 FROM outbox_events WHERE event_id = ?1";
+        // A retry of a stored event is answered as one, even if the limits have changed since.
+        if let Some(what) = self.refusal(event)
+            && !tx.exists(KNOWN, [&event.event_id]).step("look for a known event")?
+        {
+            return Ok(Enqueued::Refused { what });
+        }
+        insert::enqueue(tx, event, &self.extras)
+    }
+
+    fn insert_cloudevent(&self, tx: &Connection, event: &CloudEvent) -> Result<Enqueued> {
+        if is_retry(tx, event)? {
+            return Ok(Enqueued::Exists);
+        }
+        let insert = |version| self.insert_envelope(tx, &event.envelope(version, &time::rfc3339(self.now)));
+        if let Some(version) = event.aggregate_version {
+            return insert(version);
+        }
+        let counted = || match insert(insert::next_version(tx, &event.aggregate_type, &event.aggregate_id)?)? {
+            Enqueued::Created => Ok(Enqueued::Created),
+            other => Err(Rollback::Rejected(other)),
+        };
+        match insert::whole(tx, counted) {
+            Ok(result) | Err(Rollback::Rejected(result)) => Ok(result),
+            Err(Rollback::Store(error)) => Err(error),
+        }
+    }
+}
+
+/// Whether the outbox has this CloudEvent already. Only id, type, aggregate and data are compared: an SDK sets a new `time`
+/// when the producer rebuilds the event, and intermediaries add extensions.
+fn is_retry(tx: &Connection, event: &CloudEvent) -> Result<bool> {
+    const SQL: &str = "SELECT CAST(payload_json AS BLOB) FROM outbox_events WHERE event_id = ?1 AND event_type = ?2
+        AND aggregate_type = ?3 AND aggregate_id = ?4 AND aggregate_version = coalesce(?5, aggregate_version)";
+    let key = (&event.event_id, &event.event_type, &event.aggregate_type, &event.aggregate_id, event.aggregate_version);
+    let stored: Option<Vec<u8>> = tx.find(SQL, key, |row| row.get(0)).step("read a known event")?;
+    Ok(stored.is_some_and(|payload| event.has_data_of(&String::from_utf8_lossy(&payload))))
+}
