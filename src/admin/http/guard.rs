@@ -83,7 +83,8 @@ fn allowed(app: &App, access: Access, headers: &HeaderMap, user: Option<u32>) ->
         return Ok(Actor(format!("{holder}, dashboard")));
     }
     let (caller, name) = app.tokens.caller(headers, user)?;
-    if access.admits(caller, Door { is_local: app.is_local, has_tokens: app.tokens.are_configured() }) {
+    let (is_local, produce_without_token) = (app.is_local, app.produce_without_token);
+    if access.admits(caller, Door { is_local, has_tokens: app.tokens.are_configured(), produce_without_token }) {
         return Ok(Actor(format!("{name}, http")));
     }
     let role = access.role().name();
@@ -102,9 +103,18 @@ fn allowed(app: &App, access: Access, headers: &HeaderMap, user: Option<u32>) ->
     } else {
         "add `tokens = \"tokens\"` under [http] in the configuration, then `outboxd reload`, and "
     };
+    let alternative = match (access, is_local) {
+        (Access::Produce, true) => {
+            ". To accept events from every local process without a token, set `http.produce_without_token = true` instead"
+        }
+        (Access::Produce, false) => {
+            ". `http.produce_without_token` applies only while http.listen is a loopback address"
+        }
+        _ => "",
+    };
     Err(token::unauthorised(format!(
         "this needs a token for `{role}`, as `Authorization: Bearer TOKEN`: {first}`outboxd token NAME {role}` makes one; a key \
-         of `outboxd dashboard` does for 12 hours"
+         of `outboxd dashboard` does for 12 hours{alternative}"
     )))
 }
 

@@ -55,6 +55,8 @@ struct App {
     hosts: Arc<[String]>,
     /// Only this machine reaches the listener.
     is_local: bool,
+    /// `http.produce_without_token`.
+    produce_without_token: bool,
     wrong: Arc<guard::Wrong>,
     /// The turn to search through events.
     searches: Arc<Semaphore>,
@@ -118,6 +120,7 @@ fn router(services: Services, rules: &Http, is_local: bool) -> Router {
         tokens: Tokens::new(rules.token_file.clone(), rules.tokens.clone()),
         hosts: rules.hosts.clone().into(),
         is_local,
+        produce_without_token: rules.produce_without_token,
         wrong: Arc::default(),
         searches: Arc::new(Semaphore::new(1)),
         needs_nats: !rules.ready_without_nats,

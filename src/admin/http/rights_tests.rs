@@ -28,10 +28,49 @@ async fn a_stranger_on_this_machine_looks_and_writes_nothing_and_is_told_which_l
     }
     let refused = world.send(Method::POST, "/v1/events", JSON, &event("e1", 1)).await.problem(401);
     let detail = refused["detail"].as_str().unwrap();
-    for part in ["add `tokens = \"tokens\"` under [http]", "`outboxd token NAME produce`"] {
+    for part in [
+        "add `tokens = \"tokens\"` under [http]",
+        "`outboxd token NAME produce`",
+        "`http.produce_without_token = true`",
+    ] {
         assert!(detail.contains(part), "{detail}");
     }
     world.send(Method::PUT, "/v1/assets/a", &format!("{JSON}If-None-Match: *\r\n"), "{}").await.problem(401);
+}
+
+#[tokio::test]
+async fn produce_without_token_admits_local_producers_and_nothing_else() {
+    let world =
+        world_under(Http { listen: "127.0.0.1:0".into(), produce_without_token: true, ..Http::default() }).await;
+    let post =
+        async |headers: &str, id, version| world.send(Method::POST, "/v1/events", headers, &event(id, version)).await;
+    assert_eq!(post(JSON, "e1", 1).await.status, 201);
+    assert_eq!(post(&bearer("left-over"), "e2", 2).await.status, 201, "an unknown token is ignored");
+    let (create, asset) = (format!("{JSON}If-None-Match: *\r\n"), "{\"name\":\"n\",\"material\":\"m\"}");
+    assert_eq!(world.send(Method::PUT, "/v1/assets/a", &create, asset).await.status, 201);
+    for path in ["/v1/assets/a", "/v1/events/e1"] {
+        assert_eq!(world.send(Method::GET, path, "", "").await.status, 200, "{path}");
+    }
+
+    world.send(Method::GET, "/v1/events/e1/payload", "", "").await.problem(401);
+    world.send(Method::POST, "/v1/operate", JSON, "{\"verb\":\"resume\"}").await.problem(401);
+    for page in ["Origin: http://other.example\r\n", "Sec-Fetch-Site: cross-site\r\n"] {
+        post(&format!("{JSON}{page}"), "e3", 3).await.problem(403);
+    }
+    post("Content-Type: text/plain\r\n", "e3", 3).await.problem(415);
+    let foreign_host = "POST /v1/events HTTP/1.1\r\nHost: other.example\r\nConnection: close\r\n\r\n";
+    assert_eq!(world.ask(foreign_host).await.0, 421);
+    assert_eq!(world.events(), 3);
+}
+
+#[tokio::test]
+async fn produce_without_token_does_not_apply_to_a_unix_socket() {
+    let folder = tempfile::tempdir().unwrap();
+    let listen = format!("unix:{}", folder.path().join("http.sock").display());
+    let world =
+        world_under(Http { produce_without_token: true, ..under(&listen, &folder.path().join("tokens")) }).await;
+    let refused = world.send(Method::POST, "/v1/events", JSON, &event("e1", 1)).await.problem(401);
+    assert!(refused["detail"].as_str().unwrap().contains("only while http.listen is a loopback address"), "{refused}");
 }
 
 #[tokio::test]

@@ -61,6 +61,8 @@ pub(super) struct Door {
     /// Only this machine reaches the listener.
     pub(super) is_local: bool,
     pub(super) has_tokens: bool,
+    /// `http.produce_without_token`.
+    pub(super) produce_without_token: bool,
 }
 
 impl Access {
@@ -72,6 +74,7 @@ impl Access {
             (Access::Figures, Caller::With(_)) => true,
             (Access::Read, Caller::Stranger) => door.is_local && !door.has_tokens,
             (Access::Read, Caller::With(role)) => role != Role::Produce,
+            (Access::Produce, _) if door.is_local && door.produce_without_token => true,
             (Access::Produce, caller) => caller == Caller::With(Role::Produce),
             (Access::Operate, caller) => caller == Caller::With(Role::Operate),
         }
@@ -184,7 +187,7 @@ mod tests {
                     None => Access::Open,
                     Some(r#"[{},{"token":[]}]"#) => Access::Figures,
                     Some(r#"[{},{"token":["read"]}]"#) => Access::Read,
-                    Some(r#"[{"token":["produce"]}]"#) => Access::Produce,
+                    Some(r#"[{},{"token":["produce"]}]"#) => Access::Produce,
                     Some(r#"[{"token":["operate"]}]"#) => Access::Operate,
                     Some(other) => panic!("{path}: {other}"),
                 };
@@ -202,8 +205,14 @@ mod tests {
         let callers =
             [Caller::Stranger, Caller::With(Role::Produce), Caller::With(Role::Read), Caller::With(Role::Operate)];
         let may = |access: Access, is_local, has_tokens| {
-            assert!(access.admits(Caller::Trusted, Door { is_local, has_tokens }));
-            callers.map(|caller| u8::from(access.admits(caller, Door { is_local, has_tokens })))
+            let door = Door { is_local, has_tokens, produce_without_token: false };
+            assert!(access.admits(Caller::Trusted, door));
+            for caller in callers {
+                let wanted = access.admits(caller, door) || (access == Access::Produce && is_local);
+                let admitted = access.admits(caller, Door { produce_without_token: true, ..door });
+                assert_eq!(admitted, wanted, "produce_without_token affects only producing on loopback: {access:?}");
+            }
+            callers.map(|caller| u8::from(access.admits(caller, door)))
         };
         // a stranger, then produce, read, operate
         for (access, local, local_with_tokens, beyond) in [

@@ -336,6 +336,7 @@ async fn what_is_refused_takes_no_room_while_its_rest_is_thrown_away() {
         tokens: Tokens::new(None, None),
         hosts: Vec::new().into(),
         is_local: true,
+        produce_without_token: false,
         wrong: Arc::default(),
         searches: Arc::new(Semaphore::new(1)),
         needs_nats: false,
