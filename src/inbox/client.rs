@@ -24,6 +24,7 @@ use outboxd_core::inbox::application::Answer;
 use outboxd_core::inbox::identity::{Event, Inbound};
 use outboxd_core::inbox::progress::Target;
 use outboxd_core::subject::escape;
+use outboxd_core::text;
 
 /// An idle connection is closed before common servers close it: gunicorn does after 2 s, Node.js after 5 s.
 const IDLE: Duration = Duration::from_secs(1);
@@ -103,16 +104,17 @@ fn root(error: &dyn std::error::Error) -> String {
 /// event.
 async fn request(target: &Target, message: &Inbound, event: &Event<'_>, now: Millis) -> Result<Post, String> {
     let path = target.secret_file.display();
-    let secrets =
-        tokio::fs::read_to_string(&target.secret_file).await.map_err(|e| format!("secret_file {path}: {e}"))?;
+    let secrets = tokio::fs::read(&target.secret_file).await.map_err(|e| format!("secret_file {path}: {e}"))?;
+    let secrets = text::decode(&secrets).map_err(|e| format!("secret_file {path}: {e}"))?;
+    let payload = message.payload_for(event);
     let (id, seconds) = (webhook_id(event), now / 1_000);
-    let signature = sign(&secrets, &id, seconds, &message.payload).map_err(|e| format!("secret_file {path}: {e}"))?;
+    let signature = sign(&secrets, &id, seconds, &payload).map_err(|e| format!("secret_file {path}: {e}"))?;
     let mut request = Request::post(target.url.as_str())
         .header("webhook-id", id)
         .header("webhook-timestamp", seconds)
         .header("webhook-signature", signature)
         .header(header::USER_AGENT, concat!("outboxd/", env!("CARGO_PKG_VERSION")))
-        .body(Full::new(message.payload.clone()))
+        .body(Full::new(payload))
         .map_err(|error| error.to_string())?;
     let headers = request.headers_mut();
     for (name, value) in message.headers.iter().filter(|(name, _)| is_passed_on(name)) {
@@ -120,7 +122,8 @@ async fn request(target: &Target, message: &Inbound, event: &Event<'_>, now: Mil
             headers.append(name, value);
         }
     }
-    headers.entry(header::CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json"));
+    let media = if event.is_structured { "application/cloudevents+json" } else { "application/json" };
+    headers.entry(header::CONTENT_TYPE).or_insert(HeaderValue::from_static(media));
     Ok(request)
 }
 
@@ -155,7 +158,10 @@ fn sign(secrets: &str, id: &str, seconds: i64, body: &[u8]) -> Result<String, St
         context.update(body);
         Ok(format!("v1,{}", BASE64.encode(context.sign())))
     };
-    let lines = secrets.lines().map(str::trim).filter(|line| !line.is_empty());
+    let lines = secrets
+        .split(['\r', '\n'])
+        .map(|line| line.trim_start_matches('\u{feff}').trim())
+        .filter(|line| !line.is_empty());
     let signatures = lines.map(one).collect::<Result<Vec<_>, &str>>()?;
     if signatures.is_empty() { Err(format!("it is empty; {FORM}")) } else { Ok(signatures.join(" ")) }
 }
@@ -214,6 +220,24 @@ mod tests {
         assert_eq!(request.headers()["webhook-timestamp"], "1614265330");
         assert_eq!(request.headers()["content-type"], "application/json");
         assert_eq!(request.uri(), target.url.as_str());
+    }
+
+    #[tokio::test]
+    async fn byte_order_marks_in_the_secret_file_and_the_body_do_not_change_the_request() {
+        const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+        const EVENT: &str = r#"{"specversion":"1.0","id":"1","source":"shop","type":"t"}"#;
+        let folder = tempfile::tempdir().unwrap();
+        let target = Target { url: "http://127.0.0.1:3000/".into(), secret_file: folder.path().join("secret") };
+        let message = Inbound { payload: format!("\u{feff}{EVENT}").into(), ..Inbound::default() };
+        let marked = format!("\u{feff}{SECRET} \r\n");
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for saved in [marked.as_bytes(), &utf16] {
+            std::fs::write(&target.secret_file, saved).unwrap();
+            let request = request(&target, &message, &identify(&message).unwrap(), 1_000).await.unwrap();
+            assert_eq!(request.headers()["webhook-signature"], sign(SECRET, "shop:1", 1, EVENT.as_bytes()).unwrap());
+            assert_eq!(request.headers()["content-type"], "application/cloudevents+json");
+            assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), EVENT);
+        }
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl<'a> Inbound<'a> {
         }
     }
 
-    /// The `data` of its envelope; the whole message where that is JSON and no envelope.
+    /// The `data` of its envelope. Without an envelope, the data of the CloudEvent, decoded from base64 if necessary.
     ///
     /// # Errors
     /// It is not JSON, or not of this form.

@@ -1,6 +1,8 @@
 //! The interface of HTTP from outside: what the page about it tells to type, and schemathesis against its description.
 //! Needs curl, nginx, openssl, and Python with pip for schemathesis from PyPI.
 
+mod cloudevents;
+
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};

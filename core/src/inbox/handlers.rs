@@ -183,7 +183,11 @@ struct Keep;
 
 impl Handler for Keep {
     fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, place: &Place<'_>) -> Result<Verdict, Trouble> {
-        letters::insert(tx, place, Some(event), None, false)?;
+        let payload = place.message.payload_for(event);
+        let trimmed =
+            (payload.len() < place.message.payload.len()).then(|| Inbound { payload, ..place.message.clone() });
+        let place = Place { message: trimmed.as_ref().unwrap_or(place.message), ..*place };
+        letters::insert(tx, &place, Some(event), None, false)?;
         Ok(Verdict::Stored)
     }
 
@@ -215,7 +219,7 @@ impl Handler for Assets {
         let version = event.aggregate_version.ok_or_else(|| lacks("an aggregate_version"))?;
         let data = match &event.body {
             Body::Opaque(why) => return Err(lacks(&format!("an envelope in the body ({why})"))),
-            Body::Json { data, .. } => data.ok_or_else(|| lacks("data"))?,
+            Body::Json { data, .. } => data.as_deref().ok_or_else(|| lacks("data"))?,
         };
         let data: AssetData<'_> =
             serde_json::from_str(data).map_err(|e| lacks(&format!("name and material in data: {e}")))?;

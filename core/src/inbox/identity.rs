@@ -1,20 +1,23 @@
 //! What an inbound message is: identity, type, aggregate and version, and which handler it is for.
 //!
-//! Rules: identity is `ce-source` + `ce-id`; where those headers are missing it is the `event_id` of the envelope with
-//! an empty source. `Nats-Msg-Id` is never an identity. Type, aggregate and version come from the headers, else from
+//! Rules: the identity is the source and id of a CloudEvent, in `ce-*` headers or in a structured body; otherwise it is
+//! the `event_id` of the envelope, with an empty source. `Nats-Msg-Id` is never an identity. The data of a CloudEvent is an
+//! envelope only if its `event_id` equals the CloudEvent's id. Type, aggregate and version come from the headers, else from
 //! the envelope; where both exist and differ the message is dead (`identity mismatch`). Any bytes may arrive here:
 //! nothing panics, nothing recurses, and the work is linear in the size of the message.
+
+mod contents;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use serde::Deserialize;
-use serde_json::value::RawValue;
 
+use crate::envelope::cloudevent::decode_header;
+use crate::envelope::json;
 use crate::limits;
-use crate::message::percent_decode;
+use contents::{Contents, Declared};
 
 /// Longest id, source, type, aggregate type or aggregate id that is taken, in bytes.
 pub const MAX_NAME: usize = 1_024;
@@ -93,6 +96,16 @@ impl Inbound {
     pub fn bytes(&self) -> usize {
         self.subject.len() + self.headers.bytes() + self.payload.len()
     }
+
+    /// The payload to hand to an application. JSON loses a byte order mark or Unicode white space around it, which most
+    /// parsers reject. Any other payload is returned unchanged.
+    pub fn payload_for(&self, event: &Event<'_>) -> Bytes {
+        let payload = &self.payload;
+        let is_json = event.is_structured || matches!(event.body, Body::Json { .. });
+        let is_padded = || matches!(payload.trim_ascii(), [0x80..=0xFF, ..] | [.., 0x80..=0xFF]);
+        let text = (is_json && is_padded()).then(|| json::text(payload).ok()).flatten();
+        text.map_or_else(|| payload.clone(), |text| payload.slice_ref(text.as_bytes()))
+    }
 }
 
 /// An inbound event that can be told apart from every other.
@@ -107,13 +120,15 @@ pub struct Event<'a> {
     /// Greater than zero.
     pub aggregate_version: Option<i64>,
     pub body: Body<'a>,
+    /// The payload is a structured CloudEvent, and `body` is its data.
+    pub is_structured: bool,
 }
 
 /// What the body is to a handler.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body<'a> {
     /// JSON text: the whole (`event`), and its `data` member where it is an envelope, else the whole once more.
-    Json { event: &'a str, data: Option<&'a str> },
+    Json { event: Cow<'a, str>, data: Option<Cow<'a, str>> },
     /// No JSON that a handler could use, and why.
     Opaque(String),
 }
@@ -156,30 +171,6 @@ impl Cause {
     }
 }
 
-/// The members of an envelope; each as it stands, so that a wrong type in one does not hide the others.
-#[derive(Default, Deserialize)]
-struct Envelope<'a> {
-    // said once, it holds for all that have this lifetime
-    #[serde(borrow)]
-    event_id: Option<&'a RawValue>,
-    event_type: Option<&'a RawValue>,
-    aggregate_type: Option<&'a RawValue>,
-    aggregate_id: Option<&'a RawValue>,
-    aggregate_version: Option<&'a RawValue>,
-    data: Option<&'a RawValue>,
-}
-
-/// The members of a structured CloudEvent.
-#[derive(Default, Deserialize)]
-struct Structured<'a> {
-    #[serde(borrow)]
-    id: Option<&'a RawValue>,
-    source: Option<&'a RawValue>,
-    #[serde(rename = "type")]
-    kind: Option<&'a RawValue>,
-    data: Option<&'a RawValue>,
-}
-
 /// Reads what a message says about itself. Pure and total: every input gives an event or the cause of its death.
 pub fn identify(message: &Inbound) -> Result<Event<'_>, Cause> {
     if let Some(why) = &message.unreadable {
@@ -193,24 +184,30 @@ pub fn identify(message: &Inbound) -> Result<Event<'_>, Cause> {
     let aggregate_type = header(&headers, "Outboxd-Aggregate-Type")?;
     let aggregate_id = header(&headers, "Outboxd-Aggregate-Id")?;
     let aggregate_version = header(&headers, "Outboxd-Aggregate-Version")?;
-    let (outer, envelope, body) = read_body(&message.payload, is_structured(&headers))
-        .unwrap_or_else(|why| (Structured::default(), Envelope::default(), Body::Opaque(why)));
+    let declared = Declared { id, has_type: kind.is_some(), is_structured: is_structured(&headers) };
+    let Contents { attributes, envelope, body } = contents::read(&message.payload, declared);
+    let is_structured = attributes.is_some();
+    let outer = attributes.unwrap_or_default();
     // a CloudEvent and the envelope that is its data must agree as headers and body do
-    let said_id = agreed("event_id", string(outer.id), string(envelope.event_id))?;
-    let said_kind = agreed("event_type", string(outer.kind), string(envelope.event_type))?;
-    let why = |member: &str| match &body {
+    let said_id = outer.id.or(envelope.event_id);
+    let said_kind = agreed("event_type", outer.event_type, envelope.event_type)?;
+    let why = |attribute: &str, member: &str| match &body {
+        _ if is_structured => format!("the structured CloudEvent has no {attribute} that is a string"),
         Body::Opaque(why) => format!("the body is no envelope ({why})"),
+        Body::Json { event, .. } if event.starts_with('[') => "the body is an array; send one event per message".into(),
+        Body::Json { .. } if id.is_some() => format!("the body is not an envelope with this id and an {member}"),
         Body::Json { .. } => format!("the body has no {member} that is a text"),
     };
-    let event_id =
-        one("event_id", id, said_id)?.filter(|id| !id.is_empty()).ok_or_else(|| Cause::NoIdentity(why("event_id")))?;
-    let source = one("source", source, string(outer.source))?.unwrap_or_default();
+    let event_id = one("event_id", id, said_id)?
+        .filter(|id| !id.is_empty())
+        .ok_or_else(|| Cause::NoIdentity(why("id", "event_id")))?;
+    let source = one("source", source, outer.source)?.unwrap_or_default();
     let event_type = one("event_type", kind, said_kind)?
         .filter(|kind| !kind.is_empty())
-        .ok_or_else(|| Cause::NoType(why("event_type")))?;
-    let aggregate_type = one("aggregate_type", aggregate_type, string(envelope.aggregate_type))?;
-    let aggregate_id = one("aggregate_id", aggregate_id, string(envelope.aggregate_id))?;
-    let aggregate_version = version(aggregate_version, envelope.aggregate_version.and_then(integer))?;
+        .ok_or_else(|| Cause::NoType(why("type", "event_type")))?;
+    let aggregate_type = one("aggregate_type", aggregate_type, envelope.aggregate_type)?;
+    let aggregate_id = one("aggregate_id", aggregate_id, envelope.aggregate_id)?;
+    let aggregate_version = version(aggregate_version, envelope.aggregate_version)?;
     for (field, value) in [
         ("event_id", Some(&event_id)),
         ("source", Some(&source)),
@@ -220,7 +217,7 @@ pub fn identify(message: &Inbound) -> Result<Event<'_>, Cause> {
     ] {
         legal(field, value.map_or("", |v| v))?;
     }
-    Ok(Event { source, event_id, event_type, aggregate_type, aggregate_id, aggregate_version, body })
+    Ok(Event { source, event_id, event_type, aggregate_type, aggregate_id, aggregate_version, body, is_structured })
 }
 
 /// The value of a header as it arrived. It may stand there twice, if it says the same.
@@ -235,7 +232,7 @@ fn header<'a>(headers: &[(&'a str, &'a str)], field: &'static str) -> Result<Opt
     Ok(first)
 }
 
-/// The body is a structured CloudEvent.
+/// Whether `Content-Type` announces a structured CloudEvent.
 fn is_structured(headers: &[(&str, &str)]) -> bool {
     const TYPE: &str = "application/cloudevents";
     let types = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case("content-type"));
@@ -253,7 +250,8 @@ fn one<'a>(
     if body.as_deref() == Some(raw) {
         return Ok(body);
     }
-    agreed(field, Some(decoded(field, raw)?), body.filter(|said| !said.is_empty()))
+    let illegal = || Cause::Illegal { field, why: "its percent-encoding is no UTF-8".into() };
+    agreed(field, Some(decode_header(raw).ok_or_else(illegal)?), body.filter(|said| !said.is_empty()))
 }
 
 fn version(header: Option<&str>, body: Option<i64>) -> Result<Option<i64>, Cause> {
@@ -274,43 +272,6 @@ fn legal(field: &'static str, value: &str) -> Result<(), Cause> {
     Ok(())
 }
 
-/// Decodes a header value of the CloudEvents binding (HTTP and NATS bindings 1.0, "header values"): double quotes
-/// around it are taken off, `%XX` becomes its byte, and the whole must be UTF-8.
-fn decoded<'a>(field: &'static str, raw: &'a str) -> Result<Cow<'a, str>, Cause> {
-    let decoded = match raw.strip_prefix('"').and_then(|r| r.strip_suffix('"')) {
-        Some(text) if text.contains('\\') => percent_decode(&unescaped(text)).map(|text| Cow::Owned(text.into_owned())),
-        text => percent_decode(text.unwrap_or(raw)),
-    };
-    decoded.ok_or_else(|| Cause::Illegal { field, why: "its percent-encoding is no UTF-8".into() })
-}
-
-fn unescaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut chars = text.chars();
-    while let Some(c) = chars.next() {
-        out.push(if c == '\\' { chars.next().unwrap_or('\\') } else { c });
-    }
-    out
-}
-
-/// The CloudEvent around an event, the envelope of the event, and what a handler gets; or why the body cannot be used.
-fn read_body(payload: &[u8], structured: bool) -> Result<(Structured<'_>, Envelope<'_>, Body<'_>), String> {
-    let text = json_text(payload)?;
-    let (mut outer, mut event) = (Structured::default(), text);
-    if structured && text.starts_with('{') {
-        outer = parse(text)?;
-        event = outer.data.map_or("null", RawValue::get);
-    }
-    let envelope = if event.starts_with('{') { parse(event)? } else { Envelope::default() };
-    let is_envelope = string(envelope.event_id).or_else(|| string(envelope.event_type)).is_some();
-    let data = if is_envelope { envelope.data.map(RawValue::get) } else { Some(event) };
-    Ok((outer, envelope, Body::Json { event, data }))
-}
-
-fn parse<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
-    serde_json::from_str(text).map_err(|e| format!("not JSON: {e}"))
-}
-
 /// What two places say of a field must be the same.
 fn agreed<T: PartialEq + ToString>(
     field: &'static str,
@@ -323,57 +284,6 @@ fn agreed<T: PartialEq + ToString>(
         }
         (outer, inner) => Ok(outer.or(inner)),
     }
-}
-
-/// The body as JSON text without blanks around it, or why it is none.
-fn json_text(payload: &[u8]) -> Result<&str, String> {
-    let text = std::str::from_utf8(payload).map_err(|e| format!("not UTF-8 at byte {}", e.valid_up_to()))?;
-    // by bytes: a megabyte of blanks would take long by characters
-    let text = text.trim_ascii();
-    if text.is_empty() {
-        return Err("it is empty".into());
-    }
-    if depth(text.as_bytes()) > MAX_DEPTH {
-        return Err(format!("nested deeper than {MAX_DEPTH} levels"));
-    }
-    if !text.starts_with('{') {
-        // objects are checked by the parse that reads their members
-        parse::<&RawValue>(text)?;
-    }
-    Ok(text)
-}
-
-/// Deepest nesting of brackets outside of strings; one pass, no recursion.
-fn depth(text: &[u8]) -> usize {
-    let (mut now, mut most, mut quoted, mut escaped) = (0usize, 0usize, false, false);
-    for byte in text {
-        match (quoted, byte) {
-            (true, _) if escaped => escaped = false,
-            (true, b'\\') => escaped = true,
-            (true, b'"') => quoted = false,
-            (true, _) => {}
-            (false, b'"') => quoted = true,
-            (false, b'{' | b'[') => {
-                now += 1;
-                most = most.max(now);
-            }
-            (false, b'}' | b']') => now = now.saturating_sub(1),
-            (false, _) => {}
-        }
-    }
-    most
-}
-
-fn string(raw: Option<&RawValue>) -> Option<Cow<'_, str>> {
-    let raw = raw?.get();
-    match serde_json::from_str::<&str>(raw) {
-        Ok(text) => Some(Cow::Borrowed(text)),
-        Err(_) => serde_json::from_str::<String>(raw).ok().map(Cow::Owned),
-    }
-}
-
-fn integer(raw: &RawValue) -> Option<i64> {
-    serde_json::from_str::<i64>(raw.get()).ok().filter(|v| *v > 0)
 }
 
 /// At most 80 characters of a foreign text, for a reason.

@@ -18,6 +18,19 @@ fn message(headers: &[(&str, &str)], body: &[u8]) -> Inbound {
     }
 }
 
+fn json_body<'a>(event: &'a str, data: &'a str) -> Body<'a> {
+    Body::Json { event: event.into(), data: Some(data.into()) }
+}
+
+/// A structured CloudEvent with these further members.
+fn structured(members: &str) -> String {
+    format!(r#"{{"specversion":"1.0","id":"e1","source":"plant","type":"asset.updated",{members}}}"#)
+}
+
+fn base64(bytes: &[u8]) -> String {
+    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
+}
+
 fn dead(headers: &[(&str, &str)], body: &[u8]) -> Cause {
     identify(&message(headers, body)).expect_err("it must be dead")
 }
@@ -29,7 +42,7 @@ fn an_envelope_in_the_body_is_all_that_a_foreign_producer_needs() {
     assert_eq!((&*e.source, &*e.event_id, &*e.event_type), ("", "e1", "asset.updated"));
     assert_eq!((e.aggregate_type.as_deref(), e.aggregate_id.as_deref()), (Some("asset"), Some("a 1")));
     assert_eq!(e.aggregate_version, Some(3));
-    assert_eq!(e.body, Body::Json { event: ENVELOPE, data: Some(r#"{"name":"Pumpe Ü"}"#) });
+    assert_eq!(e.body, json_body(ENVELOPE, r#"{"name":"Pumpe Ü"}"#));
 }
 
 #[test]
@@ -50,7 +63,7 @@ fn headers_alone_identify_other_json_and_bytes() {
     }
     let m = message(&headers, b" {\"name\":\"x\"} ");
     let whole = "{\"name\":\"x\"}";
-    assert_eq!(identify(&m).unwrap().body, Body::Json { event: whole, data: Some(whole) });
+    assert_eq!(identify(&m).unwrap().body, json_body(whole, whole));
     assert!(matches!(identify(&message(&headers, b"{{{{")).unwrap().body, Body::Opaque(_)));
 }
 
@@ -70,15 +83,18 @@ fn what_has_no_identity_or_type_is_dead_and_says_why() {
 #[test]
 fn headers_and_body_that_differ_are_an_identity_mismatch() {
     for (name, value) in [
-        ("ce-id", "e2"),
         ("ce-type", "asset.created"),
         ("Outboxd-Aggregate-Type", "order"),
         ("Outboxd-Aggregate-Id", "a 2"),
         ("Outboxd-Aggregate-Version", "4"),
     ] {
-        let cause = dead(&[(name, value)], ENVELOPE.as_bytes());
-        assert!(cause.to_string().starts_with("identity mismatch: "), "{name}: {cause}");
+        for headers in [&[(name, value)][..], &[(name, value), ("ce-id", "e1")]] {
+            let cause = dead(headers, ENVELOPE.as_bytes());
+            assert!(cause.to_string().starts_with("identity mismatch: "), "{name}: {cause}");
+        }
     }
+    let headers = [("ce-id", "e2"), ("Content-Type", "application/cloudevents+json")];
+    assert_eq!(dead(&headers, structured(r#""data":1"#).as_bytes()).label(), "identity_mismatch");
 }
 
 #[test]
@@ -98,9 +114,104 @@ fn a_structured_cloud_event_is_read_to_its_envelope() {
     let m = message(&[("Content-Type", "application/cloudevents+json; charset=utf-8")], body.as_bytes());
     let e = identify(&m).unwrap();
     assert_eq!((&*e.source, &*e.event_id, e.aggregate_version), ("plant", "e1", Some(3)));
-    assert_eq!(e.body, Body::Json { event: ENVELOPE, data: Some(r#"{"name":"Pumpe Ü"}"#) });
-    let body = body.replace(r#""id":"e1""#, r#""id":"e9""#);
+    assert_eq!(e.body, json_body(ENVELOPE, r#"{"name":"Pumpe Ü"}"#));
+    let body = body.replacen("asset.updated", "asset.created", 1);
     assert_eq!(dead(&[("content-type", "application/cloudevents+json")], body.as_bytes()).label(), "identity_mismatch");
+}
+
+#[test]
+fn the_data_of_a_cloudevent_is_opaque_unless_it_has_the_same_id() {
+    let other_envelope = ENVELOPE.replace("e1", "e2");
+    for data in [
+        r#"{"event_type":"concert","total":99}"#,
+        r#"{"event_type":"asset.updated","data":{"total":99}}"#,
+        r#"{"event_id":"concert-7","total":99}"#,
+        r#"{"event_id":7,"aggregate_id":"a","aggregate_version":2}"#,
+        r#"{"data":1,"data":2}"#,
+        r#"{"specversion":"1.0","id":"inner","source":"s","type":"t"}"#,
+        &other_envelope,
+        "[1]",
+    ] {
+        for message in [
+            message(&[("ce-id", "e1"), ("ce-source", "plant"), ("ce-type", "asset.updated")], data.as_bytes()),
+            message(&[], structured(&format!(r#""data":{data}"#)).as_bytes()),
+            message(&[], structured(&format!(r#""data_base64":"{}""#, base64(data.as_bytes()))).as_bytes()),
+        ] {
+            let e = identify(&message).unwrap();
+            assert_eq!((&*e.source, &*e.event_id, &*e.event_type), ("plant", "e1", "asset.updated"), "{message:?}");
+            assert_eq!((e.aggregate_id, e.aggregate_version, e.body), (None, None, json_body(data, data)));
+        }
+    }
+}
+
+#[test]
+fn an_envelope_is_recognized_under_every_spelling_of_its_id() {
+    for (id, body) in [
+        ("a%201", r#"{"event_id":"a 1","event_type":"t","data":[1]}"#),
+        ("17", r#"{"event_id":17,"event_type":"t","data":[1]}"#),
+        ("17", r#"{"event_type":"t","data":[1]}"#),
+    ] {
+        assert_eq!(identify(&message(&[("ce-id", id)], body.as_bytes())).unwrap().body, json_body(body, "[1]"));
+    }
+}
+
+#[test]
+fn a_flat_event_is_its_own_data() {
+    let headers = [("ce-id", "e1"), ("ce-type", "t")];
+    let flat = r#"{"event_id":"e1","total":99}"#;
+    assert_eq!(identify(&message(&headers, flat.as_bytes())).unwrap().body, json_body(flat, flat));
+    for empty in [r#"{"event_id":"e1","event_type":"t"}"#, r#"{"event_id":"e1","tenant":"north","data":null}"#] {
+        let wanted = Body::Json { event: empty.into(), data: None };
+        assert_eq!(identify(&message(&headers, empty.as_bytes())).unwrap().body, wanted);
+    }
+}
+
+#[test]
+fn base64_data_is_decoded() {
+    let encoded = base64(ENVELOPE.as_bytes());
+    for members in [
+        format!(r#""data_base64":"{encoded}""#),
+        format!(r#""data":null,"data_base64":"{}\n{}""#, &encoded[..76], encoded[76..].trim_end_matches('=')),
+        format!(r#""datacontentencoding":"base64","data":"{encoded}""#),
+    ] {
+        let m = message(&[("Content-Type", "application/cloudevents+json")], structured(&members).as_bytes());
+        let e = identify(&m).unwrap();
+        assert_eq!((e.aggregate_version, e.body), (Some(3), json_body(ENVELOPE, r#"{"name":"Pumpe Ü"}"#)), "{members}");
+    }
+}
+
+#[test]
+fn base64_data_that_is_not_json_keeps_the_identity_and_names_the_cause() {
+    for (members, why) in [
+        (r#""data_base64":"/wA=""#, "data_base64, once decoded: not UTF-8 at byte 0"),
+        (r#""data_base64":"!""#, "data_base64 is not a string in base64"),
+        (r#""data":1,"data_base64":"Mg==""#, "it has both data and data_base64"),
+    ] {
+        let m = message(&[], structured(members).as_bytes());
+        let e = identify(&m).unwrap();
+        assert_eq!((&*e.source, &*e.event_id, e.body), ("plant", "e1", Body::Opaque(why.into())));
+    }
+}
+
+#[test]
+fn an_envelope_with_cloudevent_members_keeps_its_dedupe_key() {
+    let m = message(&[], structured(r#""event_id":"e7","event_type":"t","data":{}"#).as_bytes());
+    let e = identify(&m).unwrap();
+    assert_eq!(processed_key("", &e.source, &e.event_id), "e7");
+}
+
+#[test]
+fn a_byte_order_mark_is_ignored_in_json_and_kept_in_other_payloads() {
+    let m = message(&[], format!("\u{feff}{ENVELOPE}\r\n").as_bytes());
+    let e = identify(&m).unwrap();
+    assert_eq!(e.body, json_body(ENVELOPE, r#"{"name":"Pumpe Ü"}"#));
+    assert_eq!(m.payload_for(&e), ENVELOPE.as_bytes());
+    for unchanged in ["\u{feff}a,b\r\n", " {}\n", " 7\n"] {
+        let m = message(&[("ce-id", "1"), ("ce-type", "t")], unchanged.as_bytes());
+        assert_eq!(m.payload_for(&identify(&m).unwrap()), unchanged.as_bytes());
+    }
+    let utf16: Vec<u8> = ENVELOPE.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert!(dead(&[], &utf16).to_string().contains("UTF-16"));
 }
 
 #[test]

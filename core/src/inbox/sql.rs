@@ -176,8 +176,8 @@ fn value<'a>(name: &str, event: &'a Event<'_>) -> Result<Box<dyn ToSql + 'a>, Tr
         ":aggregate_version" => Box::new(event.aggregate_version),
         ":event" | ":data" => match &event.body {
             Body::Opaque(why) => return Err(Trouble::Own(format!("the statement needs {name}, but the body: {why}"))),
-            Body::Json { event: whole, .. } if name == ":event" => Box::new(*whole),
-            Body::Json { data, .. } => Box::new(*data),
+            Body::Json { event: whole, .. } if name == ":event" => Box::new(&**whole),
+            Body::Json { data, .. } => Box::new(data.as_deref()),
         },
         other => return Err(Trouble::Own(format!("there is no parameter {other}"))),
     })

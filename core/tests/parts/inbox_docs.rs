@@ -30,7 +30,7 @@ fn the_messages_of_foreign_producers_are_understood() {
         };
         let event = identify(&message).unwrap();
         assert_eq!((&*event.source, &*event.event_id, &*event.event_type), (source, "ord-17", "order.placed"));
-        assert!(matches!(event.body, Body::Json { data: Some(r#"{"total":99}"#), .. }), "{event:?}");
+        assert!(matches!(&event.body, Body::Json { data: Some(data), .. } if data == r#"{"total":99}"#), "{event:?}");
     }
 }
 
