@@ -6,12 +6,13 @@ import sqlite3
 import sys
 import urllib.request
 
-import nats
 from cloudevents.core.bindings import http as new
 from cloudevents.core.v1.event import CloudEvent as NewEvent
 from cloudevents.v1 import conversion as old
 from cloudevents.v1.http import CloudEvent as OldEvent
 from cloudevents.v1.http import from_http as old_from_http
+
+import nats
 
 # The data that the producer gives to the SDK, and the JSON that a handler must receive.
 DATA = {
