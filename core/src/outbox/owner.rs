@@ -94,6 +94,17 @@ impl OwnerLock {
     }
 }
 
+impl Drop for OwnerLock {
+    fn drop(&mut self) {
+        unlock(&self.file);
+    }
+}
+
+/// Closing the file is not enough to release an `flock`: a child that another thread is spawning shares the lock until its `exec`.
+fn unlock(file: &File) {
+    let _ = rustix::fs::flock(file, FlockOperation::Unlock);
+}
+
 /// Opens the lock file and nothing else that may have its name: the folder can be another user's, and we may be root.
 ///
 /// Whoever can open it can lock it, and keep every relay from its work. So it is for those alone who may write the database.
@@ -136,7 +147,7 @@ pub(crate) fn is_alive(conn: &Connection) -> bool {
 /// Whether somebody holds the lock of a database. In doubt somebody does.
 fn lives(database: &Path) -> bool {
     match open(database, false) {
-        Ok(file) => rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).is_err(),
+        Ok(file) => rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).map(|()| unlock(&file)).is_err(),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
@@ -265,6 +276,17 @@ mod tests {
         assert!(!third.after_a_crash);
         drop(third);
         assert!(OwnerLock::try_take(&db).unwrap().unwrap().after_a_crash, "the word was of the one before");
+    }
+
+    #[test]
+    fn dropping_the_lock_releases_it_despite_an_inherited_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = dir.path().join("a.db");
+        let lock = OwnerLock::try_take(&db).unwrap().unwrap();
+        // A duplicate shares the lock just as the descriptor of a forked child does.
+        let _inherited = lock.file.try_clone().unwrap();
+        drop(lock);
+        assert!(OwnerLock::try_take(&db).unwrap().is_some());
     }
 
     #[test]
