@@ -107,6 +107,18 @@ impl Process {
     }
 }
 
+/// Writes an executable script.
+///
+/// A child process writes the file. If this process opened it, a child that another thread is spawning would hold the
+/// descriptor until its `exec`, and running the script meanwhile would fail with ETXTBSY.
+pub fn write_script(path: &Path, text: &str) -> Result<(), Trouble> {
+    let step = format!("write {}", path.display());
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", r#"printf %s "$2" > "$1" && chmod 755 "$1""#, "sh"]).arg(path).arg(text);
+    let done = shell.output().map_err(cannot(&step))?;
+    if done.status.success() { Ok(()) } else { Err(cannot(step)(last_words(&String::from_utf8_lossy(&done.stderr)))) }
+}
+
 /// Clock ticks a second in `/proc/*/stat`: 100 in every ABI of Linux that Rust supports.
 const TICKS: f64 = 100.0;
 
@@ -200,6 +212,19 @@ mod tests {
         drop(child.guard.as_mut().expect("a guard").stdin.take());
         wait::until("the child killed", Duration::from_secs(10), || if alive(pid) { Err("alive") } else { Ok(()) })
             .expect("the guard killed it");
+    }
+
+    #[test]
+    fn a_new_script_runs_while_other_threads_spawn_children() {
+        let dir = crate::workdir::Workdir::new("script").expect("a folder");
+        let write_and_run = |thread: u32| {
+            for round in 0..25 {
+                let path = dir.path().join(format!("{thread}-{round}"));
+                write_script(&path, "#!/bin/sh\nprintf '%s\\n' \"$1\"\n").expect("written");
+                assert_eq!(Command::new(&path).arg("ok").output().expect("the script runs").stdout, b"ok\n");
+            }
+        };
+        std::thread::scope(|scope| (0..8).for_each(|thread| _ = scope.spawn(move || write_and_run(thread))));
     }
 
     #[test]

@@ -3,14 +3,17 @@
 //! The port is drawn from below the kernel's range for outgoing connections: a client that reconnects to a port inside
 //! that range can meet itself while the server is away, and then the server cannot come back.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use rustix::process::Signal;
+use tokio::net::TcpSocket;
 
 use crate::process::{self, Process, last_words};
 use crate::{Trouble, cannot, finder, wait};
@@ -200,25 +203,50 @@ fn greeting(port: u16, name: &str) -> Result<(), String> {
 }
 
 /// A port that nobody listens on and that no outgoing connection is given.
+///
+/// No port is returned twice in one process: its first user may not have started yet, or may be between a stop and a restart.
 pub fn unused_port() -> Result<u16, Trouble> {
+    static RETURNED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     let lowest_outgoing = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
         .ok()
         .and_then(|text| text.split_whitespace().next()?.parse::<u16>().ok())
         .unwrap_or(32_768);
     let below = lowest_outgoing.clamp(12_000, 32_768);
+    let mut returned = RETURNED.lock().unwrap_or_else(PoisonError::into_inner);
     for _ in 0..1_000 {
         let port = rand::random_range(10_000..below);
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        if is_free(port) && returned.insert(port) {
             return Ok(port);
         }
     }
     Err(Trouble::failed("no free port was found on 127.0.0.1"))
 }
 
+/// Binds without listening. A child that another thread is spawning holds a copy of the socket until its `exec`, and a
+/// listening copy would keep the caller from binding the port.
+fn is_free(port: u16) -> bool {
+    let bind = |socket: TcpSocket| {
+        socket.set_reuseaddr(true)?;
+        socket.bind(SocketAddr::from(([127, 0, 0, 1], port)))
+    };
+    TcpSocket::new_v4().and_then(bind).is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::workdir::Workdir;
+
+    #[test]
+    fn no_port_is_returned_twice_or_while_it_has_a_listener() {
+        // Independent draws of this many ports would almost certainly repeat one.
+        let ports: BTreeSet<u16> = (0..800).map(|_| unused_port().expect("a port")).collect();
+        assert_eq!(ports.len(), 800);
+
+        let port = unused_port().expect("a port");
+        let _listener = std::net::TcpListener::bind(("127.0.0.1", port)).expect("the port is free");
+        assert!(!is_free(port));
+    }
 
     #[test]
     fn a_server_comes_back_on_its_port_after_a_stop_and_a_kill() {

@@ -110,9 +110,13 @@ fn two_signals_within_milliseconds_are_one_stop() {
     for round in 1..=3 {
         node.start().expect("up");
         world.application(&node).commit(&Generator::new(&format!("r{round}"), 20).take(500)).expect("committed");
-        for signal in [Signal::TERM, Signal::TERM, Signal::INT] {
-            node.signal(signal).expect("sent");
+        node.signal(Signal::TERM).expect("sent");
+        for signal in [Signal::TERM, Signal::INT] {
             std::thread::sleep(Duration::from_millis(3));
+            // The daemon may have finished its drain already; the exit code below is checked either way.
+            if let Err(error) = node.signal(signal) {
+                assert!(node.daemon().expect("started").ended().is_some(), "{error}");
+            }
         }
         let end = node.daemon().expect("started").wait(s(20)).expect("it ends");
         assert_eq!(end.code(), Some(0), "it drains: {}", node.log());
@@ -227,7 +231,8 @@ fn forty_stops_at_any_moment_lose_and_double_nothing() {
         application.commit(&events.take(EACH)).expect("committed");
         // each time at another point of the flow, also before there is one
         let wanted = dice.random_range(0..EACH as i64);
-        let least = count(&node, "published") + wanted;
+        // The daemon may have published most of this round before the count is read.
+        let least = (count(&node, "published") + wanted).min((round + 1) * EACH as i64);
         eventually("some of it published", s(20), || match count(&node, "published") {
             n if n >= least => Ok(()),
             n => Err(n),

@@ -2,7 +2,7 @@
 
 use outboxd_lab::application::{self, NewEvent};
 
-use super::support::{World, await_published, count, eventually, s};
+use super::support::{World, await_published, await_status, count, eventually, s};
 
 fn event(rule: &str, asset: &str, version: i64, bytes: usize) -> NewEvent {
     NewEvent::asset(&format!("{rule}-{asset}-{version}"), &format!("{rule}-{asset}"), version, &"n".repeat(bytes))
@@ -53,6 +53,8 @@ fn a_failed_event_that_was_corrected_goes_out_on_retry_before_its_successors() {
     drop(world.client());
     let mut world = world;
     world.nats.stop().expect("stopped");
+    // Otherwise the wait below could be satisfied by the old connection.
+    await_status(&node, "disconnected", s(20), |status| status["nats"]["connected"] == false);
     world.nats.set_extra("max_payload: 1MB");
     world.nats.resume().expect("back");
     eventually("connected again", s(20), || match node.status() {

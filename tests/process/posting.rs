@@ -7,6 +7,7 @@ use std::process::Command;
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
+use outboxd_lab::server::unused_port;
 use serde_json::Value;
 
 use super::support::{World, eventually, s};
@@ -20,19 +21,34 @@ struct Shop {
 
 impl Shop {
     fn start(node: &Node) -> Self {
-        let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
-        let mut shop = Self { folder: node.folder().to_path_buf(), port: free.port(), process: None };
+        let mut shop =
+            Self { folder: node.folder().to_path_buf(), port: unused_port().expect("a port"), process: None };
         shop.open();
         shop
     }
 
+    /// Starts the application and waits until it listens.
     fn open(&mut self) {
+        self.spawn();
+        eventually("the application listens", s(20), || std::net::TcpStream::connect(("127.0.0.1", self.port)));
+    }
+
+    /// Acts as a service manager. It does not wait for the port, because the next crash may come before anyone sees it open.
+    fn restart_if_crashed(&mut self) {
+        if self.process.as_mut().expect("started").ended().is_some() {
+            self.spawn();
+        }
+    }
+
+    fn spawn(&mut self) {
         let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/application.py");
         let mut command = Command::new("python3");
         let secret = std::fs::read_to_string(self.folder.join("outbox.secret")).expect("a secret");
         command.args([program, &self.port.to_string(), secret.trim()]).arg(&self.folder);
+        // Python prints a traceback for every connection that a killed daemon resets.
+        let log = self.folder.join("application.log");
+        command.stderr(std::fs::File::options().create(true).append(true).open(log).expect("a log"));
         self.process = Some(Process::spawn(&mut command, "the application").expect("started"));
-        eventually("the application listens", s(20), || std::net::TcpStream::connect(("127.0.0.1", self.port)));
     }
 
     fn kill(&mut self) {
@@ -47,7 +63,9 @@ impl Shop {
     /// Versions of an aggregate in the order in which they came.
     fn seen(&self, aggregate: &str) -> Vec<i64> {
         let log = std::fs::read_to_string(self.folder.join("seen")).unwrap_or_default();
-        let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).expect(line));
+        // The application may be in the middle of writing the last line.
+        let complete = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+        let lines = complete.map(|line| serde_json::from_str::<Value>(line).expect(line));
         let of_it = lines.filter(|line| {
             assert_eq!(
                 (&line[3], &line[4]),
@@ -128,13 +146,13 @@ fn each_event_reaches_the_application_in_order_whoever_is_killed() {
     let world = World::new();
     let (mut node, mut shop) = node_and_shop(&world);
     let aggregates = ["a", "b", "c"];
-    let publish_all = |round: i64| {
+    let publish_all = |round: i64, first: i64, last: i64| {
         for aggregate in aggregates {
-            publish(&world, aggregate, round * EACH + 1..=(round + 1) * EACH, r#"{"takes":0.01}"#);
+            publish(&world, aggregate, round * EACH + first..=round * EACH + last, r#"{"takes":0.01}"#);
         }
     };
     for round in 0..4 {
-        publish_all(round);
+        publish_all(round, 1, EACH - 5);
         // in the middle of the work
         shop.await_last("a", round * EACH + 5);
         if round % 2 == 0 {
@@ -142,11 +160,14 @@ fn each_event_reaches_the_application_in_order_whoever_is_killed() {
         } else {
             node.kill().expect("killed")
         }
+        // These have to wait even if all earlier ones were delivered before the kill.
+        publish_all(round, EACH - 4, EACH);
         if round == 0 {
-            let inbox = await_inbox(&node, "the status says it", |inbox| {
-                inbox["durables"][0]["trouble"].as_str().is_some_and(|why| why.contains("has taken nothing since"))
+            await_inbox(&node, "the status says it", |inbox| {
+                let durable = &inbox["durables"][0];
+                durable["trouble"].as_str().is_some_and(|why| why.contains("has taken nothing since"))
+                    && durable["waiting"].as_i64() > Some(0)
             });
-            assert!(inbox["durables"][0]["waiting"].as_i64() > Some(0), "{inbox}");
         }
         if round % 2 == 0 { shop.open() } else { node.start().expect("up") }
     }
@@ -188,11 +209,9 @@ fn an_event_that_ends_the_application_does_not_keep_the_others() {
     // what comes later is not kept either
     shop.await_last("bad", 1);
     publish(&world, "good", 1..=20, "{}");
-    // as a service manager does it
-    eventually("a dead letter", s(60), || {
-        if shop.process.as_mut().expect("started").ended().is_some() {
-            shop.open();
-        }
+    // Every crash costs a start of Python and a backoff, which adds up on a busy machine.
+    eventually("a dead letter", s(180), || {
+        shop.restart_if_crashed();
         match node.status().map(|status| status["inbox"]["dead"].clone()) {
             Ok(dead) if dead == 1 => Ok(()),
             Ok(dead) => {
@@ -203,6 +222,13 @@ fn an_event_that_ends_the_application_does_not_keep_the_others() {
             Err(error) => Err(error.to_string()),
         }
     });
+    eventually("the other events are delivered", s(60), || {
+        shop.restart_if_crashed();
+        let seen = shop.seen("good");
+        if (1..=20).all(|version| seen.contains(&version)) { Ok(()) } else { Err(format!("{seen:?}")) }
+    });
+    let dead = "SELECT group_concat(event_id) FROM inbox_events WHERE state = 'dead'";
+    assert_eq!(application::text(&node.database(), dead).expect("readable"), "bad-1");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
-use outboxd_lab::process::Process;
+use outboxd_lab::process::{Process, write_script};
 
 use super::support::orders::{assert_sent, example, order_of};
 use super::support::{World, await_published, eventually, executable, s};
@@ -76,11 +76,7 @@ here=$(dirname "$0")
 export GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE="$here/cache" GOFLAGS=-tags=libsqlite3
 exec /usr/bin/go "$@"
 "#;
-    packages("examples-go", WRAPPER, |home| {
-        let path = home.join("go");
-        std::fs::write(&path, WRAPPER).expect("written");
-        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("executable");
-    })
+    packages("examples-go", WRAPPER, |home| write_script(&home.join("go"), WRAPPER).expect("written"))
 }
 
 /// `examples/shell/sales.toml` as its first lines tell to use it.
