@@ -31,6 +31,20 @@ fn a_misspelt_verb_is_usage_and_names_the_nearest() {
 }
 
 #[test]
+fn no_verb_is_a_usage_error_that_shows_the_help() {
+    let (code, out, err) = run(&[]);
+    assert_eq!((code, out.as_str()), (Some(2), ""));
+    assert!(err.contains("Usage: outboxd"), "{err}");
+}
+
+#[test]
+fn explain_prints_the_section_of_a_code() {
+    let (code, out, err) = run(&["explain", "78"]);
+    assert_eq!((code, err.as_str()), (Some(0), ""));
+    assert!(out.starts_with("exit 78:"), "{out}");
+}
+
+#[test]
 fn every_shell_gets_its_completions() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let (code, out, _) = run(&["completions", shell]);
@@ -151,6 +165,19 @@ impl Place {
 }
 
 #[test]
+fn config_check_and_show_exit_with_78_for_a_bad_or_missing_file() {
+    let place = Place::new(false);
+    let verbs = [&["config", "check"][..], &["config", "show"], &["config", "show", "--json"]];
+    let codes = || verbs.map(|verb| place.run(verb).0);
+    place.configure("[relay]\nbatch = 3\n");
+    assert_eq!(codes(), [Some(0); 3]);
+    place.configure("[relay]\nbatchh = 3\n");
+    assert_eq!(codes(), [Some(78); 3]);
+    std::fs::remove_file(place.folder.path().join("config.toml")).unwrap();
+    assert_eq!(codes(), [Some(78); 3]);
+}
+
+#[test]
 fn status_of_a_stopped_daemon_comes_from_the_file() {
     let place = Place::new(true);
     let status = place.status();
@@ -210,7 +237,8 @@ fn a_silent_daemon_is_69_and_nothing_is_written() {
 #[test]
 fn a_stale_socket_is_no_daemon() {
     let place = Place::new(true);
-    drop(std::os::unix::net::UnixListener::bind(place.folder.path().join("app.db.outboxd.sock")).unwrap());
+    // It never listens: a child that another test is spawning would keep a listener alive until its `exec`.
+    tokio::net::UnixSocket::new_stream().unwrap().bind(place.folder.path().join("app.db.outboxd.sock")).unwrap();
     assert_eq!(place.run(&["pause"]).0, Some(0));
     assert_eq!(place.status()["state"], "stopped");
 }

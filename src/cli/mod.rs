@@ -278,13 +278,4 @@ mod tests {
     fn the_definition_of_the_command_line_is_sound() {
         Cli::command().debug_assert();
     }
-
-    #[test]
-    fn an_unknown_verb_is_a_usage_error_and_help_is_none() {
-        let run = |args: &[&str]| main(args.iter().map(OsString::from));
-        assert_eq!(run(&["outboxd", "publsh"]), Exit::Usage);
-        assert_eq!(run(&["outboxd"]), Exit::Usage);
-        assert_eq!(run(&["outboxd", "--help"]), Exit::Ok);
-        assert_eq!(run(&["outboxd", "explain", "78"]), Exit::Ok);
-    }
 }

@@ -133,8 +133,13 @@ pub fn with_exit(written: Result<Exit, CliError>, exit: Exit) -> Result<Exit, Cl
 
 /// Writes text to standard error; nobody can be told where that fails. Whatever an error quotes steers no terminal.
 pub fn complain(text: &str) {
-    let mut err = io::stderr().lock();
-    let _ = writeln!(err, "{}", escaped(text, |c| matches!(c, '\n' | '\t')));
+    let text = escaped(text, |c| matches!(c, '\n' | '\t'));
+    if cfg!(test) {
+        // The test harness captures only the macro, which would panic on a closed pipe in production.
+        eprintln!("{text}");
+    } else {
+        let _ = writeln!(io::stderr().lock(), "{text}");
+    }
 }
 
 /// Columns of the terminal on standard output.
