@@ -1,4 +1,4 @@
-# An application, outboxd beside it, and NATS. Start it with `docker compose up` or `podman-compose up`, then open
+# An application, outboxd beside it, and NATS. Start it with `docker compose up --build` or `podman-compose up --build`, then open
 # http://127.0.0.1:8787. For an application of yours replace the service `shop`, and keep its volume and its user:
 # docs/containers.md has the reasons.
 
@@ -18,12 +18,16 @@ services:
 
   # makes the outbox in the database, and changes nothing where it is there already
   tables:
-    image: outboxd
+    # Built from this checkout: outboxd is not published on any registry.
+    build: &outboxd
+      context: .
+      dockerfile: packaging/image/Containerfile
+      target: server
     command: [db, init]
     volumes: [data:/data]
 
   outboxd:
-    image: outboxd
+    build: *outboxd
     hostname: outboxd
     read_only: true
     environment:

@@ -1,5 +1,6 @@
 # outboxd as a side-car: in the pod of the application, on the application's volume. Kubernetes, or `podman kube play`.
-# For an application of yours replace the container `shop`, the names, and the address of NATS.
+# First build the images localhost/outboxd and localhost/shop as docs/containers.md shows; they are never pulled.
+# For your own application, replace the container `shop`, remove `nats`, and set OUTBOXD_NATS_URLS to your server.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: shop-data}
@@ -9,7 +10,10 @@ spec:
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: shop}
+metadata:
+  name: shop
+  # Podman then runs the init container at every start, as Kubernetes does.
+  annotations: {io.podman.annotations.init.container.type: always}
 spec:
   # one user for all of them: SQLite's files belong to whoever makes them
   securityContext: {runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532}
@@ -18,17 +22,20 @@ spec:
       persistentVolumeClaim: {claimName: shop-data}
   initContainers:
     - name: tables
-      image: outboxd
+      image: localhost/outboxd
+      imagePullPolicy: Never
       args: [db, init]
       volumeMounts: [{name: data, mountPath: /data}]
   containers:
     - name: shop
-      image: shop
+      image: localhost/shop
+      imagePullPolicy: Never
       volumeMounts: [{name: data, mountPath: /data}]
     - name: outboxd
-      image: outboxd
+      image: localhost/outboxd
+      imagePullPolicy: Never
       env:
-        - {name: OUTBOXD_NATS_URLS, value: '["nats://nats:4222"]'}
+        - {name: OUTBOXD_NATS_URLS, value: '["nats://127.0.0.1:4222"]'}
       securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false}
       startupProbe:
         exec: {command: [outboxd, status, --check]}
@@ -39,4 +46,8 @@ spec:
         exec: {command: [outboxd, status, --check]}
         periodSeconds: 10
         timeoutSeconds: 10
+      volumeMounts: [{name: data, mountPath: /data}]
+    - name: nats
+      image: docker.io/library/nats:2
+      args: [--jetstream, --store_dir, /data/nats, --addr, 127.0.0.1]
       volumeMounts: [{name: data, mountPath: /data}]

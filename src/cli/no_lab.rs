@@ -13,5 +13,5 @@ pub(super) fn bench(_options: Bench) -> Result<Exit, CliError> {
 
 fn elsewhere(verb: &str) -> CliError {
     CliError::unavailable(format!("this is the program for servers, without `outboxd {verb}`"))
-        .fix(format!("`uvx 'outboxd[demo]' {verb}` on any machine with Python, or the image outboxd:demo"))
+        .fix(format!("run `cargo run --release -- {verb}` in a checkout of the source"))
 }

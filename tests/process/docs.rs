@@ -1,13 +1,15 @@
 //! The pages for operators, played as they are read: each command of their `console` blocks, in order, on a real node.
 //! `systemctl` starts and stops the daemon of the test; `sudo` and `journalctl` are stand-ins.
 
+mod installation;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Parser;
 use outboxd::cli::Cli;
 use outboxd_lab::application::{self, NewEvent};
-use outboxd_lab::process::Process;
+use outboxd_lab::process::{Process, write_script};
 use outboxd_lab::server::NatsServer;
 use outboxd_lab::workdir::Workdir;
 use rustix::process::Signal;
@@ -87,9 +89,7 @@ impl Operator {
     fn tool(&self, name: &str, script: &str) {
         let folder = self.dir.path().join("bin");
         std::fs::create_dir_all(&folder).expect("a folder");
-        let path = folder.join(name);
-        std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("written");
-        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("executable");
+        write_script(&folder.join(name), &format!("#!/bin/sh\n{script}\n")).expect("written");
     }
 
     /// In the folder of the database, with the test's server and a free port in place of the defaults.
@@ -192,8 +192,10 @@ fn the_commands_of_the_readme_work() {
     std::os::unix::fs::symlink(examples, operator.home().join("examples")).expect("a link");
     operator.names = ("OUTBOXD_DATABASE_PATH", operator.home().join("shop.db"));
     operator.plays("README.md");
-    let event = operator.types("outboxd events list --aggregate invoice/4711");
-    assert!(event.contains("invoice.created  published"), "{event}");
+    eventually("the event is published", s(20), || {
+        let event = operator.types("outboxd events list --aggregate invoice/4711");
+        if event.contains("invoice.created  published") { Ok(()) } else { Err(event) }
+    });
 }
 
 #[test]

@@ -1,5 +1,6 @@
-//! The image for servers and compose.yml, as users have them: built around the program of the tests, run by podman.
-//! Needs podman, runc, podman-compose and mmdebstrap. Public images have a stand-in of the same name, in a store of the test.
+//! The images, compose.yml and pod.yaml as users have them, built around the executable under test and run by podman.
+//! Needs podman, runc, catatonit, podman-compose and mmdebstrap. Public images have a stand-in of the same name, in a store of
+//! the test.
 
 use std::fs;
 use std::path::Path;
@@ -8,20 +9,34 @@ use std::time::Instant;
 
 use outboxd_lab::finder;
 use outboxd_lab::http::Http;
+use outboxd_lab::process::write_script;
 use outboxd_lab::stream::Client;
 
 use super::examples::packages;
 use super::http::said;
-use super::support::{eventually, s};
+use super::support::{eventually, executable, s};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 
 /// The base image, and that of the application.
 const BASES: [&str; 2] = ["docker.io/library/debian:bookworm-slim", "docker.io/library/python:3-slim"];
 const NATS: &str = "docker.io/library/nats:2";
+const RUST: &str = "docker.io/library/rust:1-bookworm";
+const IMAGE: &str = "localhost/outboxd";
+
+/// The `cargo` of the stand-in for the Rust image. It checks the build context and installs the executable under test.
+const CARGO: &str = r#"#!/usr/bin/python3
+import os, shutil, sys
+assert sys.argv[1:-1] == ["install", "--locked", "--path", ".", "--root"], sys.argv
+for needed in ["Cargo.lock", ".cargo/config.toml", "src/main.rs", "core/src", "lab/nats.txt", "docs/codes.md"]:
+    assert os.path.exists(needed), needed
+assert not os.path.exists("target")
+os.makedirs(sys.argv[-1] + "/bin", exist_ok=True)
+shutil.copy("/outboxd", sys.argv[-1] + "/bin")
+"#;
 
 /// Debian's packages in them.
-const PACKAGES: &str = "libc6,libgcc-s1,python3";
+const PACKAGES: &str = "libc6,libgcc-s1,coreutils,python3";
 
 /// An engine with images, containers and networks of its own.
 struct Engine {
@@ -53,11 +68,24 @@ impl Engine {
         });
         engine.podman(&["import", "--quiet", &base.join("base.tar").display().to_string(), BASES[0]]);
         engine.podman(&["tag", BASES[0], BASES[1]]);
-        let program = env!("CARGO_BIN_EXE_outboxd");
-        let mut build = engine.command(&format!("{REPOSITORY}/packaging/image/build"));
-        // one commit instead of one a step
-        succeeds(build.args([program, "outboxd"]).env("BUILDAH_LAYERS", "false"));
         engine
+    }
+
+    /// Adds the stand-ins that a build from source and a NATS container need.
+    fn add_rust_and_nats(&self) {
+        let context = self.folder.path().join("stand-ins");
+        fs::create_dir_all(context.join("rust/usr/bin")).unwrap();
+        fs::create_dir_all(context.join("rust/etc/ssl/certs")).unwrap();
+        fs::write(context.join("rust/etc/ssl/certs/ca-certificates.crt"), "").unwrap();
+        write_script(&context.join("rust/usr/bin/cargo"), CARGO).unwrap();
+        succeeds(Command::new("strip").arg("-o").arg(context.join("rust/outboxd")).arg(executable()));
+        fs::copy(finder::nats_server().unwrap(), context.join("nats-server")).unwrap();
+        let rust = format!("FROM {}\nCOPY rust /\n", BASES[0]);
+        let nats = "FROM scratch\nCOPY nats-server /nats-server\nENTRYPOINT [\"/nats-server\"]\n";
+        for (image, steps) in [(RUST, rust.as_str()), (NATS, nats)] {
+            fs::write(context.join("Containerfile"), steps).unwrap();
+            self.podman(&["build", "--quiet", "--tag", image, &context.display().to_string()]);
+        }
     }
 
     fn command(&self, program: &str) -> Command {
@@ -94,6 +122,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
+        let _ = self.command("podman").args(["pod", "rm", "--all", "--force", "--time", "0"]).output();
         let _ = self.command("podman").args(["rm", "--all", "--force", "--time", "0"]).output();
         let _ = self.command("podman").args(["network", "prune", "--force"]).output();
     }
@@ -115,27 +144,21 @@ fn container(service: &str) -> String {
 fn compose_brings_up_an_application_whose_orders_reach_the_stream_and_a_stop_drains() {
     let engine = Engine::new();
     let folder = engine.folder.path();
-    let nats = folder.join("nats");
-    fs::create_dir(&nats).unwrap();
-    fs::copy(finder::nats_server().unwrap(), nats.join("nats-server")).unwrap();
-    fs::write(
-        nats.join("Containerfile"),
-        "FROM scratch\nCOPY nats-server /nats-server\nENTRYPOINT [\"/nats-server\"]\n",
-    )
-    .unwrap();
-    engine.podman(&["build", "--quiet", "--tag", NATS, &nats.display().to_string()]);
+    engine.add_rust_and_nats();
 
     // on a free port: others run beside this test
     let file = fs::read_to_string(Path::new(REPOSITORY).join("compose.yml")).unwrap();
     assert!(file.contains("\"127.0.0.1:8787:8787\""), "the page is for this machine alone");
-    fs::write(folder.join("compose.yml"), file.replace("127.0.0.1:8787:8787", "127.0.0.1::8787")).unwrap();
+    let file =
+        file.replace("127.0.0.1:8787:8787", "127.0.0.1::8787").replace("context: .", &format!("context: {REPOSITORY}"));
+    fs::write(folder.join("compose.yml"), file).unwrap();
     std::os::unix::fs::symlink(Path::new(REPOSITORY).join("examples"), folder.join("examples")).unwrap();
     let project = format!("outboxd-test-{}", std::process::id());
     let compose = |arguments: &[&str]| {
         let mut command = engine.command("podman-compose");
         succeeds(command.args(["--project-name", &project]).args(arguments).current_dir(folder))
     };
-    compose(&["up", "--detach"]);
+    compose(&["up", "--build", "--detach"]);
 
     let address = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
     let address = engine.podman(&["inspect", &container("nats"), "--format", address]);
@@ -172,8 +195,26 @@ fn compose_brings_up_an_application_whose_orders_reach_the_stream_and_a_stop_dra
 }
 
 #[test]
+fn the_documented_commands_build_a_pod_that_publishes_its_orders() {
+    let engine = Engine::new();
+    engine.add_rust_and_nats();
+    let page = include_str!("../../docs/containers.md");
+    for line in page.lines().filter_map(|line| line.strip_prefix("podman ")) {
+        // The pod needs only its loopback interface, and no build step needs a network here.
+        succeeds(engine.command("podman").args(line.split(' ')).args(["--network", "none"]).current_dir(REPOSITORY));
+    }
+    eventually("a published order", s(60), || {
+        let events = engine.podman(&["exec", "shop-outboxd", "outboxd", "events", "list", "--status", "published"]);
+        if events.contains("order.placed") { Ok(()) } else { Err(events) }
+    });
+}
+
+#[test]
 fn what_is_wrong_with_a_volume_is_said_with_the_way_out() {
     let engine = Engine::new();
+    let mut build = engine.command(&format!("{REPOSITORY}/packaging/image/build"));
+    // one commit instead of one a step
+    succeeds(build.arg(executable()).arg(IMAGE).env("BUILDAH_LAYERS", "false"));
     let folder = engine.folder.path().join("data");
     fs::create_dir(&folder).unwrap();
     let (whole, database) = (format!("{}:/data", folder.display()), folder.join("app.db"));
@@ -183,16 +224,16 @@ fn what_is_wrong_with_a_volume_is_said_with_the_way_out() {
         assert_eq!(code, "69", "{arguments:?}: {said}");
         assert!(why.iter().all(|why| said.contains(why)), "{arguments:?}: {said}");
     };
-    refused(&["outboxd"], &["no database at /data/app.db", "`outboxd db init`"]);
-    refused(&["--read-only", "outboxd", "db", "init"], &["/data is on a file system that is mounted read-only"]);
+    refused(&[IMAGE], &["no database at /data/app.db", "`outboxd db init`"]);
+    refused(&["--read-only", IMAGE, "db", "init"], &["/data is on a file system that is mounted read-only"]);
     let foreign = ["/data belongs to", "uid 65532", "must be able to write to this folder", "give it to that user"];
-    refused(&["--volume", &whole, "outboxd", "db", "init"], &foreign);
-    assert_eq!(engine.run(&["--user", "0", "--volume", &whole, "outboxd", "db", "init"]).0, "0");
-    refused(&["--volume", &whole, "outboxd"], &foreign);
+    refused(&["--volume", &whole, IMAGE, "db", "init"], &foreign);
+    assert_eq!(engine.run(&["--user", "0", "--volume", &whole, IMAGE, "db", "init"]).0, "0");
+    refused(&["--volume", &whole, IMAGE], &foreign);
     let inside = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path());
     for path in inside.chain([folder.clone()]) {
         std::os::unix::fs::chown(path, Some(65_532), Some(65_532)).unwrap();
     }
-    refused(&["--volume", &alone, "outboxd"], &["it is mounted alone, without its folder", "mount the folder"]);
-    assert_eq!(engine.run(&["--read-only", "--volume", &whole, "outboxd", "db", "check"]).0, "0");
+    refused(&["--volume", &alone, IMAGE], &["it is mounted alone, without its folder", "mount the folder"]);
+    assert_eq!(engine.run(&["--read-only", "--volume", &whole, IMAGE, "db", "check"]).0, "0");
 }

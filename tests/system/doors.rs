@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use outboxd_lab::application;
-use outboxd_lab::process::Process;
-use outboxd_lab::server::NatsServer;
+use outboxd_lab::process::{Process, write_script};
+use outboxd_lab::server::{NatsServer, unused_port};
 use outboxd_lab::workdir::Workdir;
 
 use super::examples::{go, node_programs, packages, python_with};
@@ -38,7 +38,7 @@ impl Reader {
         }
         std::os::unix::fs::symlink(executable(), bin.join("outboxd")).expect("a link");
         // what is needed is installed already
-        for installer in ["pip", "pipx", "npm"] {
+        for installer in ["pip", "npm"] {
             std::os::unix::fs::symlink("/bin/true", bin.join(installer)).expect("a link");
         }
         let path = format!("{}:{}:{}", bin.display(), tools.display(), std::env::var("PATH").expect("a PATH"));
@@ -93,9 +93,7 @@ impl Reader {
     }
 
     fn plays(&mut self, page: &str) {
-        let port =
-            std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").port();
-        let page = page.replace(PORT, &port.to_string());
+        let page = page.replace(PORT, &unused_port().expect("a port").to_string());
         for block in page.split("\n```").skip(1).step_by(2) {
             match block.split_once('\n').expect("a language") {
                 ("console", typed) => {
@@ -175,7 +173,7 @@ fn assert_receives(page: &str, name: &str, interpreter: &Path, prepare: impl FnO
     let client = world.client();
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
     let mut node = world.bare_node("stock");
-    let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let free = std::net::SocketAddr::from(([127, 0, 0, 1], unused_port().expect("a port")));
     let program = page.split("\n```").find(|block| block.contains(&format!(" {name}\n"))).expect(name);
     let (_, program) = program.split_once('\n').expect("a language");
     std::fs::write(node.folder().join(name), program.replace("3000", &free.port().to_string())).expect("written");
@@ -251,9 +249,7 @@ fn a_shop_in_rails_has_events_by_its_page() {
     reader.write("# app/models/order.rb\nclass Order < ApplicationRecord; end");
     std::fs::create_dir(reader.home().join("storage")).expect("a folder");
     std::fs::create_dir(reader.home().join("bin")).expect("a folder");
-    let rails = reader.home().join("bin/rails");
-    std::fs::write(&rails, RUNNER).expect("written");
-    std::fs::set_permissions(&rails, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("executable");
+    write_script(&reader.home().join("bin/rails"), RUNNER).expect("written");
     let table = "create_table(:orders) { |t| t.string :customer; t.string :state; t.timestamps }";
     reader.types(&format!("bin/rails runner 'ActiveRecord::Schema.define {{ {table} }}'"));
 

@@ -12,16 +12,18 @@ use super::machine::{DATABASE, Machine};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 
-/// A package of this version with the program that the tests run.
-fn package(folder: &Path, version: &str) -> PathBuf {
-    let (target, file) = (folder.join("target"), folder.join(format!("{version}.deb")));
+/// Runs the page's `cargo deb` command for the file `name`, with the executable under test in place of a release build.
+fn package(folder: &Path, page: &str, name: &str) -> PathBuf {
+    let output = format!(" --output {name}");
+    let documented = page.lines().find_map(|line| line.strip_prefix("cargo ")?.strip_suffix(&output)).expect(name);
+    let (target, file) = (folder.join("target"), folder.join(name));
     let program = target.join("release/outboxd");
     if !program.exists() {
         fs::create_dir_all(target.join("release")).unwrap();
         fs::copy(env!("CARGO_BIN_EXE_outboxd"), &program).unwrap();
     }
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
-    command.args(["deb", "--no-build", "--locked", "--fast", "--no-dbgsym", "--strip", "--deb-version", version]);
+    command.args(documented.split(' ')).args(["--no-build", "--locked", "--fast", "--no-dbgsym", "--strip"]);
     // xz takes many seconds for a program without optimisation
     command.args(["--compress-type", "gz", "--compress-system"]);
     command.arg("--output").arg(&file).current_dir(REPOSITORY).env("CARGO_TARGET_DIR", &target).stdin(Stdio::null());
@@ -47,7 +49,8 @@ fn the_page_about_installing_leads_from_the_package_to_the_first_event_an_upgrad
     let folder = tempfile::tempdir().unwrap();
     let nats = NatsServer::start(&folder.path().join("nats")).unwrap();
     let machine = Machine::bare();
-    let (first, next) = (package(folder.path(), "0.0.1"), package(folder.path(), "99.0"));
+    let page = fs::read_to_string(Path::new(REPOSITORY).join("docs/install.md")).unwrap();
+    let [first, next] = ["outboxd.deb", "outboxd-next.deb"].map(|name| package(folder.path(), &page, name));
     let listed = output("dpkg-deb", &["--contents"], &first);
     for file in ["/usr/bin/outboxd", "/outboxd.service", "/man1/outboxd.1.gz", "/man1/outboxd-events-retry.1.gz"] {
         assert!(listed.contains(file), "no {file} in {listed}");
@@ -55,7 +58,6 @@ fn the_page_about_installing_leads_from_the_package_to_the_first_event_an_upgrad
     machine.put_file("root/outboxd.deb", &first);
     machine.put_file("root/outboxd-next.deb", &next);
 
-    let page = fs::read_to_string(Path::new(REPOSITORY).join("docs/install.md")).unwrap();
     let commands: Vec<String> = commands(&page).into_iter().map(|(command, _)| command).collect();
     let mut process = String::new();
     for command in &commands {
