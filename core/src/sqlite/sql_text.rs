@@ -1,5 +1,7 @@
 //! Reading stored SQL just enough: tokens, so that a name in a string or a comment is not taken for a name. Pure.
 
+use std::borrow::Cow;
+
 /// One token of a statement and where it stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Token<'a> {
@@ -10,9 +12,18 @@ pub(crate) struct Token<'a> {
 }
 
 impl Token<'_> {
-    /// The token is this name, bare or quoted, in any case. A string in single quotes is never one.
+    /// Returns whether the token is this name, bare or quoted, in any case. Text in single quotes is a string.
     pub(crate) fn is_name(&self, name: &str) -> bool {
-        !self.text.starts_with('\'') && bare(self.text).eq_ignore_ascii_case(name)
+        !self.text.starts_with('\'') && self.spells(name)
+    }
+
+    /// Like [`Token::is_name`], for a position where SQLite requires a name and so accepts single quotes too.
+    fn spells(&self, name: &str) -> bool {
+        unquoted(self.text).eq_ignore_ascii_case(name)
+    }
+
+    fn is_any_of(&self, words: &[&str]) -> bool {
+        words.iter().any(|word| self.text.eq_ignore_ascii_case(word))
     }
 }
 
@@ -24,8 +35,13 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token<'_>> {
     while at < b.len() {
         let start = at;
         match b[at] {
-            c if c.is_ascii_whitespace() => {
+            c if c.is_ascii_whitespace() || c == b'\x0b' => {
                 at += 1;
+                continue;
+            }
+            // SQLite skips a byte order mark before any token.
+            0xEF if sql[at..].starts_with('\u{feff}') => {
+                at += '\u{feff}'.len_utf8();
                 continue;
             }
             b'-' if b.get(at + 1) == Some(&b'-') => {
@@ -74,9 +90,47 @@ fn bare(text: &str) -> &str {
     inner.unwrap_or(text)
 }
 
+/// Removes the quotes around a token and undoubles those inside it.
+fn unquoted(text: &str) -> Cow<'_, str> {
+    for (quote, doubled) in [("\"", "\"\""), ("'", "''"), ("`", "``")] {
+        if let Some(inner) = text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote)) {
+            return inner.replace(doubled, quote).into();
+        }
+    }
+    bare(text).into()
+}
+
 /// Whether a statement names this table or column.
 pub(crate) fn mentions(sql: &str, name: &str) -> bool {
-    tokens(sql).iter().any(|t| t.is_name(name))
+    let tokens = tokens(sql);
+    tokens.iter().any(|token| token.is_name(name)) || table_positions(&tokens).any(|token| token.spells(name))
+}
+
+/// Yields the tokens that stand where SQLite expects a table, such as `'t'` in `SELECT 'a' FROM 't'`.
+fn table_positions<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = &'a Token<'a>> {
+    const BEFORE_TABLE: &[&str] =
+        &["join", "into", "update", "references", "in", ".", "abort", "fail", "ignore", "replace", "rollback"];
+    const AFTER_FROM: &[&str] = &["select", "values", "where", "group", "having", "order", "limit", "set", ";"];
+    // Whether a comma separates tables, at this level of parentheses and at each outer one.
+    let (mut in_from, mut outer) = (false, Vec::new());
+    let mut expects_table = false;
+    tokens.iter().enumerate().filter_map(move |(i, token)| {
+        let previous = |words| i > 0 && tokens[i - 1].is_any_of(words);
+        let is_table = std::mem::take(&mut expects_table);
+        match token.text {
+            "(" => {
+                // `FROM ('t')` names a table, but `IN ('t')` and `replace('t', ...)` hold strings.
+                expects_table = is_table && in_from && previous(&["from", "join", ",", "("]);
+                outer.push(std::mem::replace(&mut in_from, expects_table));
+            }
+            ")" => in_from = outer.pop().unwrap_or(false),
+            "," => expects_table = in_from,
+            _ if token.is_any_of(&["from"]) && !previous(&["distinct"]) => (in_from, expects_table) = (true, true),
+            _ if token.is_any_of(AFTER_FROM) => in_from = false,
+            _ => expects_table = token.is_any_of(BEFORE_TABLE),
+        }
+        is_table.then_some(token)
+    })
 }
 
 /// How often a keyword stands in a statement.
@@ -90,7 +144,7 @@ pub(crate) fn name_parent_column(sql: &str, parent: &str, column: &str) -> Optio
     // from the end, so that what is inserted moves no offset that is still needed
     for (at, pair) in found.windows(2).enumerate().rev() {
         let has_column = found.get(at + 2).is_some_and(|next| next.text == "(");
-        if pair[0].text.eq_ignore_ascii_case("references") && pair[1].is_name(parent) && !has_column {
+        if pair[0].text.eq_ignore_ascii_case("references") && pair[1].spells(parent) && !has_column {
             edited.insert_str(pair[1].end, &format!("({column})"));
         }
     }
@@ -126,6 +180,40 @@ mod tests {
         ] {
             assert!(!mentions(sql, "outbox_events"), "{sql}");
         }
+    }
+
+    #[test]
+    fn single_quotes_name_a_table_only_where_sqlite_expects_one() {
+        for sql in [
+            "SELECT * FROM 'T'",
+            "SELECT * FROM a JOIN main.'t'",
+            "SELECT * FROM a JOIN b ON f(1, 2), ('t')",
+            "SELECT 1 IN 't'",
+            "INSERT INTO 't' VALUES (1)",
+            "UPDATE OR IGNORE 't' SET a = 1",
+        ] {
+            assert!(mentions(sql, "t"), "{sql}");
+        }
+        for sql in [
+            "SELECT 1, 't' FROM a WHERE b IN ('t', 't') ORDER BY 1, 't'",
+            "SELECT (SELECT 1 FROM a), 't', b IS DISTINCT FROM 't', replace('t', 't', 't')",
+            "SELECT * FROM json_each('t', 't'), (SELECT 1, 't') JOIN a ON b IN ('t')",
+            "SELECT RAISE(ABORT, 't')",
+        ] {
+            assert!(!mentions(sql, "t"), "{sql}");
+        }
+        assert_eq!(name_parent_column("a REFERENCES 't'", "t", "id").as_deref(), Some("a REFERENCES 't'(id)"));
+    }
+
+    #[test]
+    fn a_doubled_quote_is_part_of_the_name() {
+        assert!(mentions(&format!("DELETE FROM {}", quote("a\"b")), "a\"b"));
+        assert!(mentions("DELETE FROM `a``b`", "a`b"));
+    }
+
+    #[test]
+    fn a_byte_order_mark_and_a_vertical_tab_are_white_space() {
+        assert_eq!(normal("\u{feff}SELECT \u{b}a FROM \u{feff}t"), "SELECT a FROM t");
     }
 
     #[test]
