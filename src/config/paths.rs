@@ -65,7 +65,8 @@ impl Resolver<'_> {
         }
         let mut candidates = Vec::new();
         for path in connection_string::paths(text)? {
-            let candidate = self.expand(&path)?;
+            let path = clean(&path);
+            let candidate = self.expand(path)?;
             if (path.starts_with('$') || path.contains("${")) && !exists(&candidate.path) {
                 return Err("it contains an unexpanded variable; write out its value".into());
             }

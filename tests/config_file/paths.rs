@@ -94,6 +94,7 @@ fn connection_strings_name_the_database() {
             "file:my%20app.db?mode=rwc",
             "FILE:./my app.db#fragment",
             "sqlite:my app.db",
+            "sqlite: 'my app.db'",
             "sqlite3://my app.db?mode=rwc",
             "jdbc:sqlite:my app.db",
             "jdbc:sqlite:file:my%20app.db?cache=shared",
