@@ -1,0 +1,63 @@
+//! The configuration file and the environment.
+//!
+//! Input lines that start with `OUTBOXD_` are environment variables; the others are the file.
+
+#![no_main]
+
+use std::path::Path;
+
+use libfuzzer_sys::fuzz_target;
+use outboxd_fuzz::config::{self, Loaded, MAX_PROBLEMS, Place, Problems};
+
+const PATH: &str = "/nonexistent/config.toml";
+
+fuzz_target!(|input: &str| {
+    let (variables, lines): (Vec<&str>, Vec<&str>) = input.split('\n').partition(|line| line.starts_with("OUTBOXD_"));
+    let variables = variables.iter().filter_map(|line| line.split_once('='));
+    let environment: Vec<_> = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let text = lines.join("\n");
+    let parse = |text: &str| config::parse(Path::new(PATH), text, &environment);
+
+    let result = parse(&text);
+    if !text.contains('\r') {
+        let windows = parse(&format!("\u{feff}{}", text.replace('\n', "\r\n")));
+        assert_eq!(windows.map(|loaded| loaded.config), result.clone().map(|loaded| loaded.config));
+    }
+    match result {
+        Ok(loaded) => check_accepted(&loaded),
+        Err(problems) => check_refused(&problems, lines.len().max(1)),
+    }
+});
+
+/// An accepted configuration converts to the daemon's rules, and what `config show` prints means the same.
+fn check_accepted(loaded: &Loaded) {
+    let config = &loaded.config;
+    // Each of these panics on a value that the parser should have refused.
+    let _ = (config.relay.retry_rules(), config.relay.template(), config.http.address(), config.inbox_rules("source"));
+
+    let (mut shown, mut current) = (String::new(), String::new());
+    for line in loaded.shown() {
+        let (table, name) = line.key.rsplit_once('.').unwrap_or(("", &line.key));
+        if table != current {
+            shown += &if table.starts_with("inbox") { "[[inbox]]\n".to_owned() } else { format!("[{table}]\n") };
+            table.clone_into(&mut current);
+        }
+        shown += &format!("{name} = {}\n", line.value);
+    }
+    shown.parse::<toml::Table>().unwrap();
+    let mut again = config::parse(Path::new(PATH), &shown, &[]).unwrap_or_else(|why| panic!("{why}\n{shown}")).config;
+    // The user name is masked.
+    again.nats.user.clone_from(&config.nats.user);
+    assert_eq!(config::diff(config, &again).changed, []);
+}
+
+/// A refusal has a bounded number of short lines, each of which points into the file.
+fn check_refused(problems: &Problems, lines: usize) {
+    assert!((1..=MAX_PROBLEMS + 1).contains(&problems.0.len()));
+    for problem in &problems.0 {
+        assert!(!problem.message.contains('\n') && problem.message.chars().count() < 1_000, "{problem}");
+        if let Place::File { line, .. } = problem.place {
+            assert!((1..=lines).contains(&line), "{problem}");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The identity and data of an inbound message, compared with what serde_json reads from its body.
+//!
+//! The input is a NATS header block, an empty line and the body, or a body alone.
+
+#![no_main]
+
+use bytes::Bytes;
+use libfuzzer_sys::fuzz_target;
+use outboxd_core::inbox::identity::{Body, Event, Inbound, MAX_NAME, identify};
+use outboxd_core::inbox::raw;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+fuzz_target!(|input: &[u8]| {
+    let end = input.windows(4).position(|window| window == b"\r\n\r\n");
+    let (block, payload) = input.split_at(end.map_or(0, |end| end + 4));
+    let (headers, unreadable) = raw::headers(block);
+    let message = Inbound { headers, unreadable, payload: Bytes::copy_from_slice(payload), ..Inbound::default() };
+    let Ok(event) = identify(&message) else { return };
+
+    assert!(!event.event_id.is_empty() && !event.event_type.is_empty());
+    assert!(event.aggregate_version.is_none_or(|version| version > 0));
+    for name in [&event.source, &event.event_id, &event.event_type] {
+        assert!(name.len() <= MAX_NAME && !name.contains(char::is_control), "{name:?}");
+    }
+    if let Body::Json { event, data } = &event.body {
+        for text in data.iter().chain([event]) {
+            assert!(serde_json::from_str::<&RawValue>(text).is_ok(), "a handler would get {text:?}");
+        }
+    }
+
+    let Ok(json) = serde_json::from_slice::<Value>(payload) else { return };
+    if message.headers.is_empty() {
+        let (id, kind) = if event.is_structured { ("id", "type") } else { ("event_id", "event_type") };
+        assert_eq!(json[id], *event.event_id);
+        assert!(json[kind] == *event.event_type || json["data"]["event_type"] == *event.event_type);
+    }
+    check_data(&event, &json);
+
+    // Editors and shells add a byte order mark and a final newline.
+    let padded = Inbound { payload: [b"\xEF\xBB\xBF", payload, b"\r\n"].concat().into(), ..message.clone() };
+    assert_eq!(identify(&padded), Ok(event));
+});
+
+/// A handler gets the producer's data. It is unwrapped only from an envelope with the id of the event.
+fn check_data(event: &Event<'_>, json: &Value) {
+    let Body::Json { data, .. } = &event.body else { return };
+    if json.get("data_base64").is_some() {
+        return;
+    }
+    let content = if event.is_structured { &json["data"] } else { json };
+    let received = data.as_ref().map_or(Value::Null, |data| serde_json::from_str(data).unwrap());
+    if received != *content {
+        assert_eq!(received, content["data"]);
+        match &content["event_id"] {
+            Value::String(id) => assert_eq!(*id, event.event_id),
+            // An id without a type is not a CloudEvent, and the envelope supplies the type.
+            Value::Null => assert_eq!(content["event_type"], *event.event_type),
+            other => assert_eq!(serde_json::from_str::<Value>(&event.event_id).ok().as_ref(), Some(other)),
+        }
+    }
+}

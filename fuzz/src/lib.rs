@@ -1,0 +1,8 @@
+//! The configuration module of the main crate, compiled from its source files.
+//!
+//! Depending on the crate itself would build the whole daemon with coverage instrumentation.
+
+#[path = "../../src/config/mod.rs"]
+pub mod config;
+#[path = "../../src/limits.rs"]
+pub mod limits;
