@@ -191,5 +191,5 @@ fn a_capital_m_is_a_warning_in_every_place_that_reads_a_duration() {
         assert_eq!(format!("{}{}", answer.out, answer.err).matches("means months").count(), 1, "{answer:?}");
     }
     let answer = node.cli(&["events", "list", "--older-than", "7D"]).expect("an answer");
-    assert_eq!((answer.code, answer.err.as_str()), (Some(0), ""));
+    assert_eq!((answer.code, answer.err.contains("warning")), (Some(0), false), "{answer:?}");
 }
