@@ -39,8 +39,8 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token<'_>> {
                 at += 1;
                 continue;
             }
-            // SQLite skips a byte order mark before any token.
-            0xEF if sql[at..].starts_with('\u{feff}') => {
+            // SQLite skips a byte order mark before a token, but not in the name of a parameter.
+            0xEF if sql[at..].starts_with('\u{feff}') && !sql[..at].ends_with([':', '@', '#']) => {
                 at += '\u{feff}'.len_utf8();
                 continue;
             }
@@ -214,6 +214,7 @@ mod tests {
     #[test]
     fn a_byte_order_mark_and_a_vertical_tab_are_white_space() {
         assert_eq!(normal("\u{feff}SELECT \u{b}a FROM \u{feff}t"), "SELECT a FROM t");
+        assert_eq!(tokens(":\u{feff}a")[1].text, "\u{feff}a");
     }
 
     #[test]
