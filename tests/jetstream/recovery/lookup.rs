@@ -21,7 +21,12 @@ fn publish(rig: &mut Rig, count: usize, aggregates: usize) -> Vec<Message> {
 fn assert_found(rig: &Rig, messages: &[Message], first: u64) {
     let mut questions: Vec<_> = messages.iter().map(|message| sought(message, 0)).collect();
     questions.push(sought(&message("a0", "never", "{}"), 0));
-    let mut places = rig.look_up(questions).expect("readable");
+    // On a busy machine a long lookup reaches its time limit, and the next one continues it.
+    let mut places = wait::until("the lookup is done", SOON, || match rig.look_up(questions.clone()) {
+        Err(error) if error.0.contains("will continue") => Err(error),
+        result => Ok(result.expect("readable")),
+    })
+    .unwrap_or_else(|late| panic!("{late}"));
     assert_eq!(places.pop(), Some(Whereabouts::Missing));
     for (stream_seq, place) in (first..).zip(places) {
         assert_eq!(place, Whereabouts::Stored { stream_seq });
