@@ -1,6 +1,5 @@
 //! What a session does about the answers to its publishes. What they mean is decided by `outboxd_core::relay::answers`.
 
-use serde_json::json;
 use tokio::time::Instant;
 
 use crate::limits;
@@ -120,10 +119,10 @@ impl Session {
         };
         flight.doubtful += 1;
         let (kept, api, readers) = (flight.kept.clone(), self.api.clone(), self.readers.clone());
+        let nats = self.settings.nats.clone();
         self.asked.push(Box::pin(async move {
             let _permit = readers.acquire().await;
-            let read = api.message(json!({ "seq": seq })).await;
-            let result = read.map(|read| readback::compare(read.as_ref(), &kept));
+            let result = readback::compare_stored(api, nats, seq, &kept).await;
             Learned::Compared { id, seq, as_, result }
         }));
     }

@@ -209,13 +209,8 @@ impl Api {
         unless(STREAM_NOT_FOUND, self.info().await)
     }
 
-    /// One message as the stream's leader holds it, `None` where there is none (any more). `request` is the body of
-    /// `STREAM.MSG.GET`.
-    pub(super) async fn message(&self, request: Value) -> Result<Option<Read>, ApiFault> {
-        Ok(self.stored(request).await?.map(Read::of_leader))
-    }
-
-    /// The same with all of its headers.
+    /// Asks the stream's leader for one message; `request` is the body of `STREAM.MSG.GET`. Call it through a
+    /// [`reader::Reader`], because the answer can be too large for a leaf node connection.
     pub(super) async fn stored(&self, request: Value) -> Result<Option<Inbound>, ApiFault> {
         let _room = self.room(self.client.max_payload()).await;
         let got = match unless(NO_MESSAGE_FOUND, self.ask::<Got>(MSG_GET, request.to_string().into()).await) {
@@ -232,23 +227,6 @@ impl Api {
 fn is_no_responders(answer: &Message) -> bool {
     let has_sequence = || answer.headers.as_ref().is_some_and(|headers| headers.get("Nats-Sequence").is_some());
     answer.status == Some(StatusCode::NO_RESPONDERS) && answer.reply.is_none() && !has_sequence()
-}
-
-/// A message that was read back.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Read {
-    pub(super) seq: u64,
-    pub(super) msg_id: Option<String>,
-    pub(super) payload: Bytes,
-}
-
-impl Read {
-    /// Any publisher can have stored any header block: what can be read of it is enough here.
-    fn of_leader(message: Inbound) -> Self {
-        let msg_id = message.headers.iter().find(|(name, _)| *name == "Nats-Msg-Id");
-        let msg_id = msg_id.map(|(_, id)| id.to_owned());
-        Self { seq: message.stream_seq, msg_id, payload: message.payload }
-    }
 }
 
 /// The answer of `STREAM.MSG.GET`.

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::config::Nats;
-use crate::nats::api::{Api, ApiFault, Read};
+use crate::nats::api::{Api, ApiFault};
 use crate::nats::publish::Kept;
-use crate::nats::reader::{self, Entry, msg_id};
-use crate::nats::topology::Shape;
+use crate::nats::reader::{Entry, Reader, msg_id};
 use crate::ports::{Found, Sought, Unreadable, Whereabouts};
 use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::relay::answers::Compared;
@@ -61,26 +60,8 @@ impl LookupState {
 pub(super) async fn compare_stored(api: Arc<Api>, nats: Nats, seq: u64, sent: &Kept) -> Result<Compared, ApiFault> {
     // An upper bound: a structured CloudEvent repeats its headers in the body.
     let size = sent.event.len() + 2 * sent.head.weight() + ADDED_HEADERS;
-    let stored = reader::Reader::recent(api, nats).await?.get(seq, size).await?;
+    let stored = Reader::recent(api, nats).await?.get(seq, size).await?;
     Ok(Compared::of(stored.as_ref().map(|stored| (msg_id(stored), &*stored.payload)), sent.head.msg_id(), &sent.event))
-}
-
-/// Compares a message that was read from the leader with what was sent.
-pub(super) fn compare(read: Option<&Read>, kept: &Kept) -> Compared {
-    Compared::of(read.map(|read| (read.msg_id.as_deref(), &*read.payload)), kept.head.msg_id(), &kept.event)
-}
-
-/// The arguments of [`look_up`].
-pub(super) struct Reader(Arc<Api>, Nats);
-
-impl Reader {
-    pub(super) fn new(api: Arc<Api>, _: Shape, nats: Nats) -> Self {
-        Self(api, nats)
-    }
-
-    pub(super) async fn look_up(self, sought: Vec<Sought>) -> Result<Found, Unreadable> {
-        look_up(self.0, self.1, sought).await
-    }
 }
 
 /// Looks for messages in the stream, within the time that a publisher can wait.
@@ -105,7 +86,7 @@ pub(super) async fn search(
     }
     // Taken before STREAM.INFO, because a concurrent lookup may read beyond the end that it reports.
     let highest = api.lookups.highest();
-    let reader = reader::Reader::open(api, nats).await?;
+    let reader = Reader::open(api, nats).await?;
     let (created, last) = (&reader.info.created, reader.info.state.last_seq);
     let index = reader.api.lookups.index(created, last < highest, sought);
     let mut search = Search::new(created, last, sought);
@@ -125,7 +106,7 @@ pub(super) async fn search(
     Err(fault)
 }
 
-async fn run(reader: &reader::Reader, search: &mut Search<'_>, index: &Mutex<Index>) -> Result<(), ApiFault> {
+async fn run(reader: &Reader, search: &mut Search<'_>, index: &Mutex<Index>) -> Result<(), ApiFault> {
     // Across a leaf node connection each subject would need a consumer of its own.
     let mut may_try_subjects = !reader.is_limited();
     loop {
@@ -149,7 +130,7 @@ async fn run(reader: &reader::Reader, search: &mut Search<'_>, index: &Mutex<Ind
                     let Some(id) = msg_id(&message) else { return };
                     lock(index).record(id, Location { stream_seq: message.stream_seq, size });
                     if has_payload {
-                        offer(search, &message);
+                        compare(search, &message);
                     }
                 };
                 let next = reader.page(gap.clone(), each).await?;
@@ -159,14 +140,14 @@ async fn run(reader: &reader::Reader, search: &mut Search<'_>, index: &Mutex<Ind
     }
 }
 
-async fn fetch(reader: &reader::Reader, search: &mut Search<'_>, locations: Vec<Location>) -> Result<(), ApiFault> {
+async fn fetch(reader: &Reader, search: &mut Search<'_>, locations: Vec<Location>) -> Result<(), ApiFault> {
     let read = |Location { stream_seq, size }| async move {
         reader.fetch(stream_seq, size).await.map(|message| (stream_seq, message))
     };
     let mut fetched = stream::iter(locations).map(read).buffer_unordered(reader.width());
     while let Some((stream_seq, message)) = fetched.try_next().await? {
         if let Some(message) = message {
-            offer(search, &message);
+            compare(search, &message);
         }
         search.dismiss(stream_seq);
     }
@@ -174,21 +155,21 @@ async fn fetch(reader: &reader::Reader, search: &mut Search<'_>, locations: Vec<
 }
 
 /// Reads the first messages under each subject that a sought message was published to.
-async fn try_subjects(reader: &reader::Reader, search: &mut Search<'_>) -> Result<(), ApiFault> {
+async fn try_subjects(reader: &Reader, search: &mut Search<'_>) -> Result<(), ApiFault> {
     let subjects = search.subjects();
     let search = &Mutex::new(search);
     let follow = |(subject, mut from): (String, u64)| async move {
         for _ in 0..PER_SUBJECT {
             let Some(Entry { message, .. }) = reader.first(from, &subject).await? else { break };
             from = message.stream_seq.saturating_add(1);
-            offer(&mut lock(search), &message);
+            compare(&mut lock(search), &message);
         }
         Ok(())
     };
     stream::iter(subjects).map(follow).buffer_unordered(reader.width()).try_collect().await
 }
 
-fn offer(search: &mut Search<'_>, message: &Inbound) {
+fn compare(search: &mut Search<'_>, message: &Inbound) {
     if let Some(id) = msg_id(message) {
         search.compare(message.stream_seq, id, &message.payload);
     }

@@ -32,9 +32,9 @@ use crate::nats::connection::End;
 use crate::nats::denied::Denied;
 use crate::nats::link::{self, Owner};
 use crate::nats::publish::{Consignment, Dispatch, Pumped};
-use crate::nats::readback::Reader;
+use crate::nats::readback;
 use crate::nats::standing::{Looks, Standing, Trial};
-use crate::nats::topology::{self, Shape, StreamView};
+use crate::nats::topology::{self, StreamView};
 use crate::ports::{Found, Sought, Unreadable};
 use outboxd_core::relay::answers::Compared;
 use outboxd_core::relay::belief::Belief;
@@ -92,7 +92,6 @@ pub(super) struct Session {
     standing: Standing,
     pub(super) looks: Looks,
     pub(super) trial: Trial,
-    pub(super) shape: Shape,
     pub(super) belief: Belief,
     /// Another domain in which a stream of this name stores our events too.
     pub(super) copied: Option<String>,
@@ -157,7 +156,6 @@ impl Session {
             standing: Standing::New,
             looks: Looks::default(),
             trial: Trial::new(now),
-            shape: Shape::default(),
             belief: Belief::new(api.domain.clone(), now.into_std()),
             api,
             copied: None,
@@ -265,10 +263,10 @@ impl Session {
             // dropped, and thereby reported as not sent
             Command::Ship { .. } => {}
             Command::LookUp(sought, reply) => {
-                let reader = Reader::new(self.api.clone(), self.shape, self.settings.nats.clone());
+                let found = readback::look_up(self.api.clone(), self.settings.nats.clone(), sought);
                 tokio::spawn(async move {
                     // the asker may be gone
-                    let _ = reply.send(reader.look_up(sought).await);
+                    let _ = reply.send(found.await);
                 });
             }
             Command::Suspect => self.looks.want(),
@@ -388,7 +386,7 @@ impl Session {
         let last_seq = seen.topology.last_seq;
         self.belief.learn(&seen.topology.created, last_seq, settled, now.into_std());
         self.belief.learn_domain(seen.domain.take());
-        (self.shape, self.max_message) = (seen.shape, seen.topology.max_message);
+        self.max_message = seen.topology.max_message;
         self.trial.see(seen.size);
         self.settle_open_acks(number, last_seq);
         if self.standing == Standing::Leaving {

@@ -66,7 +66,6 @@ pub struct StreamView {
     pub full: Option<String>,
     /// Messages and bytes, to tell whether anything has changed since a refusal.
     pub size: Size,
-    pub(super) shape: Shape,
     /// Empty where there is none; `None` where this look was not told.
     pub(super) domain: Option<String>,
     /// It was made by this look.
@@ -80,17 +79,6 @@ pub struct Size {
     pub bytes: u64,
     pub(super) max_msgs: i64,
     pub(super) max_bytes: i64,
-}
-
-/// What reading back has to know.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Shape {
-    /// Subjects are rewritten on their way in: a stored subject says nothing.
-    pub(super) transformed: bool,
-    /// Batched direct gets are allowed, and the server knows them.
-    pub(super) direct: bool,
-    /// Neither a consumer nor the next message of its subject removes a message.
-    pub(super) keeps: bool,
 }
 
 impl StreamView {
@@ -230,19 +218,9 @@ pub(super) fn judge(info: &StreamInfo, settings: &Settings, server: &ServerInfo,
         findings,
         full: fullness(info).or_else(|| no_interest(info)),
         size: Size { messages, bytes, max_msgs: config.max_msgs, max_bytes: config.max_bytes },
-        shape: shape_of(config, version),
         domain: (!made).then(|| info.domain.clone()),
         topology,
         made,
-    }
-}
-
-/// `version` is that of the stream's leader.
-pub(super) fn shape_of(config: &StreamConfig, version: &str) -> Shape {
-    Shape {
-        keeps: config.retention == "limits" && config.max_msgs_per_subject <= 0,
-        transformed: config.subject_transform.is_some(),
-        direct: config.allow_direct && is_from(version, [2, 11, 0]),
     }
 }
 

@@ -231,17 +231,21 @@ impl Reader {
 
     async fn read_unlimited(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {
         let start = page.next;
-        if self.route.batches && page.remaining() > SHORT {
-            // The leader can answer whatever a batch cannot.
-            match self.attempt(Replica::Direct, page).await {
+        let ways = [
+            (Replica::Direct, self.route.batches && page.remaining() > SHORT),
+            (Replica::Consumer(Content::Headers), page.remaining() > LONG),
+        ];
+        for (way, _) in ways.into_iter().filter(|(_, is_worthwhile)| *is_worthwhile) {
+            // These only save time: the leader can answer whatever they cannot.
+            match self.attempt(way, page).await {
                 None | Some(Ok(()) | Err(ApiFault::Lost { .. })) => {}
-                Some(Err(_)) => self.direct_failed.store(true, Ordering::Relaxed),
+                Some(Err(fault)) => self.give_up(way, &fault),
+            }
+            if page.next > start {
+                return Ok(());
             }
         }
-        if page.next == start && page.remaining() > LONG {
-            self.read_replica(Replica::Consumer(Content::Headers), page).await?;
-        }
-        if page.next == start { self.read_leader(page).await } else { Ok(()) }
+        self.read_leader(page).await
     }
 
     async fn read_limited(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {

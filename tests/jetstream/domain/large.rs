@@ -6,6 +6,7 @@ use super::domain;
 use crate::{Rig, SOON, Site, message, sought, stored};
 use outboxd::nats::Settings;
 use outboxd::ports::{Message, Whereabouts};
+use outboxd_core::relay::decide::{Duplicate, Outcome};
 use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 
@@ -110,6 +111,22 @@ fn messages_up_to_max_payload_are_found_with_and_without_direct_gets() {
         link.assert_found(&messages, 2);
         let consumers = link.hub.client().stream("EVENTS").expect("the stream").cached_info().state.consumer_count;
         assert_eq!(consumers, 0);
+    }
+}
+
+#[test]
+fn the_duplicate_of_a_large_message_is_compared() {
+    for allow_direct in [true, false] {
+        let link = Link::new(Restricted::Nobody, |config| config.allow_direct = allow_direct);
+        let mut rig = Rig::up(link.settings());
+        let messages = [sized("1", LARGE), largest("2")];
+        publish(&mut rig, &messages, 0);
+        for (stream_seq, message) in (1..).zip(messages) {
+            assert_eq!(rig.send(10 + stream_seq, message), Outcome::Stored { stream_seq, duplicate: Duplicate::Same });
+        }
+        let other = sized("1", if allow_direct { 10 } else { LARGE - 1 });
+        assert!(matches!(rig.send(20, other), Outcome::Collision { stream_seq: 1, .. }));
+        assert_eq!(link.closures(), 0);
     }
 }
 

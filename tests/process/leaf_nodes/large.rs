@@ -1,12 +1,12 @@
 //! Every command that reads the stream back, with an event that `STREAM.MSG.GET` cannot return across a leaf node connection.
 
-use outboxd_lab::application::{Application, Generator};
+use outboxd_lab::application::{self, Application, Generator};
 use outboxd_lab::node::Node;
 use outboxd_lab::proof::Proof;
 use outboxd_lab::server::{NatsServer, Plan};
 
 use super::Hub;
-use crate::support::{await_published, executable, s};
+use crate::support::{await_published, eventually, executable, processed, s};
 
 /// A leaf node with the default limits, and an outboxd that uses the stream at the hub.
 fn site(hub: &Hub) -> (Node, NatsServer) {
@@ -55,5 +55,26 @@ fn a_restored_database_is_compared_with_large_events_and_verified() {
     assert_eq!(hub.client().count("EVENTS").expect("readable"), 4);
     let report: serde_json::Value = serde_json::from_str(&run(&node, &["verify", "--json"])).expect("JSON");
     assert_eq!((&report["checked"], &report["held"]), (&4.into(), &4.into()), "{report}");
+    assert_link_was_never_closed(&leaf);
+}
+
+#[test]
+fn doctor_and_a_restarted_inbox_leave_the_link_open() {
+    let hub = Hub::start();
+    let (mut node, leaf) = site(&hub);
+    application::open(&node.database()).expect("open").execute_batch("CREATE TABLE seen (id)").expect("a table");
+    node.handle("*", "sql", "INSERT INTO seen VALUES (:event_id)").set("inbox.domain", "hub");
+    let client = hub.client();
+    client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
+    for (round, bytes) in [(1, 900_000), (2, 10)] {
+        let id = format!("e{round}");
+        let headers = [("ce-specversion", "1.0"), ("ce-id", &id), ("ce-source", "south"), ("ce-type", "big")];
+        let body = format!("{{\"x\":\"{}\"}}", "x".repeat(bytes));
+        client.publish("events.big", &headers, body.as_bytes()).expect("published");
+        node.start().expect("up");
+        eventually("the event is applied", s(60), || if processed(&node) == round { Ok(()) } else { Err(node.log()) });
+        node.stop(s(20)).expect("stopped");
+    }
+    node.cli(&["doctor"]).expect("it ran");
     assert_link_was_never_closed(&leaf);
 }
