@@ -30,10 +30,12 @@ fuzz_target!(|input: &[u8]| {
     }
 
     let Ok(json) = serde_json::from_slice::<Value>(payload) else { return };
-    if message.headers.is_empty() {
+    if message.headers.is_empty() && !is_encoded(&json) {
         let (id, kind) = if event.is_structured { ("id", "type") } else { ("event_id", "event_type") };
-        assert_eq!(json[id], *event.event_id);
-        assert!(json[kind] == *event.event_type || json["data"]["event_type"] == *event.event_type);
+        // An envelope in the data supplies what a CloudEvent lacks.
+        let read = |outer: &str, inner: &str| json[outer].as_str().or(json["data"][inner].as_str());
+        assert_eq!(read(id, "event_id"), Some(&*event.event_id));
+        assert_eq!(read(kind, "event_type"), Some(&*event.event_type));
     }
     check_data(&event, &json);
 
@@ -42,10 +44,14 @@ fuzz_target!(|input: &[u8]| {
     assert_eq!(identify(&padded), Ok(event));
 });
 
+fn is_encoded(json: &Value) -> bool {
+    json.get("data_base64").or(json.get("datacontentencoding")).is_some()
+}
+
 /// A handler gets the producer's data. It is unwrapped only from an envelope with the id of the event.
 fn check_data(event: &Event<'_>, json: &Value) {
     let Body::Json { data, .. } = &event.body else { return };
-    if json.get("data_base64").is_some() {
+    if is_encoded(json) {
         return;
     }
     let content = if event.is_structured { &json["data"] } else { json };
