@@ -1,6 +1,6 @@
 //! An instant as an operator types it: a date, a time, or how long ago.
 
-use crate::cli::CliError;
+use crate::cli::{CliError, verbs};
 use outboxd_core::event::Millis;
 use outboxd_core::time;
 
@@ -9,7 +9,7 @@ use outboxd_core::time;
 /// # Errors
 /// A usage error with these forms.
 pub(super) fn instant(text: &str, now: Millis) -> Result<Millis, CliError> {
-    let ago = || humantime::parse_duration(text).ok().and_then(|d| i64::try_from(d.as_millis()).ok());
+    let ago = || verbs::parse_duration(text).ok().and_then(|d| i64::try_from(d.as_millis()).ok());
     let at = time::parse(text).or_else(|| ago().map(|ago| now.saturating_sub(ago)));
     at.ok_or_else(|| {
         CliError::usage(format!("{text:?} is not a time")).fix(format!("give {}, or 2h for two hours ago", time::FORMS))
