@@ -30,6 +30,7 @@ mod posting;
 mod quiet;
 mod readme;
 mod refusals;
+mod released;
 mod reload;
 mod restore;
 mod service_manager;

@@ -1,0 +1,232 @@
+//! Compatibility with earlier releases: their databases open whole, and their public interface is still there.
+//!
+//! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
+
+mod interface;
+mod scenario;
+
+use std::path::{Path, PathBuf};
+
+use outboxd_core::schema::{self, ddl};
+use outboxd_lab::application;
+use outboxd_lab::node::Node;
+use outboxd_lab::workdir::Workdir;
+
+use self::scenario::{json, publish, run, sql};
+use super::support::{World, eventually, executable, s};
+
+/// Each release with its schema version.
+const RELEASES: [(&str, i64); 2] = [("1b53c8f", 5), ("bc4fd0f", 1)];
+
+/// The path of a release's fixture, without an extension.
+fn fixture(release: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release)
+}
+
+/// Returns the rows of a query that has one text column.
+fn rows(database: &Path, query: &str) -> Vec<String> {
+    let conn = application::open(database).expect("open");
+    let mut statement = conn.prepare(query).expect(query);
+    statement.query_map([], |row| row.get(0)).expect(query).collect::<Result<_, _>>().expect(query)
+}
+
+fn await_rows(node: &Node, query: &str, wanted: &[&str]) {
+    eventually(query, s(30), || match rows(&node.database(), query) {
+        found if found == wanted => Ok(()),
+        found => Err(format!("{found:?} instead of {wanted:?}")),
+    });
+}
+
+fn schema_version(database: &Path) -> i64 {
+    application::number(database, "SELECT value FROM outboxd_meta WHERE key = 'schema_version'").expect("a version")
+}
+
+/// What an upgrade must not change.
+fn stored_data(node: &Node) -> Vec<String> {
+    [
+        "SELECT json_array(seq, event_id, aggregate_id, aggregate_version, status, stream_seq, payload_json) FROM outbox_events",
+        "SELECT json_array(event_id, processed_at) FROM processed_events",
+        "SELECT json_array(id, state, reason, hex(payload)) FROM inbox_events",
+        "SELECT json_array(durable, stream_created, settled_seq, processed) FROM outboxd_inbox_position",
+        "SELECT json_array(table_name, spec, created_at) FROM outboxd_captures",
+        "SELECT json_array(aggregate_type, aggregate_id, version) FROM outboxd_versions",
+        "SELECT json_array(token, seqs, floor) FROM outboxd_leases",
+        "SELECT value FROM outboxd_meta WHERE key = 'source'",
+    ]
+    .iter()
+    .flat_map(|query| rows(&node.database(), query))
+    .collect()
+}
+
+/// Starts this build's daemon on a recorded database, and checks that everything continues where the release stopped.
+fn assert_continues(world: &World, node: &mut Node) {
+    node.start().expect("the daemon starts");
+    assert_eq!(schema_version(&node.database()), ddl::VERSION);
+
+    // Events that were pending or in flight are published once. The failed and the scheduled one still wait.
+    let unpublished = "SELECT event_id || ' ' || status FROM outbox_events WHERE status <> 'published' ORDER BY seq";
+    await_rows(node, unpublished, &["too-large failed", "blocked pending", "scheduled pending"]);
+    let scheduled = rows(&node.database(), "SELECT available_at FROM outbox_events WHERE event_id = 'scheduled'");
+    assert_eq!(scheduled, ["2099-01-01 09:00:00"]);
+    let stream = world.client().messages("EVENTS").expect("the stream");
+    let ours = stream.iter().filter(|message| message.header("ce-source") == "shop");
+    let stored: Vec<String> = ours.map(|message| format!("{} {}", message.sequence, message.header("ce-id"))).collect();
+    let published =
+        "SELECT stream_seq || ' ' || event_id FROM outbox_events WHERE status = 'published' ORDER BY stream_seq";
+    assert_eq!(stored, rows(&node.database(), published));
+
+    // The inbox applies the event that waited and a new one. It repeats neither an effect nor a dead letter.
+    sql(node, "CREATE TABLE late (id TEXT)");
+    publish(world, "r0", "remote.seen", None);
+    publish(world, "r4", "remote.seen", None);
+    await_rows(node, "SELECT id FROM late", &["waits"]);
+    await_rows(node, "SELECT id FROM effects", &["r0", "r1", "r2", "r3", "r4"]);
+    let dead = rows(&node.database(), "SELECT coalesce(event_id, subject) FROM inbox_events WHERE state = 'dead'");
+    assert_eq!(dead, ["pump-old", "events.junk"]);
+
+    // A dead letter that is retried does not overwrite a later version.
+    assert_eq!(json(node, "inbox retry 1")[0]["state"], "dead");
+    assert_eq!(rows(&node.database(), "SELECT name || version FROM assets WHERE asset_id = 'pump'"), ["new2"]);
+
+    // Captures continue to count. The column that was added before the upgrade is still reported, and still not published.
+    sql(node, "UPDATE orders SET state = 'sent'; DELETE FROM orders; UPDATE customers SET password = 'secret'");
+    let captured = "SELECT event_type || ' ' || aggregate_version || ' ' || (payload_json -> 'data') FROM outbox_events
+        WHERE aggregate_type IN ('order', 'customers') AND status = 'published' ORDER BY seq";
+    await_rows(
+        node,
+        captured,
+        &[
+            r#"order.created 1 {"id":1,"state":"placed"}"#,
+            r#"customers.created 1 {"id":1}"#,
+            r#"order.updated 2 {"id":1,"state":"sent"}"#,
+            r#"order.deleted 3 {"id":1,"state":"sent"}"#,
+            r#"customers.updated 2 {"id":1}"#,
+        ],
+    );
+    let captures = json(node, "capture list");
+    assert_eq!([&captures[0]["state"], &captures[1]["state"]], ["drift", "ok"], "{captures}");
+    assert!(captures[0]["detail"].as_str().is_some_and(|detail| detail.contains("password")), "{captures}");
+    let conn = application::open(&node.database()).expect("open");
+    assert_eq!(outboxd_core::capture::holes(&conn).expect("readable"), [], "no gap in the events is reported");
+    assert_eq!(schema::differences(&conn).expect("readable"), [""; 0]);
+    run(node, "capture refresh");
+    run(node, "db check");
+}
+
+#[test]
+fn the_daemon_continues_where_each_release_stopped() {
+    for (release, version) in RELEASES {
+        let (world, mut node) = scenario::unpack(&fixture(release));
+        assert_continues(&world, &mut node);
+        let copy = node.folder().join(format!("app.db.schema-{version}.bak"));
+        assert_eq!(schema_version(&copy), version);
+        assert!(node.log().contains(&copy.display().to_string()), "{}", node.log());
+    }
+}
+
+#[test]
+fn a_migration_keeps_every_row_and_column_and_can_be_repeated() {
+    const COLUMNS: &str = "SELECT t.name || '.' || c.name FROM sqlite_master t, pragma_table_info(t.name) c ORDER BY 1";
+    for (release, version) in RELEASES {
+        let (_world, node) = scenario::unpack(&fixture(release));
+        sql(&node, "CREATE TABLE _prisma_migrations (id)");
+        let copy = node.folder().join(format!("app.db.schema-{version}.bak"));
+        std::fs::write(&copy, "left by an upgrade that was undone").expect("written");
+        let (data, columns) = (stored_data(&node), rows(&node.database(), COLUMNS));
+
+        let output = run(&node, "db migrate");
+        assert!(output.contains(&format!("schema version {version} was upgraded to {}", ddl::VERSION)), "{output}");
+        assert_eq!(output.contains("\"outboxd_inbox_waiting\""), version == 5, "Prisma needs the new list: {output}");
+        assert_eq!(stored_data(&node), data, "{release}");
+        let now = rows(&node.database(), COLUMNS);
+        assert_eq!(columns.iter().find(|column| !now.contains(column)), None, "{release}");
+        assert_eq!(rows(&copy, COLUMNS), columns, "the copy is that of this upgrade");
+        assert!(run(&node, "db migrate").contains("nothing to do"));
+
+        run(&node, "db uninstall --yes --force");
+        assert_eq!(rows(&node.database(), "SELECT name FROM sqlite_master WHERE name LIKE '%box%'"), [""; 0]);
+    }
+}
+
+#[test]
+fn a_migration_that_fails_changes_nothing() {
+    const SCHEMA: &str = "SELECT coalesce(sql, name) FROM sqlite_master";
+    for (release, version) in RELEASES {
+        let (_world, node) = scenario::unpack(&fixture(release));
+        sql(&node, "CREATE TRIGGER last_step BEFORE INSERT ON outboxd_audit BEGIN SELECT RAISE(ABORT, 'planted'); END");
+        let before = (stored_data(&node), rows(&node.database(), SCHEMA));
+        let failed = node.cli(&["db", "migrate"]).expect("it ran");
+        assert!(failed.code != Some(0) && failed.err.contains("planted"), "{failed:?}");
+        assert_eq!((stored_data(&node), rows(&node.database(), SCHEMA)), before);
+        assert_eq!(schema_version(&node.database()), version);
+    }
+}
+
+/// A container's entry point may run these before it starts the daemon.
+#[test]
+fn commands_work_before_the_daemon_has_upgraded_the_database() {
+    for (release, version) in RELEASES {
+        let (world, mut node) = scenario::unpack(&fixture(release));
+        for command in ["db init", "db check", "db migrate --dry-run", "db uninstall", "events show blocked", "audit"] {
+            run(&node, command);
+        }
+        assert_eq!(json(&node, "status")["outbox"]["failed"], 1);
+        assert_eq!(json(&node, "events list --status failed")[0]["event_id"], "too-large");
+        assert_eq!(json(&node, "inbox list").as_array().map(Vec::len), Some(2));
+        let doctor = json(&node, "doctor").to_string();
+        assert!(doctor.contains(&format!("version {version}, ")), "{doctor}");
+        assert!(!doctor.contains("no such table: outbox") && !doctor.contains("no such column"), "{doctor}");
+        assert_eq!(schema_version(&node.database()), version, "reading upgrades nothing");
+
+        assert_eq!(json(&node, "capture add orders --type order")[0]["state"], "unchanged");
+        run(&node, "pause");
+        run(&node, "resume");
+        assert_continues(&world, &mut node);
+    }
+}
+
+#[test]
+fn a_database_of_each_release_can_be_restored() {
+    for (release, _) in RELEASES {
+        let (world, mut node) = scenario::unpack(&fixture(release));
+        run(&node, "db backup copy.db");
+        run(&node, "db restore copy.db");
+        assert_continues(&world, &mut node);
+    }
+}
+
+#[test]
+fn a_schema_version_that_no_release_wrote_is_refused() {
+    let (_world, node) = scenario::unpack(&fixture("1b53c8f"));
+    sql(&node, "UPDATE outboxd_meta SET value = 3 WHERE key = 'schema_version'");
+    let refused = node.cli(&["db", "migrate"]).expect("it ran");
+    assert!(refused.code != Some(0) && refused.err.contains("schema version 3, which no release wrote"), "{refused:?}");
+    run(&node, "db init");
+    assert_eq!(schema_version(&node.database()), 3);
+}
+
+#[test]
+fn no_released_name_is_gone() {
+    let dir = Workdir::new("released").expect("a folder");
+    let current = dir.path().join("current");
+    scenario::record(&executable(), &current);
+    let read = |fixture: &Path| std::fs::read_to_string(fixture.with_extension("txt")).expect("recorded");
+    for (release, _) in RELEASES {
+        let gone = interface::missing(&read(&fixture(release)), &read(&current));
+        assert!(gone.is_empty(), "{release} had these, and programs rely on them:\n{}", gone.join("\n"));
+        let (_world, node) = scenario::unpack(&fixture(release));
+        std::fs::copy(node.folder().join("default.toml"), node.config()).expect("copied");
+        run(&node, "config check");
+    }
+}
+
+/// Records this build, which keeps the recorder working for the next release. `regenerate` sets the variables.
+#[test]
+fn a_recording_can_be_continued() {
+    let dir = Workdir::new("released").expect("a folder");
+    let variable = |name| std::env::var_os(name).map(PathBuf::from);
+    let fixture = variable("OUTBOXD_RECORD_TO").unwrap_or_else(|| dir.path().join("current"));
+    scenario::record(&variable("OUTBOXD_RECORD_EXECUTABLE").unwrap_or_else(executable), &fixture);
+    let (world, mut node) = scenario::unpack(&fixture);
+    assert_continues(&world, &mut node);
+}

@@ -1,0 +1,159 @@
+//! Lists the public interface of an executable as lines of text, one per name.
+
+use std::collections::BTreeSet;
+
+use outboxd_lab::node::Node;
+use serde_json::Value;
+
+use super::scenario::{json, run};
+
+type Names = BTreeSet<String>;
+
+/// Returns the released lines that the current build lacks. A field that is null has no type to compare.
+pub(super) fn missing(released: &str, current: &str) -> Vec<String> {
+    let current: BTreeSet<&str> = current.lines().collect();
+    let is_present = |line: &str| match line.rsplit_once(": ") {
+        Some((field, "null")) => {
+            current.iter().any(|other| other.rsplit_once(": ").is_some_and(|(name, _)| name == field))
+        }
+        Some((field, _)) => current.contains(line) || current.contains(&*format!("{field}: null")),
+        None => current.contains(line),
+    };
+    released.lines().filter(|line| !is_present(line)).map(str::to_owned).collect()
+}
+
+/// Commands, flags, configuration keys, and the JSON of commands that need no daemon.
+pub(super) fn of_command_line(node: &Node) -> Names {
+    let mut names = Names::new();
+    commands(node, "", &mut names);
+    keys("", &serde_json::from_str(&run(node, "config schema")).expect("a JSON schema"), &mut names);
+    for command in ["db uninstall", "db migrate --dry-run", "db check"] {
+        fields(&format!("json `{command}` "), &json(node, command), &mut names);
+    }
+    names
+}
+
+/// Metrics, routes, and the JSON of commands and responses. Changes nothing that the scenario depends on.
+pub(super) fn of_running_daemon(node: &Node) -> Names {
+    let mut names = Names::new();
+    for command in [
+        "status",
+        "doctor",
+        "verify",
+        "audit",
+        "config show",
+        "reload",
+        "asset get valve",
+        "events list",
+        "events show too-large",
+        "events retry too-large --dry-run",
+        "events discard too-large --reason test --dry-run",
+        "events replay --from 1h --as-new-msg-id --dry-run",
+        "inbox list",
+        "inbox show 1",
+        "inbox discard 1 --dry-run",
+        "capture list",
+        "capture add spare --dry-run",
+        "capture remove orders --dry-run",
+    ] {
+        fields(&format!("json `{command}` "), &json(node, command), &mut names);
+    }
+
+    let mut http = node.http_with_key().expect("connected");
+    let mut get = |path: &str| {
+        let response = http.send("GET", path, &[], b"").expect("a response");
+        assert_eq!(response.status, 200, "{path}: {}", response.body);
+        response.body
+    };
+    for path in ["status", "events", "events/too-large", "inbox", "audit", "log", "assets/valve"] {
+        let body = serde_json::from_str(&get(&format!("/v1/{path}"))).expect(path);
+        fields(&format!("json `GET /v1/{path}` "), &body, &mut names);
+    }
+    let openapi: Value = serde_json::from_str(&get("/v1/openapi.json")).expect("JSON");
+    for (path, methods) in openapi["paths"].as_object().expect("paths") {
+        let methods = methods.as_object().into_iter().flatten().filter(|(_, operation)| operation.is_object());
+        names.extend(methods.map(|(method, _)| format!("route {} {path}", method.to_uppercase())));
+    }
+    metrics(&get("/metrics"), &mut names);
+    names
+}
+
+/// Walks the help texts. `path` is a command followed by a space, or empty.
+fn commands(node: &Node, path: &str, names: &mut Names) {
+    let help = run(node, &format!("{path}--help"));
+    let mut section = "";
+    for line in help.lines() {
+        let indent = line.len() - line.trim_start().len();
+        let mut words = line.split([' ', ',']).filter(|word| !word.is_empty());
+        match (indent, section) {
+            (0, _) if !line.is_empty() => section = line,
+            (2, "Commands:") => {
+                if let Some(name) = words.next().filter(|name| *name != "help") {
+                    names.insert(format!("command {path}{name}"));
+                    commands(node, &format!("{path}{name} "), names);
+                }
+            }
+            (2..=6, "Options:") => {
+                names.extend(words.take_while(|word| word.starts_with('-')).map(|flag| format!("flag {path}{flag}")));
+            }
+            _ => {}
+        }
+    }
+}
+
+fn keys(path: &str, schema: &Value, names: &mut Names) {
+    for (name, property) in schema["properties"].as_object().into_iter().flatten() {
+        let key = format!("{path}{name}");
+        let choices = property["enum"].as_array().into_iter().flatten();
+        names.extend(choices.map(|choice| format!("key {key} = {choice}")));
+        keys(&format!("{key}."), property, names);
+        names.insert(format!("key {key}"));
+    }
+    let alternatives = ["oneOf", "anyOf"].into_iter().filter_map(|name| schema[name].as_array()).flatten();
+    for nested in alternatives.chain(schema.get("items")) {
+        keys(path, nested, names);
+    }
+}
+
+fn fields(path: &str, value: &Value, names: &mut Names) {
+    let json_type = match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(items) => {
+            items.iter().for_each(|item| fields(&format!("{path}[]"), item, names));
+            "array"
+        }
+        Value::Object(members) => {
+            members.iter().for_each(|(name, member)| fields(&format!("{path}.{name}"), member, names));
+            "object"
+        }
+    };
+    names.insert(format!("{path}: {json_type}"));
+}
+
+/// The type of each metric, and the names of its labels.
+fn metrics(exposition: &str, names: &mut Names) {
+    for line in exposition.lines() {
+        if let Some(name_and_type) = line.strip_prefix("# TYPE ") {
+            names.insert(format!("metric {name_and_type}"));
+        } else if let Some((name, labels)) = line.split_once('{').filter(|_| !line.starts_with('#')) {
+            let labels = labels.split("\",").filter_map(|label| label.split_once('='));
+            names.extend(labels.map(|(label, _)| format!("label {name} {label}")));
+        }
+    }
+}
+
+#[test]
+fn a_name_that_is_gone_or_has_another_type_is_missing() {
+    let released = "flag run --grace\njson .a: number\njson .b: null\njson .c: string\njson .d: null\n";
+    assert_eq!(
+        missing(released, "flag run --grace\njson .a: null\njson .b: string\njson .c: string\njson .d: null\n"),
+        [""; 0]
+    );
+    assert_eq!(
+        missing(released, "flag run\njson .a: string\njson .b: null\n"),
+        ["flag run --grace", "json .a: number", "json .c: string", "json .d: null"]
+    );
+}

@@ -1,0 +1,150 @@
+//! Runs an executable through a fixed scenario, and saves its database, its JetStream store and its interface as a fixture.
+//!
+//! The scenario uses only what every release understands.
+
+use std::path::Path;
+use std::process::Command;
+
+use outboxd_lab::application::{self, NewEvent};
+use outboxd_lab::node::Node;
+use outboxd_lab::server::Plan;
+use serde_json::{Value, json};
+
+use super::{await_rows, interface};
+use crate::support::{World, executable};
+
+const SERVER: &str = "max_payload: 64KB\n";
+
+pub(super) fn sql(node: &Node, statements: &str) {
+    application::open(&node.database()).expect("open").execute_batch(statements).expect(statements);
+}
+
+/// Runs a command that must succeed, and returns its output.
+pub(super) fn run(node: &Node, command: &str) -> String {
+    let answer = node.cli(&command.split(' ').collect::<Vec<_>>()).expect("it ran");
+    assert_eq!(answer.code, Some(0), "{command}: {answer:?}");
+    answer.out
+}
+
+/// Runs a command with `--json`, whatever its exit code.
+pub(super) fn json(node: &Node, command: &str) -> Value {
+    let answer = node.cli(&command.split(' ').chain(["--json"]).collect::<Vec<_>>()).expect("it ran");
+    serde_json::from_str(&answer.out).unwrap_or_else(|e| panic!("{command}: {e}: {answer:?}"))
+}
+
+/// Publishes an event from another source. The colon in that source is escaped in the dedupe keys of some releases only.
+pub(super) fn publish(world: &World, id: &str, event_type: &str, asset: Option<(i64, &str)>) {
+    let (version, name) = asset.unwrap_or((1, ""));
+    let envelope = json!({
+        "event_id": id, "event_type": event_type, "schema_version": 1, "aggregate_type": "remote",
+        "aggregate_id": if asset.is_some() { "pump" } else { id }, "aggregate_version": version,
+        "occurred_at": "2026-12-01T12:00:00Z", "data": {"name": name, "material": "S45C"},
+    });
+    let headers = [("ce-id", id), ("ce-source", "far:away"), ("ce-type", event_type)];
+    world.client().publish("events.remote", &headers, envelope.to_string().as_bytes()).expect("published");
+}
+
+fn node(world: &World, executable: &Path) -> Node {
+    let mut node = Node::new(executable, world.path(), "shop", &world.nats.url()).expect("a node");
+    node.set("http.listen", "127.0.0.1:0")
+        .set("log.format", "text")
+        .set("inbox.max_deliver", 1)
+        .set("inbox.ack_wait", "2s");
+    // Retention is off, because the fixtures age.
+    for class in ["published", "processed", "inbox", "audit"] {
+        node.set(&format!("retention.{class}"), "0s");
+    }
+    node.handle("remote.*", "sql", "INSERT INTO effects VALUES (:event_id)");
+    node.handle("late.*", "sql", "INSERT INTO late VALUES (:event_id)");
+    node.handle("asset.*", "assets", "");
+    node.write_config().expect("config.toml");
+    node
+}
+
+fn insert(node: &Node, events: &[NewEvent]) {
+    application::insert_all(&mut application::open(&node.database()).expect("open"), events).expect("inserted");
+}
+
+fn tar(arguments: &[&str], archive: &Path, directory: &Path) {
+    let mut tar = Command::new("tar");
+    let output = tar.arg("-zf").arg(archive).arg("-C").arg(directory).args(arguments).output().expect("tar");
+    assert!(output.status.success(), "{output:?}");
+}
+
+/// Writes `FIXTURE.tar.gz` and `FIXTURE.txt`.
+pub(super) fn record(executable: &Path, fixture: &Path) {
+    let mut world = World::with(SERVER);
+    let mut node = node(&world, executable);
+    run(&node, "db init --example");
+    run(&node, "db migrate --compat debezium");
+    sql(
+        &node,
+        "CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT); CREATE TABLE customers (id INTEGER PRIMARY KEY);
+         CREATE TABLE effects (id TEXT); CREATE TABLE late (id TEXT); CREATE TABLE spare (id INTEGER PRIMARY KEY);
+         CREATE TRIGGER reject_old BEFORE INSERT ON assets WHEN NEW.name = 'old' BEGIN SELECT RAISE(ABORT, 'rejected'); END",
+    );
+    run(&node, "capture add orders --type order");
+    run(&node, "capture add customers");
+    node.start().expect("the daemon starts");
+
+    sql(&node, "INSERT INTO orders VALUES (1, 'placed'); INSERT INTO customers VALUES (1)");
+    run(&node, "asset create valve --name Valve --material S45C");
+    insert(
+        &node,
+        &[NewEvent::asset("too-large", "big", 1, &"x".repeat(70_000)), NewEvent::asset("blocked", "big", 2, "")],
+    );
+    await_rows(
+        &node,
+        "SELECT status FROM outbox_events",
+        &["published", "published", "published", "failed", "pending"],
+    );
+
+    for id in ["r0", "r1", "r2"] {
+        publish(&world, id, "remote.seen", None);
+    }
+    publish(&world, "pump-old", "asset.updated", Some((1, "old")));
+    await_rows(&node, "SELECT event_id FROM inbox_events", &["pump-old"]);
+    publish(&world, "pump-new", "asset.updated", Some((2, "new")));
+    // The table of this event is missing, so the next two are settled out of order.
+    sql(&node, "DROP TABLE late");
+    publish(&world, "waits", "late.seen", None);
+    world.client().publish("events.junk", &[], b"junk").expect("published");
+    publish(&world, "r3", "remote.seen", None);
+    await_rows(&node, "SELECT id FROM effects", &["r0", "r1", "r2", "r3"]);
+    sql(&node, "DROP TRIGGER reject_old");
+
+    let mut names = interface::of_running_daemon(&node);
+
+    // The daemon is killed with events in flight.
+    world.nats.freeze().expect("frozen");
+    insert(&node, &[NewEvent::asset("in-flight-1", "a", 1, ""), NewEvent::asset("in-flight-2", "b", 1, "")]);
+    await_rows(&node, "SELECT DISTINCT 'leased' FROM outboxd_leases", &["leased"]);
+    node.kill().expect("killed");
+    world.nats.thaw().expect("thawed");
+    names.extend(interface::of_command_line(&node));
+    sql(
+        &node,
+        "INSERT INTO outbox VALUES ('debezium', 'asset', 'c', 'asset.created', '{}');
+         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
+             payload_json, available_at) VALUES ('scheduled', 'asset', 'd', 1, 'asset.created', 1, '{}', '2099-01-01T10:00:00+01:00');
+         ALTER TABLE customers ADD COLUMN password TEXT;
+         PRAGMA secure_delete = ON; UPDATE outboxd_audit SET target = 'app.db' WHERE verb = 'db migrate';
+         PRAGMA wal_checkpoint(TRUNCATE)",
+    );
+    world.nats.stop().expect("stopped");
+
+    std::fs::write(node.folder().join("default.toml"), run(&node, "config default")).expect("written");
+    let lines: String = names.iter().map(|name| format!("{name}\n")).collect();
+    std::fs::write(fixture.with_extension("txt"), lines).expect("written");
+    let members = ["-c", "--owner=0", "--group=0", "shop/app.db", "shop/default.toml", "nats/store"];
+    tar(&members, &fixture.with_extension("tar.gz"), world.path());
+}
+
+/// Unpacks a fixture. The server runs on its store, and the node, which uses this build's executable, is not started.
+pub(super) fn unpack(fixture: &Path) -> (World, Node) {
+    let world = World::prepared(Plan { extra: SERVER.into(), ..Plan::default() }, |server_folder| {
+        tar(&["-x", "--no-same-owner"], &fixture.with_extension("tar.gz"), server_folder.parent().expect("a parent"));
+    });
+    let node = node(&world, &executable());
+    (world, node)
+}
