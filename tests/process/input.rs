@@ -155,6 +155,10 @@ fn a_time_means_the_same_in_every_form() {
         ("%Y-%m-%dT%H:%M:%S.123456789", 0, "+00:00"),
         ("%Y-%m-%dT%H:%M:%S", -5, "-05:00"),
         ("%Y-%m-%d %H:%M:%f", 9, "+09:00"),
+        ("%Y-%m-%dT%H:%M:%S", 9, "+0900"),
+        ("%Y-%m-%d %H:%M:%f", -5, " -0500 EST"),
+        ("%s", 0, ""),
+        ("%s", 0, "000"),
     ];
     const AT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json, available_at)
@@ -165,7 +169,7 @@ fn a_time_means_the_same_in_every_form() {
             application.connection().execute(AT, row).unwrap_or_else(|e| panic!("{form}{zone}: {e}"));
         }
     }
-    for not_a_time in ["1791336000", "1791336000000", "tomorrow", "2026-13-01 00:00:00"] {
+    for not_a_time in ["20261007", "202610070120", "tomorrow", "2026-13-01 00:00:00"] {
         let row = ("never", not_a_time, "+0 hours", "0 hours", "");
         assert!(application.connection().execute(AT, row).is_err(), "{not_a_time}");
     }
