@@ -387,7 +387,10 @@ mod tests {
         for n in 1..=3 {
             insert(&conn, &n.to_string(), &format!("'{n}'"), "'{}'");
         }
-        conn.execute_batch("DROP TRIGGER outboxd_guard_update; PRAGMA ignore_check_constraints = ON").unwrap();
+        conn.execute_batch(
+            "DROP TRIGGER outboxd_guard_update; DROP TRIGGER outboxd_time_update; PRAGMA ignore_check_constraints = ON",
+        )
+        .unwrap();
         let mut columns: Vec<String> = schema::columns(&conn, "outbox_events").unwrap();
         columns.retain(|column| !["seq", "status"].contains(&column.as_str()));
         for column in columns {
