@@ -5,6 +5,8 @@
 //! older event of that row · the key of the last row commits with the events, so a backfill that was killed goes on there ·
 //! new triggers forget that key: what changed while there were none may lie before it.
 
+pub mod missed;
+
 use std::time::{Duration, Instant};
 
 use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSql, ToSqlOutput, ValueRef};
@@ -130,6 +132,7 @@ pub fn slice(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, hold: D
         place.clear();
         // one under the other name that was broken off is no longer wanted: it begins again
         forget(tx, &table)?;
+        missed::clear(tx, &table)?;
         audit::write(tx, actor, "capture backfill", &table, "finished")?;
     }
     note(tx, &table, kind, &place)?;
@@ -146,7 +149,8 @@ pub fn finished(conn: &Connection) -> Result<Vec<String>> {
 
 /// The triggers are re-created, or go.
 pub(super) fn forget(tx: &Transaction<'_>, table: &str) -> Result<()> {
-    const SQL: &str = "DELETE FROM outboxd_meta WHERE key IN ('backfill ' || ?1, 'backfill-updated ' || ?1)";
+    const SQL: &str =
+        "DELETE FROM outboxd_meta WHERE key COLLATE NOCASE IN ('backfill ' || ?1, 'backfill-updated ' || ?1)";
     tx.execute(SQL, [table]).step(STEP).map(drop)
 }
 

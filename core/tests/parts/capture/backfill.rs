@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use outboxd_core::capture::backfill::{self, HOLD, Kind, Told};
+use outboxd_core::capture::backfill::{self, HOLD, Kind, Told, missed};
 use outboxd_core::capture::{self, Definition, Image};
 use outboxd_core::outbox::browse;
 use outboxd_core::sqlite::error::StoreError;
@@ -140,6 +140,25 @@ fn a_backfill_whose_table_lost_its_triggers_is_refused_and_then_begins_again() {
     assert_eq!(file.data().iter().filter(|data| data["name"] == "unseen").count(), 1);
     let nobody = backfill::ahead(&file.conn, "u", Kind::Snapshot).unwrap_err();
     assert!(matches!(nobody, StoreError::NotFound(_)), "{nobody:?}");
+}
+
+#[test]
+fn missed_changes_stay_on_record_until_a_whole_backfill_has_finished() {
+    let mut file = many(1_000, PLAIN, &of("t"));
+    assert!(!file.slice("t").finished);
+    file.change(|tx| missed::mark(tx, "T", Some(5))).unwrap();
+    assert_eq!(file.ahead("t"), 1_000, "the interrupted backfill starts over");
+    file.change(|tx| missed::mark(tx, "t", Some(9))).unwrap();
+    file.change(|tx| missed::mark(tx, "not captured", None)).unwrap();
+    file.run("ALTER TABLE t RENAME TO u");
+    file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
+    assert!(!file.slice("u").finished);
+    let listed = missed::list(&file.conn).unwrap();
+    let [record] = &listed[..] else { panic!("{listed:?}") };
+    assert_eq!((record.table.as_str(), record.from), ("u", Some(5)));
+    assert!((file.number("SELECT unixepoch() * 1000") - record.to).abs() < 60_000, "{record:?}");
+    file.backfill("u");
+    assert_eq!(missed::list(&file.conn).unwrap(), []);
 }
 
 #[test]
