@@ -1,13 +1,15 @@
 //! What a change of an operator does to the database: the same function in the daemon, through its writer, and in a
 //! command that works on the file while no daemon runs. One transaction, its audit row in it.
 
+mod captures;
+
 use rusqlite::Transaction;
 use serde_json::{Value, json};
 
 use crate::admin::Control;
 use crate::admin::protocol::{Fault, Reply, Request};
 use crate::admin::status::paused_until;
-use outboxd_core::capture::{self, backfill};
+use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::letters;
@@ -112,11 +114,11 @@ pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
             audit::write(tx, actor, "inbox discard", &id.to_string(), &kept)?;
             Ok(json!({"id": id, "state": "discarded", "detail": reason}))
         }),
-        Request::CaptureAdd { definition, dry_run } => Ok(json!([capture::add(tx, actor, definition, *dry_run)?])),
-        Request::CaptureRefresh { tables } => Ok(json!(capture::refresh(tx, actor, tables)?)),
-        Request::CaptureBackfill { table, kind } => {
-            Ok(json!(backfill::slice(tx, actor, table, *kind, backfill::HOLD)?))
+        Request::CaptureAdd { definition, dry_run, skip_refused } => {
+            captures::add(tx, actor, definition, *dry_run, *skip_refused)
         }
+        Request::CaptureRefresh { tables } => captures::refresh(tx, actor, tables),
+        Request::CaptureBackfill { table, kind, idle } => captures::backfill(tx, actor, table, *kind, *idle),
         Request::CaptureRemove { table, forget_versions, dry_run } => {
             Ok(json!([capture::remove(tx, actor, table, *forget_versions, *dry_run)?]))
         }
@@ -154,7 +156,7 @@ pub fn would_settle(conn: &rusqlite::Connection, ids: &[i64], state: &str) -> Re
 
 /// The reply that goes with what was done: partly, where some of a list could not be; failed, where none could.
 pub fn reply(result: Value) -> Reply {
-    let is_left = |row: &&Value| matches!(row["state"].as_str(), Some("left" | "dead"));
+    let is_left = |row: &&Value| matches!(row["state"].as_str(), Some("left" | "dead" | "skipped"));
     let rows = result.as_array().map(Vec::as_slice).unwrap_or_default();
     let exit = match rows.iter().filter(is_left).count() {
         0 => 0,

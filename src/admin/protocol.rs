@@ -94,6 +94,9 @@ pub enum Request {
     CaptureAdd {
         definition: capture::Definition,
         dry_run: bool,
+        /// Report a table that cannot be captured as skipped instead of failing.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        skip_refused: bool,
     },
     CaptureRefresh {
         /// None: all.
@@ -103,6 +106,9 @@ pub enum Request {
     CaptureBackfill {
         table: String,
         kind: capture::backfill::Kind,
+        /// No other process has written lately, so the transaction may be longer.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        idle: bool,
     },
     CaptureRemove {
         table: String,

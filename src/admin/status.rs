@@ -3,10 +3,13 @@
 //! While the daemon is down the same shape is filled from the file alone. Field names are part of the contract; more
 //! may be added.
 
+mod capture;
+
 use serde::{Deserialize, Serialize};
 
 use crate::admin::trouble::{self, Trouble};
 use crate::telemetry::board::{Config, DatabaseFacts, Facts, InboxFacts, Listener, Nats};
+pub use capture::{BACKFILL_MISSED, CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::figures::{DurableCounts, Figures, InboxCounts, OutboxCounts, Sizes};
 use outboxd_core::time;
@@ -39,6 +42,8 @@ pub struct Status {
     pub http: Listener,
     pub admin: Listener,
     pub database: Database,
+    #[serde(default)]
+    pub capture: CaptureStatus,
     /// Loops that made no progress within their bound.
     pub stuck: Vec<String>,
     /// What a person should know, the worst first.
@@ -185,7 +190,7 @@ impl Status {
     }
 
     fn from_file(figures: &Figures) -> Self {
-        let Figures { path, counts, published, sizes } = figures;
+        let Figures { path, counts, published, sizes, captures } = figures;
         let durable = |counts: &DurableCounts| Durable { counts: counts.clone(), ..Durable::default() };
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -201,6 +206,7 @@ impl Status {
             },
             config: Config { last_reload: "none".into(), ..Config::default() },
             database: Database { path: path.clone(), sizes: *sizes, ..Database::default() },
+            capture: CaptureStatus::new(captures),
             ..Self::default()
         }
     }

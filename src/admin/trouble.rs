@@ -114,6 +114,7 @@ pub fn find(status: &Status) -> Vec<Trouble> {
     for (about, text, detail) in [
         ("log", "The write-ahead log cannot shrink", &database.facts.wal_kept),
         ("capture", "Changes of a captured table have no event", &database.facts.uncaptured),
+        ("capture", "A capture is out of date", &database.facts.capture_drift),
     ] {
         if !detail.is_empty() {
             add(about, Level::Warn, text.into(), detail.clone());

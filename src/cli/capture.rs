@@ -1,20 +1,40 @@
 //! `outboxd capture`: which business tables are captured. The list reads the file; a change goes through the daemon where
 //! one runs.
 
-use std::path::Path;
-use std::time::{Duration, Instant};
+pub mod backfill;
+mod verbs;
 
-use serde_json::{Value, json};
+use std::path::Path;
+
+use serde_json::Value;
 
 use crate::admin::protocol::Request;
-use crate::cli::context::{self, Context};
-use crate::cli::progress::Progress;
+use crate::cli::context::Context;
 use crate::cli::render::{self, Listing, visible};
+use crate::cli::verbs::Change;
 use crate::cli::{CliError, Exit, control, db};
-use crate::telemetry::words::count;
+use backfill::Tables;
 use outboxd_core::capture;
-use outboxd_core::capture::backfill::{self, Kind, Told};
 use outboxd_core::sqlite::direct;
+pub(super) use verbs::CaptureVerb;
+
+pub(super) fn dispatch(context: &Context, verb: CaptureVerb) -> Result<Exit, CliError> {
+    match verb {
+        CaptureVerb::Add { table, options, change: Change { dry_run, json } } => {
+            let request = Request::CaptureAdd { definition: options.definition(table), dry_run, skip_refused: false };
+            change(context, &request, dry_run, json.json)
+        }
+        CaptureVerb::List { json } => list(context.database(), json.json),
+        CaptureVerb::Refresh { tables, json } => change(context, &Request::CaptureRefresh { tables }, false, json.json),
+        CaptureVerb::Backfill { table, all, missed: _, kind, change: Change { dry_run, json } } => match table {
+            Some(table) => backfill::one(context, &table, kind, dry_run, json.json),
+            None => backfill::many(context, if all { Tables::All } else { Tables::Missed }, kind, dry_run, json.json),
+        },
+        CaptureVerb::Remove { table, forget_versions, change: Change { dry_run, json } } => {
+            change(context, &Request::CaptureRemove { table, forget_versions, dry_run }, dry_run, json.json)
+        }
+    }
+}
 
 /// `capture list`: exit 0, also where something drifted.
 pub fn list(database: &Path, as_json: bool) -> Result<Exit, CliError> {
@@ -35,39 +55,6 @@ pub fn change(context: &Context, request: &Request, dry_run: bool, as_json: bool
         render::text(&text)?;
     }
     Ok(exit)
-}
-
-/// Longest pause between two transactions of a backfill. A longer wait for one was another program's lock.
-const LONGEST_GAP: Duration = Duration::from_millis(100);
-
-/// `capture backfill`: one transaction a request, until no row is left. How far it is stands in the file.
-pub fn backfill(context: &Context, table: &str, kind: Kind, dry_run: bool, as_json: bool) -> Result<Exit, CliError> {
-    // stays open: without a daemon each transaction would be the last to close the file, and write the whole log back
-    let conn = direct::open(context.database())?;
-    let mut all = backfill::ahead(&conn, table, kind)?;
-    if !dry_run {
-        let progress = Progress::of("backfill", all.rows.unsigned_abs(), "rows");
-        let request = Request::CaptureBackfill { table: table.to_owned(), kind };
-        all.rows = 0;
-        while !all.finished {
-            let began = Instant::now();
-            let (_, result) = control::change(context, &request).map_err(|error| CliError {
-                what: format!("{} ({} events were made; run the same command again to continue)", error.what, all.rows),
-                ..error
-            })?;
-            let told: Told = context::parsed(result)?;
-            progress.add(told.rows.unsigned_abs());
-            all = Told { rows: all.rows + told.rows, ..told };
-            // gaps as long as the transaction, so that the application is not held up
-            std::thread::sleep(began.elapsed().min(LONGEST_GAP));
-        }
-    }
-    if as_json {
-        return render::json(&json!(all));
-    }
-    let made = if dry_run { "would make" } else { "made" };
-    let events = count(all.rows.unsigned_abs(), "event");
-    render::text(&format!("{}: {made} {events} {}\n", visible(&all.table), visible(&all.event_type)))
 }
 
 fn text(result: &Value, dry_run: bool) -> String {
@@ -97,6 +84,7 @@ fn text(result: &Value, dry_run: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn what_was_done_is_one_line_and_a_dry_run_a_script() {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use rusqlite::Connection;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -24,19 +25,45 @@ use outboxd_core::sqlite::error::{Step, StoreError};
 /// Does a change: the daemon where one answers, else on the file in one transaction. A daemon that is silent or not for
 /// this user is never worked around.
 pub fn change(context: &Context, request: &Request) -> Result<(Exit, Value), CliError> {
-    if let Some(answer) = context.answer(request)? {
-        return Ok(answer);
-    }
-    context.require_sound()?;
-    context::result(on_file(context, request)?)
+    Session::new(context).change(request)
 }
 
-fn on_file(context: &Context, request: &Request) -> Result<Reply, StoreError> {
+/// A series of changes. Without a daemon they share one connection, because opening one parses the whole schema and closing the
+/// last one checkpoints the WAL.
+pub struct Session<'a> {
+    context: &'a Context,
+    conn: Option<Connection>,
+}
+
+impl<'a> Session<'a> {
+    pub fn new(context: &'a Context) -> Self {
+        Self { context, conn: None }
+    }
+
+    /// Like [`change`].
+    pub fn change(&mut self, request: &Request) -> Result<(Exit, Value), CliError> {
+        if let Some(answer) = self.context.answer(request)? {
+            return Ok(answer);
+        }
+        self.context.require_sound()?;
+        let conn = match &mut self.conn {
+            Some(conn) => conn,
+            none => none.insert(open(self.context)?),
+        };
+        context::result(on_file(self.context, conn, request)?)
+    }
+}
+
+fn open(context: &Context) -> Result<Connection, StoreError> {
     let path = context.database();
     let settings = Settings { busy_timeout: context.config().database.busy_timeout, ..Settings::default() };
     let mut conn = connection::open(path, Access::Write, &settings)?.conn;
     schema::upgrade::prepare_to_write(&mut conn, path)?;
-    let tx = connection::begin(&mut conn, path)?;
+    Ok(conn)
+}
+
+fn on_file(context: &Context, conn: &mut Connection, request: &Request) -> Result<Reply, StoreError> {
+    let tx = connection::begin(conn, context.database())?;
     let rules = context.config().inbox_rules(&context.source(&tx)?);
     let inboxes = Inboxes::new(&tx, rules, &Handlers::default())?;
     let done = operate::perform(&tx, request, &inboxes, &context::actor(), context::now());
@@ -44,13 +71,13 @@ fn on_file(context: &Context, request: &Request) -> Result<Reply, StoreError> {
     let mut result = Value::Null;
     operate::add(&mut result, request, done)?;
     if matches!(request, Request::Pause { .. }) {
-        result["obeyed"] = await_pause(&conn)?.into();
+        result["obeyed"] = await_pause(conn)?.into();
     }
     Ok(operate::reply(result))
 }
 
 /// A daemon that serves another socket, or none, may relay this file.
-fn await_pause(conn: &rusqlite::Connection) -> Result<bool, StoreError> {
+fn await_pause(conn: &Connection) -> Result<bool, StoreError> {
     let end = Instant::now() + limits::PAUSE_WAIT;
     while !pause::is_obeyed(conn)? {
         if Instant::now() > end {

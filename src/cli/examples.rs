@@ -240,8 +240,13 @@ Each is applied at once. If it fails again, it stays in the list with its new re
   outboxd capture backfill orders --dry-run      how many events it would make
   outboxd capture backfill orders
   outboxd capture backfill orders --as updated
+  outboxd capture backfill --all                 for a new reader
+  outboxd capture backfill --missed              after a migration; `status` names the tables
 
-The application can go on writing. If it is interrupted, run it again: it continues.
+The application can go on writing. If it is interrupted, run it again: it continues. With --all the
+tables that were finished are sent again.
+With --all and --missed a table that cannot be backfilled is skipped, with the reason. The exit code
+is then 3, unless the table was dropped.
 
 ## capture remove
   outboxd capture remove orders

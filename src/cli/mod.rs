@@ -38,13 +38,12 @@ use clap::{Parser, ValueHint};
 
 use context::Context;
 pub use error::{CliError, Exit};
-use verbs::{AssetVerb, CaptureVerb, ConfigVerb, DbVerb, EventsVerb, InboxVerb, Letters, ListOptions, Verb, Which};
+use verbs::{AssetVerb, ConfigVerb, DbVerb, EventsVerb, InboxVerb, Letters, ListOptions, Verb, Which};
 
 use crate::admin::client::Answer;
 use crate::admin::protocol::Request;
 use crate::config::LoadOptions;
 use crate::daemon;
-use outboxd_core::capture::Definition;
 use outboxd_core::schema::migrate::MigrateOptions;
 
 /// The transactional outbox for SQLite, delivered by NATS JetStream.
@@ -109,7 +108,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Verb::Db(verb) => db_verb(load, verb),
         Verb::Events(verb) => events_verb(&find()?, verb),
         Verb::Inbox(verb) => inbox_verb(&find()?, verb),
-        Verb::Capture(verb) => capture_verb(&find()?, verb),
+        Verb::Capture(verb) => capture::dispatch(&find()?, verb),
         Verb::Asset(verb) => asset_verb(&Context::load(&load)?, verb),
         Verb::Pause { period } => control::pause(&find()?, period),
         Verb::Resume => control::resume(&find()?),
@@ -235,27 +234,6 @@ fn inbox_verb(context: &Context, verb: InboxVerb) -> Result<Exit, CliError> {
 fn letters(path: &Path, which: Letters) -> Result<Vec<i64>, CliError> {
     let Letters { ids, event_type, all: _ } = which;
     if ids.is_empty() { inbox::dead(path, event_type.as_deref()) } else { Ok(ids) }
-}
-
-fn capture_verb(context: &Context, verb: CaptureVerb) -> Result<Exit, CliError> {
-    match verb {
-        CaptureVerb::Add { table, key, aggregate_type, image, exclude, inbound, refresh, change } => {
-            let definition = Definition { table, key, aggregate_type, image, exclude, inbound, refresh };
-            let request = Request::CaptureAdd { definition, dry_run: change.dry_run };
-            capture::change(context, &request, change.dry_run, change.json.json)
-        }
-        CaptureVerb::List { json } => capture::list(context.database(), json.json),
-        CaptureVerb::Refresh { tables, json } => {
-            capture::change(context, &Request::CaptureRefresh { tables }, false, json.json)
-        }
-        CaptureVerb::Backfill { table, kind, change } => {
-            capture::backfill(context, &table, kind, change.dry_run, change.json.json)
-        }
-        CaptureVerb::Remove { table, forget_versions, change } => {
-            let request = Request::CaptureRemove { table, forget_versions, dry_run: change.dry_run };
-            capture::change(context, &request, change.dry_run, change.json.json)
-        }
-    }
 }
 
 fn asset_verb(context: &Context, verb: AssetVerb) -> Result<Exit, CliError> {

@@ -1,12 +1,48 @@
-//! A bar for long work: on a terminal only, and on standard error, so that output can go on into another program.
+//! The progress of long work, on standard error so that the output can be piped: a bar on a terminal, and otherwise nothing or an
+//! occasional line.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
+use crate::cli::render;
+
+/// Work of at least this many steps is announced with a line before the first step.
+const ANNOUNCED: u64 = 10_000;
+
+/// The time between two lines doubles from the first value to the second.
+const FIRST_INTERVAL: Duration = Duration::from_secs(1);
+const LONGEST_INTERVAL: Duration = Duration::from_secs(30);
+
 /// How far long work has come.
 #[derive(Clone, Debug)]
-pub(super) struct Progress(ProgressBar);
+pub(super) struct Progress(ProgressBar, Option<Lines>);
+
+/// Progress for a log file.
+#[derive(Clone, Debug)]
+struct Lines {
+    what: &'static str,
+    unit: &'static str,
+    /// When the next line is due, counted from the start.
+    due: Cell<Duration>,
+}
+
+impl Lines {
+    fn is_due(&self, elapsed: Duration) -> bool {
+        let is_due = elapsed >= self.due.get();
+        if is_due {
+            self.due.set(elapsed + elapsed.min(LONGEST_INTERVAL));
+        }
+        is_due
+    }
+
+    fn print(&self, bar: &ProgressBar) {
+        let (done, total) = (bar.position(), bar.length().unwrap_or_default());
+        let line = format!("{}: {done} of {} {} {}", self.what, total.max(done), self.unit, bar.message());
+        render::complain(line.trim_end());
+    }
+}
 
 impl Progress {
     /// Work of `total` steps, such as `rows`.
@@ -30,11 +66,26 @@ impl Progress {
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
         }
-        Self(bar)
+        Self(bar, None)
+    }
+
+    /// Prints occasional lines if standard error is not a terminal.
+    pub(super) fn or_lines(mut self, what: &'static str, unit: &'static str) -> Self {
+        if self.0.is_hidden() {
+            let lines = Lines { what, unit, due: Cell::new(FIRST_INTERVAL) };
+            if self.0.length() >= Some(ANNOUNCED) {
+                lines.print(&self.0);
+            }
+            self.1 = Some(lines);
+        }
+        self
     }
 
     pub(super) fn add(&self, steps: u64) {
         self.0.inc(steps);
+        if let Some(lines) = self.1.as_ref().filter(|lines| lines.is_due(self.0.elapsed())) {
+            lines.print(&self.0);
+        }
     }
 
     /// What stands behind the figures, such as what was found so far.
@@ -52,6 +103,13 @@ impl Drop for Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lines_become_rarer() {
+        let lines = Lines { what: "backfill", unit: "rows", due: Cell::new(FIRST_INTERVAL) };
+        let printed: Vec<u64> = (0..130).filter(|second| lines.is_due(Duration::from_secs(*second))).collect();
+        assert_eq!(printed, [1, 2, 4, 8, 16, 32, 62, 92, 122]);
+    }
 
     #[test]
     fn both_kinds_have_a_style_that_parses() {

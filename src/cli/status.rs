@@ -7,17 +7,21 @@ use serde_json::Value;
 
 use crate::admin::client::Answer;
 use crate::admin::protocol::Request;
-use crate::admin::status::{Durable, Status};
+use crate::admin::status::{BACKFILL_MISSED, CaptureStatus, Durable, Status, WithheldColumns};
 use crate::admin::trouble::{Level, Trouble};
 use crate::admin::{Health, figures};
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render::{self, bytes, span, visible};
 use crate::telemetry::board::Listener;
+use crate::telemetry::words::{abridged, count};
 use outboxd_core::outbox::figures::{DurableCounts, InboxCounts, OutboxCounts};
 
 /// Time between two looks of `--watch`.
 const PACE: Duration = Duration::from_secs(2);
+
+/// Tables whose withheld columns the text lists; the JSON has all of them.
+const WITHHELD_SHOWN: usize = 5;
 
 /// Prints the status once, or again and again until it is interrupted. Exit 0 in every state.
 pub fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliError> {
@@ -135,6 +139,20 @@ pub fn text(status: &Status) -> String {
     }
     if let Some(left) = database.disk_full_in_seconds {
         line("disk", &format!("full in {} if it goes on filling up as it does now", span(left)));
+    }
+    let CaptureStatus { missed, withheld } = &status.capture;
+    // A recent gap is among the troubles already.
+    if !missed.is_empty() && !database.facts.uncaptured.contains(BACKFILL_MISSED) {
+        line("missed", &format!("changes of {} may have no event; run `{BACKFILL_MISSED}`", abridged(missed)));
+    }
+    for WithheldColumns { table, columns, include_command, exclude_command } in withheld.iter().take(WITHHELD_SHOWN) {
+        line("withheld", &format!("{table}: {} (not published, may hold a secret)", columns.join(", ")));
+        line("", &format!("to publish: {include_command}"));
+        line("", &format!("to exclude: {exclude_command}"));
+    }
+    if withheld.len() > WITHHELD_SHOWN {
+        let others = count((withheld.len() - WITHHELD_SHOWN) as u64, "more table");
+        line("withheld", &format!("columns of {others}; see `outboxd capture list`"));
     }
     for stuck in &status.stuck {
         line("stuck", stuck);

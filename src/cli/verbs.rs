@@ -6,13 +6,11 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Subcommand, ValueEnum, ValueHint};
-use serde::de::DeserializeOwned;
 
 use crate::admin::http::Role;
+use crate::cli::capture::CaptureVerb;
 use crate::cli::render;
 use crate::config::value::{months_warning, parse_any_duration};
-use outboxd_core::capture::Image;
-use outboxd_core::capture::backfill::Kind;
 
 /// Parses a duration as the configuration does, and warns on standard error if it uses `M`, which means months.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -443,70 +441,6 @@ pub(super) struct Letters {
     /// All dead letters
     #[arg(long, conflicts_with = "ids")]
     pub(super) all: bool,
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum CaptureVerb {
-    /// Make events of all changes of a table: TYPE.created, TYPE.updated, TYPE.deleted
-    Add {
-        table: String,
-        /// Columns that identify a row; they need a unique constraint. Default: the primary key
-        #[arg(long, value_name = "COL", value_delimiter = ',')]
-        key: Option<Vec<String>>,
-        /// Aggregate type, and the beginning of the event types. Default: the name of the table
-        #[arg(long = "type", value_name = "NAME")]
-        aggregate_type: Option<String>,
-        /// What an event carries: the row after the change, the row before and after it, or its key. Default: after
-        #[arg(long, value_name = "WHICH")]
-        #[arg(value_parser = PossibleValuesParser::new(["after", "both", "key"]).try_map(named::<Image>))]
-        image: Option<Image>,
-        /// Columns that no event carries
-        #[arg(long, value_name = "COL", value_delimiter = ',')]
-        exclude: Option<Vec<String>>,
-        /// Also capture what the inbox changes; by default it is not captured, so that two nodes do not echo each other
-        #[arg(long, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL", require_equals = true)]
-        inbound: Option<bool>,
-        /// Change an existing capture; options that are not given stay as they are
-        #[arg(long)]
-        refresh: bool,
-        #[command(flatten)]
-        change: Change,
-    },
-    /// List the captured tables, and which of them have changed since
-    List {
-        #[command(flatten)]
-        json: Json,
-    },
-    /// Re-create the triggers where a captured table has changed; all tables if none is named
-    Refresh {
-        tables: Vec<String>,
-        #[command(flatten)]
-        json: Json,
-    },
-    /// Make an event of every row of a captured table, for readers that missed changes or are new
-    Backfill {
-        table: String,
-        /// Type of the events: TYPE.snapshot, or TYPE.updated for readers that do not know snapshots
-        #[arg(long = "as", value_name = "KIND", default_value = "snapshot")]
-        #[arg(value_parser = PossibleValuesParser::new(["snapshot", "updated"]).try_map(named::<Kind>))]
-        kind: Kind,
-        #[command(flatten)]
-        change: Change,
-    },
-    /// Stop capturing a table: drop the triggers, keep the counters of versions
-    Remove {
-        table: String,
-        /// Remove the counters too. A later capture then begins at version 1, and readers may ignore its events as old
-        #[arg(long)]
-        forget_versions: bool,
-        #[command(flatten)]
-        change: Change,
-    },
-}
-
-/// The value that has this name in JSON too.
-fn named<T: DeserializeOwned>(name: String) -> Result<T, serde_json::Error> {
-    serde_json::from_value(name.into())
 }
 
 #[derive(Debug, Subcommand)]

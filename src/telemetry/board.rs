@@ -110,6 +110,8 @@ pub struct DatabaseFacts {
     pub wal_kept: String,
     /// Changes of captured tables that have no event; empty where all have.
     pub uncaptured: String,
+    /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`); empty if none.
+    pub capture_drift: String,
 }
 
 /// The facts. Cheap to clone: it is copied for every status.

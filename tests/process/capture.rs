@@ -1,6 +1,8 @@
 //! docs/capture.md, played against a daemon: commands, their answers, the events in the stream. And two nodes that
 //! replicate a captured table without an echo.
 
+mod backfill;
+
 use outboxd_lab::application;
 use outboxd_lab::http::Http;
 use outboxd_lab::node::Node;
@@ -30,6 +32,22 @@ fn play(node: &Node, text: &str) {
 
 fn open(node: &Node) -> Connection {
     application::open(&node.database()).expect("the database")
+}
+
+/// Runs a command that must succeed and returns its standard output.
+fn run(node: &Node, command: &str) -> String {
+    let arguments: Vec<&str> = command.split(' ').collect();
+    node.cli(&arguments).expect("it ran").ok().unwrap_or_else(|error| panic!("{command}: {error}"))
+}
+
+fn json_of(node: &Node, command: &str) -> Value {
+    serde_json::from_str(&run(node, command)).expect("JSON")
+}
+
+/// Counts the events whose type matches a LIKE pattern.
+fn events(node: &Node, pattern: &str) -> i64 {
+    let sql = format!("SELECT count(*) FROM outbox_events WHERE event_type LIKE '{pattern}'");
+    application::number(&node.database(), &sql).expect("readable")
 }
 
 #[test]

@@ -26,6 +26,9 @@ const STEP: &str = "tell the rows of a captured table";
 /// How long one transaction should write events; finding the place, and the commit, come on top.
 pub const HOLD: Duration = Duration::from_millis(3);
 
+/// The same while no other process writes.
+pub const IDLE_HOLD: Duration = Duration::from_millis(25);
+
 /// Keys that one transaction reads: more than it can tell of.
 const KEYS: usize = 256;
 
@@ -145,6 +148,23 @@ pub fn finished(conn: &Connection) -> Result<Vec<String>> {
         WHERE '[]' IN (SELECT value FROM outboxd_meta
             WHERE key IN ('backfill ' || table_name, 'backfill-updated ' || table_name))";
     conn.list(SQL, [], |r| r.get(0)).step(STEP)
+}
+
+/// The names of all captured tables, in order, including those that were dropped.
+pub fn captured_tables(conn: &Connection) -> Result<Vec<String>> {
+    conn.list("SELECT table_name FROM outboxd_captures ORDER BY table_name", [], |r| r.get(0)).step(STEP)
+}
+
+/// The names of the captured tables that exist.
+pub fn existing_tables(conn: &Connection) -> Result<Vec<String>> {
+    const SQL: &str = "SELECT table_name FROM outboxd_captures
+        WHERE lower(table_name) IN (SELECT lower(name) FROM sqlite_master WHERE type = 'table')";
+    conn.list(SQL, [], |r| r.get(0)).step(STEP)
+}
+
+/// Returns a number that changes when another connection commits.
+pub fn data_version(conn: &Connection) -> Result<i64> {
+    conn.one("PRAGMA data_version", [], |r| r.get(0)).step(STEP)
 }
 
 /// The triggers are re-created, or go.

@@ -3,6 +3,8 @@
 //! Invariants: what status asks for is bounded in cost by the backlog, never by the history; only [`published`] walks
 //! the whole table.
 
+mod captures;
+
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
@@ -18,6 +20,7 @@ use crate::sqlite::connection;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
 use crate::{schema, time};
+pub use captures::{Captures, Withheld};
 
 /// All that the database and its files tell of themselves. Status, metrics and the library show these fields under their
 /// names here.
@@ -28,6 +31,7 @@ pub struct Figures {
     /// May be a minute old.
     pub published: u64,
     pub sizes: Sizes,
+    pub captures: Captures,
 }
 
 /// What the tables tell, as it is now.
@@ -91,7 +95,9 @@ impl Figures {
     /// Reads all of them; `published` counts the published rows, by [`published`] or from memory.
     pub fn read(conn: &Connection, path: &Path, now: Millis, published: impl FnOnce() -> Result<u64>) -> Result<Self> {
         let (published, counts) = (published()?, counts(conn, now)?);
-        Ok(Self { path: path.display().to_string(), counts, published, sizes: sizes(path) })
+        // The other figures are still of use if a migration tool has dropped the table of captures.
+        let captures = Captures::read(conn).unwrap_or_default();
+        Ok(Self { path: path.display().to_string(), counts, published, sizes: sizes(path), captures })
     }
 }
 

@@ -1,0 +1,42 @@
+//! What `status` reports about captured tables. It reads their records only, and no table or trigger.
+
+use rusqlite::Connection;
+use serde::Deserialize;
+
+use crate::capture::backfill::missed;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::Statements;
+
+/// The captured tables that wait for an operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Captures {
+    /// Tables that need a backfill.
+    pub missed: Vec<String>,
+    pub withheld: Vec<Withheld>,
+}
+
+/// A table with columns that are not published until an operator decides.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Withheld {
+    #[serde(skip)]
+    pub table: String,
+    #[serde(rename = "withheld")]
+    pub columns: Vec<String>,
+    /// The columns that are excluded already.
+    pub exclude: Vec<String>,
+}
+
+impl Captures {
+    /// Reads the records. One that is not valid JSON is left out; `capture list` and `doctor` report it.
+    pub fn read(conn: &Connection) -> Result<Self> {
+        const SQL: &str =
+            "SELECT table_name, spec FROM outboxd_captures WHERE instr(spec, '\"withheld\"') ORDER BY table_name";
+        let records: Vec<(String, String)> = conn.list(SQL, [], |r| r.try_into()).step("read what is captured")?;
+        let parse = |(table, spec): (String, String)| Some(Withheld { table, ..serde_json::from_str(&spec).ok()? });
+        Ok(Self {
+            missed: missed::list(conn)?.into_iter().map(|missed| missed.table).collect(),
+            withheld: records.into_iter().filter_map(parse).filter(|table| !table.columns.is_empty()).collect(),
+        })
+    }
+}

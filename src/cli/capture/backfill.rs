@@ -1,0 +1,225 @@
+//! `capture backfill`: one request per transaction, until no row is left. The cursor is stored in the database.
+
+use std::time::{Duration, Instant};
+
+use rusqlite::Connection;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::admin::protocol::Request;
+use crate::cli::context::{self, Context};
+use crate::cli::control::Session;
+use crate::cli::progress::Progress;
+use crate::cli::render::{self, visible};
+use crate::cli::{CliError, Exit};
+use crate::telemetry::words::count;
+use outboxd_core::capture;
+use outboxd_core::capture::backfill::{self, Kind, Told, missed};
+use outboxd_core::sqlite::direct;
+use outboxd_core::sqlite::error::StoreError;
+
+/// Backfills one table.
+pub fn one(context: &Context, table: &str, kind: Kind, dry_run: bool, as_json: bool) -> Result<Exit, CliError> {
+    let mut result = direct::read(context.database(), |conn| backfill::ahead(conn, table, kind))?;
+    if !dry_run {
+        Backfill::new(context, kind, result.rows).run(&mut result).map_err(|error| resumable(error, result.rows))?;
+    }
+    if as_json {
+        return render::json(&json!(result));
+    }
+    let events = count(result.rows.unsigned_abs(), "event");
+    render::text(&format!("{}: {} {events} {}\n", visible(&result.table), made(dry_run), visible(&result.event_type)))
+}
+
+/// Which tables [`many`] backfills.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tables {
+    All,
+    Missed,
+}
+
+/// The result for one of several tables.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Outcome {
+    #[serde(flatten)]
+    pub result: Told,
+    pub skipped: bool,
+    /// Why the table was skipped.
+    pub detail: String,
+}
+
+/// Backfills several tables and prints a summary. Exits with 3 if it skipped a table that still exists.
+pub fn many(context: &Context, which: Tables, kind: Kind, dry_run: bool, as_json: bool) -> Result<Exit, CliError> {
+    let tables = direct::read(context.database(), |conn| select(conn, which))?;
+    let outcomes = run(context, &tables, kind, dry_run)?;
+    let existing = direct::read(context.database(), backfill::existing_tables)?;
+    let is_partial = outcomes.iter().any(|outcome| outcome.skipped && existing.contains(&outcome.result.table));
+    let written =
+        if as_json { render::json(&json!(outcomes)) } else { render::text(&summary(&outcomes, which, dry_run)) };
+    render::with_exit(written, if is_partial { Exit::Partly } else { Exit::Ok })
+}
+
+fn select(conn: &Connection, which: Tables) -> Result<Vec<String>, StoreError> {
+    let mut tables = backfill::captured_tables(conn)?;
+    if which == Tables::Missed {
+        // A table without triggers is missing changes right now. It is selected so that the summary says what to do.
+        let (missed, holes) = (missed::list(conn)?, capture::holes(conn)?);
+        tables.retain(|table| {
+            missed.iter().any(|missed| missed.table == *table)
+                || holes.iter().any(|hole| hole.table == *table && !hole.overtaken)
+        });
+    }
+    Ok(tables)
+}
+
+/// Backfills `tables` in turn and shows the progress. A table that cannot be backfilled is skipped.
+///
+/// # Errors
+/// Fails if the database or the daemon is unavailable.
+pub fn run(context: &Context, tables: &[String], kind: Kind, dry_run: bool) -> Result<Vec<Outcome>, CliError> {
+    let conn = direct::open(context.database())?;
+    let mut outcomes = Vec::new();
+    for table in tables {
+        let nothing = Told { table: table.clone(), event_type: String::new(), rows: 0, finished: false };
+        let mut outcome = Outcome { result: nothing, skipped: false, detail: String::new() };
+        match backfill::ahead(&conn, table, kind) {
+            Ok(result) => outcome.result = result,
+            Err(error) => outcome.skip(error.into())?,
+        }
+        outcomes.push(outcome);
+    }
+    drop(conn);
+    if dry_run {
+        return Ok(outcomes);
+    }
+    let mut backfill = Backfill::new(context, kind, outcomes.iter().map(|outcome| outcome.result.rows).sum());
+    for outcome in outcomes.iter_mut().filter(|outcome| !outcome.skipped) {
+        backfill.progress.say(visible(&outcome.result.table));
+        if let Err(error) = backfill.run(&mut outcome.result) {
+            outcome.skip(error).map_err(|error| resumable(error, backfill.events))?;
+        }
+    }
+    Ok(outcomes)
+}
+
+impl Outcome {
+    /// Records an error that concerns this table alone, and returns any other.
+    fn skip(&mut self, error: CliError) -> Result<(), CliError> {
+        if error.exit != Exit::Failure {
+            return Err(error);
+        }
+        (self.skipped, self.detail) = (true, error.what);
+        Ok(())
+    }
+}
+
+fn resumable(error: CliError, events: i64) -> CliError {
+    let what = format!("{} ({events} events were made; run the same command again to continue)", error.what);
+    CliError { what, ..error }
+}
+
+fn made(dry_run: bool) -> &'static str {
+    if dry_run { "would make" } else { "made" }
+}
+
+fn summary(outcomes: &[Outcome], which: Tables, dry_run: bool) -> String {
+    match (outcomes, which) {
+        ([], Tables::All) => return "nothing is captured\n".into(),
+        ([], Tables::Missed) => return "no table has missed changes\n".into(),
+        _ => {}
+    }
+    let (skipped, done): (Vec<_>, Vec<_>) = outcomes.iter().partition(|outcome| outcome.skipped);
+    let line =
+        |outcome: &&Outcome| format!("{}: skipped; {}\n", visible(&outcome.result.table), visible(&outcome.detail));
+    let reasons: String = skipped.iter().map(line).collect();
+    let events = count(outcomes.iter().map(|outcome| outcome.result.rows.unsigned_abs()).sum(), "event");
+    let skipped = if skipped.is_empty() { String::new() } else { format!("; {} skipped", skipped.len()) };
+    format!("{reasons}{} {events} for {}{skipped}\n", made(dry_run), count(done.len() as u64, "table"))
+}
+
+/// Sends the requests of a backfill.
+struct Backfill<'a> {
+    session: Session<'a>,
+    kind: Kind,
+    progress: Progress,
+    pacer: Pacer,
+    /// Events written so far, for all tables.
+    events: i64,
+}
+
+impl<'a> Backfill<'a> {
+    fn new(context: &'a Context, kind: Kind, rows: i64) -> Self {
+        let progress = Progress::of("backfill", rows.unsigned_abs(), "rows").or_lines("backfill", "rows");
+        Self { session: Session::new(context), kind, progress, pacer: Pacer::default(), events: 0 }
+    }
+
+    /// Backfills `result.table`. Afterwards `result.rows` is the number of events written, also after an error.
+    fn run(&mut self, result: &mut Told) -> Result<(), CliError> {
+        result.rows = 0;
+        while !result.finished {
+            let began = Instant::now();
+            let idle = self.pacer.is_idle(began);
+            let request = Request::CaptureBackfill { table: result.table.clone(), kind: self.kind, idle };
+            let (_, reply) = self.session.change(&request)?;
+            self.pacer.observe(reply["data_version"].as_i64(), Instant::now());
+            let slice: Told = context::parsed(reply)?;
+            self.progress.add(slice.rows.unsigned_abs());
+            self.events += slice.rows;
+            *result = Told { rows: result.rows + slice.rows, ..slice };
+            std::thread::sleep(self.pacer.pause(began.elapsed(), Instant::now()));
+        }
+        Ok(())
+    }
+}
+
+/// The longest pause between two transactions. A request that took longer was waiting for another program's lock.
+pub(super) const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long the database counts as busy after another process has committed.
+const BUSY_FOR: Duration = Duration::from_secs(2);
+
+/// Decides how much of the time a backfill leaves the write lock to others.
+#[derive(Debug, Default)]
+struct Pacer {
+    data_version: Option<i64>,
+    foreign_commit_at: Option<Instant>,
+}
+
+impl Pacer {
+    /// Notes the `data_version` of the writing connection, which changes only when another connection commits.
+    fn observe(&mut self, data_version: Option<i64>, now: Instant) {
+        if self.data_version.is_some() && self.data_version != data_version {
+            self.foreign_commit_at = Some(now);
+        }
+        self.data_version = data_version;
+    }
+
+    fn is_idle(&self, now: Instant) -> bool {
+        self.data_version.is_some() && self.foreign_commit_at.is_none_or(|at| now - at >= BUSY_FOR)
+    }
+
+    /// Returns the pause after a transaction. An idle database gets one too: a process that waits for the lock is invisible until
+    /// it has committed.
+    fn pause(&self, transaction: Duration, now: Instant) -> Duration {
+        (if self.is_idle(now) { transaction / 4 } else { transaction }).min(LONGEST_PAUSE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_foreign_commit_slows_the_backfill_down_for_a_while() {
+        let (mut pacer, start, ms) = (Pacer::default(), Instant::now(), Duration::from_millis);
+        assert!(!pacer.is_idle(start), "nothing is known yet");
+        let mut pause = |data_version, at| {
+            pacer.observe(data_version, start + ms(at));
+            pacer.pause(ms(20), start + ms(at)).as_millis()
+        };
+        assert_eq!([pause(Some(1), 0), pause(Some(1), 25)], [5, 5]);
+        assert_eq!([pause(Some(2), 50), pause(Some(2), 2_049), pause(Some(2), 2_050)], [20, 20, 5]);
+        // The daemon of an earlier release reports no version.
+        assert_eq!([pause(None, 3_000), pause(None, 9_000)], [20, 20]);
+    }
+}

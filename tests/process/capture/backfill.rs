@@ -1,0 +1,47 @@
+//! `capture backfill` for several tables, its progress, and its effect on other writers.
+
+use serde_json::json;
+
+use super::{World, events, json_of, open, run, s};
+
+#[test]
+fn all_tables_are_backfilled_and_the_others_skipped_with_the_reason() {
+    let world = World::new();
+    let mut node = world.node("shop");
+    let application = open(&node);
+    for table in ["a", "dropped", "rebuilt", "z"] {
+        let sql = format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY); INSERT INTO {table} VALUES (1), (2)");
+        application.execute_batch(&sql).expect("a table");
+        run(&node, &format!("capture add {table}"));
+    }
+    assert_eq!(run(&node, "capture backfill --all --dry-run"), "would make 8 events for 4 tables\n");
+    assert_eq!(run(&node, "capture backfill --missed"), "no table has missed changes\n");
+    assert_eq!(events(&node, "%"), 0);
+
+    application.execute_batch("DROP TABLE dropped").expect("dropped");
+    let out = run(&node, "capture backfill --all");
+    assert!(out.starts_with("dropped: skipped; "), "{out}");
+    assert!(out.ends_with("\nmade 6 events for 3 tables; 1 skipped\n"), "{out}");
+    assert_eq!(events(&node, "%.snapshot"), 6);
+
+    run(&node, "capture remove dropped");
+    application.execute_batch("DROP TABLE rebuilt; CREATE TABLE rebuilt (id INTEGER PRIMARY KEY)").expect("rebuilt");
+    node.set("capture.restore", false).start().expect("up");
+    let partly = node.cli(&["capture", "backfill", "--all", "--as", "updated"]).expect("it ran");
+    assert_eq!(partly.code, Some(3), "{partly:?}");
+    assert!(
+        partly.out.starts_with("rebuilt: skipped; ") && partly.out.contains("capture refresh rebuilt"),
+        "{partly:?}"
+    );
+    assert_eq!(events(&node, "%.updated"), 4);
+
+    run(&node, "capture remove rebuilt");
+    assert_eq!(
+        json_of(&node, "capture backfill --all --json")[1],
+        json!({"table": "z", "event_type": "z.snapshot", "rows": 2, "finished": true, "skipped": false, "detail": ""})
+    );
+    for wrong in [&["a", "--all"][..], &["--all", "--missed"], &[]] {
+        assert_eq!(node.cli(&[&["capture", "backfill"], wrong].concat()).expect("it ran").code, Some(2), "{wrong:?}");
+    }
+    assert!(node.stop(s(20)).expect("stopped").success());
+}
