@@ -138,6 +138,10 @@ fn a_migration_keeps_every_row_and_column_and_can_be_repeated() {
         assert!(output.contains(&format!("schema version {version} was upgraded to {}", ddl::VERSION)), "{output}");
         assert_eq!(output.contains("\"outboxd_inbox_waiting\""), version == 5, "Prisma needs the new list: {output}");
         assert_eq!(stored_data(&node), data, "{release}");
+        let unparseable = "SELECT name FROM sqlite_master WHERE sql LIKE '%DEFAULT (%'
+            UNION SELECT t.name FROM sqlite_master t, pragma_table_info(t.name) c
+            WHERE t.type = 'table' AND t.name LIKE 'outbox%' AND c.type = ''";
+        assert_eq!(rows(&node.database(), unparseable), [""; 0], "{release}");
         let now = rows(&node.database(), COLUMNS);
         assert_eq!(columns.iter().find(|column| !now.contains(column)), None, "{release}");
         assert_eq!(rows(&copy, COLUMNS), columns, "the copy is that of this upgrade");

@@ -4,6 +4,8 @@
 //! word in here and the whole file is a "malformed database schema" for them): no STRICT, no expression in RAISE, one
 //! argument to json_valid, no 'subsec' · no index on a date expression (library versions round differently) · texts are
 //! written as SQLite stores them, so that `db check` can compare.
+//!
+//! ORMs parse these definitions too. [`super::portable`] has the rules that follow from that.
 
 use super::time_triggers;
 use crate::sqlite::sql_text::normal;
@@ -83,8 +85,8 @@ pub const OUTBOX: Object = table(
     status            TEXT NOT NULL DEFAULT 'pending'
                       CHECK (status = 'pending' OR status = 'published' OR status = 'failed'),
     attempt_count     INTEGER NOT NULL DEFAULT 0,
-    available_at      TEXT NOT NULL DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now')),
-    created_at        TEXT NOT NULL DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now')),
+    available_at      TEXT NOT NULL DEFAULT /* expr */ (strftime('%Y-%m-%d %H:%M:%f', 'now')),
+    created_at        TEXT NOT NULL DEFAULT /* expr */ (strftime('%Y-%m-%d %H:%M:%f', 'now')),
     published_at      TEXT,
     last_error        TEXT,
     seq               INTEGER PRIMARY KEY AUTOINCREMENT CHECK (seq > 0),
@@ -145,7 +147,7 @@ pub const OPTIONAL_TABLES: [&str; 4] =
 
 /// Tables beside the outbox and `processed_events`.
 pub static TABLES: &[Object] = &[
-    table("CREATE TABLE outboxd_meta (key TEXT PRIMARY KEY NOT NULL, value) WITHOUT ROWID"),
+    table("CREATE TABLE outboxd_meta (key TEXT PRIMARY KEY NOT NULL, value BLOB) WITHOUT ROWID"),
     table(
         "CREATE TABLE outboxd_leases (
     token          INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -209,7 +211,7 @@ pub static TABLES: &[Object] = &[
     stream_seq        INTEGER,
     state             TEXT NOT NULL CHECK (state IN ('stored', 'done', 'dead')),
     reason            TEXT,
-    received_at       TEXT NOT NULL DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now')),
+    received_at       TEXT NOT NULL DEFAULT /* expr */ (strftime('%Y-%m-%d %H:%M:%f', 'now')),
     done_at           TEXT,
     durable           TEXT NOT NULL DEFAULT ''
 )",
@@ -252,7 +254,7 @@ pub static TABLES: &[Object] = &[
         "CREATE TABLE outboxd_captures (
     table_name TEXT PRIMARY KEY NOT NULL,
     spec       TEXT NOT NULL,
-    created_at TEXT NOT NULL DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now'))
+    created_at TEXT NOT NULL DEFAULT /* expr */ (strftime('%Y-%m-%d %H:%M:%f', 'now'))
 ) WITHOUT ROWID",
     ),
     // rows that a statement under way may remove without a DELETE trigger (OR REPLACE); a handful at most
@@ -262,7 +264,7 @@ pub static TABLES: &[Object] = &[
     aggregate_type TEXT NOT NULL,
     aggregate_id   TEXT NOT NULL,
     data           TEXT NOT NULL,
-    k1, k2, k3, k4, k5, k6, k7, k8
+    k1 BLOB, k2 BLOB, k3 BLOB, k4 BLOB, k5 BLOB, k6 BLOB, k7 BLOB, k8 BLOB
 )",
     ),
 ];
@@ -487,6 +489,9 @@ BEGIN
     SELECT 1;
 END",
 );
+
+/// The Debezium view and its triggers, in creation order.
+pub static DEBEZIUM: &[Object] = &[DEBEZIUM_VIEW, DEBEZIUM_INSERT, DEBEZIUM_DELETE];
 
 /// Triggers of the outbox and of its views.
 pub static TRIGGERS: &[Object] =

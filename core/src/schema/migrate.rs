@@ -10,7 +10,7 @@ use rusqlite::Connection;
 
 use crate::outbox::audit;
 use crate::schema::takeover::{self, Plan};
-use crate::schema::{self, Layout, ddl, upgrade};
+use crate::schema::{self, Layout, ddl, repair, upgrade};
 use crate::sqlite::connection::{self, Access, Settings};
 use crate::sqlite::error::{Result, Step, StoreError};
 
@@ -90,9 +90,10 @@ pub fn migrate_telling(path: &Path, options: &MigrateOptions, tell: &dyn Fn(Stri
         Layout::Ours { .. } | Layout::Empty | Layout::Foreign { .. } => schema::require(&tx, path)?,
     }
     if options.debezium && !has_debezium(&tx)? {
-        for object in [ddl::DEBEZIUM_VIEW, ddl::DEBEZIUM_INSERT, ddl::DEBEZIUM_DELETE] {
+        for object in ddl::DEBEZIUM {
             tx.execute_batch(object.sql).step("add the view outbox")?;
         }
+        repair::record_debezium(&tx)?;
         migration.done.push("the view outbox in Debezium's layout was added".into());
     }
     if !migration.done.is_empty() {

@@ -1,12 +1,14 @@
 //! Which tables a file has, and making ours in a file without them.
 //!
-//! Invariants: only [`init`] creates a file · all of it is made in one transaction · what is there already is never
-//! altered here (that is `migrate.rs` and `upgrade.rs`).
+//! Invariants: only [`init`] creates a file · all of it is made in one transaction · existing rows are never altered here
+//! (that is `migrate.rs` and `upgrade.rs`).
 
 pub mod check;
 pub mod ddl;
 pub mod dependents;
 pub mod migrate;
+mod portable;
+pub mod repair;
 pub mod restore;
 pub mod takeover;
 mod time_triggers;
@@ -182,10 +184,13 @@ pub fn script() -> String {
 /// Objects of ours that are missing from the file or differ from what this program makes.
 pub fn differences(conn: &Connection) -> Result<Vec<String>> {
     let mut found = Vec::new();
-    for object in ddl::objects() {
+    for object in repair::expected(conn)? {
         match stored_sql(conn, object.name)? {
             None => found.push(format!("the {} {} is missing", object.kind, object.name)),
             Some((kind, _)) if kind != object.kind => found.push(format!("{} is a {kind}", object.name)),
+            Some((_, sql)) if portable::definition(object, &sql).is_some() => {
+                found.push(format!("the table {} has a definition that some ORMs cannot parse", object.name));
+            }
             // tables of the application may have columns of its own
             Some((_, sql)) if [ddl::OUTBOX.name, ddl::PROCESSED.name].contains(&object.name) => {
                 let missing = missing_columns(conn, object, &sql)?;
@@ -202,16 +207,14 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Puts back what [`differences`] finds and what can be made without touching a row: missing tables and columns, and
-/// indexes, triggers and views that are missing or another's. Answers what was done, in words.
+/// Puts back what [`differences`] finds and what can be made without touching a row: missing tables and columns,
+/// outdated table definitions, and indexes, triggers and views that are missing or another's.
+/// Returns a message for each change.
 pub(crate) fn fix(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "put a part of the schema back";
-    let mut done = Vec::new();
     upgrade::add_columns(tx)?;
-    let has_debezium =
-        stored_sql(tx, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::DEBEZIUM_VIEW.is_same(&sql));
-    let debezium = [&ddl::DEBEZIUM_INSERT, &ddl::DEBEZIUM_DELETE].into_iter().filter(|_| has_debezium);
-    for object in ddl::objects().chain(debezium) {
+    let mut done = portable::update_tables(tx)?;
+    for object in repair::expected(tx)? {
         match stored_sql(tx, object.name)? {
             Some((_, sql)) if object.kind == "table" || object.is_same(&sql) => continue,
             Some((kind, _)) => tx.execute_batch(&format!("DROP {kind} {}", quote(object.name))).step(STEP)?,
@@ -220,6 +223,7 @@ pub(crate) fn fix(tx: &Transaction<'_>) -> Result<Vec<String>> {
         tx.execute_batch(object.sql).step(STEP)?;
         done.push(format!("the {} {} was put back", object.kind, object.name));
     }
+    repair::record_debezium(tx)?;
     Ok(done)
 }
 

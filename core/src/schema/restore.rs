@@ -10,7 +10,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture;
 use crate::outbox::{audit, owner, rewound};
-use crate::schema::{self, ddl};
+use crate::schema::{self, ddl, portable, repair};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 
@@ -28,15 +28,17 @@ pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
     Ok(tables.map(|object| object.name).filter(|name| !there.iter().any(|t| t == name)).collect())
 }
 
-/// Puts back the tables that are missing beside an outbox that is there. Where none is, nothing is changed: what else
-/// differs is a matter of `db migrate`.
+/// Restores what is missing beside an existing outbox, and updates outdated table definitions. Unless a table is missing,
+/// objects that merely differ are left to `db migrate`.
 pub(super) fn parts(tx: &Transaction<'_>) -> Result<Vec<String>> {
-    if missing_tables(tx)?.is_empty() {
-        return Ok(Vec::new());
+    let done = if missing_tables(tx)?.is_empty() {
+        [portable::update_tables(tx)?, repair::create_missing(tx)?].concat()
+    } else {
+        [schema::fix(tx)?, capture::adopt(tx, "db init")?].concat()
+    };
+    if !done.is_empty() {
+        audit::write(tx, "db init", "restore", "schema", &done.join("; "))?;
     }
-    let mut done = schema::fix(tx)?;
-    done.extend(capture::adopt(tx, "db init")?);
-    audit::write(tx, "db init", "restore", "schema", &done.join("; "))?;
     Ok(done)
 }
 

@@ -14,7 +14,7 @@ use rusqlite::{Connection, Row, Transaction};
 use crate::outbox::rows;
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::migrate::MigrateOptions;
-use crate::schema::{self, ddl};
+use crate::schema::{self, ddl, portable};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{count, quote};
 use crate::sqlite::statements::Statements;
@@ -412,7 +412,7 @@ fn copy(tx: &Transaction<'_>, plan: &Plan, options: &MigrateOptions) -> Result<(
     let tail = "    UNIQUE (aggregate_type, aggregate_id, aggregate_version)";
     let extended = format!("{columns}{tail}{keys}");
     let table = ddl::OUTBOX.sql.replacen(tail, &extended, 1).replacen("outbox_events", "outboxd_new_events", 1);
-    tx.execute_batch(&table).step("make the new table")?;
+    tx.execute_batch(&portable::separate_defaults(&table)).step("make the new table")?;
     let headers = if plan.has_headers {
         "CASE WHEN json_valid(headers_json) THEN CASE WHEN json_type(headers_json) = 'object' THEN headers_json END END"
     } else {

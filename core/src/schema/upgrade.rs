@@ -2,12 +2,13 @@
 //!
 //! | schema | release | differences from the current schema |
 //! |---|---|---|
-//! | 5 | 1b53c8f | lacks `outboxd_inbox_waiting` and three columns; older triggers, five per capture instead of six |
-//! | 1 | bc4fd0f | older triggers |
+//! | 5 | 1b53c8f | lacks `outboxd_inbox_waiting` and three columns; older triggers and table definitions |
+//! | 1 | bc4fd0f | older triggers and table definitions |
 //!
 //! The numbering restarted between these releases, so 5 is older than 1. No release wrote 2, 3 or 4.
 //!
-//! An upgrade is one transaction that adds what is missing and replaces triggers. It drops no table and deletes no row.
+//! An upgrade is one transaction that adds what is missing, replaces triggers and edits the text of table definitions. It drops
+//! or rebuilds no table and deletes no row.
 //! `tests/released/` has a database of each release.
 
 use std::path::{Path, PathBuf};

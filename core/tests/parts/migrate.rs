@@ -634,3 +634,77 @@ fn kill_in_the_middle(mode: &str) {
     migrate::migrate(&path, &MigrateOptions::default()).unwrap();
     assert_eq!(text(&Connection::open(&path).unwrap(), sum), before);
 }
+
+/// The tables whose definition has a `DEFAULT` that xorm cannot parse.
+const UNPARSEABLE: &str = "SELECT name FROM sqlite_master WHERE sql LIKE '%DEFAULT (%(%' ORDER BY name";
+
+#[test]
+fn a_takeover_writes_defaults_that_orms_can_parse() {
+    let (new, _) = old("ALTER TABLE outbox_events ADD COLUMN note TEXT DEFAULT 'none (yet)'").migrate();
+    assert_eq!(list(&new.conn, UNPARSEABLE), [""; 0]);
+    new.conn.execute(INSERT, params!["e1", "a", 1, "{}"]).unwrap();
+    assert_eq!(text(&new.conn, "SELECT note || length(created_at) FROM outbox_events"), "none (yet)23");
+}
+
+#[test]
+fn outdated_definitions_are_updated_in_place_beside_an_open_connection() {
+    const OUTDATE: &str = "PRAGMA writable_schema = ON;
+        UPDATE sqlite_master SET sql = replace(sql, ' /* expr */', '') WHERE type = 'table';
+        UPDATE sqlite_master SET sql = replace(sql, ' BLOB', '') WHERE name IN ('outboxd_meta', 'outboxd_capture_rows');
+        PRAGMA writable_schema = RESET";
+    const SCHEMA: &str = "SELECT rootpage || ' ' || coalesce(sql, name) FROM sqlite_master ORDER BY name";
+    const META_TYPE: &str = "SELECT type FROM pragma_table_info('outboxd_meta') WHERE name = 'value'";
+    let init = |path: &Path| schema::init(path, "", false).unwrap().restored;
+    let migrate = |path: &Path| migrate::migrate(path, &MigrateOptions::default()).unwrap().done;
+    for update in [init, migrate] {
+        let old = old("ALTER TABLE outbox_events ADD COLUMN tenant TEXT DEFAULT 'main'");
+        old.insert("e1", "a", 1);
+        let (new, _) = old.migrate();
+        let current = list(&new.conn, SCHEMA);
+        new.conn.execute_batch(OUTDATE).unwrap();
+        assert_eq!(list(&new.conn, UNPARSEABLE), ["inbox_events", "outbox_events", "outboxd_captures"]);
+        assert_eq!(text(&new.conn, META_TYPE), "");
+        assert_eq!(schema::differences(&new.conn).unwrap().len(), 5);
+        let mut prepared = new.conn.prepare(INSERT).unwrap();
+
+        assert_eq!(update(&new.path).len(), 5);
+        assert_eq!(list(&new.conn, SCHEMA), current, "same root pages, so no table was rebuilt");
+        assert_eq!(text(&new.conn, META_TYPE), "BLOB", "the open connection has reloaded the schema");
+        prepared.execute(params!["e2", "a", 2, "{}"]).unwrap();
+        assert_eq!(list(&new.conn, "SELECT event_id || tenant FROM outbox_events ORDER BY seq"), ["e1main", "e2main"]);
+        assert_eq!(text(&new.conn, "PRAGMA integrity_check"), "ok");
+        assert_eq!(update(&new.path), [""; 0]);
+    }
+}
+
+#[test]
+fn every_dropped_view_trigger_and_index_is_reported_and_restored() {
+    let (new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
+    const SCHEMA: &str = "SELECT coalesce(sql, name) FROM sqlite_master ORDER BY name";
+    let complete = list(&new.conn, SCHEMA);
+    for object in schema::ddl::objects().chain(schema::ddl::DEBEZIUM).filter(|object| object.kind != "table") {
+        new.conn.execute_batch(&format!("DROP {} {}", object.kind, object.name)).unwrap();
+        assert_eq!(schema::repair::missing(&new.conn).unwrap()[0].name, object.name);
+        assert_eq!(
+            schema::differences(&new.conn).unwrap()[0],
+            format!("the {} {} is missing", object.kind, object.name)
+        );
+        schema::init(&new.path, "", false).unwrap();
+        assert_eq!(list(&new.conn, SCHEMA), complete, "{}", object.name);
+    }
+}
+
+#[test]
+fn a_repair_leaves_other_objects_and_other_schema_versions_alone() {
+    for change in [
+        "DROP VIEW outbox; CREATE VIEW outbox AS SELECT 1",
+        "DROP VIEW outbox; DELETE FROM outboxd_meta WHERE key = 'debezium_view'",
+        "DROP VIEW outbox; DROP TABLE outboxd_meta",
+        "DROP TABLE outboxd_touched",
+        "DROP VIEW outboxd_emit; UPDATE outboxd_meta SET value = 99 WHERE key = 'schema_version'",
+    ] {
+        let (mut new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
+        new.conn.execute_batch(change).unwrap();
+        assert_eq!(schema::repair::run(&new.conn.transaction().unwrap(), "test").unwrap(), [""; 0], "{change}");
+    }
+}

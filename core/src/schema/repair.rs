@@ -1,0 +1,82 @@
+//! Finds and recreates views, triggers and indexes of ours that another program has dropped.
+//!
+//! Some applications drop all views around a migration and create them again, which removes their `INSTEAD OF` triggers.
+//! These objects hold no data, so recreating them is safe. Dropped tables are handled by [`super::restore`], and the triggers
+//! of captured tables by [`crate::capture`].
+
+use std::collections::HashSet;
+
+use rusqlite::{Connection, Transaction};
+
+use crate::outbox::audit;
+use crate::schema::{self, ddl};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::Statements;
+
+/// The key in `outboxd_meta` which records that the optional Debezium view was added.
+const DEBEZIUM_KEY: &str = "debezium_view";
+
+/// Returns every object that this database should have, in creation order.
+pub(super) fn expected(conn: &Connection) -> Result<Vec<&'static ddl::Object>> {
+    let has_debezium = match schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)? {
+        // The application may have its own table or view with this name.
+        Some((_, sql)) => ddl::DEBEZIUM_VIEW.is_same(&sql),
+        None => has_meta(conn)? && schema::meta_get(conn, DEBEZIUM_KEY)?.is_some(),
+    };
+    Ok(ddl::objects().chain(ddl::DEBEZIUM.iter().filter(|_| has_debezium)).collect())
+}
+
+fn has_meta(conn: &Connection) -> Result<bool> {
+    Ok(schema::stored_sql(conn, "outboxd_meta")?.is_some())
+}
+
+/// Records that the database has the Debezium view, if it does, so that the view can be restored.
+pub(super) fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
+    let exists =
+        schema::stored_sql(tx, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::DEBEZIUM_VIEW.is_same(&sql));
+    if exists && has_meta(tx)? && schema::meta_get(tx, DEBEZIUM_KEY)?.is_none() {
+        schema::meta_set(tx, DEBEZIUM_KEY, 1)?;
+    }
+    Ok(())
+}
+
+/// Returns the views, triggers and indexes that are missing, in creation order.
+///
+/// The list is empty if a table is missing too, or if the database has another schema version. Those cases need `db init` or
+/// an upgrade.
+pub fn missing(conn: &Connection) -> Result<Vec<&'static ddl::Object>> {
+    let names = conn.list("SELECT lower(name) FROM sqlite_master", [], |row| row.get(0)).step("read the schema")?;
+    let names: HashSet<String> = names.into_iter().collect();
+    let mut missing = expected(conn)?;
+    missing.retain(|object| !names.contains(object.name));
+    let lacks_table = missing.iter().any(|object| object.kind == "table");
+    // The version is absent after a test suite has emptied our tables.
+    if lacks_table || schema::meta_number(conn, "schema_version")?.is_some_and(|version| version != ddl::VERSION) {
+        missing.clear();
+    }
+    Ok(missing)
+}
+
+/// Lists objects for a message: `view outboxd_emit, trigger outboxd_emit_id`.
+pub fn describe(objects: &[&ddl::Object]) -> String {
+    objects.iter().map(|object| format!("{} {}", object.kind, object.name)).collect::<Vec<_>>().join(", ")
+}
+
+/// Recreates what is [`missing`] and writes an audit row. Returns a message for each object.
+pub fn run(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
+    let done = create_missing(tx)?;
+    if !done.is_empty() {
+        audit::write(tx, actor, "restore", "schema", &done.join("; "))?;
+    }
+    Ok(done)
+}
+
+pub(super) fn create_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
+    let mut done = Vec::new();
+    for object in missing(tx)? {
+        tx.execute_batch(object.sql).step("restore a view, trigger or index")?;
+        done.push(format!("the {} {} was put back", object.kind, object.name));
+    }
+    record_debezium(tx)?;
+    Ok(done)
+}
