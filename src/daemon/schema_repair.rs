@@ -1,0 +1,185 @@
+//! Restores views, triggers and indexes of ours that another program has dropped.
+//!
+//! A migration that has dropped such an object may create it again itself, and its `CREATE` statement would fail if we were
+//! faster. A migration in one transaction is never seen halfway. For the others, the repair waits until the migration appears
+//! to be over: see [`Delay`].
+
+use std::time::{Duration, Instant};
+
+use crate::database::Tools;
+use crate::database::writer::Kind;
+use outboxd_core::schema::{self, ddl::Object, repair};
+use outboxd_core::sqlite::error::{StoreError, chain};
+
+/// How often the schema version is read.
+const POLL: Duration = Duration::from_secs(1);
+
+/// How often other writers are sampled while something is missing.
+const POLL_WHILE_MISSING: Duration = Duration::from_millis(200);
+
+/// The pause after a failed repair.
+const RETRY: Duration = Duration::from_secs(30);
+
+/// A repair that has waited longer for the write lock is cancelled, because it may be between two statements of a migration.
+const MAX_LOCK_WAIT: Duration = Duration::from_secs(5);
+
+/// How long to wait before a repair. It is due when either time has passed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Delay {
+    /// Time without a schema change.
+    unchanged: Duration,
+    /// Time without a schema change and without any write by another process.
+    idle: Duration,
+}
+
+impl Delay {
+    const fn seconds(unchanged: u64, idle: u64) -> Self {
+        Self { unchanged: Duration::from_secs(unchanged), idle: Duration::from_secs(idle) }
+    }
+
+    fn of(object: &Object) -> Self {
+        match object.kind {
+            // Views are dropped before a migration and created after it, and it may copy rows for a long time in between.
+            "view" => Self::seconds(60, 5),
+            // The view is back, so the migration is over, and inserts into the view fail until it has its triggers.
+            "trigger" if object.sql.contains(" INSTEAD OF ") => Self::seconds(1, 1),
+            _ => Self::seconds(5, 5),
+        }
+    }
+}
+
+/// What other processes are doing, as sampled at one instant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Others {
+    Idle,
+    CommittedRecently,
+    HoldWriteLock,
+}
+
+/// Decides when the objects that are missing from one version of the schema may be restored.
+#[derive(Debug)]
+struct Timer {
+    delay: Delay,
+    started: Instant,
+    last_write: Instant,
+}
+
+impl Timer {
+    /// Returns `None` if nothing is missing.
+    fn start(missing: &[&Object], now: Instant) -> Option<Self> {
+        let delay = missing.iter().map(|object| Delay::of(object)).max()?;
+        Some(Self { delay, started: now, last_write: now })
+    }
+
+    fn is_due(&mut self, others: Others, now: Instant) -> bool {
+        if others != Others::Idle {
+            self.last_write = now;
+        }
+        // Waiting for the lock would put the repair right behind the other process's statement.
+        others != Others::HoldWriteLock
+            && (now - self.started >= self.delay.unchanged || now - self.last_write >= self.delay.idle)
+    }
+}
+
+/// Watches the schema until the task is dropped.
+pub(super) async fn run(tools: Tools) {
+    let mut reported = String::new();
+    let mut checked = None;
+    loop {
+        match check(&tools, &mut checked, &mut reported).await {
+            Ok(()) => tokio::time::sleep(POLL).await,
+            // Other tasks report a database that cannot be read.
+            Err(_) if reported.is_empty() => tokio::time::sleep(POLL).await,
+            Err(error) => {
+                tracing::error!(objects = reported, error = %chain(&error), "cannot restore schema objects; will retry");
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+}
+
+/// Repairs the current version of the schema, unless it changes first. `checked` is the last version that was complete, and
+/// `reported` is what the log last named as missing.
+async fn check(tools: &Tools, checked: &mut Option<i64>, reported: &mut String) -> Result<(), StoreError> {
+    let Tools { store, writer, .. } = tools;
+    let version = store.look(schema::changes).await?;
+    if *checked == Some(version) {
+        return Ok(());
+    }
+    let missing = store.look(repair::missing).await?;
+    let objects = repair::describe(&missing);
+    if !objects.is_empty() && objects != *reported {
+        tracing::warn!(
+            objects,
+            "schema objects of outboxd are missing; they will be restored when the migration is over"
+        );
+    }
+    *reported = objects;
+    let Some(mut timer) = Timer::start(&missing, Instant::now()) else {
+        *checked = Some(version);
+        return Ok(());
+    };
+    while !timer.is_due(others(tools), Instant::now()) {
+        tokio::time::sleep(POLL_WHILE_MISSING).await;
+        if store.look(schema::changes).await? != version {
+            return Ok(());
+        }
+    }
+    let requested = Instant::now();
+    let restore = writer.write(Kind::Operate, move |tx| {
+        let is_safe = requested.elapsed() < MAX_LOCK_WAIT && schema::changes(tx)? == version;
+        if is_safe { repair::run(tx, "outboxd") } else { Ok(Vec::new()) }
+    });
+    if !restore.await?.is_empty() {
+        tracing::info!(objects = std::mem::take(reported), "restored schema objects of outboxd");
+    }
+    Ok(())
+}
+
+fn others(tools: &Tools) -> Others {
+    if tools.store.holders().is_writing() {
+        Others::HoldWriteLock
+    } else if tools.store.writes().others_write() {
+        Others::CommittedRecently
+    } else {
+        Others::Idle
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use outboxd_core::schema::ddl::{EMIT_ID, EMIT_VIEW, GUARD_INSERT, INDEXES};
+
+    /// The first second at which the repair is due, if `others` says what other processes do in each second.
+    fn due_at(missing: &[&Object], others: impl Fn(u64) -> Others) -> Option<u64> {
+        let start = Instant::now();
+        let mut timer = Timer::start(missing, start)?;
+        (0..600).find(|second| timer.is_due(others(*second), start + Duration::from_secs(*second)))
+    }
+
+    #[test]
+    fn triggers_and_indexes_are_restored_beside_a_busy_application() {
+        let busy = |_| Others::CommittedRecently;
+        assert_eq!(due_at(&[], busy), None);
+        assert_eq!(due_at(&[&EMIT_ID], busy), Some(1));
+        assert_eq!(due_at(&[&GUARD_INSERT, &EMIT_ID], busy), Some(5));
+        assert_eq!(due_at(&[&INDEXES[0]], busy), Some(5));
+    }
+
+    #[test]
+    fn a_view_waits_for_other_writers_for_a_limited_time() {
+        let missing = [&EMIT_VIEW, &EMIT_ID];
+        assert_eq!(due_at(&missing, |_| Others::Idle), Some(5));
+        assert_eq!(
+            due_at(&missing, |second| if second <= 20 { Others::CommittedRecently } else { Others::Idle }),
+            Some(25)
+        );
+        assert_eq!(due_at(&missing, |_| Others::CommittedRecently), Some(60));
+    }
+
+    #[test]
+    fn no_repair_queues_behind_a_long_statement() {
+        assert_eq!(due_at(&[&EMIT_VIEW], |_| Others::HoldWriteLock), None);
+    }
+}
