@@ -12,6 +12,7 @@ pub mod writer;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ractor::{ActorCell, ActorProcessingErr, ActorRef, Message};
+use rusqlite::Connection;
 use tokio::sync::watch::Receiver;
 
 use crate::ports::Clock;
@@ -76,5 +77,13 @@ pub async fn follow<T, M: Message>(mut level: Receiver<T>, actor: ActorRef<M>, t
         if actor.cast(message).is_err() || level.changed().await.is_err() {
             return;
         }
+    }
+}
+
+/// Closes the database of a connection that cannot be moved out of its owner. An empty in-memory database takes its place.
+pub fn close_in_place(conn: &mut Connection) {
+    // This fails only without memory, and the connection is then closed with its owner.
+    if let Ok(empty) = Connection::open_in_memory() {
+        *conn = empty;
     }
 }
