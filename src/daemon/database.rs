@@ -15,7 +15,7 @@ use crate::daemon::parts::{crew, durability, keep, rules};
 use crate::daemon::pause::follow_pause;
 use crate::daemon::rewound::Gate;
 use crate::daemon::root::{Change, RootArgs, Tree};
-use crate::daemon::{Failure, exit, fail, store_failure};
+use crate::daemon::{Failure, exit, fail, schema_repair, store_failure};
 use crate::database::pool::Store;
 use crate::database::watch::{self as file_watch, Seen, Watcher};
 use crate::database::{Slot, Tools};
@@ -97,6 +97,7 @@ impl Database {
         tasks.spawn(gate.clone().keep(tools.clone(), source.clone(), relays));
         tasks.spawn(mirror_link(gate.link(), board.clone(), clock.clone()));
         tasks.spawn(captures::guard(tools.clone(), config.capture.restore));
+        tasks.spawn(schema_repair::run(tools.clone()));
         board.write(|facts| facts.state = if paused.is_some() { State::Paused } else { State::Running });
         tasks.spawn(follow_pause(tools.clone(), paused, pause.clone(), tree.adopter()));
         Ok(Self { store: store.clone(), source, tree, consuming, pause, _watcher: watcher, _tasks: tasks })

@@ -13,6 +13,7 @@ mod pause;
 mod reload;
 pub mod rewound;
 pub mod root;
+mod schema_repair;
 mod shutdown;
 mod start;
 mod twin;
