@@ -15,7 +15,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 
 /// Whether the file has had our tables: something of ours is left that nobody else makes.
-pub(super) fn has_remains(conn: &Connection) -> Result<bool> {
+pub(crate) fn has_remains(conn: &Connection) -> Result<bool> {
     let is_there = |name| schema::stored_sql(conn, name).map(|found| found.is_some());
     Ok(!capture::trigger_names(conn)?.is_empty() || is_there(ddl::EMIT_VIEW.name)? || is_there("outboxd_meta")?)
 }
