@@ -14,6 +14,7 @@ use crate::database::janitor::Keep;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::restore::Candidate;
 use outboxd_core::schema::check::{self, Level};
+use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE};
 use outboxd_core::schema::migrate::{self, MigrateOptions, Migration};
 use outboxd_core::schema::takeover::Plan;
 use outboxd_core::schema::upkeep::{self, Uninstall};
@@ -39,7 +40,19 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> 
     if made.example {
         lines.push("the example table assets was made".into());
     }
-    render::text(&(lines.join("\n") + "\n" + &migration_tools(path)?))
+    render::text(&(lines.join("\n") + "\n" + &migration_tools(path)? + &application_advice(path)?))
+}
+
+/// The settings that the application needs beside outboxd, and where the remaining limits are listed.
+fn application_advice(path: &Path) -> Result<String, CliError> {
+    let conn = connection::open(path, connection::Access::Read, &connection::Settings::default())?.conn;
+    let mut lines: Vec<String> = frameworks::detect(&conn).iter().map(ToString::to_string).collect();
+    lines.extend(frameworks::encoding_warning(&conn)?.map(|warning| format!("warning: {warning}")));
+    lines.push(format!(
+        "while the daemon runs, setting a journal_mode other than WAL or locking_mode = EXCLUSIVE fails with \"database is \
+         locked\"; {COMPATIBILITY_PAGE} lists all such limits (`outboxd explain compatibility`)"
+    ));
+    Ok(lines.join("\n") + "\n")
 }
 
 /// The migration tools of a file, with the line that keeps each of them off our tables.
@@ -63,7 +76,9 @@ pub fn migrate(path: &Path, options: &MigrateOptions, dry_run: bool, json: bool)
     if json {
         return render::json(&migration_json(&migration, dry_run));
     }
-    render::text(&migration_text(&migration, dry_run))
+    // A takeover is the first contact with this database, as `db init` is for others.
+    let advice = if migration.plan.is_some() { application_advice(path)? } else { String::new() };
+    render::text(&(migration_text(&migration, dry_run) + &advice))
 }
 
 /// Says before it is done what a change of the journal mode means to other programs; whether there was one to tell.

@@ -1,11 +1,14 @@
 //! `explain CODE`: what an exit code, a code of JetStream or an alert means, and what to do about it.
 //!
 //! The text is that of `docs/codes.md` and `docs/runbook.md`, so that whoever is called at night has it without a network.
+//! `explain compatibility` prints `docs/compatibility.md`.
 
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render;
 
 const PAGES: [&str; 2] = [include_str!("../../docs/codes.md"), include_str!("../../docs/runbook.md")];
+
+const COMPATIBILITY: &str = include_str!("../../docs/compatibility.md");
 
 /// A section of a page.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +65,10 @@ pub fn explain(code: &str) -> Result<Exit, CliError> {
     if code.eq_ignore_ascii_case("all") {
         let headings: Vec<&str> = Section::all().map(|section| section.heading).collect();
         return render::text(&(headings.join("\n") + "\n"));
+    }
+    if code.eq_ignore_ascii_case("compatibility") {
+        let (heading, body) = COMPATIBILITY.trim_start_matches("# ").split_once('\n').unwrap_or_default();
+        return render::text(&Section { heading, body: body.trim() }.text());
     }
     let Some(section) = find(code) else {
         return Err(CliError::usage(format!("no explanation for {code:?}")).fix(

@@ -8,6 +8,7 @@ mod capture;
 mod chaos;
 mod classic;
 mod cluster;
+mod compatibility;
 mod consuming;
 mod demo;
 mod docs;

@@ -6,6 +6,7 @@
 pub mod check;
 pub mod ddl;
 pub mod dependents;
+pub mod frameworks;
 pub mod migrate;
 mod portable;
 pub mod repair;

@@ -13,6 +13,7 @@ use crate::limits::LOG_ALARM;
 use outboxd_core::inbox::sql;
 use outboxd_core::outbox::exam::{self, Exam};
 use outboxd_core::schema::check::{self, Finding, Level};
+use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::{connection, direct};
 use outboxd_core::time;
@@ -58,7 +59,18 @@ fn read(context: &Context) -> Result<(Vec<Finding>, Option<Exam>), StoreError> {
         Err(error) => return Err(error),
     };
     found.extend(handlers(context.config(), &conn));
+    found.extend(application_settings(&conn)?);
     Ok((found, exam))
+}
+
+/// Advice only: the settings of another program's connection cannot be inspected.
+fn application_settings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
+    let advice = |framework: &Framework| {
+        Finding::ok("application settings", format!("not checked; recommended {framework} ({COMPATIBILITY_PAGE})"))
+    };
+    let mut found: Vec<Finding> = frameworks::detect(conn).iter().map(advice).collect();
+    found.extend(frameworks::encoding_warning(conn)?.map(|warning| Finding::ok("encoding", warning)));
+    Ok(found)
 }
 
 /// Judges the statements of `sql` handlers as the daemon does at its start: `config check` does not know the schema.
