@@ -16,7 +16,7 @@ use outboxd_core::time;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// "stopped", "starting", "running", "draining", "paused" or "halted".
+    /// "stopped", "starting", "running", "draining", "paused", "maintenance" or "halted".
     pub state: String,
     /// What it does or waits for, in words.
     pub doing: String,

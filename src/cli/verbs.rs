@@ -121,7 +121,7 @@ pub(super) enum Verb {
     Bench(Bench),
     /// Say what an exit code or a JetStream code means, and what to do
     Explain {
-        /// An exit code such as 78, a JetStream code such as 10077, or `all`
+        /// An exit code such as 78, a JetStream code such as 10077, `compatibility`, or `all`
         code: String,
     },
     /// Print the completion script of a shell
