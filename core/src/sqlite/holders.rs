@@ -4,8 +4,9 @@
 //! takes no lock.
 
 use std::fs::File;
-use std::mem::ManuallyDrop;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
@@ -20,17 +21,35 @@ const READERS: u64 = 5;
 const OPEN: u64 = 0x4000_0002;
 const OPENS: u64 = 510;
 
+/// Returns a descriptor that stays open until the file is deleted: closing any descriptor of a file drops all POSIX locks that
+/// the process has on it, including SQLite's.
+pub(super) fn keep_open(path: &Path) -> Option<Arc<File>> {
+    static OPEN: Mutex<Vec<Arc<File>>> = Mutex::new(Vec::new());
+    let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+    open.retain(|file| !file.metadata().is_ok_and(|found| found.nlink() == 0));
+    let wanted = std::fs::metadata(path).map(|wanted| (wanted.dev(), wanted.ino())).ok()?;
+    if let Some(file) = open.iter().find(|file| file.metadata().is_ok_and(|found| (found.dev(), found.ino()) == wanted))
+    {
+        return Some(file.clone());
+    }
+    let file = Arc::new(File::open(path).ok()?);
+    open.push(file.clone());
+    Some(file)
+}
+
+/// Whether another process has this WAL-mode database open. Takes no lock and is cheap enough to call before each transaction.
+pub fn is_open_elsewhere(database: &Path) -> bool {
+    Holders::of(database).held(FlockType::WriteLock, OPEN, OPENS).is_some()
+}
+
 /// Looks at the locks of one database.
-///
-/// The descriptor is never closed: closing any descriptor of a file drops all POSIX locks that the process has on it,
-/// SQLite's too.
-#[derive(Debug)]
-pub struct Holders(Option<ManuallyDrop<File>>);
+#[derive(Clone, Debug)]
+pub struct Holders(Option<Arc<File>>);
 
 impl Holders {
     /// Of the -shm, which exists while a connection is open.
     pub fn of(file: &Path) -> Self {
-        Self(File::open(file).ok().map(ManuallyDrop::new))
+        Self(keep_open(file))
     }
 
     /// Who holds the write lock, where it is another process: `process 4711 (sqlite3)`.

@@ -7,8 +7,8 @@
 
 use std::cell::Cell;
 use std::fs::File;
-use std::mem::ManuallyDrop;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rusqlite::hooks::Wal;
@@ -16,6 +16,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::sqlite::connection::{Excuse, set_patience, set_patience_but};
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::holders::keep_open;
 
 /// Pages in the log after which a commit writes it back: half of SQLite's default, so that the commits of an application,
 /// which come to the same log with that default, hardly ever have to.
@@ -73,14 +74,12 @@ pub fn watch_commits(conn: &Connection, write_back: bool) {
 
 /// The database file once more, to sync what was written back while nobody waits for it. SQLite leaves that to the first
 /// checkpoint that finds no newer commit, which beside a busy program is the one that holds the write lock.
-///
-/// The descriptor is never closed: closing it would drop the locks that SQLite has on the file.
 #[derive(Debug)]
-pub struct Body(Option<ManuallyDrop<File>>);
+pub struct Body(Option<Arc<File>>);
 
 impl Body {
     pub fn of(path: &Path) -> Self {
-        Self(File::open(path).ok().map(ManuallyDrop::new))
+        Self(keep_open(path))
     }
 
     pub fn sync(&self) {
