@@ -97,6 +97,13 @@ impl Anchor {
         }
     }
 
+    /// Closes the database.
+    pub(super) fn close(&self) {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.let_go();
+        super::close_in_place(&mut state.conn);
+    }
+
     /// Lends the connection, without a snapshot.
     pub(super) fn lend<T>(&self, job: impl FnOnce(&Connection) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use deadpool_sqlite::{Config, InteractError, Manager, Object, Pool, PoolError, Runtime};
 use rusqlite::Connection;
-use tokio::sync::{Semaphore, SetOnce};
+use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 
 use crate::database::anchor::Anchor;
 use crate::database::ear::Ear;
@@ -115,6 +115,15 @@ impl Store {
             anchor: Anchor::new(opened.conn)?,
             path,
         })))
+    }
+
+    /// Waits for running jobs and closes every connection. Later jobs fail.
+    pub async fn close(&self) {
+        for connections in [&self.0.lookers, &self.0.readers, &self.0.writer] {
+            connections.close().await;
+        }
+        let anchor = self.0.anchor.clone();
+        let _ = tokio::task::spawn_blocking(move || anchor.close()).await;
     }
 
     /// The canonical path of the file.
@@ -312,6 +321,20 @@ impl Connections {
 
     fn ready(&self) -> std::sync::MutexGuard<'_, Vec<Object>> {
         self.ready.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for running jobs, and keeps new ones waiting until the result is dropped. `None`: the pool is closed.
+    async fn reserve_all(&self) -> Option<SemaphorePermit<'_>> {
+        self.turns.acquire_many(u32::try_from(self.pool.status().max_size).unwrap_or(u32::MAX)).await.ok()
+    }
+
+    async fn close(&self) {
+        let Some(_all) = self.reserve_all().await else { return };
+        self.turns.close();
+        self.ready().clear();
+        for conn in self.pool.retain(|_, _| false).removed {
+            let _ = conn.interact(super::close_in_place).await;
+        }
     }
 
     async fn run<T: Send + 'static>(
