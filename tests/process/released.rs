@@ -2,6 +2,7 @@
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
 
+mod captures;
 mod interface;
 mod scenario;
 
@@ -48,7 +49,8 @@ fn stored_data(node: &Node) -> Vec<String> {
         "SELECT json_array(event_id, processed_at) FROM processed_events",
         "SELECT json_array(id, state, reason, hex(payload)) FROM inbox_events",
         "SELECT json_array(durable, stream_created, settled_seq, processed) FROM outboxd_inbox_position",
-        "SELECT json_array(table_name, spec, created_at) FROM outboxd_captures",
+        "SELECT json_array(table_name, json_extract(spec, '$.type', '$.key', '$.image', '$.exclude', '$.inbound'), created_at)
+         FROM outboxd_captures",
         "SELECT json_array(aggregate_type, aggregate_id, version) FROM outboxd_versions",
         "SELECT json_array(token, seqs, floor) FROM outboxd_leases",
         "SELECT value FROM outboxd_meta WHERE key = 'source'",
@@ -182,7 +184,10 @@ fn commands_work_before_the_daemon_has_upgraded_the_database() {
         assert!(!doctor.contains("no such table: outbox") && !doctor.contains("no such column"), "{doctor}");
         assert_eq!(schema_version(&node.database()), version, "reading upgrades nothing");
 
-        assert_eq!(json(&node, "capture add orders --type order")[0]["state"], "unchanged");
+        assert_eq!(
+            json(&node, "capture add orders --type order")[0]["state"],
+            if version == 5 { "unchanged" } else { "refreshed" }
+        );
         run(&node, "pause");
         run(&node, "resume");
         assert_continues(&world, &mut node);

@@ -1,60 +1,57 @@
-//! Captures whose record is gone and whose triggers are there: they are recognised by their text.
+//! Recovers the record of a capture from its triggers, after a tool has dropped `outboxd_captures`.
 
-use rusqlite::{Connection, Transaction};
+use rusqlite::Transaction;
 
-use crate::capture::triggers::{self, Image};
-use crate::capture::{self, Definition};
-use crate::schema;
+use super::drift::{Drift, Initiator};
+use super::installed::Installed;
+use super::triggers::PREFIX;
+use super::{install, record};
+use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::Statements;
 
-/// Notes the captures that only their triggers tell of. Answers what became of each, in words.
+/// Records the captures that have triggers but no record. Returns a message for each.
 pub(crate) fn adopt(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
-    let mut done = Vec::new();
-    for (table, sql) in orphans(tx)? {
-        done.push(match recognised(tx, actor, &table, &sql)? {
-            true => format!("{table} is captured as before"),
-            false => format!(
-                "the triggers of {table} make events, but the choices of its capture are lost: drop the triggers \
-                 {}*_{table}, then `outboxd capture add {table}`",
-                triggers::PREFIX
-            ),
-        });
+    // The trigger's name, not its table: the table may have been renamed.
+    const ORPHANS: &str = "SELECT substr(name, length(?1) + 1) AS captured FROM sqlite_master
+        WHERE type = 'trigger' AND name GLOB ?1 || '*'
+            AND lower(captured) NOT IN (SELECT lower(table_name) FROM outboxd_captures) ORDER BY 1";
+    let tables: Vec<String> =
+        tx.list(ORPHANS, [format!("{PREFIX}insert_")], |r| r.get(0)).step("read what is captured")?;
+    let mut messages = Vec::new();
+    for table in tables {
+        let Some(spec) = Installed::read(tx, &table)?.recover_spec(tx)? else {
+            messages.push(format!(
+                "the triggers of {table} make events, but the options of its capture are lost: drop the triggers \
+                 {PREFIX}*_{table}, then run `outboxd capture add {table}`"
+            ));
+            continue;
+        };
+        record::save(tx, None, &table, &spec)?;
+        audit::write(tx, actor, "capture add", &table, &spec.to_json())?;
+        messages.push(format!("{table} is captured as before"));
     }
-    Ok(done)
+    upgrade_triggers(tx)?;
+    Ok(messages)
 }
 
-/// Tables with a trigger of a capture and without a record of one, and that trigger.
-fn orphans(conn: &Connection) -> Result<Vec<(String, String)>> {
-    const SQL: &str = "SELECT tbl_name, sql FROM sqlite_master WHERE type = 'trigger' AND name GLOB ?1
-        AND lower(tbl_name) NOT IN (SELECT lower(table_name) FROM outboxd_captures) ORDER BY tbl_name";
-    capture::pairs(conn, SQL, [format!("{}insert_*", triggers::PREFIX)])
-}
-
-/// Tries every choice that leads to other triggers: the one whose triggers are those in the file was the operator's.
-fn recognised(tx: &Transaction<'_>, actor: &str, table: &str, sql: &str) -> Result<bool> {
-    const TYPE: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) SELECT '";
-    let Some(rest) = sql.split(TYPE).nth(1) else { return Ok(false) };
-    let aggregate_type = rest.replace("''", "\u{0}").split('\'').next().unwrap_or_default().replace('\u{0}', "'");
-    let columns = schema::columns(tx, table).step("read what is captured")?;
-    let left_out: Vec<String> = columns.into_iter().filter(|c| !sql.contains(&format!("\"{c}\":"))).collect();
-    for image in [Image::After, Image::Both, Image::Key] {
-        let exclude = if image == Image::Key { Vec::new() } else { left_out.clone() };
-        for inbound in [false, true] {
-            let wanted = Definition {
-                table: table.to_owned(),
-                aggregate_type: Some(aggregate_type.clone()),
-                image: Some(image),
-                exclude: Some(exclude.clone()),
-                inbound: Some(inbound),
-                ..Definition::default()
-            };
-            match capture::add(tx, actor, &wanted, false) {
-                Ok(_) => return Ok(true),
-                // other triggers stand under these names, or these columns cannot be left out
-                Err(StoreError::Refused(_)) => {}
-                Err(other) => return Err(other),
-            }
+/// Replaces the triggers of an earlier release with current ones that publish the same columns under the same names. A capture
+/// that has lost triggers is left for the daemon, which restores it and reports the gap.
+pub(crate) fn upgrade_triggers(tx: &Transaction<'_>) -> Result<()> {
+    for (name, recorded) in record::recorded(tx)? {
+        let drift = Drift::of(tx, name, recorded, Initiator::Daemon)?;
+        if drift.recorded.follow || !drift.installed.is_complete() {
+            continue;
+        }
+        let upgraded = drift.plan(tx).and_then(|(spec, plan)| match drift.needs_update(&spec, &plan) {
+            true => install::install(tx, Some(&drift), &spec, &plan),
+            false => Ok(()),
+        });
+        match upgraded {
+            // Its triggers keep working, and `capture list` shows the reason.
+            Ok(()) | Err(StoreError::Refused(_)) => {}
+            Err(other) => return Err(other),
         }
     }
-    Ok(false)
+    Ok(())
 }

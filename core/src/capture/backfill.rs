@@ -121,12 +121,16 @@ pub fn slice(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, hold: D
     }
     let found = next(tx, &plan, &place)?;
     let (all, began, mut rows) = (found.len(), Instant::now(), 0);
-    let mut tell = tx.prepare_cached(&plan.snapshot(&event_type)).step(STEP)?;
+    let key: Vec<String> = (1..=plan.key.len()).map(|i| format!("?{i}")).collect();
+    let row = plan.row(&key);
+    let statements = plan.snapshots(&event_type, &row[row.find(" AS x WHERE").unwrap_or_default() + 5..]);
     for row in found {
         if rows > 0 && began.elapsed() >= hold {
             break;
         }
-        tell.execute(params_from_iter(row.key)).step(STEP)?;
+        for sql in &statements {
+            tx.change(sql, params_from_iter(&row.key)).step(STEP)?;
+        }
         place = row.place;
         rows += 1;
     }

@@ -1,59 +1,129 @@
-//! What a business table is like, and whether its changes can be captured rightly. Reads only.
+//! Reads the definition of a table and decides whether and how it can be captured.
 
 use rusqlite::Connection;
 
-use crate::capture::Spec;
-use crate::capture::triggers::{KeyClass, KeyColumn, Plan, Unique};
+use super::index_sql;
+use super::spec::{Spec, contains};
+use super::triggers::{KeyColumn, Plan, Unique};
 use crate::schema::{self, ddl, dependents};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::{Token, mentions, quote, tokens};
+use crate::sqlite::sql_text::{mentions, quote};
 use crate::sqlite::statements::Statements;
 
 const STEP: &str = "read the table to capture";
 
-/// Columns that a key may have: as many as a note has room for.
+/// The number of key columns in `outboxd_capture_rows`.
 const KEY_MAX: usize = 8;
 
 struct Column {
     name: String,
     declared: String,
-    /// Place in the primary key from 1; 0: not in it.
+    /// Position in the primary key from 1, or 0.
     pk: i64,
+    is_not_null: bool,
+    is_generated: bool,
 }
 
-/// Reads the table and says how it is captured.
+/// Like [`shape`], and checks that every row has a key.
+pub(super) fn plan(conn: &Connection, table: &str, spec: &Spec) -> Result<Plan> {
+    let plan = shape(conn, table, spec)?;
+    check_rows(conn, &plan)?;
+    Ok(plan)
+}
+
+/// Returns the plan for a table.
 ///
 /// # Errors
 /// [`StoreError::Refused`] with the reason and what to do.
-pub(super) fn plan(conn: &Connection, table: &str, spec: &Spec) -> Result<Plan> {
-    let plan = shape(conn, table, spec)?;
-    existing_rows(conn, &plan)?;
-    Ok(plan)
+pub(super) fn shape(conn: &Connection, table: &str, spec: &Spec) -> Result<Plan> {
+    resolve(conn, table, spec).map(|(_, plan)| plan)
 }
 
-/// As [`plan`], without a look at the rows.
-pub(super) fn shape(conn: &Connection, table: &str, spec: &Spec) -> Result<Plan> {
+/// Like [`shape`], and also returns the record with the key that was chosen.
+pub(super) fn resolve(conn: &Connection, table: &str, spec: &Spec) -> Result<(Spec, Plan)> {
     let kind = kind(conn, table)?;
     let table = kind.name.as_str();
     let columns = columns(conn, table)?;
+    let names: Vec<String> = columns.iter().map(|column| column.name.clone()).collect();
     let rowid = rowid_name(&columns).filter(|_| !kind.without_rowid);
-    let uniques: Vec<Unique> = rowid.map(Unique::Rowid).into_iter().chain(indexes(conn, table)?).collect();
-    let key = key(table, &spec.key, &columns, &uniques)?
-        .into_iter()
-        .map(|column| class(table, column, kind.strict).map(|class| KeyColumn { name: column.name.clone(), class }))
-        .collect::<Result<Vec<_>>>()?;
+    let uniques: Vec<Unique> = rowid.map(Unique::Rowid).into_iter().chain(indexes(conn, table, &names)?).collect();
+    let key = key(table, &spec.key, &columns, &uniques)?;
+    let spec = Spec {
+        key: key.iter().map(|column| column.name.clone()).collect(),
+        key_is_primary: columns.iter().all(|column| (column.pk > 0) == key.iter().any(|k| k.name == column.name)),
+        ..spec.clone()
+    };
+    // Any other primary key has an index.
+    let has_rowid_key = !conn.exists("SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'", [table]).step(STEP)?;
+    let key_index = key_index(&spec.key, &uniques).unwrap_or_default();
+    let key_column = |column: &Column| {
+        check_key_type(table, column, kind.strict)?;
+        let is_rowid = column.pk > 0 && has_rowid_key;
+        let collation = key_index.iter().find(|(name, _)| *name == column.name).map_or("BINARY", |(_, name)| name);
+        let is_nullable = !is_rowid && !column.is_not_null;
+        Ok(KeyColumn { name: column.name.clone(), is_rowid, is_nullable, collation: collation.into() })
+    };
+    let key = key.into_iter().map(key_column).collect::<Result<Vec<_>>>()?;
+    if let Some(name) = spec.exclude.iter().find(|name| contains(&spec.key, name)) {
+        return refused(format!("{name} is in the key of {table} and cannot be left out"));
+    }
+    echo_of_triggers(conn, table)?;
+    let is_generated = |name: &String| columns.iter().any(|column| column.is_generated && column.name == *name);
+    let uses_generated = uniques.iter().flat_map(Unique::columns).any(is_generated);
     let plan = Plan {
         table: table.to_owned(),
         aggregate_type: spec.aggregate_type.clone(),
-        columns: image_columns(table, &columns, &key, &spec.exclude)?,
-        all_columns: columns.iter().map(|c| c.name.clone()).collect(),
         key,
+        columns: names.iter().filter(|name| spec.publishes(name)).cloned().collect(),
+        labels: spec.labels.clone(),
+        generator_inputs: names.iter().filter(|name| uses_generated && !is_generated(name)).cloned().collect(),
+        all_columns: names,
         uniques,
         image: spec.image,
         inbound: spec.inbound,
+        skip_unchanged: spec.skip_unchanged,
+        by_name: spec.by_name,
+        record: spec.to_json(),
     };
-    echo_of_triggers(conn, table)?;
-    Ok(plan)
+    Ok((spec, plan))
+}
+
+/// Returns the names of a table's columns, if it is of a kind that can be captured.
+pub(super) fn column_names(conn: &Connection, table: &str) -> Result<Vec<String>> {
+    schema::columns(conn, &kind(conn, table)?.name).step(STEP)
+}
+
+/// Returns the application's tables, including those that cannot be captured.
+pub fn application_tables(conn: &Connection) -> Result<Vec<String>> {
+    const SQL: &str = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('table', 'virtual')
+        AND lower(name) NOT GLOB 'sqlite_*' ORDER BY name";
+    let mut names: Vec<String> = conn.list(SQL, [], |r| r.get(0)).step(STEP)?;
+    names.retain(|name| !is_ours(&name.to_ascii_lowercase()));
+    Ok(names)
+}
+
+fn is_ours(lowercase_name: &str) -> bool {
+    lowercase_name.starts_with("outboxd_") || ddl::objects().any(|object| object.name == lowercase_name)
+}
+
+/// Returns true for a database of PocketBase, which changes the type of a field by renaming and then dropping its column.
+pub(super) fn is_pocketbase(conn: &Connection) -> Result<bool> {
+    const SQL: &str =
+        "SELECT count(*) = 2 FROM sqlite_master WHERE type = 'table' AND name IN ('_collections', '_params')";
+    conn.query_row(SQL, [], |r| r.get(0)).step(STEP)
+}
+
+/// Returns an INSERT, an UPDATE and a DELETE that together fire all triggers of a table.
+pub(super) fn sample_writes(conn: &Connection, table: &str) -> Result<Vec<String>> {
+    let columns = columns(conn, table)?;
+    let assigned = columns.iter().filter(|column| !column.is_generated);
+    let assignments: Vec<String> = assigned.map(|column| format!("{} = NULL", quote(&column.name))).collect();
+    let table = quote(table);
+    Ok(vec![
+        format!("INSERT INTO {table} DEFAULT VALUES"),
+        format!("UPDATE {table} SET {}", assignments.join(", ")),
+        format!("DELETE FROM {table} WHERE random()"),
+    ])
 }
 
 fn refused<T>(why: String) -> Result<T> {
@@ -89,7 +159,7 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
         other => return refused(format!("{name} is of the kind {other}, which cannot be captured")),
     }
     let lower = name.to_ascii_lowercase();
-    if lower.starts_with("outboxd_") || ddl::objects().any(|o| o.name == lower) {
+    if is_ours(&lower) {
         return refused(format!("{name} is a table of outboxd"));
     }
     if lower.starts_with("sqlite_") {
@@ -116,13 +186,22 @@ fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<String>> {
 }
 
 fn columns(conn: &Connection, table: &str) -> Result<Vec<Column>> {
-    const SQL: &str = "SELECT name, type, pk FROM pragma_table_xinfo(?1) WHERE hidden <> 1 ORDER BY cid";
-    let read = |r: &rusqlite::Row<'_>| Ok(Column { name: r.get(0)?, declared: r.get(1)?, pk: r.get(2)? });
+    const SQL: &str =
+        "SELECT name, type, pk, \"notnull\", hidden > 1 FROM pragma_table_xinfo(?1) WHERE hidden <> 1 ORDER BY cid";
+    let read = |r: &rusqlite::Row<'_>| {
+        Ok(Column {
+            name: r.get(0)?,
+            declared: r.get(1)?,
+            pk: r.get(2)?,
+            is_not_null: r.get(3)?,
+            is_generated: r.get(4)?,
+        })
+    };
     conn.list(SQL, [table], read).step(STEP)
 }
 
 /// The constraints that have a unique index.
-fn indexes(conn: &Connection, table: &str) -> Result<Vec<Unique>> {
+fn indexes(conn: &Connection, table: &str, names: &[String]) -> Result<Vec<Unique>> {
     type Index = (String, bool, Option<String>);
     const LIST: &str = "SELECT name, partial,
             (SELECT sql FROM sqlite_master m WHERE m.type = 'index' AND m.name = l.name)
@@ -133,57 +212,15 @@ fn indexes(conn: &Connection, table: &str) -> Result<Vec<Unique>> {
         // an expression has no name
         let read = |r: &rusqlite::Row<'_>| Ok(r.get::<_, Option<String>>(0)?.zip(r.get(1)?));
         let columns: Option<Vec<(String, String)>> = conn.list(TERMS, [&name], read).step(STEP)?.into_iter().collect();
-        match (columns, sql.as_deref().and_then(written)) {
+        match (columns, sql.and_then(|sql| index_sql::parse(&sql, names))) {
             (Some(columns), _) if !is_partial => Ok(Unique::Columns(columns)),
-            (_, Some((terms, filter))) => Ok(Unique::Written { terms, filter }),
+            (_, Some(written)) => Ok(written),
             _ => refused(format!(
                 "the unique index {name} of {table} cannot be understood, so rows that OR REPLACE removes by it would be missed"
             )),
         }
     };
     found.into_iter().map(constraint).collect()
-}
-
-/// Terms and WHERE of `CREATE UNIQUE INDEX name ON table (terms) WHERE filter`.
-fn written(sql: &str) -> Option<(Vec<String>, Option<String>)> {
-    let found = tokens(sql);
-    let on = found.iter().position(|t| t.text.eq_ignore_ascii_case("on"))?;
-    let open = on + 2;
-    if found.get(open)?.text != "(" {
-        return None;
-    }
-    let start = |t: &Token<'_>| t.end - t.text.len();
-    let (mut depth, mut first, mut terms) = (0usize, open + 1, Vec::new());
-    for (at, token) in found.iter().enumerate().skip(open) {
-        match token.text {
-            "(" => depth += 1,
-            ")" => depth = depth.checked_sub(1)?,
-            _ => {}
-        }
-        if (token.text == "," && depth == 1) || depth == 0 {
-            let mut last = at;
-            let sorts = |t: &Token<'_>| {
-                ["asc", "desc", "nulls", "first", "last"].iter().any(|w| t.text.eq_ignore_ascii_case(w))
-            };
-            while last > first && sorts(&found[last - 1]) {
-                last -= 1;
-            }
-            if last == first {
-                return None;
-            }
-            terms.push(sql[start(&found[first])..found[last - 1].end].to_owned());
-            first = at + 1;
-        }
-        if depth == 0 {
-            let filter = match found.get(at + 1) {
-                None => None,
-                Some(word) if word.text.eq_ignore_ascii_case("where") => Some(sql[word.end..].trim().to_owned()),
-                Some(_) => return None,
-            };
-            return Some((terms, filter));
-        }
-    }
-    None
 }
 
 /// A name of the row number that no column has taken.
@@ -216,15 +253,10 @@ fn key<'a>(table: &str, wanted: &[String], columns: &'a [Column], uniques: &[Uni
     if found.len() > KEY_MAX {
         return refused(format!("the key of {table} has {} columns, and at most {KEY_MAX} are possible", found.len()));
     }
-    let has = |name: &str| found.iter().any(|c| c.name.eq_ignore_ascii_case(name));
-    let is_over_key = |unique: &Unique| match unique {
-        Unique::Columns(columns) => columns.iter().all(|(name, _)| has(name)),
-        Unique::Rowid(_) | Unique::Written { .. } => false,
-    };
-    // a primary key that is the row number has no index
-    let has_primary = !primary.is_empty() && primary.iter().all(|c| has(&c.name));
-    if !has_primary && !uniques.iter().any(is_over_key) {
-        let names: Vec<&str> = found.iter().map(|c| c.name.as_str()).collect();
+    let names: Vec<String> = found.iter().map(|column| column.name.clone()).collect();
+    // An INTEGER PRIMARY KEY has no index.
+    let has_primary = !primary.is_empty() && primary.iter().all(|column| contains(&names, &column.name));
+    if !has_primary && key_index(&names, uniques).is_none() {
         return refused(format!(
             "no unique constraint of {table} is over {}, so two rows could have one key; make a unique index first",
             names.join(", ")
@@ -233,8 +265,16 @@ fn key<'a>(table: &str, wanted: &[String], columns: &'a [Column], uniques: &[Uni
     Ok(found)
 }
 
-/// By the rules of SQLite for column affinity (<https://www.sqlite.org/datatype3.html>, section 3.1).
-fn class(table: &str, column: &Column, strict: bool) -> Result<KeyClass> {
+/// Returns the columns and collations of a unique constraint within the key.
+fn key_index<'a>(key: &[String], uniques: &'a [Unique]) -> Option<&'a [(String, String)]> {
+    uniques.iter().find_map(|unique| match unique {
+        Unique::Columns(columns) if columns.iter().all(|(name, _)| contains(key, name)) => Some(columns.as_slice()),
+        _ => None,
+    })
+}
+
+/// Follows SQLite's rules for column affinity (<https://www.sqlite.org/datatype3.html>, section 3.1).
+fn check_key_type(table: &str, column: &Column, strict: bool) -> Result<()> {
     let declared = column.declared.to_ascii_uppercase();
     let has = |words: &[&str]| words.iter().any(|w| declared.contains(w));
     let name = &column.name;
@@ -243,30 +283,10 @@ fn class(table: &str, column: &Column, strict: bool) -> Result<KeyClass> {
             "the key column {name} of {table} has no type, so 1 and '1' would be two rows with one id; give it a type"
         ));
     }
-    if has(&["INT"]) {
-        Ok(KeyClass::Number)
-    } else if has(&["CHAR", "CLOB", "TEXT"]) {
-        Ok(KeyClass::Text)
-    } else if has(&["BLOB"]) {
-        Ok(KeyClass::Blob)
-    } else if has(&["REAL", "FLOA", "DOUB"]) {
-        refused(format!("the key column {name} of {table} holds real numbers, which are no identity"))
-    } else {
-        Ok(KeyClass::Number)
+    if has(&["REAL", "FLOA", "DOUB"]) && !has(&["INT", "CHAR", "CLOB", "TEXT", "BLOB"]) {
+        return refused(format!("the key column {name} of {table} holds real numbers, which are no identity"));
     }
-}
-
-fn image_columns(table: &str, columns: &[Column], key: &[KeyColumn], exclude: &[String]) -> Result<Vec<String>> {
-    for name in exclude {
-        if key.iter().any(|k| k.name.eq_ignore_ascii_case(name)) {
-            return refused(format!("{name} is in the key of {table} and cannot be left out"));
-        }
-        if !columns.iter().any(|c| c.name.eq_ignore_ascii_case(name)) {
-            return refused(format!("{table} has no column {name} to leave out"));
-        }
-    }
-    let kept = |c: &&Column| !exclude.iter().any(|e| e.eq_ignore_ascii_case(&c.name));
-    Ok(columns.iter().filter(kept).map(|c| c.name.clone()).collect())
+    Ok(())
 }
 
 /// A trigger on the outbox that writes the table back would run inside of ours, which SQLite does not start again then.
@@ -280,38 +300,18 @@ fn echo_of_triggers(conn: &Connection, table: &str) -> Result<()> {
     }
 }
 
-/// Rows that are there already must have a key that can be an aggregate id.
-fn existing_rows(conn: &Connection, plan: &Plan) -> Result<()> {
-    let fits: Vec<String> = plan.key.iter().map(|k| format!("({})", plan.fits(k, "x"))).collect();
-    let sql = format!("SELECT count(*) FROM {} AS x WHERE ({}) IS NOT TRUE", quote(&plan.table), fits.join(" AND "));
-    let bad: i64 = conn.query_row(&sql, [], |r| r.get(0)).step(STEP)?;
-    if bad == 0 {
-        return Ok(());
+/// Checks that no row has NULL in its key.
+pub(super) fn check_rows(conn: &Connection, plan: &Plan) -> Result<()> {
+    let table = &plan.table;
+    for key in plan.key.iter().filter(|key| key.is_nullable) {
+        let sql = format!("SELECT count(*) FROM {} WHERE {} IS NULL", quote(table), quote(&key.name));
+        let rows: i64 = conn.query_row(&sql, [], |r| r.get(0)).step(STEP)?;
+        if rows > 0 {
+            return refused(format!(
+                "the key {} is NULL in {rows} of the rows of {table}; give them a key first",
+                key.name
+            ));
+        }
     }
-    let wanted: Vec<String> = plan.key.iter().map(|k| format!("{}: {}", k.name, k.class.wanted())).collect();
-    refused(format!(
-        "{bad} rows of {} have a key that cannot be the id of an aggregate ({}); correct them first",
-        plan.table,
-        wanted.join(", ")
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_terms_of_an_index_are_read_as_they_were_written() {
-        let read = |sql: &str| written(sql).map(|(terms, filter)| (terms.join(" ; "), filter.unwrap_or_default()));
-        let some = |a: &str, b: &str| Some((a.to_owned(), b.to_owned()));
-        assert_eq!(read("CREATE UNIQUE INDEX u ON t (lower(email))"), some("lower(email)", ""));
-        assert_eq!(
-            read(
-                "CREATE UNIQUE INDEX IF NOT EXISTS \"on x\" ON \"t\" (a COLLATE NOCASE DESC, coalesce(b, ',)'))\n WHERE c IN (1, 2) -- so"
-            ),
-            some("a COLLATE NOCASE ; coalesce(b, ',)')", "c IN (1, 2) -- so")
-        );
-        assert_eq!(read("CREATE UNIQUE INDEX u ON t (a"), None);
-        assert_eq!(read("CREATE UNIQUE INDEX u ON t ()"), None);
-    }
+    Ok(())
 }

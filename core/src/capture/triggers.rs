@@ -1,45 +1,30 @@
-//! The triggers of a captured table as text. Pure.
+//! Generates the triggers of a captured table. Pure.
 //!
-//! Invariants: the grammar is that of SQLite 3.35, since the applications' libraries run it · no function that only our
-//! connections have · the events of a statement, played on the rows as they were, give the rows as they are.
+//! They run in the application's SQLite, so they use only the grammar and functions of version 3.35. Applying the events of a
+//! statement to the rows before it gives the rows after it.
 //!
-//! What OR REPLACE removes fires no DELETE trigger (unless recursive_triggers is on), so the BEFORE triggers note, in
-//! `outboxd_capture_rows`, the rows that stand in the way of the new one under any unique constraint, and the AFTER
-//! triggers ask which of them are gone. A note is true until its row changes: every change that fires a trigger takes
-//! the note of its row away. So a note that was not needed (OR IGNORE, an upsert) does no harm later.
+//! OR REPLACE fires no DELETE trigger unless `recursive_triggers` is on. So the BEFORE triggers save the rows that conflict with
+//! the new one in `outboxd_capture_rows`, and the AFTER triggers check which of them are gone. Every change of a row removes its
+//! saved copy, so a copy that was not needed (OR IGNORE, an upsert) does no harm later.
 //!
-//! An event holds the row as it stands in the table, not NEW: a foreign key that points at its own table, or a trigger of
-//! the application, may have changed the row again before our trigger runs, and has told of that already.
+//! An event holds the row as it is stored, not `NEW`: a self-referencing foreign key or a trigger of the application may have
+//! changed the row again, and written that event, before our trigger runs.
 
+use std::collections::BTreeMap;
+
+pub(crate) use super::conflicts::Unique;
+use super::emit::Events;
 use crate::sqlite::sql_text::quote;
-
-/// Which values a column of the key may hold, so that two rows never have one aggregate id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum KeyClass {
-    /// TEXT affinity: a text.
-    Text,
-    /// INTEGER or NUMERIC affinity: an integer, or a text that is no number.
-    Number,
-    /// Declared BLOB: a blob.
-    Blob,
-}
 
 /// A column of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyColumn {
     pub(crate) name: String,
-    pub(crate) class: KeyClass,
-}
-
-/// A unique constraint of the table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Unique {
-    /// Columns with their collations.
-    Columns(Vec<(String, String)>),
-    /// The row number of a table that has one, by a name that no column has.
-    Rowid(&'static str),
-    /// An index over expressions or a part of the rows, as it was written: its terms and its WHERE.
-    Written { terms: Vec<String>, filter: Option<String> },
+    /// An `INTEGER PRIMARY KEY`, which holds only integers. Any other column can hold any storage class.
+    pub(crate) is_rowid: bool,
+    pub(crate) is_nullable: bool,
+    /// The collation of the index that finds a row by its key.
+    pub(crate) collation: String,
 }
 
 /// What an event carries.
@@ -55,377 +40,338 @@ pub enum Image {
     Key,
 }
 
-/// All that the text depends on.
+/// Everything that the text of the triggers depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) table: String,
     pub(crate) aggregate_type: String,
     pub(crate) key: Vec<KeyColumn>,
-    /// Columns of the image, in the order of the table.
+    /// The published columns, in the order of the table.
     pub(crate) columns: Vec<String>,
-    /// All columns of the table; the expressions of an index may name any.
+    /// The names in events of columns that are published under a former name.
+    pub(crate) labels: BTreeMap<String, String>,
     pub(crate) all_columns: Vec<String>,
     pub(crate) uniques: Vec<Unique>,
+    /// The ordinary columns, if a unique constraint uses a generated one. In a BEFORE UPDATE trigger SQLite computes generated
+    /// columns of `NEW` only from the columns that the statement assigns or the trigger mentions.
+    pub(crate) generator_inputs: Vec<String>,
     pub(crate) image: Image,
-    /// Also what the inbox changes.
+    /// Also capture what the inbox changes.
     pub(crate) inbound: bool,
+    pub(crate) skip_unchanged: bool,
+    /// See [`super::row_json`].
+    pub(crate) by_name: bool,
+    /// The record of the capture, as JSON.
+    pub(crate) record: String,
 }
 
-/// The kinds of triggers of a table. None is the beginning of another with an underscore, so no two tables share a name.
+/// The kinds of triggers that write events. None is another one plus an underscore, so no two tables share a trigger name.
 pub(crate) const KINDS: [&str; 6] = ["preinsert", "insert", "preupdate", "update", "predelete", "delete"];
 
-/// What the names of our capture triggers begin with.
+/// The kind of the trigger that does nothing but name all columns. RENAME COLUMN rewrites its list and DROP COLUMN ignores it, so
+/// the list tells what became of each column. Its body has a copy of the record, in case a tool drops `outboxd_captures`.
+pub(crate) const TRACKER: &str = "columns";
+
+/// The prefix of the names of all capture triggers.
 pub(crate) const PREFIX: &str = "outboxd_capture_";
 
-/// The name of a table's trigger.
+/// The row of `outboxd_meta` that exists, uncommitted, while the inbox applies events.
+pub(crate) const INBOX_APPLIES: &str = "inbox_applies";
+
+/// The aggregate id of a row whose key is an empty text or blob.
+const EMPTY_KEY: &str = "(empty)";
+
+/// How many saved rows are kept for statements that are not finished; more than any nesting of triggers needs.
+const SAVED_ROWS: u32 = 16;
+
+/// Returns the name of a table's trigger.
 pub(crate) fn name(kind: &str, table: &str) -> String {
     format!("{PREFIX}{kind}_{table}")
 }
 
-/// The row of `outboxd_meta` that is there while the inbox applies; nobody else ever sees it.
-pub(crate) const INBOX_APPLIES: &str = "inbox_applies";
-
-/// Notes that are kept for statements that are not over; more than any nesting of triggers needs.
-const NOTES: u32 = 16;
-
 impl Plan {
-    /// Name and statement of each trigger.
+    /// Returns the name and statement of each trigger: those of [`KINDS`], then the [`TRACKER`].
     pub(crate) fn triggers(&self) -> Vec<(String, String)> {
-        let bodies = [
-            self.before_insert(),
-            self.insert(),
-            self.before_update(),
-            self.update(),
-            self.before_delete(),
-            self.delete(),
+        let saves_every_update = self.by_name && (self.image == Image::Both || self.skip_unchanged);
+        let parts = [
+            ("BEFORE INSERT", None, vec![self.forget_oldest(&self.ty()), self.save_conflicts("")]),
+            ("AFTER INSERT", None, self.after_insert()),
+            ("BEFORE UPDATE", (!saves_every_update).then(|| self.changes_a_unique_column()), self.before_update()),
+            ("AFTER UPDATE", self.skip_unchanged.then(|| self.changes_anything()), self.after_update()),
+            ("BEFORE DELETE", None, self.before_delete()),
+            ("AFTER DELETE", None, self.after_delete()),
         ];
-        let heads = ["BEFORE INSERT", "AFTER INSERT", "BEFORE UPDATE", "AFTER UPDATE", "BEFORE DELETE", "AFTER DELETE"];
-        let all = KINDS.into_iter().zip(heads).zip(bodies).map(|((kind, head), body)| {
-            let name = name(kind, &self.table);
-            let mut when = Vec::new();
-            if !self.inbound {
-                when.push(format!("NOT EXISTS (SELECT 1 FROM outboxd_meta WHERE key = '{INBOX_APPLIES}')"));
-            }
-            if kind == "preupdate" {
-                when.extend(self.unique_changed());
-            }
-            let when = if when.is_empty() { String::new() } else { format!("\nWHEN {}", when.join("\n    AND ")) };
-            let body: String = body.iter().map(|line| format!("    {line};\n")).collect();
-            let (trigger, table) = (quote(&name), quote(&self.table));
-            (name, format!("CREATE TRIGGER {trigger} {head} ON {table}{when}\nBEGIN\n{body}END"))
+        let outside_inbox =
+            (!self.inbound).then(|| format!("NOT EXISTS (SELECT 1 FROM outboxd_meta WHERE key = '{INBOX_APPLIES}')"));
+        let writers = KINDS.into_iter().zip(parts).map(|(kind, (event, condition, body))| {
+            let conditions: Vec<String> = outside_inbox.iter().cloned().chain(condition).collect();
+            self.trigger(kind, event, &conditions, &body)
         });
-        all.collect()
+        let columns: Vec<String> = self.all_columns.iter().map(|name| quote(name)).collect();
+        let event = format!("BEFORE UPDATE OF {}", columns.join(", "));
+        let tracker = self.trigger(TRACKER, &event, &["0".into()], &[format!("SELECT {}", literal(&self.record))]);
+        writers.chain([tracker]).collect()
     }
 
-    fn before_insert(&self) -> Vec<String> {
-        std::iter::once(self.forget_old()).chain(self.uniques.iter().map(|u| self.note(u, None))).collect()
+    fn trigger(&self, kind: &str, event: &str, conditions: &[String], body: &[String]) -> (String, String) {
+        let name = name(kind, &self.table);
+        let when =
+            if conditions.is_empty() { String::new() } else { format!("\nWHEN {}", conditions.join("\n    AND ")) };
+        let body: String = body.iter().map(|statement| format!("    {statement};\n")).collect();
+        let sql = format!("CREATE TRIGGER {} {event} ON {}{when}\nBEGIN\n{body}END", quote(&name), quote(&self.table));
+        (name, sql)
+    }
+
+    fn after_insert(&self) -> Vec<String> {
+        let new = self.id("NEW");
+        let replaced = self.saved(&self.ty(), &new);
+        let written = self.written(&format!("{replaced} IS NOT NULL"), &format!("coalesce({replaced}, 'null')"));
+        let mut body = Vec::from_iter(self.require_key());
+        body.extend(self.emit(&[self.removed(&new), written]));
+        body.push(self.forget(&format!("aggregate_id = {new} OR {}", self.is_gone("outboxd_capture_rows"))));
+        body
     }
 
     fn before_update(&self) -> Vec<String> {
         let old = self.id("OLD");
-        let forget = [self.forget_old(), self.forget(&format!("aggregate_id = {old}"))];
-        forget.into_iter().chain(self.uniques.iter().map(|u| self.note(u, Some(&old)))).collect()
+        let mut body = vec![
+            self.forget_oldest(&self.ty()),
+            self.forget(&format!("aggregate_id = {old}")),
+            self.save_conflicts(&format!(" AND r.id IS NOT {old} COLLATE BINARY")),
+        ];
+        if self.by_name {
+            body.extend([self.forget_oldest(&self.old_ty()), self.save_old()]);
+        }
+        body
     }
 
-    /// The row is told of by its own trigger. With its note, a cascade to a row of the same table would do so before.
-    fn before_delete(&self) -> Vec<String> {
-        vec![self.forget(&format!("aggregate_id = {}", self.id("OLD")))]
-    }
-
-    fn insert(&self) -> Vec<String> {
-        let new = self.id("NEW");
-        let was = self.noted(&new);
-        let data = self.written(&format!("coalesce({was}, 'null')"));
-        let kind = format!("CASE WHEN {was} IS NULL THEN {} ELSE {} END", self.kind("created"), self.kind("updated"));
-        vec![
-            self.require_key(),
-            self.emit_gone(&[&new]),
-            self.emit(&new, &kind, &data, &self.present()),
-            self.forget(&format!("aggregate_id = {new} OR {}", self.gone("outboxd_capture_rows"))),
-        ]
-    }
-
-    fn update(&self) -> Vec<String> {
+    fn after_update(&self) -> Vec<String> {
         let (old, new) = (self.id("OLD"), self.id("NEW"));
-        let was = self.noted(&new);
-        // no column's collation: a key that differs in case is another aggregate
+        let replaced = self.saved(&self.ty(), &new);
+        // Keys that differ only in case are different aggregates, whatever the column's collation.
         let same = format!("{old} IS {new} COLLATE BINARY");
-        let before = format!("CASE WHEN {same} THEN {} ELSE coalesce({was}, 'null') END", self.image("OLD"));
-        let data = self.written(&before);
-        let kind = format!(
-            "CASE WHEN {same} OR {was} IS NOT NULL THEN {} ELSE {} END",
-            self.kind("updated"),
-            self.kind("created")
+        let before = format!("CASE WHEN {same} THEN {} ELSE coalesce({replaced}, 'null') END", self.old_image());
+        let mut body = Vec::from_iter(self.require_key());
+        body.extend(self.emit(&[
+            self.removed(&format!("coalesce({old}, ''), {new}")),
+            self.deleted(&format!(" AND NOT ({same})")),
+            self.written(&format!("{same} OR {replaced} IS NOT NULL"), &before),
+        ]));
+        body.push(self.forget(&format!("aggregate_id IN ({old}, {new}) OR {}", self.is_gone("outboxd_capture_rows"))));
+        body.extend(self.by_name.then(|| self.forget_saved_old()));
+        body
+    }
+
+    /// The row's own trigger reports its deletion. If a saved copy remained, a cascade within the table would report it first.
+    fn before_delete(&self) -> Vec<String> {
+        let forget = self.forget(&format!("aggregate_id = {}", self.id("OLD")));
+        [forget].into_iter().chain(self.by_name.then(|| self.save_old())).collect()
+    }
+
+    fn after_delete(&self) -> Vec<String> {
+        let mut body = Vec::from(self.emit(&[self.deleted("")]));
+        body.push(self.forget(&format!("aggregate_id = {}", self.id("OLD"))));
+        body.extend(self.by_name.then(|| self.forget_saved_old()));
+        body
+    }
+
+    /// A NULL key identifies no row. The statement fails, because its change would have no event.
+    fn require_key(&self) -> Option<String> {
+        let nullable: Vec<&str> = self.key.iter().filter(|key| key.is_nullable).map(|key| key.name.as_str()).collect();
+        let is_null: Vec<String> = nullable.iter().map(|name| format!("{} IS NULL", column("NEW", name))).collect();
+        let message = format!(
+            "outboxd: the key {} of a row of {} must not be NULL, because the table is captured",
+            nullable.join(", "),
+            self.table
         );
-        vec![
-            self.require_key(),
-            self.emit_gone(&[&format!("coalesce({old}, '')"), &new]),
-            self.emit_deleted(&format!("NOT ({same}) AND ")),
-            self.emit(&new, &kind, &data, &self.present()),
-            self.forget(&format!("aggregate_id IN ({old}, {new}) OR {}", self.gone("outboxd_capture_rows"))),
-        ]
+        (!nullable.is_empty())
+            .then(|| format!("SELECT RAISE(ABORT, {}) WHERE {}", literal(&message), is_null.join(" OR ")))
     }
 
-    fn delete(&self) -> Vec<String> {
-        vec![self.emit_deleted(""), self.forget(&format!("aggregate_id = {}", self.id("OLD")))]
+    /// Returns a condition that is true if an UPDATE changed a published column or removed another row.
+    fn changes_anything(&self) -> String {
+        let columns: Vec<&String> = self.columns.iter().collect();
+        let before = if self.by_name { self.saved(&self.old_ty(), &self.id("OLD")) } else { self.old_json(&columns) };
+        let after = self.stored_json(&columns, &self.key_of("NEW"));
+        format!("({before} IS NOT {after} OR EXISTS (SELECT 1 {}))", self.removed("").source)
     }
 
-    /// The event of the row with the key `?1`, `?2` ... as it stands: that of an update which changes nothing, under
-    /// another name perhaps.
-    pub(super) fn snapshot(&self, event_type: &str) -> String {
-        let data = self.written(&self.image("x"));
-        let row = self.row((1..=self.key.len()).map(|i| format!("?{i}")));
-        self.emit(&self.id("x"), &literal(event_type), &data, &row)
-    }
+    // The events of a statement.
 
-    // ---- statements
-
-    /// What can be no aggregate id stops the application's statement: an event must not be lost in silence.
-    fn require_key(&self) -> String {
-        let bad: Vec<String> = self.key.iter().map(|k| format!("({}) IS NOT TRUE", self.fits(k, "NEW"))).collect();
-        let what = match self.key.as_slice() {
-            [only] => format!("the key {} of a row of {} must be {}", only.name, self.table, only.class.wanted()),
-            many => format!(
-                "the key of a row of {} must have {}",
-                self.table,
-                many.iter().map(|k| format!("in {} {}", k.name, k.class.wanted())).collect::<Vec<_>>().join(", ")
+    /// The row that was inserted or updated.
+    fn written(&self, existed: &str, before: &str) -> Events {
+        let key = self.key_of("NEW");
+        let after = self.stored_json(&self.image_columns(), &key);
+        Events {
+            id: self.id("NEW"),
+            event_type: format!(
+                "CASE WHEN {existed} THEN {} ELSE {} END",
+                self.event_type("updated"),
+                self.event_type("created")
             ),
-        };
+            data: self.data(before, &after, &after),
+            source: format!("WHERE EXISTS (SELECT 1 {})", self.row(&key)),
+        }
+    }
+
+    /// The deletion of `OLD`, under a condition that begins with AND.
+    fn deleted(&self, condition: &str) -> Events {
+        let (id, row) = (self.id("OLD"), self.old_image());
+        let source = format!("WHERE {id} IS NOT NULL{condition}");
+        Events { id, event_type: self.event_type("deleted"), data: self.data(&row, "'null'", &row), source }
+    }
+
+    /// The rows that the statement removed without firing a trigger, except those with the listed ids.
+    fn removed(&self, except: &str) -> Events {
+        let except = if except.is_empty() { String::new() } else { format!(" AND r.aggregate_id NOT IN ({except})") };
+        Events {
+            id: "r.aggregate_id".into(),
+            event_type: self.event_type("deleted"),
+            data: self.data("r.data", "'null'", "r.data"),
+            source: format!(
+                "FROM outboxd_capture_rows AS r WHERE r.aggregate_type = {}{except} AND {}",
+                self.ty(),
+                self.is_gone("r")
+            ),
+        }
+    }
+
+    // Rows saved in `outboxd_capture_rows`.
+
+    /// The `aggregate_type` under which conflicting rows are saved.
+    fn ty(&self) -> String {
+        literal(&self.aggregate_type)
+    }
+
+    /// The `aggregate_type` under which `by_name` saves a row before its own change. No real type has a control character.
+    fn old_ty(&self) -> String {
+        format!("({} || char(1))", self.ty())
+    }
+
+    fn save_conflicts(&self, condition: &str) -> String {
+        let key = self.numbered_key("r");
         format!(
-            "SELECT RAISE(ABORT, {}) WHERE {}",
-            literal(&format!("outboxd: {what}, because the table is captured")),
-            bad.join(" OR ")
+            "INSERT INTO outboxd_capture_rows (aggregate_type, aggregate_id, data, {}) SELECT {ty}, r.id, {}, {} \
+             FROM (SELECT *, {} AS id FROM ({}) AS r LIMIT -1 OFFSET 0) AS r WHERE r.id IS NOT NULL{condition} \
+             AND NOT EXISTS (SELECT 1 FROM outboxd_capture_rows WHERE aggregate_type = {ty} AND aggregate_id = r.id)",
+            (1..=key.len()).map(|i| format!("k{i}")).collect::<Vec<_>>().join(", "),
+            self.stored_json(&self.image_columns(), &key),
+            key.join(", "),
+            self.id_of(&key),
+            self.conflicting_keys(),
+            ty = self.ty(),
         )
     }
 
-    /// True where a value can stand in the key.
-    pub(crate) fn fits(&self, key: &KeyColumn, row: &str) -> String {
-        let column = column(row, &key.name);
-        let classes = match key.class {
-            KeyClass::Text => "= 'text'",
-            KeyClass::Number => "IN ('integer', 'text')",
-            KeyClass::Blob => "= 'blob'",
-        };
-        let some = if self.key.len() == 1 { format!(" AND length({column}) > 0") } else { String::new() };
-        format!("typeof({column}) {classes}{some}")
+    /// `OLD.name` would follow a rename, so `by_name` reads the row from the table before it changes.
+    fn save_old(&self) -> String {
+        let (id, key) = (self.id("OLD"), self.key_of("OLD"));
+        let columns = if self.skip_unchanged { self.columns.iter().collect() } else { self.image_columns() };
+        format!(
+            "INSERT INTO outboxd_capture_rows (aggregate_type, aggregate_id, data) SELECT {}, {id}, {} \
+             WHERE EXISTS (SELECT 1 {})",
+            self.old_ty(),
+            self.stored_json(&columns, &key),
+            self.row(&key)
+        )
     }
 
-    fn forget_old(&self) -> String {
-        self.forget(&format!("id <= (SELECT max(id) FROM outboxd_capture_rows) - {NOTES}"))
+    /// Returns the row before an UPDATE or DELETE as JSON.
+    fn old_image(&self) -> String {
+        if !self.by_name || self.image == Image::Key {
+            return self.old_json(&self.image_columns());
+        }
+        format!("coalesce({}, {})", self.saved(&self.old_ty(), &self.id("OLD")), self.old_json(&self.key_columns()))
+    }
+
+    /// Returns the JSON that was last saved for an aggregate, or NULL.
+    fn saved(&self, ty: &str, id: &str) -> String {
+        format!(
+            "(SELECT data FROM outboxd_capture_rows WHERE aggregate_type = {ty} AND aggregate_id = {id} ORDER BY id DESC LIMIT 1)"
+        )
     }
 
     fn forget(&self, which: &str) -> String {
+        format!("DELETE FROM outboxd_capture_rows WHERE aggregate_type = {} AND ({which})", self.ty())
+    }
+
+    fn forget_oldest(&self, ty: &str) -> String {
         format!(
-            "DELETE FROM outboxd_capture_rows WHERE aggregate_type = {} AND ({which})",
-            literal(&self.aggregate_type)
+            "DELETE FROM outboxd_capture_rows WHERE aggregate_type = {ty} \
+             AND id <= (SELECT max(id) FROM outboxd_capture_rows) - {SAVED_ROWS}"
         )
     }
 
-    /// Notes the rows that stand in the way of NEW under one constraint; the row that is updated itself does not.
-    fn note(&self, unique: &Unique, updated: Option<&str>) -> String {
-        let (columns, values): (Vec<String>, Vec<String>) =
-            (1..).zip(&self.key).map(|(i, key)| (format!(", k{i}"), format!(", {}", column("x", &key.name)))).unzip();
-        let id = self.id("x");
-        let itself = updated.map(|old| format!(" AND {id} IS NOT {old} COLLATE BINARY")).unwrap_or_default();
+    fn forget_saved_old(&self) -> String {
         format!(
-            "INSERT INTO outboxd_capture_rows (aggregate_type, aggregate_id, data{}) SELECT {ty}, {id}, {}{} FROM {} AS x \
-             WHERE {}{itself} AND {id} IS NOT NULL AND NOT EXISTS (SELECT 1 FROM outboxd_capture_rows \
-             WHERE aggregate_type = {ty} AND aggregate_id = {id})",
-            columns.concat(),
-            self.image("x"),
-            values.concat(),
-            quote(&self.table),
-            self.conflict(unique),
-            ty = literal(&self.aggregate_type),
+            "DELETE FROM outboxd_capture_rows WHERE id = (SELECT max(id) FROM outboxd_capture_rows \
+             WHERE aggregate_type = {} AND aggregate_id = {})",
+            self.old_ty(),
+            self.id("OLD")
         )
     }
 
-    /// True for a row `x` that cannot stand beside NEW under this constraint.
-    fn conflict(&self, unique: &Unique) -> String {
-        match unique {
-            Unique::Columns(columns) => {
-                let equal = |(name, collation): &(String, String)| {
-                    format!("{} = {} COLLATE {}", column("x", name), column("NEW", name), quote(collation))
-                };
-                columns.iter().map(equal).collect::<Vec<_>>().join(" AND ")
+    /// Returns a condition that is true for a saved row that is no longer in the table.
+    fn is_gone(&self, saved: &str) -> String {
+        format!("NOT EXISTS (SELECT 1 {})", self.row(&self.numbered_key(saved)))
+    }
+
+    // Keys.
+
+    /// Returns FROM and WHERE for the row `x` with exactly this key.
+    pub(super) fn row(&self, key: &[String]) -> String {
+        let equal = |(value, key): (&String, &KeyColumn)| {
+            let equal = |collation: &str| format!("{} = {value} COLLATE {collation}", column("x", &key.name));
+            if key.collation.eq_ignore_ascii_case("BINARY") {
+                return equal("BINARY");
             }
-            Unique::Rowid(name) => format!("x.{name} = NEW.{name}"),
-            Unique::Written { terms, filter } => {
-                // the expression reads the new row from a row of its own, so that it needs no rewriting; a new line
-                // ends a comment that it may have
-                let row: Vec<String> =
-                    self.all_columns.iter().map(|c| format!("{} AS {}", column("NEW", c), quote(c))).collect();
-                let of_new = |expression: &str| format!("(SELECT {expression}\n FROM (SELECT {}))", row.join(", "));
-                let mut parts: Vec<String> = terms.iter().map(|t| format!("({t}\n) = {}", of_new(t))).collect();
-                if let Some(filter) = filter {
-                    parts.push(format!("({filter}\n) AND {}", of_new(filter)));
-                }
-                parts.join(" AND ")
-            }
-        }
-    }
-
-    /// True where an UPDATE touches what a constraint is over; `None` where that cannot be told by columns.
-    fn unique_changed(&self) -> Option<String> {
-        let mut parts = Vec::new();
-        for unique in &self.uniques {
-            match unique {
-                Unique::Columns(columns) => {
-                    parts.extend(columns.iter().map(|(name, _)| {
-                        format!("{} IS NOT {} COLLATE BINARY", column("OLD", name), column("NEW", name))
-                    }))
-                }
-                Unique::Rowid(name) => parts.push(format!("OLD.{name} IS NOT NEW.{name}")),
-                Unique::Written { .. } => return None,
-            }
-        }
-        parts.sort();
-        parts.dedup();
-        Some(format!("({})", parts.join(" OR ")))
-    }
-
-    /// The image that was noted of a row that this statement replaced, or NULL.
-    fn noted(&self, id: &str) -> String {
-        format!(
-            "(SELECT data FROM outboxd_capture_rows WHERE aggregate_type = {} AND aggregate_id = {id} ORDER BY id DESC LIMIT 1)",
-            literal(&self.aggregate_type)
-        )
-    }
-
-    /// True for a note whose row is no longer there.
-    fn gone(&self, note: &str) -> String {
-        format!("NOT EXISTS (SELECT 1{})", self.row((1..=self.key.len()).map(|i| format!("{note}.k{i}"))))
-    }
-
-    /// The row that was written, as it stands now.
-    fn present(&self) -> String {
-        self.row(self.key.iter().map(|key| column("NEW", &key.name)))
-    }
-
-    /// The row `x` with this key.
-    fn row(&self, key: impl Iterator<Item = String>) -> String {
-        let equal = |(there, key): (String, &KeyColumn)| {
-            let here = column("x", &key.name);
-            // the first is for the index, the second for keys that differ only for a reader
-            format!("{here} = {there} AND {here} = {there} COLLATE BINARY")
+            // Only a comparison with the collation of the index can use it.
+            format!("{} AND {}", equal(&quote(&key.collation)), equal("BINARY"))
         };
-        let equal: Vec<String> = key.zip(&self.key).map(equal).collect();
-        format!(" FROM {} AS x WHERE {}", quote(&self.table), equal.join(" AND "))
+        let equal: Vec<String> = key.iter().zip(&self.key).map(equal).collect();
+        format!("FROM {} AS x WHERE {}", quote(&self.table), equal.join(" AND "))
     }
 
-    /// Deletions of rows that this statement removed without a trigger.
-    fn emit_gone(&self, others: &[&str]) -> String {
-        format!(
-            "{EMIT} SELECT {ty}, r.aggregate_id, {}, {} FROM outboxd_capture_rows AS r WHERE r.aggregate_type = {ty} \
-             AND r.aggregate_id NOT IN ({}) AND {} ORDER BY r.id",
-            self.kind("deleted"),
-            self.deleted("r.data"),
-            others.join(", "),
-            self.gone("r"),
-            ty = literal(&self.aggregate_type),
-        )
+    pub(super) fn key_of(&self, row: &str) -> Vec<String> {
+        self.key.iter().map(|key| column(row, &key.name)).collect()
     }
 
-    /// The deletion of OLD, under a condition that ends with AND.
-    fn emit_deleted(&self, condition: &str) -> String {
-        let (old, data) = (self.id("OLD"), self.deleted(&self.image("OLD")));
-        self.emit(&old, &self.kind("deleted"), &data, &format!(" WHERE {condition}{old} IS NOT NULL"))
+    /// Returns `row.k1`, `row.k2` and so on.
+    pub(super) fn numbered_key(&self, row: &str) -> Vec<String> {
+        (1..=self.key.len()).map(|i| format!("{row}.k{i}")).collect()
     }
 
-    fn emit(&self, id: &str, kind: &str, data: &str, tail: &str) -> String {
-        format!("{EMIT} SELECT {}, {id}, {kind}, {data}{tail}", literal(&self.aggregate_type))
+    /// Returns a condition that is true if this part of a row's key can be part of an aggregate id.
+    pub(crate) fn fits(&self, key: &KeyColumn, row: &str) -> String {
+        format!("{} IS NOT NULL", column(row, &key.name))
     }
 
-    // ---- expressions
-
-    fn kind(&self, what: &str) -> String {
-        literal(&format!("{}.{what}", self.aggregate_type))
-    }
-
-    /// The aggregate id of a row; NULL where a part of it is.
+    /// Returns the aggregate id of a row, which is NULL if a part of its key is.
     pub(crate) fn id(&self, row: &str) -> String {
-        let text = |key: &KeyColumn| match key.class {
-            KeyClass::Text | KeyClass::Number => format!("CAST({} AS TEXT)", column(row, &key.name)),
-            KeyClass::Blob => format!("lower(hex({}))", column(row, &key.name)),
+        self.id_of(&self.key_of(row))
+    }
+
+    pub(super) fn id_of(&self, key: &[String]) -> String {
+        let text = |value: &str, first: &str| {
+            format!("CASE {first}WHEN typeof({value}) = 'blob' THEN lower(hex({value})) ELSE {value} || '' END")
         };
-        match self.key.as_slice() {
-            // hex(NULL) is an empty text
-            [only] => format!("nullif({}, '')", text(only)),
-            // the parts of a JSON pointer (RFC 6901): no two keys give one text
+        match key {
+            [only] if self.key[0].is_rowid => format!("({only} || '')"),
+            [only] => text(only, &format!("WHEN {only} COLLATE BINARY IN ('', x'') THEN '{EMPTY_KEY}' ")),
+            // Escaped like the parts of a JSON pointer (RFC 6901), so that the boundaries are unambiguous.
             many => {
-                let part = |key| format!("replace(replace({}, '~', '~0'), '/', '~1')", text(key));
+                let part = |value: &String| format!("replace(replace({}, '~', '~0'), '/', '~1')", text(value, ""));
                 format!("({})", many.iter().map(part).collect::<Vec<_>>().join(" || '/' || "))
             }
         }
     }
-
-    /// The data of an event about the row `x`, which was `before`.
-    fn written(&self, before: &str) -> String {
-        match self.image {
-            Image::After | Image::Key => self.image("x"),
-            Image::Both => self.pair(before, &self.image("x")),
-        }
-    }
-
-    fn deleted(&self, row: &str) -> String {
-        match self.image {
-            Image::After | Image::Key => row.to_owned(),
-            Image::Both => self.pair(row, "'null'"),
-        }
-    }
-
-    fn pair(&self, before: &str, after: &str) -> String {
-        format!("'{{\"before\":' || {before} || ',\"after\":' || {after} || '}}'")
-    }
-
-    /// A row as the text of a JSON object. Not `json_object`, which takes 63 members at most and writes reals with 15
-    /// digits in older libraries. The columns become rows, so that the form of a value stands here once: an application
-    /// that prepares each statement again has the triggers compiled each time.
-    fn image(&self, row: &str) -> String {
-        let columns: Vec<&String> = match self.image {
-            Image::Key => self.key.iter().map(|k| &k.name).collect(),
-            Image::After | Image::Both => self.columns.iter().collect(),
-        };
-        // the plus takes the affinity of the column away, which would be that of all values
-        let mut members = columns.into_iter().map(|name| {
-            let label = serde_json::Value::from(name.as_str()).to_string();
-            (literal(&format!("{label}:")), format!("+{}", column(row, name)))
-        });
-        let (label, value) = members.next().unwrap_or_default();
-        let others: Vec<String> = members.map(|(label, value)| format!("({label}, {value})")).collect();
-        let others = if others.is_empty() { String::new() } else { format!(" UNION ALL VALUES {}", others.join(", ")) };
-        format!(
-            "(SELECT '{{' || group_concat(k || {VALUE}, ',') || '}}' FROM (SELECT {label} AS k, {value} AS v{others}))"
-        )
-    }
 }
 
-const EMIT: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)";
-
-/// The value `v` as JSON text. An integer that a reader could round (RFC 7493, section 2.2), and a number that JSON does not
-/// have, become strings; bytes become hexadecimal digits; a real has as many digits as it takes to read the same number
-/// again. `v || ''` is the text alone: SQLite marks what `json()` made, and json_quote would take it for an object.
-const VALUE: &str = "CASE typeof(v) WHEN 'text' THEN json_quote(v || '') WHEN 'null' THEN 'null' \
-    WHEN 'integer' THEN CASE WHEN v BETWEEN -9007199254740991 AND 9007199254740991 THEN v ELSE '\"' || v || '\"' END \
-    WHEN 'blob' THEN '\"' || lower(hex(v)) || '\"' \
-    ELSE CASE v WHEN 9e999 THEN '\"Infinity\"' WHEN -9e999 THEN '\"-Infinity\"' \
-    ELSE CASE WHEN CAST(printf('%!.15g', v) AS REAL) = v THEN printf('%!.15g', v) ELSE printf('%!.17g', v) END END END";
-
-impl KeyClass {
-    pub(crate) fn wanted(self) -> &'static str {
-        match self {
-            Self::Text => "a text that is not empty",
-            Self::Number => "an integer or a text",
-            Self::Blob => "a blob that is not empty",
-        }
-    }
-}
-
-fn column(row: &str, name: &str) -> String {
+pub(super) fn column(row: &str, name: &str) -> String {
     format!("{row}.{}", quote(name))
 }
 
-/// A text as an SQL literal.
+/// Returns a text as an SQL literal.
 pub(crate) fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }

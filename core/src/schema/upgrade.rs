@@ -104,8 +104,8 @@ pub(crate) fn upgrade_without_copy(conn: &mut Connection, path: &Path) -> Result
         messages.extend(capture::adopt(&tx, "upgrade")?);
     }
     normalize_times(&tx)?;
+    capture::upgrade_triggers(&tx)?;
     if version == SCHEMA_1B53C8F {
-        capture::upgrade_triggers(&tx)?;
         keep_asset_versions(&tx)?;
         let tools = tools::find(&tx)?.into_iter().filter(tools::Tool::lists_tables);
         messages.extend(tools.map(|tool| format!("the table {WAITING} is new; update the list for {tool}")));

@@ -91,7 +91,7 @@ fn bare(text: &str) -> &str {
 }
 
 /// Removes the quotes around a token and undoubles those inside it.
-fn unquoted(text: &str) -> Cow<'_, str> {
+pub(crate) fn unquoted(text: &str) -> Cow<'_, str> {
     for (quote, doubled) in [("\"", "\"\""), ("'", "''"), ("`", "``")] {
         if let Some(inner) = text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote)) {
             return inner.replace(doubled, quote).into();

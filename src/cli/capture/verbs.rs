@@ -86,7 +86,7 @@ pub(in crate::cli) struct AddOptions {
 impl AddOptions {
     pub(super) fn definition(self, table: String) -> Definition {
         let Self { key, aggregate_type, image, exclude, inbound, refresh } = self;
-        Definition { table, key, aggregate_type, image, exclude, inbound, refresh }
+        Definition { table, key, aggregate_type, image, exclude, inbound, refresh, ..Definition::default() }
     }
 }
 

@@ -2,12 +2,12 @@
 
 use outboxd_core::capture::{self, Definition, Image};
 use outboxd_core::limits;
-use outboxd_core::schema::{self, ddl};
+use outboxd_core::schema::ddl;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use super::{File, file, of, played, python, texts};
+use super::{File, file, names, of, played, python, texts};
 
 #[test]
 fn insert_upsert_delete_replace_and_ignore_are_events_and_a_rollback_is_none() {
@@ -99,6 +99,11 @@ const AWKWARD: [(&str, &str); 17] = [
     ("-9e999", "\"-Infinity\""),
 ];
 
+/// Parses the number at the end of an event. By default serde_json may be off in the last bit.
+fn last_number(payload: &str) -> f64 {
+    payload.rsplit(':').next().unwrap().trim_end_matches('}').parse().unwrap()
+}
+
 fn check_awkward(conn: &Connection, who: &str) {
     let found = texts(conn, "SELECT payload_json FROM outbox_events ORDER BY seq");
     for (text, (sql, wanted)) in found.iter().zip(AWKWARD) {
@@ -106,7 +111,7 @@ fn check_awkward(conn: &Connection, who: &str) {
         let wanted: Value = serde_json::from_str(wanted).unwrap();
         let got = &event["data"]["x"];
         let same = match (got.as_f64(), wanted.as_f64()) {
-            (Some(got), Some(wanted)) => got == wanted,
+            (Some(_), Some(wanted)) => last_number(text) == wanted,
             _ => *got == wanted,
         };
         assert!(same, "{who}: {sql} became {got}, not {wanted}");
@@ -128,18 +133,87 @@ fn every_value_of_sqlite_has_a_form_in_json() {
 
 #[test]
 fn a_real_comes_back_as_the_same_number() {
-    let file = File::captured("CREATE TABLE r (id INTEGER PRIMARY KEY, x REAL)", &of("r"));
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let mut wanted = Vec::new();
-    for _ in 0..200 {
-        let x = proptest::num::f64::NORMAL.new_tree(&mut runner).unwrap().current();
-        file.conn.execute("INSERT INTO r (x) VALUES (?1)", [x]).unwrap();
-        wanted.push(x);
+    let any_real = proptest::prop_oneof![proptest::num::f64::NORMAL, 0.0..1.0, -180.0..180.0];
+    let mut reals = vec![19.99, -0.07, 1234567.891, 1e14, 1e15, 5e-324, f64::MAX];
+    reals.extend((0..12_000).map(|_| any_real.new_tree(&mut runner).unwrap().current()));
+    // The values are bound, because parsing a literal is not exact either.
+    let mut file = file("CREATE TABLE source (x REAL); CREATE TABLE r (id INTEGER PRIMARY KEY, x REAL); BEGIN");
+    for real in &reals {
+        file.conn.execute("INSERT INTO source VALUES (?1)", [real]).unwrap();
     }
-    let got: Vec<f64> = file.data().iter().map(|d| d["x"].as_f64().unwrap()).collect();
-    // serde_json reads with the last bit possibly off, unless it is told otherwise
-    let off = got.iter().zip(&wanted).filter(|(g, w)| ((*g - *w) / *w).abs() > 4e-16).count();
-    assert_eq!(off, 0);
+    file.run("COMMIT");
+    file.add(&of("r")).unwrap();
+    const COPY: &str = "INSERT INTO r (x) SELECT x FROM source";
+    file.run(COPY);
+    python(&file.path, &[COPY.into()]);
+    let payloads = texts(&file.conn, "SELECT payload_json FROM outbox_events ORDER BY seq");
+    assert_eq!(payloads.len(), 2 * reals.len());
+    for (payload, real) in payloads.iter().zip(reals.iter().cycle()) {
+        assert_eq!(last_number(payload), *real, "{payload}");
+        assert!(*real != 19.99 || payload.ends_with(":19.99}}"), "{payload}");
+    }
+}
+
+#[test]
+fn a_key_may_hold_any_value_but_null() {
+    for declared in ["BINARY(16)", "UUID", "TEXT", "BLOB"] {
+        let file = File::captured(&format!("CREATE TABLE t (id {declared} PRIMARY KEY, n)"), &of("t"));
+        file.run("INSERT INTO t (id) VALUES (x'00ff'), ('a'), (''), (1.5); REPLACE INTO t VALUES (x'00ff', 1)");
+        file.run("DELETE FROM t WHERE id = ''");
+        let created = ["00ff", "a", "(empty)", "1.5"].map(|id| format!("t.created {id} 1"));
+        assert_eq!(file.history(), [&created[..], &["t.updated 00ff 2".into(), "t.deleted (empty) 2".into()]].concat());
+    }
+}
+
+#[test]
+fn no_trigger_scans_the_table() {
+    let mut file = file(
+        "CREATE TABLE t (tag TEXT NOT NULL, a, b, c, PRIMARY KEY (tag COLLATE NOCASE));
+         CREATE UNIQUE INDEX plain ON t (a); CREATE UNIQUE INDEX expression ON t (lower(b))",
+    );
+    file.run(
+        "CREATE UNIQUE INDEX partial ON t (c) WHERE \"t\".\"c\" > 0;
+         WITH RECURSIVE s (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 5000) INSERT INTO t SELECT i, i, i, i FROM s",
+    );
+    for by_name in [false, true] {
+        file.add(&Definition { by_name: Some(by_name), refresh: true, ..of("t") }).unwrap();
+        for sql in [
+            "REPLACE INTO t VALUES ('z', 4999, 0, 0)",
+            "UPDATE t SET a = 0 WHERE a = 4999",
+            "DELETE FROM t WHERE a = 0",
+        ] {
+            let mut statement = file.conn.prepare(sql).unwrap();
+            assert_eq!(statement.execute([]), Ok(1));
+            let steps = statement.get_status(rusqlite::StatementStatus::VmStep);
+            assert!(steps < 5000, "{sql}: {steps} steps");
+        }
+    }
+}
+
+#[test]
+fn a_conflict_on_a_generated_column_is_noticed() {
+    let file = File::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, a, b, sum AS (a + b) UNIQUE)", &of("t"));
+    file.run("INSERT INTO t VALUES (1, 1, 1), (2, 2, 1); UPDATE OR REPLACE t SET a = 1 WHERE id = 2");
+    assert_eq!(file.history()[2..], ["t.deleted 1 2", "t.updated 2 2"]);
+}
+
+#[test]
+fn updates_that_change_no_published_column_can_be_skipped() {
+    for (image, by_name) in [(Image::After, false), (Image::Key, false), (Image::Both, true), (Image::Key, true)] {
+        let options = Definition { image: Some(image), by_name: Some(by_name), skip_unchanged: Some(true), ..of("t") };
+        let file = File::captured(
+            "CREATE TABLE t (id INTEGER PRIMARY KEY, name COLLATE NOCASE, seen UNIQUE)",
+            &Definition { exclude: names(&["seen"]), ..options },
+        );
+        file.run(
+            "INSERT INTO t VALUES (1, 'a', 1), (2, 'b', 2); UPDATE t SET name = name; UPDATE t SET seen = seen + 2",
+        );
+        file.run("UPDATE t SET name = 'A' WHERE id = 1");
+        assert_eq!(file.history()[2..], ["t.updated 1 2"]);
+        file.run("UPDATE OR REPLACE t SET seen = 4 WHERE id = 1");
+        assert_eq!(file.history()[3], "t.deleted 2 2");
+    }
 }
 
 #[test]
@@ -304,9 +378,9 @@ fn triggers_of_the_application_that_were_made_later_do_not_leave_readers_with_an
     assert!(shown.state == "drift" && shown.detail.contains("t_limit, t_skip, t_touch"), "{shown:?}");
 
     // the daemon does the same, once the schema is still
-    let now = schema::changes(&file.conn).unwrap();
-    let fixed = file.change(|tx| capture::fix(tx, "outboxd", now)).unwrap().unwrap();
-    assert!(fixed.len() == 1 && fixed[0].overtaken, "{fixed:?}");
+    assert!(capture::holes(&file.conn).unwrap()[0].overtaken);
+    let fixed = file.follow();
+    assert!(fixed.len() == 1 && !fixed[0].missed, "{fixed:?}");
     assert_eq!(file.list()[0].state, "ok");
     file.run("DELETE FROM outbox_events; UPDATE t SET n = 3; INSERT INTO t (id, n) VALUES (2, 7), (3, 1)");
     assert!(file.refuses("INSERT INTO t (id, n) VALUES (4, 1), (5, 8), (6, 1)").contains("too many"));

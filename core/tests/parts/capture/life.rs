@@ -36,7 +36,7 @@ fn a_removal_leaves_the_file_as_it_was() {
     let before = texts(&file.conn, schema);
     file.add(&of("t")).unwrap();
     file.run("INSERT INTO t VALUES ('a', 'x'); INSERT OR IGNORE INTO t VALUES ('b', 'X')");
-    assert_eq!(texts(&file.conn, schema).len(), before.len() + 6);
+    assert_eq!(texts(&file.conn, schema).len(), before.len() + 7);
     file.change(|tx| capture::remove(tx, "uid 1", "t", true, false)).unwrap();
     assert_eq!(texts(&file.conn, schema), before);
     for table in ["outboxd_captures", "outboxd_capture_rows", "outboxd_versions"] {
@@ -66,10 +66,9 @@ fn a_table_that_is_made_again_gets_its_triggers_back_and_never_between_two_steps
     assert!(!hole.fixable && hole.what.contains("there is no table t"), "{hole:?}");
     let early = schema::changes(&file.conn).unwrap();
     file.run("ALTER TABLE tmp RENAME TO t");
-    assert_eq!(file.change(|tx| capture::fix(tx, "outboxd", early)).unwrap(), None);
-    let still = schema::changes(&file.conn).unwrap();
-    let fixed = file.change(|tx| capture::fix(tx, "outboxd", still)).unwrap().unwrap();
-    assert!(fixed.len() == 1 && fixed[0].what.contains("re-created"), "{fixed:?}");
+    assert_eq!(file.change(|tx| capture::follow(tx, "outboxd", early)).unwrap(), None);
+    let fixed = file.follow();
+    assert!(fixed.len() == 1 && fixed[0].missed, "{fixed:?}");
     file.run("INSERT INTO t VALUES ('a', 1, 2)");
     assert_eq!(file.history(), ["t.created a 1"]);
     assert_eq!(capture::holes(&file.conn).unwrap(), []);
@@ -84,9 +83,8 @@ fn a_new_table_in_the_place_of_a_renamed_one_is_the_captured_one() {
          INSERT INTO t (id, n) SELECT id, n FROM t_old",
     );
     assert!(only(&file).detail.contains("nothing is captured"), "{:?}", only(&file));
-    let still = schema::changes(&file.conn).unwrap();
-    let fixed = file.change(|tx| capture::fix(tx, "outboxd", still)).unwrap().unwrap();
-    assert!(fixed.len() == 1 && !fixed[0].overtaken, "{fixed:?}");
+    let fixed = file.follow();
+    assert!(fixed.len() == 1 && fixed[0].missed, "{fixed:?}");
     file.run("INSERT INTO t VALUES ('a', 1, 2); INSERT INTO t_old VALUES ('b', 1)");
     assert_eq!(file.history(), ["t.created a 1"]);
     assert_eq!((only(&file).table.as_str(), only(&file).state), ("t", "ok"));
@@ -99,27 +97,19 @@ fn drift_after_alter_table_is_shown_and_fixed() {
     assert_eq!(only(&file).state, "ok");
     assert_eq!(file.add(&of("t")).unwrap().state, "unchanged");
     for (sql, detail, insert) in [
-        (
-            "ALTER TABLE t ADD COLUMN price REAL",
-            "new in the table and not in the events: price",
-            "INSERT INTO t (id, price) VALUES ('1', 2.5)",
-        ),
+        ("ALTER TABLE t ADD COLUMN price REAL", "columns added: price", "INSERT INTO t (id, price) VALUES ('1', 2.5)"),
         (
             "ALTER TABLE t RENAME COLUMN name TO title",
-            "new in the table and not in the events: title; no longer in the table: name",
+            "columns renamed: name to title",
             "INSERT INTO t (id, title) VALUES ('2', 'x')",
         ),
-        (
-            "ALTER TABLE t RENAME COLUMN id TO tid",
-            "new in the table and not in the events: tid; no longer in the table: id",
-            "INSERT INTO t (tid) VALUES ('3')",
-        ),
+        ("ALTER TABLE t RENAME COLUMN id TO tid", "columns renamed: id to tid", "INSERT INTO t (tid) VALUES ('3')"),
         (
             "CREATE UNIQUE INDEX by_title ON t (title)",
-            "2 of 6 triggers",
+            "its triggers do not match",
             "INSERT OR REPLACE INTO t (tid, title) VALUES ('4', 'x')",
         ),
-        ("ALTER TABLE t RENAME TO things", "the table is named things now", "INSERT INTO things (tid) VALUES ('5')"),
+        ("ALTER TABLE t RENAME TO things", "table renamed to: things", "INSERT INTO things (tid) VALUES ('5')"),
     ] {
         file.run(sql);
         let shown = only(&file);
@@ -135,14 +125,12 @@ fn drift_after_alter_table_is_shown_and_fixed() {
         ["t.created 1 1", "t.created 2 1", "t.created 3 1", "t.deleted 2 2", "t.created 4 1", "t.created 5 1"]
     );
     assert_eq!(file.data()[5], json!({"tid": "5", "title": null, "note": null, "price": null}));
-    // SQLite refuses to drop a column that a trigger names; left out it can go
-    assert!(file.refuses("ALTER TABLE things DROP COLUMN note").contains("no such column"));
     let other = Definition { exclude: Some(vec!["note".into()]), ..of("things") };
     assert!(file.add(&other).unwrap_err().to_string().contains("--refresh"));
     file.add(&Definition { refresh: true, ..other }).unwrap();
     assert_eq!(only(&file).aggregate_type, "t", "what was not given stays");
     file.run("ALTER TABLE things DROP COLUMN note");
-    assert_eq!(refresh(&mut file)[0].state, "unchanged", "no trigger named it");
+    assert_eq!(refresh(&mut file)[0].state, "unchanged", "no event carried it");
     assert_eq!(only(&file).state, "ok");
 }
 
@@ -151,7 +139,7 @@ fn the_new_name_of_a_column_that_is_left_out_is_noted() {
     let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, secret, total)", &of("t"));
     file.add(&Definition { exclude: Some(vec!["secret".into()]), refresh: true, ..of("t") }).unwrap();
     file.run("ALTER TABLE t RENAME COLUMN secret TO digest");
-    assert_eq!(file.add(&of("t")).unwrap().state, "refreshed");
+    assert_eq!(file.add(&of("t")).unwrap().state, "unchanged");
     assert_eq!((only(&file).state, only(&file).exclude), ("ok", vec!["digest".to_owned()]));
 }
 
@@ -159,7 +147,6 @@ fn the_new_name_of_a_column_that_is_left_out_is_noted() {
 fn what_is_left_out_stays_so_and_nothing_else() {
     let leave_out = |column: &str| Definition { exclude: Some(vec![column.into()]), refresh: true, ..of("t") };
     let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, note, total, passwordHash)", &of("t"));
-    // the way to drop a column, and later a new one
     file.add(&leave_out("note")).unwrap();
     file.run("ALTER TABLE t DROP COLUMN note");
     assert_eq!(file.add(&of("t")).unwrap().state, "unchanged", "each deployment does this");
@@ -186,7 +173,7 @@ fn the_same_add_again_brings_back_triggers_that_were_lost_and_says_so() {
     // nothing was lost here: the events only lacked a column
     file.run("ALTER TABLE t ADD COLUMN note");
     let done = file.add(&of("t")).unwrap();
-    assert_eq!((done.state, done.detail.as_str()), ("refreshed", "new in the table and not in the events: note"));
+    assert_eq!((done.state, done.detail.as_str()), ("refreshed", "columns added: note"));
     assert_eq!(file.add(&of("t")).unwrap().state, "unchanged");
 }
 
@@ -218,7 +205,7 @@ fn a_table_that_a_migration_made_again_is_noticed() {
 fn a_dry_run_shows_the_triggers_and_changes_nothing() {
     let mut file = file("CREATE TABLE t (id INTEGER PRIMARY KEY, n)");
     let done = file.change(|tx| capture::add(tx, "uid 1", &of("t"), true)).unwrap();
-    assert_eq!((done.sql.len(), file.list().len(), browse::changes(&file.conn, 9).unwrap().len()), (6, 0, 0));
+    assert_eq!((done.sql.len(), file.list().len(), browse::changes(&file.conn, 9).unwrap().len()), (7, 0, 0));
     for sql in &done.sql {
         file.run(sql);
     }

@@ -4,6 +4,8 @@
 mod backfill;
 mod events;
 mod life;
+mod migrations;
+mod random_migrations;
 mod refusals;
 mod statements;
 
@@ -38,7 +40,19 @@ fn of(table: &str) -> Definition {
     Definition { table: table.into(), ..Definition::default() }
 }
 
+fn names(names: &[&str]) -> Option<Vec<String>> {
+    Some(names.iter().map(|name| (*name).to_owned()).collect())
+}
+
 impl File {
+    /// Does what the daemon does after a migration.
+    fn follow(&mut self) -> Vec<capture::Done> {
+        let version = schema::changes(&self.conn).unwrap();
+        let done = self.change(|tx| capture::follow(tx, "outboxd", version)).unwrap().unwrap();
+        assert!(!capture::is_outdated(&self.conn).unwrap(), "once is enough");
+        done
+    }
+
     fn change<T>(
         &mut self,
         job: impl FnOnce(&rusqlite::Transaction<'_>) -> Result<T, StoreError>,

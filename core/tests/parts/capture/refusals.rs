@@ -1,9 +1,9 @@
 //! What is refused: at `capture add`, and in the application's own statement.
 
-use outboxd_core::capture::Definition;
+use outboxd_core::capture::{self, Definition};
 use outboxd_core::schema;
 
-use super::{File, file, of, texts};
+use super::{File, file, names, of, texts};
 
 #[test]
 fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
@@ -12,7 +12,6 @@ fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
          CREATE UNIQUE INDEX part ON base (code) WHERE x IS NULL;
          CREATE TABLE bare (a, b); CREATE TABLE reals (id REAL PRIMARY KEY); CREATE TABLE loose (id PRIMARY KEY);
          CREATE TABLE nulls (id TEXT PRIMARY KEY); INSERT INTO nulls VALUES (NULL), (''), ('fine');
-         CREATE TABLE blobs (id TEXT PRIMARY KEY); INSERT INTO blobs VALUES (x'01');
          CREATE VIEW seen AS SELECT * FROM base; CREATE VIRTUAL TABLE search USING fts5(body);
          CREATE TABLE other (id INTEGER PRIMARY KEY);
          CREATE TABLE copied (id INTEGER PRIMARY KEY);
@@ -29,8 +28,7 @@ fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
         (of("bare"), "has no primary key"),
         (of("reals"), "real numbers, which are no identity"),
         (of("loose"), "has no type"),
-        (of("nulls"), "2 rows of nulls have a key that cannot be"),
-        (of("blobs"), "1 rows of blobs"),
+        (of("nulls"), "the key id is NULL in 1 of the rows of nulls"),
         (of("outbox_events"), "a table of outboxd"),
         (of("OUTBOXD_META"), "a table of outboxd"),
         (of("processed_events"), "a table of outboxd"),
@@ -45,6 +43,8 @@ fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
         (Definition { key: key(&["n"]), ..of("base") }, "has no type"),
         (Definition { exclude: key(&["id"]), ..of("base") }, "cannot be left out"),
         (Definition { exclude: key(&["gone"]), ..of("base") }, "no column gone to leave out"),
+        (Definition { columns: key(&["gone"]), ..of("base") }, "no column gone for --columns"),
+        (Definition { columns: key(&["x"]), exclude: key(&["X"]), ..of("base") }, "both excluded and included"),
         (Definition { aggregate_type: Some(String::new()), ..of("base") }, "an aggregate type has"),
     ];
     let before = texts(&file.conn, "SELECT coalesce(sql, name) FROM sqlite_master ORDER BY rowid");
@@ -63,13 +63,38 @@ fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
 }
 
 #[test]
+fn triggers_that_would_make_a_table_unwritable_are_not_committed() {
+    let mut file = file("CREATE TABLE t (id INTEGER PRIMARY KEY); DROP TABLE outboxd_versions");
+    let error = file.change(|tx| Ok(capture::add(tx, "", &of("t"), false).unwrap_err())).unwrap().to_string();
+    assert!(error.contains("t could not be written") && error.contains("outboxd_versions"), "{error}");
+    assert_eq!(file.list(), []);
+    file.run("INSERT INTO t VALUES (1)");
+}
+
+#[test]
+fn likely_secrets_large_values_and_nullable_keys_get_a_warning() {
+    let mut file = file(
+        "CREATE TABLE users (id INTEGER PRIMARY KEY, mail TEXT UNIQUE, password_hash, photo BLOB, note);
+         INSERT INTO users (mail, photo) VALUES ('a', zeroblob(100 * 1024));
+         CREATE TABLE logins (session_key TEXT PRIMARY KEY, at)",
+    );
+    let wanted = Definition { key: names(&["mail"]), exclude: names(&["note"]), ..of("users") };
+    let warnings = [file.add(&wanted).unwrap().warnings, file.add(&of("logins")).unwrap().warnings].concat();
+    let expected = ["mail allows NULL", "--exclude note,password_hash`", "photo adds 200 KiB", "shows in subjects"];
+    assert_eq!((warnings.len(), capture::warnings(&file.conn).unwrap().len()), (4, 4), "{warnings:?}");
+    for (warning, part) in warnings.iter().zip(expected) {
+        assert!(warning.contains(part), "{warning}");
+    }
+    let safe = Definition { key: names(&["id"]), columns: names(&["mail"]), refresh: true, ..of("users") };
+    assert_eq!(file.add(&safe).unwrap().warnings, [""; 0]);
+}
+
+#[test]
 fn a_row_without_a_usable_key_is_refused_in_the_applications_own_statement() {
     let file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     for clause in ["", "OR IGNORE", "OR REPLACE", "OR FAIL"] {
-        for id in ["NULL", "''", "x'01'"] {
-            let error = file.refuses(&format!("INSERT {clause} INTO t VALUES ({id}, 1)"));
-            assert!(error.contains("the key id of a row of t must be a text that is not empty"), "{error}");
-        }
+        let error = file.refuses(&format!("INSERT {clause} INTO t VALUES (NULL, 1)"));
+        assert!(error.contains("the key id of a row of t must not be NULL"), "{error}");
     }
     file.run("INSERT INTO t VALUES ('a', 1)");
     assert!(file.refuses("UPDATE OR IGNORE t SET id = NULL").contains("the key id"));

@@ -1,0 +1,169 @@
+//! Decides what a capture publishes after the columns of its table have changed. Pure.
+//!
+//! A column that was excluded or withheld stays so under a new name. Where its fate is unknown, because it vanished while other
+//! columns appeared, those are withheld: any of them may hold its values.
+
+use super::secrets::{extends, suggests_secret};
+use super::spec::{Spec, contains, lookup};
+
+/// Which changes reach the events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Policy {
+    /// Publish added columns, and renamed ones under their new names.
+    pub(super) accepts: bool,
+    /// Withhold those whose name suggests a secret.
+    pub(super) screens: bool,
+}
+
+/// How the events differ from those before.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Changes {
+    pub(super) added: Vec<String>,
+    /// Old and new name.
+    pub(super) renamed: Vec<(String, String)>,
+    pub(super) dropped: Vec<String>,
+    /// Newly withheld.
+    pub(super) withheld: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Role {
+    /// Published under this name.
+    Published(String),
+    Excluded,
+    Withheld,
+    /// Not in the allow-list.
+    Unlisted,
+    /// Added, and not published yet.
+    New,
+}
+
+impl Role {
+    fn is_hidden(&self) -> bool {
+        matches!(self, Self::Excluded | Self::Withheld)
+    }
+}
+
+/// A column as the record knows it.
+struct Known<'a> {
+    name: &'a str,
+    /// Its name after any RENAME COLUMN. If it was dropped, the last name that it had.
+    last_name: &'a str,
+    role: Role,
+}
+
+/// Brings a record up to date with the `current` columns. `last_names` has an entry for each of `spec.columns`.
+pub(super) fn follow(
+    spec: &Spec,
+    table: &str,
+    current: &[String],
+    last_names: &[String],
+    policy: Policy,
+) -> (Spec, Changes) {
+    let known: Vec<Known<'_>> = (spec.columns.iter().zip(last_names))
+        .map(|(name, last_name)| Known { name, last_name, role: role(spec, name) })
+        .collect();
+    let has_vanished = |column: &Known<'_>| !contains(current, column.last_name) && !contains(current, column.name);
+    let hidden_has_vanished = known.iter().any(|column| column.role.is_hidden() && has_vanished(column));
+    let resembles_hidden = |column: &str| spec.exclude.iter().chain(&spec.retired).any(|name| extends(column, name));
+    let is_secret = |column: &str| policy.screens && (suggests_secret(table, column) || resembles_hidden(column));
+
+    let last_name = |name: &String| {
+        let last = known.iter().find(|column| column.name == name).map_or(name.as_str(), |column| column.last_name);
+        lookup(current, last).unwrap_or(name).clone()
+    };
+    let mut next = Spec {
+        key: spec.key.iter().map(last_name).collect(),
+        columns: current.to_vec(),
+        only: spec.only.as_ref().map(|_| Vec::new()),
+        exclude: Vec::new(),
+        withheld: Vec::new(),
+        pending: Vec::new(),
+        labels: Default::default(),
+        ..spec.clone()
+    };
+    let mut changes = Changes::default();
+    for column in current {
+        let is_key = next.key.contains(column);
+        let before = inherited_role(spec, &known, current, column, is_key);
+        let role = match before.clone() {
+            Role::New if hidden_has_vanished => Role::Withheld,
+            Role::New if policy.accepts && spec.only.is_none() && is_secret(column) => Role::Withheld,
+            Role::New if policy.accepts => {
+                changes.added.push(column.clone());
+                Role::Published(column.clone())
+            }
+            Role::Published(label) if policy.accepts && label != *column => {
+                if !is_key && is_secret(column) && !is_secret(&label) {
+                    Role::Withheld
+                } else {
+                    changes.renamed.push((label, column.clone()));
+                    Role::Published(column.clone())
+                }
+            }
+            unchanged => unchanged,
+        };
+        if role == Role::Withheld && before != Role::Withheld {
+            changes.withheld.push(column.clone());
+        }
+        if let (Role::Published(_) | Role::New, Some(only)) = (&role, &mut next.only) {
+            only.push(column.clone());
+        }
+        match role {
+            Role::Published(label) if label != *column => drop(next.labels.insert(column.clone(), label)),
+            Role::Published(_) | Role::Unlisted => {}
+            Role::Excluded => next.exclude.push(column.clone()),
+            Role::Withheld => next.withheld.push(column.clone()),
+            Role::New => next.pending.push(column.clone()),
+        }
+    }
+    for column in known.iter().filter(|column| has_vanished(column)) {
+        match &column.role {
+            Role::Published(label) => changes.dropped.push(label.clone()),
+            Role::Excluded => next.retired.push(column.name.into()),
+            Role::Withheld | Role::Unlisted | Role::New => {}
+        }
+    }
+    next.retired.retain(|name| !contains(current, name));
+    if let Some(only) = &mut next.only {
+        // A listed column that is gone is published again if it comes back.
+        only.extend(spec.only.iter().flatten().filter(|name| !contains(current, &last_name(name))).cloned());
+    }
+    (next, changes)
+}
+
+fn role(spec: &Spec, column: &str) -> Role {
+    if spec.publishes(column) {
+        Role::Published(spec.labels.get(column).map_or(column, String::as_str).into())
+    } else if contains(&spec.exclude, column) {
+        Role::Excluded
+    } else if contains(&spec.withheld, column) {
+        Role::Withheld
+    } else if contains(&spec.pending, column) {
+        Role::New
+    } else {
+        Role::Unlisted
+    }
+}
+
+/// Returns the role that a current column takes over from the known ones.
+fn inherited_role(spec: &Spec, known: &[Known<'_>], current: &[String], column: &str, is_key: bool) -> Role {
+    let is_same = |name: &str| name.eq_ignore_ascii_case(column);
+    let hidden = known.iter().find(|old| old.role.is_hidden() && (is_same(old.last_name) || is_same(old.name)));
+    if let Some(old) = hidden.filter(|_| !is_key) {
+        return old.role.clone();
+    }
+    if contains(&spec.retired, column) && !is_key {
+        return Role::Excluded;
+    }
+    // If two columns end with one name, the one that was renamed replaced the other.
+    let renamed = known.iter().find(|old| is_same(old.last_name) && !is_same(old.name));
+    // A column that was renamed, added again under its name and dropped is the usual way to change its type.
+    let same =
+        known.iter().find(|old| is_same(old.name) && (is_same(old.last_name) || !contains(current, old.last_name)));
+    match renamed.or(same) {
+        Some(old) => old.role.clone(),
+        None if spec.only.as_ref().is_some_and(|only| !contains(only, column)) => Role::Unlisted,
+        None => Role::New,
+    }
+}

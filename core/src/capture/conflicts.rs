@@ -1,0 +1,88 @@
+//! SQL that finds the rows which conflict with `NEW` under a unique constraint, and which OR REPLACE would remove.
+
+use super::row_json::with_placeholders;
+use super::triggers::{Plan, column};
+use crate::sqlite::sql_text::quote;
+
+/// A unique constraint of the table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Unique {
+    /// Columns with their collations.
+    Columns(Vec<(String, String)>),
+    /// The rowid, by a name that no column has.
+    Rowid(&'static str),
+    /// An index over expressions or a part of the rows. The expressions name no table, and `columns` are those that they use.
+    Written { terms: Vec<String>, filter: Option<String>, columns: Vec<String> },
+}
+
+impl Unique {
+    pub(super) fn columns(&self) -> Vec<&String> {
+        match self {
+            Self::Columns(columns) => columns.iter().map(|(name, _)| name).collect(),
+            Self::Rowid(_) => Vec::new(),
+            Self::Written { columns, .. } => columns.iter().collect(),
+        }
+    }
+
+    /// Returns a condition that is true for a row `x` that cannot exist beside `NEW`.
+    fn conflict(&self) -> String {
+        match self {
+            Self::Columns(columns) => {
+                let equal = |(name, collation): &(String, String)| {
+                    format!("{} = {} COLLATE {}", column("x", name), column("NEW", name), quote(collation))
+                };
+                columns.iter().map(equal).collect::<Vec<_>>().join(" AND ")
+            }
+            Self::Rowid(name) => format!("x.{name} = NEW.{name}"),
+            Self::Written { terms, filter, columns } => {
+                // An expression is evaluated for NEW by selecting it from a copy of that row, so it needs no rewriting.
+                let row: Vec<String> =
+                    columns.iter().map(|c| format!("{} AS {}", column("NEW", c), quote(c))).collect();
+                let from = if row.is_empty() { String::new() } else { format!(" FROM (SELECT {})", row.join(", ")) };
+                let terms = terms.iter().map(|term| format!("({term}) = (SELECT {term}{from})"));
+                let filter = filter.iter().map(|filter| format!("({filter}) AND (SELECT {filter}{from})"));
+                terms.chain(filter).collect::<Vec<_>>().join(" AND ")
+            }
+        }
+    }
+}
+
+impl Plan {
+    /// Returns a query for the keys of the conflicting rows, as `k1`, `k2` and so on. It may also yield a row of NULLs.
+    pub(super) fn conflicting_keys(&self) -> String {
+        let table = quote(&self.table);
+        let query = |unique: &Unique| {
+            let source = format!("FROM {table} AS x WHERE {}", unique.conflict());
+            let droppable = self.droppable(unique.columns());
+            let select = |(i, value): (usize, String)| {
+                if droppable.is_empty() {
+                    return format!("{value} COLLATE BINARY AS k{i}");
+                }
+                let value = with_placeholders(format!("(SELECT {value} {source})"), "x", &droppable, "NULL");
+                format!("{} COLLATE BINARY AS k{i}", with_placeholders(value, "NEW", &droppable, "NULL"))
+            };
+            let key = (1..).zip(self.key_of("x")).map(select).collect::<Vec<_>>().join(", ");
+            if droppable.is_empty() { format!("SELECT {key} {source}") } else { format!("SELECT {key}") }
+        };
+        self.uniques.iter().map(query).collect::<Vec<_>>().join(" UNION ")
+    }
+
+    /// Returns a condition that is true if an UPDATE changes the key or a column of a unique constraint.
+    pub(super) fn changes_a_unique_column(&self) -> String {
+        let mut columns: Vec<&String> =
+            self.uniques.iter().flat_map(Unique::columns).chain(self.key_columns()).collect();
+        columns.extend(&self.generator_inputs);
+        columns.sort();
+        columns.dedup();
+        let changed =
+            columns.iter().map(|c| format!("{} IS NOT {} COLLATE BINARY", column("OLD", c), column("NEW", c)));
+        let rowid = self.uniques.iter().filter_map(|unique| match unique {
+            Unique::Rowid(name) => Some(format!("OLD.{name} IS NOT NEW.{name}")),
+            _ => None,
+        });
+        let condition = changed.chain(rowid).collect::<Vec<_>>().join(" OR ");
+        let droppable = self.droppable(columns);
+        let condition = with_placeholders(format!("(SELECT {condition})"), "OLD", &droppable, "NULL");
+        with_placeholders(condition, "NEW", &droppable, "NULL")
+    }
+}

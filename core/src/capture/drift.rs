@@ -1,0 +1,153 @@
+//! Compares a capture with its table and determines the triggers that it needs. Reads only.
+
+use rusqlite::Connection;
+
+use super::columns::{self, Changes, Policy};
+use super::installed::Installed;
+use super::spec::{Spec, contains};
+use super::table;
+use super::triggers::{Image, KINDS, Plan, TRACKER};
+use crate::schema;
+use crate::sqlite::error::{Result, Step, StoreError};
+
+/// Who updates a capture. For one without `follow`, only the operator changes which columns its events have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Initiator {
+    Daemon,
+    Operator,
+}
+
+/// A capture, brought up to date with the columns of its table.
+#[derive(Debug)]
+pub(super) struct Drift {
+    /// The table name in the record.
+    pub(super) name: String,
+    pub(super) recorded: Spec,
+    pub(super) installed: Installed,
+    pub(super) spec: Spec,
+    changes: Changes,
+    pub(super) newer_triggers: Vec<String>,
+    table_exists: bool,
+}
+
+impl Drift {
+    pub(super) fn of(conn: &Connection, name: String, recorded: Spec, initiator: Initiator) -> Result<Self> {
+        let installed = Installed::read(conn, &name)?;
+        let current = schema::columns(conn, &installed.table).step("read what is captured")?;
+        let is_operator = initiator == Initiator::Operator;
+        let policy = Policy {
+            accepts: recorded.follow || is_operator || installed.is_empty(),
+            screens: recorded.follow || !is_operator,
+        };
+        let (spec, changes) = if current.is_empty() {
+            (recorded.clone(), Changes::default())
+        } else {
+            columns::follow(&recorded, &installed.table, &current, &installed.last_names(&recorded), policy)
+        };
+        let newer_triggers = installed.newer_triggers(conn)?;
+        Ok(Self { name, recorded, installed, spec, changes, newer_triggers, table_exists: !current.is_empty() })
+    }
+
+    /// Returns the record and the plan for the table as it is.
+    ///
+    /// # Errors
+    /// [`StoreError::Refused`] if it can no longer be captured with these options.
+    pub(super) fn plan(&self, conn: &Connection) -> Result<(Spec, Plan)> {
+        let (name, table) = (&self.name, &self.installed.table);
+        if !self.table_exists {
+            return Err(StoreError::Refused(format!(
+                "there is no table {name} anymore; if it is not coming back, run `outboxd capture remove {name}`"
+            )));
+        }
+        let why = match table::resolve(conn, table, &self.spec) {
+            Err(StoreError::Refused(why)) => why,
+            other => return other,
+        };
+        // A rebuilt table may have another primary key. A key is published, so it must not be a hidden column.
+        if self.spec.key_is_primary && self.installed.is_empty() {
+            let hidden = [&self.spec.exclude[..], &self.spec.withheld].concat();
+            let resolved = table::resolve(conn, table, &Spec { key: Vec::new(), ..self.spec.clone() });
+            if let Some(resolved) = resolved.ok().filter(|(spec, _)| !spec.key.iter().any(|key| contains(&hidden, key)))
+            {
+                return Ok(resolved);
+            }
+        }
+        Err(StoreError::Refused(format!(
+            "{why}; choose other options with `outboxd capture add {table} --refresh`, or run `outboxd capture remove {name}`"
+        )))
+    }
+
+    /// Returns true if changes of rows may have had no event, or one that lacked a column.
+    pub(super) fn has_missed_changes(&self) -> bool {
+        let lost_its_value = |(_, new): &(String, String)| !contains(&self.spec.key, new);
+        !self.installed.is_complete()
+            || (self.recorded.by_name
+                && self.spec.image != Image::Key
+                && self.changes.renamed.iter().any(lost_its_value))
+    }
+
+    /// Returns true if the triggers that write events have to be replaced.
+    pub(super) fn needs_triggers(&self, plan: &Plan) -> bool {
+        !self.newer_triggers.is_empty()
+            || !KINDS.into_iter().zip(plan.triggers()).all(|(kind, (_, sql))| self.installed.has(kind, &sql))
+    }
+
+    /// Returns true if anything has to be written, if only the record.
+    pub(super) fn needs_update(&self, spec: &Spec, plan: &Plan) -> bool {
+        let has_tracker = plan.triggers().last().is_some_and(|(_, sql)| self.installed.has(TRACKER, sql));
+        !has_tracker || *spec != self.recorded || self.needs_triggers(plan)
+    }
+
+    /// Describes what an update changes in the events. `None` if it changes nothing there.
+    pub(super) fn describe(&self, plan: &Plan) -> Option<String> {
+        let mut parts = Vec::new();
+        if !self.installed.is_complete() {
+            parts.push("its triggers are gone, nothing is captured (was the table re-created?)".into());
+        }
+        parts.extend(self.describe_table(plan));
+        if parts.is_empty() && self.needs_triggers(plan) {
+            parts.push("its triggers do not match the table's constraints or this version of outboxd".into());
+        }
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    /// Like [`Drift::describe`], after the update.
+    pub(super) fn describe_done(&self, plan: &Plan) -> Option<String> {
+        let mut parts = Vec::new();
+        if !self.installed.is_complete() {
+            parts.push("triggers were missing and are back".into());
+        }
+        parts.extend(self.describe_table(plan));
+        if self.has_missed_changes() {
+            parts.push(format!(
+                "readers may have missed changes, and `outboxd capture backfill {}` sends them every row",
+                plan.table
+            ));
+        }
+        if parts.is_empty() && self.needs_triggers(plan) {
+            parts.push("triggers updated".into());
+        }
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    fn describe_table(&self, plan: &Plan) -> Vec<String> {
+        let Changes { added, renamed, dropped, withheld } = &self.changes;
+        let is_in_events = |column: &String| plan.image != Image::Key || plan.key_columns().contains(&column);
+        let renamed = renamed.iter().filter(|(_, new)| is_in_events(new)).map(|(old, new)| format!("{old} to {new}"));
+        let shown = |names: &[String]| names.iter().filter(|name| is_in_events(name)).cloned().collect();
+        let table = (!plan.table.eq_ignore_ascii_case(&self.name)).then(|| plan.table.clone());
+        let lists: [(&str, Vec<String>); 6] = [
+            ("table renamed to", table.into_iter().collect()),
+            ("columns added", shown(added)),
+            ("columns renamed", renamed.collect()),
+            ("columns dropped", shown(dropped)),
+            ("withheld as possible secrets", shown(withheld)),
+            (
+                "newer triggers that run before the capture's and can reorder or prevent events",
+                self.newer_triggers.clone(),
+            ),
+        ];
+        let lists = lists.into_iter().filter(|(_, names)| !names.is_empty());
+        lists.map(|(what, names)| format!("{what}: {}", names.join(", "))).collect()
+    }
+}

@@ -1,0 +1,92 @@
+//! SQL expressions that render a row as a JSON object, and that stay valid when a column is dropped.
+//!
+//! SQLite refuses DROP COLUMN if a trigger no longer resolves afterwards. A name resolves in the innermost scope that has it, so
+//! each reference to a column that can be dropped stands inside a query over a row of placeholders with the same alias:
+//!
+//! ```sql
+//! SELECT (SELECT OLD.fax) FROM (SELECT NULL AS fax) AS OLD
+//! ```
+//!
+//! RENAME COLUMN rewrites the reference but not the placeholder, so a renamed column cannot be dropped until the triggers are
+//! replaced. A reference through `SELECT *` is not rewritten and avoids that, but loses the column at the rename instead. This is
+//! the choice that `by_name` makes.
+
+use super::triggers::{Image, Plan, column, literal};
+use crate::sqlite::sql_text::quote;
+
+/// The value of a placeholder. A member with this value is omitted.
+const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";
+
+/// The value `v` as JSON text.
+///
+/// - Integers that a reader could round (RFC 7493, section 2.2) and infinities become strings, and blobs hexadecimal digits.
+/// - `v || ''` removes the subtype that `json()` sets, with which `json_quote` would emit an object.
+/// - A real has 15 digits if an exact division proves that they identify it, and 18 otherwise. Older libraries neither print 17
+///   digits nor parse 15 with correct rounding, so a round trip through text proves nothing.
+const VALUE: &str = "CASE typeof(v) WHEN 'text' THEN json_quote(v || '') WHEN 'null' THEN 'null' \
+    WHEN 'integer' THEN CASE WHEN v BETWEEN -9007199254740991 AND 9007199254740991 THEN v ELSE '\"' || v || '\"' END \
+    WHEN 'blob' THEN '\"' || lower(hex(v)) || '\"' \
+    ELSE CASE v WHEN 9e999 THEN '\"Infinity\"' WHEN -9e999 THEN '\"-Infinity\"' \
+    ELSE printf(CASE WHEN abs(v) < 1e15 AND round(v * ('1e' || (15 - length(CAST(abs(v) AS INT))))) \
+    / ('1e' || (15 - length(CAST(abs(v) AS INT)))) = v THEN '%!.15g' ELSE '%!.18g' END, v) END END";
+
+/// Wraps an expression so that `alias.name` is `value` for each of the columns that no longer exists.
+pub(super) fn with_placeholders(expression: String, alias: &str, columns: &[&String], value: &str) -> String {
+    if columns.is_empty() {
+        return expression;
+    }
+    let row: Vec<String> = columns.iter().map(|name| format!("p AS {}", quote(name))).collect();
+    format!("(SELECT {expression} FROM (SELECT {} FROM (SELECT {value} AS p)) AS {alias})", row.join(", "))
+}
+
+impl Plan {
+    /// Returns the columns of a row in an event.
+    pub(super) fn image_columns(&self) -> Vec<&String> {
+        match self.image {
+            Image::Key => self.key_columns(),
+            Image::After | Image::Both => self.columns.iter().collect(),
+        }
+    }
+
+    pub(super) fn key_columns(&self) -> Vec<&String> {
+        self.key.iter().map(|key| &key.name).collect()
+    }
+
+    /// Returns those that SQLite may let a migration drop: all but the key.
+    pub(super) fn droppable<'a>(&self, columns: impl IntoIterator<Item = &'a String>) -> Vec<&'a String> {
+        columns.into_iter().filter(|name| !self.key.iter().any(|key| key.name == **name)).collect()
+    }
+
+    /// Renders columns of the stored row that has this key. NULL if there is none.
+    pub(super) fn stored_json(&self, columns: &[&String], key: &[String]) -> String {
+        let json = self.json(columns, |name| column("x", name));
+        let row = self.row(key);
+        let source = if self.by_name { format!("FROM (SELECT * {row}) AS x") } else { row };
+        with_placeholders(format!("(SELECT {json} {source})"), "x", &self.droppable(columns.iter().copied()), DROPPED)
+    }
+
+    /// Renders columns of `OLD`.
+    pub(super) fn old_json(&self, columns: &[&String]) -> String {
+        let json = self.json(columns, |name| column("OLD", name));
+        with_placeholders(json, "OLD", &self.droppable(columns.iter().copied()), DROPPED)
+    }
+
+    /// Renders columns whose values are given by `value`.
+    ///
+    /// `json_object` takes at most 63 members and rounds reals in older libraries. The columns become the rows of a subquery so
+    /// that [`VALUE`] is compiled once: SQLite compiles a table's triggers whenever it prepares a statement that fires them.
+    pub(super) fn json(&self, columns: &[&String], value: impl Fn(&str) -> String) -> String {
+        // The plus removes the column's affinity, which would otherwise apply to all values.
+        let mut members = columns.iter().map(|name| {
+            let label = serde_json::Value::from(self.labels.get(*name).unwrap_or(name).as_str());
+            (literal(&format!("{label}:")), format!("+{}", value(name)))
+        });
+        let (label, value) = members.next().unwrap_or_default();
+        let others: Vec<String> = members.map(|(label, value)| format!("({label}, {value})")).collect();
+        let others = if others.is_empty() { String::new() } else { format!(" UNION ALL VALUES {}", others.join(", ")) };
+        format!(
+            "(SELECT '{{' || group_concat(CASE WHEN v IS NOT {DROPPED} THEN k || {VALUE} END, ',') || '}}' \
+             FROM (SELECT {label} AS k, {value} AS v{others}))"
+        )
+    }
+}

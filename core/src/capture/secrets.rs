@@ -1,0 +1,184 @@
+//! Guesses from its name whether a column holds a secret.
+
+/// Words that suggest a secret.
+const WORDS: &[&str] = &[
+    "bearer",
+    "cookie",
+    "credential",
+    "credentials",
+    "cvc",
+    "cvv",
+    "encrypted",
+    "jwt",
+    "otp",
+    "pass",
+    "passcode",
+    "passhash",
+    "pin",
+    "pw",
+    "pwd",
+    "pwhash",
+    "rands",
+    "salt",
+    "secret",
+    "secrets",
+    "ssn",
+    "token",
+    "totp",
+];
+
+/// Parts of a word that suggest a secret, as in `userpassword`.
+const FRAGMENTS: &[&str] = &["password", "passwd", "passphrase"];
+
+/// Endings that suggest a secret, of one word or of two adjacent words: `accesstoken`, `apikey`, `api_key`.
+const ENDINGS: &[&str] = &[
+    "accesskey",
+    "activationkey",
+    "apikey",
+    "authkey",
+    "backupcodes",
+    "cardnumber",
+    "encryptionkey",
+    "masterkey",
+    "privatekey",
+    "privkey",
+    "recoverycode",
+    "recoverycodes",
+    "resetcode",
+    "secret",
+    "secretkey",
+    "sessiondata",
+    "sessionid",
+    "sessionkey",
+    "signingkey",
+    "token",
+];
+
+/// First and last words of a column that only describes a secret: `has_password`, `token_expires_at`.
+const DESCRIBING_FIRST: &[&str] = &["allow", "has", "is", "max", "min", "must", "num", "require", "use"];
+const DESCRIBING_LAST: &[&str] = &[
+    "algo",
+    "algorithm",
+    "at",
+    "changed",
+    "count",
+    "date",
+    "enabled",
+    "expires",
+    "expiry",
+    "length",
+    "on",
+    "order",
+    "policy",
+    "rate",
+    "required",
+    "time",
+    "type",
+    "unix",
+];
+
+/// In a table whose name ends with one of these, the columns with a name from [`PLAIN_COLUMNS`] hold the secret.
+const SECRET_TABLES: &[&str] = &["apikey", "credential", "secret", "session", "token"];
+const PLAIN_COLUMNS: &[&str] = &["code", "data", "digest", "hash", "id", "key", "payload", "sess", "sid", "value"];
+
+/// Returns true if the names suggest that the column holds a password, a token or a similar secret.
+pub(super) fn suggests_secret(table: &str, column: &str) -> bool {
+    let words = words(column);
+    let (Some(first), Some(last)) = (words.first(), words.last()) else { return false };
+    if words.len() == 1 && PLAIN_COLUMNS.contains(&first.as_str()) {
+        let table = self::words(table).concat();
+        return SECRET_TABLES.iter().any(|ending| table.trim_end_matches('s').ends_with(ending));
+    }
+    let is_reference = last == "id" && !words.concat().ends_with("sessionid");
+    if is_reference || DESCRIBING_FIRST.contains(&first.as_str()) || DESCRIBING_LAST.contains(&last.as_str()) {
+        return false;
+    }
+    let pairs = words.windows(2).map(<[String]>::concat);
+    words.iter().any(|word| WORDS.contains(&word.as_str()) || FRAGMENTS.iter().any(|part| word.contains(part)))
+        || words.iter().cloned().chain(pairs).any(|word| ENDINGS.iter().any(|ending| word.ends_with(ending)))
+}
+
+/// Returns true if the name `column` contains all words of `other`, in order, as `pin_hash` contains `pin`.
+pub(super) fn extends(column: &str, other: &str) -> bool {
+    let other = words(other);
+    !other.is_empty() && words(column).windows(other.len()).any(|part| part == other)
+}
+
+/// Splits `snake_case`, `camelCase` and `HTTPServer` into lowercase words. Digits separate words.
+fn words(name: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    for part in name.split(|c: char| !c.is_alphabetic()) {
+        let letters: Vec<char> = part.chars().collect();
+        let mut word = String::new();
+        for (i, letter) in letters.iter().enumerate() {
+            let starts_word = i > 0
+                && letter.is_uppercase()
+                && (letters[i - 1].is_lowercase() || letters.get(i + 1).is_some_and(|next| next.is_lowercase()));
+            if starts_word {
+                words.push(std::mem::take(&mut word));
+            }
+            word.extend(letter.to_lowercase());
+        }
+        words.extend((!word.is_empty()).then_some(word));
+    }
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_recognized_in_every_naming_style() {
+        for column in [
+            "password",
+            "passwd",
+            "password_digest",
+            "encrypted_password",
+            "PasswordHash",
+            "PASSWORD2",
+            "userpassword",
+            "totp_secret",
+            "tokenKey",
+            "refreshtoken",
+            "APIKey",
+            "stripe_api_key",
+            "private_key_pem",
+            "session_key",
+            "session_id",
+            "pin_hash",
+            "two_factor_recovery_codes",
+        ] {
+            assert!(suggests_secret("users", column), "{column}");
+        }
+        assert!(suggests_secret("authtoken_token", "key") && suggests_secret("Sessions", "id"));
+    }
+
+    #[test]
+    fn ordinary_columns_are_not() {
+        for column in [
+            "id",
+            "key",
+            "phone",
+            "secretary",
+            "shipping",
+            "passenger",
+            "commit_hash",
+            "public_key",
+            "input_tokens",
+            "token_id",
+            "token_count",
+            "password_changed_at",
+            "must_change_password",
+            "",
+        ] {
+            assert!(!suggests_secret("users", column), "{column}");
+        }
+    }
+
+    #[test]
+    fn a_name_extends_another_by_whole_words() {
+        assert!(extends("newBirthDate", "birth_date") && extends("salary2", "salary"));
+        assert!(!extends("shipping", "pin") && !extends("a", "_"));
+    }
+}

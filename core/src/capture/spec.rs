@@ -1,0 +1,183 @@
+//! The stored definition of a capture, and how an operator's options change it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::triggers::Image;
+use crate::sqlite::error::{Result, StoreError};
+
+/// The options of `capture add`. An option that is left out keeps its value from the existing capture, or has its default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Definition {
+    pub table: String,
+    /// Columns of the key; default: the primary key.
+    pub key: Option<Vec<String>>,
+    /// Aggregate type; default: the name of the table.
+    pub aggregate_type: Option<String>,
+    /// Default: [`Image::After`].
+    pub image: Option<Image>,
+    /// Columns that no event carries.
+    pub exclude: Option<Vec<String>>,
+    /// Also capture what the inbox applies; default: no.
+    pub inbound: Option<bool>,
+    /// Allow changing an existing capture.
+    #[serde(default)]
+    pub refresh: bool,
+    // The remaining options are omitted when unset, so that the daemon of an earlier release accepts the request.
+    /// Publish only these columns and the key. An empty list removes the restriction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub columns: Option<Vec<String>>,
+    /// Publish these columns, which are withheld, excluded or not listed. Implies `refresh`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub include: Option<Vec<String>>,
+    /// Let the daemon publish added columns and the new names of renamed ones; default: yes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow: Option<bool>,
+    /// Write no event for an UPDATE that changes no published column; default: no.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skip_unchanged: Option<bool>,
+    /// Let the triggers look columns up by name, so that a migration can rename a column and then drop it. Default: only in a
+    /// PocketBase database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by_name: Option<bool>,
+}
+
+/// The `spec` column of `outboxd_captures`. The defaults are the behavior of the releases that lack a field.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Spec {
+    #[serde(rename = "type")]
+    pub(crate) aggregate_type: String,
+    /// Empty, before the first look at the table: the primary key.
+    pub(crate) key: Vec<String>,
+    pub(crate) image: Image,
+    #[serde(default)]
+    pub(crate) exclude: Vec<String>,
+    #[serde(default)]
+    pub(crate) inbound: bool,
+    /// All columns of the table when the triggers were created.
+    pub(crate) columns: Vec<String>,
+    /// The key is the primary key, so it changes when a rebuilt table has another one.
+    #[serde(default)]
+    pub(crate) key_is_primary: bool,
+    #[serde(default)]
+    pub(crate) follow: bool,
+    #[serde(default)]
+    pub(crate) skip_unchanged: bool,
+    #[serde(default)]
+    pub(crate) by_name: bool,
+    /// The allow-list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) only: Option<Vec<String>>,
+    /// Columns that may hold a secret and wait for the operator's decision.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) withheld: Vec<String>,
+    /// Excluded columns that no longer exist. They are excluded again if they come back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) retired: Vec<String>,
+    /// Without `follow`: added columns that wait for `capture refresh`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) pending: Vec<String>,
+    /// Without `follow`: renamed columns, and the names that events use for them until `capture refresh`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) labels: BTreeMap<String, String>,
+}
+
+/// Finds a name as SQLite does, ignoring ASCII case, and returns its spelling in the list.
+pub(super) fn lookup<'a>(names: &'a [String], name: &str) -> Option<&'a String> {
+    names.iter().find(|candidate| candidate.eq_ignore_ascii_case(name))
+}
+
+pub(super) fn contains(names: &[String], name: &str) -> bool {
+    lookup(names, name).is_some()
+}
+
+impl Spec {
+    /// Returns the defaults for a table that is not captured yet.
+    pub(super) fn new(table: &str, columns: Vec<String>, by_name: bool) -> Self {
+        Self { aggregate_type: table.into(), columns, follow: true, by_name, ..Self::default() }
+    }
+
+    /// Returns true if events may carry this column. A column that the record does not know is never published.
+    pub(super) fn publishes(&self, column: &str) -> bool {
+        let is_hidden = [&self.exclude, &self.withheld, &self.pending].iter().any(|list| contains(list, column));
+        let is_listed = self.only.as_ref().is_none_or(|only| contains(only, column));
+        contains(&self.key, column) || (contains(&self.columns, column) && is_listed && !is_hidden)
+    }
+
+    pub(super) fn to_json(&self) -> String {
+        serde_json::to_string(self).expect("a spec has only strings as keys")
+    }
+
+    /// Applies an operator's options. `self.columns` must be the table's current columns.
+    pub(super) fn with_options(mut self, wanted: &Definition) -> Result<Self> {
+        self.aggregate_type = wanted.aggregate_type.clone().unwrap_or(self.aggregate_type);
+        let name = &self.aggregate_type;
+        if name.is_empty() || name.len() > 200 || name.chars().any(char::is_control) {
+            return Err(StoreError::Refused(
+                "an aggregate type has 1 to 200 bytes and no control characters; give another one with --type".into(),
+            ));
+        }
+        self.key = wanted.key.clone().unwrap_or(self.key);
+        self.image = wanted.image.unwrap_or(self.image);
+        self.inbound = wanted.inbound.unwrap_or(self.inbound);
+        self.follow = wanted.follow.unwrap_or(self.follow);
+        self.skip_unchanged = wanted.skip_unchanged.unwrap_or(self.skip_unchanged);
+        self.by_name = wanted.by_name.unwrap_or(self.by_name);
+        if let Some(names) = &wanted.exclude {
+            self.exclude = self.resolve(&wanted.table, names, &self.retired, "to leave out")?;
+            self.withheld.retain(|column| !contains(names, column));
+        }
+        if let Some(names) = &wanted.columns {
+            let former = self.only.take().unwrap_or_default();
+            if !names.is_empty() {
+                let mut only = self.resolve(&wanted.table, names, &former, "for --columns")?;
+                only.extend(former.into_iter().filter(|name| contains(names, name) && !contains(&self.columns, name)));
+                self.only = Some(only);
+                self.withheld.retain(|column| !contains(names, column));
+            }
+        }
+        for column in self.resolve(&wanted.table, wanted.include.as_deref().unwrap_or_default(), &[], "to include")? {
+            self.exclude.retain(|name| *name != column);
+            self.withheld.retain(|name| *name != column);
+            if let Some(only) = self.only.as_mut().filter(|only| !only.contains(&column)) {
+                only.push(column);
+            }
+        }
+        let excluded = wanted.exclude.as_deref().unwrap_or_default();
+        if let Some(name) = wanted.columns.iter().chain(&wanted.include).flatten().find(|name| contains(excluded, name))
+        {
+            return Err(StoreError::Refused(format!(
+                "{name} is both excluded and included; name it in one option only"
+            )));
+        }
+        Ok(self)
+    }
+
+    /// Returns the named columns in the order and spelling of the table. Names in `dropped` are accepted and skipped, so that a
+    /// deployment can repeat its command after a migration.
+    fn resolve(&self, table: &str, names: &[String], dropped: &[String], purpose: &str) -> Result<Vec<String>> {
+        if let Some(name) = names.iter().find(|name| !contains(&self.columns, name) && !contains(dropped, name)) {
+            let columns = self.columns.join(", ");
+            return Err(StoreError::Refused(format!("{table} has no column {name} {purpose}; it has {columns}")));
+        }
+        Ok(self.columns.iter().filter(|column| contains(names, column)).cloned().collect())
+    }
+
+    /// Returns true if both produce the same events from the same table, now and after it changes.
+    pub(super) fn has_same_options(&self, other: &Self) -> bool {
+        self.has_same_events(other)
+            && (self.follow, self.by_name, self.only.is_some()) == (other.follow, other.by_name, other.only.is_some())
+            && (&self.exclude, &self.withheld) == (&other.exclude, &other.withheld)
+    }
+
+    /// Returns true if both produce the same events from the table as it is.
+    pub(super) fn has_same_events(&self, other: &Self) -> bool {
+        let options = |spec: &Self| (spec.aggregate_type.clone(), spec.key.clone(), spec.image, spec.inbound);
+        let is_same = |column: &String| self.publishes(column) == other.publishes(column);
+        options(self) == options(other)
+            && self.skip_unchanged == other.skip_unchanged
+            && (self.image == Image::Key || self.columns.iter().all(is_same))
+    }
+}

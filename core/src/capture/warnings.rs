@@ -1,0 +1,74 @@
+//! What an operator should know about the columns that a capture publishes.
+
+use rusqlite::Connection;
+
+use super::secrets::suggests_secret;
+use super::spec::Spec;
+use super::triggers::{Image, Plan};
+use crate::sqlite::sql_text::quote;
+
+/// A value is large if it takes this many bytes in an event. NATS refuses messages above 1 MiB by default.
+const LARGE_VALUE: i64 = 128 * 1024;
+
+/// How many rows are examined for large values.
+const SAMPLE_ROWS: u32 = 10_000;
+
+pub(super) fn of(conn: &Connection, spec: &Spec, plan: &Plan) -> Vec<String> {
+    let exclude = |names: &[&str]| {
+        let all: Vec<&str> = spec.exclude.iter().map(String::as_str).chain(names.iter().copied()).collect();
+        format!("`outboxd capture add {} --refresh --exclude {}`", plan.table, all.join(","))
+    };
+    let mut warnings = Vec::new();
+    for key in plan.key.iter().filter(|key| !key.is_rowid && suggests_secret(&plan.table, &key.name)) {
+        warnings.push(format!(
+            "the key {} may be a secret, and a key shows in subjects and in the event list; choose another with --key, or run \
+             `outboxd capture remove {}`",
+            key.name, plan.table
+        ));
+    }
+    if !spec.key_is_primary {
+        for key in plan.key.iter().filter(|key| key.is_nullable) {
+            warnings
+                .push(format!("the key {} allows NULL, but a statement that writes NULL there will fail", key.name));
+        }
+    }
+    if plan.image == Image::Key {
+        return warnings;
+    }
+    let values: Vec<&str> = plan.droppable(&plan.columns).into_iter().map(String::as_str).collect();
+    let secrets: Vec<&str> = values.iter().copied().filter(|name| suggests_secret(&plan.table, name)).collect();
+    if !secrets.is_empty() {
+        warnings.push(format!(
+            "events carry possible secrets: {}; to omit them, run {}",
+            secrets.join(", "),
+            exclude(&secrets)
+        ));
+    }
+    // A generated column may need a function that only the application has. Sizes are not reported then.
+    for (name, bytes) in values.iter().zip(largest_values(conn, &plan.table, &values).unwrap_or_default()) {
+        if bytes >= LARGE_VALUE {
+            warnings.push(format!(
+                "a large value of {name} adds {} KiB to every event of its row, and an event above the broker's limit fails; to \
+                 omit the column, run {}",
+                bytes / 1024,
+                exclude(&[name])
+            ));
+        }
+    }
+    warnings
+}
+
+/// Returns the size in an event of each column's largest value. `typeof` and `octet_length` do not read the values.
+fn largest_values(conn: &Connection, table: &str, columns: &[&str]) -> rusqlite::Result<Vec<i64>> {
+    let size =
+        |(i, name): (usize, &&str)| format!("octet_length({0}) * (1 + (typeof({0}) = 'blob')) AS c{i}", quote(name));
+    let sizes: Vec<String> = columns.iter().enumerate().map(size).collect();
+    let maxima: Vec<String> = (0..columns.len()).map(|i| format!("coalesce(max(c{i}), 0)")).collect();
+    let sql = format!(
+        "SELECT {} FROM (SELECT {} FROM {} LIMIT {SAMPLE_ROWS})",
+        maxima.join(", "),
+        sizes.join(", "),
+        quote(table)
+    );
+    conn.query_row(&sql, [], |row| (0..columns.len()).map(|i| row.get(i)).collect())
+}

@@ -1,0 +1,241 @@
+//! Random migrations and statements, run with and without a capture. Whatever succeeds without it must succeed with it.
+
+use std::collections::BTreeMap;
+
+use outboxd_core::capture::{Definition, Image};
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use rusqlite::Connection;
+use serde_json::Value;
+
+use super::{File, names, of, texts};
+
+const TABLE: &str = "CREATE TABLE t (id TEXT PRIMARY KEY, a, b, hidden); INSERT INTO t VALUES ('0', 0, 0, 'HIDDEN')";
+
+/// Names that migrations give to columns. The triggers use `k`, `v`, `p`, `data` and `k1` themselves.
+const NAMES: [&str; 8] = ["a", "b", "k", "v", "p", "data", "k1", "odd \"\" name"];
+
+/// Columns are chosen by position when the step runs.
+#[derive(Clone, Debug)]
+enum Step {
+    Insert { clause: &'static str, id: u8, values: [u8; 3] },
+    Update { clause: &'static str, column: usize, value: u8, id: u8 },
+    ChangeKey { from: u8, to: u8 },
+    Delete { id: u8 },
+    AddColumn { name: usize },
+    DropColumn { column: usize },
+    RenameColumn { column: usize, name: usize },
+    CreateIndex { form: u8, columns: [usize; 2] },
+    DropIndexes,
+    RenameTable,
+    Rebuild { without_rowid: bool, renames_hidden: bool },
+    DropViews,
+    Follow,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let clause = || prop::sample::select(vec!["", "OR REPLACE", "OR REPLACE", "OR IGNORE"]);
+    let (small, column, name) = (|| 0u8..4, || 0usize..8, || 0..NAMES.len());
+    prop_oneof![
+        8 => (clause(), small(), [small(), small(), small()]).prop_map(|(clause, id, values)| Step::Insert { clause, id, values }),
+        4 => (clause(), column(), small(), small()).prop_map(|(clause, column, value, id)| Step::Update { clause, column, value, id }),
+        1 => (small(), small()).prop_map(|(from, to)| Step::ChangeKey { from, to }),
+        1 => small().prop_map(|id| Step::Delete { id }),
+        3 => name().prop_map(|name| Step::AddColumn { name }),
+        3 => column().prop_map(|column| Step::DropColumn { column }),
+        3 => (column(), name()).prop_map(|(column, name)| Step::RenameColumn { column, name }),
+        3 => (small(), [column(), column()]).prop_map(|(form, columns)| Step::CreateIndex { form, columns }),
+        2 => Just(Step::DropIndexes),
+        1 => Just(Step::RenameTable),
+        1 => any::<(bool, bool)>().prop_map(|(without_rowid, renames_hidden)| Step::Rebuild { without_rowid, renames_hidden }),
+        1 => Just(Step::DropViews),
+        4 => Just(Step::Follow),
+    ]
+}
+
+/// The same table with a capture and without.
+struct Twins {
+    captured: File,
+    plain: Connection,
+    image: Image,
+    by_name: bool,
+    /// The triggers match the schema, so the events must give the table.
+    is_current: bool,
+    /// The rows as a reader of the events knows them.
+    known: BTreeMap<String, Value>,
+    /// Columns that were renamed since the capture last followed.
+    renamed: Vec<String>,
+    /// Columns that a unique index has used since then, by their current names.
+    indexed: Vec<String>,
+}
+
+impl Twins {
+    fn table(&self) -> String {
+        texts(&self.plain, "SELECT name FROM sqlite_master WHERE type = 'table'").remove(0)
+    }
+
+    /// Returns the quoted names of the columns that hold neither the key nor the secret.
+    fn columns(&self) -> Vec<String> {
+        let sql = format!("SELECT printf('\"%w\"', name) FROM pragma_table_info('{}')", self.table());
+        texts(&self.plain, &sql).into_iter().filter(|name| name != "\"id\"" && !name.starts_with("\"hid")).collect()
+    }
+
+    fn hidden(&self) -> String {
+        texts(&self.plain, &format!("SELECT name FROM pragma_table_info('{}') WHERE name LIKE 'hid%'", self.table()))
+            .remove(0)
+    }
+
+    fn sql(&self, step: &Step) -> String {
+        let (t, columns, hidden) = (self.table(), self.columns(), self.hidden());
+        let pick = |i: &usize| columns.get(i % columns.len().max(1)).map_or("nothing", String::as_str);
+        match step {
+            Step::Insert { clause, id, values } => {
+                let values: String = columns.iter().zip(values.iter().cycle()).map(|(_, v)| format!(", {v}")).collect();
+                let names: String = columns.iter().map(|name| format!(", {name}")).collect();
+                format!("INSERT {clause} INTO {t} (id, {hidden}{names}) VALUES ('{id}', 'HIDDEN'{values})")
+            }
+            Step::Update { clause, column, value, id } => {
+                format!("UPDATE {clause} {t} SET {} = {value} WHERE id >= '{id}'", pick(column))
+            }
+            Step::ChangeKey { from, to } => format!("UPDATE OR REPLACE {t} SET id = '{to}' WHERE id = '{from}'"),
+            Step::Delete { id } => format!("DELETE FROM {t} WHERE id <= '{id}'"),
+            Step::AddColumn { name } => format!("ALTER TABLE {t} ADD COLUMN \"{}\"", NAMES[*name]),
+            Step::DropColumn { column } => format!("ALTER TABLE {t} DROP COLUMN {}", pick(column)),
+            Step::RenameColumn { column, name } => {
+                format!("ALTER TABLE {t} RENAME COLUMN {} TO \"{}\"", pick(column), NAMES[*name])
+            }
+            Step::CreateIndex { form, columns: [first, second] } => {
+                let (first, second) = (pick(first), pick(second));
+                let definition = match form {
+                    0 => format!("({first})"),
+                    1 => format!("({first} COLLATE NOCASE DESC, {second})"),
+                    2 => format!("(abs({first}))"),
+                    _ => format!("({first}) WHERE \"{t}\".{second} > 1"),
+                };
+                format!("CREATE UNIQUE INDEX u{form} ON {t} {definition}")
+            }
+            Step::DropIndexes => (0..4).map(|form| format!("DROP INDEX IF EXISTS u{form};")).collect(),
+            Step::RenameTable => format!("ALTER TABLE {t} RENAME TO {t}x"),
+            Step::Rebuild { without_rowid, renames_hidden } => {
+                let others: String = columns.iter().rev().map(|name| format!(", {name}")).collect();
+                format!(
+                    "CREATE TABLE n (id TEXT PRIMARY KEY{others}, {}) {};
+                     INSERT INTO n SELECT id{others}, {hidden} FROM {t}; DROP TABLE {t}; ALTER TABLE n RENAME TO {t}",
+                    if *renames_hidden { format!("hid{}", "x".repeat(hidden.len())) } else { hidden.clone() },
+                    if *without_rowid { "WITHOUT ROWID" } else { "" },
+                )
+            }
+            Step::DropViews => "DROP VIEW IF EXISTS outboxd_emit".into(),
+            Step::Follow => String::new(),
+        }
+    }
+
+    /// Returns the rows as JSON objects without the named columns.
+    fn rows(conn: &Connection, table: &str, omitted: &[String]) -> BTreeMap<String, Value> {
+        let mut select = conn.prepare(&format!("SELECT * FROM {table}")).unwrap();
+        let names: Vec<String> = select.column_names().into_iter().map(String::from).collect();
+        let object = |row: &rusqlite::Row<'_>| {
+            let value = |name: &str| match row.get::<_, Option<i64>>(name) {
+                Ok(number) => Value::from(number),
+                Err(_) => Value::from(row.get_unwrap::<_, String>(name)),
+            };
+            let members = names.iter().filter(|name| !omitted.contains(name)).map(|name| (name.clone(), value(name)));
+            Ok((row.get("id")?, Value::Object(members.collect())))
+        };
+        select.query_map([], object).unwrap().map(Result::unwrap).collect()
+    }
+
+    fn published_rows(&self) -> BTreeMap<String, Value> {
+        let capture = self.captured.list().remove(0);
+        Self::rows(&self.captured.conn, &self.table(), &[capture.exclude, capture.withheld].concat())
+    }
+
+    fn follow(&mut self) {
+        self.captured.follow();
+        assert_eq!(self.captured.list()[0].state, "ok");
+        (self.is_current, self.known) = (true, self.published_rows());
+        self.renamed.clear();
+        let indexes =
+            texts(&self.plain, "SELECT sql FROM sqlite_master WHERE type = 'index' AND sql IS NOT NULL").concat();
+        self.indexed = self.columns().into_iter().filter(|name| indexes.contains(name)).collect();
+    }
+
+    fn run(&mut self, step: &Step) {
+        let (sql, columns) = (self.sql(step), self.columns());
+        let pick = |i: &usize| columns.get(i % columns.len().max(1)).cloned().unwrap_or_default();
+        let needs_following = match step {
+            // The documented exception: a column is renamed and dropped before the capture has followed.
+            Step::DropColumn { column } => {
+                self.renamed.contains(&pick(column)) && (!self.by_name || self.indexed.contains(&pick(column)))
+            }
+            // A capture finds a rebuilt table by its name.
+            Step::Rebuild { .. } | Step::RenameTable => !self.is_current,
+            Step::Follow => true,
+            _ => false,
+        };
+        if needs_following {
+            self.follow();
+        }
+        let (expected, actual) = (self.plain.execute_batch(&sql), self.captured.conn.execute_batch(&sql));
+        assert_eq!(actual.is_ok(), expected.is_ok(), "{sql}: {actual:?}");
+        let table = self.table();
+        assert_eq!(Self::rows(&self.captured.conn, &table, &[]), Self::rows(&self.plain, &table, &[]), "{sql}");
+        if let (Step::RenameColumn { column, name }, Ok(())) = (step, &expected) {
+            let name = format!("\"{}\"", NAMES[*name]);
+            self.indexed.extend(self.indexed.contains(&pick(column)).then(|| name.clone()));
+            self.renamed.push(name);
+        }
+        self.is_current &=
+            expected.is_err() || !["ALTER", "CREATE", "DROP INDEX"].iter().any(|word| sql.starts_with(word));
+        self.read_events();
+        if self.is_current {
+            assert_eq!(self.known, self.published_rows(), "{sql}");
+        }
+    }
+
+    fn read_events(&mut self) {
+        for payload in texts(&self.captured.conn, "SELECT payload_json FROM outbox_events ORDER BY seq") {
+            assert!(!payload.contains("HIDDEN"), "{payload}");
+            let event: Value = serde_json::from_str(&payload).unwrap();
+            let (id, data) = (event["aggregate_id"].as_str().unwrap().to_owned(), &event["data"]);
+            let row = if self.image == Image::Both { &data["after"] } else { data };
+            let before = match event["event_type"] == "t.deleted" {
+                true => self.known.remove(&id),
+                false => self.known.insert(id, row.clone()),
+            };
+            if self.is_current {
+                assert_eq!(before.is_none(), event["event_type"] == "t.created", "{payload}");
+                assert!(self.image != Image::Both || data["before"] == before.unwrap_or_default(), "{payload}");
+            }
+        }
+        self.captured.run("DELETE FROM outbox_events");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(37), ..ProptestConfig::with_cases(60) })]
+
+    #[test]
+    fn what_succeeds_without_a_capture_succeeds_with_it(
+        (both, by_name, skip_unchanged) in any::<(bool, bool, bool)>(),
+        steps in prop::collection::vec(step(), 10..40),
+    ) {
+        let image = if both { Image::Both } else { Image::After };
+        let wanted = Definition {
+            image: Some(image),
+            exclude: names(&["hidden"]),
+            by_name: Some(by_name),
+            skip_unchanged: Some(skip_unchanged),
+            ..of("t")
+        };
+        let plain = Connection::open_in_memory().unwrap();
+        plain.execute_batch(TABLE).unwrap();
+        let captured = File::captured(TABLE, &wanted);
+        let (known, renamed, indexed) = Default::default();
+        let mut twins = Twins { captured, plain, image, by_name, is_current: true, known, renamed, indexed };
+        twins.follow();
+        for step in &steps {
+            twins.run(step);
+        }
+    }
+}
