@@ -97,6 +97,7 @@ fn migration_text(migration: &Migration, dry_run: bool) -> String {
         (None, Layout::Ours { version }) if dry_run && *version < ddl::VERSION => {
             lines.push(format!("{path}: schema version {version} would be upgraded to {}", ddl::VERSION));
         }
+        _ if !migration.repairs.is_empty() => lines.extend(migration.repairs.iter().map(|r| format!("{path}: {r}"))),
         _ if migration.done.is_empty() => {
             lines.push(format!("{path}: up to date at schema version {}, nothing to do", ddl::VERSION));
         }
@@ -177,9 +178,10 @@ fn migration_json(migration: &Migration, dry_run: bool) -> Value {
             "estimated_seconds": plan.estimate.map(|e| e.as_secs_f64()),
         })
     });
+    let notes = [&migration.repairs[..], &migration.notes[..]].concat();
     json!({
         "path": migration.path.display().to_string(), "dry_run": dry_run, "done": migration.done,
-        "notes": migration.notes, "locked_seconds": migration.locked.map(|l| l.as_secs_f64()), "plan": plan,
+        "notes": notes, "locked_seconds": migration.locked.map(|l| l.as_secs_f64()), "plan": plan,
     })
 }
 

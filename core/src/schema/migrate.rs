@@ -36,6 +36,8 @@ pub struct Migration {
     pub plan: Option<Plan>,
     /// What was done, in words; empty where nothing was needed.
     pub done: Vec<String>,
+    /// What a dry run found missing or outdated in a database of the current version.
+    pub repairs: Vec<String>,
     /// What a person should know; also what had to be done to the file.
     pub notes: Vec<String>,
     /// How long the write lock was held; `None` for a dry run.
@@ -44,7 +46,15 @@ pub struct Migration {
 
 impl Migration {
     fn of(path: &Path, from: Layout) -> Self {
-        Self { path: path.into(), from, plan: None, done: Vec::new(), notes: Vec::new(), locked: None }
+        Self {
+            path: path.into(),
+            from,
+            plan: None,
+            done: Vec::new(),
+            repairs: Vec::new(),
+            notes: Vec::new(),
+            locked: None,
+        }
     }
 }
 
@@ -121,7 +131,10 @@ pub fn examine(path: &Path, options: &MigrateOptions) -> Result<Migration> {
     let mut migration = Migration::of(path, schema::inspect(&tx)?);
     match migration.from {
         Layout::Classic => migration.plan = Some(takeover::inventory(&tx, path)?),
-        Layout::Ours { version } if version == ddl::VERSION || upgrade::is_released(version) => {}
+        Layout::Ours { version: ddl::VERSION } => {
+            migration.repairs = schema::differences(&tx)?.iter().map(|what| format!("needs repair: {what}")).collect();
+        }
+        Layout::Ours { version } if upgrade::is_released(version) => {}
         Layout::Ours { .. } | Layout::Empty | Layout::Foreign { .. } => schema::require(&tx, path)?,
     }
     if options.debezium && has_debezium(&tx)? {
