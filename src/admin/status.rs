@@ -119,6 +119,8 @@ pub struct Database {
     pub locked_seconds: f64,
     #[serde(flatten)]
     pub facts: DatabaseFacts,
+    /// The views, triggers and indexes of outboxd that are missing; empty if there are none.
+    pub missing: String,
     /// Until the disk is full, if it goes on filling up as it does now; `None` where it does not.
     pub disk_full_in_seconds: Option<f64>,
 }

@@ -50,6 +50,11 @@ pub fn find(status: &Status) -> Vec<Trouble> {
     if !database.facts.dropped.is_empty() {
         add("dropped", Level::Fail, "Tables of outboxd were dropped".into(), database.facts.dropped.clone());
     }
+    if !database.missing.is_empty() {
+        let detail =
+            format!("{}. The daemon restores them shortly; `outboxd db init` does it at once.", database.missing);
+        add("schema", Level::Fail, "Views, triggers or indexes of outboxd are missing".into(), detail);
+    }
     if halted {
         add("halted", Level::Fail, "The daemon has stopped working".into(), status.last_error.clone());
     } else if !database.facts.unwritable.is_empty() {
