@@ -19,16 +19,16 @@ const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";
 
 /// The value `v` as JSON text.
 ///
-/// - Integers that a reader could round (RFC 7493, section 2.2) and infinities become strings, and blobs hexadecimal digits.
-/// - `v || ''` removes the subtype that `json()` sets, with which `json_quote` would emit an object.
+/// - Integers that a reader could round (RFC 7493, section 2.2) become strings, and blobs hexadecimal digits. `%g` prints an
+///   infinity as `Inf`, which the format completes to `"Infinity"`.
+/// - `v || ''` also removes the subtype that `json()` sets, with which `json_quote` would emit an object.
 /// - A real has 15 digits if an exact division proves that they identify it, and 18 otherwise. Older libraries neither print 17
 ///   digits nor parse 15 with correct rounding, so a round trip through text proves nothing.
-const VALUE: &str = "CASE typeof(v) WHEN 'text' THEN json_quote(v || '') WHEN 'null' THEN 'null' \
-    WHEN 'integer' THEN CASE WHEN v BETWEEN -9007199254740991 AND 9007199254740991 THEN v ELSE '\"' || v || '\"' END \
-    WHEN 'blob' THEN '\"' || lower(hex(v)) || '\"' \
-    ELSE CASE v WHEN 9e999 THEN '\"Infinity\"' WHEN -9e999 THEN '\"-Infinity\"' \
-    ELSE printf(CASE WHEN abs(v) < 1e15 AND round(v * ('1e' || (15 - length(CAST(abs(v) AS INT))))) \
-    / ('1e' || (15 - length(CAST(abs(v) AS INT)))) = v THEN '%!.15g' ELSE '%!.18g' END, v) END END";
+const VALUE: &str = "CASE typeof(v) WHEN 'real' THEN printf(CASE WHEN abs(v) = 9e999 THEN '\"%ginity\"' \
+    WHEN abs(v) < 1e15 AND v = round(v * ('1e' || (15 - length(CAST(abs(v) AS INT))))) \
+    / ('1e' || (15 - length(CAST(abs(v) AS INT)))) THEN '%!.15g' ELSE '%!.18g' END, v) \
+    ELSE json_quote(CASE WHEN v BETWEEN -9007199254740991 AND 9007199254740991 THEN v \
+    WHEN typeof(v) = 'blob' THEN lower(hex(v)) ELSE v || '' END) END";
 
 /// Wraps an expression so that `alias.name` is `value` for each of the columns that no longer exists.
 pub(super) fn with_placeholders(expression: String, alias: &str, columns: &[&String], value: &str) -> String {
@@ -85,7 +85,7 @@ impl Plan {
         let others: Vec<String> = members.map(|(label, value)| format!("({label}, {value})")).collect();
         let others = if others.is_empty() { String::new() } else { format!(" UNION ALL VALUES {}", others.join(", ")) };
         format!(
-            "(SELECT '{{' || group_concat(CASE WHEN v IS NOT {DROPPED} THEN k || {VALUE} END, ',') || '}}' \
+            "(SELECT '{{' || group_concat(CASE WHEN v IS NOT {DROPPED} THEN k || {VALUE} END) || '}}' \
              FROM (SELECT {label} AS k, {value} AS v{others}))"
         )
     }

@@ -291,8 +291,10 @@ fn check_key_type(table: &str, column: &Column, strict: bool) -> Result<()> {
 
 /// A trigger on the outbox that writes the table back would run inside of ours, which SQLite does not start again then.
 fn echo_of_triggers(conn: &Connection, table: &str) -> Result<()> {
-    let found = dependents::find(conn)?;
-    match found.triggers.iter().find(|(_, sql)| mentions(sql, table)) {
+    const SQL: &str =
+        "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'outbox_events' COLLATE NOCASE";
+    let triggers: Vec<(String, String)> = conn.list(SQL, [], |r| r.try_into()).step(STEP)?;
+    match triggers.iter().find(|(name, sql)| !dependents::is_ours(name) && mentions(sql, table)) {
         Some((name, _)) => refused(format!(
             "the trigger {name} on outbox_events names {table}: what it changes there would not be captured"
         )),

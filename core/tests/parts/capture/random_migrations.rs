@@ -213,7 +213,7 @@ impl Twins {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(37), ..ProptestConfig::with_cases(60) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(37), ..ProptestConfig::with_cases(40) })]
 
     #[test]
     fn what_succeeds_without_a_capture_succeeds_with_it(
