@@ -88,6 +88,8 @@ pub struct PendingEvent {
     pub payload: Bytes,
     /// The size of a payload that no message can carry, in bytes; it was not read, and `payload` is empty.
     pub oversize: Option<u64>,
+    /// A column other than the payload whose text is not valid UTF-8. Its field here has replacement characters.
+    pub invalid_utf8: Option<&'static str>,
     /// `headers_json`, a JSON object of string values.
     pub headers_json: Option<String>,
     /// `created_at` as stored.

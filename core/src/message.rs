@@ -61,6 +61,16 @@ pub enum Illegal {
     Line(#[from] IllegalLine),
     #[error("payload_json is no JSON text ({0}), so it cannot be the data of a CloudEvent")]
     NotJson(String),
+    #[error(
+        "{0} is not valid UTF-8; correct the text in the application, remove this event with `outboxd events discard`, \
+         and write it again"
+    )]
+    TextNotUtf8(&'static str),
+    #[error(
+        "payload_json is not valid UTF-8 at byte {0}; correct the text in the application and remove this event with \
+         `outboxd events discard`, or correct payload_json and run `outboxd events retry`"
+    )]
+    PayloadNotUtf8(usize),
 }
 
 /// Makes the message of one event. `source` is the identity of this database.
@@ -75,6 +85,9 @@ pub fn message(
             return Err(Illegal::Version(name));
         }
     }
+    if let Some(column) = event.invalid_utf8 {
+        return Err(Illegal::TextNotUtf8(column));
+    }
     let subject = template.render(&Fields::of(event, source))?;
     let msg_id = msg_id_of(event, source);
     if has_control(&msg_id) || msg_id.trim() != msg_id {
@@ -85,6 +98,12 @@ pub fn message(
         Some(index) => Cow::Owned(extra.remove(index).1),
         None => Cow::Borrowed(JSON),
     };
+    // JSON must be UTF-8 (RFC 8259, section 8.1). A body that the application declares as something else is opaque.
+    if let Err(error) = std::str::from_utf8(&event.payload)
+        && (format == Format::CloudEvents || given_type.to_ascii_lowercase().contains("json"))
+    {
+        return Err(Illegal::PayloadNotUtf8(error.valid_up_to()));
+    }
     let time = to_rfc3339(&event.created_at);
     let (content_type, payload) = match format {
         Format::Envelope => (given_type, event.payload.clone()),

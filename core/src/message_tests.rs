@@ -17,6 +17,7 @@ fn event() -> PendingEvent {
         schema_version: 2,
         payload: Bytes::from_static(b" {\"b\":1, \"a\":1.50,\"b\":\"\xc3\xbc\"}\n"),
         oversize: None,
+        invalid_utf8: None,
         headers_json: None,
         created_at: "2026-10-07 01:20:00.125".into(),
         created: None,
@@ -155,13 +156,31 @@ fn a_structured_event_carries_the_payload_bytes_as_they_stand() {
 }
 
 #[test]
+fn invalid_utf8_is_never_published_as_json() {
+    let latin1 = |content_type: Option<&str>| PendingEvent {
+        payload: Bytes::from_static(b"{\"a\":\"\xff\"}"),
+        headers_json: content_type.map(|value| json!({ "content-type": value }).to_string()),
+        ..event()
+    };
+    for content_type in [None, Some("application/vnd.shop+JSON"), Some("text/plain; charset=latin1")] {
+        let result = message(&latin1(content_type), "edge-7", &template(), Format::CloudEvents);
+        assert_eq!(result, Err(Illegal::PayloadNotUtf8(6)), "{content_type:?}");
+    }
+    assert_eq!(envelope(&latin1(None)), Err(Illegal::PayloadNotUtf8(6)));
+    assert_eq!(envelope(&latin1(Some("application/vnd.shop+JSON"))), Err(Illegal::PayloadNotUtf8(6)));
+    assert_eq!(envelope(&latin1(Some("text/plain; charset=latin1"))).unwrap().payload, latin1(None).payload);
+    let bad_key = PendingEvent { invalid_utf8: Some("aggregate_id"), ..event() };
+    assert_eq!(envelope(&bad_key), Err(Illegal::TextNotUtf8("aggregate_id")));
+}
+
+#[test]
 fn a_payload_that_is_no_json_cannot_be_the_data_of_a_cloud_event() {
-    for payload in [&b"{\"a\":"[..], b"", b"{} x", b"\xff", b"{\"a\":\"\xff\"}", b"NaN"] {
+    for payload in [&b"{\"a\":"[..], b"", b"{} x", b"NaN"] {
         let mut event = event();
         event.payload = Bytes::from_static(payload);
         let result = super::message(&event, "s", &template(), Format::CloudEvents);
         assert!(matches!(result, Err(Illegal::NotJson(_))), "{payload:?} gave {result:?}");
-        assert_eq!(envelope(&event).unwrap().payload, payload, "an envelope takes any bytes");
+        assert_eq!(envelope(&event).unwrap().payload, payload, "an envelope takes any text");
     }
 }
 

@@ -1,5 +1,7 @@
 //! An event that can never go out fails with its reason and holds its own aggregate only.
 
+mod utf8;
+
 use outboxd_lab::application::NewEvent;
 
 use super::support::{World, await_published, count, eventually, s};

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Row};
 use serde::Serialize;
 
-use crate::event::{Millis, Seq};
+use crate::event::Millis;
 use crate::outbox::audit::{self, Change};
 use crate::outbox::figures::{self, EventLine, EventWhole, Filter, Place};
-use crate::outbox::{lease, rows};
+use crate::outbox::lease;
+use crate::outbox::rows::{self, StoredText};
 use crate::sqlite::connection::within;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
@@ -85,8 +86,9 @@ fn waiting(conn: &Connection, failed: &EventLine) -> Result<u32> {
     const SQL: &str = "SELECT count(*) FROM (SELECT 1 FROM outbox_events
         WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version > ?3 AND status = 'pending'
           AND (SELECT holds FROM outbox_events WHERE seq = ?4) LIMIT ?5)";
-    let values = (&failed.aggregate_type, &failed.aggregate_id, failed.aggregate_version, failed.seq, COUNTED);
-    conn.one(SQL, values, |r| r.get(0)).step("count what waits")
+    const STEP: &str = "count what waits";
+    let [kind, id] = StoredText::aggregate(conn, &failed.aggregate_type, &failed.aggregate_id).step(STEP)?;
+    conn.one(SQL, (kind, id, failed.aggregate_version, failed.seq, COUNTED), |r| r.get(0)).step(STEP)
 }
 
 /// An event without its payload, with what only the database knows of its past and present.
@@ -135,8 +137,9 @@ fn behind(conn: &Connection, line: &EventLine) -> Result<Option<Behind>> {
             ORDER BY aggregate_version DESC LIMIT 1)
         WHERE status = 'pending' AND seq < ?4";
     let read = |r: &Row<'_>| Ok(Behind { event_id: rows::text(r, 0)?.into_owned(), status: r.get(1)? });
-    let values: (&str, &str, i64, Seq) = (&line.aggregate_type, &line.aggregate_id, line.aggregate_version, line.seq);
-    let look = |sql| conn.find(sql, values, read).step("look for what an event waits for");
+    const STEP: &str = "look for what an event waits for";
+    let [kind, id] = StoredText::aggregate(conn, &line.aggregate_type, &line.aggregate_id).step(STEP)?;
+    let look = |sql| conn.find(sql, (&kind, &id, line.aggregate_version, line.seq), read).step(STEP);
     let failed = look(FAILED)?;
     if failed.is_some() { Ok(failed) } else { look(BEFORE) }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::{Millis, Seq};
 use crate::inbox::letters;
-use crate::outbox::rows::{instant, key, number, optional_text, text};
+use crate::outbox::rows::{StoredText, instant, key, number, optional_text, text};
 use crate::outbox::{lease, pause};
 use crate::sqlite::connection;
 use crate::sqlite::error::{Result, Step};
@@ -397,8 +397,10 @@ pub(crate) fn search(
         }
         _ => "outbox_events WHERE 1",
     });
+    let aggregate = filter.aggregate.as_ref().map(|(kind, id)| StoredText::aggregate(conn, kind, id));
+    let aggregate = aggregate.transpose().step(STEP)?;
     let mut values: Vec<&dyn ToSql> = Vec::new();
-    if let Some((kind, id)) = &filter.aggregate {
+    if let Some([kind, id]) = &aggregate {
         from += " AND aggregate_type = ? AND aggregate_id = ?";
         values.extend([kind as &dyn ToSql, id as &dyn ToSql]);
     }
@@ -512,6 +514,7 @@ pub fn show(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<Eve
             crashes: row.get(19)?,
         })
     };
+    let event_id = StoredText::event_id(conn, event_id).step(STEP)?;
     let Some(mut event) = conn.find(&sql, [event_id], read).step(STEP)? else { return Ok(None) };
     let leases: Vec<(i64, Millis, String, Millis)> = conn.list(LEASES, [now], |r| r.try_into()).step(STEP)?;
     for (token, expires_at, seqs, leased_at) in leases {

@@ -8,6 +8,7 @@ use rusqlite::{Connection, params};
 use crate::enqueue::INSERT;
 use crate::envelope::NewEvent;
 use crate::limits;
+use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 
@@ -85,7 +86,7 @@ fn insert(tx: &Connection, event: &NewEvent, extras: &Extras) -> rusqlite::Resul
 fn known_id(tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
     const SQL: &str = "SELECT aggregate_type || '/' || aggregate_id || ' version ' || aggregate_version
         FROM outbox_events WHERE event_id = ?1";
-    let known: Option<String> = tx.find(SQL, [&event.event_id], |r| r.get(0)).step("read a known event")?;
+    let known = tx.find(SQL, [&event.event_id], |r| Ok(rows::text(r, 0)?.into_owned())).step("read a known event")?;
     let whose = known.map(|known| format!(", of {known}")).unwrap_or_default();
     Ok(Enqueued::KnownId { what: format!("a different event has the id {}{whose}", event.event_id) })
 }
@@ -96,7 +97,8 @@ fn known_version(tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
         FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version = ?3";
     let NewEvent { aggregate_type, aggregate_id, aggregate_version, .. } = event;
     let version = (aggregate_type, aggregate_id, aggregate_version);
-    let known: Option<(String, i64)> = tx.find(SQL, version, |r| r.try_into()).step("read a known event")?;
+    let known: Option<(String, i64)> =
+        tx.find(SQL, version, |r| Ok((rows::text(r, 0)?.into_owned(), r.get(1)?))).step("read a known event")?;
     let which = known.map(|(id, latest)| format!(": event {id}; the latest is version {latest}")).unwrap_or_default();
     let what = format!("a different event has version {aggregate_version} of {aggregate_type}/{aggregate_id}{which}");
     Ok(Enqueued::KnownVersion { what })

@@ -11,6 +11,7 @@ use rusqlite::{Connection, Row, Transaction};
 use serde::Serialize;
 
 use crate::event::{Millis, Seq};
+use crate::outbox::rows::StoredText;
 use crate::outbox::{audit, lease, owner, rewound, rows};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
@@ -30,7 +31,7 @@ pub fn retry(tx: &Transaction<'_>, actor: &str, ids: &[String]) -> Result<Change
         failing_since = NULL, last_error = NULL, holds = 1 WHERE event_id = ?1";
     let changed = would_retry(tx, ids)?;
     for id in &changed.done {
-        tx.change(SQL, [id]).step("set events to pending")?;
+        StoredText::event_id(tx, id).and_then(|id| tx.change(SQL, [id])).step("set events to pending")?;
     }
     record(tx, actor, "events retry", &changed)?;
     Ok(changed)
@@ -54,7 +55,7 @@ pub(crate) fn sort_out<Why: Into<String>>(
 ) -> Result<Changed> {
     let (mut changed, mut named) = (Changed::default(), HashSet::new());
     for id in ids {
-        match conn.find(sql, [id], &hindrance).step("read an event")? {
+        match StoredText::event_id(conn, id).and_then(|id| conn.find(sql, [id], &hindrance)).step("read an event")? {
             None => changed.left.push((id.clone(), "there is no such event".into())),
             // named twice is one event
             Some(_) if !named.insert(id) => {}
@@ -136,7 +137,8 @@ pub fn dead_letters(conn: &Connection, ids: &[i64]) -> Result<Changed<i64>> {
     Ok(changed)
 }
 
-/// Seq and everything worth keeping of a row, as JSON, in which bytes that are no UTF-8 are replaced.
+/// Seq and everything worth keeping of a row, as JSON, in which bytes that are no UTF-8 are replaced. In that case
+/// `payload_hex` has the exact payload.
 fn whole(tx: &Transaction<'_>, id: &str, reason: &str) -> rusqlite::Result<(Seq, String)> {
     const SQL: &str = "SELECT seq, json_object('reason', ?2, 'seq', seq, 'status', status, 'aggregate_type',
             aggregate_type, 'aggregate_id', aggregate_id, 'aggregate_version', aggregate_version, 'event_type', event_type,
@@ -145,7 +147,12 @@ fn whole(tx: &Transaction<'_>, id: &str, reason: &str) -> rusqlite::Result<(Seq,
             -- what no message can carry would not fit into memory either, three times over
             CASE WHEN octet_length(payload_json) <= 67108864 THEN CAST(payload_json AS TEXT) END)
         FROM outbox_events WHERE event_id = ?1";
-    tx.one(SQL, (id, reason), |r| Ok((r.get(0)?, rows::text(r, 1)?.into_owned())))
+    const WITH_HEX: &str = "SELECT json_set(?2, '$.payload_hex',
+            CASE WHEN octet_length(payload_json) <= 67108864 THEN lower(hex(payload_json)) END)
+        FROM outbox_events WHERE seq = ?1";
+    let read = |r: &Row<'_>| Ok((r.get(0)?, rows::text(r, 1)?.into_owned(), r.get_ref(1)?.as_str().is_ok()));
+    let (seq, detail, is_utf8) = tx.one(SQL, (StoredText::event_id(tx, id)?, reason), read)?;
+    Ok((seq, if is_utf8 { detail } else { tx.one(WITH_HEX, (seq, detail), |r| r.get(0))? }))
 }
 
 /// One audit row for a change of several events; none where nothing was changed.

@@ -7,7 +7,7 @@
 //! repaired.
 
 use bytes::Bytes;
-use rusqlite::types::ValueRef;
+use rusqlite::types::{ToSql, ValueRef};
 use rusqlite::{Connection, Row, Transaction};
 use serde::{Deserialize, Serialize};
 
@@ -158,6 +158,7 @@ pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], manner: Manner)
     }
     let number = if manner.new_id { Some(next_number(tx)?) } else { None };
     for id in &changed.done {
+        let id = &rows::StoredText::event_id(tx, id).step(STEP)?;
         tx.change(AGAIN, (id, None::<i64>)).step(STEP)?;
         match number {
             Some(number) => suspect(tx, id, number, NOWHERE)?,
@@ -245,7 +246,7 @@ const NOWHERE: i64 = -1;
 const EVERYWHERE: i64 = 0;
 
 /// `number`: that of the replay, if the row goes out under a new message id; else zero.
-fn suspect(tx: &Transaction<'_>, event_id: &str, number: i64, floor: i64) -> Result<()> {
+fn suspect(tx: &Transaction<'_>, event_id: &impl ToSql, number: i64, floor: i64) -> Result<()> {
     const PUT: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created, replay)
         SELECT seq, 0, ?2, '', ?3 FROM outbox_events WHERE event_id = ?1
         ON CONFLICT (seq) DO UPDATE SET crashes = 0, floor = excluded.floor, stream_created = '', replay = excluded.replay";

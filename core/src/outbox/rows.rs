@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
 use rusqlite::functions::FunctionFlags;
-use rusqlite::types::ValueRef;
+use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use crate::event::{self, AggregateKey, Millis, PendingEvent, Seq, Suspect};
@@ -268,6 +268,57 @@ fn lossy(bytes: &[u8]) -> Cow<'_, str> {
     std::str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
 }
 
+/// Text as a column holds it, to bind as a parameter. Invalid UTF-8 is shown with replacement characters, so the text that an
+/// operator copies from a list differs from the stored one.
+pub(crate) struct StoredText(Vec<u8>);
+
+impl StoredText {
+    /// The event id that is shown as `shown`.
+    pub(crate) fn event_id(conn: &Connection, shown: &str) -> rusqlite::Result<Self> {
+        Self::find(conn, "SELECT event_id FROM outbox_events WHERE event_id >= ?1 ORDER BY 1", None, shown)
+    }
+
+    /// The aggregate type and id that are shown as `kind` and `id`.
+    pub(crate) fn aggregate(conn: &Connection, kind: &str, id: &str) -> rusqlite::Result<[Self; 2]> {
+        const KINDS: &str = "SELECT DISTINCT aggregate_type FROM outbox_events WHERE aggregate_type >= ?1 ORDER BY 1";
+        const IDS: &str = "SELECT DISTINCT aggregate_id FROM outbox_events
+            WHERE aggregate_id >= ?1 AND aggregate_type = ?2 ORDER BY 1";
+        let kind = Self::find(conn, KINDS, None, kind)?;
+        let id = Self::find(conn, IDS, Some(&kind), id)?;
+        Ok([kind, id])
+    }
+
+    /// Scans the index range that shares the text before the first replacement character. An exact match wins over other values
+    /// that look the same; among those, the first one does.
+    fn find(conn: &Connection, sql: &str, scope: Option<&Self>, shown: &str) -> rusqlite::Result<Self> {
+        let exact = Self(shown.into());
+        let Some((prefix, _)) = shown.split_once(char::REPLACEMENT_CHARACTER) else { return Ok(exact) };
+        // No invalid sequence starts with a byte below 0x80.
+        let start = Self([prefix.as_bytes(), &[0x80]].concat());
+        let mut statement = conn.prepare_cached(sql)?;
+        let mut rows = statement.query(rusqlite::params_from_iter(std::iter::once(&start).chain(scope)))?;
+        let mut similar = None;
+        while let Some(row) = rows.next()?
+            && let ValueRef::Text(stored) = row.get_ref(0)?
+            && stored.starts_with(prefix.as_bytes())
+        {
+            if stored == exact.0 {
+                return Ok(exact);
+            }
+            if similar.is_none() && lossy(stored) == shown {
+                similar = Some(Self(stored.into()));
+            }
+        }
+        Ok(similar.unwrap_or(exact))
+    }
+}
+
+impl ToSql for StoredText {
+    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
+        Ok(ToSqlOutput::Borrowed(ValueRef::Text(&self.0)))
+    }
+}
+
 /// A number of attempts or crashes.
 fn count(row: &Row<'_>, column: usize) -> rusqlite::Result<u32> {
     number(row, column).map(|n| n.unwrap_or(0).clamp(0, i64::from(u32::MAX)) as u32)
@@ -316,16 +367,31 @@ fn found(conn: &Connection, row: &Row<'_>, payloads: &mut Payloads) -> rusqlite:
     let created = time::parse(&created_at);
     let is_later = |due: &Millis| created.is_none_or(|created| *due > created);
     let due_at = if available_at == created_at { None } else { time::parse(&available_at).filter(is_later) };
+    let mut invalid_utf8 = None;
+    let mut checked = |column: usize, name: &'static str| {
+        row.get_ref(column).map(|value| {
+            let text = as_text(value);
+            // Valid text is borrowed.
+            if matches!((&text, value), (Cow::Owned(_), ValueRef::Text(_) | ValueRef::Blob(_))) {
+                invalid_utf8.get_or_insert(name);
+            }
+            (value != ValueRef::Null).then_some(text)
+        })
+    };
+    let (kind, id) = (checked(1, "aggregate_type")?, checked(2, "aggregate_id")?);
+    let (event_id, event_type) = (checked(3, "event_id")?, checked(5, "event_type")?);
+    let headers_json = checked(8, "headers_json")?.map(Cow::into_owned);
     let mut event = Box::new(PendingEvent {
         seq: row.get(0)?,
-        key: key(row, 1)?,
-        event_id: text(row, 3)?.into_owned(),
+        key: AggregateKey::new(&kind.unwrap_or_default(), &id.unwrap_or_default()),
+        event_id: event_id.unwrap_or_default().into_owned(),
         aggregate_version: number(row, 4)?.unwrap_or(0),
-        event_type: text(row, 5)?.into(),
+        event_type: event_type.unwrap_or_default().into(),
         schema_version: number(row, 6)?.unwrap_or(0),
         payload,
         oversize,
-        headers_json: optional_text(row, 8)?,
+        invalid_utf8,
+        headers_json,
         created_at: created_at.into(),
         created,
         due_at,

@@ -147,6 +147,7 @@ pub(crate) mod tests {
             schema_version: 1,
             payload: Bytes::new(),
             oversize: None,
+            invalid_utf8: None,
             headers_json: None,
             created_at: "".into(),
             created: None,

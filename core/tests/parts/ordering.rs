@@ -142,6 +142,7 @@ impl World {
             schema_version: 1,
             payload: Bytes::from_static(b"{}"),
             oversize: None,
+            invalid_utf8: None,
             headers_json: None,
             created_at: "".into(),
             created: None,

@@ -28,6 +28,7 @@ fn row(seq: Seq, crashes: u32, due_at: Option<Millis>) -> PendingEvent {
             .then(|| Box::new(Suspect { floor: 0, stream_created: String::new(), subjects: String::new() })),
         replay: 0,
         oversize: None,
+        invalid_utf8: None,
     }
 }
 
