@@ -14,9 +14,10 @@ use crate::admin::protocol::{Fault, Reply, Request};
 use crate::admin::socket;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render;
-use crate::config::{self, Config, LoadOptions, Problems};
+use crate::config::{self, Checkpoint, Config, LoadOptions, Problems};
 use outboxd_core::event::Millis;
 use outboxd_core::schema;
+use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::StoreError;
 
 /// The configuration of a verb, and where its daemon would be.
@@ -60,6 +61,9 @@ impl Context {
                 None => return Err(problems),
             },
         };
+        if config.database.checkpoint == Checkpoint::Off {
+            connection::disable_checkpoints(&config.database.path);
+        }
         let sockets = socket::candidates(config.admin.socket.as_deref(), &config.database.path);
         Ok(Self { config, problems, sockets })
     }

@@ -1,5 +1,7 @@
 //! Several inboxes in one daemon, and the hands of an operator on what they could not apply.
 
+mod schemas;
+
 use outboxd_lab::application::{self, Generator};
 use outboxd_lab::node::Node;
 

@@ -67,14 +67,34 @@ fn missing(cause: &rusqlite::Error) -> Option<String> {
         rusqlite::Error::SqliteFailure(_, Some(msg)) => msg,
         _ => return None,
     };
-    is_about_something_missing(text).then(|| text.clone())
+    is_about_something_missing(text).then(|| with_advice(text))
 }
+
+/// SQLite's messages for a part of the schema that a migration may add.
+const MISSING_IN_SCHEMA: [&str; 3] = ["no such table", "no such column", "has no column named"];
+
+/// SQLite's messages for code that a program registers on its own connections. The last one is its message for a WITHOUT ROWID
+/// table whose key has an unknown collation.
+const MISSING_EXTENSION: [&str; 7] = [
+    "no such function",
+    "unknown function",
+    "no such collation sequence",
+    "no such module",
+    "no such tokenizer",
+    "unknown tokenizer",
+    "no query solution",
+];
 
 /// Of a message of SQLite.
 pub(crate) fn is_about_something_missing(text: &str) -> bool {
-    ["no such table", "no such column", "no such function", "no such module", "has no column named"]
-        .iter()
-        .any(|start| text.contains(start))
+    MISSING_IN_SCHEMA.iter().chain(&MISSING_EXTENSION).any(|part| text.contains(part))
+}
+
+/// Adds the remedy to a message of SQLite about a missing function, collation, module or tokenizer.
+pub(crate) fn with_advice(text: &str) -> String {
+    const ADVICE: &str = "outboxd lacks the functions, collations and modules that the application registers; \
+        if the table needs one, let the application write it, with apply = \"store\" or \"http\"";
+    if MISSING_EXTENSION.iter().any(|part| text.contains(part)) { format!("{text}; {ADVICE}") } else { text.into() }
 }
 
 /// What is around an event when a handler gets it.

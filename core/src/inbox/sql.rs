@@ -1,14 +1,14 @@
 //! Statements of the operator as a handler: checked against the real schema at start, run in the dedupe transaction.
 //!
 //! Rules: only the parameters of [`PARAMETERS`]; reading, and INSERT, UPDATE, DELETE on the application's tables; an
-//! INSERT into `outbox_events` is allowed (an answer in the same transaction); no transaction control, schema change,
-//! ATTACH or PRAGMA, and nothing that writes the other tables of outboxd.
+//! INSERT into `outbox_events` or `outboxd_emit` is allowed (an answer in the same transaction); no transaction control,
+//! schema change, ATTACH or PRAGMA, and nothing that writes the other tables of outboxd.
 
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ToSql;
 use rusqlite::{Connection, Transaction};
 
-use crate::inbox::handlers::{Handler, Place, Trouble, is_about_something_missing};
+use crate::inbox::handlers::{Handler, Place, Trouble, is_about_something_missing, with_advice};
 use crate::inbox::identity::{Body, Event};
 use crate::inbox::progress::Verdict;
 use crate::sqlite::error::StoreError;
@@ -60,9 +60,10 @@ pub fn check(conn: &Connection, sql: &str) -> Vec<SqlProblem> {
 }
 
 fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem> {
-    let problem = |line: usize, what: String| SqlProblem { line, what };
+    let problem = |line: usize, what: String| SqlProblem { line, what: with_advice(&what) };
+    let is_dml = is_dml(&statement.sql);
     let (note, refused) = std::sync::mpsc::channel();
-    let hook = move |context: AuthContext<'_>| match refusal(&context) {
+    let hook = move |context: AuthContext<'_>| match refusal(&context, is_dml) {
         None => Authorization::Allow,
         Some(why) => {
             // the other end stays in this function
@@ -84,6 +85,8 @@ fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem>
             return Err(problem(statement.line + before.matches('\n').count(), msg));
         }
         (Err(other), None) => return Err(problem(statement.line, other.to_string())),
+        // VACUUM does not call the authorizer.
+        (Ok(_), None) if !is_dml => return Err(problem(statement.line, ONLY_DML.into())),
         (Ok(names), None) => names,
     };
     cleared.map_err(|e| problem(statement.line, e.to_string()))?;
@@ -96,8 +99,16 @@ fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem>
     wrong.map_or(Ok(()), |what| Err(problem(statement.line, what)))
 }
 
+const ONLY_DML: &str = "only SELECT, INSERT, UPDATE and DELETE are allowed";
+
+/// Returns whether the statement is a SELECT, INSERT, UPDATE or DELETE.
+fn is_dml(sql: &str) -> bool {
+    const KEYWORDS: [&str; 7] = ["select", "values", "with", "insert", "replace", "update", "delete"];
+    tokens(sql).first().is_some_and(|first| KEYWORDS.iter().any(|keyword| first.text.eq_ignore_ascii_case(keyword)))
+}
+
 /// Why an action of a statement is not allowed. What triggers and views do below it is theirs.
-fn refusal(context: &AuthContext<'_>) -> Option<String> {
+fn refusal(context: &AuthContext<'_>, is_dml: bool) -> Option<String> {
     if context.accessor.is_some() {
         return None;
     }
@@ -108,7 +119,11 @@ fn refusal(context: &AuthContext<'_>) -> Option<String> {
     let writes = |table: &str| format!("it writes {table}, which belongs to outboxd");
     match context.action {
         AuthAction::Select | AuthAction::Read { .. } | AuthAction::Recursive => None,
-        AuthAction::Insert { table_name } if table_name.eq_ignore_ascii_case("outbox_events") => None,
+        AuthAction::Insert { table_name }
+            if ["outbox_events", "outboxd_emit"].iter().any(|name| table_name.eq_ignore_ascii_case(name)) =>
+        {
+            None
+        }
         AuthAction::Insert { table_name }
         | AuthAction::Delete { table_name }
         | AuthAction::Update { table_name, .. } => ours(table_name).then(|| writes(table_name)),
@@ -119,7 +134,9 @@ fn refusal(context: &AuthContext<'_>) -> Option<String> {
         AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => {
             Some("it begins or ends a transaction; it runs inside of the one that records the event".into())
         }
-        _ => Some("only SELECT, INSERT, UPDATE and DELETE are allowed".into()),
+        // This comes from a virtual table: FTS4 and FTS5 run a PRAGMA when a statement first uses them.
+        _ if is_dml => None,
+        _ => Some(ONLY_DML.into()),
     }
 }
 
@@ -250,6 +267,7 @@ mod tests {
             ("DROP TABLE stock", "only SELECT, INSERT, UPDATE and DELETE"),
             ("CREATE TABLE x (a)", "only SELECT, INSERT, UPDATE and DELETE"),
             ("PRAGMA synchronous = off", "only SELECT, INSERT, UPDATE and DELETE"),
+            ("VACUUM", "only SELECT, INSERT, UPDATE and DELETE"),
             ("ATTACH 'x' AS y", "only SELECT, INSERT, UPDATE and DELETE"),
             ("SELECT load_extension('x')", "load_extension"),
             ("INSERT INTO stock", "incomplete input"),

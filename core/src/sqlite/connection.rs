@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rusqlite::config::DbConfig;
@@ -42,7 +43,8 @@ pub enum Synchronous {
 pub struct Settings {
     /// How long a statement waits for another process's lock.
     pub busy_timeout: Duration,
-    /// Commits write the log back once it has some hundred pages; false: never (a replicator does it).
+    /// Whether commits checkpoint a long WAL, and the last connection checkpoints when it closes. See also
+    /// [`disable_checkpoints`].
     pub autocheckpoint: bool,
 }
 
@@ -50,6 +52,20 @@ impl Default for Settings {
     fn default() -> Self {
         Self { busy_timeout: Duration::from_secs(5), autocheckpoint: true }
     }
+}
+
+/// The files for which [`disable_checkpoints`] was called.
+static NEVER_CHECKPOINTED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+/// Turns [`Settings::autocheckpoint`] off for every connection that this process opens to `path` afterwards. A replicator owns the
+/// WAL of such a file. That is a property of the file, so it must not depend on the settings that each caller passes.
+pub fn disable_checkpoints(path: &Path) {
+    NEVER_CHECKPOINTED.lock().unwrap_or_else(PoisonError::into_inner).push(path.into());
+}
+
+fn may_checkpoint(path: &Path) -> bool {
+    let files = NEVER_CHECKPOINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    !files.iter().filter_map(|file| Identity::of(file)).any(|file| Some(file) == Identity::of(path))
 }
 
 /// A new connection, and what had to be done to the file to use it, in words for the log.
@@ -86,8 +102,9 @@ pub fn folder(path: &Path) -> &Path {
 }
 
 /// What changes for other programs when a file goes to WAL mode (sqlite.org/wal.html, section 1: the disadvantages).
-const ATTACHED: &str = "Programs that use it need no change. Only if they ATTACH other databases: a transaction over several \
-    files is then atomic in each file alone, so keep the outbox and the business tables in one file.";
+const WAL_CAVEATS: &str = "WAL mode is stored in the file. While the daemon runs, an application that sets another \
+    journal_mode fails with \"database is locked\": remove that setting. A transaction over ATTACHed databases is atomic \
+    only within each file, so keep the outbox and the application's tables in one file.";
 
 /// Opens the database at `path`.
 ///
@@ -118,7 +135,7 @@ pub fn switch_ahead(path: &Path) -> Result<Option<String>> {
         return Ok(None);
     }
     let conn = open_as_it_is(path, Access::Read, &Settings::default())?;
-    let ahead = || format!("{} goes to WAL mode, which outboxd needs. {ATTACHED}", path.display());
+    let ahead = || format!("{} goes to WAL mode, which outboxd needs. {WAL_CAVEATS}", path.display());
     Ok((!is_wal(&conn)?).then(ahead))
 }
 
@@ -140,23 +157,29 @@ pub fn open_as_it_is(path: &Path, access: Access, settings: &Settings) -> Result
             let _ = access::make_new(path);
         }
     }
+    let conn = connect(path, access, settings)?;
+    suitable(path)?;
+    if existed.is_some() && existed != Identity::of(path) {
+        return Err(StoreError::Replaced { path: path.into() });
+    }
+    Ok(conn)
+}
+
+/// Opens and configures a connection, without checking that the file is suitable as a shared database.
+pub(crate) fn connect(path: &Path, access: Access, settings: &Settings) -> Result<Connection> {
+    let settings = Settings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
     let connect = |access| {
         let conn = Connection::open(uri(path, access)).step("open the database")?;
-        configure(&conn, access, settings).map(|()| conn)
+        configure(&conn, access, &settings).map(|()| conn)
     };
-    let conn = match connect(access) {
+    match connect(access) {
         // a program died in the middle of a transaction; a connection that may write takes it back, as any other would
         Err(StoreError::ReadOnly(fault)) if access == Access::Read && needs_recovery(&fault) => {
             connect(Access::Write).and_then(|_| connect(access))
         }
         other => other,
     }
-    .map_err(|e| e.of_file(path))?;
-    suitable(path)?;
-    if existed.is_some() && existed != Identity::of(path) {
-        return Err(StoreError::Replaced { path: path.into() });
-    }
-    Ok(conn)
+    .map_err(|e| e.of_file(path))
 }
 
 /// Takes the write lock.
@@ -199,6 +222,8 @@ pub fn configure(conn: &Connection, access: Access, settings: &Settings) -> Resu
     conn.set_prepared_statement_cache_capacity(128);
     // without it SQLite compiles a statement with `LIMIT ?` again each time that it runs
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).step(STEP)?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, !settings.autocheckpoint).step(STEP)?;
+    crate::sqlite::math::register(conn).step(STEP)?;
     conn.execute_batch(&format!(
         "PRAGMA mmap_size = 0; PRAGMA temp_store = MEMORY; PRAGMA foreign_keys = ON; PRAGMA query_only = {};",
         if access == Access::Read { "ON" } else { "OFF" }
