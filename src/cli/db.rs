@@ -205,7 +205,9 @@ pub fn backup(path: &Path, file: &Path) -> Result<Exit, CliError> {
     let copied = upkeep::backup(path, file)?;
     drop(progress);
     let (file, size) = (copied.file.display(), render::bytes(copied.bytes));
-    render::text(&format!("{file}: {size} with {} events, whole and checked\n", copied.events))
+    let mut lines = vec![format!("{file}: {size} with {} events, whole and checked", copied.events)];
+    lines.extend(copied.notes.iter().map(|note| render::visible(note)));
+    render::text(&(lines.join("\n") + "\n"))
 }
 
 /// `db restore COPY`: the copy is put in order before it takes the place of the database.
@@ -219,7 +221,7 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     let progress = Progress::endless("restore");
     progress.say("copying".into());
     let candidate = Candidate::prepare(path, copy)?;
-    let events = candidate.events;
+    let (events, notes) = (candidate.events, candidate.notes.clone());
     progress.say("comparing with the stream".into());
     let source = direct::read(&candidate.file, |conn| context.source(conn))?;
     let compared =
@@ -227,6 +229,7 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     let kept = candidate.take_place(context::now())?;
     drop(progress);
     let mut lines = vec![format!("{}: restored from {} with {events} events", path.display(), copy.display())];
+    lines.extend(notes.iter().map(|note| render::visible(note)));
     lines.extend(kept.map(|kept| format!("the file before is kept as {}", kept.display())));
     lines.push(match compared {
         Ok(None) => "nothing was published since the copy was made".into(),

@@ -1,5 +1,9 @@
 //! A producer that went back: its receivers take every change that follows, whichever way the old file came.
 
+mod checkpoints;
+mod media;
+mod schemas;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;

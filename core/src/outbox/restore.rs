@@ -16,7 +16,7 @@ use crate::event::Millis;
 use crate::outbox::owner::OwnerLock;
 use crate::outbox::pause::{self, Pause};
 use crate::schema::{upgrade, upkeep};
-use crate::sqlite::connection::{self, Access, Settings, sidecar};
+use crate::sqlite::connection::{self, Access, Identity, Settings, sidecar};
 use crate::sqlite::direct;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::holders::Holders;
@@ -31,6 +31,8 @@ pub struct Candidate {
     pub file: PathBuf,
     /// Events in the copy.
     pub events: u64,
+    /// See [`upkeep::Copied::notes`].
+    pub notes: Vec<String>,
     lock: OwnerLock,
 }
 
@@ -42,7 +44,7 @@ impl Candidate {
     pub fn prepare(database: &Path, copy: &Path) -> Result<Self> {
         // a symbolic link stays one
         let database = std::fs::canonicalize(database).unwrap_or_else(|_| database.into());
-        if copy.canonicalize().is_ok_and(|copy| copy == database) {
+        if Identity::of(copy).is_some_and(|copy| Some(copy) == Identity::of(&database)) {
             return Err(StoreError::Refused(format!("{} is the database itself", database.display())));
         }
         refuse_users(&database)?;
@@ -50,8 +52,8 @@ impl Candidate {
             StoreError::Refused(format!("a daemon relays {}; stop it first, and the application", database.display()))
         })?;
         let file = sidecar(&database, &format!(".restore-{}", std::process::id()));
-        let events = upkeep::backup(copy, &file)?.events;
-        let candidate = Self { database, file, events, lock };
+        let upkeep::Copied { events, notes, .. } = upkeep::copy_backup(copy, &file)?;
+        let candidate = Self { database, file, events, notes, lock };
         let mut opened = connection::open(&candidate.file, Access::Write, &Settings::default())?;
         upgrade::upgrade_without_copy(&mut opened.conn, copy)?;
         // a pause may have begun or ended since the copy was made. Beside an empty file SQLite would delete the log
@@ -142,7 +144,7 @@ fn write_log_back(file: &Path) -> Result<()> {
 /// Puts the copy in the place of the database, which stays as `kept`. If that fails, everything is put back.
 fn exchange(copy: &Path, database: &Path, kept: &Path) -> Result<()> {
     let name = database.display();
-    if_there(std::fs::hard_link(database, kept))
+    if_there(link_or_copy(database, kept))
         .map_err(|e| StoreError::Refused(format!("cannot keep the old file: {e}; {name} is as it was")))?;
     let exchanged = move_logs(database, kept).and_then(|()| std::fs::rename(copy, database));
     let Err(why) = exchanged else { return Ok(()) };
@@ -152,6 +154,17 @@ fn exchange(copy: &Path, database: &Path, kept: &Path) -> Result<()> {
         Err(e) => format!("{} belongs to {name}, with the log beside it, and cannot be put back: {e}", kept.display()),
     };
     Err(StoreError::Refused(format!("cannot put the copy in its place: {why}; {now}")))
+}
+
+/// Keeps the file under a second name, as a copy if the file system refuses a hard link.
+fn link_or_copy(database: &Path, kept: &Path) -> io::Result<()> {
+    match std::fs::hard_link(database, kept) {
+        Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) => {}
+        other => return other,
+    }
+    let mut from = File::open(database)?;
+    let mut to = File::options().write(true).create_new(true).mode(0o600).open(kept)?;
+    io::copy(&mut from, &mut to).and_then(|_| to.sync_all()).inspect_err(|_| drop(std::fs::remove_file(kept)))
 }
 
 /// Moves what SQLite has left beside a file, and would play into any other of this name.
@@ -173,7 +186,9 @@ fn give(file: &Path, of: &std::fs::Metadata) -> io::Result<()> {
     if (now.uid(), now.gid()) != (of.uid(), of.gid()) {
         fchown(&file, Some(of.uid()), Some(of.gid()))?;
     }
-    file.set_permissions(of.permissions())?;
+    if now.mode() != of.mode() {
+        file.set_permissions(of.permissions())?;
+    }
     file.sync_all()
 }
 

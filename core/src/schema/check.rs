@@ -13,7 +13,8 @@ use crate::capture;
 use crate::schema::{self, Layout, ddl, dependents, tools};
 use crate::sqlite::connection::within;
 use crate::sqlite::direct;
-use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::integrity::{self, Depth, Inconsistent};
 use crate::sqlite::sql_text::{quote, tokens};
 use crate::sqlite::statements::Statements;
 
@@ -64,7 +65,8 @@ pub fn check(path: &Path) -> Result<Vec<Finding>> {
 /// # Errors
 /// Those of reading at all.
 pub fn findings(conn: &Connection, patience: Option<Duration>) -> Result<Vec<Finding>> {
-    let mut findings = vec![integrity(conn, patience)?, mode(conn)?];
+    let mut findings = integrity(conn, patience)?;
+    findings.push(mode(conn)?);
     if let Layout::Ours { version } = schema::inspect(conn)?
         && version != ddl::VERSION
     {
@@ -83,6 +85,7 @@ pub fn findings(conn: &Connection, patience: Option<Duration>) -> Result<Vec<Fin
         findings.push(captures(conn)?);
     }
     findings.extend(tools::find(conn)?.into_iter().map(|tool| Finding::ok("migration tool", tool.to_string())));
+    findings.push(foreign_keys(conn, patience)?);
     for rule in RULES {
         findings.push(rule.judge(conn, patience)?);
     }
@@ -96,19 +99,62 @@ fn not_finished(check: &'static str, patience: Option<Duration>) -> Finding {
     Finding::ok(check, format!("not finished within {seconds} s; `outboxd db check` takes its time"))
 }
 
-fn integrity(conn: &Connection, patience: Option<Duration>) -> Result<Finding> {
+/// One finding, or one for each inconsistent virtual table, because each has its own remedy.
+fn integrity(conn: &Connection, patience: Option<Duration>) -> Result<Vec<Finding>> {
     const NAME: &str = "integrity";
-    // the quick one does not compare indexes with their tables
-    let sql = if patience.is_some() { "PRAGMA quick_check(20)" } else { "PRAGMA integrity_check(20)" };
-    let damage = match within(conn, patience, || conn.list(sql, [], |r| r.get::<_, String>(0)).step(STEP)) {
-        Ok(None) => return Ok(not_finished(NAME, patience)),
-        Ok(Some(lines)) if lines == ["ok"] => return Ok(Finding::ok(NAME, "")),
-        Ok(Some(lines)) => lines.join("; "),
-        Err(StoreError::Corrupt(fault)) => fault.to_string(),
-        Err(other) => return Err(other),
+    let depth = if patience.is_some() { Depth::Quick } else { Depth::Full };
+    let Some(report) = within(conn, patience, || integrity::check(conn, depth))? else {
+        return Ok(vec![not_finished(NAME, patience)]);
     };
-    let fix = "stop every program that uses the file, then restore the last backup: outboxd db restore COPY";
-    Ok(Finding::fail(NAME, damage, fix))
+    if !report.damage.is_empty() {
+        let fix = "stop every program that uses the file, then restore the last backup: outboxd db restore COPY";
+        return Ok(vec![Finding::fail(NAME, report.damage.join("; "), fix)]);
+    }
+    let mut findings: Vec<Finding> = report.inconsistent.into_iter().map(|table| virtual_table(NAME, table)).collect();
+    if findings.is_empty() || !report.unchecked.is_empty() {
+        findings.push(Finding::ok(NAME, not_checked(&report.unchecked)));
+    }
+    Ok(findings)
+}
+
+fn virtual_table(check: &'static str, Inconsistent { table, detail, has_external_content }: Inconsistent) -> Finding {
+    let rebuild = format!("INSERT INTO {0} ({0}) VALUES ('rebuild')", quote(&table));
+    if has_external_content {
+        Finding::warn(check, detail, format!("if it should match its content table: {rebuild}"))
+    } else {
+        Finding::fail(check, detail, format!("rebuild it or restore a backup; for a full-text index: {rebuild}"))
+    }
+}
+
+fn not_checked(parts: &[String]) -> String {
+    if parts.is_empty() { String::new() } else { format!("not checked: {}", parts.join("; ")) }
+}
+
+/// Checks each table separately, because SQLite rejects the whole check if it cannot compile one foreign key.
+fn foreign_keys(conn: &Connection, patience: Option<Duration>) -> Result<Finding> {
+    const NAME: &str = "foreign keys";
+    const SQL: &str = "SELECT count(*) FROM pragma_foreign_key_check(?1)";
+    let (mut violations, mut unchecked) = (0, Vec::new());
+    let count = || {
+        for table in integrity::ordinary_tables(conn)? {
+            match integrity::attempt(conn.one(SQL, [&table], |row| row.get::<_, i64>(0)))? {
+                Ok(count) => violations += count,
+                Err(why) => unchecked.push(format!("{table} ({why})")),
+            }
+        }
+        Ok(())
+    };
+    if within(conn, patience, count)?.is_none() {
+        return Ok(not_finished(NAME, patience));
+    }
+    if violations == 0 {
+        return Ok(Finding::ok(NAME, not_checked(&unchecked)));
+    }
+    let mut detail = format!("{violations} rows break a foreign key of the application");
+    if !unchecked.is_empty() {
+        detail += &format!("; {}", not_checked(&unchecked));
+    }
+    Ok(Finding::warn(NAME, detail, "PRAGMA foreign_key_check names them"))
 }
 
 fn mode(conn: &Connection) -> Result<Finding> {
@@ -168,13 +214,6 @@ struct Rule {
 }
 
 const RULES: &[Rule] = &[
-    Rule {
-        check: "foreign keys",
-        level: Level::Warn,
-        sql: "SELECT count(*) FROM pragma_foreign_key_check",
-        what: "rows break a foreign key of the application",
-        fix: "PRAGMA foreign_key_check names them",
-    },
     Rule {
         check: "failure reasons",
         level: Level::Fail,

@@ -1,6 +1,8 @@
 //! The file as a whole: copying it, taking our tables out of it again.
 
-use std::path::{Path, PathBuf};
+mod backup;
+
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
@@ -8,80 +10,15 @@ use rusqlite::{Connection, Transaction};
 use crate::capture;
 use crate::event::Millis;
 use crate::outbox::retention::{self, Class, Removed};
-use crate::outbox::{audit, owner, rewound};
+use crate::outbox::{audit, owner};
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, upgrade};
-use crate::sqlite::access;
 use crate::sqlite::connection::{self, Access, Settings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{mentions, quote};
 
-/// A copy that was made.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Copied {
-    pub file: PathBuf,
-    pub bytes: u64,
-    pub events: u64,
-}
-
-/// Copies the database as it is at one moment into a new file, beside running writers, and proves that the copy opens.
-/// The copy takes its name only when it is whole and on disk. It says that it is a copy: by the day on which it is needed,
-/// most of what waits in it was published.
-///
-/// # Errors
-/// [`StoreError::Refused`] where the file exists already.
-pub fn backup(path: &Path, file: &Path) -> Result<Copied> {
-    const STEP: &str = "copy the database";
-    let io = |e: std::io::Error| StoreError::Refused(format!("cannot write the copy {}: {e}", file.display()));
-    if file.symlink_metadata().is_ok() {
-        return Err(StoreError::Refused(format!("{} exists already; a backup never overwrites", file.display())));
-    }
-    let part = connection::sidecar(file, &format!(".part-{}", std::process::id()));
-    let name = part
-        .to_str()
-        .ok_or_else(|| StoreError::Refused(format!("{} is not UTF-8, which SQLite needs here", file.display())))?;
-    let conn = connection::open(path, Access::Read, &Settings::default())?.conn;
-    // a reader that only queries may not write any file, not even a new one
-    conn.execute_batch("PRAGMA query_only = OFF").step(STEP)?;
-    // never readable by others than the database, also while it is written
-    access::make_copy(&part, path).map_err(io)?;
-    let copied =
-        conn.execute("VACUUM INTO ?1", [name]).step(STEP).and_then(|_| mark(&part)).and_then(|()| proved(&part));
-    let events = copied.inspect_err(|_| drop(std::fs::remove_file(&part)))?;
-    // a hard link refuses where somebody took the name meanwhile; a rename would overwrite
-    let named = std::fs::hard_link(&part, file);
-    std::fs::remove_file(&part).and(named).map_err(io)?;
-    sync_folder(file).map_err(io)?;
-    Ok(Copied { file: file.into(), bytes: std::fs::metadata(file).map_or(0, |m| m.len()), events })
-}
-
-/// Has the names in the folder of a file on disk.
-pub(crate) fn sync_folder(file: &Path) -> std::io::Result<()> {
-    std::fs::File::open(connection::folder(file))?.sync_all()
-}
-
-fn mark(part: &Path) -> Result<()> {
-    let copy = connection::open_as_it_is(part, Access::Write, &Settings::default())?;
-    // not for a file without our tables, nor for one of an older program
-    if schema::columns(&copy, "outboxd_suspects").step("prepare the copy")?.is_empty() {
-        return Ok(());
-    }
-    rewound::mark_copy(&copy)
-}
-
-fn proved(part: &Path) -> Result<u64> {
-    const STEP: &str = "read the copy";
-    let copy = connection::open(part, Access::Read, &Settings::default())?.conn;
-    let fine: String = copy.query_row("PRAGMA quick_check(1)", [], |r| r.get(0)).step(STEP)?;
-    if fine != "ok" {
-        return Err(StoreError::Refused(format!("the copy is damaged: {fine}")));
-    }
-    // a file without our tables can be copied too
-    if schema::columns(&copy, ddl::OUTBOX.name).step(STEP)?.is_empty() {
-        return Ok(0);
-    }
-    copy.query_row("SELECT count(*) FROM outbox_events", [], |r| r.get::<_, i64>(0)).map(i64::unsigned_abs).step(STEP)
-}
+pub use backup::{Copied, backup};
+pub(crate) use backup::{copy_backup, sync_folder};
 
 /// What an uninstall removes and leaves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -28,13 +28,18 @@ pub(crate) fn share(file: &File, (uid, gid): (u32, u32), mode: u32) -> io::Resul
     if now.mode() & 0o777 == mode { Ok(()) } else { file.set_permissions(std::fs::Permissions::from_mode(mode)) }
 }
 
-/// Makes an empty file for a copy of a database, for those who may use the database and nobody else.
+/// Makes an empty file for a copy of a database, for those who may use the database and nobody else. On a file system
+/// without permissions, such as exFAT, the mount options decide instead.
 ///
 /// # Errors
 /// There is a file of this name, or none can be made.
 pub(crate) fn make_copy(file: &Path, of: &Path) -> io::Result<()> {
     let like = std::fs::metadata(of)?;
-    share(&make(file)?, (like.uid(), like.gid()), like.mode() & 0o777)
+    // The original may be read-only, but the copy has yet to be written.
+    match share(&make(file)?, (like.uid(), like.gid()), like.mode() & 0o777 | 0o600) {
+        Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) => Ok(()),
+        other => other,
+    }
 }
 
 /// Makes an empty file for a new database: for this user, and for the group that may write to the folder. What root

@@ -8,6 +8,7 @@ pub mod connection;
 pub mod direct;
 pub mod error;
 pub mod holders;
+pub(crate) mod integrity;
 pub mod math;
 pub mod outlook;
 pub mod span;

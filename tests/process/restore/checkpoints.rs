@@ -1,0 +1,45 @@
+//! With `database.checkpoint = "off"` a replicator owns the WAL, so outboxd never changes the main file.
+
+use outboxd_lab::application;
+
+use super::command;
+use crate::support::{World, await_published, s};
+
+#[test]
+fn nothing_checkpoints_even_when_it_closes_the_last_connection() {
+    // Enough pages for an automatic checkpoint.
+    const CARTS: &str = "CREATE TABLE carts (id INTEGER PRIMARY KEY, note TEXT);
+        WITH RECURSIVE s (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 100)
+        INSERT INTO carts SELECT i, hex(zeroblob(25000)) FROM s";
+    let world = World::new();
+    let mut node = world.node("shop");
+    application::open(&node.database()).expect("open").execute_batch(CARTS).expect("a table");
+    node.set("database.checkpoint", "off").write_config().expect("config.toml");
+    let database = node.database();
+    let before = std::fs::read(&database).expect("readable");
+    let assert_unchanged = |what: &str| assert!(std::fs::read(&database).expect("readable") == before, "{what}");
+
+    for line in [
+        "capture add carts",
+        "capture backfill carts",
+        "asset create pump --name Pump --material S45C",
+        "pause",
+        "resume",
+        "db init",
+        "db migrate --compat debezium",
+        "db prune",
+        "db check",
+        "db backup copy.db",
+        "db uninstall",
+    ] {
+        command(&node, &line.split(' ').collect::<Vec<_>>());
+        assert_unchanged(line);
+    }
+    node.start().expect("up");
+    await_published(&node, 101, s(20));
+    assert!(node.stop(s(20)).expect("stopped").success());
+    assert_unchanged("the daemon");
+
+    command(&node, &["db", "restore", "copy.db"]);
+    assert_eq!(application::number(&database, "SELECT count(*) FROM outbox_events").expect("readable"), 101);
+}

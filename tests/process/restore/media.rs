@@ -1,0 +1,90 @@
+//! Backups on file systems that a live database cannot use.
+
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::process::Command;
+
+use outboxd_lab::application;
+use outboxd_lab::node::Node;
+use rusqlite::config::DbConfig;
+
+use super::command;
+use crate::support::World;
+
+fn rows(node: &Node) -> i64 {
+    application::number(&node.database(), "SELECT count(*) FROM t").expect("readable")
+}
+
+fn insert(node: &Node) {
+    let sql = "CREATE TABLE IF NOT EXISTS t (a); INSERT INTO t VALUES (1)";
+    application::open(&node.database()).expect("open").execute_batch(sql).expect("inserted");
+}
+
+/// Runs a command under strace, which makes system calls fail as they do on another file system.
+fn with_faults(node: &Node, faults: &[&str], arguments: &[&str]) {
+    let inner = node.command(arguments);
+    let mut strace = Command::new("strace");
+    strace.current_dir(node.folder()).args(["-f", "-o", "trace"]).args(faults);
+    let output = strace.arg(inner.get_program()).args(inner.get_args()).output().expect("strace runs");
+    assert!(output.status.success(), "{arguments:?}: {output:?}");
+}
+
+#[test]
+fn a_backup_needs_no_hard_links_permissions_or_locks() {
+    if !Command::new("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
+        eprintln!("skipped: strace is not available here");
+        return;
+    }
+    let world = World::new();
+    let node = world.node("shop");
+    insert(&node);
+    std::fs::set_permissions(node.database(), std::fs::Permissions::from_mode(0o640)).expect("chmod");
+    with_faults(&node, &["-e", "inject=linkat,fchmod:error=EPERM"], &["db", "backup", "copy.db"]);
+
+    insert(&node);
+    with_faults(&node, &["-e", "inject=linkat:error=EPERM"], &["db", "restore", "copy.db"]);
+    assert_eq!(rows(&node), 1);
+    let files = std::fs::read_dir(node.folder()).expect("readable").map(|entry| entry.expect("an entry").path());
+    let kept = files.filter(|file| file.to_string_lossy().contains(".replaced-")).min().expect("the old file");
+    assert_eq!(application::number(&kept, "SELECT count(*) FROM t").expect("readable"), 2);
+
+    // NFS without a lock manager.
+    std::fs::remove_file(kept).expect("removed");
+    insert(&node);
+    let copy = node.folder().join("copy.db").display().to_string();
+    let nfs = ["-P", &copy, "-e", "inject=statfs:poke_exit=@arg2=6969000000000000", "-e", "inject=fcntl:error=ENOLCK"];
+    with_faults(&node, &nfs, &["db", "restore", &copy]);
+    assert_eq!(rows(&node), 1);
+}
+
+#[test]
+fn a_read_only_backup_in_wal_mode_with_hard_links_is_restored_and_left_alone() {
+    let world = World::new();
+    let node = world.node("shop");
+    insert(&node);
+    let archive = node.folder().join("archive");
+    std::fs::create_dir(&archive).expect("a directory");
+    std::fs::copy(node.database(), archive.join("monday.db")).expect("copied");
+    std::fs::hard_link(archive.join("monday.db"), archive.join("tuesday.db")).expect("linked");
+    std::fs::set_permissions(archive.join("monday.db"), std::fs::Permissions::from_mode(0o440)).expect("chmod");
+    std::fs::remove_file(node.database()).expect("removed");
+
+    command(&node, &["db", "restore", "archive/tuesday.db"]);
+    assert_eq!(rows(&node), 1);
+    assert_eq!(std::fs::metadata(node.database()).expect("restored").mode() & 0o777, 0o640);
+    assert_eq!(std::fs::read_dir(&archive).expect("readable").count(), 2);
+}
+
+#[test]
+fn commits_in_the_wal_of_a_backup_are_restored() {
+    let world = World::new();
+    let node = world.node("shop");
+    insert(&node);
+    let copy = node.folder().join("copy.db");
+    std::fs::copy(node.database(), &copy).expect("copied");
+    let conn = application::open(&copy).expect("open");
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).expect("set");
+    conn.execute_batch("INSERT INTO t VALUES (2)").expect("inserted");
+    drop(conn);
+    command(&node, &["db", "restore", "copy.db"]);
+    assert_eq!(rows(&node), 2);
+}

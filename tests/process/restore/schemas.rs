@@ -1,0 +1,144 @@
+//! Backup, check and restore on schemas that need more than the bundled SQLite.
+
+use std::os::unix::fs::FileExt;
+
+use outboxd_lab::application;
+use outboxd_lab::node::Node;
+
+use super::command;
+use crate::support::World;
+
+/// Tables whose collation, function, module and tokenizer only the application has. They are created with built-in ones, which
+/// are then renamed in the stored schema.
+const EXTENDED: &str = "
+    CREATE TABLE users (id INTEGER PRIMARY KEY, mail TEXT COLLATE NOCASE UNIQUE CHECK (unicode(mail) > 0));
+    CREATE TABLE tags (name TEXT COLLATE NOCASE PRIMARY KEY, n INTEGER UNIQUE) WITHOUT ROWID;
+    CREATE TABLE posts (author TEXT REFERENCES users (mail), title TEXT, initial INTEGER AS (unicode(title)));
+    CREATE INDEX posts_title ON posts (unicode(title));
+    CREATE TABLE plain (n INTEGER PRIMARY KEY, parent REFERENCES plain);
+    CREATE VIEW initials AS SELECT unicode(title) FROM posts;
+    CREATE VIRTUAL TABLE places USING rtree (id, x, y);
+    CREATE VIRTUAL TABLE search4 USING fts4 (body, tokenize=porter);
+    CREATE VIRTUAL TABLE search5 USING fts5 (body, tokenize=porter);
+    WITH RECURSIVE s (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 2000)
+        INSERT INTO users SELECT i, iif(i % 2, 'a', 'B') || i || '@example.com' FROM s;
+    INSERT INTO tags SELECT mail, id FROM users;
+    INSERT INTO posts SELECT mail, 'hello' FROM users;
+    INSERT INTO search4 VALUES ('hello');
+    INSERT INTO search5 VALUES ('hello');
+    PRAGMA writable_schema = ON;
+    UPDATE sqlite_schema SET sql = replace(replace(replace(replace(sql,
+        'NOCASE', 'unicase'), 'unicode(', 'own_function('), 'USING rtree', 'USING own_module'), 'porter', 'own_tokenizer')
+        WHERE name NOT LIKE 'outbox%'";
+
+fn node_with(world: &World, sql: &str) -> Node {
+    let node = world.node("shop");
+    execute(&node, sql);
+    node
+}
+
+fn execute(node: &Node, sql: &str) {
+    application::open(&node.database()).expect("open").execute_batch(sql).expect(sql);
+}
+
+#[test]
+fn extensions_of_the_application_are_named_and_stop_nothing() {
+    let world = World::new();
+    let node = node_with(&world, EXTENDED);
+    execute(&node, "PRAGMA foreign_keys = OFF; INSERT INTO plain VALUES (1, 7)");
+    let copied = command(&node, &["db", "backup", "copy.db"]);
+    execute(&node, "DELETE FROM plain");
+    let restored = command(&node, &["db", "restore", "copy.db"]);
+    for output in [copied, restored] {
+        assert!(output.contains("not checked: the values and index order of users"), "{output}");
+    }
+    assert_eq!(application::number(&node.database(), "SELECT count(*) FROM plain").expect("read"), 1);
+    assert_eq!(
+        application::number(&node.database(), "SELECT sum(id) FROM users NOT INDEXED").expect("read"),
+        2_001_000
+    );
+
+    let checked = command(&node, &["db", "check"]);
+    for expected in [
+        "users (no such collation sequence: unicase)",
+        "tags (no such collation sequence: unicase)",
+        "posts (unknown function: own_function())",
+        "places (no such module: own_module)",
+        "virtual table search4",
+        "virtual table search5",
+        "1 rows break a foreign key of the application; not checked: posts",
+    ] {
+        assert!(checked.contains(expected), "{expected}: {checked}");
+    }
+    let examined = node.cli(&["doctor"]).expect("it ran").out;
+    assert!(examined.contains("users (no such collation sequence: unicase)"), "{examined}");
+    command(&node, &["db", "migrate"]);
+}
+
+#[test]
+fn damage_is_found_in_a_table_with_an_unknown_collation() {
+    // An invalid page type, and a cell count of 1 in a leaf of the index.
+    for (offset, bytes, expected) in [(0, &[0x7f][..], "is malformed"), (3, &[0, 1], "entries for 2000 rows")] {
+        let world = World::new();
+        let node = node_with(&world, EXTENDED);
+        const LEAF: &str = "SELECT pgoffset FROM dbstat WHERE name = 'sqlite_autoindex_users_1' AND pagetype = 'leaf'";
+        let page = application::number(&node.database(), LEAF).expect("a leaf").unsigned_abs();
+        let file = std::fs::File::options().write(true).open(node.database()).expect("open");
+        file.write_all_at(bytes, page + offset).expect("written");
+
+        let checked = node.cli(&["db", "check"]).expect("it ran");
+        assert!(checked.code == Some(1) && checked.out.contains(expected), "{}{}", checked.out, checked.err);
+        let copied = node.cli(&["db", "backup", "copy.db"]).expect("it ran");
+        assert!(copied.code == Some(1) && copied.err.contains("the copy is damaged"), "{}", copied.err);
+        let names =
+            std::fs::read_dir(node.folder()).expect("readable").map(|entry| entry.expect("an entry").file_name());
+        assert_eq!(names.filter(|name| name.to_string_lossy().starts_with("copy.db")).count(), 0);
+    }
+}
+
+#[test]
+fn a_stale_full_text_index_is_not_damage_of_the_file() {
+    let world = World::new();
+    let node = node_with(
+        &world,
+        "CREATE TABLE docs (body); INSERT INTO docs VALUES ('not indexed');
+         CREATE VIRTUAL TABLE stale USING fts4 (body, content=docs);
+         CREATE VIRTUAL TABLE contentless USING fts4 (body, content='');
+         INSERT INTO contentless (docid, body) VALUES (1, 'hello');
+         CREATE VIRTUAL TABLE notes USING fts5 (body); INSERT INTO notes VALUES ('hello')",
+    );
+    let checked = command(&node, &["db", "check"]);
+    assert!(checked.contains(r#"INSERT INTO "stale" ("stale") VALUES ('rebuild')"#), "{checked}");
+    assert!(checked.contains("not checked: the virtual table contentless"), "{checked}");
+    command(&node, &["db", "backup", "copy.db"]);
+    command(&node, &["db", "restore", "copy.db"]);
+
+    execute(&node, "UPDATE notes_content SET c0 = 'changed behind the index'");
+    let checked = node.cli(&["db", "check"]).expect("it ran");
+    assert!(checked.code == Some(1) && checked.out.contains(r#"INSERT INTO "notes""#), "{}", checked.out);
+    execute(&node, "INSERT INTO notes (notes) VALUES ('rebuild'); INSERT INTO stale (stale) VALUES ('rebuild')");
+    assert!(command(&node, &["db", "check"]).ends_with("0 warn, 0 fail\n"));
+}
+
+#[test]
+fn an_index_of_logarithms_that_were_rounded_differently_is_not_damage() {
+    // The index is filled by another expression than the one that it declares.
+    let index_on = |declared: &str| {
+        format!(
+            "CREATE TABLE log (x); INSERT INTO log VALUES (10); CREATE INDEX i ON log (x / 3.0);
+             PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = replace(sql, 'x / 3.0', '{declared}') WHERE name = 'i'"
+        )
+    };
+    let checked = command(&node_with(&World::new(), &index_on("log2(x)")), &["db", "check"]);
+    assert!(checked.contains("not checked: the index entries of log"), "{checked}");
+    let checked = node_with(&World::new(), &index_on("sqrt(x)")).cli(&["db", "check"]).expect("it ran");
+    assert!(checked.code == Some(1) && checked.out.contains("missing from index i"), "{}", checked.out);
+}
+
+#[test]
+fn a_backup_leaves_out_deleted_data() {
+    let world = World::new();
+    let node = node_with(&world, "CREATE TABLE big (a); INSERT INTO big VALUES (zeroblob(4000000)); DELETE FROM big");
+    command(&node, &["db", "backup", "copy.db"]);
+    assert!(std::fs::metadata(node.folder().join("copy.db")).expect("a copy").len() < 1_000_000);
+}
