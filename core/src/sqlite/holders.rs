@@ -4,18 +4,22 @@
 //! takes no lock.
 
 use std::fs::File;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
+use crate::sqlite::wal::index::{Header, READ_MARKS};
+use crate::sqlite::writes::yielding::Locks;
+
 /// Bytes of the -shm that are locks: SQLite's WAL format (sqlite.org/walformat.html, section 2.3.1), stable since 3.7.0.
 const WRITER: u64 = 120;
+const CHECKPOINTER: u64 = 121;
 /// Read marks 0 to 4: the states of the database that are being read. Mark 0 is the file without its log, into which
 /// nothing may be written back as long as somebody reads it.
 const FIRST_READER: u64 = 123;
-const READERS: u64 = 5;
+const READERS: u64 = READ_MARKS as u64;
 /// Bytes of the database itself that a connection in WAL mode keeps locked until it ends (sqlite.org/lockingv3.html; in the
 /// source `SHARED_FIRST` and `SHARED_SIZE`).
 const OPEN: u64 = 0x4000_0002;
@@ -70,6 +74,36 @@ impl Holders {
     /// Another process holds the write lock.
     pub fn is_writing(&self) -> bool {
         self.held(FlockType::ReadLock, WRITER, 1).is_some()
+    }
+
+    /// Another process holds the write lock or is running a checkpoint.
+    pub fn is_writing_or_checkpointing(&self) -> bool {
+        self.held(FlockType::ReadLock, WRITER, CHECKPOINTER - WRITER + 1).is_some()
+    }
+
+    /// The header of the WAL index; that of an empty WAL if it cannot be read.
+    pub fn header(&self) -> Header {
+        let mut bytes = [0; Header::SIZE];
+        let is_read = self.0.as_ref().is_some_and(|file| file.read_exact_at(&mut bytes, 0).is_ok());
+        if is_read { Header::parse(&bytes) } else { Header::default() }
+    }
+
+    /// Which snapshots other processes are reading, and whether one of them is writing.
+    pub fn locks(&self) -> Locks {
+        let mut held = [false; READ_MARKS];
+        if self.held(FlockType::WriteLock, FIRST_READER, READERS).is_some() {
+            // an exclusive lock on a mark belongs to a checkpoint, not to a reader
+            let is_shared = |lock: Flock| lock.typ == FlockType::ReadLock;
+            held = std::array::from_fn(|mark| {
+                self.held(FlockType::WriteLock, FIRST_READER + mark as u64, 1).is_some_and(is_shared)
+            });
+        }
+        let header = self.header();
+        let mut locks = Locks { snapshot: header.commits, is_writing: self.is_writing(), ..Locks::default() };
+        for mark in (0..READ_MARKS).filter(|mark| held[*mark]) {
+            *(if header.is_current(mark) { &mut locks.current } else { &mut locks.stale }) |= 1 << mark;
+        }
+        locks
     }
 
     fn held(&self, wanted: FlockType, start: u64, length: u64) -> Option<Flock> {

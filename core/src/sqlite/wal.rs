@@ -5,6 +5,8 @@
 //! commit back to back are each other's readers, and one of them is always writing back: whoever wants to cut the log has
 //! to wait for a gap.
 
+pub mod index;
+
 use std::cell::Cell;
 use std::fs::File;
 use std::path::Path;

@@ -2,6 +2,9 @@
 //! others, so that we hold the lock for shorter and leave it alone for longer. And whether what others wrote has been read:
 //! before that nobody needs to hear of more.
 
+pub mod yielder;
+pub mod yielding;
+
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
