@@ -1,12 +1,15 @@
 //! The keeper: looks after the file about once a second. Its write-ahead log stays small, the end of the disk is foreseen, and
 //! a file that could not be written is tried again, so that readiness is right also where nobody else writes.
 //!
+//! A WAL that grows quickly cannot wait for the next second, so the keeper is also woken by its growth.
+//!
 //! Everything that it says it says once, and again only where it has got worse; for others it tells how often they
 //! repeated themselves.
 
 use std::time::{Duration, Instant};
 
 use ractor::{Actor, ActorRef};
+use tokio::task::JoinSet;
 
 use crate::database::writer::Kind;
 use crate::database::{ActorResult, Tools};
@@ -19,8 +22,13 @@ use outboxd_core::sqlite::error::chain;
 use outboxd_core::sqlite::outlook::Outlook;
 use outboxd_core::sqlite::wal::Tidied;
 
-/// The message of the keeper: time for the next look.
-pub struct Look;
+/// Why the keeper wakes up.
+pub enum KeeperMsg {
+    /// The periodic check is due.
+    Look,
+    /// The WAL is large and has grown.
+    LogGrew,
+}
 
 /// The actor; see the module.
 pub struct Keeper;
@@ -28,6 +36,9 @@ pub struct Keeper;
 /// State of the keeper.
 pub struct KeeperState {
     tools: Tools,
+    next_look: tokio::time::Instant,
+    /// The task that sends the next message. It ends with the keeper.
+    timer: JoinSet<()>,
     /// Bytes of the log when its size was last told; 0 where it was not.
     log_told: u64,
     outlook: Outlook,
@@ -38,38 +49,70 @@ pub struct KeeperState {
 
 /// Pause between two looks.
 const PACE: Duration = Duration::from_secs(1);
-/// The same while others write more than is cut: a log can grow by a hundred megabytes a second.
-const SOON: Duration = Duration::from_millis(200);
 /// Pause between two looks at the space that is left.
 const SAMPLE: Duration = Duration::from_secs(10);
 /// Longest wait for a trial write: behind a foreign lock it is given up and tried again.
 const TRIAL: Duration = Duration::from_secs(5);
 
 impl Actor for Keeper {
-    type Msg = Look;
+    type Msg = KeeperMsg;
     type State = KeeperState;
     type Arguments = Tools;
 
-    async fn pre_start(&self, myself: ActorRef<Look>, tools: Tools) -> ActorResult<KeeperState> {
-        myself.send_after(PACE, || Look);
-        Ok(KeeperState { tools, log_told: 0, outlook: Outlook::default(), sampled: None, left_told: None })
+    async fn pre_start(&self, myself: ActorRef<KeeperMsg>, tools: Tools) -> ActorResult<KeeperState> {
+        let (next_look, outlook) = (tokio::time::Instant::now() + PACE, Outlook::default());
+        let mut state = KeeperState {
+            tools,
+            next_look,
+            timer: JoinSet::new(),
+            log_told: 0,
+            outlook,
+            sampled: None,
+            left_told: None,
+        };
+        state.schedule(myself);
+        Ok(state)
     }
 
-    async fn handle(&self, myself: ActorRef<Look>, _: Look, state: &mut KeeperState) -> ActorResult {
-        repeats::tell(false);
-        if state.tools.store.assert_in_place().is_ok() {
-            state.try_to_write().await;
-            state.tidy_log().await;
-            state.look_ahead().await;
+    async fn handle(&self, myself: ActorRef<KeeperMsg>, message: KeeperMsg, state: &mut KeeperState) -> ActorResult {
+        let is_in_place = state.tools.store.assert_in_place().is_ok();
+        match message {
+            KeeperMsg::Look => {
+                repeats::tell(false);
+                if is_in_place {
+                    state.try_to_write().await;
+                    state.tidy_log().await;
+                    state.look_ahead().await;
+                }
+                state.next_look = tokio::time::Instant::now() + PACE;
+            }
+            KeeperMsg::LogGrew => {
+                if is_in_place && !state.tools.store.let_log_restart().await {
+                    state.tidy_log().await;
+                }
+                state.tools.store.log_growth().handled();
+            }
         }
-        let store = &state.tools.store;
-        let grows = store.wal_bytes() > limits::LOG_ALARM && store.writes().others_write();
-        myself.send_after(if grows { SOON } else { PACE }, || Look);
+        state.schedule(myself);
         Ok(())
     }
 }
 
 impl KeeperState {
+    /// Sends the next message when it is due.
+    fn schedule(&mut self, myself: ActorRef<KeeperMsg>) {
+        let (store, next_look) = (self.tools.store.clone(), self.next_look);
+        self.timer = JoinSet::new();
+        self.timer.spawn(async move {
+            let message = tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(next_look) => KeeperMsg::Look,
+                () = store.log_growth().exceeded(), if store.minds_log() => KeeperMsg::LogGrew,
+            };
+            let _ = myself.cast(message);
+        });
+    }
+
     /// Where the file could not be written, or next to nothing is left of the disk: the application may be refused while
     /// nothing of ours waits to be written. The writer tells what comes of it, for better or worse.
     async fn try_to_write(&self) {

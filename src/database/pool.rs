@@ -5,10 +5,12 @@
 //! anchor connection lives as long as the store, so that the write-ahead log is never removed in between and its
 //! identity can be compared.
 
+mod growth;
+
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use deadpool_sqlite::{Config, InteractError, Manager, Object, Pool, PoolError, Runtime};
 use rusqlite::Connection;
@@ -16,15 +18,25 @@ use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 
 use crate::database::anchor::Anchor;
 use crate::database::ear::Ear;
+use growth::LogGrowth;
 use outboxd_core::schema::upgrade;
 use outboxd_core::sqlite::connection::{self, Access, Identity, Settings};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::holders::Holders;
 use outboxd_core::sqlite::wal::{self, Tidied};
 use outboxd_core::sqlite::writes::Writes;
+use outboxd_core::sqlite::writes::yielder::Yielder;
 
 /// Connections for those who only look; opened when they are first needed. One is left while the other searches.
 const LOOKERS: usize = 2;
+
+/// Longest pause of our connections while another process restarts the WAL, and the commits that it needs for that: one to
+/// end the transaction in progress, and one whose checkpoint none of our snapshots limits.
+const RESTART_TIME: Duration = Duration::from_millis(500);
+const RESTART_COMMITS: u32 = 3;
+/// Longest wait for a gap between other processes' read transactions before the WAL is truncated.
+const TRUNCATE_YIELD: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_millis(1);
 
 /// How a store is opened.
 #[derive(Clone, Debug)]
@@ -72,6 +84,8 @@ struct Inner {
     body: wal::Body,
     holders: Holders,
     writes: Writes,
+    yielder: Yielder,
+    log_growth: LogGrowth,
     /// Of the watch, where it need not hear the relay.
     ear: OnceLock<Arc<Ear>>,
 }
@@ -97,6 +111,7 @@ impl Store {
         opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
         prove_writable(&opened.conn).map_err(|e| e.of_file(&path))?;
         let file = Identity::of(&path).ok_or_else(|| StoreError::unseen(&path))?;
+        let holders = Holders::of(&connection::sidecar(&path, "-shm"));
         Ok(Self(Arc::new(Inner {
             writer: Connections::new(&path, Access::Write, settings, 1)?,
             readers: Connections::new(&path, Access::Read, settings, options.readers.max(1))?,
@@ -109,7 +124,9 @@ impl Store {
             loss: SetOnce::new(),
             damage: SetOnce::new(),
             body: wal::Body::of(&path),
-            holders: Holders::of(&connection::sidecar(&path, "-shm")),
+            yielder: Yielder::new(&path),
+            log_growth: LogGrowth::new(holders.clone()),
+            holders,
             writes: Writes::default(),
             ear: OnceLock::new(),
             anchor: Anchor::new(opened.conn)?,
@@ -198,15 +215,53 @@ impl Store {
         self.0.body.sync();
     }
 
+    /// Pauses our connections so that a process that commits continuously can restart the WAL. Returns whether it can.
+    ///
+    /// The WAL restarts when a checkpoint has copied all of it and nobody reads it at the next write. The application's
+    /// automatic checkpoints achieve that on their own, but not while the relay reads and commits after each of its commits.
+    pub(super) async fn let_log_restart(&self) -> bool {
+        let holders = self.holders();
+        // no restart can happen while another process reads an old snapshot
+        if holders.locks().stale != 0 || !holders.is_writing_or_checkpointing() {
+            return false;
+        }
+        let restart = async {
+            let _paused = tokio::join!(self.0.writer.reserve_all(), self.0.readers.reserve_all());
+            self.anchor().let_go();
+            let first = holders.header();
+            loop {
+                let header = holders.header();
+                if header.bytes() < crate::limits::LOG_LARGE || header.checkpointed == header.frames {
+                    return true;
+                }
+                if header.commits.wrapping_sub(first.commits) > RESTART_COMMITS {
+                    return false;
+                }
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        tokio::time::timeout(RESTART_TIME, restart).await.unwrap_or(false)
+    }
+
     /// Writes the log back into the database and cuts its file, where no reader needs it.
     pub async fn tidy_log(&self) -> Result<Tidied> {
         let Some(patience) = self.0.log_patience else { return Ok(Tidied::NotOurs) };
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
-            let writers = store.clone();
-            let others_write = move || writers.0.holders.is_writing() || writers.writes().beside_cut();
+            // Waiting for the write lock blocks the application's own checkpoints, so it ends when the WAL grows fast.
+            let (writers, limit) = (store.clone(), store.holders().header().bytes() + growth::STEP);
+            let is_calm = move |store: &Store| store.holders().header().bytes() < limit;
+            let others_write =
+                move || (writers.holders().is_writing() || writers.writes().beside_cut()) && is_calm(&writers);
             let cut = || {
                 store.sync_body();
+                // truncation fails deferred transactions just as a commit does
+                let begun = Instant::now();
+                let has_readers =
+                    || matches!(store.holders().locks(), locks if locks.current != 0 && !locks.is_writing);
+                while has_readers() && is_calm(&store) && begun.elapsed() < TRUNCATE_YIELD {
+                    std::thread::sleep(POLL);
+                }
                 store.writes().cut()
             };
             store.anchor().lend(|conn| wal::tidy(conn, patience, Box::new(others_write), cut))
@@ -219,6 +274,14 @@ impl Store {
     /// Who writes, we or others.
     pub fn writes(&self) -> &Writes {
         &self.0.writes
+    }
+
+    pub(super) fn yielder(&self) -> &Yielder {
+        &self.0.yielder
+    }
+
+    pub(super) fn log_growth(&self) -> &LogGrowth {
+        &self.0.log_growth
     }
 
     /// From now on the writer keeps the relay's transactions from this ear.

@@ -9,6 +9,9 @@
 //! Inside of another program nobody sees the locks of that program. There the thread looks until nothing has moved for 30 ms.
 //! Transactions of the daemon itself are waited out. A slow poll is the safety net where inotify does not work. What the watch
 //! reports is what the relay can use: new rows, or touched ones, an outbox that was emptied or restored, and a pause.
+//!
+//! The relay answers a schema change with a takeover, which is a write and could fail the next step of the migration. So while
+//! there is nothing to publish, the report is postponed until the schema has settled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,9 +23,11 @@ use rusqlite::Connection;
 use crate::database::ear::Ear;
 use crate::database::pool::Store;
 use crate::limits;
-use outboxd_core::outbox::mark::Mark;
+use outboxd_core::event::Seq;
+use outboxd_core::outbox::mark::{self, Mark};
 use outboxd_core::outbox::pause::{self, Pause};
 use outboxd_core::outbox::rows;
+use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, Identity, Settings};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::statements::Statements;
@@ -34,6 +39,8 @@ const QUIET: Duration = Duration::from_millis(30);
 const UNREAD: Duration = Duration::from_millis(100);
 /// Longest wait for a transaction of our own without a look: others may have committed before it.
 const OWN_WRITE: Duration = Duration::from_millis(50);
+/// A migration is taken to be over this long after its last schema change.
+const SETTLED: Duration = Duration::from_secs(30);
 
 /// What the watcher has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +67,9 @@ pub struct Watcher {
 #[derive(Clone, Copy, Debug, Default)]
 struct Marks {
     end: Mark,
+    /// The sequence number and the schema version of `end`.
+    seq: Seq,
+    schema: i64,
     touched: i64,
     pause: Option<Pause>,
 }
@@ -95,6 +105,8 @@ struct Watch {
     identity: Option<Identity>,
     data_version: i64,
     last: Marks,
+    /// When the schema change that has not been reported yet is due.
+    postponed_until: Option<Instant>,
     /// Transactions of our own that are known, and whether they are over.
     own: (u64, bool),
     /// The shortest time lately from the first write of others to the end of their commit.
@@ -117,9 +129,26 @@ impl Watch {
         }
         let (identity, data_version) = (Identity::of(store.path()), data_version(&conn)?);
         // the first look tells of all work; of a pause it has to tell the end too
-        let last = Marks { pause: pause::read(&conn)?, ..Marks::default() };
+        let last = Marks {
+            pause: pause::read(&conn)?,
+            seq: mark::highest(&conn)?,
+            schema: schema::changes(&conn)?,
+            ..Marks::default()
+        };
         let (stop, commit) = (Arc::default(), Duration::ZERO);
-        Ok(Self { store, conn, is_guest, stop, ear, identity, data_version, last, own: (0, true), commit })
+        Ok(Self {
+            store,
+            conn,
+            is_guest,
+            stop,
+            ear,
+            identity,
+            data_version,
+            last,
+            postponed_until: None,
+            own: (0, true),
+            commit,
+        })
     }
 
     fn run(&mut self, report: &impl Fn(Seen)) {
@@ -148,12 +177,16 @@ impl Watch {
             // whatever was heard of until now is visible, or its writer still has the lock
             self.ear.empty();
             let is_over = !self.is_guest && !self.store.holders().is_writing();
+            let schema = self.last.schema;
             // somebody may have the lock for long and write nothing, after others have committed
             let has_moved = (is_over || self.is_guest || pause == SLOWEST_LOOK) && self.look(report);
             // none of ours is under way, and none has begun meanwhile
             let is_alone = ours_are_over && self.store.writes().wait(Duration::ZERO) == own;
             if has_moved {
                 moved = Instant::now();
+                if !is_ours && self.last.schema != schema {
+                    self.store.yielder().schema_changed();
+                }
                 if !is_ours && is_alone {
                     self.store.writes().note_others();
                     self.commit = begun.elapsed().min(self.commit * 5 / 4 + FIRST_LOOK);
@@ -184,10 +217,18 @@ impl Watch {
         // one look for all of them
         let Ok(snapshot) = self.conn.unchecked_transaction() else { return false };
         let Ok(version) = data_version(&snapshot) else { return false };
-        if std::mem::replace(&mut self.data_version, version) == version {
+        let has_moved = std::mem::replace(&mut self.data_version, version) != version;
+        let is_due = self.postponed_until.take_if(|due| *due <= Instant::now()).is_some();
+        if !has_moved && !is_due {
             return false;
         }
-        let marks = read_marks(&snapshot);
+        let marks = read_marks(&snapshot).map(|now| {
+            let due =
+                if now.schema == self.last.schema { self.postponed_until } else { Some(Instant::now() + SETTLED) };
+            let is_idle = || now.seq == self.last.seq && mark::has_pending(&snapshot).is_ok_and(|pending| !pending);
+            self.postponed_until = due.filter(|_| is_idle());
+            if self.postponed_until.is_some() { Marks { end: self.last.end, ..now } } else { now }
+        });
         drop(snapshot);
         match marks {
             Ok(now) => {
@@ -207,7 +248,8 @@ impl Watch {
             // the relay finds out what is wrong when it reads
             Err(_) => report(Seen::Work { touched: true }),
         }
-        true
+        self.store.log_growth().check();
+        has_moved
     }
 }
 
@@ -217,7 +259,8 @@ pub(super) fn data_version(conn: &Connection) -> Result<i64> {
 }
 
 fn read_marks(conn: &Connection) -> Result<Marks> {
-    Ok(Marks { end: Mark::of(conn)?, touched: rows::last_touched(conn)?, pause: pause::read(conn)? })
+    let (seq, schema) = (mark::highest(conn)?, schema::changes(conn)?);
+    Ok(Marks { end: Mark::of(conn)?, seq, schema, touched: rows::last_touched(conn)?, pause: pause::read(conn)? })
 }
 
 #[cfg(test)]
@@ -228,7 +271,9 @@ mod tests {
 
     use super::*;
     use crate::database::pool::StoreOptions;
-    use outboxd_core::schema;
+
+    const EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
+        event_type, schema_version, payload_json) VALUES ('e' || ?1, 'asset', 'a' || ?1, 1, 'asset.made', 1, '{}')";
 
     async fn fresh() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
@@ -248,8 +293,6 @@ mod tests {
 
     #[tokio::test]
     async fn a_commit_of_ours_is_told_however_long_the_disk_takes() {
-        const EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
-            event_type, schema_version, payload_json) VALUES ('e' || ?1, 'asset', 'a' || ?1, 1, 'asset.made', 1, '{}')";
         let (_dir, store) = fresh().await;
         for is_guest in [false, true] {
             let mut watch = Watch::new(store.clone(), is_guest).unwrap();
@@ -278,6 +321,7 @@ mod tests {
             assert!(watch.look(&|seen| is_told.set(is_told.get() || matches!(seen, Seen::Schema(_)))));
             is_told.get()
         };
+        commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
         commit(&store, |tx| assert!(pause::begin(tx, "ann", 0, None).is_ok()));
         // the first look tells of everything
         is_told();
@@ -287,6 +331,30 @@ mod tests {
         conn.backup("main", &copy, None).unwrap();
         conn.restore("main", &copy, Some(|_| ())).unwrap();
         assert!(is_told());
+    }
+
+    #[tokio::test]
+    async fn a_migration_is_reported_once_it_has_settled_or_there_is_an_event() {
+        let (_dir, store) = fresh().await;
+        let mut watch = Watch::new(store.clone(), false).unwrap();
+        let look = |watch: &mut Watch| {
+            let seen = std::cell::RefCell::new(Vec::new());
+            watch.look(&|one| seen.borrow_mut().push(one));
+            store.writes().read_begins();
+            seen.into_inner()
+        };
+        let is_reported = |seen: Vec<Seen>| matches!(seen[..], [Seen::Looking, Seen::Schema(_), Seen::Work { .. }]);
+        for table in ["a", "b"] {
+            commit(&store, |tx| tx.execute_batch(&format!("CREATE TABLE {table} (x)")).unwrap());
+            assert_eq!(look(&mut watch), [Seen::Looking]);
+        }
+        watch.postponed_until = Some(Instant::now());
+        assert!(is_reported(look(&mut watch)));
+
+        commit(&store, |tx| tx.execute_batch("CREATE TABLE c (x)").unwrap());
+        assert_eq!(look(&mut watch), [Seen::Looking]);
+        commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
+        assert!(is_reported(look(&mut watch)));
     }
 
     #[tokio::test]

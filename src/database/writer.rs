@@ -6,7 +6,9 @@
 //! rest follows in the next one. Where a job takes the whole transaction with it, or leaves what only the commit refuses,
 //! all of them are run again, each in a transaction of its own: so nobody gets the error of another, and a job has to be one
 //! that can be run again. A lock held by another process is waited out, for ever, and costs nobody anything.
-//! Where other processes write, the writer leaves gaps, so that they are not starved by us.
+//! Where other processes write, the writer leaves gaps, so that they are not starved by us. It also yields to their open
+//! read transactions, which may be about to write: it waits before it begins, and rolls back and runs the jobs again if one
+//! starts before the commit (see [`Yielder`](outboxd_core::sqlite::writes::yielder::Yielder)).
 //!
 //! Its callers (publishers, consumer, janitor, command line) have one or two jobs each at a time; the open edges pass a
 //! gate before they get here. The writer calls nobody.
@@ -16,7 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use ractor::{Actor, ActorRef};
-use rusqlite::{Connection, Transaction, TransactionBehavior};
+use rusqlite::{Connection, Transaction};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
@@ -35,7 +37,7 @@ use outboxd_core::sqlite::connection::{self, Synchronous};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::statements::Statements;
 use outboxd_core::sqlite::wal;
-use outboxd_core::sqlite::writes::Writes;
+use outboxd_core::sqlite::writes::{Writes, yielding};
 
 mod kind;
 mod trouble;
@@ -154,6 +156,8 @@ pub struct WriterState {
     data_version: Option<i64>,
     /// End of the last transaction.
     last_at: Instant,
+    /// Moving average of the time for which transactions that sync under the lock hold it.
+    sync_hold: Duration,
     trouble: Trouble,
     /// Beats on the worker thread too, between the steps of a transaction.
     heart: Arc<Heart>,
@@ -175,6 +179,7 @@ impl Actor for WriterActor {
             level: None,
             data_version: None,
             last_at: Instant::now(),
+            sync_hold: Duration::ZERO,
             trouble: Trouble::default(),
             heart,
         })
@@ -224,7 +229,7 @@ const CREDIT: Duration = Duration::from_millis(30);
 impl WriterState {
     /// Queues a job, and sends the `Commit` that takes it, unless one is on its way that comes early enough.
     fn take_in(&mut self, entry: Entry, myself: &ActorRef<WriterMsg>) {
-        let wait = self.gap(entry.kind);
+        let wait = self.gap(entry.kind).max(self.spacing(entry.kind));
         self.queue.push(entry);
         let due = Instant::now() + wait;
         if self.coming.as_ref().is_some_and(|(at, _)| *at <= due) {
@@ -257,6 +262,12 @@ impl WriterState {
         }
     }
 
+    /// What is left of [`Kind::spacing`].
+    fn spacing(&self, kind: Kind) -> Duration {
+        let applies = self.others_write() && self.args.store.yielder().has_deferred_writer();
+        if applies { kind.spacing(self.sync_hold).saturating_sub(self.last_at.elapsed()) } else { Duration::ZERO }
+    }
+
     fn others_write(&self) -> bool {
         self.args.store.writes().others_write()
     }
@@ -285,7 +296,7 @@ impl WriterState {
         // it is known again after a transaction
         let is_new_level = self.level.take() != Some(level);
         // waiting for another process is no standstill
-        self.heart.wait(self.args.store.busy_timeout() + limits::STALL);
+        self.heart.wait(self.args.store.busy_timeout() + yielding::LONGEST_DELAY + limits::STALL);
         // the batch outlives a transaction that cannot begin
         let kept = Arc::new(Mutex::new(batch));
         let (theirs, heart, store) = (kept.clone(), self.heart.clone(), self.args.store.clone());
@@ -303,6 +314,9 @@ impl WriterState {
         match outcome {
             Ok(mut done) => {
                 self.level = Some(level);
+                if due == Due::Commit && done.wrote {
+                    self.sync_hold = (self.sync_hold * 3 + done.hold) / 4;
+                }
                 done.left.extend(later);
                 self.after(done).await
             }
@@ -365,9 +379,9 @@ fn take(batch: &Batch) -> Vec<Entry> {
 }
 
 /// One transaction, on a worker thread. An error says that it could not begin, and leaves the batch where it is.
-fn transaction(conn: &mut Connection, store: &Store, batch: &Batch, due: Due, heart: &Heart) -> Result<Done> {
+fn transaction(conn: &Connection, store: &Store, batch: &Batch, due: Due, heart: &Heart) -> Result<Done> {
     store.writes().wait_for_lock();
-    let begun = conn.transaction_with_behavior(TransactionBehavior::Immediate).step("begin a transaction");
+    let begun = store.yielder().begin(conn);
     if !matches!(begun, Err(StoreError::Busy(_))) {
         store.writes().lock_was_free();
     }
@@ -401,26 +415,36 @@ fn transaction(conn: &mut Connection, store: &Store, batch: &Batch, due: Due, he
     let mut left: Vec<Entry> = rest.collect();
     heart.beat();
     let changes = begun.total_changes() - changes_before;
-    // after an error the transaction is dropped here: that rolls it back, and frees the lock
-    let fate = fate.and_then(|()| wal::commit_only(begun));
+    // handlers of the inbox are the user's code and may be slow, so they are repeated only for a known deferred writer
+    let is_repeatable =
+        store.yielder().has_deferred_writer() || ran.iter().all(|entry| entry.kind.holder() != Holder::inbox);
+    let may_commit =
+        fate.and_then(|()| if changes > 0 && is_repeatable { store.yielder().may_commit(&begun) } else { Ok(true) });
+    let has_yielded = matches!(may_commit, Ok(false));
+    // after an error, or to yield, the transaction is dropped here: that rolls it back, and frees the lock
+    let fate = may_commit.and_then(|may_commit| if may_commit { wal::commit_only(begun) } else { Ok(None) });
     let logged = fate.as_ref().ok().copied().flatten();
     let hold = logged.map_or_else(Instant::now, |logged| logged.released) - started;
     let holder = holder(&ran);
     drop(writing);
-    if holder == Some(Holder::relay) {
-        store.writes().note_hold(changes, hold);
-    }
-    if let Some(end) = end {
-        store.writes().note_progress(changes, end);
+    if !has_yielded {
+        store.yielder().finish();
+        if holder == Some(Holder::relay) {
+            store.writes().note_hold(changes, hold);
+        }
+        if let Some(end) = end {
+            store.writes().note_progress(changes, end);
+        }
     }
     if let Some(closed) = closed {
         // a trigger of the application may have written events in ours
         let has_more = || end != highest(conn).ok();
         closed.open(|| store.holders().is_writing() || data_version(conn).ok() != version || has_more());
     }
-    if ran.len() > 1 && matches!(&fate, Err(error) if fault_of(error).is_none()) {
-        // one of them did it: a deferred constraint is checked by the commit, and RAISE(ROLLBACK) undoes the others too
-        ran.iter_mut().for_each(|entry| entry.is_alone = true);
+    // one of them did it: a deferred constraint is checked by the commit, and RAISE(ROLLBACK) undoes the others too
+    let has_culprit = ran.len() > 1 && matches!(&fate, Err(error) if fault_of(error).is_none());
+    if has_culprit || has_yielded {
+        ran.iter_mut().for_each(|entry| entry.is_alone |= has_culprit);
         ran.append(&mut left);
         return Ok(Done { left: ran, data_version: version, hold, cost: hold, holder, wrote: false, fault: None });
     }
@@ -429,6 +453,7 @@ fn transaction(conn: &mut Connection, store: &Store, batch: &Batch, due: Due, he
     finish(ran, &fate);
     // only now, so that the relay sends its rows and reads the next ones meanwhile
     let pages = logged.filter(|_| fault.is_none()).map_or(0, |logged| logged.pages);
+    store.log_growth().check();
     let cost = hold + mind_log(conn, store, pages, is_relays);
     Ok(Done { left, data_version: version, hold, cost, holder, wrote, fault })
 }

@@ -222,6 +222,14 @@ impl Actor for Consumer {
     }
 }
 
+/// Whether a batch is small and the inbox has caught up with the stream, so that delaying it costs no throughput.
+fn is_trickle(batch: &Batch, now: Millis) -> bool {
+    const FEW: usize = 128;
+    const RECENT_MILLIS: u64 = 1_000;
+    let is_recent = batch.messages.last().is_some_and(|last| now.abs_diff(last.stored_at / 1_000_000) < RECENT_MILLIS);
+    batch.messages.len() < FEW && is_recent
+}
+
 impl ConsumerState {
     fn own(&mut self, owns: bool) {
         if !owns {
@@ -294,7 +302,13 @@ impl ConsumerState {
         let Some(current) = &mut self.current else { return };
         let (batch, blame, begin) = (current.batch.clone(), current.blame.take(), current.verdicts.len());
         let end = if current.one_by_one { begin + 1 } else { batch.messages.len() };
+        let is_first_part = begin == 0 && !current.one_by_one;
+        // answers to posts would have to wait behind the delivery
+        let may_wait = is_first_part && self.queue.is_empty() && !self.args.inbox.posts_events();
+        let kind =
+            if may_wait && is_trickle(&batch, self.args.tools.clock.now()) { Kind::ApplyFew } else { Kind::Apply };
         self.ask(
+            kind,
             move |tx, inbox, now| apply::apply(tx, inbox, &batch, begin..end, blame.as_deref(), now),
             ConsumerMsg::Done,
         );
@@ -312,6 +326,7 @@ impl ConsumerState {
         let posted: Vec<_> = self.posts.answers.iter().take(answers).cloned().collect();
         let count = posted.len();
         self.ask(
+            Kind::Apply,
             move |tx, inbox, now| apply::try_waiting(tx, inbox, &posted, most, blame.as_deref(), now),
             move |result| ConsumerMsg::Tried(count, result),
         );
@@ -319,14 +334,21 @@ impl ConsumerState {
 
     fn ask(
         &self,
+        kind: Kind,
         mut work: impl FnMut(&rusqlite::Transaction<'_>, &Inbox, Millis) -> Result<Applied> + Send + 'static,
         tell: impl FnOnce(Result<Applied>) -> ConsumerMsg + Send + 'static,
     ) {
         let (inbox, clock) = (Arc::clone(&self.args.inbox), Arc::clone(&self.args.tools.clock));
         let (writer, myself) = (self.args.tools.writer.clone(), self.myself.clone());
         tokio::spawn(async move {
-            let job = move |tx: &rusqlite::Transaction<'_>| capture::silently(tx, || work(tx, &inbox, clock.now()));
-            let result = writer.write(Kind::Apply, job).await;
+            let mut has_run = false;
+            let job = move |tx: &rusqlite::Transaction<'_>| {
+                if std::mem::replace(&mut has_run, true) {
+                    inbox.rolled_back();
+                }
+                capture::silently(tx, || work(tx, &inbox, clock.now()))
+            };
+            let result = writer.write(kind, job).await;
             // the consumer may be gone: then its messages come again and are duplicates
             let _ = myself.cast(tell(result));
         });

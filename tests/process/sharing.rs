@@ -1,5 +1,7 @@
 //! The database belongs to others too: a second daemon, an application with a long lock, a frozen owner.
 
+mod yielding;
+
 use std::time::{Duration, Instant};
 
 use outboxd_lab::application::{self, Generator};

@@ -56,6 +56,16 @@ impl Inbox {
         Self { rules, routes, handlers, room: Room::default(), emptied: OnceLock::new() }
     }
 
+    /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
+    pub fn rolled_back(&self) {
+        self.room.forget();
+    }
+
+    /// Whether any handler posts events to the application.
+    pub fn posts_events(&self) -> bool {
+        self.rules.handlers.iter().any(|(_, action)| matches!(action, Action::Post(_)))
+    }
+
     /// Nobody has applied such a message, however old it is.
     fn was_emptied(&self, conn: &Connection, seq: u64) -> Result<bool> {
         if self.emptied.get().is_none() {

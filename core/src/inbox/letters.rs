@@ -98,6 +98,11 @@ struct Used {
 const COUNT_AGAIN: u64 = 60_000;
 
 impl Room {
+    /// Discards the cached count.
+    pub(crate) fn forget(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
     /// Takes room for one more.
     pub(crate) fn take(&self, conn: &Connection, message: &Inbound, now: Millis) -> Result<Kept> {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);

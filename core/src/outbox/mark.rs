@@ -72,6 +72,13 @@ pub fn highest(conn: &Connection) -> Result<Seq> {
         .step("read the end of the outbox")
 }
 
+/// Whether any event is pending.
+pub fn has_pending(conn: &Connection) -> Result<bool> {
+    const SQL: &str =
+        "SELECT EXISTS (SELECT 1 FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending')";
+    conn.one(SQL, [], |row| row.get(0)).step("look for pending events")
+}
+
 /// Hash of id and time of the event with this number; `None` where there is none.
 fn fingerprint(conn: &Connection, seq: Seq) -> Result<Option<u64>> {
     const SQL: &str = "SELECT event_id, created_at FROM outbox_events WHERE seq = ?1";

@@ -15,6 +15,8 @@ pub enum Kind {
     /// Who relays, and what becomes of the leases of an owner or a publisher before.
     Own,
     Apply,
+    /// A few inbound events, with no backlog behind them.
+    ApplyFew,
     Asset,
     Enqueue,
     Prune,
@@ -30,7 +32,9 @@ impl Kind {
     pub(super) fn is_relays(self) -> bool {
         match self {
             Kind::Lease | Kind::Settle(_) | Kind::Release => true,
-            Kind::Own | Kind::Apply | Kind::Asset | Kind::Enqueue | Kind::Prune | Kind::Operate => false,
+            Kind::Own | Kind::Apply | Kind::ApplyFew | Kind::Asset | Kind::Enqueue | Kind::Prune | Kind::Operate => {
+                false
+            }
         }
     }
 
@@ -38,7 +42,7 @@ impl Kind {
     pub(super) fn holder(self) -> Holder {
         match self {
             Kind::Lease | Kind::Settle(_) | Kind::Release | Kind::Own => Holder::relay,
-            Kind::Apply => Holder::inbox,
+            Kind::Apply | Kind::ApplyFew => Holder::inbox,
             Kind::Asset | Kind::Enqueue => Holder::ingest,
             Kind::Prune => Holder::retention,
             Kind::Operate => Holder::operator,
@@ -50,7 +54,20 @@ impl Kind {
     pub(super) fn patience(self) -> Duration {
         match self {
             Kind::Settle(_) | Kind::Release | Kind::Prune => COMPANY,
-            Kind::Lease | Kind::Own | Kind::Apply | Kind::Asset | Kind::Enqueue | Kind::Operate => Duration::ZERO,
+            Kind::Lease | Kind::Own | Kind::Apply | Kind::ApplyFew | Kind::Asset | Kind::Enqueue | Kind::Operate => {
+                Duration::ZERO
+            }
+        }
+    }
+
+    /// Beside an application with deferred write transactions: the least time since our last commit. Each commit can fail a
+    /// transaction that begins during it, above all one that syncs under the lock, so fewer and larger commits are safer.
+    /// `sync_hold` is how long such a transaction typically holds the lock.
+    pub(super) fn spacing(self, sync_hold: Duration) -> Duration {
+        match self {
+            Kind::ApplyFew => (sync_hold * 400).clamp(Duration::from_millis(100), Duration::from_secs(1)),
+            Kind::Prune => Duration::from_millis(50),
+            _ => Duration::ZERO,
         }
     }
 }
@@ -87,7 +104,7 @@ impl Durability {
             Kind::Prune => Due::Later,
             Kind::Settle(Follows::Part) => Due::Later,
             Kind::Lease | Kind::Settle(_) | Kind::Release | Kind::Own => Due::Answer,
-            Kind::Apply | Kind::Asset | Kind::Enqueue | Kind::Operate => Due::Commit,
+            Kind::Apply | Kind::ApplyFew | Kind::Asset | Kind::Enqueue | Kind::Operate => Due::Commit,
         }
     }
 }

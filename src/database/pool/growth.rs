@@ -1,0 +1,53 @@
+//! Signals that the WAL is large and still growing. Whoever notices a commit calls [`LogGrowth::check`], so nothing polls.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::Notify;
+
+use crate::limits::LOG_LARGE;
+use outboxd_core::sqlite::holders::Holders;
+
+/// Growth in bytes after which a WAL that could not be restarted is tried again.
+pub(super) const STEP: u64 = LOG_LARGE / 4;
+
+/// See the module.
+#[derive(Debug)]
+pub(in crate::database) struct LogGrowth {
+    holders: Holders,
+    /// Length of the WAL in bytes after the last attempt to restart it; 0 once it has restarted.
+    handled_at: AtomicU64,
+    grown: Notify,
+}
+
+impl LogGrowth {
+    pub(super) fn new(holders: Holders) -> Self {
+        Self { holders, handled_at: AtomicU64::new(0), grown: Notify::new() }
+    }
+
+    /// Call after a commit of any process.
+    pub(in crate::database) fn check(&self) {
+        if self.is_exceeded() {
+            self.grown.notify_one();
+        }
+    }
+
+    /// Waits until the WAL is at least [`LOG_LARGE`] long, and [`STEP`] longer than at the last [`Self::handled`].
+    pub(in crate::database) async fn exceeded(&self) {
+        while !self.is_exceeded() {
+            self.grown.notified().await;
+        }
+    }
+
+    /// Call after an attempt to restart the WAL.
+    pub(in crate::database) fn handled(&self) {
+        self.handled_at.store(self.holders.header().bytes(), Ordering::Relaxed);
+    }
+
+    fn is_exceeded(&self) -> bool {
+        let bytes = self.holders.header().bytes();
+        if bytes < self.handled_at.load(Ordering::Relaxed) {
+            self.handled_at.store(0, Ordering::Relaxed);
+        }
+        bytes >= LOG_LARGE.max(self.handled_at.load(Ordering::Relaxed) + STEP)
+    }
+}

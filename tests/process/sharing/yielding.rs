@@ -1,0 +1,148 @@
+//! The daemon's writes yield to transactions that read before they write, and mere readers do not hold them up.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use outboxd_lab::application::{self, Generator};
+use outboxd_lab::node::Node;
+use rusqlite::{Connection, ErrorCode};
+
+use crate::support::{World, assert_proven, await_published, eventually, s};
+
+const ROUNDS: usize = 40;
+/// A transaction that begins during one of the daemon's commits still fails. Without yielding, most rounds do.
+const TOLERATED: usize = 4;
+/// The application's work between its read and its write, and its pause between two transactions.
+const WORK: Duration = Duration::from_millis(50);
+const PAUSE: Duration = Duration::from_millis(20);
+
+fn open_with_table(node: &Node) -> Connection {
+    let connection = application::open(&node.database()).expect("an application");
+    connection.execute_batch("CREATE TABLE pages (title TEXT)").expect("a table");
+    connection
+}
+
+/// Runs a deferred transaction that reads, calls `meanwhile`, works and writes. Returns whether it met a lock error.
+fn edit_is_locked_out(connection: &Connection, meanwhile: impl FnOnce()) -> bool {
+    connection.execute_batch("BEGIN; SELECT count(*) FROM pages").expect("read");
+    meanwhile();
+    std::thread::sleep(WORK);
+    let written = connection.execute_batch("INSERT INTO pages VALUES ('edited'); COMMIT");
+    if let Err(error) = &written {
+        assert_eq!(error.sqlite_error_code(), Some(ErrorCode::DatabaseBusy), "{error}");
+        connection.execute_batch("ROLLBACK").expect("rolled back");
+    }
+    std::thread::sleep(PAUSE);
+    written.is_err()
+}
+
+/// With two publishers there is no open lease, so every event needs a write before it is sent.
+fn relay(world: &World) -> Node {
+    let mut node = world.node("plant-a");
+    node.set("relay.publishers", 2);
+    node.start().expect("up");
+    node
+}
+
+#[test]
+fn leases_and_settlements_do_not_fail_deferred_transactions() {
+    let world = World::new();
+    let node = relay(&world);
+    let (editor, mut application) = (open_with_table(&node), world.application(&node));
+    let mut events = Generator::new("asset", 10);
+    let failed = (0..ROUNDS).filter(|_| {
+        application.commit(&events.take(1)).expect("committed");
+        edit_is_locked_out(&editor, || ())
+    });
+    let failed = failed.count();
+    assert!(failed <= TOLERATED, "{failed} of {ROUNDS} transactions failed");
+    await_published(&node, ROUNDS, s(20));
+    assert_proven(&world);
+}
+
+#[test]
+fn the_inbox_does_not_fail_deferred_transactions() {
+    let world = World::new();
+    let mut node = world.node("plant-a");
+    node.handle("asset.*", "sql", "INSERT INTO pages VALUES (:event_id)");
+    let editor = open_with_table(&node);
+    node.start().expect("up");
+    let (client, mut events) = (world.client(), Generator::new("asset", 10));
+    let mut publish = || {
+        let event = events.next_event();
+        client.publish(&format!("events.asset.{}.created", event.aggregate_id), &[], event.payload.as_bytes())
+    };
+    let await_applied = |wanted: usize| {
+        eventually("events are applied once", s(20), || {
+            match application::number(&node.database(), "SELECT count(*) FROM pages WHERE title <> 'edited'") {
+                Ok(applied) if applied == wanted as i64 => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    };
+    eventually("the stream exists", s(20), || client.count("EVENTS").and_then(|_| publish()));
+    await_applied(1);
+    let failed = (0..ROUNDS).filter(|_| edit_is_locked_out(&editor, || assert!(publish().is_ok()))).count();
+    assert!(failed <= TOLERATED, "{failed} of {ROUNDS} transactions failed");
+    await_applied(1 + ROUNDS);
+}
+
+#[test]
+fn readers_that_never_pause_do_not_hold_up_the_relay() {
+    let world = World::new();
+    let node = relay(&world);
+    let (client, mut application) = (world.client(), world.application(&node));
+    let mut events = Generator::new("asset", 10);
+    let [permanent, first, second] = [(); 3].map(|()| application::open(&node.database()).expect("a reader"));
+    const READ: &str = "BEGIN; SELECT count(*) FROM outbox_events";
+    permanent.execute_batch(READ).expect("read");
+    let (is_done, deadline) = (&AtomicBool::new(false), Instant::now() + s(60));
+    let mut latencies: Vec<_> = std::thread::scope(|scope| {
+        scope.spawn(move || {
+            // each transaction begins before the other one ends
+            let (mut reading, mut idle) = (first, second);
+            reading.execute_batch(READ).expect("read");
+            while !is_done.load(Ordering::Relaxed) && Instant::now() < deadline {
+                idle.execute_batch(READ).expect("read");
+                reading.execute_batch("COMMIT").expect("ended");
+                std::mem::swap(&mut reading, &mut idle);
+                std::thread::sleep(Duration::from_micros(100));
+            }
+        });
+        let publish = |sent| {
+            application.commit(&events.take(1)).expect("committed");
+            let committed = Instant::now();
+            eventually("the event is in the stream", s(20), || match client.count("EVENTS") {
+                Ok(count) if count == sent => Ok(committed.elapsed()),
+                other => Err(format!("{other:?}")),
+            })
+        };
+        let latencies = (1..=ROUNDS as u64).map(publish).collect();
+        is_done.store(true, Ordering::Relaxed);
+        latencies
+    });
+    latencies.sort_unstable();
+    // waiting for these readers would cost each event 250 ms
+    assert!(latencies[ROUNDS / 2] < Duration::from_millis(200), "{latencies:?}");
+    assert_proven(&world);
+}
+
+#[test]
+fn a_migration_of_deferred_transactions_without_gaps_runs_to_its_end() {
+    let world = World::new();
+    let node = relay(&world);
+    let mut application = world.application(&node);
+    let mut events = Generator::new("asset", 10);
+    application.commit(&events.take(1)).expect("committed");
+    await_published(&node, 1, s(20));
+    let migration = application::open(&node.database()).expect("a migration");
+    for step in 0..10 {
+        // As Django does: read the schema, compute, then change it. One step outlasts the usual wait.
+        migration.execute_batch("BEGIN; SELECT count(*) FROM sqlite_schema").expect("read");
+        std::thread::sleep(if step == 5 { WORK * 10 } else { WORK });
+        migration.execute_batch(&format!("CREATE TABLE step_{step} (a); COMMIT")).expect("no lock error");
+    }
+    application.commit(&events.take(1)).expect("committed");
+    await_published(&node, 2, s(20));
+    assert_proven(&world);
+}
