@@ -192,7 +192,7 @@ impl Status {
     }
 
     fn from_file(figures: &Figures) -> Self {
-        let Figures { path, counts, published, sizes, captures } = figures;
+        let Figures { path, counts, published, sizes, captures, missing } = figures;
         let durable = |counts: &DurableCounts| Durable { counts: counts.clone(), ..Durable::default() };
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -207,7 +207,7 @@ impl Status {
                 ..Inbox::default()
             },
             config: Config { last_reload: "none".into(), ..Config::default() },
-            database: Database { path: path.clone(), sizes: *sizes, ..Database::default() },
+            database: Database { path: path.clone(), sizes: *sizes, missing: missing.clone(), ..Database::default() },
             capture: CaptureStatus::new(captures),
             ..Self::default()
         }

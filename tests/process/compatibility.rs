@@ -112,6 +112,28 @@ fn triggers_count_in_total_changes_and_views_report_no_rows() {
 }
 
 #[test]
+fn the_listed_statements_fail_on_a_captured_table() {
+    const TABLE: &str =
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, code TEXT, note TEXT); CREATE UNIQUE INDEX i ON t (code)";
+    let world = World::new();
+    for (name, sql, message) in [
+        ("key", "DROP INDEX i; ALTER TABLE t DROP COLUMN code", "after drop column"),
+        ("null", "INSERT INTO t (code) VALUES (NULL)", "NULL"),
+        ("column", "ALTER TABLE t RENAME COLUMN note TO old; ALTER TABLE t DROP COLUMN old", "after drop column"),
+        (
+            "table",
+            "PRAGMA legacy_alter_table = ON; ALTER TABLE t RENAME TO u; INSERT INTO u (code) VALUES ('a')",
+            "no such table",
+        ),
+    ] {
+        let (node, _) = init(&world, name, TABLE);
+        run(&node, "capture add t --key code");
+        let error = error(&application::open(&node.database()).expect("open"), sql);
+        assert!(error.contains(message), "{sql}: {error}");
+    }
+}
+
+#[test]
 fn an_application_trigger_that_names_a_dropped_view_blocks_alter_table() {
     const RENAME: &str = "ALTER TABLE other RENAME COLUMN a TO b";
     let world = World::new();

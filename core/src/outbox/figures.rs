@@ -16,8 +16,9 @@ use crate::event::{Millis, Seq};
 use crate::inbox::letters;
 use crate::outbox::rows::{StoredText, instant, key, number, optional_text, text};
 use crate::outbox::{lease, pause};
+use crate::schema::repair;
 use crate::sqlite::connection;
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 use crate::{schema, time};
 pub use captures::{Captures, Withheld};
@@ -32,6 +33,8 @@ pub struct Figures {
     pub published: u64,
     pub sizes: Sizes,
     pub captures: Captures,
+    /// The views, triggers and indexes of ours that are missing, as a list for messages.
+    pub missing: String,
 }
 
 /// What the tables tell, as it is now.
@@ -94,10 +97,18 @@ pub struct DurableCounts {
 impl Figures {
     /// Reads all of them; `published` counts the published rows, by [`published`] or from memory.
     pub fn read(conn: &Connection, path: &Path, now: Millis, published: impl FnOnce() -> Result<u64>) -> Result<Self> {
-        let (published, counts) = (published()?, counts(conn, now)?);
+        let missing = repair::describe(&repair::missing(conn)?);
+        // The counts use `INDEXED BY`, which fails without the index.
+        let explain = |error| match error {
+            StoreError::Sqlite(_) if !missing.is_empty() => {
+                StoreError::Refused(format!("schema objects are missing: {missing}; `outboxd db init` restores them"))
+            }
+            other => other,
+        };
+        let (published, counts) = (published().map_err(explain)?, counts(conn, now).map_err(explain)?);
         // The other figures are still of use if a migration tool has dropped the table of captures.
         let captures = Captures::read(conn).unwrap_or_default();
-        Ok(Self { path: path.display().to_string(), counts, published, sizes: sizes(path), captures })
+        Ok(Self { path: path.display().to_string(), counts, published, sizes: sizes(path), captures, missing })
     }
 }
 

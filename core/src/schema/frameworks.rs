@@ -32,7 +32,7 @@ const KNOWN: &[Framework] = &[
     Framework {
         name: "Django",
         signature: &[("django_migrations", "app")],
-        settings: r#"in settings.py (Django 5.1 or later): DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 30}"#,
+        settings: r#"in settings.py (Django 5.1 or later): DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 30}; under WSGI also DATABASES["default"]["CONN_MAX_AGE"] = None, because capture triggers make new connections slower"#,
     },
     Framework {
         name: "Rails",
@@ -43,7 +43,8 @@ const KNOWN: &[Framework] = &[
         name: "Laravel",
         signature: &[("migrations", "migration"), ("migrations", "batch")],
         settings: "in the sqlite connection of config/database.php: 'transaction_mode' => 'IMMEDIATE' (needs PHP 8.4 or \
-            later), 'busy_timeout' => 30000, 'journal_mode' => 'WAL'",
+            later), 'busy_timeout' => 30000, 'journal_mode' => 'WAL'; with many captured tables also 'options' => \
+            [PDO::ATTR_PERSISTENT => true], because their triggers make new connections slower",
     },
     Framework {
         name: "Prisma",

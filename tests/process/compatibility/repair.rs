@@ -53,7 +53,9 @@ fn a_migration_without_a_transaction_can_recreate_the_views_itself() {
         log if log.contains("view outboxd_emit") => Ok(()),
         log => Err(log),
     });
+    let status = node.status().expect("status");
     conn.execute_batch(&views).expect("the names are still free");
+    assert!(status["troubles"].as_array().expect("a list").iter().any(|t| t["about"] == "schema"), "{status}");
     assert_restored(&node, &schema);
 }
 
@@ -68,8 +70,13 @@ fn objects_that_are_missing_at_the_start_are_reported_and_restored() {
         let answer = node.cli(command).expect("it ran");
         assert!(answer.code == Some(1) && answer.out.contains("outboxd_debezium_insert is missing"), "{answer:?}");
     }
+    assert!(run(&node, "db migrate --dry-run").contains("needs repair: the trigger outboxd_emit_id is missing"));
+    let status = node.status().expect("status");
+    assert_eq!([&status["troubles"][0]["about"], &status["troubles"][0]["level"]], ["schema", "fail"], "{status}");
     conn.execute_batch("DROP VIEW outbox; DROP TRIGGER outboxd_guard_insert; DROP INDEX idx_outbox_delivery")
         .expect("dropped");
+    let status = node.cli(&["status"]).expect("it ran");
+    assert!(status.code == Some(1) && status.err.contains("`outboxd db init` restores them"), "{status:?}");
     node.start().expect("up");
     assert_restored(&node, &schema);
 }
