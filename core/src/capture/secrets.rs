@@ -78,11 +78,23 @@ const DESCRIBING_LAST: &[&str] = &[
 ];
 
 /// In a table whose name ends with one of these, the columns with a name from [`PLAIN_COLUMNS`] hold the secret.
-const SECRET_TABLES: &[&str] = &["apikey", "credential", "secret", "session", "token"];
+const SECRET_TABLES: &[&str] = &["apikey", "authorizationcode", "credential", "secret", "session", "token"];
 const PLAIN_COLUMNS: &[&str] = &["code", "data", "digest", "hash", "id", "key", "payload", "sess", "sid", "value"];
+
+/// Secrets of Gitea and PocketBase that no name reveals: table and column.
+const KNOWN: &[(&str, &str)] = &[
+    ("_collections", "options"),
+    ("_params", "value"),
+    ("hook_task", "request_content"),
+    ("login_source", "cfg"),
+    ("two_factor", "scratch_hash"),
+];
 
 /// Returns true if the names suggest that the column holds a password, a token or a similar secret.
 pub(super) fn suggests_secret(table: &str, column: &str) -> bool {
+    if KNOWN.contains(&(table, column)) {
+        return true;
+    }
     let words = words(column);
     let (Some(first), Some(last)) = (words.first(), words.last()) else { return false };
     if words.len() == 1 && PLAIN_COLUMNS.contains(&first.as_str()) {
@@ -151,7 +163,10 @@ mod tests {
         ] {
             assert!(suggests_secret("users", column), "{column}");
         }
-        assert!(suggests_secret("authtoken_token", "key") && suggests_secret("Sessions", "id"));
+        for (table, column) in [("authtoken_token", "key"), ("Sessions", "id"), ("oauth2_authorization_code", "code")] {
+            assert!(suggests_secret(table, column), "{table}");
+        }
+        assert!(suggests_secret("_collections", "options") && !suggests_secret("products", "options"));
     }
 
     #[test]
