@@ -21,6 +21,7 @@ use outboxd_core::outbox::pause;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, Settings};
 use outboxd_core::sqlite::error::{Step, StoreError};
+use outboxd_core::sqlite::writes::yielder::Yielder;
 
 /// Does a change: the daemon where one answers, else on the file in one transaction. A daemon that is silent or not for
 /// this user is never worked around.
@@ -33,11 +34,12 @@ pub fn change(context: &Context, request: &Request) -> Result<(Exit, Value), Cli
 pub struct Session<'a> {
     context: &'a Context,
     conn: Option<Connection>,
+    yielder: Option<Yielder>,
 }
 
 impl<'a> Session<'a> {
     pub fn new(context: &'a Context) -> Self {
-        Self { context, conn: None }
+        Self { context, conn: None, yielder: None }
     }
 
     /// Like [`change`].
@@ -50,7 +52,12 @@ impl<'a> Session<'a> {
             Some(conn) => conn,
             none => none.insert(open(self.context)?),
         };
-        context::result(on_file(self.context, conn, request)?)
+        if !matches!(request, Request::CaptureAdd { .. } | Request::CaptureBackfill { .. }) {
+            return context::result(on_file(self.context, conn, request)?);
+        }
+        let path = self.context.database();
+        let yielder = self.yielder.get_or_insert_with(|| Yielder::new(&path.canonicalize().unwrap_or(path.into())));
+        context::result(in_a_gap(self.context, conn, yielder, request)?)
     }
 }
 
@@ -62,12 +69,31 @@ fn open(context: &Context) -> Result<Connection, StoreError> {
     Ok(conn)
 }
 
+const COMMIT: &str = "commit a change of the database";
+
+fn inboxes(context: &Context, conn: &Connection) -> Result<Inboxes, StoreError> {
+    Inboxes::new(conn, context.config().inbox_rules(&context.source(conn)?), &Handlers::default())
+}
+
+/// Like [`on_file`], for requests that come in long series. It yields to the open transactions of other processes as the daemon does,
+/// because a commit makes a deferred transaction fail.
+fn in_a_gap(context: &Context, conn: &Connection, yielder: &Yielder, request: &Request) -> Result<Reply, StoreError> {
+    loop {
+        let tx = yielder.begin(conn).map_err(|error| error.of_file(context.database()))?;
+        let done = operate::perform(&tx, request, &inboxes(context, &tx)?, &context::actor(), context::now())?;
+        if yielder.may_commit(&tx)? {
+            tx.commit().step(COMMIT)?;
+            yielder.finish();
+            return Ok(operate::reply(done));
+        }
+    }
+}
+
 fn on_file(context: &Context, conn: &mut Connection, request: &Request) -> Result<Reply, StoreError> {
     let tx = connection::begin(conn, context.database())?;
-    let rules = context.config().inbox_rules(&context.source(&tx)?);
-    let inboxes = Inboxes::new(&tx, rules, &Handlers::default())?;
+    let inboxes = inboxes(context, &tx)?;
     let done = operate::perform(&tx, request, &inboxes, &context::actor(), context::now());
-    let done = done.and_then(|done| tx.commit().step("commit a change of the database").map(|()| done));
+    let done = done.and_then(|done| tx.commit().step(COMMIT).map(|()| done));
     let mut result = Value::Null;
     operate::add(&mut result, request, done)?;
     if matches!(request, Request::Pause { .. }) {

@@ -10,7 +10,7 @@ pub mod missed;
 use std::time::{Duration, Instant};
 
 use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSql, ToSqlOutput, ValueRef};
-use rusqlite::{Connection, Transaction, params_from_iter};
+use rusqlite::{CachedStatement, Connection, Transaction, params_from_iter};
 use serde::{Deserialize, Serialize};
 
 use super::triggers::{Plan, Unique};
@@ -21,16 +21,19 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{normal, quote};
 use crate::sqlite::statements::Statements;
 
-const STEP: &str = "tell the rows of a captured table";
+const STEP: &str = "backfill a captured table";
 
 /// How long one transaction should write events; finding the place, and the commit, come on top.
 pub const HOLD: Duration = Duration::from_millis(3);
 
-/// The same while no other process writes.
-pub const IDLE_HOLD: Duration = Duration::from_millis(25);
+/// The same while other processes have the database open but do not write.
+pub const IDLE_HOLD: Duration = Duration::from_millis(20);
 
-/// Keys that one transaction reads: more than it can tell of.
-const KEYS: usize = 256;
+/// The same while no other process has the database open.
+pub const ALONE_HOLD: Duration = Duration::from_millis(50);
+
+/// The most rows of one statement, and of a transaction for each [`HOLD`] that it may last.
+const BATCH: i64 = 256;
 
 /// What the events are called behind their type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,33 +65,47 @@ pub struct Told {
     pub finished: bool,
 }
 
-/// A value that can stand in a key.
+/// A value of the cursor, in a form that JSON preserves exactly.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 enum Part {
     Integer(i64),
     Text(String),
     Blob(Vec<u8>),
+    /// Text that is not valid UTF-8.
+    RawText {
+        text: Vec<u8>,
+    },
+    /// The bits of a real, which may be infinite.
+    Real {
+        real: u64,
+    },
 }
 
 impl FromSql for Part {
     fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
         match value {
             ValueRef::Integer(number) => Ok(Self::Integer(number)),
-            ValueRef::Text(_) => value.as_str().map(|text| Self::Text(text.into())),
+            ValueRef::Text(bytes) => Ok(match String::from_utf8(bytes.into()) {
+                Ok(text) => Self::Text(text),
+                Err(error) => Self::RawText { text: error.into_bytes() },
+            }),
             ValueRef::Blob(bytes) => Ok(Self::Blob(bytes.into())),
-            ValueRef::Null | ValueRef::Real(_) => Err(FromSqlError::InvalidType),
+            ValueRef::Real(number) => Ok(Self::Real { real: number.to_bits() }),
+            ValueRef::Null => Err(FromSqlError::InvalidType),
         }
     }
 }
 
 impl ToSql for Part {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        match self {
-            Self::Integer(number) => number.to_sql(),
-            Self::Text(text) => text.to_sql(),
-            Self::Blob(bytes) => bytes.to_sql(),
-        }
+        Ok(ToSqlOutput::Borrowed(match self {
+            Self::Integer(number) => ValueRef::Integer(*number),
+            Self::Text(text) => ValueRef::Text(text.as_bytes()),
+            Self::Blob(bytes) => ValueRef::Blob(bytes),
+            Self::RawText { text } => ValueRef::Text(text),
+            Self::Real { real } => ValueRef::Real(f64::from_bits(*real)),
+        }))
     }
 }
 
@@ -101,7 +118,8 @@ pub fn ahead(conn: &Connection, table: &str, kind: Kind) -> Result<Told> {
     let plan = table::plan(conn, &table, &spec)?;
     require_triggers(conn, &plan)?;
     let place = place(conn, &table, kind)?;
-    let sql = format!("SELECT count(*) {}", behind(&plan, &place));
+    BatchWriter::prepare(conn, &plan, &kind.of(&plan), &place)?;
+    let sql = format!("SELECT count(*) FROM {} AS x {}", quote(&plan.table), behind(&plan, &place));
     let rows = conn.query_row(&sql, params_from_iter(place), |r| r.get(0)).step(STEP)?;
     Ok(Told { event_type: kind.of(&plan), table, rows, finished: false })
 }
@@ -119,22 +137,25 @@ pub fn slice(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, hold: D
     if place.is_empty() {
         audit::write(tx, actor, "capture backfill", &table, &format!("begun: every row as {event_type}"))?;
     }
-    let found = next(tx, &plan, &place)?;
-    let (all, began, mut rows) = (found.len(), Instant::now(), 0);
-    let key: Vec<String> = (1..=plan.key.len()).map(|i| format!("?{i}")).collect();
-    let row = plan.row(&key);
-    let statements = plan.snapshots(&event_type, &row[row.find(" AS x WHERE").unwrap_or_default() + 5..]);
-    for row in found {
-        if rows > 0 && began.elapsed() >= hold {
-            break;
+    let most_rows = BATCH.saturating_mul((hold.as_millis() / HOLD.as_millis()).clamp(1, 1 << 32) as i64);
+    let mut writer = BatchWriter::prepare(tx, &plan, &event_type, &place)?;
+    // The size of the rows is unknown, so the first batch is one row.
+    let (mut elapsed, mut rows, mut size) = (Duration::ZERO, 0, 1);
+    let finished = loop {
+        // Compiling the statements does not count: for a wide table it alone would use up the time.
+        let began = Instant::now();
+        let batch = writer.write(&place, size).step(STEP)?;
+        (elapsed, rows) = (elapsed + began.elapsed(), rows + batch.rows);
+        let Some(last) = batch.last else { break true };
+        let had_cursor = !std::mem::replace(&mut place, last).is_empty();
+        size = next_size(size, rows, elapsed, hold).min(most_rows - rows);
+        if size == 0 {
+            break false;
         }
-        for sql in &statements {
-            tx.change(sql, params_from_iter(&row.key)).step(STEP)?;
+        if !had_cursor {
+            writer = BatchWriter::prepare(tx, &plan, &event_type, &place)?;
         }
-        place = row.place;
-        rows += 1;
-    }
-    let finished = rows == all && all < KEYS;
+    };
     if finished {
         place.clear();
         // one under the other name that was broken off is no longer wanted: it begins again
@@ -143,7 +164,14 @@ pub fn slice(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, hold: D
         audit::write(tx, actor, "capture backfill", &table, "finished")?;
     }
     note(tx, &table, kind, &place)?;
-    Ok(Told { table, event_type, rows: rows as i64, finished })
+    Ok(Told { table, event_type, rows, finished })
+}
+
+/// Returns how many rows fit into the rest of `hold`, at the rate so far.
+fn next_size(size: i64, rows: i64, elapsed: Duration, hold: Duration) -> i64 {
+    let fitting = hold.saturating_sub(elapsed).as_secs_f64() / elapsed.as_secs_f64() * rows as f64;
+    // A few rows say little about the following ones, so batches grow gradually.
+    (fitting.ceil() as i64).min(size * 8).min(BATCH)
 }
 
 /// The captured tables whose rows were all told since they have their triggers.
@@ -201,7 +229,7 @@ fn note(tx: &Transaction<'_>, table: &str, kind: Kind, place: &[Part]) -> Result
 /// Without them a row that was told already could change, and nobody would hear of it.
 fn require_triggers(conn: &Connection, plan: &Plan) -> Result<()> {
     for (name, sql) in plan.triggers() {
-        if schema::stored_sql(conn, &name)?.is_none_or(|(_, stored)| normal(&stored) != normal(&sql)) {
+        if schema::stored_sql(conn, &name)?.is_none_or(|(_, stored)| stored != sql && normal(&stored) != normal(&sql)) {
             return Err(StoreError::Refused(format!(
                 "the triggers of {0} are not those that it needs now; run `outboxd capture refresh {0}` first",
                 plan.table
@@ -211,46 +239,104 @@ fn require_triggers(conn: &Connection, plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// A row that is to be told.
-struct Row {
-    key: Vec<Part>,
-    place: Vec<Part>,
+/// The rows whose events were written together.
+struct Batch {
+    rows: i64,
+    /// The cursor after them; `None` if they are the last of the table.
+    last: Option<Vec<Part>>,
 }
 
-fn next(tx: &Transaction<'_>, plan: &Plan, place: &[Part]) -> Result<Vec<Row>> {
-    let (keys, walk) = (plan.key.len(), walk(plan).join(", "));
-    let key: String = plan.key.iter().map(|key| format!("x.{}, ", quote(&key.name))).collect();
-    let sql = format!("SELECT {key}{walk} {} ORDER BY {walk} LIMIT {KEYS}", behind(plan, place));
-    let mut statement = tx.prepare_cached(&sql).step(STEP)?;
-    let columns = statement.column_count();
-    let read = |row: &rusqlite::Row<'_>| {
-        let parts = |columns: std::ops::Range<usize>| columns.map(|i| row.get(i)).collect::<rusqlite::Result<_>>();
-        Ok(Row { key: parts(0..keys)?, place: parts(keys..columns)? })
+/// The statements of a batch. Their parameters are the cursor and the number of rows.
+struct BatchWriter<'a> {
+    /// Selects the last row of the batch and the one after it.
+    seek: CachedStatement<'a>,
+    count: CachedStatement<'a>,
+    snapshots: [CachedStatement<'a>; 2],
+}
+
+impl<'a> BatchWriter<'a> {
+    /// Prepares the statements for the start of the table if `place` is empty, and otherwise for any cursor.
+    fn prepare(conn: &'a Connection, plan: &Plan, event_type: &str, place: &[Part]) -> Result<Self> {
+        let prepare = |sql: &str| match conn.prepare_cached(sql) {
+            Ok(statement) => Ok(statement),
+            Err(error) => refuse_if_unreadable(&plan.table, &error).and(Err(error).step(STEP)),
+        };
+        let (table, size) = (quote(&plan.table), format!("?{}", place.len() + 1));
+        let columns = walk(plan).into_iter().map(|(column, _)| column).collect::<Vec<_>>().join(", ");
+        let rows = format!("{} {}", behind(plan, place), order(plan));
+        let [versions, events] = plan.snapshots(event_type, &format!("{rows} LIMIT {size}"));
+        Ok(Self {
+            seek: prepare(&format!("SELECT {columns} FROM {table} AS x {rows} LIMIT 2 OFFSET {size} - 1"))?,
+            count: prepare(&format!("SELECT count(*) FROM (SELECT 1 FROM {table} AS x {rows} LIMIT {size})"))?,
+            snapshots: [prepare(&versions)?, prepare(&events)?],
+        })
+    }
+
+    /// Writes the events of the next `size` rows after the cursor `place`.
+    fn write(&mut self, place: &[Part], size: i64) -> rusqlite::Result<Batch> {
+        let limit = Part::Integer(size);
+        let params = || params_from_iter(place.iter().chain([&limit]));
+        for statement in &mut self.snapshots {
+            statement.execute(params())?;
+        }
+        let columns = self.seek.column_count();
+        let read = |row: &rusqlite::Row<'_>| (0..columns).map(|i| row.get(i)).collect();
+        let mut found: Vec<Vec<Part>> = self.seek.query_map(params(), read)?.collect::<rusqlite::Result<_>>()?;
+        if found.len() == 2 {
+            return Ok(Batch { rows: size, last: Some(found.swap_remove(0)) });
+        }
+        Ok(Batch { rows: self.count.query_row(params(), |r| r.get(0))?, last: None })
+    }
+}
+
+/// Explains an error that is caused by a collation or function which only the application defines.
+fn refuse_if_unreadable(table: &str, error: &rusqlite::Error) -> Result<()> {
+    let reason = match error {
+        rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
+        other => other.to_string(),
     };
-    statement.query_map(params_from_iter(place), read).and_then(Iterator::collect).step(STEP)
+    let remedy = if reason.contains("no such collation") {
+        ""
+    } else if reason.contains("no such function") || reason.contains("unknown function") {
+        "exclude the generated column that calls it, or "
+    } else {
+        return Ok(());
+    };
+    Err(StoreError::Refused(format!(
+        "only the application can read the rows of {table} ({reason}); {remedy}let the application update every row"
+    )))
 }
 
-/// The rows behind a place. One whose key is no aggregate id has no events; the inbox may have written it.
+/// Returns the WHERE clause for the rows after a cursor, whose values are the parameters from `?1`. A row with NULL in its key has
+/// no events; the inbox may have written it.
 fn behind(plan: &Plan, place: &[Part]) -> String {
     let fits = plan.key.iter().map(|key| format!("({})", plan.fits(key, "x")));
-    let marks = vec!["?"; place.len()].join(", ");
-    let later = (!place.is_empty()).then(|| format!("({}) > ({marks})", walk(plan).join(", ")));
-    format!("FROM {} AS x WHERE {}", quote(&plan.table), fits.chain(later).collect::<Vec<_>>().join(" AND "))
+    // The collations go with the parameters: SQLite does not search an index for a row value whose columns have a COLLATE.
+    let (columns, values): (Vec<String>, Vec<String>) =
+        walk(plan).into_iter().zip(1..).map(|((column, collate), i)| (column, format!("?{i}{collate}"))).unzip();
+    let later = (!place.is_empty()).then(|| format!("({}) > ({})", columns.join(", "), values.join(", ")));
+    format!("WHERE {}", fits.chain(later).collect::<Vec<_>>().join(" AND "))
 }
 
-/// An order of all rows that an index has and that stays: over a unique constraint within the key, whose values are never
-/// NULL. Where there is none the row number stands in the key under another name, and VACUUM does not change it.
-fn walk(plan: &Plan) -> Vec<String> {
+fn order(plan: &Plan) -> String {
+    let terms: Vec<String> = walk(plan).into_iter().map(|(column, collate)| column + &collate).collect();
+    format!("ORDER BY {}", terms.join(", "))
+}
+
+/// Returns the columns of the cursor, each with its COLLATE clause. They are those of a unique index within the key, so their order
+/// is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not change.
+fn walk(plan: &Plan) -> Vec<(String, String)> {
     let in_key = |(name, _): &(String, String)| plan.key.iter().any(|key| key.name.eq_ignore_ascii_case(name));
-    let mut walk = plan.key.iter().map(|key| format!("x.{}", quote(&key.name))).collect();
+    let mut walk = plan.key.iter().map(|key| (format!("x.{}", quote(&key.name)), String::new())).collect();
     for unique in &plan.uniques {
         match unique {
             Unique::Columns(columns) if columns.iter().all(in_key) => {
-                let term =
-                    |(name, collation): &(String, String)| format!("x.{} COLLATE {}", quote(name), quote(collation));
+                let term = |(name, collation): &(String, String)| {
+                    (format!("x.{}", quote(name)), format!(" COLLATE {}", quote(collation)))
+                };
                 return columns.iter().map(term).collect();
             }
-            Unique::Rowid(name) => walk = vec![format!("x.{name}")],
+            Unique::Rowid(name) => walk = vec![(format!("x.{name}"), String::new())],
             Unique::Columns(_) | Unique::Written { .. } => {}
         }
     }

@@ -1,11 +1,14 @@
 //! The transactions behind `outboxd capture`.
 
+use std::path::Path;
+
 use rusqlite::Transaction;
 use serde_json::{Value, json};
 
-use outboxd_core::capture::backfill::{self, Kind};
-use outboxd_core::capture::{self, Definition};
+use outboxd_core::capture::backfill::{self, Kind, missed};
+use outboxd_core::capture::{self, Definition, Done};
 use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_core::sqlite::holders;
 
 pub(super) fn add(
     tx: &Transaction<'_>,
@@ -15,23 +18,39 @@ pub(super) fn add(
     skip_refused: bool,
 ) -> Result<Value> {
     match capture::add(tx, actor, wanted, dry_run) {
-        Ok(done) => Ok(json!([done])),
-        Err(StoreError::Refused(why)) if skip_refused => {
-            Ok(json!([{"table": wanted.table, "type": wanted.table, "state": "skipped", "detail": why}]))
-        }
+        Ok(done) if dry_run => Ok(json!([done])),
+        Ok(done) => record_missed(tx, &[done]),
+        Err(StoreError::Refused(why)) if skip_refused => Ok(
+            json!([{"table": wanted.table, "type": wanted.table, "state": "skipped", "detail": why, "warnings": [], "missed": false}]),
+        ),
         Err(error) => Err(error),
     }
 }
 
 pub(super) fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Value> {
-    Ok(json!(capture::refresh(tx, actor, tables)?))
+    record_missed(tx, &capture::refresh(tx, actor, tables)?)
 }
 
-/// Runs one transaction of a backfill. The result includes `data_version`, from which the command learns whether other processes
-/// write.
+/// Records the tables that need a backfill, and returns all results as JSON.
+fn record_missed(tx: &Transaction<'_>, results: &[Done]) -> Result<Value> {
+    for done in results.iter().filter(|done| done.missed) {
+        missed::mark(tx, &done.table, None)?;
+    }
+    Ok(json!(results))
+}
+
+/// Runs one transaction of a backfill. The command chooses the next pause from two more members of the result: `data_version`,
+/// which shows commits of other processes, and `alone`, which is true if none has the database open.
 pub(super) fn backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, idle: bool) -> Result<Value> {
-    let hold = if idle { backfill::IDLE_HOLD } else { backfill::HOLD };
+    let is_alone = || tx.path().is_some_and(|path| !holders::is_open_elsewhere(Path::new(path)));
+    let hold = match idle {
+        false => backfill::HOLD,
+        true if is_alone() => backfill::ALONE_HOLD,
+        true => backfill::IDLE_HOLD,
+    };
     let mut result = json!(backfill::slice(tx, actor, table, kind, hold)?);
     result["data_version"] = backfill::data_version(tx)?.into();
+    // Checked again, because a process that opened the database meanwhile may be waiting for the lock.
+    result["alone"] = is_alone().into();
     Ok(result)
 }

@@ -114,7 +114,8 @@ impl Outcome {
 }
 
 fn resumable(error: CliError, events: i64) -> CliError {
-    let what = format!("{} ({events} events were made; run the same command again to continue)", error.what);
+    let remedy = if error.exit == Exit::Failure { "" } else { "; run the same command again to continue" };
+    let what = format!("{} ({events} events were made{remedy})", error.what);
     CliError { what, ..error }
 }
 
@@ -161,7 +162,7 @@ impl<'a> Backfill<'a> {
             let idle = self.pacer.is_idle(began);
             let request = Request::CaptureBackfill { table: result.table.clone(), kind: self.kind, idle };
             let (_, reply) = self.session.change(&request)?;
-            self.pacer.observe(reply["data_version"].as_i64(), Instant::now());
+            self.pacer.observe(reply["data_version"].as_i64(), reply["alone"] == true, Instant::now());
             let slice: Told = context::parsed(reply)?;
             self.progress.add(slice.rows.unsigned_abs());
             self.events += slice.rows;
@@ -183,25 +184,32 @@ const BUSY_FOR: Duration = Duration::from_secs(2);
 struct Pacer {
     data_version: Option<i64>,
     foreign_commit_at: Option<Instant>,
+    /// No other process has the database open.
+    is_alone: bool,
 }
 
 impl Pacer {
     /// Notes the `data_version` of the writing connection, which changes only when another connection commits.
-    fn observe(&mut self, data_version: Option<i64>, now: Instant) {
+    fn observe(&mut self, data_version: Option<i64>, is_alone: bool, now: Instant) {
         if self.data_version.is_some() && self.data_version != data_version {
             self.foreign_commit_at = Some(now);
         }
-        self.data_version = data_version;
+        (self.data_version, self.is_alone) = (data_version, is_alone);
     }
 
     fn is_idle(&self, now: Instant) -> bool {
         self.data_version.is_some() && self.foreign_commit_at.is_none_or(|at| now - at >= BUSY_FOR)
     }
 
-    /// Returns the pause after a transaction. An idle database gets one too: a process that waits for the lock is invisible until
-    /// it has committed.
+    /// Returns the pause after a transaction. An idle database gets one too if another process has it open, because a process
+    /// that waits for the lock is invisible until it has committed.
     fn pause(&self, transaction: Duration, now: Instant) -> Duration {
-        (if self.is_idle(now) { transaction / 4 } else { transaction }).min(LONGEST_PAUSE)
+        let pause = match self.is_idle(now) {
+            false => transaction,
+            true if self.is_alone => Duration::ZERO,
+            true => transaction / 3,
+        };
+        pause.min(LONGEST_PAUSE)
     }
 }
 
@@ -214,12 +222,18 @@ mod tests {
         let (mut pacer, start, ms) = (Pacer::default(), Instant::now(), Duration::from_millis);
         assert!(!pacer.is_idle(start), "nothing is known yet");
         let mut pause = |data_version, at| {
-            pacer.observe(data_version, start + ms(at));
-            pacer.pause(ms(20), start + ms(at)).as_millis()
+            pacer.observe(data_version, false, start + ms(at));
+            pacer.pause(ms(30), start + ms(at)).as_millis()
         };
-        assert_eq!([pause(Some(1), 0), pause(Some(1), 25)], [5, 5]);
-        assert_eq!([pause(Some(2), 50), pause(Some(2), 2_049), pause(Some(2), 2_050)], [20, 20, 5]);
+        assert_eq!([pause(Some(1), 0), pause(Some(1), 25)], [10, 10]);
+        assert_eq!([pause(Some(2), 50), pause(Some(2), 2_049), pause(Some(2), 2_050)], [30, 30, 10]);
         // The daemon of an earlier release reports no version.
-        assert_eq!([pause(None, 3_000), pause(None, 9_000)], [20, 20]);
+        assert_eq!([pause(None, 3_000), pause(None, 9_000)], [30, 30]);
+        let mut alone = Pacer::default();
+        alone.observe(Some(1), true, start);
+        assert_eq!(alone.pause(ms(30), start), Duration::ZERO);
+        // An application that connects for each request is not seen in between.
+        alone.observe(Some(2), true, start);
+        assert_eq!(alone.pause(ms(30), start), ms(30));
     }
 }

@@ -1,14 +1,19 @@
 //! Backfill: rows that were written without the triggers become events, beside an application that goes on writing.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use outboxd_core::capture::backfill::{self, HOLD, Kind, Told, missed};
 use outboxd_core::capture::{self, Definition, Image};
 use outboxd_core::outbox::browse;
+use outboxd_core::sqlite::connection::{self, Access, Settings};
 use outboxd_core::sqlite::error::StoreError;
 use proptest::prelude::*;
 use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+use rusqlite::functions::FunctionFlags;
 use serde_json::{Value, json};
 
 use super::statements::{items, statement};
@@ -44,6 +49,8 @@ fn many(rows: u32, tables: &str, definition: &Definition) -> File {
     );
     file.run(&insert);
     file.add(definition).unwrap();
+    // As on outboxd's own connections. Otherwise SQLite compiles a statement again for each value of its LIMIT.
+    file.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).unwrap();
     file
 }
 
@@ -97,7 +104,7 @@ fn a_backfill_goes_on_where_it_was_killed_and_begins_again_when_it_is_finished()
     drop(tx);
     // the row numbers stay: they are the key
     file.run("DELETE FROM t WHERE id = 1; VACUUM");
-    file.conn = Connection::open(&file.path).unwrap();
+    file.conn = connection::open(&file.path, Access::Write, &Settings::default()).unwrap().conn;
     assert_eq!(file.ahead("t"), 1_000 - first.rows);
     assert_eq!(backfill::finished(&file.conn).unwrap(), [""; 0]);
     assert_eq!(file.backfill("t").0, 1_000 - first.rows);
@@ -159,6 +166,60 @@ fn missed_changes_stay_on_record_until_a_whole_backfill_has_finished() {
     assert!((file.number("SELECT unixepoch() * 1000") - record.to).abs() < 60_000, "{record:?}");
     file.backfill("u");
     assert_eq!(missed::list(&file.conn).unwrap(), []);
+}
+
+#[test]
+fn the_cursor_survives_keys_of_every_storage_class() {
+    let keys = "(1), (0.1 + 0.2), (0.3), (-9e999), (9e999), (1e300), (''), ('a'), (CAST(x'4bf66c6e' AS TEXT)), \
+        (CAST(x'4bf7' AS TEXT)), (CAST(x'610062' AS TEXT)), (x'00'), (x'ff')";
+    let mut file = file(&format!("CREATE TABLE t (id BLOB PRIMARY KEY); INSERT INTO t VALUES {keys}"));
+    file.add(&of("t")).unwrap();
+    for left in (1..=13).rev() {
+        assert_eq!(file.ahead("t"), left);
+        let slice = file.change(|tx| backfill::slice(tx, "uid 1", "t", Kind::Snapshot, Duration::ZERO)).unwrap();
+        assert_eq!((slice.rows, slice.finished), (1, left == 1));
+    }
+    assert_eq!(file.number("SELECT count(DISTINCT aggregate_id) FROM outbox_events"), 13);
+}
+
+#[test]
+fn a_transaction_seeks_to_the_cursor_instead_of_scanning_the_rows_before_it() {
+    for key in ["PRIMARY KEY (id)", "PRIMARY KEY (area, id)", "PRIMARY KEY (area, name COLLATE NOCASE)"] {
+        let table = format!("CREATE TABLE t (area INTEGER, id INTEGER, name TEXT, secret BLOB, {key})");
+        let mut file = many(3_000, &table, &of("t"));
+        // Returns the number of virtual machine instructions, in hundreds, that one row costs.
+        let cost = |file: &mut File| {
+            let steps = Arc::new(AtomicU32::new(0));
+            let counter = steps.clone();
+            file.conn.progress_handler(100, Some(move || counter.fetch_add(1, Ordering::Relaxed) == u32::MAX)).unwrap();
+            file.change(|tx| backfill::slice(tx, "uid 1", "t", Kind::Snapshot, Duration::ZERO)).unwrap();
+            steps.load(Ordering::Relaxed)
+        };
+        let first = cost(&mut file);
+        file.conn.progress_handler(0, None::<fn() -> bool>).unwrap();
+        while file.ahead("t") > 1_024 {
+            file.change(|tx| backfill::slice(tx, "uid 1", "t", Kind::Snapshot, HOLD * 3)).unwrap();
+        }
+        let late = cost(&mut file);
+        assert!(late < first + 20, "{key}: {first} at the start, {late} near the end");
+    }
+}
+
+#[test]
+fn a_table_that_needs_a_function_of_the_application_is_refused_with_the_remedy() {
+    let mut file = file("");
+    let flags = FunctionFlags::SQLITE_DETERMINISTIC;
+    file.conn.create_scalar_function("twice", 1, flags, |call| Ok(call.get::<i64>(0)? * 2)).unwrap();
+    file.run("CREATE TABLE t (id INTEGER PRIMARY KEY, double AS (twice(id))); INSERT INTO t VALUES (1)");
+    file.conn = Connection::open(&file.path).unwrap();
+    file.add(&of("t")).unwrap();
+    let error = backfill::ahead(&file.conn, "t", Kind::Snapshot).unwrap_err();
+    assert!(
+        matches!(&error, StoreError::Refused(why) if why.contains("twice") && why.contains("exclude")),
+        "{error:?}"
+    );
+    file.add(&Definition { exclude: Some(vec!["double".into()]), refresh: true, ..of("t") }).unwrap();
+    assert_eq!(file.backfill("t").0, 1);
 }
 
 #[test]
