@@ -245,8 +245,8 @@ groups:
         annotations:
           summary: changes of a captured table on {{ $labels.instance }} have no event
           description: >-
-            A migration rebuilt the table and dropped its triggers. outboxd status names the table and the time;
-            outboxd capture backfill TABLE tells its rows to the receivers.
+            A migration rebuilt or dropped a captured table. outboxd status names the tables and the time;
+            outboxd capture backfill --missed sends their rows to the receivers.
           runbook_url: docs/runbook.md#outboxdcaptureincomplete
 
       - alert: OutboxdSourceShared

@@ -422,8 +422,8 @@ keys! {
 
     [capture] Capture {
         restore: bool, Bool, "true", Restart,
-            "tools that rebuild a table drop the triggers of its capture: put them back when the migration is over; \
-             false: only tell of it";
+            "update the triggers of a capture when a migration has changed or rebuilt its table; \
+             false: only report the difference";
     }
 
     [retention] Retention {

@@ -1,95 +1,108 @@
-//! Captures survive a migration: tools that rebuild a table drop its triggers, and from then on its changes have no event.
-//! Tools that drop our own tables are told of at once: the application cannot write to a captured table then.
+//! Keeps the captures up to date with the application's migrations, and reports changes that have no event.
 //!
-//! The version of the schema is looked at once a second. When it has been still for [`STILL`] the captures are compared with
-//! their tables, and triggers that are gone are put back, never between two steps of a migration. What was changed without
-//! them has no event: from when to when is told for [`TOLD`].
+//! The task reads the schema version once a second. When it has not changed for [`SETTLE`], the migration is taken to be over, and
+//! every capture whose table has changed is updated. With `capture.restore = false` the differences are only reported. Tables of
+//! outboxd that a migration tool has dropped are reported at once, because the application cannot write to a captured table then.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use rusqlite::{Connection, Transaction};
+
+use crate::admin::status::BACKFILL_MISSED;
 use crate::database::Tools;
 use crate::database::writer::Kind;
-use outboxd_core::capture::{self, Hole, backfill};
+use crate::telemetry::words::abridged;
+use outboxd_core::capture::backfill::{self, missed, missed::Missed};
+use outboxd_core::capture::{self, Done};
 use outboxd_core::event::Millis;
 use outboxd_core::schema::restore;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::{schema, time};
 
-/// Pause between two looks at the version of the schema.
-const PACE: Duration = Duration::from_secs(1);
+/// The pause between two reads of the schema version.
+const POLL: Duration = Duration::from_secs(1);
 
-/// Steps of a migration follow each other sooner.
-const STILL: Duration = Duration::from_secs(3);
+/// The steps of a migration follow each other faster than this.
+const SETTLE: Duration = Duration::from_secs(3);
 
-/// How long status and metrics tell of changes without events, unless a backfill of their table ends before.
-const TOLD: Duration = Duration::from_secs(3_600);
+/// The same for the schema that the daemon finds at its start, which usually follows a finished migration.
+const SETTLE_AT_START: Duration = Duration::from_secs(1);
 
-/// When a schema may be judged.
+/// How long missed changes raise the alert, unless their table is backfilled earlier. `status` lists the table until it is.
+const ALERT_MILLIS: Millis = 3_600_000;
+
+/// Decides when a schema version has lasted long enough to be checked.
 #[derive(Debug, Default)]
-struct Stillness {
+struct Debounce {
     version: Option<i64>,
-    since: Option<Instant>,
-    judged: bool,
+    due_at: Option<Instant>,
+    checked: bool,
 }
 
-impl Stillness {
-    /// Notes the version; whether it has been the same for long enough and is not judged yet.
+impl Debounce {
     fn is_due(&mut self, version: i64, now: Instant) -> bool {
-        if self.version.replace(version) != Some(version) {
-            (self.since, self.judged) = (Some(now), false);
+        match self.version.replace(version) {
+            Some(before) if before == version => {}
+            Some(_) => (self.due_at, self.checked) = (Some(now + SETTLE), false),
+            None => self.due_at = Some(now + SETTLE_AT_START),
         }
-        !self.judged && self.since.is_some_and(|since| now.saturating_duration_since(since) >= STILL)
+        !self.checked && self.due_at.is_some_and(|due_at| now >= due_at)
     }
 }
 
-/// What is known of the captures.
+/// The result of the latest check. The maps are keyed by table.
 #[derive(Debug, Default)]
-struct Known {
-    /// Nothing was missing then.
-    whole_at: Option<Millis>,
-    /// Changes that make no events now.
-    open: Vec<String>,
-    /// Changes that made none.
-    closed: Vec<Closed>,
+struct State {
+    /// When the schema was last seen as it was checked.
+    checked_at: Option<Millis>,
+    /// Captures that make no events.
+    broken: BTreeMap<String, Broken>,
+    /// Captures that differ from their tables and that the daemon does not update, with the difference.
+    drifted: BTreeMap<String, String>,
 }
 
-/// The triggers of a table are back; the changes without them have no event.
 #[derive(Debug)]
-struct Closed {
-    at: Instant,
-    table: String,
-    text: String,
+struct Broken {
+    why: String,
+    /// When the capture was last known to work.
+    since: Option<Millis>,
 }
 
-/// Looks after the captures as long as the daemon runs. `restores`: puts triggers back that are gone (`capture.restore`).
+/// Runs as long as the daemon does. `restores` is `capture.restore`.
 pub(super) async fn guard(tools: Tools, restores: bool) {
     let Tools { store, clock, board, .. } = &tools;
-    let (mut stillness, mut known) = (Stillness::default(), Known::default());
+    let (mut debounce, mut state) = (Debounce::default(), State::default());
     loop {
-        tokio::time::sleep(PACE).await;
-        // a file that cannot be read is told by others
-        let Ok(version) = store.look(schema::changes).await else { continue };
-        if stillness.version != Some(version) {
-            look_for_our_tables(&tools).await;
-        }
-        if stillness.is_due(version, Instant::now()) {
-            match judge(&tools, restores, version, &mut known).await {
-                Ok(judged) => stillness.judged = judged,
-                Err(error) => {
-                    tracing::warn!(error = %chain(&error), "cannot look after the captured tables; trying again")
+        let now = clock.now();
+        // Other tasks report a database that cannot be read.
+        if let Ok(version) = store.look(schema::changes).await {
+            if debounce.version != Some(version) {
+                look_for_our_tables(&tools).await;
+            }
+            if debounce.is_due(version, Instant::now()) {
+                match check(&tools, restores, version, &mut state).await {
+                    Ok(checked) => debounce.checked = checked,
+                    Err(error) => {
+                        tracing::warn!(error = %chain(&error), "cannot check the captured tables; trying again")
+                    }
                 }
             }
+            if debounce.checked {
+                state.checked_at = Some(now);
+            }
+            // Removing the capture of a dropped table does not change the schema version.
+            if !state.broken.is_empty()
+                && let Ok(captured) = store.look(backfill::captured_tables).await
+            {
+                state.broken.retain(|table, _| captured.contains(table));
+            }
+            let mut missed = store.look(missed::list).await.unwrap_or_default();
+            missed.retain(|missed| now - missed.to < ALERT_MILLIS);
+            let (uncaptured, drift) = (describe_gaps(&state.broken, &missed), describe_drift(&state.drifted));
+            board.write(|facts| (facts.database.uncaptured, facts.database.capture_drift) = (uncaptured, drift));
         }
-        if stillness.judged && known.open.is_empty() {
-            known.whole_at = Some(clock.now());
-        }
-        if !known.closed.is_empty() {
-            let filled = store.look(backfill::finished).await.unwrap_or_default();
-            known.closed.retain(|hole| hole.at.elapsed() < TOLD && !filled.contains(&hole.table));
-        }
-        let told: Vec<&str> =
-            known.open.iter().chain(known.closed.iter().map(|hole| &hole.text)).map(String::as_str).collect();
-        board.write(|facts| facts.database.uncaptured = told.join("; "));
+        tokio::time::sleep(POLL).await;
     }
 }
 
@@ -114,45 +127,92 @@ async fn look_for_our_tables(tools: &Tools) {
     }
 }
 
-/// False where the schema has moved on meanwhile: then it is judged later.
-async fn judge(tools: &Tools, restores: bool, version: i64, known: &mut Known) -> Result<bool, StoreError> {
-    let Tools { store, writer, clock, .. } = tools;
-    let mut holes = store.look(capture::holes).await?;
-    let mut closed: Vec<Hole> = Vec::new();
-    if restores && holes.iter().any(|hole| hole.fixable) {
-        let fixed = writer.write(Kind::Operate, move |tx| capture::fix(tx, "outboxd", version)).await?;
-        let Some(fixed) = fixed else { return Ok(false) };
-        holes.retain(|hole| !hole.fixable);
-        closed = fixed;
+/// Updates the captures and records what remains wrong. Returns false if the schema has changed since `version`.
+async fn check(tools: &Tools, restores: bool, version: i64, state: &mut State) -> Result<bool, StoreError> {
+    let Tools { store, writer, .. } = tools;
+    let checked_at = state.checked_at;
+    let since: BTreeMap<_, _> = state.broken.iter().map(|(table, broken)| (table.clone(), broken.since)).collect();
+    let last_worked = move |table: &str| since.get(table).copied().unwrap_or(checked_at);
+    if restores && store.look(capture::is_outdated).await? {
+        let from = last_worked.clone();
+        let Some(updated) = writer.write(Kind::Operate, move |tx| follow(tx, version, &from)).await? else {
+            return Ok(false);
+        };
+        updated.iter().for_each(|done| log_update(done, last_worked(&done.table)));
     }
-    let from = known.whole_at.map_or("an unknown time".to_owned(), time::rfc3339);
-    let to = time::rfc3339(clock.now());
-    for Hole { table, what, overtaken, .. } in closed {
-        if overtaken {
-            tracing::info!(table, what, "the triggers of a capture are the first again");
+    let read = |conn: &Connection| Ok((capture::holes(conn)?, capture::list(conn)?));
+    let (holes, captures) = store.look(read).await?;
+    let broken = holes.into_iter().filter(|hole| !hole.overtaken);
+    let broken: BTreeMap<_, _> =
+        broken.map(|hole| (hole.table.clone(), Broken { since: last_worked(&hole.table), why: hole.what })).collect();
+    for (table, Broken { why, since }) in broken.iter().filter(|(table, _)| !state.broken.contains_key(*table)) {
+        tracing::error!(table, since = instant(*since), why, "the changes of a captured table make no events");
+    }
+    let mut drifted = BTreeMap::new();
+    for capture in captures.into_iter().filter(|capture| capture.state != "ok" && !broken.contains_key(&capture.table))
+    {
+        let (table, what) = (capture.table, capture.detail);
+        if restores && !capture.follow {
+            tracing::info!(table, what, "a captured table has changed, and its capture does not follow by itself");
             continue;
         }
-        tracing::warn!(
-            table,
-            from,
-            to,
-            "a captured table had lost its triggers, by a migration perhaps, and has them \
-            back; its changes meanwhile have no event: `outboxd capture backfill` makes one of every row"
-        );
-        let text = format!(
-            "changes of {table} from {from} to {to} have no event; `outboxd capture backfill {table}` makes one of \
-             every row"
-        );
-        known.closed.push(Closed { at: Instant::now(), table, text });
+        if state.drifted.get(&table) != Some(&what) {
+            tracing::warn!(table, what, "a capture is out of date");
+        }
+        drifted.insert(table, what);
     }
-    // `capture list` and `doctor` tell of them; most triggers of an application do no harm
-    holes.retain(|hole| !hole.overtaken);
-    for Hole { table, what, .. } in &holes {
-        tracing::error!(table, since = from, why = what, "the changes of a captured table make no events");
-    }
-    known.open =
-        holes.into_iter().map(|hole| format!("changes of {} make no events: {}", hole.table, hole.what)).collect();
+    (state.broken, state.drifted) = (broken, drifted);
     Ok(true)
+}
+
+/// Updates the captures and records missed changes, in one transaction.
+fn follow(
+    tx: &Transaction<'_>,
+    version: i64,
+    last_worked: impl Fn(&str) -> Option<Millis>,
+) -> Result<Option<Vec<Done>>, StoreError> {
+    let updated = capture::follow(tx, "outboxd", version)?;
+    for done in updated.iter().flatten().filter(|done| done.missed) {
+        missed::mark(tx, &done.table, last_worked(&done.table))?;
+    }
+    Ok(updated)
+}
+
+fn log_update(Done { table, detail, warnings, missed, .. }: &Done, last_worked: Option<Millis>) {
+    if *missed {
+        let from = instant(last_worked);
+        tracing::warn!(table, from, what = detail, "a capture was updated; changes before that may have no event");
+    } else {
+        tracing::info!(table, what = detail, "a capture was updated");
+    }
+    for warning in warnings {
+        tracing::warn!(table, warning, "check the columns of a capture");
+    }
+}
+
+fn instant(at: Option<Millis>) -> String {
+    at.map_or("an unknown time".into(), time::rfc3339)
+}
+
+/// Describes the changes that have no event, in a line whose length does not depend on the number of tables.
+fn describe_gaps(broken: &BTreeMap<String, Broken>, missed: &[Missed]) -> String {
+    let mut parts = Vec::new();
+    if let Some(first) = broken.values().next() {
+        let why = if broken.len() == 1 { &first.why } else { "`outboxd capture list` says why" };
+        parts.push(format!("changes of {} make no events: {why}", abridged(&Vec::from_iter(broken.keys()))));
+    }
+    if let Some(to) = missed.iter().map(|missed| missed.to).max() {
+        let tables = abridged(&Vec::from_iter(missed.iter().map(|missed| &missed.table)));
+        let (from, to) = (instant(missed.iter().map(|missed| missed.from).min().flatten()), time::rfc3339(to));
+        parts.push(format!("changes of {tables} from {from} to {to} may have no event; run `{BACKFILL_MISSED}`"));
+    }
+    parts.join("; ")
+}
+
+fn describe_drift(drifted: &BTreeMap<String, String>) -> String {
+    let Some(first) = drifted.values().next() else { return String::new() };
+    let what = if drifted.len() == 1 { first } else { "`outboxd capture list` shows what has changed" };
+    format!("{}: {what}", abridged(&Vec::from_iter(drifted.keys())))
 }
 
 #[cfg(test)]
@@ -160,16 +220,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_schema_is_judged_once_it_is_still_and_never_between_two_steps() {
-        let (mut stillness, start) = (Stillness::default(), Instant::now());
+    fn a_schema_is_checked_once_it_has_settled_and_never_between_two_steps() {
+        let (mut debounce, start) = (Debounce::default(), Instant::now());
         let mut is_due = |version: i64, seconds: u64| {
-            let due = stillness.is_due(version, start + Duration::from_secs(seconds));
-            stillness.judged |= due;
+            let due = debounce.is_due(version, start + Duration::from_secs(seconds));
+            debounce.checked |= due;
             due
         };
-        assert_eq!([is_due(1, 0), is_due(1, 2), is_due(1, 3), is_due(1, 100)], [false, false, true, false]);
-        // steps that are two seconds apart
+        assert_eq!([is_due(0, 0), is_due(0, 1), is_due(0, 2)], [false, true, false], "at the start");
+        assert_eq!([is_due(1, 10), is_due(1, 12), is_due(1, 13), is_due(1, 100)], [false, false, true, false]);
+        // Steps that are two seconds apart.
         assert_eq!([is_due(2, 101), is_due(3, 103), is_due(4, 105), is_due(4, 107)], [false; 4]);
         assert!(is_due(4, 108));
+    }
+
+    #[test]
+    fn many_tables_make_one_short_line() {
+        let missed = |n: i64| Missed { table: format!("t{n}"), from: Some(n * 1_000), to: n * 2_000 };
+        assert_eq!(
+            describe_gaps(&BTreeMap::new(), &Vec::from_iter((1..=30).map(missed))),
+            "changes of t1, t2, t3 and 27 more from 1970-01-01T00:00:01.000Z to 1970-01-01T00:01:00.000Z may have no \
+             event; run `outboxd capture backfill --missed`"
+        );
+        let broken = (1..=9).map(|n| (format!("t{n}"), Broken { why: "dropped".into(), since: None })).collect();
+        assert_eq!(
+            describe_gaps(&broken, &[]),
+            "changes of t1, t2, t3 and 6 more make no events: `outboxd capture list` says why"
+        );
     }
 }
