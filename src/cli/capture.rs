@@ -1,26 +1,31 @@
 //! `outboxd capture`: which business tables are captured. The list reads the file; a change goes through the daemon where
 //! one runs.
 
+mod add_all;
 pub mod backfill;
+mod report;
 mod verbs;
 
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::json;
 
 use crate::admin::protocol::Request;
-use crate::cli::context::Context;
-use crate::cli::render::{self, Listing, visible};
+use crate::cli::context::{self, Context};
 use crate::cli::verbs::Change;
-use crate::cli::{CliError, Exit, control, db};
+use crate::cli::{CliError, Exit, control, db, render};
 use backfill::Tables;
 use outboxd_core::capture;
 use outboxd_core::sqlite::direct;
+use report::Report;
 pub(super) use verbs::CaptureVerb;
 
 pub(super) fn dispatch(context: &Context, verb: CaptureVerb) -> Result<Exit, CliError> {
     match verb {
-        CaptureVerb::Add { table, options, change: Change { dry_run, json } } => {
+        CaptureVerb::Add { table: None, all: _, options, change: Change { dry_run, json } } => {
+            add_all::run(context, &options.definition(String::new()), dry_run, json.json)
+        }
+        CaptureVerb::Add { table: Some(table), all: _, options, change: Change { dry_run, json } } => {
             let request = Request::CaptureAdd { definition: options.definition(table), dry_run, skip_refused: false };
             change(context, &request, dry_run, json.json)
         }
@@ -38,61 +43,22 @@ pub(super) fn dispatch(context: &Context, verb: CaptureVerb) -> Result<Exit, Cli
 
 /// `capture list`: exit 0, also where something drifted.
 pub fn list(database: &Path, as_json: bool) -> Result<Exit, CliError> {
-    let columns = ["table", "type", "key", "image", "exclude", "inbound", "state", "detail"];
-    render::list(&Listing::of(&columns, &direct::read(database, capture::list)?), as_json)
+    let captures = direct::read(database, capture::list)?;
+    if as_json { render::json(&json!(captures)) } else { render::list(&report::listing(&captures), false) }
 }
 
 /// `capture add`, `refresh`, `remove`; a dry run of `add` prints the triggers as a script.
 pub fn change(context: &Context, request: &Request, dry_run: bool, as_json: bool) -> Result<Exit, CliError> {
     let (exit, result) = control::change(context, request)?;
     if as_json {
-        render::json(&result)?;
-    } else {
-        let mut text = text(&result, dry_run);
-        if matches!(request, Request::CaptureAdd { .. }) && !dry_run {
-            text.push_str(&db::migration_tools(context.database())?);
-        }
-        render::text(&text)?;
+        return render::with_exit(render::json(&result), exit);
     }
-    Ok(exit)
-}
-
-fn text(result: &Value, dry_run: bool) -> String {
-    let mut text = String::new();
-    for done in result.as_array().into_iter().flatten() {
-        let field = |name: &str| visible(done[name].as_str().unwrap_or_default());
-        let scripts: Vec<&str> = done["sql"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        // a script stays one that can be played
-        let mark = if scripts.is_empty() { "" } else { "-- " };
-        let would = if dry_run { "would be " } else { "" };
-        text.push_str(&match &*field("state") {
-            // the table itself stays
-            "removed" => format!("{}: capture {would}removed", field("table")),
-            state => format!("{mark}{}: {would}{state} as {}", field("table"), field("type")),
-        });
-        if done["detail"].as_str().is_some_and(|detail| !detail.is_empty()) {
-            text.push_str(&format!("; {}", field("detail")));
-        }
-        text.push('\n');
-        for script in scripts {
-            text.push_str(&format!("{script};\n"));
-        }
+    let reports: Vec<Report> = context::parsed(result)?;
+    let mut text = report::text(&reports, dry_run);
+    if matches!(request, Request::CaptureAdd { .. }) && !dry_run {
+        text.push_str(&db::migration_tools(context.database())?);
     }
-    if text.is_empty() { "nothing is captured\n".into() } else { text }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn what_was_done_is_one_line_and_a_dry_run_a_script() {
-        let done = json!([{"table": "orders", "type": "order", "state": "captured", "detail": ""}]);
-        assert_eq!(text(&done, false), "orders: captured as order\n");
-        let dry =
-            json!([{"table": "o", "type": "o", "state": "captured", "detail": "why", "sql": ["CREATE TRIGGER x"]}]);
-        assert_eq!(text(&dry, true), "-- o: would be captured as o; why\nCREATE TRIGGER x;\n");
-        assert_eq!(text(&json!([]), false), "nothing is captured\n");
-    }
+    let written = render::text(&text);
+    report::warn(&reports);
+    render::with_exit(written, exit)
 }

@@ -2,6 +2,8 @@
 //! replicate a captured table without an echo.
 
 mod backfill;
+mod drift;
+mod options;
 
 use outboxd_lab::application;
 use outboxd_lab::http::Http;
@@ -42,6 +44,12 @@ fn run(node: &Node, command: &str) -> String {
 
 fn json_of(node: &Node, command: &str) -> Value {
     serde_json::from_str(&run(node, command)).expect("JSON")
+}
+
+/// Returns the `data` of the newest event.
+fn last_row(node: &Node) -> Value {
+    const SQL: &str = "SELECT json_extract(payload_json, '$.data') FROM outbox_events ORDER BY seq DESC LIMIT 1";
+    serde_json::from_str(&application::text(&node.database(), SQL).expect("an event")).expect("JSON")
 }
 
 /// Counts the events whose type matches a LIKE pattern.

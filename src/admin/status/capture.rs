@@ -32,7 +32,7 @@ impl CaptureStatus {
 }
 
 impl WithheldColumns {
-    fn new(Withheld { table, columns, exclude }: &Withheld) -> Self {
+    fn new(Withheld { table, columns, exclude, .. }: &Withheld) -> Self {
         let add = format!("outboxd capture add {}", shell_word(table));
         // --exclude replaces the list, so the command must repeat the columns that are excluded already.
         let excluded = [exclude.as_slice(), columns].concat();
@@ -57,7 +57,12 @@ mod tests {
 
     #[test]
     fn the_commands_are_quoted_and_keep_earlier_exclusions() {
-        let withheld = Withheld { table: "Ann's $t".into(), columns: vec!["otp".into()], exclude: vec!["pin".into()] };
+        let withheld = Withheld {
+            table: "Ann's $t".into(),
+            columns: vec!["otp".into()],
+            exclude: vec!["pin".into()],
+            ..Withheld::default()
+        };
         let shown = WithheldColumns::new(&withheld);
         assert_eq!(shown.include_command, r"outboxd capture add 'Ann'\''s $t' --include otp");
         assert_eq!(shown.exclude_command, r"outboxd capture add 'Ann'\''s $t' --refresh --exclude pin,otp");

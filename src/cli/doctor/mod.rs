@@ -4,7 +4,7 @@
 //! mod.rs        the order of the checks, the exit code     access.rs      owner, group and mode of the files
 //! database.rs   the file, its disk, its log                neighbours.rs  other programs that have it open
 //! nats.rs       server, stream, permissions, the inbox     daemon.rs      the daemon and its events
-//! application.rs    where inbound events are posted
+//! application.rs    where inbound events are posted        captures.rs    what captured tables publish
 //! ```
 //!
 //! Invariant: the database, its -wal and its -shm are reached through the store and by stat alone; opened and closed by
@@ -12,6 +12,7 @@
 
 mod access;
 mod application;
+mod captures;
 mod daemon;
 mod database;
 mod nats;
@@ -46,6 +47,7 @@ fn examine(options: &LoadOptions) -> Vec<Finding> {
     found.extend(loaded.as_ref().map(|loaded| access::secrets(loaded, &writer)));
     let (on_file, exam) = database::examine(&context, &neighbours);
     found.extend(on_file);
+    found.extend(captures::examine(context.database()));
     found.push(neighbours::judge(&neighbours));
     found.push(neighbours::attached(&neighbours, exam.as_ref().is_some_and(|exam| exam.alone)));
     found.extend(nats::examine(&context, exam.as_ref(), daemon::status(&daemon)));

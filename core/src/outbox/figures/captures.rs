@@ -3,6 +3,7 @@
 use rusqlite::Connection;
 use serde::Deserialize;
 
+use crate::capture::Image;
 use crate::capture::backfill::missed;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
@@ -25,6 +26,7 @@ pub struct Withheld {
     pub columns: Vec<String>,
     /// The columns that are excluded already.
     pub exclude: Vec<String>,
+    pub image: Image,
 }
 
 impl Captures {
@@ -34,9 +36,11 @@ impl Captures {
             "SELECT table_name, spec FROM outboxd_captures WHERE instr(spec, '\"withheld\"') ORDER BY table_name";
         let records: Vec<(String, String)> = conn.list(SQL, [], |r| r.try_into()).step("read what is captured")?;
         let parse = |(table, spec): (String, String)| Some(Withheld { table, ..serde_json::from_str(&spec).ok()? });
+        // Events that hold only the key have no other column anyway.
+        let matters = |table: &Withheld| !table.columns.is_empty() && table.image != Image::Key;
         Ok(Self {
             missed: missed::list(conn)?.into_iter().map(|missed| missed.table).collect(),
-            withheld: records.into_iter().filter_map(parse).filter(|table| !table.columns.is_empty()).collect(),
+            withheld: records.into_iter().filter_map(parse).filter(matters).collect(),
         })
     }
 }

@@ -1,0 +1,114 @@
+//! The text output of `capture add`, `refresh`, `remove` and `list`.
+
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::cli::render::{self, Listing, visible};
+use outboxd_core::capture::Captured;
+
+/// What a request did with one table. The daemon of an earlier release omits some fields.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    table: String,
+    #[serde(rename = "type")]
+    aggregate_type: String,
+    pub(super) state: String,
+    pub(super) detail: String,
+    pub(super) sql: Vec<String>,
+    warnings: Vec<String>,
+    pub(super) missed: bool,
+}
+
+impl Report {
+    /// Returns the prefix of a line that is not SQL.
+    pub(super) fn comment(in_script: bool) -> &'static str {
+        if in_script { "-- " } else { "" }
+    }
+
+    /// Returns one line, followed by the triggers of a dry run.
+    pub(super) fn text(&self, dry_run: bool, in_script: bool) -> String {
+        let would = if dry_run { "would be " } else { "" };
+        let what = match self.state.as_str() {
+            // The table itself stays.
+            "removed" => format!("capture {would}removed"),
+            "skipped" => format!("{would}skipped"),
+            state => format!("{would}{state} as {}", self.aggregate_type),
+        };
+        let separator = if self.detail.is_empty() { "" } else { "; " };
+        let line = visible(&format!("{}: {what}{separator}{}", self.table, self.detail));
+        let script: String = self.sql.iter().map(|statement| format!("{statement};\n")).collect();
+        format!("{}{line}\n{script}", Self::comment(in_script))
+    }
+}
+
+pub(super) fn text(reports: &[Report], dry_run: bool) -> String {
+    if reports.is_empty() {
+        return "nothing is captured\n".into();
+    }
+    let mut text: String = reports.iter().map(|report| report.text(dry_run, !report.sql.is_empty())).collect();
+    if !dry_run && reports.iter().filter(|report| report.missed).count() > 1 {
+        text.push_str(&format!("`{}` backfills all of these tables\n", crate::admin::status::BACKFILL_MISSED));
+    }
+    text
+}
+
+/// Prints the warnings to standard error.
+pub(super) fn warn(reports: &[Report]) {
+    for Report { table, warnings, .. } in reports {
+        for warning in warnings {
+            render::complain(&visible(&format!("outboxd: warning: {table}: {warning}")));
+        }
+    }
+}
+
+/// Returns the table of `capture list`. It shows only the options that differ from the defaults.
+pub(super) fn listing(captures: &[Captured]) -> Listing {
+    let mut listing = Listing::new(&["table", "type", "key", "image", "options", "state", "detail"]);
+    for capture in captures {
+        let Captured { table, aggregate_type, key, image, state, detail, withheld, .. } = capture;
+        let withheld = (!withheld.is_empty()).then(|| format!("withheld: {}", withheld.join(", ")));
+        let detail: Vec<String> =
+            withheld.into_iter().chain([detail.clone()]).filter(|part| !part.is_empty()).collect();
+        let (options, detail) = (options(capture), detail.join("; "));
+        listing.row(vec![
+            json!(table),
+            json!(aggregate_type),
+            json!(key),
+            json!(image),
+            json!(options),
+            json!(state),
+            json!(detail),
+        ]);
+    }
+    listing
+}
+
+fn options(capture: &Captured) -> String {
+    let lists = [("--columns", &capture.columns), ("--exclude", &capture.exclude)];
+    let lists = lists.into_iter().filter(|(_, columns)| !columns.is_empty());
+    let flags = [
+        ("--inbound", capture.inbound),
+        ("--no-follow", !capture.follow),
+        ("--skip-unchanged", capture.skip_unchanged),
+        ("--by-name", capture.by_name),
+    ];
+    let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned());
+    lists.map(|(flag, columns)| format!("{flag} {}", columns.join(","))).chain(flags).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_done_is_one_line_and_a_dry_run_a_script() {
+        let text = |result, dry_run| text(&serde_json::from_value::<Vec<Report>>(result).unwrap(), dry_run);
+        let done = json!([{"table": "orders", "type": "order", "state": "captured", "detail": ""}]);
+        assert_eq!(text(done, false), "orders: captured as order\n");
+        let dry =
+            json!([{"table": "o", "type": "o", "state": "captured", "detail": "why", "sql": ["CREATE TRIGGER x"]}]);
+        assert_eq!(text(dry, true), "-- o: would be captured as o; why\nCREATE TRIGGER x;\n");
+        assert_eq!(text(json!([]), false), "nothing is captured\n");
+    }
+}
