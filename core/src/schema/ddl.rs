@@ -14,6 +14,18 @@ use crate::sqlite::sql_text::normal;
 /// [`super::upgrade`] for the earlier ones.
 pub const VERSION: i64 = 6;
 
+/// An always true condition that ends each view, so that connections notice when the view's triggers are restored.
+///
+/// A connection that has cached the schema while the triggers were missing rejects an INSERT without reading the file:
+/// "cannot modify ... because it is a view". SQLite checks whether the cache is stale only if a name failed to resolve while it
+/// prepared the statement. Here `one` does not resolve in the first SELECT, which is legal in the ORDER BY of a compound.
+/// SQLite resolves a view once per cached schema, so this helps with the connection's first use of the view.
+macro_rules! recheck_schema {
+    () => {
+        "\nWHERE (SELECT 1 UNION SELECT 1 AS one ORDER BY one)"
+    };
+}
+
 /// One object of the schema.
 #[derive(Clone, Copy, Debug)]
 pub struct Object {
@@ -39,6 +51,16 @@ impl Object {
     pub(crate) fn is_same(&self, stored: &str) -> bool {
         normal(stored) == normal(self.sql)
     }
+
+    /// Whether the stored SQL is this view as earlier releases created it.
+    pub(crate) fn is_earlier_view(&self, stored: &str) -> bool {
+        self.sql.strip_suffix(recheck_schema!()).is_some_and(|earlier| normal(stored) == normal(earlier))
+    }
+}
+
+/// Whether the stored SQL is that of our Debezium view, and not of the application's own object named `outbox`.
+pub(crate) fn is_debezium_view(stored: &str) -> bool {
+    DEBEZIUM_VIEW.is_same(stored) || DEBEZIUM_VIEW.is_earlier_view(stored)
 }
 
 const fn table(sql: &'static str) -> Object {
@@ -398,11 +420,12 @@ END",
 
 /// An event in short: the version is counted, the id made, the envelope built. For triggers of an application, and for
 /// those that `capture` makes.
-pub const EMIT_VIEW: Object = view(
+pub const EMIT_VIEW: Object = view(concat!(
     "CREATE VIEW outboxd_emit AS
 SELECT aggregate_type, aggregate_id, event_type, payload_json AS data, schema_version, event_id, headers_json
 FROM outbox_events",
-);
+    recheck_schema!()
+));
 
 /// A UUID of version 7 (RFC 9562, section 5.7). A trigger of its own, because the id stands in the row and in the
 /// envelope, and an expression with randomblob may be evaluated once for each; what is inserted is one value.
@@ -452,12 +475,13 @@ END",
 );
 
 /// The outbox table as Debezium's outbox event router names it (`db migrate --compat debezium`).
-pub const DEBEZIUM_VIEW: Object = view(
+pub const DEBEZIUM_VIEW: Object = view(concat!(
     "CREATE VIEW outbox AS
 SELECT event_id AS id, aggregate_type AS aggregatetype, aggregate_id AS aggregateid, event_type AS type,
     payload_json AS payload
 FROM outbox_events",
-);
+    recheck_schema!()
+));
 
 /// The version comes from a counter, which never goes back when old rows are pruned. The same id again keeps its
 /// version, so that the guard can tell a repeat from another event.

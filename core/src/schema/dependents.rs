@@ -66,7 +66,7 @@ pub(crate) fn objects_of_others(conn: &Connection) -> Result<Vec<Stored>> {
     const SQL: &str = "SELECT type, name, tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL ORDER BY rowid";
     let mut objects: Vec<Stored> = conn.list(SQL, [], |r| r.try_into()).step(STEP)?;
     // a view named `outbox` may be the application's own
-    objects.retain(|(_, name, _, sql)| !is_ours(name) && !ddl::DEBEZIUM_VIEW.is_same(sql));
+    objects.retain(|(_, name, _, sql)| !is_ours(name) && !ddl::is_debezium_view(sql));
     Ok(objects)
 }
 

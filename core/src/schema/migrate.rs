@@ -148,7 +148,7 @@ pub fn examine(path: &Path, options: &MigrateOptions) -> Result<Migration> {
 fn has_debezium(conn: &Connection) -> Result<bool> {
     match schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)? {
         None => Ok(false),
-        Some((_, sql)) if ddl::DEBEZIUM_VIEW.is_same(&sql) => Ok(true),
+        Some((_, sql)) if ddl::is_debezium_view(&sql) => Ok(true),
         Some((kind, _)) => Err(StoreError::Refused(format!(
             "the file has a {kind} named outbox already, so the view of Debezium's layout cannot be added; rename it first"
         ))),

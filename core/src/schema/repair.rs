@@ -20,7 +20,7 @@ const DEBEZIUM_KEY: &str = "debezium_view";
 pub(super) fn expected(conn: &Connection) -> Result<Vec<&'static ddl::Object>> {
     let has_debezium = match schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)? {
         // The application may have its own table or view with this name.
-        Some((_, sql)) => ddl::DEBEZIUM_VIEW.is_same(&sql),
+        Some((_, sql)) => ddl::is_debezium_view(&sql),
         None => has_meta(conn)? && schema::meta_get(conn, DEBEZIUM_KEY)?.is_some(),
     };
     Ok(ddl::objects().chain(ddl::DEBEZIUM.iter().filter(|_| has_debezium)).collect())
@@ -32,8 +32,7 @@ fn has_meta(conn: &Connection) -> Result<bool> {
 
 /// Records that the database has the Debezium view, if it does, so that the view can be restored.
 pub(super) fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
-    let exists =
-        schema::stored_sql(tx, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::DEBEZIUM_VIEW.is_same(&sql));
+    let exists = schema::stored_sql(tx, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::is_debezium_view(&sql));
     if exists && has_meta(tx)? && schema::meta_get(tx, DEBEZIUM_KEY)?.is_none() {
         schema::meta_set(tx, DEBEZIUM_KEY, 1)?;
     }

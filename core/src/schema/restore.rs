@@ -28,10 +28,11 @@ pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
     Ok(tables.map(|object| object.name).filter(|name| !there.iter().any(|t| t == name)).collect())
 }
 
-/// Restores what is missing beside an existing outbox, and updates outdated table definitions. Unless a table is missing,
+/// Restores what is missing beside an existing outbox, and updates outdated definitions. Unless a table is missing, other
 /// objects that merely differ are left to `db migrate`.
 pub(super) fn parts(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let done = if missing_tables(tx)?.is_empty() {
+        drop_earlier_views(tx)?;
         [portable::update_tables(tx)?, repair::create_missing(tx)?].concat()
     } else {
         [schema::fix(tx)?, capture::adopt(tx, "db init")?].concat()
@@ -40,6 +41,17 @@ pub(super) fn parts(tx: &Transaction<'_>) -> Result<Vec<String>> {
         audit::write(tx, "db init", "restore", "schema", &done.join("; "))?;
     }
     Ok(done)
+}
+
+/// Drops views that have the definition of an earlier release, so that they are recreated with the current one.
+fn drop_earlier_views(tx: &Transaction<'_>) -> Result<()> {
+    repair::record_debezium(tx)?;
+    for view in [ddl::EMIT_VIEW, ddl::DEBEZIUM_VIEW] {
+        if schema::stored_sql(tx, view.name)?.is_some_and(|(_, sql)| view.is_earlier_view(&sql)) {
+            tx.execute_batch(&format!("DROP VIEW {}", view.name)).step("update a view")?;
+        }
+    }
+    Ok(())
 }
 
 /// Puts the outbox back with all that belongs to it, or the first rows of `outboxd_meta` where a dump without rows made our

@@ -708,3 +708,36 @@ fn a_repair_leaves_other_objects_and_other_schema_versions_alone() {
         assert_eq!(schema::repair::run(&new.conn.transaction().unwrap(), "test").unwrap(), [""; 0], "{change}");
     }
 }
+
+#[test]
+fn a_connection_that_saw_a_view_without_triggers_notices_the_repair() {
+    for (view, insert) in [
+        (schema::ddl::EMIT_VIEW, "(aggregate_type, aggregate_id, event_type, data) VALUES ('a', '1', 't', '{}')"),
+        (schema::ddl::DEBEZIUM_VIEW, "VALUES ('e1', 'a', '1', 't', '{}')"),
+    ] {
+        let (new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
+        new.conn.execute_batch(&format!("DROP VIEW {}; {}", view.name, view.sql)).unwrap();
+        schema::init(&new.path, "", false).unwrap();
+        new.conn.execute_batch(&format!("INSERT INTO {} {insert}", view.name)).unwrap();
+        assert_eq!(number(&new.conn, &format!("SELECT count(*) FROM {}", view.name)), 1);
+    }
+}
+
+#[test]
+fn views_of_an_earlier_release_are_replaced() {
+    const OUTDATE: &str = "PRAGMA writable_schema = ON;
+        UPDATE sqlite_master SET sql = substr(sql, 1, instr(sql, 'WHERE') - 2) WHERE type = 'view';
+        PRAGMA writable_schema = RESET;
+        DELETE FROM outboxd_meta WHERE key = 'debezium_view'";
+    const SCHEMA: &str = "SELECT coalesce(sql, name) FROM sqlite_master ORDER BY name";
+    let init = |path: &Path| drop(schema::init(path, "", false).unwrap());
+    let migrate = |path: &Path| drop(migrate::migrate(path, &MigrateOptions::default()).unwrap());
+    for update in [init, migrate] {
+        let (new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
+        let current = list(&new.conn, SCHEMA);
+        new.conn.execute_batch(OUTDATE).unwrap();
+        assert_eq!(schema::differences(&new.conn).unwrap().len(), 2);
+        update(&new.path);
+        assert_eq!(list(&new.conn, SCHEMA), current);
+    }
+}
