@@ -36,6 +36,7 @@
 //! | `outbox` | the SQL of the relay and of operators |
 //! | `inbox` | what an inbound message is, and its effect |
 //! | `capture` | triggers that make events of a business table |
+//! | `maintenance` | the locks and the database work of `outboxd maintenance` |
 //! | `schema`, `sqlite` | our tables; files, locks and errors of SQLite |
 //! | `example` | the assets of the worked example |
 
@@ -64,6 +65,9 @@ pub mod headers;
 pub mod inbox;
 #[doc(hidden)]
 pub mod limits;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod maintenance;
 #[doc(hidden)]
 pub mod message;
 #[cfg(feature = "rusqlite")]

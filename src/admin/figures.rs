@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::admin::ReadFigures;
-use crate::database::pool::Store;
+use crate::database::current::CurrentStore;
 use crate::ports::Clock;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::figures::{self, Figures};
@@ -24,11 +24,12 @@ const KEEP_MOST: Duration = Duration::from_secs(60);
 const KEEP_TIMES: u32 = 100;
 
 /// Reads through the reading connections of the daemon. `source` is the one in force.
-pub fn reader(store: Store, source: String, clock: Arc<dyn Clock>) -> ReadFigures {
+pub fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>) -> ReadFigures {
     let kept = Arc::new(Kept::default());
     Arc::new(move || {
         let (store, kept, source, now) = (store.clone(), kept.clone(), source.clone(), clock.now());
         Box::pin(async move {
+            let store = store.get()?;
             let path = store.path().to_path_buf();
             let read = move |conn: &_| Figures::read(conn, &path, now, || kept.get(|| figures::published(conn)));
             let mut figures = store.look(read).await?;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::admin::Services;
-use crate::database::pool::Store;
+use crate::database::current::CurrentStore;
 use crate::limits;
 use crate::telemetry::metrics::{Deliveries, Metrics, Totals};
 use crate::telemetry::recent;
@@ -120,11 +120,12 @@ impl Counters {
 }
 
 /// Takes samples until it is dropped or aborted.
-pub async fn run(services: Services, store: Store) {
+pub async fn run(services: Services, store: CurrentStore) {
     let mut last = Counters::read(&services.metrics);
     loop {
         let (begun, at) = (Instant::now(), services.clock.now());
-        let outbox = store.look(move |conn| figures::counts(conn, at)).await.ok().map(|counts| counts.outbox);
+        let counts = async { store.get()?.look(move |conn| figures::counts(conn, at)).await };
+        let outbox = counts.await.ok().map(|counts| counts.outbox);
         let now = Counters::read(&services.metrics);
         let seconds = now.at.duration_since(last.at).as_secs_f64();
         // the first one follows at once on the start: it has no rate yet

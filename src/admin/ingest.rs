@@ -10,7 +10,7 @@ use rusqlite::{Connection, Transaction};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::database::pool::Store;
+use crate::database::current::CurrentStore;
 use crate::database::writer::{Kind, Writer};
 use crate::limits;
 use outboxd_core::outbox::submit::SubjectRule;
@@ -47,7 +47,7 @@ pub enum Patience {
 /// The way in. Cheap to clone.
 #[derive(Clone)]
 pub struct Ingest {
-    store: Store,
+    store: CurrentStore,
     writer: Writer,
     turns: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
@@ -57,9 +57,9 @@ pub struct Ingest {
 }
 
 impl Ingest {
-    pub fn new(store: Store, writer: Writer) -> Self {
+    pub fn new(store: impl Into<CurrentStore>, writer: Writer) -> Self {
         Self {
-            store,
+            store: store.into(),
             writer,
             turns: Arc::new(Semaphore::new(limits::WRITER_GATE)),
             bytes: Arc::new(Semaphore::new(limits::HTTP_HELD)),
@@ -96,7 +96,7 @@ impl Ingest {
         &self,
         job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
-        within(self.patience, self.store.read(job)).await
+        within(self.patience, self.store.get()?.read(job)).await
     }
 
     /// The same for those who only look, on a connection of their own.
@@ -107,7 +107,7 @@ impl Ingest {
         &self,
         job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
-        within(self.patience, self.store.look(job)).await
+        within(self.patience, self.store.get()?.look(job)).await
     }
 
     /// Runs a job in the writer's next transaction and answers once its commit is on disk. `held` goes with the job.
@@ -121,7 +121,10 @@ impl Ingest {
         patience: Patience,
         mut job: impl FnMut(&Transaction<'_>) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
+        self.check_available()?;
         let turn = self.turn(patience).await?;
+        // `idle` waits only for turns that were taken before it.
+        self.check_available()?;
         let job = move |tx: &Transaction<'_>| {
             let _with_it = (&turn, &held);
             job(tx)
@@ -141,6 +144,17 @@ impl Ingest {
                 turn.map_err(|_| IngestError::Busy)?.map_err(|_| IngestError::Closed)
             }
         }
+    }
+
+    /// # Errors
+    /// [`StoreError::Maintenance`] while the database is closed.
+    pub fn check_available(&self) -> Result<(), StoreError> {
+        self.store.get().map(drop)
+    }
+
+    /// Returns when everything that was taken so far is answered.
+    pub async fn idle(&self) {
+        let _ = self.turns.acquire_many(u32::try_from(limits::WRITER_GATE).unwrap_or(u32::MAX)).await;
     }
 
     pub fn is_open(&self) -> bool {

@@ -150,7 +150,10 @@ impl Operator {
         let mut result = Value::Null;
         for part in operate::parts(request) {
             let job = self.services.job(&part, actor, expires_at);
-            let done = self.services.writer.write(Kind::Operate, job).await;
+            let done = match self.services.ingest.check_available() {
+                Ok(()) => self.services.writer.write(Kind::Operate, job).await,
+                Err(error) => Err(error),
+            };
             if let Err(error) = operate::add(&mut result, &part, done) {
                 return Reply::failed(operate::fault(&error));
             }

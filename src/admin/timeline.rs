@@ -97,6 +97,7 @@ pub fn waits_for(line: &EventLine, behind: Option<&Behind>, is_leased: bool, fac
 fn stands_still(facts: &Facts) -> Option<String> {
     let why = match facts.state {
         State::Paused => "until publishing is resumed",
+        State::Maintenance => "until the maintenance has ended",
         State::Halted => "because the daemon has stopped working",
         State::Starting | State::Running | State::Draining => match facts.relay_role.as_str() {
             "standby" => return Some("for another daemon, which relays this database".into()),

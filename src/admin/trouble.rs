@@ -105,6 +105,10 @@ pub fn find(status: &Status) -> Vec<Trouble> {
         };
         add("failed", Level::Fail, format!("{} failed", count(outbox.counts.failed, "event")), detail);
     }
+    if status.state == State::Maintenance.as_str() {
+        let detail = "Events are kept, and published when `outboxd maintenance` has ended.".into();
+        add("maintenance", Level::Warn, "The database is closed for maintenance".into(), detail);
+    }
     if status.state == State::Paused.as_str() {
         let detail = match status.paused_until.as_deref() {
             None | Some("until resume") => "Until somebody resumes it.".into(),

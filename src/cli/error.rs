@@ -124,6 +124,7 @@ impl From<StoreError> for CliError {
             | StoreError::ReadOnly(_)
             | StoreError::Denied(_)
             | StoreError::NoAccess { .. }
+            | StoreError::Maintenance { .. }
             | StoreError::Io(_) => Exit::Unavailable,
             StoreError::Classic { .. }
             | StoreError::Foreign { .. }

@@ -38,6 +38,14 @@ If no daemon runs, the figures come from the database. Exit 0 in every state.
 With --check the answer is that of /livez. It fails only where a restart can help: without NATS,
 with a full disk or during a pause the daemon is healthy, and `status` says what it waits for.
 
+## maintenance
+  outboxd maintenance -- npx prisma migrate deploy
+  outboxd maintenance --drop-triggers -- python manage.py migrate
+
+Daemons close the database, COMMAND runs, captures are restored, and rows that changed without an
+event get one. The exit code is COMMAND's: 128 plus the signal that ended it, or 126 or 127 if it
+cannot be started. If this command is killed, the daemon finishes the work and resumes.
+
 ## pause
   outboxd pause --for 30m                        during work on the NATS servers
   outboxd pause

@@ -21,6 +21,7 @@ mod lab;
 #[cfg(not(feature = "lab"))]
 #[path = "no_lab.rs"]
 mod lab;
+mod maintenance;
 mod progress;
 pub mod render;
 pub mod replay;
@@ -99,6 +100,8 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     // a file that was just broken must not keep anybody from looking at the daemon that runs on without it
     let load = LoadOptions::from_process(cli.config, cli.database);
     let find = || Context::find(&load);
+    let available = || find().and_then(maintenance::refuse_during);
+    let loaded = || Context::load(&load).and_then(maintenance::refuse_during);
     match cli.verb {
         Verb::Run { grace } => run::run(load, grace),
         Verb::Status { json, check: true, .. } => status::check(&find()?, json.json),
@@ -106,21 +109,22 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         // needs no configuration
         Verb::Db(DbVerb::Schema) => db::schema(),
         Verb::Db(verb) => db_verb(load, verb),
-        Verb::Events(verb) => events_verb(&find()?, verb),
-        Verb::Inbox(verb) => inbox_verb(&find()?, verb),
-        Verb::Capture(verb) => capture::dispatch(&find()?, verb),
-        Verb::Asset(verb) => asset_verb(&Context::load(&load)?, verb),
-        Verb::Pause { period } => control::pause(&find()?, period),
-        Verb::Resume => control::resume(&find()?),
+        Verb::Events(verb) => events_verb(&available()?, verb),
+        Verb::Inbox(verb) => inbox_verb(&available()?, verb),
+        Verb::Capture(verb) => capture::dispatch(&available()?, verb),
+        Verb::Maintenance(options) => maintenance::run(&Context::load(&load)?, &options),
+        Verb::Asset(verb) => asset_verb(&loaded()?, verb),
+        Verb::Pause { period } => control::pause(&available()?, period),
+        Verb::Resume => control::resume(&available()?),
         Verb::Reload { wait: _, json } => control::reload(find(), json.json),
         Verb::Dashboard => control::dashboard(&find()?),
         Verb::Token { name, role } => control::token(&Context::load(&load)?, &name, role),
-        Verb::Audit { limit, json } => events::audit(find()?.database(), limit, json.json),
+        Verb::Audit { limit, json } => events::audit(available()?.database(), limit, json.json),
         Verb::Config(ConfigVerb::Check) => config::check(&load),
         Verb::Config(ConfigVerb::Show { json }) => config::show(&load, json.json),
         Verb::Config(ConfigVerb::Schema) => render::json(&crate::config::schema()),
         Verb::Config(ConfigVerb::Default) => render::text(&crate::config::shipped_file()),
-        Verb::Verify { since, repair, json } => verify::verify(&Context::load(&load)?, since, repair, json.json),
+        Verb::Verify { since, repair, json } => verify::verify(&loaded()?, since, repair, json.json),
         Verb::Doctor { json } => doctor::doctor(&load, json.json),
         Verb::Demo { fast, keep } => lab::demo(fast, keep),
         Verb::Bench(options) => lab::bench(options),

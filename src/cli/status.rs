@@ -8,14 +8,15 @@ use serde_json::Value;
 use crate::admin::client::Answer;
 use crate::admin::protocol::Request;
 use crate::admin::status::{BACKFILL_MISSED, CaptureStatus, Durable, Status, WithheldColumns};
-use crate::admin::trouble::{Level, Trouble};
+use crate::admin::trouble::{self, Level, Trouble};
 use crate::admin::{Health, figures};
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render::{self, bytes, span, visible};
-use crate::telemetry::board::Listener;
+use crate::telemetry::board::{Listener, State};
 use crate::telemetry::words::{abridged, count};
-use outboxd_core::outbox::figures::{DurableCounts, InboxCounts, OutboxCounts};
+use outboxd_core::maintenance::lock;
+use outboxd_core::outbox::figures::{DurableCounts, Figures, InboxCounts, OutboxCounts};
 
 /// Time between two looks of `--watch`.
 const PACE: Duration = Duration::from_secs(2);
@@ -69,6 +70,14 @@ fn read(context: &Context) -> Result<(Status, Value), CliError> {
         Answer::Forbidden(fault) => ("running", fault.what),
         Answer::Silent(fault) | Answer::Unknown(fault) => ("halted", fault.what),
     };
+    if let Err(request) = lock::check(context.database()) {
+        // Opening the database could get in the way of the migration.
+        let mut status = Status::stopped(&Figures::default(), &context.config().http.listen);
+        (status.state, status.doing) = (State::Maintenance.as_str().into(), format!("{why}; no figures: {request}"));
+        status.troubles = trouble::find(&status);
+        let whole = serde_json::json!(status);
+        return Ok((status, whole));
+    }
     let figures = figures::from_file(context.database(), context::now())?;
     let mut status = Status::stopped(&figures, &context.config().http.listen);
     (status.state, status.doing) = (state.into(), format!("{why}; figures are from the database"));

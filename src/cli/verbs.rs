@@ -52,6 +52,8 @@ pub(super) enum Verb {
     /// Put every change of a business table into the outbox, by triggers
     #[command(subcommand)]
     Capture(CaptureVerb),
+    /// Run a migration with the database closed by all daemons, then catch readers up
+    Maintenance(crate::cli::maintenance::Options),
     /// The example domain: a row and its event in one transaction
     #[command(subcommand)]
     Asset(AssetVerb),

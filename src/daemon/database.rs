@@ -38,9 +38,9 @@ pub(super) struct Database {
     pub(super) consuming: Consuming,
     /// Told where the pause in the file may be another one.
     pub(super) pause: Arc<Notify>,
-    _watcher: Watcher,
+    watcher: Option<Watcher>,
     /// They end with this value.
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Database {
@@ -100,7 +100,18 @@ impl Database {
         tasks.spawn(schema_repair::run(tools.clone()));
         board.write(|facts| facts.state = if paused.is_some() { State::Paused } else { State::Running });
         tasks.spawn(follow_pause(tools.clone(), paused, pause.clone(), tree.adopter()));
-        Ok(Self { store: store.clone(), source, tree, consuming, pause, _watcher: watcher, _tasks: tasks })
+        Ok(Self { store: store.clone(), source, tree, consuming, pause, watcher: Some(watcher), tasks })
+    }
+
+    /// Stops everything that works on the database and closes all connections. `in_flight`: see [`Tree::stop`].
+    pub(super) async fn close(&mut self, in_flight: bool) {
+        self.tasks.shutdown().await;
+        self.tree.stop(in_flight).await;
+        self.tree.given_up().await;
+        let watcher = self.watcher.take();
+        // Dropping it joins its thread.
+        let _ = tokio::task::spawn_blocking(move || drop(watcher)).await;
+        self.store.close().await;
     }
 
     /// Another configuration. What is committed after this returns is treated by it.

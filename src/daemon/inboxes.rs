@@ -53,6 +53,12 @@ impl Consuming {
         self.running.subscribe()
     }
 
+    /// Continues the channel of a predecessor, so that its receivers see the rules of this one.
+    pub(super) fn keep_subscribers_of(&mut self, predecessor: &Self) {
+        predecessor.running.send_replace(self.running.borrow().clone());
+        self.running = predecessor.running.clone();
+    }
+
     /// Other rules and settings for the same durables; with `again` they connect again, whether theirs changed or not.
     pub(super) fn adopt(&self, config: &Config, source: &str, inboxes: Inboxes, tree: &Tree, again: bool) {
         for (durable, feed) in &self.feeds {

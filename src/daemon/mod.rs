@@ -8,6 +8,7 @@ mod captures;
 mod database;
 mod inboxes;
 pub mod inside;
+mod maintenance;
 mod parts;
 mod pause;
 mod reload;
@@ -19,6 +20,7 @@ mod start;
 mod twin;
 mod user;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Control, Services};
 use crate::config::{Http, LoadOptions, Loaded};
+use crate::database::current::CurrentStore;
 use crate::nats::JetStream;
 use crate::ports::Clock;
 use crate::signals::{Signal, Signals};
@@ -41,6 +44,7 @@ use crate::telemetry::{repeats, trace};
 use database::Database;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::sqlite::error::{StoreError, chain};
 pub use parts::{broker_settings, keep};
 use start::store_failure;
@@ -163,6 +167,12 @@ struct Daemon {
     generation: u64,
     broker: Arc<JetStream>,
     database: Database,
+    /// The store of `database` for the admin side; empty during maintenance.
+    store: CurrentStore,
+    /// Held while the database is open.
+    maintenance_lock: Option<SharedLock>,
+    /// The runtime of the actors.
+    work: Handle,
     signals: Signals,
     control: mpsc::Receiver<Control>,
     services: Services,
@@ -177,6 +187,8 @@ struct Daemon {
 impl Daemon {
     /// The main loop.
     async fn live(mut self) -> u8 {
+        let mut maintenance_poll = tokio::time::interval(maintenance::POLL);
+        maintenance_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.heart.rest();
             tokio::select! {
@@ -199,6 +211,14 @@ impl Daemon {
                 Some(control) = self.control.recv() => {
                     self.heart.beat();
                     self.control(control).await;
+                }
+                _ = maintenance_poll.tick() => {
+                    if let Err(request) = lock::check(self.database.store.path()) {
+                        self.heart.beat();
+                        if let ControlFlow::Break(code) = self.yield_to_maintenance(&request).await {
+                            return code;
+                        }
+                    }
                 }
             }
         }

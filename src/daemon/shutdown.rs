@@ -16,7 +16,7 @@ use crate::telemetry::board::State;
 use outboxd_core::sqlite::error::chain;
 
 /// How long the last answers of HTTP may take.
-const ANSWERS: Duration = Duration::from_secs(2);
+pub(super) const ANSWERS: Duration = Duration::from_secs(2);
 
 /// How long the write-ahead log may take to be written back at the end.
 const LOG: Duration = Duration::from_secs(1);
@@ -86,7 +86,7 @@ impl Daemon {
 
 /// Ends when another process has kept the writer from the lock for [`LOCKED`] of the stop: nothing can be settled, and
 /// nothing is lost by not waiting for it. Answers who.
-async fn locked_out(store: &Store) -> String {
+pub(super) async fn locked_out(store: &Store) -> String {
     const LOOK: Duration = Duration::from_millis(50);
     let began = Instant::now();
     while store.writes().waiting_since().is_none_or(|since| since.max(began).elapsed() < LOCKED) {

@@ -1,7 +1,6 @@
 //! Putting the daemon together.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -11,12 +10,13 @@ use crate::admin::ingest::Ingest;
 use crate::admin::keys::Keys;
 use crate::admin::rates::Meter;
 use crate::admin::{self, Control, Services, http};
-use crate::config::{Checkpoint, Config, Loaded};
+use crate::config::{Config, Loaded};
 use crate::daemon::database::Database;
 use crate::daemon::parts::{broker_settings, http_rules};
-use crate::daemon::{Daemon, Failure, RunOptions, Surroundings, SystemClock, exit, fail, twin};
+use crate::daemon::{Daemon, Failure, RunOptions, Surroundings, SystemClock, exit, fail, maintenance, twin};
 use crate::database::Tools;
-use crate::database::pool::{Store, StoreOptions};
+use crate::database::current::CurrentStore;
+use crate::database::pool::Store;
 use crate::database::writer::Writer;
 use crate::limits;
 use crate::nats::JetStream;
@@ -26,6 +26,7 @@ use crate::signals::Signals;
 use crate::telemetry::board::{Board, State};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::notify::{Notifier, status_line};
+use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 impl Daemon {
@@ -46,7 +47,8 @@ impl Daemon {
             tracing::warn!("{warning}");
         }
         let config = &user.readable(&loaded.config);
-        let store = notifier.patiently("opening the database", open(config, &mut signals, &notifier)).await?;
+        let (store, maintenance_lock) =
+            notifier.patiently("opening the database", open(config, &mut signals, &notifier)).await?;
         let broker = JetStream::start(broker_settings(config), clock.clone())
             .map_err(|error| fail(exit::INTERNAL, "cannot start the connection to NATS", &error))?;
         let broker = Arc::new(broker);
@@ -59,6 +61,7 @@ impl Daemon {
         let database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         let Tools { store, writer, clock, board, metrics } = tools;
         let source = &database.source;
+        let current = CurrentStore::from(store.clone());
 
         let services = Services {
             board: board.clone(),
@@ -68,16 +71,16 @@ impl Daemon {
             keys: Keys::default(),
             sockets: user.sockets.clone(),
             clock: clock.clone(),
-            figures: admin::figures::reader(store.clone(), source.clone(), clock),
+            figures: admin::figures::reader(current.clone(), source.clone(), clock),
             writer: writer.clone(),
-            ingest: Ingest::new(store.clone(), writer),
+            ingest: Ingest::new(current.clone(), writer),
             control: control_sender,
             inboxes: database.consuming.running(),
         };
         services.ingest.set_subject_rule(config.relay.template(), source);
         let sampled = services.clone();
         tokio::spawn(async move { sampled.rates.run(&sampled.metrics).await });
-        tokio::spawn(history::run(services.clone(), store.clone()));
+        tokio::spawn(history::run(services.clone(), current.clone()));
         let stop_admin = CancellationToken::new();
         let (http_rules, rules_receiver) = watch::channel(http_rules(config));
         let http = tokio::spawn(http::run(services.clone(), rules_receiver, stop_admin.clone()));
@@ -103,6 +106,9 @@ impl Daemon {
             generation: 1,
             broker,
             database,
+            store: current,
+            maintenance_lock,
+            work,
             signals,
             control,
             services,
@@ -126,48 +132,46 @@ pub(super) fn store_failure(error: StoreError) -> Failure {
     fail(code, "cannot start", &chain(&error))
 }
 
-/// A lock of another program is waited for, as it is later on. A program around the daemon hears of it at once instead:
+/// Maintenance or a lock of another program is waited for, as later on. A program around the daemon hears of it at once instead:
 /// the lock may be its own.
-async fn open(config: &Config, signals: &mut Signals, notifier: &Notifier) -> Result<Store, Failure> {
-    let options = StoreOptions {
-        path: config.database.path.clone(),
-        busy_timeout: config.database.busy_timeout,
-        readers: config.database.readers,
-        log_patience: match config.database.checkpoint {
-            Checkpoint::Truncate => Some(Duration::from_millis(50)),
-            Checkpoint::Passive => Some(limits::WRITER_HOLD),
-            Checkpoint::Off => None,
-        },
-    };
-    let mut told = false;
-    let store = loop {
-        let busy = match Store::open(&options).await {
-            Ok(store) => break store,
-            Err(busy @ StoreError::Busy(_)) if signals.are_of_process() => busy,
-            Err(error) => return Err(store_failure(error)),
-        };
-        if !std::mem::replace(&mut told, true) {
-            const WAITS: &str = "waiting for another program, which keeps the database locked";
-            tracing::warn!(error = %chain(&busy), database = %options.path.display(), "{WAITS}");
-            notifier.status(WAITS);
-        }
-        tokio::select! {
-            () = signals.stop_asked() => {
-                tracing::info!("stopped before the start was done");
-                return Err(Failure { code: exit::OK, why: chain(&busy) });
+async fn open(
+    config: &Config,
+    signals: &mut Signals,
+    notifier: &Notifier,
+) -> Result<(Store, Option<SharedLock>), Failure> {
+    let (path, may_wait) = (&config.database.path, signals.are_of_process());
+    let attempts = async {
+        let mut reported = "";
+        loop {
+            let error = match maintenance::open(path, config).await {
+                Ok(opened) => return Ok(opened),
+                Err(error) => error,
+            };
+            let status = match error {
+                StoreError::Busy(_) if may_wait => "waiting for another program, which keeps the database locked",
+                StoreError::Maintenance { .. } if may_wait => "waiting for the end of the maintenance",
+                _ => return Err(store_failure(error)),
+            };
+            if std::mem::replace(&mut reported, status) != status {
+                tracing::warn!(error = %chain(&error), database = %path.display(), "{status}");
+                notifier.status(status);
             }
-            () = tokio::time::sleep(limits::PROBE) => {}
+            tokio::time::sleep(limits::PROBE).await;
         }
     };
-    for note in store.notes() {
-        tracing::warn!("{note}");
+    tokio::select! {
+        opened = attempts => opened,
+        () = signals.stop_asked() => {
+            const STOPPED: &str = "stopped before the start was done";
+            tracing::info!("{STOPPED}");
+            Err(Failure { code: exit::OK, why: STOPPED.into() })
+        }
     }
-    Ok(store)
 }
 
 /// What a stand-by does before it takes over: `outboxd reload`. A file that is refused is told as any other, and the rules
 /// at hand stay in force.
-fn refresh(control: mpsc::Sender<Control>) -> Refresh {
+pub(super) fn refresh(control: mpsc::Sender<Control>) -> Refresh {
     Arc::new(move || {
         let control = control.clone();
         Box::pin(async move {

@@ -2,6 +2,7 @@
 //! commits of others, retention, and the care for the file itself.
 
 mod anchor;
+pub mod current;
 mod ear;
 pub mod janitor;
 pub mod keeper;

@@ -23,6 +23,8 @@ pub enum State {
     Draining,
     Paused,
     Halted,
+    /// The database is closed for `outboxd maintenance`.
+    Maintenance,
 }
 
 impl State {
@@ -33,6 +35,7 @@ impl State {
             State::Draining => "draining",
             State::Paused => "paused",
             State::Halted => "halted",
+            State::Maintenance => "maintenance",
         }
     }
 }

@@ -23,6 +23,7 @@ mod json;
 mod kill;
 mod leaf_nodes;
 mod lifecycle;
+mod maintenance;
 mod operator;
 mod outage;
 mod pace;

@@ -7,6 +7,7 @@
 //! | `triggers`, `emit`, `conflicts`, `row_json` | generate SQL from a plan |
 //! | `installed`, `drift`, `columns`, `secrets` | find out how a table has changed, and what to publish then |
 //! | `install`, `adopt` | write the triggers |
+//! | `reconcile` | write events for the rows that changed during `outboxd maintenance` |
 //!
 //! A capture that is refused changes nothing. A change of a capture commits together with its audit row. Version counters outlive
 //! a capture. What the inbox applies is not captured by default, so that two nodes do not echo each other.
@@ -20,6 +21,7 @@ mod emit;
 mod index_sql;
 mod install;
 mod installed;
+pub(crate) mod reconcile;
 mod record;
 mod row_json;
 mod secrets;

@@ -101,14 +101,18 @@ impl Drop for OwnerLock {
 }
 
 /// Closing the file is not enough to release an `flock`: a child that another thread is spawning shares the lock until its `exec`.
-fn unlock(file: &File) {
+pub(crate) fn unlock(file: &File) {
     let _ = rustix::fs::flock(file, FlockOperation::Unlock);
 }
 
-/// Opens the lock file and nothing else that may have its name: the folder can be another user's, and we may be root.
+fn open(database: &Path, make: bool) -> io::Result<File> {
+    open_lock_file(&lock_path(database), database, make)
+}
+
+/// Opens a lock file of a database and nothing else that may have its name: the folder can be another user's, and we may be root.
 ///
 /// Whoever can open it can lock it, and keep every relay from its work. So it is for those alone who may write the database.
-fn open(database: &Path, make: bool) -> io::Result<File> {
+pub(crate) fn open_lock_file(path: &Path, database: &Path, make: bool) -> io::Result<File> {
     let file = File::options()
         .create(make)
         .truncate(false)
@@ -116,7 +120,7 @@ fn open(database: &Path, make: bool) -> io::Result<File> {
         .write(make)
         .mode(0o600)
         .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed())
-        .open(lock_path(database))
+        .open(path)
         .map_err(|error| match error.raw_os_error() {
             Some(code) if code == rustix::io::Errno::LOOP.raw_os_error() => io::Error::other("it is a link; remove it"),
             _ => error,
@@ -145,7 +149,7 @@ pub(crate) fn is_alive(conn: &Connection) -> bool {
 }
 
 /// Whether somebody holds the lock of a database. In doubt somebody does.
-fn lives(database: &Path) -> bool {
+pub(crate) fn lives(database: &Path) -> bool {
     match open(database, false) {
         Ok(file) => rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).map(|()| unlock(&file)).is_err(),
         Err(error) => error.kind() != io::ErrorKind::NotFound,

@@ -9,6 +9,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture;
 use crate::event::Millis;
+use crate::maintenance;
 use crate::outbox::retention::{self, Class, Removed};
 use crate::outbox::{audit, owner};
 use crate::schema::dependents::{self, Dependents};
@@ -48,10 +49,9 @@ pub fn uninstall(path: &Path, go: bool, force: bool) -> Result<Uninstall> {
     let tx = connection::begin(&mut conn, path)?;
     upgrade::outdated(&tx, path)?;
     let mut plan = survey(&tx)?;
-    let lock = owner::lock_path(path);
-    if lock.exists() {
-        plan.removes.push((FILE.into(), lock.display().to_string()));
-    }
+    let files = [owner::lock_path(path)].into_iter().chain(maintenance::files(path));
+    let files: Vec<_> = files.filter(|file| file.exists()).collect();
+    plan.removes.extend(files.iter().map(|file| (FILE.into(), file.display().to_string())));
     if !go {
         return Ok(plan);
     }
@@ -70,8 +70,10 @@ pub fn uninstall(path: &Path, go: bool, force: bool) -> Result<Uninstall> {
             .step(STEP)?;
     }
     tx.commit().step(STEP)?;
-    // left behind it would do no harm
-    let _ = std::fs::remove_file(lock);
+    for file in files {
+        // left behind it would do no harm
+        let _ = std::fs::remove_file(file);
+    }
     plan.done = true;
     Ok(plan)
 }

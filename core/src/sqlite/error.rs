@@ -73,6 +73,9 @@ pub enum StoreError {
     Older { path: PathBuf, found: i64, known: i64 },
     #[error("{} has schema version {found}, newer than {known} of this program; {}", path.display(), downgrade(path, *known))]
     Newer { path: PathBuf, found: i64, known: i64 },
+    /// `outboxd maintenance` has the database. `pid` is its process, if known.
+    #[error("the database is closed for `outboxd maintenance`{}; try again when that has ended", process(*pid))]
+    Maintenance { pid: Option<i32> },
 
     /// The request is refused for a reason of its own; nothing was written.
     #[error("{0}")]
@@ -94,6 +97,10 @@ pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 /// Returns where an upgrade from schema `version` saves its copy of the database.
 pub(crate) fn upgrade_copy(database: &Path, version: i64) -> PathBuf {
     super::connection::sidecar(database, &format!(".schema-{version}.bak"))
+}
+
+fn process(pid: Option<i32>) -> String {
+    pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
 }
 
 /// The advice for a database that a later release has upgraded. It names a copy only if there is one.
@@ -180,7 +187,15 @@ impl StoreError {
     /// The file cannot be written now, whatever is written: a full disk, a lost right, a failing disk. Whoever waits
     /// loses nothing.
     pub fn is_outage(&self) -> bool {
-        matches!(self, Self::Full(_) | Self::ReadOnly(_) | Self::Denied(_) | Self::NoAccess { .. } | Self::Io(_))
+        matches!(
+            self,
+            Self::Full(_)
+                | Self::ReadOnly(_)
+                | Self::Denied(_)
+                | Self::NoAccess { .. }
+                | Self::Io(_)
+                | Self::Maintenance { .. }
+        )
     }
 
     /// The change of a row is refused for the sake of that row, by a trigger or a constraint of the application: another

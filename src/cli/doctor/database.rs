@@ -11,6 +11,7 @@ use crate::cli::render::{bytes, span};
 use crate::config::{Apply, Checkpoint, Config};
 use crate::limits::LOG_ALARM;
 use outboxd_core::inbox::sql;
+use outboxd_core::maintenance::lock;
 use outboxd_core::outbox::exam::{self, Exam};
 use outboxd_core::schema::check::{self, Finding, Level};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
@@ -45,6 +46,7 @@ pub(super) fn examine(context: &Context, neighbours: &[Neighbour]) -> (Vec<Findi
 
 fn read(context: &Context) -> Result<(Vec<Finding>, Option<Exam>), StoreError> {
     let path = context.database();
+    lock::check(path)?;
     let conn = direct::open(path)?;
     let mut found = vec![match connection::caution(path) {
         None => Finding::ok("database", path.display().to_string()),
@@ -107,6 +109,7 @@ fn fix_of(error: &StoreError) -> &'static str {
         StoreError::NoAccess { .. } => "do as it says; or run doctor as root or as the owner of the file",
         StoreError::Denied(_) | StoreError::ReadOnly(_) => "run doctor as root or as the owner of the file",
         StoreError::Busy(_) => "end the program that holds the lock (fuser -v FILE names it)",
+        StoreError::Maintenance { .. } => "run doctor again afterwards",
         StoreError::Full(_) => "free some space",
         StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Unsynced { .. } => {
             "stop the programs that use the file, then restore the last backup: outboxd db restore COPY"

@@ -1,0 +1,133 @@
+//! The lock file through which `outboxd maintenance` takes a database from its daemons.
+//!
+//! `<db>.outboxd.maintenance` carries two independent locks (see flock(2)), and the kernel releases both when their process ends:
+//!
+//! | lock | holder | meaning |
+//! |---|---|---|
+//! | POSIX record lock | `maintenance` | the request: daemons poll it with `F_GETLK`, which takes no lock and names the holder |
+//! | `flock` | every daemon (shared), then `maintenance` (exclusive) | who may have the database open |
+//!
+//! The command that `maintenance` runs inherits neither.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{FlockOperation, fcntl_lock, flock};
+use rustix::io::Errno;
+use rustix::process::{Flock, FlockType, fcntl_getlk};
+
+use crate::outbox::owner;
+use crate::sqlite::connection::sidecar;
+use crate::sqlite::error::{Result, StoreError};
+
+/// How long daemons may take to close the database.
+pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the relay's own lock may stay held after that.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the path of the lock file. It is the same for every symbolic link to the database.
+pub fn path(database: &Path) -> PathBuf {
+    sidecar(&super::resolve(database), ".outboxd.maintenance")
+}
+
+/// Checks that no other process has requested maintenance. A user who cannot open the lock file sees no request.
+///
+/// Must not be called by the holder of the [`ExclusiveLock`]: closing any descriptor of a file releases a POSIX lock.
+///
+/// # Errors
+/// [`StoreError::Maintenance`].
+pub fn check(database: &Path) -> Result<()> {
+    let Ok(file) = owner::open_lock_file(&path(database), database, false) else { return Ok(()) };
+    request(&file).map_or(Ok(()), Err)
+}
+
+fn request(file: &File) -> Option<StoreError> {
+    let lock = fcntl_getlk(file, &Flock::from(FlockType::ReadLock)).ok()??;
+    Some(StoreError::Maintenance { pid: lock.pid.map(|pid| pid.as_raw_nonzero().get()) })
+}
+
+fn open(database: &Path) -> Result<File> {
+    if !database.exists() {
+        return Err(StoreError::unseen(database));
+    }
+    owner::open_lock_file(&path(database), database, true).map_err(|error| unusable(database, &error))
+}
+
+fn unusable(database: &Path, error: &dyn std::fmt::Display) -> StoreError {
+    StoreError::Unsuitable { path: path(database), why: format!("the lock file cannot be opened or locked: {error}") }
+}
+
+/// A daemon's lock, held for as long as it has the database open.
+#[derive(Debug)]
+pub struct SharedLock(File);
+
+impl SharedLock {
+    /// # Errors
+    /// [`StoreError::Maintenance`] during maintenance, and [`StoreError::Unsuitable`] if the lock file cannot be used.
+    pub fn acquire(database: &Path) -> Result<Self> {
+        let file = open(database)?;
+        request(&file).map_or(Ok(()), Err)?;
+        match flock(&file, FlockOperation::NonBlockingLockShared) {
+            Ok(()) => Ok(Self(file)),
+            Err(Errno::WOULDBLOCK) => Err(StoreError::Maintenance { pid: None }),
+            Err(error) => Err(unusable(database, &error)),
+        }
+    }
+}
+
+impl Drop for SharedLock {
+    fn drop(&mut self) {
+        owner::unlock(&self.0);
+    }
+}
+
+/// The lock of `outboxd maintenance`. While it exists, no daemon has the database open.
+#[derive(Debug)]
+pub struct ExclusiveLock {
+    _file: File,
+}
+
+impl ExclusiveLock {
+    /// Asks the daemons to close the database, and waits until they have.
+    ///
+    /// # Errors
+    /// [`StoreError::Maintenance`] if another process holds the lock, and [`StoreError::Refused`] if a daemon does not respond.
+    pub fn acquire(database: &Path) -> Result<Self> {
+        let file = open(database)?;
+        match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => {}
+            Err(Errno::AGAIN | Errno::ACCESS) => {
+                return Err(request(&file).unwrap_or(StoreError::Maintenance { pid: None }));
+            }
+            Err(error) => return Err(unusable(database, &error)),
+        }
+        let shown = database.display();
+        if !wait(RELEASE_TIMEOUT, || flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok()) {
+            return Err(StoreError::Refused(format!(
+                "a daemon has not closed {shown} within {} s; check its log, or stop it and try again",
+                RELEASE_TIMEOUT.as_secs()
+            )));
+        }
+        if !wait(OWNER_TIMEOUT, || !owner::lives(&super::resolve(database))) {
+            return Err(StoreError::Refused(format!(
+                "a daemon that does not respond to maintenance relays {shown}, probably of an earlier release; restart or stop \
+                 it and try again"
+            )));
+        }
+        Ok(Self { _file: file })
+    }
+}
+
+/// Polls until `is_done` returns true. Returns false on timeout.
+fn wait(timeout: Duration, is_done: impl Fn() -> bool) -> bool {
+    let start = Instant::now();
+    while !is_done() {
+        if start.elapsed() > timeout {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    true
+}

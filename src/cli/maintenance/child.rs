@@ -1,0 +1,80 @@
+//! Runs a child process and forwards signals to it.
+
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::future::select_all;
+use rustix::process::{Pid, Signal, getpgrp, kill_process};
+use rustix::termios::tcgetpgrp;
+use tokio::process::Command;
+use tokio::runtime::Builder;
+use tokio::signal::unix::{self, SignalKind};
+
+/// A signal within this time after the child's exit was meant for the child: supervisors signal a process and then its group.
+const ECHO: Duration = Duration::from_millis(500);
+
+/// Runs a program with inherited standard streams. Returns its exit code, or 128 plus the signal that ended it.
+///
+/// The signals stay handled afterwards. One that asks this process to end then sets `is_interrupted`.
+pub(super) fn run(program: &OsStr, arguments: &[OsString], is_interrupted: Arc<AtomicBool>) -> io::Result<i32> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let (status, mut signals) = runtime.block_on(async {
+        let mut signals = Signals::install()?;
+        let mut child = Command::new(program).args(arguments).spawn()?;
+        loop {
+            tokio::select! {
+                status = child.wait() => return io::Result::Ok((status?, signals)),
+                signal = signals.next() => {
+                    let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+                    if let Some(pid) = pid.filter(|_| !is_from_terminal(signal)) {
+                        let _ = kill_process(pid, signal);
+                    }
+                }
+            }
+        }
+    })?;
+    let exited = Instant::now();
+    // Without this thread the work that follows merely cannot be interrupted.
+    let _ = std::thread::Builder::new().spawn(move || {
+        runtime.block_on(async {
+            while [Signal::USR1, Signal::USR2].contains(&signals.next().await) || exited.elapsed() < ECHO {}
+            is_interrupted.store(true, Ordering::Relaxed);
+        });
+    });
+    Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()))
+}
+
+struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    fn install() -> io::Result<Self> {
+        // A handler would undo `nohup`, for the child too.
+        let hangup = (!is_ignored(Signal::HUP)).then_some(Signal::HUP);
+        let all = [Signal::TERM, Signal::INT, Signal::QUIT, Signal::USR1, Signal::USR2].into_iter().chain(hangup);
+        let install = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
+        all.map(install).collect::<io::Result<_>>().map(Self)
+    }
+
+    async fn next(&mut self) -> Signal {
+        let (_, index, _) = select_all(self.0.iter_mut().map(|(_, stream)| Box::pin(stream.recv()))).await;
+        self.0[index].0
+    }
+}
+
+/// Reads the `SigIgn` mask of proc_pid_status(5).
+fn is_ignored(signal: Signal) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
+}
+
+/// A terminal sends its keys to the whole foreground group, so the child has the signal already. Many programs take a second
+/// Ctrl-C as the order to stop without cleaning up.
+fn is_from_terminal(signal: Signal) -> bool {
+    let foreground = [tcgetpgrp(io::stdin()), tcgetpgrp(io::stdout()), tcgetpgrp(io::stderr())];
+    [Signal::INT, Signal::QUIT].contains(&signal) && foreground.contains(&Ok(getpgrp()))
+}

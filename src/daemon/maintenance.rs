@@ -1,0 +1,242 @@
+//! The daemon's side of `outboxd maintenance`: closing the database on request, and opening it again.
+//!
+//! The actors and the store are stopped and later started anew. The NATS connection, HTTP, the command socket and the watchdog
+//! keep running. If `maintenance` was killed, the daemon finishes its work before it opens the store.
+
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::admin::Control;
+use crate::config::{Checkpoint, Config};
+use crate::daemon::database::Database;
+use crate::daemon::shutdown::locked_out;
+use crate::daemon::start::{refresh, store_failure};
+use crate::daemon::{Daemon, Failure, TURN, exit, fail, reload};
+use crate::database::Tools;
+use crate::database::pool::{Store, StoreOptions};
+use crate::limits;
+use crate::signals::Signal;
+use crate::telemetry::board::{Board, State};
+use outboxd_core::maintenance::lock::{self, SharedLock};
+use outboxd_core::maintenance::{self, Maintenance, Observer};
+use outboxd_core::sqlite::connection::Settings;
+use outboxd_core::sqlite::error::{StoreError, chain};
+
+/// Interval between two checks for a maintenance request.
+pub(super) const POLL: Duration = Duration::from_millis(250);
+
+/// Interval between two attempts to open a database that maintenance left unusable.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Opens the store, after finishing an interrupted maintenance. The lock must be held until the store is closed.
+///
+/// # Errors
+/// [`StoreError::Maintenance`] during maintenance, and those of [`Store::open`].
+pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<SharedLock>), StoreError> {
+    let options = StoreOptions {
+        path: path.to_owned(),
+        busy_timeout: config.database.busy_timeout,
+        readers: config.database.readers,
+        log_patience: match config.database.checkpoint {
+            Checkpoint::Truncate => Some(Duration::from_millis(50)),
+            Checkpoint::Passive => Some(limits::WRITER_HOLD),
+            Checkpoint::Off => None,
+        },
+    };
+    let lock = match SharedLock::acquire(path) {
+        Err(error @ StoreError::Maintenance { .. }) => return Err(error),
+        other => other,
+    };
+    if maintenance::is_unfinished(path) {
+        let settings = Settings { busy_timeout: options.busy_timeout, autocheckpoint: options.log_patience.is_some() };
+        finish(Maintenance {
+            database: path.to_owned(),
+            settings,
+            source: config.source.clone(),
+            actor: "outboxd".into(),
+        })
+        .await?;
+    }
+    let store = Store::open(&options).await?;
+    for note in store.notes() {
+        tracing::warn!("{note}");
+    }
+    // The daemon can work without the lock. `maintenance` notices the relay's lock and refuses to run.
+    let lock = lock.inspect_err(|error| tracing::warn!(error = %chain(error), "`outboxd maintenance` will not work"));
+    Ok((store, lock.ok()))
+}
+
+/// Finishes an interrupted maintenance on a blocking thread, which stops when this future is dropped.
+async fn finish(maintenance: Maintenance) -> Result<(), StoreError> {
+    let observer = Recovery { database: maintenance.database.clone(), dropped: CancellationToken::new() };
+    let _guard = observer.dropped.clone().drop_guard();
+    let finished = tokio::task::spawn_blocking(move || maintenance.finish(&observer)).await;
+    finished.map_err(|error| StoreError::Crashed(format!("while finishing a maintenance: {error}")))??;
+    tracing::info!("finished an interrupted maintenance");
+    Ok(())
+}
+
+struct Recovery {
+    database: PathBuf,
+    dropped: CancellationToken,
+}
+
+impl Observer for Recovery {
+    fn info(&self, message: &str) {
+        tracing::info!("{message}");
+    }
+
+    fn warn(&self, message: &str) {
+        tracing::warn!("{message}");
+    }
+
+    /// The next `maintenance` does not wait for the recovery, but finishes the work itself.
+    fn check(&self) -> Result<(), StoreError> {
+        if self.dropped.is_cancelled() {
+            return Err(StoreError::Maintenance { pid: None });
+        }
+        lock::check(&self.database)
+    }
+}
+
+/// Waits for the end of the maintenance and opens the store. A database that may still become usable is waited for too: the
+/// command of a killed `maintenance` can be running, or the operator can run `db init`.
+async fn reopen(path: &Path, config: &Config, board: &Board) -> Result<(Store, Option<SharedLock>), Failure> {
+    loop {
+        let pause = match open(path, config).await {
+            Ok(opened) => return Ok(opened),
+            Err(StoreError::Maintenance { .. }) => limits::PROBE,
+            Err(error) if error.is_damage() => return Err(store_failure(error)),
+            Err(error) => {
+                let why = chain(&error);
+                if board.write(|facts| std::mem::replace(&mut facts.database.unwritable, why.clone())) != why {
+                    tracing::error!(error = why, "cannot open the database after maintenance; retrying");
+                }
+                RETRY
+            }
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+impl Daemon {
+    /// Closes the database, waits for the end of the maintenance and resumes. Breaks with an exit code if the daemon must end.
+    pub(super) async fn yield_to_maintenance(&mut self, request: &StoreError) -> ControlFlow<u8> {
+        tracing::info!(reason = %request, "closing the database for maintenance");
+        self.services.board.write(|facts| facts.state = State::Maintenance);
+        self.store.set(None);
+        let Some(is_drained) = self.drain().await else { return ControlFlow::Continue(()) };
+        self.close(is_drained).await;
+
+        let board = self.services.board.clone();
+        let path = self.database.store.path().to_owned();
+        // The copies of files that only root can read belong to the first configuration.
+        let config =
+            if self.generation == 1 { self.user.readable(&self.loaded.config) } else { self.loaded.config.clone() };
+        let mut reopening = pin!(reopen(&path, &config, &board));
+        let mut wants_reload = false;
+        let opened = loop {
+            tokio::select! {
+                biased;
+                signal = self.signals.next() => match signal {
+                    Signal::Reload => wants_reload = true,
+                    Signal::Stop | Signal::StopNow => return ControlFlow::Break(self.stop_closed().await),
+                },
+                Some(control) = self.control.recv() => if let Control::Reload { reply } = control {
+                    let why = "maintenance is in progress; reload when it has ended";
+                    let _ = reply.send(reload::rejected(&board, why));
+                },
+                opened = &mut reopening => break opened,
+            }
+        };
+        self.heart.beat();
+        let resumed = match opened {
+            Ok((store, lock)) => self.resume(store, lock, config.clone()).await,
+            Err(failure) => Err(failure),
+        };
+        if let Err(failure) = resumed {
+            self.notifier.stopping(&failure.why);
+            return ControlFlow::Break(failure.code);
+        }
+        if wants_reload {
+            self.reload().await;
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Finishes what is in flight, and returns whether all of it was settled. Returns `None` if the daemon is told to stop.
+    async fn drain(&mut self) -> Option<bool> {
+        let Database { store, tree, .. } = &self.database;
+        let drain = async {
+            self.services.ingest.idle().await;
+            tree.drain().await;
+        };
+        tokio::select! {
+            biased;
+            () = self.signals.stop_asked() => None,
+            drained = tokio::time::timeout(self.options.grace.min(lock::RELEASE_TIMEOUT / 2), drain) => Some(drained.is_ok()),
+            _ = locked_out(store) => Some(false),
+            _ = store.failed() => Some(false),
+        }
+    }
+
+    async fn close(&mut self, is_drained: bool) {
+        if !is_drained {
+            tracing::warn!("not everything in flight was settled; it is looked up in the stream after the maintenance");
+        }
+        self.database.close(!is_drained).await;
+        self.maintenance_lock = None;
+        let board = &self.services.board;
+        board.loops().forget();
+        self.heart = board.loops().register("main", TURN);
+        self.heart.rest();
+        board.write(|facts| {
+            facts.state = State::Maintenance;
+            facts.relay_role = "off".into();
+            facts.database = Default::default();
+            (facts.locked_since, facts.unwritable_since) = (0, 0);
+            facts.parked.iter_mut().for_each(Vec::clear);
+            facts.parked_aggregates.fill(0);
+        });
+        tracing::info!("the database is closed");
+    }
+
+    async fn resume(&mut self, store: Store, lock: Option<SharedLock>, config: Config) -> Result<(), Failure> {
+        let services = &self.services;
+        services.board.write(|facts| facts.database.unwritable.clear());
+        self.maintenance_lock = lock;
+        self.store.set(Some(store.clone()));
+        let (writer, clock) = (services.writer.clone(), services.clock.clone());
+        let tools = Tools { store, writer, clock, board: services.board.clone(), metrics: services.metrics.clone() };
+        let (handlers, broker) = (self.options.handlers.clone(), self.broker.clone());
+        let (refresh, is_guest) = (refresh(services.control.clone()), !self.signals.are_of_process());
+        let started = self.work.spawn(Database::start(tools, config, handlers, broker, refresh, is_guest)).await;
+        let mut database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
+        if database.source != self.database.source {
+            database.close(true).await;
+            return Err(fail(
+                exit::UNAVAILABLE,
+                "the database was replaced by one with another source",
+                &database.source,
+            ));
+        }
+        database.consuming.keep_subscribers_of(&self.database.consuming);
+        self.database = database;
+        tracing::info!("resumed after maintenance");
+        Ok(())
+    }
+
+    /// Stops a daemon that has nothing in flight.
+    async fn stop_closed(&mut self) -> u8 {
+        self.notifier.stopping("stopping");
+        self.stop_admin.cancel();
+        let _ = tokio::time::timeout(super::shutdown::ANSWERS, &mut self.http).await;
+        self.broker.close();
+        tracing::info!(code = exit::OK, "stopped");
+        exit::OK
+    }
+}
