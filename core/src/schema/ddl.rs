@@ -18,11 +18,15 @@ pub const VERSION: i64 = 6;
 ///
 /// A connection that has cached the schema while the triggers were missing rejects an INSERT without reading the file:
 /// "cannot modify ... because it is a view". SQLite checks whether the cache is stale only if a name failed to resolve while it
-/// prepared the statement. Here `one` does not resolve in the first SELECT, which is legal in the ORDER BY of a compound.
-/// SQLite resolves a view once per cached schema, so this helps with the connection's first use of the view.
+/// prepared the statement. The ORDER BY term of a compound is tried against each SELECT in turn, and here `n` does not resolve
+/// in the second one, which is legal. SQLite resolves a view once per cached schema, so this helps with the connection's
+/// first use of the view.
+///
+/// The first SELECT is for SQLite 3.35, whose ALTER TABLE does not tolerate the unresolved name. ALTER TABLE does not fold
+/// `0 AND 1` into `0`, so only there the term matches the first SELECT.
 macro_rules! recheck_schema {
     () => {
-        "\nWHERE (SELECT 1 UNION SELECT 1 AS one ORDER BY one)"
+        "\nWHERE EXISTS (SELECT 0 AND 1, 0 AS n UNION SELECT 0, 0 UNION SELECT n AND 1, n FROM (SELECT 0 AS n) ORDER BY n AND 1)"
     };
 }
 

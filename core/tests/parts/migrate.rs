@@ -720,6 +720,9 @@ fn a_connection_that_saw_a_view_without_triggers_notices_the_repair() {
         schema::init(&new.path, "", false).unwrap();
         new.conn.execute_batch(&format!("INSERT INTO {} {insert}", view.name)).unwrap();
         assert_eq!(number(&new.conn, &format!("SELECT count(*) FROM {}", view.name)), 1);
+        new.conn
+            .execute_batch("CREATE TABLE t (a, b); ALTER TABLE t DROP COLUMN b; ALTER TABLE t RENAME TO u")
+            .unwrap();
     }
 }
 
