@@ -235,7 +235,13 @@ Each is applied at once. If it fails again, it stays in the list with its new re
   outboxd capture add orders --type order
   outboxd capture add order_lines --key order_id,line --type order-line --image both
   outboxd capture add users --exclude password_hash
+  outboxd capture add users --columns name,town  only these columns and the key
+  outboxd capture add users --include api_token  publish a column that was withheld
+  outboxd capture add orders --refresh --skip-unchanged
+  outboxd capture add --all                      every table that can be captured
   outboxd capture add orders --dry-run           the triggers as SQL, nothing is changed
+
+Warnings about likely secrets and large values go to standard error.
 
 ## capture list
   outboxd capture list
@@ -243,6 +249,9 @@ Each is applied at once. If it fails again, it stays in the list with its new re
 ## capture refresh
   outboxd capture refresh                        after every migration of the application
   outboxd capture refresh orders
+
+Without a name, a capture that cannot be updated is skipped, with the reason. The exit code is then 3,
+or 1 if all were skipped.
 
 ## capture backfill
   outboxd capture backfill orders --dry-run      how many events it would make
