@@ -292,6 +292,15 @@ fn changes_of_several_events_say_what_was_left() {
     assert!(out.contains("there is no such event"), "{out}");
     assert_eq!(place.run(&["events", "retry"]).0, Some(2), "ids are needed");
     assert_eq!(place.run(&["events", "discard", "x"]).0, Some(2), "a reason is needed");
+    let database = rusqlite::Connection::open(place.folder.path().join("app.db")).unwrap();
+    const EVENTS: &str = "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data)
+        VALUES ('bad', 't', '1', 't.x', '{}'), ('good', 't', '2', 't.x', '{}');
+        UPDATE outbox_events SET status = 'failed', last_error = 'too large' WHERE event_id = 'bad'";
+    database.execute_batch(EVENTS).unwrap();
+    assert_eq!(place.run(&["events", "discard", "bad", "good"]).0, Some(2), "for a pending event too");
+    assert_eq!(place.run(&["events", "discard", "--all"]).0, Some(2), "and for a filter");
+    assert_eq!(place.run(&["events", "discard", "bad"]).0, Some(0));
+    assert!(place.run(&["audit", "--json"]).1.contains("too large"));
 }
 
 #[test]

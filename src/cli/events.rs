@@ -84,6 +84,23 @@ pub(super) fn find(path: &Path, options: &ListOptions, now: Millis) -> Result<Ve
     Ok(direct::read(path, |conn| figures::list(conn, &filter, options.limit))?)
 }
 
+/// Returns the reason for a discard without `--reason`. A failed event has one already: its error, which the audit keeps.
+///
+/// # Errors
+/// A usage error unless `ids` names failed events only.
+pub(super) fn default_reason(path: &Path, ids: &[String], now: Millis) -> Result<String, CliError> {
+    let conn = direct::open(path)?;
+    let mut all_failed = !ids.is_empty();
+    for id in ids {
+        all_failed &= figures::show(&conn, id, now)?.is_some_and(|event| event.line.status == "failed");
+    }
+    if !all_failed {
+        let what = "a reason is required, except for failed events that are named by id";
+        return Err(CliError::usage(what).fix("add --reason 'why they are discarded'"));
+    }
+    Ok("failed, and discarded by an operator".into())
+}
+
 /// What a person looks at first.
 fn short(lines: &[EventLine]) -> Listing {
     let row = |line: &EventLine| {

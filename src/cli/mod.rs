@@ -190,6 +190,7 @@ fn events_verb(context: &Context, verb: EventsVerb) -> Result<Exit, CliError> {
         }
         EventsVerb::Discard { which, reason, even_if_stored, change } => {
             let dry_run = change.dry_run;
+            let reason = reason.map_or_else(|| events::default_reason(path, &which.ids, context::now()), Ok)?;
             let request = |ids| Request::EventsDiscard { ids, reason: reason.clone(), even_if_stored, dry_run };
             control::bulk(context, "discard", chosen(path, which)?, request, change.json.json)
         }

@@ -313,9 +313,9 @@ pub(super) enum EventsVerb {
     Discard {
         #[command(flatten)]
         which: Which,
-        /// Why, for the audit
+        /// Why, for the audit; optional for failed events that are named by id
         #[arg(long)]
-        reason: String,
+        reason: Option<String>,
         /// Also events that the stream holds, or may hold: frees an id or a version that somebody took
         #[arg(long)]
         even_if_stored: bool,
