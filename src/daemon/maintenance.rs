@@ -125,8 +125,8 @@ async fn reopen(path: &Path, config: &Config, board: &Board) -> Result<(Store, O
 
 impl Daemon {
     /// Closes the database, waits for the end of the maintenance and resumes. Breaks with an exit code if the daemon must end.
-    pub(super) async fn yield_to_maintenance(&mut self, request: &StoreError) -> ControlFlow<u8> {
-        tracing::info!(reason = %request, "closing the database for maintenance");
+    pub(super) async fn yield_to_maintenance(&mut self, pid: Option<i32>) -> ControlFlow<u8> {
+        tracing::info!(requested_by = pid, "closing the database for maintenance");
         self.services.board.write(|facts| facts.state = State::Maintenance);
         self.store.set(None);
         let Some(is_drained) = self.drain().await else { return ControlFlow::Continue(()) };

@@ -213,9 +213,9 @@ impl Daemon {
                     self.control(control).await;
                 }
                 _ = maintenance_poll.tick() => {
-                    if let Err(request) = lock::check(self.database.store.path()) {
+                    if let Err(StoreError::Maintenance { pid }) = lock::check(self.database.store.path()) {
                         self.heart.beat();
-                        if let ControlFlow::Break(code) = self.yield_to_maintenance(&request).await {
+                        if let ControlFlow::Break(code) = self.yield_to_maintenance(pid).await {
                             return code;
                         }
                     }

@@ -208,6 +208,21 @@ fn the_daemon_finishes_a_maintenance_that_was_killed() {
 }
 
 #[test]
+fn a_server_that_does_not_answer_does_not_keep_the_database_open() {
+    let mut world = World::new();
+    let mut node = shop(&world);
+    node.start().expect("up");
+    await_published(&node, 3, s(20));
+    world.nats.freeze().expect("frozen");
+    sql(&node, "UPDATE orders SET state = 'paid' WHERE id = 3").expect("updated");
+    let session = Session::start(&node, &[]);
+    sql(&node, MIGRATION).expect("migrated");
+    session.end_with(0);
+    world.nats.thaw().expect("thawed");
+    assert_migrated(&world, &node);
+}
+
+#[test]
 fn signals_reach_the_command_and_its_end_is_the_exit_code() {
     let world = World::new();
     let node = shop(&world);
