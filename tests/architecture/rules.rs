@@ -79,6 +79,7 @@ pub(crate) const MAY_TOUCH_FILES: &[(&str, &str)] = &[
     ("src/inbox/client.rs", "the secret that signs what is posted"),
     ("src/database/pool.rs", "the -wal, which it syncs: SQLite holds no locks on it"),
     ("src/nats", "credentials, keys and certificates"),
+    ("src/cli/maintenance/child.rs", "the mask of ignored signals in /proc"),
     ("src/cli/shell.rs", "the manual pages that it writes"),
     ("src/cli/doctor", "modes and owners by stat, credentials"),
     ("src/telemetry", "cgroup and proc files of this process"),
