@@ -85,7 +85,7 @@ fn survey(conn: &Connection) -> Result<Uninstall> {
     for trigger in capture::trigger_names(conn)? {
         remove("trigger", &trigger);
     }
-    if schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::DEBEZIUM_VIEW.is_same(&sql)) {
+    if schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::is_debezium_view(&sql)) {
         remove("view", ddl::DEBEZIUM_VIEW.name);
     }
     for table in ddl::OPTIONAL_TABLES.into_iter().rev() {

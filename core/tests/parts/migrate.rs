@@ -740,6 +740,8 @@ fn views_of_an_earlier_release_are_replaced() {
         let current = list(&new.conn, SCHEMA);
         new.conn.execute_batch(OUTDATE).unwrap();
         assert_eq!(schema::differences(&new.conn).unwrap().len(), 2);
+        let removes = schema::upkeep::uninstall(&new.path, false, false).unwrap().removes;
+        assert!(removes.contains(&("view".into(), "outbox".into())), "{removes:?}");
         update(&new.path);
         assert_eq!(list(&new.conn, SCHEMA), current);
     }
