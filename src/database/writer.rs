@@ -37,7 +37,7 @@ use outboxd_core::sqlite::connection::{self, Synchronous};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::statements::Statements;
 use outboxd_core::sqlite::wal;
-use outboxd_core::sqlite::writes::{Writes, yielding};
+use outboxd_core::sqlite::writes::Writes;
 
 mod kind;
 mod trouble;
@@ -296,7 +296,7 @@ impl WriterState {
         // it is known again after a transaction
         let is_new_level = self.level.take() != Some(level);
         // waiting for another process is no standstill
-        self.heart.wait(self.args.store.busy_timeout() + yielding::LONGEST_DELAY + limits::STALL);
+        self.heart.wait(self.args.store.busy_timeout() + limits::STALL);
         // the batch outlives a transaction that cannot begin
         let kept = Arc::new(Mutex::new(batch));
         let (theirs, heart, store) = (kept.clone(), self.heart.clone(), self.args.store.clone());
@@ -381,7 +381,7 @@ fn take(batch: &Batch) -> Vec<Entry> {
 /// One transaction, on a worker thread. An error says that it could not begin, and leaves the batch where it is.
 fn transaction(conn: &Connection, store: &Store, batch: &Batch, due: Due, heart: &Heart) -> Result<Done> {
     store.writes().wait_for_lock();
-    let begun = store.yielder().begin(conn);
+    let begun = store.yielder().begin_reporting(conn, || heart.wait(store.busy_timeout() + limits::STALL));
     if !matches!(begun, Err(StoreError::Busy(_))) {
         store.writes().lock_was_free();
     }

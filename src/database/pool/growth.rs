@@ -51,3 +51,31 @@ impl LogGrowth {
         bytes >= LOG_LARGE.max(self.handled_at.load(Ordering::Relaxed) + STEP)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use rusqlite::Connection;
+
+    use super::*;
+
+    #[test]
+    fn growth_is_signalled_from_the_limit_on_and_then_once_per_step() {
+        let dir = tempfile::tempdir().unwrap();
+        let conn = Connection::open(dir.path().join("a.db")).unwrap();
+        const SETUP: &str =
+            "PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF; PRAGMA wal_autocheckpoint = 0; CREATE TABLE t (a)";
+        conn.execute_batch(SETUP).unwrap();
+        let growth = LogGrowth::new(Holders::of(&dir.path().join("a.db-shm")));
+        let is_signalled_after = |bytes: u64| {
+            let mut exceeded = std::pin::pin!(growth.exceeded());
+            assert!(exceeded.as_mut().now_or_never().is_none());
+            conn.execute_batch(&format!("INSERT INTO t VALUES (zeroblob({bytes}))")).unwrap();
+            growth.check();
+            exceeded.now_or_never().inspect(|()| growth.handled()).is_some()
+        };
+        assert_eq!([LOG_LARGE - STEP, STEP, STEP / 2, STEP / 2].map(is_signalled_after), [false, true, false, true]);
+        conn.execute_batch("PRAGMA wal_checkpoint(RESTART)").unwrap();
+        assert_eq!([LOG_LARGE - STEP, STEP].map(is_signalled_after), [false, true]);
+    }
+}

@@ -33,6 +33,14 @@ impl Yielder {
     /// # Errors
     /// Those of `BEGIN IMMEDIATE`.
     pub fn begin<'a>(&self, conn: &'a Connection) -> Result<Transaction<'a>> {
+        self.begin_reporting(conn, || ())
+    }
+
+    /// Like [`Yielder::begin`], and calls `on_yield` before each pause.
+    ///
+    /// # Errors
+    /// Those of `BEGIN IMMEDIATE`.
+    pub fn begin_reporting<'a>(&self, conn: &'a Connection, on_yield: impl Fn()) -> Result<Transaction<'a>> {
         loop {
             if self.may_write() {
                 let tx =
@@ -42,6 +50,7 @@ impl Yielder {
                     return Ok(tx);
                 }
             }
+            on_yield();
             std::thread::sleep(POLL);
         }
     }
@@ -51,12 +60,11 @@ impl Yielder {
     /// # Errors
     /// The WAL cannot be written.
     pub fn may_commit(&self, tx: &Transaction<'_>) -> Result<bool> {
-        let may_commit = || self.policy().before_commit(self.holders.locks(), Instant::now()) == Decision::Proceed;
         if self.has_deferred_writer() && self.holders.locks().current == 0 {
             // A reader that begins between the check and the end of the commit fails. This leaves one frame for the commit.
             tx.cache_flush().step("write to the WAL")?;
         }
-        Ok(may_commit())
+        Ok(self.policy().before_commit(self.holders.locks(), Instant::now()) == Decision::Proceed)
     }
 
     /// The transaction has committed or failed.
