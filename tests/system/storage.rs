@@ -1,5 +1,7 @@
 //! Disks and rights that only root can arrange: a disk that is full, files that another user left behind.
 
+mod litestream;
+
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,98 @@
+//! The daemon beside Litestream, which holds a read transaction at all times and runs the checkpoints itself.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use outboxd_lab::application::{self, Application, Generator};
+use outboxd_lab::process::Process;
+use outboxd_lab::stream::Client;
+use rusqlite::types::Value;
+use rustix::process::Signal;
+
+use crate::support::{World, assert_proven, await_published, eventually, s};
+
+const SINGLE_EVENTS: usize = 30;
+const BACKLOG: usize = 10_000;
+
+/// Commits events one at a time and returns the median time until one is in the stream.
+fn median_latency(client: &Client, application: &mut Application, events: &mut Generator) -> Duration {
+    let before = eventually("the stream exists", s(20), || client.count("EVENTS"));
+    let publish = |sent| {
+        application.commit(&events.take(1)).expect("committed");
+        let committed = Instant::now();
+        eventually("the event is in the stream", s(20), || match client.count("EVENTS") {
+            Ok(count) if count == before + sent => Ok(committed.elapsed()),
+            other => Err(format!("{other:?}")),
+        })
+    };
+    let mut latencies: Vec<_> = (1..=SINGLE_EVENTS as u64).map(publish).collect();
+    latencies.sort_unstable();
+    latencies[SINGLE_EVENTS / 2]
+}
+
+/// Every row of the outbox, with all columns.
+fn outbox(database: &Path) -> Vec<Vec<Value>> {
+    let connection = application::open(database).expect("open");
+    let mut statement = connection.prepare("SELECT * FROM outbox_events ORDER BY seq").expect("an outbox");
+    let columns = statement.column_count();
+    let rows = statement.query_map([], |row| (0..columns).map(|column| row.get(column)).collect());
+    rows.and_then(Iterator::collect).expect("readable")
+}
+
+#[test]
+fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
+    let world = World::new();
+    let mut node = world.node("plant-a");
+    // with two publishers every event needs a write before it is sent
+    node.set("database.checkpoint", "off").set("relay.publishers", 2);
+    node.start().expect("up");
+    let (client, mut application) = (world.client(), world.application(&node));
+    application.connection().execute_batch("PRAGMA wal_autocheckpoint = 0").expect("set");
+    let mut events = Generator::new("asset", 100);
+    let alone = median_latency(&client, &mut application, &mut events);
+
+    let (replica, log) =
+        (format!("file://{}", world.path().join("replica").display()), world.path().join("litestream.log"));
+    let mut command = Command::new("litestream");
+    let output = File::create(&log).expect("a log");
+    command.arg("replicate").arg(node.database()).arg(&replica).stdin(Stdio::null());
+    command.stdout(output.try_clone().expect("a log")).stderr(output);
+    let mut litestream =
+        Process::spawn(&mut command, "litestream").expect("litestream is installed; .ci/run does that");
+    let restored = world.path().join("restored.db");
+    let await_restored = |what: &str| {
+        eventually(what, s(60), || {
+            let _ = std::fs::remove_file(&restored);
+            let done = Command::new("litestream").args(["restore", "-o"]).arg(&restored).arg(&replica).output();
+            let done = done.expect("litestream runs");
+            if done.status.success() && outbox(&restored) == outbox(&node.database()) {
+                return Ok(());
+            }
+            let log = std::fs::read_to_string(&log).unwrap_or_default();
+            Err(format!("{}\n{log}", String::from_utf8_lossy(&done.stderr)))
+        });
+    };
+    await_restored("the first snapshot is replicated");
+
+    let beside = median_latency(&client, &mut application, &mut events);
+    // waiting for Litestream's read transaction would cost each event 250 ms
+    assert!(beside < alone + Duration::from_millis(100), "{beside:?} beside Litestream, {alone:?} without it");
+    let size = || std::fs::metadata(node.database()).expect("the database").len();
+    let size_before = size();
+    for _ in 0..BACKLOG / 200 {
+        application.commit(&events.take(200)).expect("committed");
+    }
+    let total = 2 * SINGLE_EVENTS + BACKLOG;
+    await_published(&node, total, s(60));
+    eventually("Litestream has run a checkpoint", s(90), || if size() > size_before { Ok(()) } else { Err(size()) });
+    await_restored("every change is replicated");
+
+    assert_eq!(application::text(&restored, "PRAGMA integrity_check").expect("readable"), "ok");
+    assert_eq!(application::count(&restored, "published").expect("readable"), total as i64);
+    litestream.signal(Signal::TERM).expect("sent");
+    assert!(litestream.wait(s(30)).expect("it ends").success());
+    assert!(!node.log().contains("ERROR"), "{}", node.log());
+    assert_proven(&world);
+}
