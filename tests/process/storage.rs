@@ -94,22 +94,25 @@ fn the_wal_stays_small_beside_an_application_that_commits_without_a_pause() {
     let mut node = world.node("plant-a");
     node.start().expect("up");
     let mut application = application::open(&node.database()).expect("an application");
-    // Each commit rewrites about 1 MiB of business rows, so the WAL could grow quickly while the database stays small.
-    const SETUP: &str = "PRAGMA synchronous = NORMAL; CREATE TABLE documents (body BLOB);
+    // Each commit rewrites about 3 MiB of business rows, so the WAL could grow quickly while the database stays small.
+    const SETUP: &str = "PRAGMA synchronous = NORMAL; CREATE TABLE documents (body TEXT);
         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200)
-        INSERT INTO documents SELECT zeroblob(4000) FROM n;
+        INSERT INTO documents SELECT '' FROM n;
         CREATE TEMP TRIGGER rewrite AFTER INSERT ON outbox_events
-        BEGIN UPDATE documents SET body = randomblob(8) || zeroblob(4000) WHERE rowid = NEW.seq % 200 + 1; END";
+        BEGIN
+            UPDATE documents SET body = printf('%.12000c', char(65 + NEW.seq % 23)) WHERE rowid = NEW.seq % 200 + 1;
+        END";
     application.execute_batch(SETUP).expect("a business table");
     let mut events = Generator::new("asset", 200);
-    let transactions: Vec<_> = (0..150).map(|_| events.take(200)).collect();
+    let transactions: Vec<_> = (0..100).map(|_| events.take(200)).collect();
     let (wal, mut largest) = (node.folder().join("app.db-wal"), 0);
     for events in &transactions {
         application::insert_all(&mut application, events).expect("committed");
         largest = largest.max(std::fs::metadata(&wal).expect("a WAL").len());
     }
-    assert!(largest < 64 * MIB, "the WAL grew to {} MiB", largest / MIB);
-    await_published(&node, 150 * 200, s(120));
+    println!("the WAL grew to {} MiB", largest / MIB);
+    assert!(largest < 64 * MIB);
+    await_published(&node, 100 * 200, s(120));
 }
 
 #[test]
