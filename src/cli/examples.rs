@@ -235,8 +235,8 @@ Each is applied at once. If it fails again, it stays in the list with its new re
   outboxd capture add orders --type order
   outboxd capture add order_lines --key order_id,line --type order-line --image both
   outboxd capture add users --exclude password_hash
-  outboxd capture add users --columns name,town  only these columns and the key
-  outboxd capture add users --include api_token  publish a column that was withheld
+  outboxd capture add users --columns name,age   only these columns and the key
+  outboxd capture add users --include api_key    publish a column that was withheld
   outboxd capture add orders --refresh --skip-unchanged
   outboxd capture add --all                      every table that can be captured
   outboxd capture add orders --dry-run           the triggers as SQL, nothing is changed
