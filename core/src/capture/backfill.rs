@@ -115,6 +115,13 @@ impl ToSql for Part {
 /// [`StoreError::NotFound`] for a table that is not captured, [`StoreError::Refused`] where its rows cannot be told.
 pub fn ahead(conn: &Connection, table: &str, kind: Kind) -> Result<Told> {
     let (table, spec) = find(conn, table)?.ok_or_else(|| not_captured(table))?;
+    if schema::columns(conn, &table).step(STEP)?.is_empty() {
+        return Err(StoreError::Refused(if existing_tables(conn)?.contains(&table) {
+            format!("{table} was renamed; run `outboxd capture refresh` first")
+        } else {
+            format!("there is no table {table} anymore; if it is not coming back, run `outboxd capture remove {table}`")
+        }));
+    }
     let plan = table::plan(conn, &table, &spec)?;
     require_triggers(conn, &plan)?;
     let place = place(conn, &table, kind)?;
@@ -187,11 +194,12 @@ pub fn captured_tables(conn: &Connection) -> Result<Vec<String>> {
     conn.list("SELECT table_name FROM outboxd_captures ORDER BY table_name", [], |r| r.get(0)).step(STEP)
 }
 
-/// The names of the captured tables that exist.
+/// The names of the captured tables that exist, possibly under a new name: a renamed table keeps its triggers.
 pub fn existing_tables(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT table_name FROM outboxd_captures
-        WHERE lower(table_name) IN (SELECT lower(name) FROM sqlite_master WHERE type = 'table')";
-    conn.list(SQL, [], |r| r.get(0)).step(STEP)
+        WHERE lower(table_name) IN (SELECT lower(name) FROM sqlite_master WHERE type = 'table')
+            OR ?1 || table_name IN (SELECT name FROM sqlite_master WHERE type = 'trigger')";
+    conn.list(SQL, [super::triggers::name("insert", "")], |r| r.get(0)).step(STEP)
 }
 
 /// Returns a number that changes when another connection commits.

@@ -223,6 +223,20 @@ fn a_table_that_needs_a_function_of_the_application_is_refused_with_the_remedy()
 }
 
 #[test]
+fn a_renamed_and_a_dropped_table_are_refused_with_their_remedies() {
+    let file = many(1, PLAIN, &of("t"));
+    for (sql, remedy, existing) in [
+        ("ALTER TABLE t RENAME TO u", "`outboxd capture refresh`", 1),
+        ("DROP TABLE u", "`outboxd capture remove t`", 0),
+    ] {
+        file.run(sql);
+        let error = backfill::ahead(&file.conn, "t", Kind::Snapshot).unwrap_err();
+        assert!(matches!(&error, StoreError::Refused(why) if why.contains(remedy)), "{error:?}");
+        assert_eq!(backfill::existing_tables(&file.conn).unwrap().len(), existing);
+    }
+}
+
+#[test]
 fn a_large_table_is_told_in_short_transactions() {
     let mut file = many(20_000, PLAIN, &of("t"));
     let (mut holds, mut rows) = (Vec::new(), 0);
