@@ -32,6 +32,10 @@ const SETTLE_AT_START: Duration = Duration::from_secs(1);
 /// How long missed changes raise the alert, unless their table is backfilled earlier. `status` lists the table until it is.
 const ALERT_MILLIS: Millis = 3_600_000;
 
+/// How many captures one transaction updates. Each takes a few milliseconds, and each commit makes the application parse the
+/// schema again.
+const TABLES_PER_TRANSACTION: usize = 8;
+
 /// Decides when a schema version has lasted long enough to be checked.
 #[derive(Debug, Default)]
 struct Debounce {
@@ -82,7 +86,8 @@ pub(super) async fn guard(tools: Tools, restores: bool) {
             }
             if debounce.is_due(version, Instant::now()) {
                 match check(&tools, restores, version, &mut state).await {
-                    Ok(checked) => debounce.checked = checked,
+                    Ok(Some(checked)) => (debounce.version, debounce.checked) = (Some(checked), true),
+                    Ok(None) => {}
                     Err(error) => {
                         tracing::warn!(error = %chain(&error), "cannot check the captured tables; trying again")
                     }
@@ -127,21 +132,30 @@ async fn look_for_our_tables(tools: &Tools) {
     }
 }
 
-/// Updates the captures and records what remains wrong. Returns false if the schema has changed since `version`.
-async fn check(tools: &Tools, restores: bool, version: i64, state: &mut State) -> Result<bool, StoreError> {
+/// Updates the captures and records what remains wrong. Returns the schema version after the updates, or `None` if another
+/// process has changed the schema since `version`.
+async fn check(tools: &Tools, restores: bool, mut version: i64, state: &mut State) -> Result<Option<i64>, StoreError> {
     let Tools { store, writer, .. } = tools;
     let checked_at = state.checked_at;
     let since: BTreeMap<_, _> = state.broken.iter().map(|(table, broken)| (table.clone(), broken.since)).collect();
     let last_worked = move |table: &str| since.get(table).copied().unwrap_or(checked_at);
-    if restores && store.look(capture::is_outdated).await? {
-        let from = last_worked.clone();
-        let Some(updated) = writer.write(Kind::Operate, move |tx| follow(tx, version, &from)).await? else {
-            return Ok(false);
-        };
-        updated.iter().for_each(|done| log_update(done, last_worked(&done.table)));
+    let outdated = if restores { store.look(capture::outdated).await? } else { Vec::new() };
+    for tables in outdated.chunks(TABLES_PER_TRANSACTION) {
+        let (tables, from) = (tables.to_vec(), last_worked.clone());
+        let job = move |tx: &Transaction<'_>| follow(tx, version, &tables, &from);
+        let Some((updated, next_version)) = writer.write(Kind::Operate, job).await? else { return Ok(None) };
+        version = next_version;
+        for done in updated {
+            state.broken.remove(&done.table);
+            let from = last_worked(&done.table);
+            log_update(&mark_unsent_values(tools, done, from).await?, from);
+        }
     }
-    let read = |conn: &Connection| Ok((capture::holes(conn)?, capture::list(conn)?));
-    let (holes, captures) = store.look(read).await?;
+    let read = move |conn: &Connection| {
+        let found = (capture::holes(conn)?, capture::list(conn)?);
+        Ok((schema::changes(conn)? == version).then_some(found))
+    };
+    let Some((holes, captures)) = store.look(read).await? else { return Ok(None) };
     let broken = holes.into_iter().filter(|hole| !hole.overtaken);
     let broken: BTreeMap<_, _> =
         broken.map(|hole| (hole.table.clone(), Broken { since: last_worked(&hole.table), why: hole.what })).collect();
@@ -162,20 +176,36 @@ async fn check(tools: &Tools, restores: bool, version: i64, state: &mut State) -
         drifted.insert(table, what);
     }
     (state.broken, state.drifted) = (broken, drifted);
-    Ok(true)
+    Ok(Some(version))
 }
 
-/// Updates the captures and records missed changes, in one transaction.
+/// Updates captures and records their missed changes, and returns the new schema version. Does nothing if the schema has changed
+/// since `version`, because a migration may be running.
 fn follow(
     tx: &Transaction<'_>,
     version: i64,
+    tables: &[String],
     last_worked: impl Fn(&str) -> Option<Millis>,
-) -> Result<Option<Vec<Done>>, StoreError> {
-    let updated = capture::follow(tx, "outboxd", version)?;
-    for done in updated.iter().flatten().filter(|done| done.missed) {
+) -> Result<Option<(Vec<Done>, i64)>, StoreError> {
+    if schema::changes(tx)? != version {
+        return Ok(None);
+    }
+    let updated = capture::follow(tx, "outboxd", tables)?;
+    for done in updated.iter().filter(|done| done.missed) {
         missed::mark(tx, &done.table, last_worked(&done.table))?;
     }
-    Ok(updated)
+    Ok(Some((updated, schema::changes(tx)?)))
+}
+
+/// Records missed changes if an added column was written before events carried it. The search does not hold the write lock.
+async fn mark_unsent_values(tools: &Tools, mut done: Done, from: Option<Millis>) -> Result<Done, StoreError> {
+    let updated = done.clone();
+    if !done.missed && tools.store.look(move |conn| capture::has_unsent_values(conn, &updated)).await? {
+        let table = done.table.clone();
+        tools.writer.write(Kind::Operate, move |tx| missed::mark(tx, &table, from)).await?;
+        done.missed = true;
+    }
+    Ok(done)
 }
 
 fn log_update(Done { table, detail, warnings, missed, .. }: &Done, last_worked: Option<Millis>) {
@@ -218,6 +248,7 @@ fn describe_drift(drifted: &BTreeMap<String, String>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outboxd_core::sqlite::connection::{self, Access, Settings};
 
     #[test]
     fn a_schema_is_checked_once_it_has_settled_and_never_between_two_steps() {
@@ -232,6 +263,23 @@ mod tests {
         // Steps that are two seconds apart.
         assert_eq!([is_due(2, 101), is_due(3, 103), is_due(4, 105), is_due(4, 107)], [false; 4]);
         assert!(is_due(4, 108));
+    }
+
+    #[test]
+    fn nothing_is_updated_if_the_schema_has_changed_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("app.db");
+        schema::init(&path, "test", false).unwrap();
+        let mut conn = connection::open(&path, Access::Write, &Settings::default()).unwrap().conn;
+        let tx = conn.transaction().unwrap();
+        tx.execute_batch("CREATE TABLE t (id INTEGER PRIMARY KEY)").unwrap();
+        capture::add(&tx, "test", &capture::Definition { table: "t".into(), ..Default::default() }, false).unwrap();
+        tx.execute_batch("CREATE TABLE new (id INTEGER PRIMARY KEY); DROP TABLE t").unwrap();
+        let (early, tables) = (schema::changes(&tx).unwrap(), ["t".to_owned()]);
+        tx.execute_batch("ALTER TABLE new RENAME TO t").unwrap();
+        assert_eq!(follow(&tx, early, &tables, |_| None).unwrap(), None);
+        let (_, version) = follow(&tx, schema::changes(&tx).unwrap(), &tables, |_| None).unwrap().unwrap();
+        assert_eq!((version, missed::list(&tx).unwrap().len()), (schema::changes(&tx).unwrap(), 1));
     }
 
     #[test]

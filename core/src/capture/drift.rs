@@ -28,6 +28,7 @@ pub(super) struct Drift {
     changes: Changes,
     pub(super) newer_triggers: Vec<String>,
     table_exists: bool,
+    initiator: Initiator,
 }
 
 impl Drift {
@@ -45,7 +46,16 @@ impl Drift {
             columns::follow(&recorded, &installed.table, &current, &installed.last_names(&recorded), policy)
         };
         let newer_triggers = installed.newer_triggers(conn)?;
-        Ok(Self { name, recorded, installed, spec, changes, newer_triggers, table_exists: !current.is_empty() })
+        Ok(Self {
+            name,
+            recorded,
+            installed,
+            spec,
+            changes,
+            newer_triggers,
+            table_exists: !current.is_empty(),
+            initiator,
+        })
     }
 
     /// Returns the record and the plan for the table as it is.
@@ -77,13 +87,21 @@ impl Drift {
         )))
     }
 
-    /// Returns true if changes of rows may have had no event, or one that lacked a column.
-    pub(super) fn has_missed_changes(&self) -> bool {
+    /// Returns the columns that the capture should have published since they were added.
+    pub(super) fn added(&self) -> &[String] {
+        if self.recorded.follow && self.spec.image != Image::Key { &self.changes.added } else { &[] }
+    }
+
+    /// Returns true if changes of rows may have had no event, or one that lacked a column. Only for an operator does it scan the
+    /// table for values of added columns.
+    pub(super) fn has_missed_changes(&self, conn: &Connection) -> Result<bool> {
         let lost_its_value = |(_, new): &(String, String)| !contains(&self.spec.key, new);
-        !self.installed.is_complete()
-            || (self.recorded.by_name
-                && self.spec.image != Image::Key
-                && self.changes.renamed.iter().any(lost_its_value))
+        let lacked_renamed =
+            self.recorded.by_name && self.spec.image != Image::Key && self.changes.renamed.iter().any(lost_its_value);
+        Ok(!self.installed.is_complete()
+            || lacked_renamed
+            || (self.initiator == Initiator::Operator
+                && table::differs_from_defaults(conn, &self.installed.table, self.added())?))
     }
 
     /// Returns true if the triggers that write events have to be replaced.
@@ -112,13 +130,13 @@ impl Drift {
     }
 
     /// Like [`Drift::describe`], after the update.
-    pub(super) fn describe_done(&self, plan: &Plan) -> Option<String> {
+    pub(super) fn describe_done(&self, plan: &Plan, missed: bool) -> Option<String> {
         let mut parts = Vec::new();
         if !self.installed.is_complete() {
             parts.push("triggers were missing and are back".into());
         }
         parts.extend(self.describe_table(plan));
-        if self.has_missed_changes() {
+        if missed {
             parts.push(format!(
                 "readers may have missed changes, and `outboxd capture backfill {}` sends them every row",
                 plan.table

@@ -34,7 +34,6 @@ use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
 use crate::outbox::audit;
-use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 pub(crate) use adopt::{adopt, upgrade_triggers};
@@ -83,12 +82,24 @@ pub struct Done {
     pub warnings: Vec<String>,
     /// Changes of rows may have had no event, or an incomplete one.
     pub missed: bool,
+    /// The columns that events carry from now on, for [`has_unsent_values`].
+    #[serde(skip)]
+    added: Vec<String>,
 }
 
 impl Done {
     fn new(table: &str, spec: &Spec, state: &'static str, detail: String) -> Self {
         let (table, aggregate_type) = (table.into(), spec.aggregate_type.clone());
-        Self { table, aggregate_type, state, detail, sql: Vec::new(), warnings: Vec::new(), missed: false }
+        Self {
+            table,
+            aggregate_type,
+            state,
+            detail,
+            sql: Vec::new(),
+            warnings: Vec::new(),
+            missed: false,
+            added: Vec::new(),
+        }
     }
 }
 
@@ -130,10 +141,11 @@ pub fn add(tx: &Transaction<'_>, actor: &str, wanted: &Definition, dry_run: bool
                 plan.table
             )));
         }
+        let missed = drift.has_missed_changes(tx)?;
         let before = table::shape(tx, &wanted.table, &base).unwrap_or_else(|_| plan.clone());
-        let detail = if dry_run { drift.describe(&before) } else { drift.describe_done(&before) };
+        let detail = if dry_run { drift.describe(&before) } else { drift.describe_done(&before, missed) };
         done.state = if is_same && detail.is_none() { "unchanged" } else { "refreshed" };
-        (done.detail, done.missed) = (detail.unwrap_or_default(), drift.has_missed_changes());
+        (done.detail, done.missed) = (detail.unwrap_or_default(), missed);
     } else {
         done.detail = note_existing_events(tx, &spec.aggregate_type)?;
     }
@@ -184,7 +196,7 @@ fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<Strin
 /// For a named table: [`StoreError::NotFound`] if it is not captured, [`StoreError::Refused`] if it no longer can be.
 pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<Done>> {
     if tables.is_empty() {
-        return update_all(tx, actor, Initiator::Operator);
+        return update_each(tx, actor, recorded(tx)?, Initiator::Operator);
     }
     let refresh_one = |table: &String| {
         let drift = match find(tx, table)? {
@@ -196,35 +208,45 @@ pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<V
     tables.iter().map(refresh_one).collect()
 }
 
-/// Updates the captures whose tables have changed, each by its own rules, and returns those whose events change. Returns `None`
-/// and does nothing if the schema has changed since `version`, because a migration may be running.
-pub fn follow(tx: &Transaction<'_>, actor: &str, version: i64) -> Result<Option<Vec<Done>>> {
-    if schema::changes(tx)? != version {
-        return Ok(None);
-    }
-    let mut done = update_all(tx, actor, Initiator::Daemon)?;
-    done.retain(|done| done.state == "refreshed");
-    Ok(Some(done))
-}
-
-/// Returns true if [`follow`] has anything to do.
-pub fn is_outdated(conn: &Connection) -> Result<bool> {
+/// Returns the captures that [`follow`] has to update.
+pub fn outdated(conn: &Connection) -> Result<Vec<String>> {
+    let mut tables = Vec::new();
     for (name, recorded) in recorded(conn)? {
         let drift = Drift::of(conn, name, recorded, Initiator::Daemon)?;
         if refusal(drift.plan(conn))?.is_ok_and(|(spec, plan)| drift.needs_update(&spec, &plan)) {
-            return Ok(true);
+            tables.push(drift.name);
         }
     }
-    Ok(false)
+    Ok(tables)
 }
 
-fn update_all(tx: &Transaction<'_>, actor: &str, initiator: Initiator) -> Result<Vec<Done>> {
+/// Updates these captures, each by its own rules, and returns those whose events change.
+pub fn follow(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<Done>> {
+    let mut captures = recorded(tx)?;
+    captures.retain(|(name, _)| tables.contains(name));
+    let mut done = update_each(tx, actor, captures, Initiator::Daemon)?;
+    done.retain(|done| done.state == "refreshed");
+    Ok(done)
+}
+
+/// Returns true if a column that an update added to the events was written before: in some row it differs from its default.
+/// May scan the table, so the daemon calls it after the update has committed.
+pub fn has_unsent_values(conn: &Connection, done: &Done) -> Result<bool> {
+    table::differs_from_defaults(conn, &done.table, &done.added)
+}
+
+fn update_each(
+    tx: &Transaction<'_>,
+    actor: &str,
+    captures: Vec<(String, Spec)>,
+    initiator: Initiator,
+) -> Result<Vec<Done>> {
     let update_one = |(name, recorded)| {
         let drift = Drift::of(tx, name, recorded, initiator)?;
         let done = refusal(update(tx, actor, &drift))?;
         Ok(done.unwrap_or_else(|why| Done::new(&drift.name, &drift.recorded, "skipped", why)))
     };
-    recorded(tx)?.into_iter().map(update_one).collect()
+    captures.into_iter().map(update_one).collect()
 }
 
 fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<Done> {
@@ -232,12 +254,13 @@ fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<Done> {
     if drift.needs_update(&spec, &plan) {
         install::install(tx, Some(drift), &spec, &plan)?;
     }
-    let Some(detail) = drift.describe_done(&plan) else {
+    let missed = drift.has_missed_changes(tx)?;
+    let Some(detail) = drift.describe_done(&plan, missed) else {
         return Ok(Done::new(&plan.table, &spec, "unchanged", String::new()));
     };
     audit::write(tx, actor, "capture refresh", &plan.table, &detail)?;
     let warnings = if spec.follow { Vec::new() } else { warnings::of(tx, &spec, &plan) };
-    Ok(Done { warnings, missed: drift.has_missed_changes(), ..Done::new(&plan.table, &spec, "refreshed", detail) })
+    Ok(Done { warnings, missed, added: drift.added().to_vec(), ..Done::new(&plan.table, &spec, "refreshed", detail) })
 }
 
 /// Separates a refusal, which concerns one table, from a failure of the database.
@@ -263,12 +286,6 @@ pub fn holes(conn: &Connection) -> Result<Vec<Hole>> {
         holes.push(Hole { table: drift.name, what, overtaken: is_complete, fixable });
     }
     Ok(holes)
-}
-
-/// Like [`follow`], and returns the holes that it repaired.
-pub fn fix(tx: &Transaction<'_>, actor: &str, version: i64) -> Result<Option<Vec<Hole>>> {
-    let fixable: Vec<Hole> = holes(tx)?.into_iter().filter(|hole| hole.fixable).collect();
-    Ok(follow(tx, actor, version)?.map(|_| fixable))
 }
 
 /// Drops the triggers that write events, of all captures. The records stay, and [`follow`] restores the triggers.
@@ -333,12 +350,6 @@ pub fn list(conn: &Connection) -> Result<Vec<Captured>> {
         })
     };
     recorded(conn)?.into_iter().map(show).collect()
-}
-
-/// Returns the tables with withheld columns, and those columns. Reads only the records.
-pub fn withheld(conn: &Connection) -> Result<Vec<(String, Vec<String>)>> {
-    let all = recorded(conn)?.into_iter().map(|(table, spec)| (table, withheld_from_events(&spec)));
-    Ok(all.filter(|(_, columns)| !columns.is_empty()).collect())
 }
 
 fn withheld_from_events(spec: &Spec) -> Vec<String> {

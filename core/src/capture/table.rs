@@ -302,6 +302,22 @@ fn echo_of_triggers(conn: &Connection, table: &str) -> Result<()> {
     }
 }
 
+/// Returns true if one of these columns has another value than its default in some row.
+pub(super) fn differs_from_defaults(conn: &Connection, table: &str, columns: &[String]) -> Result<bool> {
+    const DEFAULTS: &str = "SELECT name, coalesce(dflt_value, 'NULL') FROM pragma_table_xinfo(?1)";
+    let mut defaults: Vec<(String, String)> = conn.list(DEFAULTS, [table], |r| r.try_into()).step(STEP)?;
+    defaults.retain(|(name, _)| columns.contains(name));
+    if defaults.is_empty() {
+        return Ok(false);
+    }
+    let differs = |(name, default): &(String, String)| format!("{} IS NOT ({default}\n) COLLATE BINARY", quote(name));
+    let any: Vec<String> = defaults.iter().map(differs).collect();
+    let sql = |condition: &str| format!("SELECT 1 FROM {} WHERE {condition}", quote(table));
+    // A default or a generated column may need a function of the application. Then any row counts.
+    let statement = conn.prepare(&sql(&any.join(" OR "))).or_else(|_| conn.prepare(&sql("1")));
+    statement.and_then(|mut statement| statement.exists([])).step(STEP)
+}
+
 /// Checks that no row has NULL in its key.
 pub(super) fn check_rows(conn: &Connection, plan: &Plan) -> Result<()> {
     let table = &plan.table;

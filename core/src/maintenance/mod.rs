@@ -67,7 +67,11 @@ impl Maintenance {
         let mut conn = self.open(observer)?;
         schema::require(&conn, &self.database)?;
         // Changes that were missed earlier are recorded here, so that they are not taken for the command's.
-        self.update_captures(&mut conn, observer)?;
+        for done in self.update_captures(&mut conn, observer)? {
+            if capture::has_unsent_values(&conn, &done)? {
+                self.change(&mut conn, |tx| missed::mark(tx, &done.table, None))?;
+            }
+        }
         baseline::save(&conn, &resolve(&self.database), observer)?;
         self.change(&mut conn, |tx| {
             audit::write(tx, &self.actor, "maintenance", program, "started")?;
@@ -129,19 +133,19 @@ impl Maintenance {
         Ok(())
     }
 
-    fn update_captures(&self, conn: &mut Connection, observer: &dyn Observer) -> Result<()> {
+    fn update_captures(&self, conn: &mut Connection, observer: &dyn Observer) -> Result<Vec<Done>> {
         let updated = self.change(conn, |tx| {
-            let updated = capture::follow(tx, &self.actor, schema::changes(tx)?)?.unwrap_or_default();
+            let updated = capture::follow(tx, &self.actor, &capture::outdated(tx)?)?;
             updated.iter().filter(|done| done.missed).try_for_each(|done| missed::mark(tx, &done.table, None))?;
             Ok(updated)
         })?;
-        for Done { table, detail, warnings, .. } in updated {
+        for Done { table, detail, warnings, .. } in &updated {
             // Whether a backfill is needed is known only after the comparison.
             let facts: Vec<&str> = detail.split("; ").filter(|part| !part.contains("capture backfill")).collect();
             observer.info(&format!("{table}: {}", facts.join("; ")));
             warnings.iter().for_each(|warning| observer.warn(&format!("{table}: {warning}")));
         }
-        Ok(())
+        Ok(updated)
     }
 }
 

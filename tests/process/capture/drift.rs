@@ -146,3 +146,19 @@ fn without_restore_drift_is_reported_and_nothing_is_changed() {
     run(&node, "capture refresh");
     await_status(&node, "no drift", s(20), |status| status["database"]["capture_drift"] == "");
 }
+
+#[test]
+fn values_that_a_migration_writes_to_a_new_column_are_reported_as_missed() {
+    let world = World::new();
+    let mut node = world.node("shop");
+    let application = open(&node);
+    application
+        .execute_batch("CREATE TABLE users (id INTEGER PRIMARY KEY); INSERT INTO users VALUES (1)")
+        .expect("a table");
+    run(&node, "capture add users");
+    application.execute_batch("ALTER TABLE users ADD plan TEXT; UPDATE users SET plan = 'pro'").expect("migrated");
+    node.start().expect("up");
+    await_status(&node, "the missed changes", s(20), |status| status["capture"]["missed"] == json!(["users"]));
+    run(&node, "capture backfill --missed");
+    assert_eq!(last_row(&node), json!({"id": 1, "plan": "pro"}));
+}

@@ -2,7 +2,7 @@
 
 use outboxd_core::capture::{self, Captured, Definition, Image};
 use outboxd_core::outbox::browse;
-use outboxd_core::schema::{self, check, upkeep};
+use outboxd_core::schema::{check, upkeep};
 use outboxd_core::sqlite::error::StoreError;
 use serde_json::json;
 
@@ -57,16 +57,15 @@ fn only(file: &File) -> Captured {
 }
 
 #[test]
-fn a_table_that_is_made_again_gets_its_triggers_back_and_never_between_two_steps() {
+fn a_table_that_is_made_again_gets_its_triggers_back() {
     let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     file.run("ALTER TABLE t ADD COLUMN note; ALTER TABLE t RENAME TO u; ALTER TABLE u RENAME TO t");
     assert_eq!(capture::holes(&file.conn).unwrap(), [], "it is still captured");
     file.run("CREATE TABLE tmp (id TEXT PRIMARY KEY, n, more); DROP TABLE t");
     let hole = capture::holes(&file.conn).unwrap().remove(0);
     assert!(!hole.fixable && hole.what.contains("there is no table t"), "{hole:?}");
-    let early = schema::changes(&file.conn).unwrap();
+    assert_eq!(file.follow(), []);
     file.run("ALTER TABLE tmp RENAME TO t");
-    assert_eq!(file.change(|tx| capture::follow(tx, "outboxd", early)).unwrap(), None);
     let fixed = file.follow();
     assert!(fixed.len() == 1 && fixed[0].missed, "{fixed:?}");
     file.run("INSERT INTO t VALUES ('a', 1, 2)");

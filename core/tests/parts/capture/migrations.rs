@@ -81,6 +81,19 @@ fn every_kind_of_change_is_followed() {
 }
 
 #[test]
+fn values_written_to_an_added_column_before_the_update_count_as_missed() {
+    for (write, missed) in [("UPDATE t SET nick = 'fox'", false), ("UPDATE t SET plan = 'pro'", true)] {
+        let migration = format!("ALTER TABLE t ADD plan TEXT DEFAULT 1; ALTER TABLE t ADD town; {write}");
+        let (mut followed, mut refreshed) = (excluding_salary(), excluding_salary());
+        followed.run(&migration);
+        let done = followed.follow().remove(0);
+        assert_eq!(capture::has_unsent_values(&followed.conn, &done).unwrap(), missed, "{write}");
+        refreshed.run(&migration);
+        assert_eq!(refreshed.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap()[0].missed, missed, "{write}");
+    }
+}
+
+#[test]
 fn a_rebuilt_table_is_captured_under_its_new_primary_key() {
     let mut file = excluding_salary();
     file.run(&rebuild("code TEXT PRIMARY KEY, nick, salary", "'a', nick, salary"));
@@ -145,13 +158,13 @@ fn a_new_column_that_looks_like_a_secret_waits_for_a_decision() {
     let mut file = File::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, note)", &of("t"));
     file.run("ALTER TABLE t ADD phone; ALTER TABLE t ADD totp_secret; ALTER TABLE t RENAME note TO apiKey");
     assert_eq!(file.follow()[0].detail, "columns added: phone; withheld as possible secrets: apiKey, totp_secret");
-    assert_eq!(capture::withheld(&file.conn).unwrap(), [("t".into(), vec!["apiKey".into(), "totp_secret".into()])]);
+    assert_eq!(file.list()[0].withheld, ["apiKey", "totp_secret"]);
     assert_eq!(file.add(&of("t")).unwrap().state, "unchanged", "repeating the command decides nothing");
     file.run("INSERT INTO t VALUES (1, 'a', 'b', 'c')");
     file.add(&Definition { include: names(&["APIKEY"]), exclude: names(&["totp_secret"]), ..of("t") }).unwrap();
     file.run("DELETE FROM t");
     assert_eq!(file.data(), [json!({"id": 1, "phone": "b"}), json!({"id": 1, "apiKey": "a", "phone": "b"})]);
-    assert_eq!(capture::withheld(&file.conn).unwrap(), []);
+    assert_eq!(file.list()[0].withheld, [""; 0]);
 }
 
 #[test]

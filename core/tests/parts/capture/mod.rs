@@ -47,9 +47,8 @@ fn names(names: &[&str]) -> Option<Vec<String>> {
 impl File {
     /// Does what the daemon does after a migration.
     fn follow(&mut self) -> Vec<capture::Done> {
-        let version = schema::changes(&self.conn).unwrap();
-        let done = self.change(|tx| capture::follow(tx, "outboxd", version)).unwrap().unwrap();
-        assert!(!capture::is_outdated(&self.conn).unwrap(), "once is enough");
+        let done = self.change(|tx| capture::follow(tx, "outboxd", &capture::outdated(tx)?)).unwrap();
+        assert_eq!(capture::outdated(&self.conn).unwrap(), [""; 0], "once is enough");
         done
     }
 
