@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::net::UnixDatagram;
-use std::process::Stdio;
 
 use outboxd_lab::application::{self, Generator};
 use outboxd_lab::node::Node;
@@ -47,7 +46,8 @@ impl Session {
         let (output, (reader, input)) = (node.folder().join("maintenance.out"), std::io::pipe().expect("a pipe"));
         let script = ["--", "sh", "-c", "echo started; read -r code; exit $code"];
         let mut command = node.command(&[&["maintenance"], options, &script].concat());
-        command.stdin(reader).stdout(File::create(&output).expect("a file")).stderr(Stdio::inherit());
+        let file = File::create(&output).expect("a file");
+        command.stdin(reader).stderr(file.try_clone().expect("a second handle")).stdout(file);
         let process = Process::spawn(&mut command, "outboxd maintenance").expect("started");
         await_text(|| std::fs::read_to_string(&output).unwrap_or_default(), "started");
         Self { process, input }

@@ -198,9 +198,19 @@ fn captures(conn: &Connection) -> Result<Finding> {
     if drifted.is_empty() {
         return Ok(Finding::ok(NAME, all.iter().map(|c| c.table.as_str()).collect::<Vec<_>>().join(", ")));
     }
-    let what: Vec<String> = drifted.iter().map(|c| format!("{}: {}", c.table, c.detail)).collect();
-    let tables: Vec<&str> = drifted.iter().map(|c| c.table.as_str()).collect();
-    Ok(Finding::fail(NAME, what.join("; "), format!("outboxd capture refresh {}", tables.join(" "))))
+    const SHOWN: usize = 5;
+    let mut what: Vec<String> = drifted.iter().take(SHOWN).map(|c| format!("{}: {}", c.table, c.detail)).collect();
+    if drifted.len() > SHOWN {
+        what.push(format!("`outboxd capture list` shows {} more", drifted.len() - SHOWN));
+    }
+    // With names, a refresh fails as a whole if one of the tables was dropped.
+    let fix = match drifted.as_slice() {
+        [only] if schema::columns(conn, &only.table).is_ok_and(|columns| !columns.is_empty()) => {
+            format!("outboxd capture refresh {}", only.table)
+        }
+        _ => "outboxd capture refresh".into(),
+    };
+    Ok(Finding::fail(NAME, what.join("; "), fix))
 }
 
 /// Rows that should not be there.
