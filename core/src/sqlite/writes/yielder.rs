@@ -1,6 +1,7 @@
 //! Runs write transactions in the gaps between the transactions of other processes, as [`Policy`] decides.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,14 @@ use rusqlite::{Connection, Transaction, TransactionBehavior};
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::holders::Holders;
-use crate::sqlite::writes::yielding::{Decision, Policy};
+use crate::sqlite::statements::Statements;
+use crate::sqlite::writes::yielding::{Decision, LONGEST_DELAY, Policy};
 
 /// Pause between two checks of the locks.
 const POLL: Duration = Duration::from_micros(200);
+
+/// Differs from every schema version, which has 32 bits.
+const UNKNOWN_SCHEMA: i64 = i64::MIN;
 
 /// Serves one writing connection. Call [`Yielder::begin`], optionally [`Yielder::may_commit`], and [`Yielder::finish`] after
 /// the commit.
@@ -20,15 +25,24 @@ const POLL: Duration = Duration::from_micros(200);
 pub struct Yielder {
     holders: Holders,
     policy: Mutex<Policy>,
+    /// The schema version that the connection has parsed.
+    parsed_schema: AtomicI64,
 }
 
 impl Yielder {
     /// A connection to `database`, which must be a canonical path, has to stay open for as long as the result is used.
     pub fn new(database: &Path) -> Self {
-        Self { holders: Holders::of(&sidecar(database, "-shm")), policy: Mutex::new(Policy::new(Instant::now())) }
+        Self {
+            holders: Holders::of(&sidecar(database, "-shm")),
+            policy: Mutex::new(Policy::new(Instant::now())),
+            parsed_schema: AtomicI64::new(UNKNOWN_SCHEMA),
+        }
     }
 
     /// Starts an IMMEDIATE transaction once no other process is reading the latest snapshot, or when the policy gives up.
+    ///
+    /// A changed schema is parsed without the write lock. With many captures that takes a tenth of a second, during which the
+    /// next step of a migration would fail.
     ///
     /// # Errors
     /// Those of `BEGIN IMMEDIATE`.
@@ -41,10 +55,20 @@ impl Yielder {
     /// # Errors
     /// Those of `BEGIN IMMEDIATE`.
     pub fn begin_reporting<'a>(&self, conn: &'a Connection, on_yield: impl Fn()) -> Result<Transaction<'a>> {
+        let started = Instant::now();
         loop {
             if self.may_write() {
                 let tx =
                     Transaction::new_unchecked(conn, TransactionBehavior::Immediate).step("begin a transaction")?;
+                // unlike a query, this pragma does not load the schema
+                let version = tx.one("PRAGMA schema_version", [], |r| r.get(0)).step("begin a transaction")?;
+                if self.parsed_schema.swap(version, Ordering::Relaxed) != version && started.elapsed() < LONGEST_DELAY {
+                    drop(tx);
+                    // a schema that cannot be loaded fails the caller's own statements
+                    let _ = conn.exists("SELECT 1 FROM sqlite_master", []);
+                    on_yield();
+                    continue;
+                }
                 // the busy handler may have waited, and the last writer may be reading again
                 if self.may_write() {
                     return Ok(tx);
@@ -64,7 +88,12 @@ impl Yielder {
             // A reader that begins between the check and the end of the commit fails. This leaves one frame for the commit.
             tx.cache_flush().step("write to the WAL")?;
         }
-        Ok(self.policy().before_commit(self.holders.locks(), Instant::now()) == Decision::Proceed)
+        let may_commit = self.policy().before_commit(self.holders.locks(), Instant::now()) == Decision::Proceed;
+        if !may_commit {
+            // rolling back a schema change discards the parsed schema
+            self.parsed_schema.store(UNKNOWN_SCHEMA, Ordering::Relaxed);
+        }
+        Ok(may_commit)
     }
 
     /// The transaction has committed or failed.
@@ -88,5 +117,37 @@ impl Yielder {
 
     fn policy(&self) -> MutexGuard<'_, Policy> {
         self.policy.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn a_changed_schema_is_parsed_without_the_write_lock() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().canonicalize().unwrap().join("app.db");
+        let [ours, theirs] = [(); 2].map(|()| Connection::open(&path).unwrap());
+        ours.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE old (a)").unwrap();
+        let yielder = Yielder::new(&path);
+        // Preparing a statement consults only the cached schema.
+        let is_parsed = || ours.prepare("SELECT a FROM old").is_err();
+        let parsed_without_lock = Cell::new(0);
+        let write = || {
+            let count =
+                || parsed_without_lock.set(parsed_without_lock.get() + i32::from(ours.is_autocommit() && is_parsed()));
+            yielder.begin_reporting(&ours, count).unwrap().commit().unwrap();
+            yielder.finish();
+        };
+        write();
+        theirs.execute_batch("DROP TABLE old").unwrap();
+        assert!(!is_parsed());
+        write();
+        assert_eq!(parsed_without_lock.get(), 1);
+        write();
+        assert_eq!(parsed_without_lock.get(), 1, "an unchanged schema is not loaded again");
     }
 }

@@ -22,7 +22,7 @@ const MAX: i64 = 1_000_000;
 const GRACE: i64 = 5_000_000;
 const GRACE_LASTS: Duration = Duration::from_secs(10);
 /// The longest delay of one write, however often the schema changes.
-const LONGEST_DELAY: Duration = Duration::from_secs(10);
+pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(10);
 /// The lowest level to which the budget refills.
 const MIN: i64 = 1_000;
 /// A sleep may take longer than the budget allowed. This much of the excess is charged.
