@@ -24,9 +24,11 @@ pub const VERSION: i64 = 6;
 ///
 /// The first SELECT is for SQLite 3.35, whose ALTER TABLE does not tolerate the unresolved name. ALTER TABLE does not fold
 /// `0 AND 1` into `0`, so only there the term matches the first SELECT.
+///
+/// The whole SELECT of a view is stored on one line, because `drizzle-kit push` fails on any other view.
 macro_rules! recheck_schema {
     () => {
-        "\nWHERE EXISTS (SELECT 0 AND 1, 0 AS n UNION SELECT 0, 0 UNION SELECT n AND 1, n FROM (SELECT 0 AS n) ORDER BY n AND 1)"
+        " WHERE EXISTS (SELECT 0 AND 1, 0 AS n UNION SELECT 0, 0 UNION SELECT n AND 1, n FROM (SELECT 0 AS n) ORDER BY n AND 1)"
     };
 }
 
@@ -426,7 +428,7 @@ END",
 /// those that `capture` makes.
 pub const EMIT_VIEW: Object = view(concat!(
     "CREATE VIEW outboxd_emit AS
-SELECT aggregate_type, aggregate_id, event_type, payload_json AS data, schema_version, event_id, headers_json
+SELECT aggregate_type, aggregate_id, event_type, payload_json AS data, schema_version, event_id, headers_json \
 FROM outbox_events",
     recheck_schema!()
 ));
@@ -481,9 +483,8 @@ END",
 /// The outbox table as Debezium's outbox event router names it (`db migrate --compat debezium`).
 pub const DEBEZIUM_VIEW: Object = view(concat!(
     "CREATE VIEW outbox AS
-SELECT event_id AS id, aggregate_type AS aggregatetype, aggregate_id AS aggregateid, event_type AS type,
-    payload_json AS payload
-FROM outbox_events",
+SELECT event_id AS id, aggregate_type AS aggregatetype, aggregate_id AS aggregateid, event_type AS type, \
+    payload_json AS payload FROM outbox_events",
     recheck_schema!()
 ));
 

@@ -22,7 +22,9 @@ const ALEMBIC: &str = "in env.py, give both calls of context.configure this argu
 const DJANGO: &str = "it changes the tables of its own models only, and leaves those of outboxd alone";
 const RAILS: &str = "in config/initializers/outboxd.rb: ActiveRecord::SchemaDumper.ignore_tables += [/\\Aoutbox/, \
     \"inbox_events\", \"processed_events\"]; and after each db:schema:load: outboxd db init";
-const DRIZZLE: &str = "in drizzle.config.ts: tablesFilter: [\"!outbox*\", \"!inbox_events\", \"!processed_events\"]";
+/// drizzle-kit crashes on a view that the filter hides, and drops a view that the schema does not declare.
+const DRIZZLE: &str = "in drizzle.config.ts: tablesFilter: [\"!outbox_*\", \"!outboxd_!(emit)\", \"!inbox_events\", \
+    \"!processed_events\"]; and in the schema: export const outboxdEmit = sqliteView(\"outboxd_emit\", {}).existing();";
 
 const PRISMA: &str = "Prisma";
 
