@@ -149,7 +149,7 @@ impl Builder {
     /// `apply` runs in the transaction that records the event, so that its effect happens once, however often the event is
     /// delivered; the ack follows the commit. It gets the events of an aggregate in the order of the stream. It holds the
     /// write lock while it runs, so it has to be quick (its statements are stopped after 3 s), and must neither commit nor
-    /// roll back.
+    /// roll back. If outboxd rolls the transaction back, for example to yield to another process, `apply` is called again.
     ///
     /// After an error nothing of what it wrote remains. A table that is missing, a locked database or a full disk are waited
     /// for; any other error is the event's own, which is tried again `inbox.max_deliver` times and then a dead letter with
