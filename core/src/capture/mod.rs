@@ -145,7 +145,11 @@ pub fn add(tx: &Transaction<'_>, actor: &str, wanted: &Definition, dry_run: bool
         let before = table::shape(tx, &wanted.table, &base).unwrap_or_else(|_| plan.clone());
         let detail = if dry_run { drift.describe(&before) } else { drift.describe_done(&before, missed) };
         done.state = if is_same && detail.is_none() { "unchanged" } else { "refreshed" };
-        (done.detail, done.missed) = (detail.unwrap_or_default(), missed);
+        // A list of exclusions replaces the previous one, which is easy to overlook.
+        let mut exposed = plan.columns.clone();
+        exposed.retain(|column| plan.image != Image::Key && !base.publishes(column));
+        let exposed = (!exposed.is_empty()).then(|| format!("newly published: {}", exposed.join(", ")));
+        (done.detail, done.missed) = (detail.into_iter().chain(exposed).collect::<Vec<_>>().join("; "), missed);
     } else {
         done.detail = note_existing_events(tx, &spec.aggregate_type)?;
     }

@@ -142,6 +142,12 @@ fn an_excluded_column_stays_out_of_the_events_wherever_a_migration_moves_it() {
 }
 
 #[test]
+fn replacing_the_exclusions_names_the_columns_that_it_publishes() {
+    let done = excluding_salary().add(&Definition { exclude: names(&["fax"]), refresh: true, ..of("t") }).unwrap();
+    assert_eq!(done.detail, "newly published: salary");
+}
+
+#[test]
 fn an_excluded_column_that_comes_back_is_still_excluded() {
     let mut file = excluding_salary();
     file.run("ALTER TABLE t DROP COLUMN salary");
