@@ -13,12 +13,14 @@ use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSql, ToSqlOutput, 
 use rusqlite::{CachedStatement, Connection, Transaction, params_from_iter};
 use serde::{Deserialize, Serialize};
 
+use super::drift::{Drift, Initiator};
+use super::spec::Spec;
 use super::triggers::{Plan, Unique};
 use super::{find, not_captured, table};
 use crate::outbox::audit;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::{normal, quote};
+use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::Statements;
 
 const STEP: &str = "backfill a captured table";
@@ -122,8 +124,8 @@ pub fn ahead(conn: &Connection, table: &str, kind: Kind) -> Result<Told> {
             format!("there is no table {table} anymore; if it is not coming back, run `outboxd capture remove {table}`")
         }));
     }
-    let plan = table::plan(conn, &table, &spec)?;
-    require_triggers(conn, &plan)?;
+    let plan = installed_plan(conn, &table, spec)?;
+    table::check_rows(conn, &plan)?;
     let place = place(conn, &table, kind)?;
     BatchWriter::prepare(conn, &plan, &kind.of(&plan), &place)?;
     let sql = format!("SELECT count(*) FROM {} AS x {}", quote(&plan.table), behind(&plan, &place));
@@ -138,8 +140,7 @@ pub fn ahead(conn: &Connection, table: &str, kind: Kind) -> Result<Told> {
 /// Those of [`ahead`].
 pub fn slice(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, hold: Duration) -> Result<Told> {
     let (table, spec) = find(tx, table)?.ok_or_else(|| not_captured(table))?;
-    let plan = table::shape(tx, &table, &spec)?;
-    require_triggers(tx, &plan)?;
+    let plan = installed_plan(tx, &table, spec)?;
     let (mut place, event_type) = (place(tx, &table, kind)?, kind.of(&plan));
     if place.is_empty() {
         audit::write(tx, actor, "capture backfill", &table, &format!("begun: every row as {event_type}"))?;
@@ -234,17 +235,17 @@ fn note(tx: &Transaction<'_>, table: &str, kind: Kind, place: &[Part]) -> Result
     schema::meta_set(tx, &setting(table, kind), text)
 }
 
-/// Without them a row that was told already could change, and nobody would hear of it.
-fn require_triggers(conn: &Connection, plan: &Plan) -> Result<()> {
-    for (name, sql) in plan.triggers() {
-        if schema::stored_sql(conn, &name)?.is_none_or(|(_, stored)| stored != sql && normal(&stored) != normal(&sql)) {
-            return Err(StoreError::Refused(format!(
-                "the triggers of {0} are not those that it needs now; run `outboxd capture refresh {0}` first",
-                plan.table
-            )));
-        }
+/// Returns the plan of a capture whose triggers match its table. Otherwise a row could change after its snapshot without a
+/// complete event.
+fn installed_plan(conn: &Connection, table: &str, spec: Spec) -> Result<Plan> {
+    let drift = Drift::of(conn, table.into(), spec, Initiator::Daemon)?;
+    let (_, plan) = drift.plan(conn)?;
+    if !drift.installed.matches(&plan) {
+        return Err(StoreError::Refused(format!(
+            "the triggers of {table} are not those that it needs now; run `outboxd capture refresh {table}` first"
+        )));
     }
-    Ok(())
+    Ok(plan)
 }
 
 /// The rows whose events were written together.

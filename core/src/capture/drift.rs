@@ -6,7 +6,7 @@ use super::columns::{self, Changes, Policy};
 use super::installed::Installed;
 use super::spec::{Spec, contains};
 use super::table;
-use super::triggers::{Image, KINDS, Plan, TRACKER};
+use super::triggers::{Image, Plan, TRACKER};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 
@@ -106,8 +106,7 @@ impl Drift {
 
     /// Returns true if the triggers that write events have to be replaced.
     pub(super) fn needs_triggers(&self, plan: &Plan) -> bool {
-        !self.newer_triggers.is_empty()
-            || !KINDS.into_iter().zip(plan.triggers()).all(|(kind, (_, sql))| self.installed.has(kind, &sql))
+        !self.newer_triggers.is_empty() || !self.installed.matches(plan)
     }
 
     /// Returns true if anything has to be written, if only the record.

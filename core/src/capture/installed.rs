@@ -3,7 +3,7 @@
 use rusqlite::Connection;
 
 use super::spec::{Spec, contains};
-use super::triggers::{self, INBOX_APPLIES, Image, KINDS, PREFIX, TRACKER};
+use super::triggers::{self, INBOX_APPLIES, Image, KINDS, PREFIX, Plan, TRACKER};
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, normal, tokens, unquoted};
@@ -54,6 +54,11 @@ impl Installed {
     pub(super) fn is_complete(&self) -> bool {
         let is_optional = |kind: &str| kind == ADDED_KIND && self.sql(TRACKER).is_none();
         KINDS.into_iter().all(|kind| self.sql(kind).is_some() || is_optional(kind))
+    }
+
+    /// Returns true if the triggers that write events are those of the plan.
+    pub(super) fn matches(&self, plan: &Plan) -> bool {
+        KINDS.into_iter().zip(plan.triggers()).all(|(kind, (_, sql))| self.has(kind, &sql))
     }
 
     pub(super) fn has(&self, kind: &str, sql: &str) -> bool {

@@ -87,6 +87,7 @@ const KNOWN: &[(&str, &str)] = &[
     ("_params", "value"),
     ("hook_task", "request_content"),
     ("login_source", "cfg"),
+    ("mirror", "remote_address"),
     ("two_factor", "scratch_hash"),
 ];
 

@@ -24,13 +24,6 @@ struct Column {
     is_generated: bool,
 }
 
-/// Like [`shape`], and checks that every row has a key.
-pub(super) fn plan(conn: &Connection, table: &str, spec: &Spec) -> Result<Plan> {
-    let plan = shape(conn, table, spec)?;
-    check_rows(conn, &plan)?;
-    Ok(plan)
-}
-
 /// Returns the plan for a table.
 ///
 /// # Errors

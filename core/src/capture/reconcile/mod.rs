@@ -19,7 +19,7 @@ use rusqlite::{Connection, Row, params_from_iter};
 use super::backfill::missed;
 use super::emit::Events;
 use super::installed::Installed;
-use super::triggers::{Image, KINDS, Plan, column, literal};
+use super::triggers::{Image, Plan, column, literal};
 use super::{recorded, refusal, table};
 use crate::event::Seq;
 use crate::maintenance::Observer;
@@ -81,9 +81,7 @@ fn current_plan(conn: &Connection, aggregate_type: &str) -> Result<Option<Plan>>
     let capture = recorded(conn)?.into_iter().find(|(_, spec)| spec.aggregate_type == aggregate_type);
     let Some((name, spec)) = capture else { return Ok(None) };
     let Ok(plan) = refusal(table::shape(conn, &name, &spec))? else { return Ok(None) };
-    let installed = Installed::read(conn, &name)?;
-    let is_current = KINDS.iter().zip(plan.triggers()).all(|(kind, (_, sql))| installed.has(kind, &sql));
-    Ok(is_current.then_some(plan))
+    Ok(Installed::read(conn, &name)?.matches(&plan).then_some(plan))
 }
 
 /// Returns a column as a parameter. Unlike a `String`, it may hold invalid UTF-8.

@@ -58,6 +58,7 @@ fn by_name_a_column_can_be_renamed_and_then_dropped() {
     assert!(file.list()[0].by_name, "the default for PocketBase");
     file.run(&format!("INSERT INTO t (id, fax) VALUES (1, '5'); {CHANGE_TYPE}"));
     assert_eq!(file.data()[1], json!({"id": 1, "nick": null, "salary": null, "fax": 5}));
+    assert_eq!(capture::backfill::ahead(&file.conn, "t", capture::backfill::Kind::Snapshot).unwrap().rows, 1);
     assert_eq!(file.follow(), [], "the triggers still fit");
 
     file.run("ALTER TABLE t RENAME COLUMN fax TO phone; UPDATE t SET phone = 6");
