@@ -83,6 +83,11 @@ fn what_is_wrong_with_the_tables_has_a_command_that_fixes_it() {
     node.cli(&["capture", "refresh", "orders"]).expect("it ran").ok().expect("fixed");
     Report::of(&node).says("captured tables", "ok", "orders", "");
 
+    sql(&node.database(), "CREATE TABLE users (id INTEGER PRIMARY KEY, password)");
+    node.cli(&["capture", "add", "users"]).expect("it ran").ok().expect("captured");
+    Report::of(&node).says("captured columns", "warn", "password", "capture add users --refresh --exclude password");
+    node.cli(&["capture", "remove", "users"]).expect("it ran").ok().expect("fixed");
+
     sql(&node.database(), "PRAGMA journal_mode = DELETE");
     Report::of(&node).says("journal mode", "warn", "delete", "WAL");
     for arguments in [&["db", "migrate", "--dry-run"][..], &["db", "migrate"]] {
