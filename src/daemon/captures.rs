@@ -1,8 +1,9 @@
 //! Keeps the captures up to date with the application's migrations, and reports changes that have no event.
 //!
-//! The task reads the schema version once a second. When it has not changed for [`SETTLE`], the migration is taken to be over, and
-//! every capture whose table has changed is updated. With `capture.restore = false` the differences are only reported. Tables of
-//! outboxd that a migration tool has dropped are reported at once, because the application cannot write to a captured table then.
+//! The task reads the schema version once a second. When it has not changed for [`DEBOUNCE`], the migration is assumed
+//! to be over, and every capture whose table has changed is updated. With `capture.restore = false` the differences are
+//! only reported. If a migration tool drops outboxd's own tables, that is reported immediately, because the application
+//! cannot write to a captured table without them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,13 +21,13 @@ use outboxd_core::schema::restore;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::{schema, time};
 
-/// The pause between two reads of the schema version.
+/// Interval between reads of the schema version.
 const POLL: Duration = Duration::from_secs(1);
 
-/// The steps of a migration follow each other faster than this.
+/// How long the schema must be unchanged before it is checked. The steps of a migration are closer together than this.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// The same for the schema that the daemon finds at its start, which usually follows a finished migration.
+/// A shorter [`DEBOUNCE`] for the schema found at startup, which usually follows a finished migration.
 const SETTLE_AT_START: Duration = Duration::from_secs(1);
 
 /// How long missed changes raise the alert, unless their table is backfilled earlier. `status` lists the table until it is.
@@ -60,7 +61,7 @@ impl Debounce {
 struct State {
     /// When the schema was last seen as it was checked.
     checked_at: Option<Millis>,
-    /// Captures that make no events.
+    /// Captures that produce no events.
     broken: BTreeMap<String, Broken>,
     /// Captures that differ from their tables and that the daemon does not update, with the difference.
     drifted: BTreeMap<String, String>,
@@ -73,7 +74,7 @@ struct Broken {
     since: Option<Millis>,
 }
 
-/// Runs as long as the daemon does. `restores` is `capture.restore`.
+/// Monitors the captures until the task is dropped. `restores` is the value of `capture.restore`.
 pub(super) async fn guard(tools: Tools, restores: bool) {
     let Tools { store, clock, board, .. } = &tools;
     let (mut debounce, mut state) = (Debounce::default(), State::default());
@@ -89,7 +90,7 @@ pub(super) async fn guard(tools: Tools, restores: bool) {
                     Ok(Some(checked)) => (debounce.version, debounce.checked) = (Some(checked), true),
                     Ok(None) => {}
                     Err(error) => {
-                        tracing::warn!(error = %chain(&error), "cannot check the captured tables; trying again")
+                        tracing::warn!(error = %chain(&error), "cannot check the captured tables; retrying")
                     }
                 }
             }
@@ -105,7 +106,7 @@ pub(super) async fn guard(tools: Tools, restores: bool) {
             let mut missed = store.look(missed::list).await.unwrap_or_default();
             missed.retain(|missed| now - missed.to < ALERT_MILLIS);
             let (uncaptured, drift) = (describe_gaps(&state.broken, &missed), describe_drift(&state.drifted));
-            board.write(|facts| (facts.database.uncaptured, facts.database.capture_drift) = (uncaptured, drift));
+            board.write(|status| (status.database.uncaptured, status.database.capture_drift) = (uncaptured, drift));
         }
         tokio::time::sleep(POLL).await;
     }
@@ -118,17 +119,18 @@ async fn look_for_our_tables(tools: &Tools) {
     let dropped = if missing.is_empty() {
         String::new()
     } else {
-        format!("{names} were dropped, by a migration perhaps; `outboxd db init` brings them back")
+        format!("{names} were dropped, possibly by a migration; run `outboxd db init` to recreate them")
     };
-    let before = board.write(|facts| std::mem::replace(&mut facts.database.dropped, dropped.clone()));
+    let before = board.write(|status| std::mem::replace(&mut status.database.dropped, dropped.clone()));
     if !dropped.is_empty() && dropped != before {
         tracing::error!(
             tables = names,
-            "tables of outboxd were dropped: events are lost, and the application cannot write to captured tables; \
-             `outboxd db init` brings back what can be, and names the line that keeps a migration tool off them"
+            "outboxd's tables were dropped: events are lost, and the application cannot write to captured tables; \
+             run `outboxd db init`, which restores what it can and shows how to exclude the tables from your \
+             migration tool"
         );
     } else if dropped.is_empty() && !before.is_empty() {
-        tracing::info!("the tables of outboxd are back");
+        tracing::info!("outboxd's tables exist again");
     }
 }
 
@@ -145,10 +147,10 @@ async fn check(tools: &Tools, restores: bool, mut version: i64, state: &mut Stat
         let job = move |tx: &Transaction<'_>| follow(tx, version, &tables, &from);
         let Some((updated, next_version)) = writer.write(Kind::Operate, job).await? else { return Ok(None) };
         version = next_version;
-        for done in updated {
-            state.broken.remove(&done.table);
-            let from = last_worked(&done.table);
-            log_update(&mark_unsent_values(tools, done, from).await?, from);
+        for update in updated {
+            state.broken.remove(&update.table);
+            let from = last_worked(&update.table);
+            log_update(&mark_unsent_values(tools, update, from).await?, from);
         }
     }
     let read = move |conn: &Connection| {
@@ -160,14 +162,14 @@ async fn check(tools: &Tools, restores: bool, mut version: i64, state: &mut Stat
     let broken: BTreeMap<_, _> =
         broken.map(|hole| (hole.table.clone(), Broken { since: last_worked(&hole.table), why: hole.what })).collect();
     for (table, Broken { why, since }) in broken.iter().filter(|(table, _)| !state.broken.contains_key(*table)) {
-        tracing::error!(table, since = instant(*since), why, "the changes of a captured table make no events");
+        tracing::error!(table, since = instant(*since), why, "changes to a captured table produce no events");
     }
     let mut drifted = BTreeMap::new();
     for capture in captures.into_iter().filter(|capture| capture.state != "ok" && !broken.contains_key(&capture.table))
     {
         let (table, what) = (capture.table, capture.detail);
         if restores && !capture.follow {
-            tracing::info!(table, what, "a captured table has changed, and its capture does not follow by itself");
+            tracing::info!(table, what, "a captured table has changed, and its capture is not updated automatically");
             continue;
         }
         if state.drifted.get(&table) != Some(&what) {
@@ -191,27 +193,27 @@ fn follow(
         return Ok(None);
     }
     let updated = capture::follow(tx, "outboxd", tables)?;
-    for done in updated.iter().filter(|done| done.missed) {
-        missed::mark(tx, &done.table, last_worked(&done.table))?;
+    for update in updated.iter().filter(|update| update.missed) {
+        missed::mark(tx, &update.table, last_worked(&update.table))?;
     }
     Ok(Some((updated, schema::changes(tx)?)))
 }
 
 /// Records missed changes if an added column was written before events carried it. The search does not hold the write lock.
-async fn mark_unsent_values(tools: &Tools, mut done: Done, from: Option<Millis>) -> Result<Done, StoreError> {
-    let updated = done.clone();
-    if !done.missed && tools.store.look(move |conn| capture::has_unsent_values(conn, &updated)).await? {
-        let table = done.table.clone();
+async fn mark_unsent_values(tools: &Tools, mut update: Done, from: Option<Millis>) -> Result<Done, StoreError> {
+    let updated = update.clone();
+    if !update.missed && tools.store.look(move |conn| capture::has_unsent_values(conn, &updated)).await? {
+        let table = update.table.clone();
         tools.writer.write(Kind::Operate, move |tx| missed::mark(tx, &table, from)).await?;
-        done.missed = true;
+        update.missed = true;
     }
-    Ok(done)
+    Ok(update)
 }
 
 fn log_update(Done { table, detail, warnings, missed, .. }: &Done, last_worked: Option<Millis>) {
     if *missed {
         let from = instant(last_worked);
-        tracing::warn!(table, from, what = detail, "a capture was updated; changes before that may have no event");
+        tracing::warn!(table, from, what = detail, "a capture was updated; earlier changes may have no event");
     } else {
         tracing::info!(table, what = detail, "a capture was updated");
     }
@@ -228,13 +230,13 @@ fn instant(at: Option<Millis>) -> String {
 fn describe_gaps(broken: &BTreeMap<String, Broken>, missed: &[Missed]) -> String {
     let mut parts = Vec::new();
     if let Some(first) = broken.values().next() {
-        let why = if broken.len() == 1 { &first.why } else { "`outboxd capture list` says why" };
-        parts.push(format!("changes of {} make no events: {why}", abridged(&Vec::from_iter(broken.keys()))));
+        let why = if broken.len() == 1 { &first.why } else { "see `outboxd capture list` for the reasons" };
+        parts.push(format!("changes to {} produce no events: {why}", abridged(&Vec::from_iter(broken.keys()))));
     }
     if let Some(to) = missed.iter().map(|missed| missed.to).max() {
         let tables = abridged(&Vec::from_iter(missed.iter().map(|missed| &missed.table)));
         let (from, to) = (instant(missed.iter().map(|missed| missed.from).min().flatten()), time::rfc3339(to));
-        parts.push(format!("changes of {tables} from {from} to {to} may have no event; run `{BACKFILL_MISSED}`"));
+        parts.push(format!("changes to {tables} from {from} to {to} may have no event; run `{BACKFILL_MISSED}`"));
     }
     parts.join("; ")
 }
@@ -251,14 +253,14 @@ mod tests {
     use outboxd_core::sqlite::connection::{self, Access, Settings};
 
     #[test]
-    fn a_schema_is_checked_once_it_has_settled_and_never_between_two_steps() {
+    fn schema_is_checked_only_after_it_stops_changing() {
         let (mut debounce, start) = (Debounce::default(), Instant::now());
         let mut is_due = |version: i64, seconds: u64| {
             let due = debounce.is_due(version, start + Duration::from_secs(seconds));
             debounce.checked |= due;
             due
         };
-        assert_eq!([is_due(0, 0), is_due(0, 1), is_due(0, 2)], [false, true, false], "at the start");
+        assert_eq!([is_due(0, 0), is_due(0, 1), is_due(0, 2)], [false, true, false], "at startup");
         assert_eq!([is_due(1, 10), is_due(1, 12), is_due(1, 13), is_due(1, 100)], [false, false, true, false]);
         // Steps that are two seconds apart.
         assert_eq!([is_due(2, 101), is_due(3, 103), is_due(4, 105), is_due(4, 107)], [false; 4]);
@@ -283,17 +285,17 @@ mod tests {
     }
 
     #[test]
-    fn many_tables_make_one_short_line() {
+    fn gap_description_abbreviates_long_table_lists() {
         let missed = |n: i64| Missed { table: format!("t{n}"), from: Some(n * 1_000), to: n * 2_000 };
         assert_eq!(
             describe_gaps(&BTreeMap::new(), &Vec::from_iter((1..=30).map(missed))),
-            "changes of t1, t2, t3 and 27 more from 1970-01-01T00:00:01.000Z to 1970-01-01T00:01:00.000Z may have no \
+            "changes to t1, t2, t3 and 27 more from 1970-01-01T00:00:01.000Z to 1970-01-01T00:01:00.000Z may have no \
              event; run `outboxd capture backfill --missed`"
         );
         let broken = (1..=9).map(|n| (format!("t{n}"), Broken { why: "dropped".into(), since: None })).collect();
         assert_eq!(
             describe_gaps(&broken, &[]),
-            "changes of t1, t2, t3 and 6 more make no events: `outboxd capture list` says why"
+            "changes to t1, t2, t3 and 6 more produce no events: see `outboxd capture list` for the reasons"
         );
     }
 }

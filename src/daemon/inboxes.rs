@@ -1,4 +1,4 @@
-//! The inboxes of the daemon: their handlers, checked against the real schema, and the consumers that run them.
+//! Sets up the inboxes: validates their handlers against the database schema and prepares their consumers.
 
 use std::sync::Arc;
 
@@ -16,17 +16,18 @@ use outboxd_core::inbox::progress::Action;
 use outboxd_core::inbox::sql;
 use outboxd_core::sqlite::error::StoreError;
 
-/// Every inbox, with a way to change its rules while it runs.
+/// The enabled inboxes, which can be reconfigured while they run.
 pub(super) struct Consuming {
-    /// By the durable that is consumed.
+    /// The message source of each inbox, keyed by durable consumer name.
     feeds: Vec<(String, Arc<JetStreamSource>)>,
-    /// The rules in force, for whoever needs the handlers.
+    /// The current settings and handlers. Operator commands use them to retry dead letters.
     running: watch::Sender<Inboxes>,
 }
 
 impl Consuming {
-    /// Prepares the inboxes that the configuration enables, and what the root starts for them. `owns`: whether this daemon owns
-    /// the database.
+    /// Prepares the enabled inboxes and returns the arguments with which the supervisor starts their consumers.
+    ///
+    /// `owns` reports whether this daemon is the leader.
     pub(super) fn new(
         config: &Config,
         source: &str,
@@ -34,40 +35,41 @@ impl Consuming {
         tools: &Tools,
         owns: &watch::Sender<bool>,
     ) -> (Self, Vec<(ConsumerArgs, Slot<ConsumerMsg>)>) {
-        let (mut feeds, mut consumers) = (Vec::new(), Vec::new());
+        let (mut sources, mut consumers) = (Vec::new(), Vec::new());
         for inbox in config.inboxes().filter(|inbox| inbox.enabled) {
-            // known to status from the first moment on
-            tools.board.inbox(&inbox.durable, |facts| facts.reason = "not connected yet".into());
-            let feed = Arc::new(JetStreamSource::new(settings(config, inbox, source), tools.board.clone()));
+            // List the inbox in the status before its consumer has started.
+            tools.board.inbox(&inbox.durable, |status| status.reason = "not connected yet".into());
+            let message_source = Arc::new(JetStreamSource::new(settings(config, inbox, source), tools.board.clone()));
             if let Some(inbox) = inboxes.get(&inbox.durable).cloned() {
-                let (tools, source, owns) = (tools.clone(), feed.clone(), owns.subscribe());
+                let (tools, source, owns) = (tools.clone(), message_source.clone(), owns.subscribe());
                 consumers.push((ConsumerArgs { tools, source, inbox, owns }, Slot::default()));
             }
-            feeds.push((inbox.durable.clone(), feed));
+            sources.push((inbox.durable.clone(), message_source));
         }
-        (Self { feeds, running: watch::Sender::new(inboxes) }, consumers)
+        (Self { feeds: sources, running: watch::Sender::new(inboxes) }, consumers)
     }
 
-    /// The rules in force, as a level.
+    /// Returns a receiver of the current settings and handlers.
     pub(super) fn running(&self) -> watch::Receiver<Inboxes> {
         self.running.subscribe()
     }
 
-    /// Continues the channel of a predecessor, so that its receivers see the rules of this one.
+    /// Takes over the channel of `predecessor`, so that its subscribers see the settings of `self`.
     pub(super) fn keep_subscribers_of(&mut self, predecessor: &Self) {
         predecessor.running.send_replace(self.running.borrow().clone());
         self.running = predecessor.running.clone();
     }
 
-    /// Other rules and settings for the same durables; with `again` they connect again, whether theirs changed or not.
-    pub(super) fn adopt(&self, config: &Config, source: &str, inboxes: Inboxes, tree: &Tree, again: bool) {
-        for (durable, feed) in &self.feeds {
+    /// Applies new settings to the existing inboxes. With `reconnect`, they reconnect even if their settings are
+    /// unchanged.
+    pub(super) fn adopt(&self, config: &Config, source: &str, inboxes: Inboxes, actors: &Tree, reconnect: bool) {
+        for (durable, message_source) in &self.feeds {
             if let Some(inbox) = inboxes.get(durable) {
-                tree.adopt(Change::Inbox(Arc::clone(inbox)));
+                actors.adopt(Change::Inbox(Arc::clone(inbox)));
             }
             if let Some(inbox) = config.inboxes().find(|inbox| inbox.durable == *durable) {
                 let settings = settings(config, inbox, source);
-                if again { feed.renew(settings) } else { feed.adopt(settings) }
+                if reconnect { message_source.renew(settings) } else { message_source.adopt(settings) }
             }
         }
         self.running.send_replace(inboxes);
@@ -79,35 +81,35 @@ pub(super) fn settings(config: &Config, inbox: &Inbox, source: &str) -> PullSett
     PullSettings { nats: config.nats.clone(), inbox: inbox.clone(), source: source.to_owned(), owns }
 }
 
-/// What is wrong with a statement of an `sql` handler.
+/// A problem with a statement of an `sql` handler.
 pub(super) struct Problem {
     pub(super) text: String,
-    /// See [`sql::SqlProblem::may_pass`].
+    /// The statement refers to something that is missing from the schema, which a migration may still add.
     pub(super) may_pass: bool,
 }
 
-/// The rules of every inbox with their handlers, and what is wrong with the statements of `sql` handlers.
+/// Builds the inboxes with their handlers, and checks the statements of `sql` handlers against the schema.
 pub(super) async fn load(
     config: &Config,
     source: &str,
-    own: &Handlers,
+    handlers: &Handlers,
     store: &Store,
 ) -> Result<(Inboxes, Vec<Problem>), StoreError> {
-    let (rules, own, many) = (config.inbox_rules(source), own.clone(), config.inboxes().count() > 1);
+    let (rules, handlers, has_several) = (config.inbox_rules(source), handlers.clone(), config.inboxes().count() > 1);
     store
         .read(move |conn| {
             let mut problems = Vec::new();
             for inbox in &rules {
-                let of = if many { format!(" of {}", inbox.durable) } else { String::new() };
+                let suffix = if has_several { format!(" of {}", inbox.durable) } else { String::new() };
                 for (event_type, action) in &inbox.handlers {
                     let Action::Sql(statements) = action else { continue };
                     problems.extend(sql::check(conn, statements).into_iter().map(|problem| Problem {
-                        text: format!("inbox.handler {event_type:?}{of}: {problem}"),
+                        text: format!("inbox.handler {event_type:?}{suffix}: {problem}"),
                         may_pass: problem.may_pass(),
                     }));
                 }
             }
-            Ok((Inboxes::new(conn, rules, &own)?, problems))
+            Ok((Inboxes::new(conn, rules, &handlers)?, problems))
         })
         .await
 }

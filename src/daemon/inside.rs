@@ -1,5 +1,7 @@
-//! The daemon inside of another program: on a thread and a runtime of its own, so that it needs none of its host's and
-//! may be used from any. Signals, log and service manager stay the host's.
+//! Runs the daemon inside another program.
+//!
+//! The daemon gets its own thread and runtimes, so it works whether or not the host uses an async runtime. Signal
+//! handling, logging and the service manager are left to the host.
 
 use std::sync::mpsc as blocking;
 use std::thread::JoinHandle;
@@ -14,7 +16,9 @@ use crate::signals::{Signal, Signals};
 use crate::telemetry::notify::Notifier;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// The host's side of a running daemon: channels only, because what holds connections has to end inside of its runtime.
+/// The host's handle to a running daemon.
+///
+/// It holds only channels, because anything that owns connections must be dropped inside the daemon's runtime.
 #[derive(Debug)]
 pub struct Inside {
     orders: mpsc::UnboundedSender<Signal>,
@@ -22,61 +26,61 @@ pub struct Inside {
     thread: JoinHandle<u8>,
 }
 
-/// Somebody waits for the status.
+/// The channel on which a caller waits for the status.
 type Question = blocking::SyncSender<Result<Status, StoreError>>;
 
-/// Starts it and waits until it runs, never for NATS.
+/// Starts the daemon and blocks until it is running. Does not wait for NATS.
 ///
 /// # Errors
-/// Why it cannot run, in words.
+/// Returns a description of why the daemon cannot start.
 pub fn start(loaded: Loaded, options: RunOptions) -> Result<Inside, String> {
-    let (tell, told) = blocking::sync_channel(1);
-    let (orders, signals) = Signals::of_owner();
-    let (questions, asked) = mpsc::unbounded_channel();
-    let live = move || {
-        let (started, threads) = (tell.clone(), work_threads(&loaded));
+    let (result_tx, result_rx) = blocking::sync_channel(1);
+    let (signal_tx, signals) = Signals::of_owner();
+    let (status_requests, requests) = mpsc::unbounded_channel();
+    let run = move || {
+        let (started, threads) = (result_tx.clone(), work_threads(&loaded));
         let daemon = async move |work| {
             let (notifier, user) = (Notifier::default(), User::default());
-            let around = Surroundings { signals, notifier, logging: None, user, work };
-            let daemon = Daemon::start(loaded, options, around).await?;
-            tokio::spawn(answer(daemon.services.clone(), asked));
-            // the host waits for this, or has panicked meanwhile
+            let environment = Surroundings { signals, notifier, logging: None, user, work };
+            let daemon = Daemon::start(loaded, options, environment).await?;
+            tokio::spawn(answer(daemon.services.clone(), requests));
+            // The send fails only if the host panicked while waiting.
             let _ = started.send(Ok(()));
             Ok(daemon.live().await)
         };
         in_runtimes(threads, daemon).unwrap_or_else(|failure| {
-            let _ = tell.send(Err(failure.why));
+            let _ = result_tx.send(Err(failure.why));
             failure.code
         })
     };
-    let spawned = std::thread::Builder::new().name("outboxd-main".into()).spawn(live);
+    let spawned = std::thread::Builder::new().name("outboxd-main".into()).spawn(run);
     let thread = spawned.map_err(|error| format!("cannot start a thread: {error}"))?;
-    told.recv().map_err(|_| "the daemon panicked while it started".to_owned())??;
-    Ok(Inside { orders, questions, thread })
+    result_rx.recv().map_err(|_| "the daemon panicked during startup".to_owned())??;
+    Ok(Inside { orders: signal_tx, questions: status_requests, thread })
 }
 
-async fn answer(services: Services, mut asked: mpsc::UnboundedReceiver<Question>) {
-    while let Some(question) = asked.recv().await {
-        // who asked waits for it, or has panicked meanwhile
-        let _ = question.send(services.status().await);
+async fn answer(services: Services, mut requests: mpsc::UnboundedReceiver<Question>) {
+    while let Some(request) = requests.recv().await {
+        // The send fails only if the caller panicked while waiting.
+        let _ = request.send(services.status().await);
     }
 }
 
 impl Inside {
-    /// The status as it is now; `None` where the daemon has ended.
+    /// Returns the current status, or `None` if the daemon has exited.
     ///
     /// # Errors
-    /// Why the database cannot be read.
+    /// Returns a description of why the database cannot be read.
     pub fn status(&self) -> Result<Option<Status>, String> {
-        let (tell, told) = blocking::sync_channel(1);
-        // a daemon that has ended drops the question, or takes none
-        let _ = self.questions.send(tell);
-        told.recv().ok().transpose().map_err(|error| chain(&error))
+        let (reply_tx, reply_rx) = blocking::sync_channel(1);
+        // If the daemon has exited, the request is dropped and `recv` fails below.
+        let _ = self.questions.send(reply_tx);
+        reply_rx.recv().ok().transpose().map_err(|error| chain(&error))
     }
 
-    /// Drains and stops; the exit code that the daemon would have as a process.
+    /// Shuts the daemon down gracefully and returns the exit code it would have as a process.
     pub fn stop(self) -> u8 {
-        // one that has ended already takes no order
+        // The send fails if the daemon has already exited.
         let _ = self.orders.send(Signal::Stop);
         self.thread.join().unwrap_or(crate::daemon::exit::INTERNAL)
     }

@@ -1,7 +1,8 @@
 //! The daemon's side of `outboxd maintenance`: closing the database on request, and opening it again.
 //!
-//! The actors and the store are stopped and later started anew. The NATS connection, HTTP, the command socket and the watchdog
-//! keep running. If `maintenance` was killed, the daemon finishes its work before it opens the store.
+//! The actors and the store are stopped and later restarted. The NATS connection, HTTP, the control socket and the
+//! watchdog keep running. If the `maintenance` command was killed, the daemon completes the interrupted work before it
+//! opens the store.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -113,7 +114,7 @@ async fn reopen(path: &Path, config: &Config, board: &Board) -> Result<(Store, O
             Err(error) if error.is_damage() => return Err(store_failure(error)),
             Err(error) => {
                 let why = chain(&error);
-                if board.write(|facts| std::mem::replace(&mut facts.database.unwritable, why.clone())) != why {
+                if board.write(|status| std::mem::replace(&mut status.database.unwritable, why.clone())) != why {
                     tracing::error!(error = why, "cannot open the database after maintenance; retrying");
                 }
                 RETRY
@@ -124,17 +125,18 @@ async fn reopen(path: &Path, config: &Config, board: &Board) -> Result<(Store, O
 }
 
 impl Daemon {
-    /// Closes the database, waits for the end of the maintenance and resumes. Breaks with an exit code if the daemon must end.
+    /// Closes the database, waits for maintenance to finish and resumes. Breaks with an exit code if the daemon must
+    /// exit.
     pub(super) async fn yield_to_maintenance(&mut self, pid: Option<i32>) -> ControlFlow<u8> {
         tracing::info!(requested_by = pid, "closing the database for maintenance");
-        self.services.board.write(|facts| facts.state = State::Maintenance);
+        self.services.board.write(|status| status.state = State::Maintenance);
         self.store.set(None);
         let Some(is_drained) = self.drain().await else { return ControlFlow::Continue(()) };
         self.close(is_drained).await;
 
         let board = self.services.board.clone();
         let path = self.database.store.path().to_owned();
-        // The copies of files that only root can read belong to the first configuration.
+        // The copies of root-only files were made for the initial configuration and do not apply after a reload.
         let config =
             if self.generation == 1 { self.user.readable(&self.loaded.config) } else { self.loaded.config.clone() };
         let mut reopening = pin!(reopen(&path, &config, &board));
@@ -147,7 +149,7 @@ impl Daemon {
                     Signal::Stop | Signal::StopNow => return ControlFlow::Break(self.stop_closed().await),
                 },
                 Some(control) = self.control.recv() => if let Control::Reload { reply } = control {
-                    let why = "maintenance is in progress; reload when it has ended";
+                    let why = "maintenance is in progress; reload when it has finished";
                     let _ = reply.send(reload::rejected(&board, why));
                 },
                 opened = &mut reopening => break opened,
@@ -168,12 +170,13 @@ impl Daemon {
         ControlFlow::Continue(())
     }
 
-    /// Finishes what is in flight, and returns whether all of it was settled. Returns `None` if the daemon is told to stop.
+    /// Drains the work in flight and returns whether all results were recorded, or `None` if the daemon is asked to
+    /// stop.
     async fn drain(&mut self) -> Option<bool> {
-        let Database { store, tree, .. } = &self.database;
+        let Database { store, tree: actors, .. } = &self.database;
         let drain = async {
             self.services.ingest.idle().await;
-            tree.drain().await;
+            actors.drain().await;
         };
         tokio::select! {
             biased;
@@ -186,7 +189,10 @@ impl Daemon {
 
     async fn close(&mut self, is_drained: bool) {
         if !is_drained {
-            tracing::warn!("not everything in flight was settled; it is looked up in the stream after the maintenance");
+            tracing::warn!(
+                "some publish results were not recorded; those events will be looked up in the stream after \
+                 maintenance"
+            );
         }
         self.database.close(!is_drained).await;
         self.maintenance_lock = None;
@@ -194,33 +200,33 @@ impl Daemon {
         board.loops().forget();
         self.heart = board.loops().register("main", TURN);
         self.heart.rest();
-        board.write(|facts| {
-            facts.state = State::Maintenance;
-            facts.relay_role = "off".into();
-            facts.database = Default::default();
-            (facts.locked_since, facts.unwritable_since) = (0, 0);
-            facts.parked.iter_mut().for_each(Vec::clear);
-            facts.parked_aggregates.fill(0);
+        board.write(|status| {
+            status.state = State::Maintenance;
+            status.relay_role = "off".into();
+            status.database = Default::default();
+            (status.locked_since, status.unwritable_since) = (0, 0);
+            status.parked.iter_mut().for_each(Vec::clear);
+            status.parked_aggregates.fill(0);
         });
         tracing::info!("the database is closed");
     }
 
     async fn resume(&mut self, store: Store, lock: Option<SharedLock>, config: Config) -> Result<(), Failure> {
         let services = &self.services;
-        services.board.write(|facts| facts.database.unwritable.clear());
+        services.board.write(|status| status.database.unwritable.clear());
         self.maintenance_lock = lock;
         self.store.set(Some(store.clone()));
         let (writer, clock) = (services.writer.clone(), services.clock.clone());
         let tools = Tools { store, writer, clock, board: services.board.clone(), metrics: services.metrics.clone() };
         let (handlers, broker) = (self.options.handlers.clone(), self.broker.clone());
-        let (refresh, is_guest) = (refresh(services.control.clone()), !self.signals.are_of_process());
-        let started = self.work.spawn(Database::start(tools, config, handlers, broker, refresh, is_guest)).await;
+        let (refresh, is_embedded) = (refresh(services.control.clone()), !self.signals.are_of_process());
+        let started = self.work.spawn(Database::start(tools, config, handlers, broker, refresh, is_embedded)).await;
         let mut database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         if database.source != self.database.source {
             database.close(true).await;
             return Err(fail(
                 exit::UNAVAILABLE,
-                "the database was replaced by one with another source",
+                "the database was replaced by one with a different source",
                 &database.source,
             ));
         }

@@ -1,8 +1,17 @@
-//! The composition root: pools, broker, actors, signals, the service manager, the exit code. Owns clock and chance.
+//! The composition root, which wires up the database, the broker, the actors, signals and the service manager.
 //!
-//! A start: configuration (by the caller) -> the owner of the database instead of root -> database -> broker (never waited
-//! for) -> actors -> admin -> READY. The end: an orderly stop ([`shutdown`]), a stop that was forced, or a part that cannot go
-//! on.
+//! [`run`] is the entry point. It also supplies the clock and the random number generator, and chooses the exit code.
+//!
+//! Startup takes a configuration that the caller has loaded and proceeds in this order:
+//!
+//! 1. If running as root, switch to the user who owns the database.
+//! 2. Open the database.
+//! 3. Start connecting to NATS, without waiting for the connection.
+//! 4. Start the actors.
+//! 5. Start HTTP and the control socket.
+//! 6. Send `READY=1` to the service manager.
+//!
+//! The daemon exits after a graceful shutdown ([`shutdown`]), a forced stop, or an unrecoverable failure.
 
 mod captures;
 mod database;
@@ -50,21 +59,21 @@ pub use parts::{broker_settings, keep};
 use start::store_failure;
 use user::User;
 
-/// Longest turn of the main loop: a reload, which connects to NATS and waits for its answers.
+/// The longest that one iteration of the main loop may take. The slowest is a reload, which waits for NATS.
 const TURN: Duration = Duration::from_secs(60);
 
-/// How the daemon is started.
+/// Options for starting the daemon.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
-    /// Longest orderly stop.
+    /// The time limit for a graceful shutdown.
     pub grace: Duration,
-    /// How the configuration was found: a reload looks again in the same way.
+    /// How the configuration was located. A reload uses the same options.
     pub load: LoadOptions,
-    /// Handlers of inbound events that the program brings along, for every inbox.
+    /// Handlers for inbound events supplied by the embedding program. They apply to every inbox.
     pub handlers: Handlers,
 }
 
-/// Exit codes of the daemon; `docs/codes.md` says what they mean.
+/// Exit codes of the daemon, as documented in `docs/codes.md`.
 mod exit {
     pub(super) const OK: u8 = 0;
     pub(super) const FORCED: u8 = 1;
@@ -73,7 +82,7 @@ mod exit {
     pub(super) const CONFIGURATION: u8 = 78;
 }
 
-/// The wall clock of this machine.
+/// The system clock.
 #[derive(Debug)]
 pub struct SystemClock;
 
@@ -84,31 +93,32 @@ impl Clock for SystemClock {
     }
 }
 
-/// Runs the daemon until it is told to stop; the exit code of the process.
+/// Runs the daemon until it stops, and returns the process exit code.
 ///
-/// The log must be set up by the caller, who hands it in so that a reload can change its level.
+/// The caller initializes logging and passes the handle so that a reload can change the level.
 pub fn run(loaded: Loaded, options: RunOptions, logging: Option<Logging>) -> u8 {
-    // where the system gives them to everybody, small events would live in pages of 2 MiB: three times the memory
+    // On systems that enable transparent huge pages for all processes, 2 MiB pages triple the memory use.
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-        tracing::debug!(%error, "huge pages stay as the system has them");
+        tracing::debug!(%error, "cannot disable transparent huge pages");
     }
-    // before anything makes a thread
+    // The user must be switched before any thread is spawned.
     let user = match User::of_database(&loaded.config) {
         Ok(user) => user,
         Err(error) => {
-            let what = "cannot go on as the owner of the database; start outboxd as that user";
+            let what = "cannot switch to the owner of the database; start outboxd as that user";
             return fail(exit::UNAVAILABLE, what, &error).code;
         }
     };
     if let Err(error) = trace::start(&loaded.config.log.otlp, &loaded.config.source) {
-        return fail(exit::CONFIGURATION, "log.otlp cannot be used", &error).code;
+        return fail(exit::CONFIGURATION, "cannot export traces to log.otlp", &error).code;
     }
     let threads = work_threads(&loaded);
     let daemon = async |work| {
-        // before anything slow: a signal during the start is not lost
-        let signals = Signals::install().map_err(|error| fail(exit::INTERNAL, "cannot take signals over", &error))?;
-        let around = Surroundings { signals, notifier: Notifier::from_env(), logging, user, work };
-        Ok(Daemon::start(loaded, options, around).await?.live().await)
+        // Install the handlers before any slow step, so that a signal during startup is not lost.
+        let signals =
+            Signals::install().map_err(|error| fail(exit::INTERNAL, "cannot install signal handlers", &error))?;
+        let environment = Surroundings { signals, notifier: Notifier::from_env(), logging, user, work };
+        Ok(Daemon::start(loaded, options, environment).await?.live().await)
     };
     let code = in_runtimes(threads, daemon).unwrap_or_else(|failure: Failure| failure.code);
     trace::stop();
@@ -116,38 +126,42 @@ pub fn run(loaded: Loaded, options: RunOptions, logging: Option<Logging>) -> u8 
     code
 }
 
-/// Threads of the runtime on which events are moved. A second one only pays where two publishers work: with every event that
-/// comes by itself each of them would wake the other.
+/// Returns the number of threads for the work runtime.
+///
+/// A second thread pays off only with two or more publishers. Otherwise the threads would wake each other for every
+/// single event.
 fn work_threads(loaded: &Loaded) -> usize {
     parts::crew(&loaded.config).publishers.min(2)
 }
 
-/// Runs the daemon on two runtimes with threads of their own. Events are moved on the one that it is given. Signals, the
-/// watchdog, HTTP and the socket are served on the other, so that a loop that hangs cannot silence them.
+/// Runs `daemon` with two runtimes, each with its own threads.
+///
+/// Events are processed on the work runtime, whose handle `daemon` receives. Signals, the watchdog, HTTP and the
+/// control socket run on the other one, so that a stuck loop cannot block them.
 fn in_runtimes<T>(threads: usize, daemon: impl AsyncFnOnce(Handle) -> Result<T, Failure>) -> Result<T, Failure> {
     let runtime = |threads: usize, name: &str| {
         let built = Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build();
         built.map_err(|error| fail(exit::INTERNAL, "cannot start a runtime", &error))
     };
-    let (work, around) = (runtime(threads, "outboxd-work")?, runtime(1, "outboxd")?);
-    let done = around.block_on(daemon(work.handle().clone()));
-    // a worker that still waits for a foreign lock must not hold the exit up
+    let (work, control) = (runtime(threads, "outboxd-work")?, runtime(1, "outboxd")?);
+    let result = control.block_on(daemon(work.handle().clone()));
+    // A worker that is still waiting for another process's lock must not delay the exit.
     work.shutdown_timeout(Duration::from_millis(200));
-    around.shutdown_timeout(Duration::from_millis(200));
-    done
+    control.shutdown_timeout(Duration::from_millis(200));
+    result
 }
 
-/// What is outside of the daemon: a process of its own, or the program that it is a part of.
+/// What the daemon needs from its host, which is either its own process or an embedding program.
 struct Surroundings {
     signals: Signals,
     notifier: Notifier,
     logging: Option<Logging>,
     user: User,
-    /// The runtime on which events are moved.
+    /// The runtime that processes events.
     work: Handle,
 }
 
-/// A start that failed; the log has said why.
+/// A startup failure that has already been logged.
 struct Failure {
     code: u8,
     why: String,
@@ -167,7 +181,7 @@ struct Daemon {
     generation: u64,
     broker: Arc<JetStream>,
     database: Database,
-    /// The store of `database` for the admin side; empty during maintenance.
+    /// The store of `database`, shared with HTTP and the control socket. Empty during maintenance.
     store: CurrentStore,
     /// Held while the database is open.
     maintenance_lock: Option<SharedLock>,
@@ -180,12 +194,12 @@ struct Daemon {
     http_rules: watch::Sender<Http>,
     stop_admin: CancellationToken,
     notifier: Notifier,
-    /// Of the main loop, which takes signals and orders.
+    /// The heartbeat of the main loop.
     heart: Heart,
 }
 
 impl Daemon {
-    /// The main loop.
+    /// Runs the main loop, which handles signals and control messages, and returns the exit code.
     async fn live(mut self) -> u8 {
         let mut maintenance_poll = tokio::time::interval(maintenance::POLL);
         maintenance_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -205,7 +219,7 @@ impl Daemon {
                     return if error.is_damage() { self.halt(&error).await } else { self.give_up(&error).await };
                 }
                 () = self.database.tree.given_up() => {
-                    tracing::error!("a part of the daemon crashed too often; the service manager starts it again");
+                    tracing::error!("actors crashed too often; exiting so that the service manager can restart the daemon");
                     return exit::INTERNAL;
                 }
                 Some(control) = self.control.recv() => {
@@ -227,7 +241,7 @@ impl Daemon {
     async fn control(&mut self, control: Control) {
         match control {
             Control::Reload { reply } => {
-                // the asker may have hung up: the result is in status and log all the same
+                // The client may have disconnected. The result is also in the status and the log.
                 let _ = reply.send(self.reload().await);
             }
             Control::PauseChanged => self.database.pause.notify_one(),
@@ -235,46 +249,49 @@ impl Daemon {
         }
     }
 
-    /// Another file stands where the database was, or none, or the disk fails: nothing more is settled or released, the
-    /// process ends, and the next one opens what is there then.
+    /// Exits because the database file was replaced or removed, or the disk is failing.
+    ///
+    /// No further results are recorded and no leases are released. The next process opens whatever file is there.
     async fn give_up(self, error: &StoreError) -> u8 {
         self.database.tree.stop(true).await;
-        tracing::error!(error = %chain(error), "the database cannot be used any more; stopping");
-        self.notifier.stopping("the database cannot be used any more");
+        tracing::error!(error = %chain(error), "the database is no longer usable; stopping");
+        self.notifier.stopping("the database is no longer usable");
         exit::UNAVAILABLE
     }
 
-    /// The file is damaged: nothing is published from it or written to it any more. The process stays, so that it is
-    /// neither started again and again nor taken for healthy; a person restores the file and starts it again.
+    /// Stops all publishing and writing because the database is corrupt.
+    ///
+    /// The process stays up in the `halted` state, so that it is neither restarted in a loop nor mistaken for healthy.
+    /// An operator must restore the database and restart the daemon.
     async fn halt(mut self, error: &StoreError) -> u8 {
-        const TELL: Duration = Duration::from_secs(600);
+        const LOG_INTERVAL: Duration = Duration::from_secs(600);
         self.database.tree.stop(true).await;
         self.broker.close();
         self.services.board.loops().forget();
-        self.services.board.write(|facts| {
-            facts.state = State::Halted;
-            facts.last_error = chain(error);
-            facts.database.unwritable = chain(error);
+        self.services.board.write(|status| {
+            status.state = State::Halted;
+            status.last_error = chain(error);
+            status.database.unwritable = chain(error);
         });
-        let deaf = "the database is damaged and the daemon halted: restore a backup, then restart it";
-        let mut again = tokio::time::interval(TELL);
-        again.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let reason = "the daemon has halted because the database is damaged; restore a backup, then restart it";
+        let mut reminder = tokio::time::interval(LOG_INTERVAL);
+        reminder.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased;
-                _ = again.tick() => {
+                _ = reminder.tick() => {
                     tracing::error!(error = %chain(error), "halted: nothing is published or written until the database is restored and the daemon restarted");
                 }
                 signal = self.signals.next() => match signal {
-                    Signal::Reload => tracing::error!(why = deaf, "reload rejected"),
+                    Signal::Reload => tracing::error!(why = reason, "reload rejected"),
                     Signal::Stop | Signal::StopNow => {
                         self.notifier.stopping("stopping");
                         return exit::FORCED;
                     }
                 },
                 Some(control) = self.control.recv() => if let Control::Reload { reply } = control {
-                    // the asker may have hung up
-                    let _ = reply.send(reload::rejected(&self.services.board, deaf));
+                    // The client may have disconnected.
+                    let _ = reply.send(reload::rejected(&self.services.board, reason));
                 },
             }
         }

@@ -1,6 +1,6 @@
-//! What the parts of the daemon are given of a configuration: at the start, and again by a reload.
+//! Derives the settings of each component from the configuration, at startup and on every reload.
 //!
-//! A test changes every key that a reload may change and looks whether some part is given something else.
+//! A test changes each reloadable key and checks that the settings of at least one component change with it.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub(super) fn crew(config: &Config) -> Crew {
     Crew::new(config.relay.publishers)
 }
 
-/// The relay's rules as the configuration says them.
+/// Returns the relay's settings.
 pub(super) fn rules(config: &Config, source: &str) -> RelayRules {
     let relay = &config.relay;
     RelayRules {
@@ -41,24 +41,24 @@ pub(super) fn rules(config: &Config, source: &str) -> RelayRules {
     }
 }
 
-/// For the janitor, and for `db prune`.
+/// Returns the retention periods, for the retention worker and `db prune`.
 pub fn keep(config: &Config) -> Keep {
-    let kept = &config.retention;
+    let retention = &config.retention;
     [
-        (Class::Published, kept.published),
-        (Class::Processed, kept.processed),
-        (Class::Inbox, kept.inbox),
-        (Class::Audit, kept.audit),
+        (Class::Published, retention.published),
+        (Class::Processed, retention.processed),
+        (Class::Inbox, retention.inbox),
+        (Class::Audit, retention.audit),
     ]
 }
 
-/// What HTTP is served by. Its names are in lower case, so that a reload with another case changes nothing.
+/// Returns the HTTP settings. Host names are lowercased, so that a reload that only changes their case has no effect.
 pub(super) fn http_rules(config: &Config) -> Http {
     let hosts = config.http.hosts.iter().map(|host| host.to_ascii_lowercase()).collect();
     Http { hosts, ..config.http.clone() }
 }
 
-/// What the relay's connection is made from; `doctor` looks with the same.
+/// Returns the settings of the relay's NATS connection. `doctor` connects with the same settings.
 pub fn broker_settings(config: &Config) -> Settings {
     let (template, source) = (config.relay.template(), config.source.clone());
     Settings {
@@ -79,25 +79,26 @@ mod tests {
     use crate::config::{Apply, Handler};
     use crate::daemon::inboxes::settings;
 
-    /// All that a reload hands to a part, as text.
-    fn given(config: &Config) -> String {
+    /// Formats all settings that a reload passes to the components.
+    fn component_settings(config: &Config) -> String {
         let Settings { nats, stream, ack_wait, lease, subject, covers: _ } = broker_settings(config);
-        let link = (nats, stream, ack_wait, lease, subject);
-        let (inbox, inlet) = (config.inbox.rules("plant-a"), settings(config, &config.inbox, "plant-a").of_pulling());
+        let connection = (nats, stream, ack_wait, lease, subject);
+        let (inbox, subscription) =
+            (config.inbox.rules("plant-a"), settings(config, &config.inbox, "plant-a").of_pulling());
         let (rules, durability, keep) = (rules(config, "plant-a"), durability(config), keep(config));
         format!(
-            "{link:?} {inbox:?} {inlet:?} {rules:?} {durability:?} {keep:?} {:?} {}",
+            "{connection:?} {inbox:?} {subscription:?} {rules:?} {durability:?} {keep:?} {:?} {}",
             http_rules(config),
             config.log.level
         )
     }
 
-    /// A value that differs from the one before, whether a load would take it or not.
-    fn other(key: &Key, value: Value) -> Value {
+    /// Returns a value that differs from `value`. It need not pass validation.
+    fn different(key: &Key, value: Value) -> Value {
         match (value, &key.kind) {
             (Value::Text(old), Kind::Choice(names)) => {
-                let other = names().into_iter().find(|name| *name != old);
-                Value::Text(other.expect("a choice has two names").into())
+                let different = names().into_iter().find(|name| *name != old);
+                Value::Text(different.expect("a choice has at least two values").into())
             }
             (Value::Text(old), _) => Value::Text(format!("x{old}")),
             (Value::Bool(old), _) => Value::Bool(!old),
@@ -115,15 +116,21 @@ mod tests {
     }
 
     #[test]
-    fn every_key_that_a_reload_may_change_reaches_a_part() {
-        let is_void = |key: &Key| ["inbox.on_gap", "inbox.gap_wait"].contains(&key.path);
-        for key in KEYS.iter().filter(|key| key.class != Class::Restart && !is_void(key)) {
+    fn every_reloadable_key_reaches_a_component() {
+        let is_ignored = |key: &Key| ["inbox.on_gap", "inbox.gap_wait"].contains(&key.path);
+        for key in KEYS.iter().filter(|key| key.class != Class::Restart && !is_ignored(key)) {
             let mut config = Config::default();
-            let before = given(&config);
+            let before = component_settings(&config);
             let field = (key.field)(&mut config);
-            let value = other(key, field.value());
+            let value = different(key, field.value());
             field.put(value);
-            assert_ne!(given(&config), before, "{} is {}, and nobody is told", key.path, key.class.as_str());
+            assert_ne!(
+                component_settings(&config),
+                before,
+                "{} is {}, but no component receives it",
+                key.path,
+                key.class.as_str()
+            );
         }
     }
 }

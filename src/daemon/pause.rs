@@ -1,5 +1,7 @@
-//! Follows the pause that stands in the database, whoever wrote it: the relay is told, and a pause whose time is over is
-//! ended there for every daemon.
+//! Tracks the pause stored in the database, whichever process wrote it.
+//!
+//! The relay is notified when a pause starts or ends. An expired pause is removed from the database, which ends it for
+//! every daemon.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,28 +17,35 @@ use crate::telemetry::board::{Board, State};
 use outboxd_core::outbox::pause::{self, Pause};
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// Time before the database is asked again that could not be.
+/// The delay before retrying after a database error.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Follows the pause until the runtime ends. `known`: what relay and board know already; `changed` is told where it may be
-/// another one.
-pub(super) async fn follow_pause(tools: Tools, mut known: Option<Pause>, changed: Arc<Notify>, adopt: impl Fn(Change)) {
+/// Tracks the pause until the task is dropped.
+///
+/// `known` is the pause that the relay and the shared status already reflect. `changed` is notified when the stored
+/// pause may have changed.
+pub(super) async fn follow_pause(
+    tools: Tools,
+    mut known: Option<Pause>,
+    changed: Arc<Notify>,
+    reconfigure: impl Fn(Change),
+) {
     let Tools { store, writer, clock, board, .. } = &tools;
-    // by a clock that nobody sets
-    let end_of = |pause: Pause| {
-        let left = Duration::from_millis(pause.left(clock.now()).unsigned_abs());
-        Instant::now().checked_add(left)
+    // Use the monotonic clock, so that adjusting the system clock does not move the deadline.
+    let deadline_of = |pause: Pause| {
+        let remaining = Duration::from_millis(pause.left(clock.now()).unsigned_abs());
+        Instant::now().checked_add(remaining)
     };
-    let mut end = known.and_then(end_of);
+    let mut deadline = known.and_then(deadline_of);
     loop {
         match store.read(pause::read).await {
-            Ok(found) if found != known => {
-                end = found.and_then(end_of);
-                if found.is_some() != known.is_some() {
-                    tell(board, found.is_some());
-                    adopt(Change::Paused(found.is_some()));
+            Ok(stored) if stored != known => {
+                deadline = stored.and_then(deadline_of);
+                if stored.is_some() != known.is_some() {
+                    tell(board, stored.is_some());
+                    reconfigure(Change::Paused(stored.is_some()));
                 }
-                known = found;
+                known = stored;
             }
             Ok(_) => {}
             Err(error) => {
@@ -46,7 +55,7 @@ pub(super) async fn follow_pause(tools: Tools, mut known: Option<Pause>, changed
         }
         tokio::select! {
             () = changed.notified() => {}
-            Some(()) = OptionFuture::from(end.map(tokio::time::sleep_until)) => if let Some(pause) = known {
+            Some(()) = OptionFuture::from(deadline.map(tokio::time::sleep_until)) => if let Some(pause) = known {
                 let ended = writer.write(Kind::Operate, move |tx| pause::end(tx, pause)).await;
                 if let Err(error) = ended {
                     put_off(&error).await;
@@ -58,16 +67,16 @@ pub(super) async fn follow_pause(tools: Tools, mut known: Option<Pause>, changed
 
 fn tell(board: &Board, paused: bool) {
     tracing::info!(paused, "publishing was {}", if paused { "paused" } else { "resumed" });
-    board.write(|facts| {
-        if matches!(facts.state, State::Running | State::Paused) {
-            facts.state = if paused { State::Paused } else { State::Running };
+    board.write(|status| {
+        if matches!(status.state, State::Running | State::Paused) {
+            status.state = if paused { State::Paused } else { State::Running };
         }
     });
 }
 
-/// Relay and writer tell what is wrong with the database.
+/// Logs at debug level only, because the relay and the writer already report database errors.
 async fn put_off(error: &StoreError) {
-    tracing::debug!(error = %chain(error), "cannot follow the pause in the database; trying again");
+    tracing::debug!(error = %chain(error), "cannot read or end the pause in the database; retrying");
     tokio::time::sleep(AGAIN).await;
 }
 
@@ -84,22 +93,23 @@ mod tests {
     use outboxd_core::schema;
     use outboxd_core::sqlite::connection::Synchronous;
 
-    struct Stopped(Millis);
+    struct FrozenClock(Millis);
 
-    impl Clock for Stopped {
+    impl Clock for FrozenClock {
         fn now(&self) -> Millis {
             self.0
         }
     }
 
     #[tokio::test]
-    async fn a_pause_ends_in_time_although_the_clock_was_set_back_and_stands() {
-        const BEGUN: Millis = 1_800_000_000_000;
+    async fn pause_expires_on_time_when_the_system_clock_is_set_back() {
+        const PAUSED_AT: Millis = 1_800_000_000_000;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
-        let (board, writer, clock) = (Board::default(), Writer::default(), Arc::new(Stopped(BEGUN - 3_600_000)));
+        let (board, writer, clock) =
+            (Board::default(), Writer::default(), Arc::new(FrozenClock(PAUSED_AT - 3_600_000)));
         let durability = Durability { settle: Synchronous::Full, barrier: true };
         let args = WriterArgs {
             store: store.clone(),
@@ -109,23 +119,23 @@ mod tests {
             durability,
         };
         writer.seat(WriterActor::spawn(None, WriterActor, args).await.unwrap().0);
-        board.write(|facts| facts.state = State::Running);
+        board.write(|status| status.state = State::Running);
         let changed = Arc::new(Notify::new());
-        let (adopted, mut told) = tokio::sync::mpsc::unbounded_channel();
+        let (updates_tx, mut updates) = tokio::sync::mpsc::unbounded_channel();
         let adopt = move |change| {
             let Change::Paused(paused) = change else { panic!("{change:?}") };
-            adopted.send(paused).unwrap();
+            updates_tx.send(paused).unwrap();
         };
         let tools = Tools { store: store.clone(), writer: writer.clone(), clock, board, metrics: Metrics::new() };
         tokio::spawn(follow_pause(tools, None, changed.clone(), adopt));
 
-        writer.write(Kind::Operate, |tx| pause::begin(tx, "ann", BEGUN, Some(300))).await.unwrap();
+        writer.write(Kind::Operate, |tx| pause::begin(tx, "ann", PAUSED_AT, Some(300))).await.unwrap();
         changed.notify_one();
-        let begun = Instant::now();
-        assert_eq!(told.recv().await, Some(true));
-        let resumed = tokio::time::timeout(Duration::from_secs(20), told.recv()).await;
+        let started = Instant::now();
+        assert_eq!(updates.recv().await, Some(true));
+        let resumed = tokio::time::timeout(Duration::from_secs(20), updates.recv()).await;
         assert_eq!(resumed, Ok(Some(false)));
-        assert!(begun.elapsed() >= Duration::from_millis(250), "{:?}", begun.elapsed());
-        assert_eq!(store.read(pause::read).await.unwrap(), None, "for every daemon");
+        assert!(started.elapsed() >= Duration::from_millis(250), "{:?}", started.elapsed());
+        assert_eq!(store.read(pause::read).await.unwrap(), None, "the pause must end for every daemon");
     }
 }

@@ -1,7 +1,11 @@
-//! A reload: read -> problems -> plan -> build the new parts -> one swap -> report.
+//! Configuration reload.
 //!
-//! Any failure keeps the running generation fully in force; the same content reconnects nothing. One after the other:
-//! signals that come meanwhile are one more reload, and a stop does not wait for the one under way.
+//! A reload reads and validates the configuration, computes the differences, builds what is new, applies it in one step
+//! and reports the result. Any failure leaves the running configuration fully in effect, and an unchanged configuration
+//! causes no reconnect.
+//!
+//! Reloads run one at a time. Signals that arrive during a reload are coalesced into one more, and shutdown does not
+//! wait for a reload in progress.
 
 use crate::admin::Reloaded;
 use crate::config::{self, Loaded, Plan};
@@ -16,14 +20,14 @@ use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::sqlite::error::chain;
 
-/// Tables whose keys make the relay's link to NATS.
+/// The configuration tables whose keys affect the relay's NATS connection.
 const LINKED: [&str; 3] = ["nats.", "stream.", "relay."];
 
-/// What a reload that is asked for during the drain is told.
-pub(super) const STOPPING: &str = "the daemon is stopping; the next start reads the configuration";
+/// The reason given for rejecting a reload during shutdown.
+pub(super) const STOPPING: &str = "the daemon is stopping; the configuration will be read at the next start";
 
 impl Daemon {
-    /// Reloads, and tells the service manager, the log, the board and the asker what came of it.
+    /// Reloads the configuration and reports the result to the service manager, the log and the shared status.
     pub(super) async fn reload(&mut self) -> Reloaded {
         self.notifier.reloading();
         let mut plan = Plan::default();
@@ -40,28 +44,29 @@ impl Daemon {
             changed: plan.changed,
         };
         tell(&self.services.board, self.services.clock.now(), &reloaded);
-        // the whole line: the next one may be a second away, and another reload before it
+        // Send the full status line: the next periodic update may be a second away, and another reload may come first.
         self.notifier.ready(&status_line(&self.services.board.read()));
         reloaded
     }
 
-    /// `plan` tells what differs, also where that is refused; the error says why.
+    /// Attempts the reload. `plan` receives the differences even if they are rejected.
     async fn try_reload(&mut self, plan: &mut Plan) -> Result<(), String> {
         self.user.can_read("the configuration", &self.loaded.path)?;
-        let wanted = config::load(&self.options.load).map_err(|problems| problems.to_string())?;
+        let new = config::load(&self.options.load).map_err(|problems| problems.to_string())?;
         let has_file = self.options.load.text.is_none() && !self.loaded.is_without_file();
-        if has_file && wanted.path != self.loaded.path {
-            let (was, now) = (self.loaded.file(), wanted.file());
+        if has_file && new.path != self.loaded.path {
+            let (was, now) = (self.loaded.file(), new.file());
             return Err(format!(
-                "the configuration in force is from {was}, and now {now} would be read; put {was} back, or restart to use the other"
+                "the running configuration was loaded from {was}, but a reload would read {now}; restore {was}, or \
+                 restart to switch files"
             ));
         }
-        self.user.can_read_files(&wanted.config)?;
-        *plan = config::plan(&self.loaded, &wanted);
+        self.user.can_read_files(&new.config)?;
+        *plan = config::plan(&self.loaded, &new);
         if let Some(why) = plan.refusal() {
             return Err(why);
         }
-        let (config, handlers, database) = (&wanted.config, &self.options.handlers, &self.database);
+        let (config, handlers, database) = (&new.config, &self.options.handlers, &self.database);
         let checked = inboxes::load(config, &database.source, handlers, &database.store).await;
         let (inboxes, problems) = checked.map_err(|error| chain(&error))?;
         if !problems.is_empty() {
@@ -72,69 +77,69 @@ impl Daemon {
         if plan.is_empty() {
             return Ok(());
         }
-        // the last step that can fail: until here nothing has changed
+        // This is the last step that can fail. Nothing has changed up to here.
         if plan.reconnects(&LINKED) {
             tokio::select! {
                 result = self.broker.reconfigure(broker_settings(config)) => result.map_err(|error| error.to_string())?,
                 () = self.signals.stop_asked() => return Err(STOPPING.into()),
             }
         }
-        self.adopt(wanted, inboxes, plan).await;
+        self.adopt(new, inboxes, plan).await;
         Ok(())
     }
 
-    /// The swap: from here on the new configuration is in force.
-    async fn adopt(&mut self, wanted: Loaded, inboxes: Inboxes, plan: &Plan) {
-        for warning in &wanted.warnings {
+    /// Puts the validated configuration into effect.
+    async fn adopt(&mut self, new: Loaded, inboxes: Inboxes, plan: &Plan) {
+        for warning in &new.warnings {
             tracing::warn!("{warning}");
         }
         self.generation += 1;
-        let config = &wanted.config;
+        let config = &new.config;
         if let Some(logging) = &self.logging
             && let Err(error) = logging.set_level(&config.log.level)
         {
-            tracing::error!(%error, "the level of the log stays as it was");
+            tracing::error!(%error, "cannot change the log level");
         }
         self.database.adopt(config, inboxes, plan).await;
         self.services.ingest.set_subject_rule(config.relay.template(), &self.database.source);
-        self.services.board.write(|facts| facts.relay_limit = config.relay.max_rate.words());
-        // nobody serves where HTTP has ended for good
+        self.services.board.write(|status| status.relay_limit = config.relay.max_rate.words());
+        // The send fails only if the HTTP server has exited.
         let _ = self.http_rules.send(http_rules(config));
-        self.loaded = wanted;
+        self.loaded = new;
     }
 }
 
-/// A reload that is not even tried, because the daemon is stopping.
+/// Rejects a reload because the daemon is stopping, and reports the rejection.
 pub(super) fn refuse(board: &Board, now: Millis) -> Reloaded {
     let reloaded = rejected(board, STOPPING);
     tell(board, now, &reloaded);
     reloaded
 }
 
-/// The configuration stays what it is.
+/// Builds the result of a rejected reload.
 pub(super) fn rejected(board: &Board, why: &str) -> Reloaded {
     let board::Config { generation, digest, .. } = board.read().config;
     Reloaded { result: "rejected".into(), generation, digest, message: why.into(), changed: Vec::new() }
 }
 
-/// The result to the log and to the board, from which status, metrics and the service manager have it.
+/// Logs the result and stores it in the shared status, where `status`, the metrics and the service manager read it.
 fn tell(board: &Board, now: Millis, reloaded: &Reloaded) {
     let Reloaded { result, generation, digest, message, changed } = reloaded;
     let rejected = result == "rejected";
     if rejected {
-        tracing::error!(generation, why = %message, "reload rejected; the running configuration stays in force");
+        tracing::error!(generation, why = %message, "reload rejected; the running configuration remains in effect");
     } else {
         let keys: Vec<String> = changed.iter().map(ToString::to_string).collect();
         tracing::info!(generation, changed = ?keys, "reload {result}");
     }
-    board.write(|facts| {
-        facts.config.generation = *generation;
-        facts.config.digest = digest.clone();
-        facts.config.last_reload = if rejected { "rejected".into() } else { "ok".into() };
-        facts.config.last_reload_message = message.clone();
-        facts.config.last_reload_at = Some(outboxd_core::time::rfc3339(now));
+    board.write(|status| {
+        status.config.generation = *generation;
+        status.config.digest = digest.clone();
+        status.config.last_reload = if rejected { "rejected".into() } else { "ok".into() };
+        status.config.last_reload_message = message.clone();
+        status.config.last_reload_at = Some(outboxd_core::time::rfc3339(now));
         if !rejected {
-            facts.config_applied_at = now;
+            status.config_applied_at = now;
         }
     });
 }

@@ -1,7 +1,8 @@
-//! A database that went back is put in order before anything of it is published.
+//! Prevents publishing from a restored database until it has been reconciled with the stream.
 //!
-//! The relay sees the link as up only once the database has been compared with the stream (`outbox/rewound.rs`). That takes
-//! one question where all is well. A copy that is known to be one is never published from without it.
+//! [`RestoreGate`] wraps the broker and reports the connection as up only after the database has been compared with the
+//! stream. Normally that takes a single request. A database that is known to be a backup is never published from
+//! without this comparison.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,117 +25,124 @@ use outboxd_core::relay::recalled::Page;
 use outboxd_core::sqlite::direct;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// A stream that many sources share may have nothing of ours near its end. So long it is searched for a sign that the
-/// database went back, where nothing else says so.
+/// How long to scan the stream for evidence of a restore when nothing else suggests one.
+///
+/// The limit is needed because a stream shared by many sources may have none of this source's events near its end.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// At the start the link is shown as down for so long, so that the take-over comes first. A daemon that stands by then shows it as
-/// it is.
+/// How long the connection is reported as down at startup, so that the takeover happens first. After that, a standby
+/// reports the actual state.
 const TAKE_OVER: Duration = Duration::from_secs(1);
 
-/// Failed comparisons after which the stream that a copy published to is skipped if it cannot be read.
+/// The number of failed comparisons after which the stream that a backup used to publish to is skipped if it is
+/// unreadable.
 const PATIENCE: u32 = 3;
 
-/// The broker as the relay sees it.
+/// The [`Broker`] given to the relay. It hides a working connection until the comparison is complete.
 pub(super) struct Gate {
     broker: Arc<JetStream>,
     link: watch::Sender<Link>,
-    /// The epoch under which this daemon has taken the database over; 0 before. The database is in doubt with each.
+    /// The epoch in which this daemon became the leader, or 0. Every new epoch requires a new comparison.
     owner: watch::Sender<Epoch>,
     clock: Arc<dyn Clock>,
 }
 
 impl Gate {
     pub(super) fn new(broker: Arc<JetStream>, clock: Arc<dyn Clock>) -> Self {
-        let link = watch::Sender::new(Link::Down { since: clock.now(), reason: "not connected yet".into() });
-        Self { broker, link, owner: watch::Sender::new(0), clock }
+        let connection = watch::Sender::new(Link::Down { since: clock.now(), reason: "not connected yet".into() });
+        Self { broker, link: connection, owner: watch::Sender::new(0), clock }
     }
 
-    /// Shows the link as it is; one that is up only where the database was not taken over again since it was compared.
-    fn show(&self, now: Link, compared: Epoch) {
-        self.link.send_modify(|shown| {
-            if compared == *self.owner.borrow() || now.topology().is_none() {
-                *shown = now;
+    /// Forwards the connection state to the relay. An `Up` state is withheld unless `compared` is still the current
+    /// epoch.
+    fn show(&self, state: Link, compared: Epoch) {
+        self.link.send_modify(|reported| {
+            if compared == *self.owner.borrow() || state.topology().is_none() {
+                *reported = state;
             }
         });
     }
 
-    /// Nothing is published now, for this reason.
+    /// Reports the connection as unusable, which stops publishing.
     fn wait(&self, reason: &str) {
-        self.link.send_modify(|shown| {
-            let since = shown.outage().map_or_else(|| self.clock.now(), |outage| outage.since);
-            *shown = Link::Unusable { since, reason: reason.to_owned() };
+        self.link.send_modify(|reported| {
+            let since = reported.outage().map_or_else(|| self.clock.now(), |outage| outage.since);
+            *reported = Link::Unusable { since, reason: reason.to_owned() };
         });
     }
 
-    /// Compares the database with the stream whenever it is in doubt, and shows the link. Runs as long as the broker does.
-    /// `relays`: this daemon takes the database over, unless another one owns it.
+    /// Forwards the connection state and runs the comparison after every takeover. Returns when the broker is closed.
+    ///
+    /// `relays` is true if this daemon is a candidate for leader.
     pub(super) async fn keep(self: Arc<Self>, tools: Tools, source: String, relays: bool) {
-        let (mut link, mut owner) = (self.broker.link(), self.owner.subscribe());
+        let (mut connection, mut epochs) = (self.broker.link(), self.owner.subscribe());
         if relays {
-            let _ = tokio::time::timeout(TAKE_OVER, owner.wait_for(|epoch| *epoch > 0)).await;
+            let _ = tokio::time::timeout(TAKE_OVER, epochs.wait_for(|epoch| *epoch > 0)).await;
         }
         let (mut compared, mut failures) = (0, 0_u32);
         loop {
-            let (now, epoch) = (link.borrow_and_update().clone(), *owner.borrow_and_update());
-            let is_up = now.topology().is_some();
+            let (state, epoch) = (connection.borrow_and_update().clone(), *epochs.borrow_and_update());
+            let is_up = state.topology().is_some();
             if compared != epoch && is_up {
-                if self.compare(&tools, &source, epoch, &link, failures).await {
+                if self.compare(&tools, &source, epoch, &connection, failures).await {
                     (compared, failures) = (epoch, 0);
                 } else {
                     failures = failures.saturating_add(1);
                 }
             }
-            self.show(now, compared);
+            self.show(state, compared);
             tokio::select! {
-                changed = link.changed() => if changed.is_err() { return },
-                _ = owner.changed() => {}
+                changed = connection.changed() => if changed.is_err() { return },
+                _ = epochs.changed() => {}
                 () = tokio::time::sleep(limits::PROBE), if compared != epoch && is_up => {}
             }
         }
     }
 
-    /// Whether publishing may begin; if not, the link that is shown says why. `link`: where it changes, the next one brings the
-    /// next try.
+    /// Compares the database with the stream and returns whether publishing may start.
+    ///
+    /// If the comparison is required and fails, the reported connection state gives the reason. If `connection` changed in
+    /// the meantime, a failed comparison is retried on the new connection.
     async fn compare(
         &self,
         tools: &Tools,
         source: &str,
         epoch: Epoch,
-        link: &watch::Receiver<Link>,
+        connection: &watch::Receiver<Link>,
         failures: u32,
     ) -> bool {
-        let change = |comparison: Comparison, page: Page| {
+        let apply_page = |comparison: Comparison, page: Page| {
             if comparison.is_needed() {
-                self.wait("the database may be older than the stream, and is compared with it first");
+                self.wait("the database may be older than the stream; comparing them before publishing");
             }
             tools.writer.write(Kind::Operate, move |tx| comparison.clone().take(tx, &page, "outboxd"))
         };
         let compared = async {
             let comparison =
                 tools.store.read(move |conn| Comparison::begin(conn, Some(epoch))).await.map_err(Unfinished::early)?;
-            let needed = comparison.is_needed();
-            let recall = self.broker.recall().await.map_err(|error| Unfinished { needed, why: error.to_string() })?;
-            compare(recall, source, failures, comparison, change).await
+            let required = comparison.is_needed();
+            let scan =
+                self.broker.recall().await.map_err(|error| Unfinished { needed: required, why: error.to_string() })?;
+            compare(scan, source, failures, comparison, apply_page).await
         };
         match compared.await {
             Ok(None) => true,
             Ok(Some(lost)) => {
-                tracing::warn!("the database went back, from a backup perhaps: {lost}; new events go on above them");
+                tracing::warn!(
+                    "the database is older than the stream, possibly restored from a backup: {lost}; new events \
+                     continue with higher versions"
+                );
                 true
             }
             Err(Unfinished { needed: true, why }) => {
                 self.wait(&format!(
-                    "the database may be older than the stream, and cannot be compared with it yet: {why}"
+                    "the database may be older than the stream, and the comparison has not succeeded yet: {why}"
                 ));
                 false
             }
-            Err(Unfinished { needed: false, .. }) if link.has_changed().unwrap_or(true) => false,
+            Err(Unfinished { needed: false, .. }) if connection.has_changed().unwrap_or(true) => false,
             Err(Unfinished { needed: false, why }) => {
-                tracing::warn!(
-                    why,
-                    "cannot see whether the database is older than the stream; publishing as if it were not"
-                );
+                tracing::warn!(why, "cannot check whether the database is older than the stream; publishing anyway");
                 true
             }
         }
@@ -159,69 +167,70 @@ impl Broker for Gate {
     }
 
     fn taken_over(&self, epoch: Epoch) {
-        // in this order: nobody can show the link as up in between
+        // Set the epoch first, so that `forward_state` cannot report the connection as up between the two steps.
         self.owner.send_replace(epoch);
         if self.link.borrow().topology().is_some() {
-            self.wait("the database is compared with the stream first");
+            self.wait("comparing the database with the stream before publishing");
         }
     }
 }
 
-/// Compares a file that no daemon has open yet. `None`: nothing was lost.
+/// Reconciles a database that no daemon has open with the stream. Returns `None` if no events were lost.
 ///
 /// # Errors
-/// Why it could not be compared, in words; whoever relays from it does it then.
+/// Returns a description of why the comparison failed. The next daemon to publish from the database then performs it.
 pub async fn compare_file(config: &Config, file: &Path, source: &str, actor: &str) -> Result<Option<Lost>, String> {
     let inspector = Inspector::connect(&config.nats).await.map_err(|error| error.to_string())?;
     let stream = &config.stream;
-    let Some(recall) = inspector.recall(&stream.name, &stream.domain).await.map_err(|error| error.to_string())? else {
-        return Err(format!("there is no stream {}", stream.name));
+    let Some(scan) = inspector.recall(&stream.name, &stream.domain).await.map_err(|error| error.to_string())? else {
+        return Err(format!("stream {} does not exist", stream.name));
     };
     let comparison = direct::read(file, |conn| Comparison::begin(conn, None)).map_err(|error| chain(&error))?;
-    let change = |comparison: Comparison, page: Page| {
+    let apply_page = |comparison: Comparison, page: Page| {
         std::future::ready(direct::change(file, |tx| comparison.take(tx, &page, actor)))
     };
-    compare(recall, source, 0, comparison, change).await.map_err(|unfinished| unfinished.why)
+    compare(scan, source, 0, comparison, apply_page).await.map_err(|error| error.why)
 }
 
-/// A comparison that was broken off.
+/// A comparison that could not be completed.
 struct Unfinished {
-    /// The database did go back, or is a copy: nothing may be published before it is compared.
+    /// The database was restored or is a backup, so nothing may be published until a comparison succeeds.
     needed: bool,
     why: String,
 }
 
 impl Unfinished {
-    /// Before anything was known.
+    /// A database error leaves it unknown whether there was a restore, so the comparison stays required.
     fn early(error: StoreError) -> Self {
         Self { needed: true, why: chain(&error) }
     }
 }
 
-/// Reads the stream from its end until the database knows the rest. `change` has a page taken in one transaction.
+/// Scans the stream backwards until it reaches events that the database knows. `apply_page` processes one page in one
+/// transaction.
 async fn compare<F: Future<Output = Result<Comparison, StoreError>>>(
-    mut recall: Recall,
+    mut scan: Recall,
     source: &str,
     failures: u32,
     mut comparison: Comparison,
-    change: impl Fn(Comparison, Page) -> F,
+    apply_page: impl Fn(Comparison, Page) -> F,
 ) -> Result<Option<Lost>, Unfinished> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut former = match comparison.former.take() {
-        Some(name) if name != recall.stream() => recall.of_stream(&name).await,
+        Some(name) if name != scan.stream() => scan.of_stream(&name).await,
         Some(_) | None => None,
     };
     comparison.former = former.as_ref().map(|former| former.stream().to_owned());
-    while !comparison.is_done() && (comparison.is_needed() || begun.elapsed() < LOOK) {
-        let needed = comparison.is_needed();
-        let stream = former.as_mut().filter(|_| comparison.former.is_some()).unwrap_or(&mut recall);
+    while !comparison.is_done() && (comparison.is_needed() || started.elapsed() < LOOK) {
+        let required = comparison.is_needed();
+        let stream = former.as_mut().filter(|_| comparison.former.is_some()).unwrap_or(&mut scan);
         let page = match stream.older(source).await {
             Ok(page) => page,
-            // nothing is published there now
+            // Skipping the former stream is safe because nothing is published to it any more.
             Err(_) if failures >= PATIENCE && comparison.former.take().is_some() => continue,
-            Err(error) => return Err(Unfinished { needed, why: error.to_string() }),
+            Err(error) => return Err(Unfinished { needed: required, why: error.to_string() }),
         };
-        comparison = change(comparison, page).await.map_err(Unfinished::early)?;
+        comparison = apply_page(comparison, page).await.map_err(Unfinished::early)?;
     }
     Ok(comparison.lost())
 }

@@ -1,13 +1,14 @@
-//! The root: starts the actors of one database and starts those again that crash.
+//! The root supervisor, which starts the actors of one database and restarts those that crash.
 //!
-//! Every part can lose its memory: the database knows what was leased, settled and applied. So each is restarted alone,
-//! after a growing delay, and the others keep their handles: each is a slot that is filled again. More than
-//! [`limits::RESTARTS`] crashes within [`limits::RESTART_WINDOW`] end the root, and the daemon with exit code 70.
+//! No actor holds state that it cannot lose: the database records what was leased, published and applied. Each actor is
+//! therefore restarted on its own, with exponential backoff, and the others reach the new instance through the same
+//! [`Slot`]. After more than [`limits::RESTARTS`] crashes within [`limits::RESTART_WINDOW`], the supervisor stops and
+//! the daemon exits with code 70.
 //!
-//! What a reload or an operator changes goes through the root, which passes it on to whoever lives and keeps it for
-//! whoever is started again: a crash never brings an older configuration back.
+//! Changes from a reload or an operator go through the supervisor, which forwards them to the running actor and keeps
+//! them for restarts. A crash therefore never brings back an older configuration.
 //!
-//! The shutdown is not a message to the root but a function of the composition root: it must not wait behind a handler.
+//! Shutdown is a method of [`ActorTree`] rather than a message, so that it never waits behind a busy handler.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,30 +27,31 @@ use outboxd_core::inbox::apply::Inbox;
 use outboxd_core::relay::owner::OwnerInput;
 use outboxd_core::relay::rules::RelayRules;
 
-/// What the root starts.
+/// Arguments of the supervisor and its children.
 pub struct RootArgs {
     pub tools: Tools,
     pub durability: Durability,
     pub keep: Keep,
-    /// `None`: `relay.enabled = false`.
+    /// `None` if `relay.enabled = false`.
     pub relay: Option<RelayArgs>,
     pub relay_slot: Slot<RelayMsg>,
-    /// One for each inbox that is enabled.
+    /// One entry per enabled inbox.
     pub consumers: Vec<(ConsumerArgs, Slot<ConsumerMsg>)>,
 }
 
-/// Parts of the daemon that the root starts again.
+/// An actor that the supervisor restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     Writer,
     Relay,
     Janitor,
     Keeper,
-    /// By its place in [`RootArgs::consumers`].
+    /// The index into [`RootArgs::consumers`].
     Consumer(usize),
 }
 
 impl Part {
+    /// Returns the name used in the log and in the `actor` metric label.
     fn name(self) -> &'static str {
         match self {
             Part::Writer => "writer",
@@ -61,36 +63,36 @@ impl Part {
     }
 }
 
-/// What can change while the daemon runs. It goes to the part through the root, which keeps it: a part that is started
-/// again begins with what holds now, and not with what held at the start of the process.
+/// A setting that changes at run time. The supervisor keeps it, so that a restarted actor starts with the current
+/// value.
 #[derive(Debug)]
 pub enum Change {
     Rules(Arc<RelayRules>),
-    /// Nothing is published until further notice.
+    /// Pauses or resumes publishing.
     Paused(bool),
-    /// Of the durable that it names.
+    /// New settings for the inbox with the same durable consumer name.
     Inbox(Arc<Inbox>),
     Keep(Keep),
     Durability(Durability),
 }
 
-/// Messages of the root.
+/// Messages handled by [`RootSupervisor`].
 #[derive(Debug)]
 pub enum RootMsg {
-    /// Start this part again.
+    /// Restarts a child.
     Respawn(Part),
-    /// Something else holds from now on.
+    /// Stores an update and forwards it to the child that it affects.
     Adopt(Change),
-    /// Answers when every change before it was passed on.
+    /// Replies once all earlier updates have been forwarded.
     Told(RpcReplyPort<()>),
-    /// Parts that end from now on are meant to.
+    /// Announces shutdown. Children that exit afterwards are not restarted.
     Quiesce,
 }
 
-/// The actor; see the module.
+/// The root supervisor actor.
 pub struct Root;
 
-/// State of the root.
+/// State of [`RootSupervisor`].
 pub struct RootState {
     args: RootArgs,
     janitor: Slot<JanitorMsg>,
@@ -105,24 +107,24 @@ impl Actor for Root {
     type Arguments = RootArgs;
 
     async fn pre_start(&self, myself: ActorRef<RootMsg>, args: RootArgs) -> ActorResult<RootState> {
-        let (janitor, children, crashes) = (Slot::default(), Vec::new(), Vec::new());
-        let mut state = RootState { args, janitor, children, crashes, quiescing: false };
+        let (retention, children, crashes) = (Slot::default(), Vec::new(), Vec::new());
+        let mut state = RootState { args, janitor: retention, children, crashes, quiescing: false };
         let consumers = (0..state.args.consumers.len()).map(Part::Consumer);
-        for part in [Part::Writer, Part::Janitor, Part::Keeper, Part::Relay].into_iter().chain(consumers) {
-            state.start(&myself, part).await?;
+        for child in [Part::Writer, Part::Janitor, Part::Keeper, Part::Relay].into_iter().chain(consumers) {
+            state.start(&myself, child).await?;
         }
         Ok(state)
     }
 
     async fn handle(&self, myself: ActorRef<RootMsg>, message: RootMsg, state: &mut RootState) -> ActorResult {
         match message {
-            RootMsg::Respawn(part) if !state.quiescing => state.start(&myself, part).await?,
+            RootMsg::Respawn(child) if !state.quiescing => state.start(&myself, child).await?,
             RootMsg::Respawn(_) => {}
             RootMsg::Told(reply) => {
-                // an asker that no longer waits loses nothing
+                // It does not matter if the caller has stopped waiting.
                 let _ = reply.send(());
             }
-            RootMsg::Adopt(change) => state.adopt(change),
+            RootMsg::Adopt(update) => state.adopt(update),
             RootMsg::Quiesce => state.quiescing = true,
         }
         Ok(())
@@ -135,10 +137,10 @@ impl Actor for Root {
         state: &mut RootState,
     ) -> ActorResult {
         match event {
-            SupervisionEvent::ActorFailed(who, error) => state.ended(&myself, &who, &error.to_string()),
-            // a kill arrives as a termination too
-            SupervisionEvent::ActorTerminated(who, _, reason) => {
-                state.ended(&myself, &who, reason.as_deref().unwrap_or("ended"))
+            SupervisionEvent::ActorFailed(actor, error) => state.ended(&myself, &actor, &error.to_string()),
+            // A killed actor is also reported as terminated.
+            SupervisionEvent::ActorTerminated(actor, _, reason) => {
+                state.ended(&myself, &actor, reason.as_deref().unwrap_or("terminated"))
             }
             SupervisionEvent::ActorStarted(_) | SupervisionEvent::ProcessGroupChanged(_) => Ok(()),
         }
@@ -146,9 +148,9 @@ impl Actor for Root {
 }
 
 impl RootState {
-    async fn start(&mut self, myself: &ActorRef<RootMsg>, part: Part) -> ActorResult {
+    async fn start(&mut self, myself: &ActorRef<RootMsg>, child: Part) -> ActorResult {
         let (tools, supervisor) = (self.args.tools.clone(), myself.get_cell());
-        let cell = match part {
+        let cell = match child {
             Part::Writer => {
                 let Tools { store, writer, clock, board, metrics } = tools;
                 let args = WriterArgs { store, board, metrics, clock, durability: self.args.durability };
@@ -168,18 +170,19 @@ impl RootState {
                 slot.seat(Consumer::spawn_linked(None, Consumer, args, supervisor).await?.0)
             }
         };
-        self.children.push((part, cell));
+        self.children.push((child, cell));
         Ok(())
     }
 
-    /// Kept first: a part that has just crashed misses the message and begins with it.
-    fn adopt(&mut self, change: Change) {
-        match change {
-            Change::Rules(rules) => {
+    /// Stores the update before forwarding it. A child that has just crashed misses the message but restarts with the
+    /// new value.
+    fn adopt(&mut self, update: Change) {
+        match update {
+            Change::Rules(settings) => {
                 if let Some(relay) = &mut self.args.relay {
-                    relay.rules = rules.clone();
+                    relay.rules = settings.clone();
                 }
-                self.args.relay_slot.cast(RelayMsg::Hear(OwnerInput::Adopt(rules)));
+                self.args.relay_slot.cast(RelayMsg::Hear(OwnerInput::Adopt(settings)));
             }
             Change::Paused(paused) => {
                 if let Some(relay) = &mut self.args.relay {
@@ -194,9 +197,9 @@ impl RootState {
                     slot.cast(ConsumerMsg::Adopt(inbox));
                 }
             }
-            Change::Keep(keep) => {
-                self.args.keep = keep;
-                self.janitor.cast(JanitorMsg::Adopt(keep));
+            Change::Keep(policy) => {
+                self.args.keep = policy;
+                self.janitor.cast(JanitorMsg::Adopt(policy));
             }
             Change::Durability(durability) => {
                 self.args.durability = durability;
@@ -205,28 +208,30 @@ impl RootState {
         }
     }
 
-    fn ended(&mut self, myself: &ActorRef<RootMsg>, who: &ActorCell, why: &str) -> ActorResult {
-        let Some(at) = self.children.iter().position(|(_, cell)| cell.get_id() == who.get_id()) else { return Ok(()) };
-        let (part, _) = self.children.remove(at);
+    fn ended(&mut self, myself: &ActorRef<RootMsg>, actor: &ActorCell, reason: &str) -> ActorResult {
+        let Some(index) = self.children.iter().position(|(_, cell)| cell.get_id() == actor.get_id()) else {
+            return Ok(());
+        };
+        let (child, _) = self.children.remove(index);
         if self.quiescing {
             return Ok(());
         }
         let now = Instant::now();
         self.crashes.retain(|crash| now - *crash <= limits::RESTART_WINDOW);
         self.crashes.push(now);
-        let (name, crashes) = (part.name(), self.crashes.len());
+        let (name, crashes) = (child.name(), self.crashes.len());
         self.args.tools.metrics.actor_restarted(name);
-        tracing::error!(part = name, error = why, crashes, "a part of the daemon crashed");
+        tracing::error!(part = name, error = reason, crashes, "an actor crashed");
         if crashes > limits::RESTARTS {
-            return Err(format!("{crashes} crashes in a minute, the last of the {name}: {why}").into());
+            return Err(format!("{crashes} crashes within a minute, most recently in the {name}: {reason}").into());
         }
         let delay = Duration::from_millis(20 << crashes.min(6));
-        myself.send_after(delay, move || RootMsg::Respawn(part));
+        myself.send_after(delay, move || RootMsg::Respawn(child));
         Ok(())
     }
 }
 
-/// The running actors, for the composition root.
+/// A handle to the running actors.
 pub struct Tree {
     root: ActorRef<RootMsg>,
     task: tokio::task::JoinHandle<()>,
@@ -236,10 +241,10 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// Starts all of them.
+    /// Starts the supervisor and its children.
     ///
     /// # Errors
-    /// The reason, where one of them could not start.
+    /// Returns the reason if an actor fails to start.
     pub async fn start(args: RootArgs) -> Result<Self, String> {
         let consumers = args.consumers.iter().map(|(_, slot)| slot.clone()).collect();
         let (relay, writer) = (args.relay_slot.clone(), args.tools.writer.clone());
@@ -247,43 +252,44 @@ impl Tree {
         Ok(Self { root, task, consumers, relay, writer })
     }
 
-    /// Returns when the root has given up. Can be dropped and called again.
+    /// Completes when the supervisor has stopped. This method is cancel safe.
     pub async fn given_up(&mut self) {
         let _ = (&mut self.task).await;
     }
 
-    /// Brings a change into force, also for parts that are started again later.
-    pub fn adopt(&self, change: Change) {
-        self.adopter()(change);
+    /// Applies an update, including to children that are restarted later.
+    pub fn adopt(&self, update: Change) {
+        self.adopter()(update);
     }
 
-    /// [`Tree::adopt`] for whoever outlives the borrow.
+    /// Returns a closure that calls [`ActorTree::reconfigure`] without borrowing `self`.
     pub fn adopter(&self) -> impl Fn(Change) + Send + 'static {
         let root = self.root.clone();
-        move |change| {
-            // a root that has given up ends the daemon
-            let _ = root.cast(RootMsg::Adopt(change));
+        move |update| {
+            // The cast fails only if the supervisor has stopped, in which case the daemon is exiting.
+            let _ = root.cast(RootMsg::Adopt(update));
         }
     }
 
-    /// A person has changed what waits for the inboxes.
+    /// Notifies the consumers that an operator has retried or discarded inbox messages.
     pub fn inbox_changed(&self) {
         self.consumers.iter().for_each(|consumer| consumer.cast(ConsumerMsg::Changed));
     }
 
-    /// Returns when every change so far is in force: what is committed from then on is treated by it.
+    /// Waits until all earlier updates have been forwarded. They apply to everything that is committed afterwards.
     pub async fn adopted(&self) {
         let _ = self.root.call(RootMsg::Told, None).await;
     }
 
-    /// Ends in the order of the data flow: the consumers apply and ack what they have pulled while the relay gives
-    /// everything back, then the writer commits what it has.
-    /// Bounded by the caller; nothing is lost where it is cut short.
+    /// Drains the actors in the order of the data flow.
+    ///
+    /// The consumers apply and acknowledge the messages they have pulled while the relay releases its leases. Then the
+    /// writer commits its queue. The caller sets the time limit, and cancelling the drain loses nothing.
     pub async fn drain(&self) {
         let _ = self.root.cast(RootMsg::Quiesce);
         let consumers: Vec<_> = self.consumers.iter().filter_map(Slot::get).collect();
         let consumers = consumers.iter().map(|consumer| consumer.call(ConsumerMsg::Quiesce, None));
-        // it answers when every publisher has given everything back
+        // The relay replies when every publisher has released its leases.
         let relay = self.relay.get();
         let relay = OptionFuture::from(relay.as_ref().map(|relay| relay.call(RelayMsg::Quiesce, None)));
         join(join_all(consumers), relay).await;
@@ -292,8 +298,10 @@ impl Tree {
         }
     }
 
-    /// Ends whoever is left, at once. `in_flight`: something may be, and the lock file gets word that this was no crash.
-    /// Bounded in time.
+    /// Stops the remaining actors immediately, in bounded time.
+    ///
+    /// Set `in_flight` if events may still be in flight. The relay then writes a clean-shutdown marker to the lock
+    /// file, so that the exit is not counted as a crash.
     pub async fn stop(&self, in_flight: bool) {
         if in_flight && let Some(relay) = self.relay.get() {
             let _ = relay.call(RelayMsg::End, Some(Duration::from_millis(200))).await;

@@ -1,4 +1,4 @@
-//! Restores views, triggers and indexes of ours that another program has dropped.
+//! Restores outboxd's views, triggers and indexes after another program has dropped them.
 //!
 //! A migration that has dropped such an object may create it again itself, and its `CREATE` statement would fail if we were
 //! faster. A migration in one transaction is never seen halfway. For the others, the repair waits until the migration appears
@@ -17,7 +17,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// How often other writers are sampled while something is missing.
 const POLL_WHILE_MISSING: Duration = Duration::from_millis(200);
 
-/// The pause after a failed repair.
+/// The delay after a failed repair.
 const RETRY: Duration = Duration::from_secs(30);
 
 /// A repair that has waited longer for the write lock is cancelled, because it may be between two statements of a migration.
@@ -48,7 +48,7 @@ impl Delay {
     }
 }
 
-/// What other processes are doing, as sampled at one instant.
+/// A sample of what other processes are doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Others {
     Idle,
@@ -111,7 +111,7 @@ async fn check(tools: &Tools, checked: &mut Option<i64>, reported: &mut String) 
     if !objects.is_empty() && objects != *reported {
         tracing::warn!(
             objects,
-            "schema objects of outboxd are missing; they will be restored when the migration is over"
+            "some of outboxd's schema objects are missing; they will be restored when the migration is over"
         );
     }
     *reported = objects;
@@ -131,7 +131,7 @@ async fn check(tools: &Tools, checked: &mut Option<i64>, reported: &mut String) 
         if is_safe { repair::run(tx, "outboxd") } else { Ok(Vec::new()) }
     });
     if !restore.await?.is_empty() {
-        tracing::info!(objects = std::mem::take(reported), "restored schema objects of outboxd");
+        tracing::info!(objects = std::mem::take(reported), "restored outboxd's schema objects");
     }
     Ok(())
 }
@@ -151,7 +151,8 @@ mod tests {
     use super::*;
     use outboxd_core::schema::ddl::{EMIT_ID, EMIT_VIEW, GUARD_INSERT, INDEXES};
 
-    /// The first second at which the repair is due, if `others` says what other processes do in each second.
+    /// Returns the first second at which the repair is due. `others` gives the activity of other processes in each
+    /// second.
     fn due_at(missing: &[&Object], others: impl Fn(u64) -> Others) -> Option<u64> {
         let start = Instant::now();
         let mut timer = Timer::start(missing, start)?;
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn triggers_and_indexes_are_restored_beside_a_busy_application() {
+    fn triggers_and_indexes_are_restored_while_the_application_is_busy() {
         let busy = |_| Others::CommittedRecently;
         assert_eq!(due_at(&[], busy), None);
         assert_eq!(due_at(&[&EMIT_ID], busy), Some(1));
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn no_repair_queues_behind_a_long_statement() {
+    fn repair_is_not_due_while_another_process_holds_the_lock() {
         assert_eq!(due_at(&[&EMIT_VIEW], |_| Others::HoldWriteLock), None);
     }
 }

@@ -1,9 +1,17 @@
-//! The orderly stop: an async function of the composition root, so that it never waits behind a busy handler.
+//! Graceful shutdown.
 //!
-//! In the order of the data flow: nothing new is taken by HTTP, what was taken is committed and answered -> nothing new
-//! is pulled or leased -> what is in flight is acked or times out -> verdicts are settled, unsent leases given back ->
-//! the writer commits what it has -> the connections end. A second signal, or the end of the grace time, ends it at once;
-//! leases then run out or are taken over by the lock.
+//! Shutdown is an async function rather than a message, so that it never waits behind a busy handler. It follows the
+//! data flow:
+//!
+//! 1. HTTP stops accepting events. Accepted requests are committed and answered.
+//! 2. The consumers stop pulling and the publishers stop leasing.
+//! 3. Requests in flight are acknowledged or time out.
+//! 4. Results are recorded and the leases of unsent events are released.
+//! 5. The writer commits its queue.
+//! 6. The connections are closed.
+//!
+//! A second signal or the end of the grace period stops the daemon immediately. Its leases then expire or are taken
+//! over by the next leader.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -15,22 +23,23 @@ use crate::signals::Signal;
 use crate::telemetry::board::State;
 use outboxd_core::sqlite::error::chain;
 
-/// How long the last answers of HTTP may take.
+/// The time limit for sending the last HTTP responses.
 pub(super) const ANSWERS: Duration = Duration::from_secs(2);
 
-/// How long the write-ahead log may take to be written back at the end.
+/// The time limit for the final checkpoint.
 const LOG: Duration = Duration::from_secs(1);
 
-/// How long a stop waits for a lock of another process. With what follows it has ended after two seconds.
+/// How long shutdown waits for another process's lock. With the remaining steps, the daemon exits within two seconds.
 const LOCKED: Duration = Duration::from_millis(1_500);
 
 impl Daemon {
+    /// Shuts down gracefully and returns the exit code.
     pub(super) async fn stop(mut self) -> u8 {
         let grace = self.options.grace;
-        self.services.board.write(|facts| facts.state = State::Draining);
+        self.services.board.write(|status| status.state = State::Draining);
         self.notifier.stopping("draining");
         self.notifier.extend(grace.saturating_add(Duration::from_secs(5)));
-        tracing::info!(grace_s = grace.as_secs(), "stopping: what is in flight is settled first");
+        tracing::info!(grace_s = grace.as_secs(), "stopping: waiting for events in flight");
         self.broker.finish();
         let mut drain = pin!(async {
             self.services.ingest.close().await;
@@ -42,39 +51,40 @@ impl Daemon {
             tokio::select! {
                 () = &mut drain => break exit::OK,
                 () = &mut deadline => {
-                    tracing::warn!("not everything was settled within the grace time; its leases are taken over later");
+                    tracing::warn!("the grace period ended with events in flight; their leases will be taken over later");
                     break exit::FORCED;
                 }
                 Some(control) = self.control.recv() => {
-                    // whatever else changed stands in the database, where the next start reads it
+                    // The other messages announce changes in the database, which the next start reads anyway.
                     if let Control::Reload { reply } = control {
                         let _ = reply.send(reload::refuse(&self.services.board, self.services.clock.now()));
                     }
                 }
                 by = &mut locked => {
-                    tracing::warn!(by, "the database stays locked: what was in flight is looked for at the next start");
+                    tracing::warn!(by, "the database is still locked; events in flight will be looked up in the stream at the next \
+                         start");
                     break exit::FORCED;
                 }
                 error = self.database.store.failed() => {
-                    tracing::error!(error = %chain(&error), "the database cannot be used any more; stopping at once");
+                    tracing::error!(error = %chain(&error), "the database is no longer usable; stopping immediately");
                     break exit::FORCED;
                 }
                 signal = self.signals.next() => match signal {
                     Signal::Reload => drop(reload::refuse(&self.services.board, self.services.clock.now())),
                     Signal::Stop | Signal::StopNow => {
-                        tracing::warn!("told to stop at once");
+                        tracing::warn!("received another stop request; stopping immediately");
                         break exit::FORCED;
                     }
                 },
             }
         };
         self.stop_admin.cancel();
-        // the last answers go out; a client that does not take them is cut off
+        // Give HTTP clients a moment to read their last responses.
         if code == exit::OK && tokio::time::timeout(ANSWERS, &mut self.http).await.is_err() {
-            tracing::debug!("clients of http were cut off");
+            tracing::debug!("closed HTTP connections that were still active");
         }
         if code == exit::OK {
-            // the file alone is the whole database then, for whoever copies it while nothing runs
+            // After a checkpoint the main file holds the whole database, so it can be copied while nothing is running.
             let _ = tokio::time::timeout(LOG, self.database.store.tidy_log()).await;
         }
         self.database.tree.stop(code != exit::OK).await;
@@ -84,13 +94,15 @@ impl Daemon {
     }
 }
 
-/// Ends when another process has kept the writer from the lock for [`LOCKED`] of the stop: nothing can be settled, and
-/// nothing is lost by not waiting for it. Answers who.
+/// Completes when another process has blocked the writer for [`LOCK_TIMEOUT`] since this call, and returns a
+/// description of that process.
+///
+/// No results can be recorded in that state, and nothing is lost by giving up.
 pub(super) async fn locked_out(store: &Store) -> String {
-    const LOOK: Duration = Duration::from_millis(50);
-    let began = Instant::now();
-    while store.writes().waiting_since().is_none_or(|since| since.max(began).elapsed() < LOCKED) {
-        tokio::time::sleep(LOOK).await;
+    const POLL_INTERVAL: Duration = Duration::from_millis(50);
+    let started = Instant::now();
+    while store.writes().waiting_since().is_none_or(|since| since.max(started).elapsed() < LOCKED) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     store.holders().writer().unwrap_or_else(|| "another process".into())
 }

@@ -1,4 +1,4 @@
-//! Putting the daemon together.
+//! Daemon startup: opens the database and starts the broker, the actors and the listeners.
 
 use std::sync::Arc;
 
@@ -30,18 +30,18 @@ use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 impl Daemon {
-    pub(super) async fn start(loaded: Loaded, options: RunOptions, around: Surroundings) -> Result<Self, Failure> {
-        let Surroundings { mut signals, notifier, logging, user, work } = around;
+    pub(super) async fn start(loaded: Loaded, options: RunOptions, environment: Surroundings) -> Result<Self, Failure> {
+        let Surroundings { mut signals, notifier, logging, user, work } = environment;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let (board, metrics) = (Board::default(), Metrics::new());
-        board.write(|facts| {
-            facts.state = State::Starting;
-            facts.started_at = clock.now();
-            facts.config.generation = 1;
-            facts.config.digest = loaded.digest.clone();
-            facts.config.last_reload = "none".into();
-            facts.relay_role = "off".into();
-            facts.relay_limit = loaded.config.relay.max_rate.words();
+        board.write(|status| {
+            status.state = State::Starting;
+            status.started_at = clock.now();
+            status.config.generation = 1;
+            status.config.digest = loaded.digest.clone();
+            status.config.last_reload = "none".into();
+            status.relay_role = "off".into();
+            status.relay_limit = loaded.config.relay.max_rate.words();
         });
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
@@ -54,9 +54,9 @@ impl Daemon {
         let broker = Arc::new(broker);
         let (control_sender, control) = mpsc::channel(16);
         let tools = Tools { store, writer: Writer::default(), clock, board, metrics };
-        let (wanted, handlers) = (config.clone(), options.handlers.clone());
-        let (refresh, is_guest) = (refresh(control_sender.clone()), !signals.are_of_process());
-        let start = Database::start(tools.clone(), wanted, handlers, broker.clone(), refresh, is_guest);
+        let (owned_config, handlers) = (config.clone(), options.handlers.clone());
+        let (refresh, is_embedded) = (refresh(control_sender.clone()), !signals.are_of_process());
+        let start = Database::start(tools.clone(), owned_config, handlers, broker.clone(), refresh, is_embedded);
         let started = work.spawn(start).await;
         let database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         let Tools { store, writer, clock, board, metrics } = tools;
@@ -81,12 +81,12 @@ impl Daemon {
         let sampled = services.clone();
         tokio::spawn(async move { sampled.rates.run(&sampled.metrics).await });
         tokio::spawn(history::run(services.clone(), current.clone()));
-        let stop_admin = CancellationToken::new();
-        let (http_rules, rules_receiver) = watch::channel(http_rules(config));
-        let http = tokio::spawn(http::run(services.clone(), rules_receiver, stop_admin.clone()));
+        let stop_listeners = CancellationToken::new();
+        let (http_settings, settings_rx) = watch::channel(http_rules(config));
+        let http = tokio::spawn(http::run(services.clone(), settings_rx, stop_listeners.clone()));
         let sockets = admin::socket::candidates(config.admin.socket.as_deref(), store.path());
-        tokio::spawn(admin::server::run(services.clone(), sockets, store.path().to_owned(), stop_admin.clone()));
-        twin::listen(broker.clone(), source.clone(), board.clone(), stop_admin.clone());
+        tokio::spawn(admin::server::run(services.clone(), sockets, store.path().to_owned(), stop_listeners.clone()));
+        twin::listen(broker.clone(), source.clone(), board.clone(), stop_listeners.clone());
 
         notifier.ready(&status_line(&board.read()));
         tokio::spawn(notifier.clone().accompany(board.clone()));
@@ -95,9 +95,9 @@ impl Daemon {
             source,
             database = %store.path().display(),
             config = loaded.file(),
-            "outboxd runs"
+            "outboxd started"
         );
-        let heart = board.loops().register("main", crate::daemon::TURN);
+        let heartbeat = board.loops().register("main", crate::daemon::TURN);
         Ok(Self {
             loaded,
             options,
@@ -113,10 +113,10 @@ impl Daemon {
             control,
             services,
             http,
-            http_rules,
-            stop_admin,
+            http_rules: http_settings,
+            stop_admin: stop_listeners,
             notifier,
-            heart,
+            heart: heartbeat,
         })
     }
 }
@@ -124,7 +124,7 @@ impl Daemon {
 pub(super) fn store_failure(error: StoreError) -> Failure {
     let code = match &error {
         StoreError::Classic { .. } | StoreError::Newer { .. } | StoreError::Foreign { .. } => exit::CONFIGURATION,
-        // starting again and again would not fix it
+        // Restarting would not repair a corrupt database.
         damage if damage.is_damage() => exit::CONFIGURATION,
         StoreError::Crashed(_) => exit::INTERNAL,
         _ => exit::UNAVAILABLE,
@@ -132,8 +132,9 @@ pub(super) fn store_failure(error: StoreError) -> Failure {
     fail(code, "cannot start", &chain(&error))
 }
 
-/// Maintenance or a lock of another program is waited for, as later on. A program around the daemon hears of it at once instead:
-/// the lock may be its own.
+/// Opens the database, waiting for maintenance or another program's lock as a running daemon would.
+///
+/// An embedded daemon fails immediately instead, because the host program itself may hold the lock.
 async fn open(
     config: &Config,
     signals: &mut Signals,
@@ -148,8 +149,8 @@ async fn open(
                 Err(error) => error,
             };
             let status = match error {
-                StoreError::Busy(_) if may_wait => "waiting for another program, which keeps the database locked",
-                StoreError::Maintenance { .. } if may_wait => "waiting for the end of the maintenance",
+                StoreError::Busy(_) if may_wait => "waiting for another program to unlock the database",
+                StoreError::Maintenance { .. } if may_wait => "waiting for maintenance to finish",
                 _ => return Err(store_failure(error)),
             };
             if std::mem::replace(&mut reported, status) != status {
@@ -162,22 +163,23 @@ async fn open(
     tokio::select! {
         opened = attempts => opened,
         () = signals.stop_asked() => {
-            const STOPPED: &str = "stopped before the start was done";
+            const STOPPED: &str = "stopped during startup";
             tracing::info!("{STOPPED}");
             Err(Failure { code: exit::OK, why: STOPPED.into() })
         }
     }
 }
 
-/// What a stand-by does before it takes over: `outboxd reload`. A file that is refused is told as any other, and the rules
-/// at hand stay in force.
+/// Returns the callback that reloads the configuration before a standby takes over.
+///
+/// An invalid configuration is reported like any rejected reload, and the running one remains in effect.
 pub(super) fn refresh(control: mpsc::Sender<Control>) -> Refresh {
     Arc::new(move || {
         let control = control.clone();
         Box::pin(async move {
-            tracing::info!("the relay has no owner: reading the configuration again, then taking it over");
+            tracing::info!("the relay has no leader; reloading the configuration before taking over");
             let (reply, reloaded) = oneshot::channel();
-            // a daemon that has ended takes nothing over
+            // The send fails only if the daemon is exiting, in which case there is no takeover.
             if control.send(Control::Reload { reply }).await.is_ok() {
                 let _ = reloaded.await;
             }

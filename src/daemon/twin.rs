@@ -1,4 +1,4 @@
-//! Listens for another relay of the same source, which a copied machine or database brings.
+//! Detects another relay that publishes under the same source name, as happens when a machine or database is cloned.
 
 use std::sync::Arc;
 
@@ -8,24 +8,24 @@ use crate::nats::JetStream;
 use crate::nats::presence::{self, Sign};
 use crate::telemetry::board::Board;
 
-/// Until `stop`. What it hears stands on the board.
+/// Spawns a task that records the other relay's host in the shared status until `stop` is cancelled.
 pub(super) fn listen(broker: Arc<JetStream>, source: String, board: Board, stop: CancellationToken) {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let me = Sign { instance: uuid::Uuid::now_v7().to_string(), host };
+    let identity = Sign { instance: uuid::Uuid::now_v7().to_string(), host };
     tokio::spawn(async move {
         let is_active = || board.read().relay_role == "active";
-        let report = |twin: Option<String>| {
-            let twin = twin.unwrap_or_default();
-            let before = board.write(|facts| std::mem::replace(&mut facts.twin, twin.clone()));
-            if !twin.is_empty() && before.is_empty() {
+        let report = |other_host: Option<String>| {
+            let other_host = other_host.unwrap_or_default();
+            let before = board.write(|status| std::mem::replace(&mut status.twin, other_host.clone()));
+            if !other_host.is_empty() && before.is_empty() {
                 tracing::warn!(
                     source,
-                    host = twin,
-                    "another relay publishes under the same source: a copied machine or database; set another `source` \
-                     in the configuration of the copy"
+                    host = other_host,
+                    "another relay publishes under the same source, probably from a copy of this machine or \
+                     database; set a different `source` in the configuration of the copy"
                 );
             }
         };
-        presence::attend(&broker, &source, me, is_active, report, stop).await;
+        presence::attend(&broker, &source, identity, is_active, report, stop).await;
     });
 }
