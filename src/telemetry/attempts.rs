@@ -1,6 +1,7 @@
-//! What the last attempts came to that did not publish their event: the row keeps their number and the last reason only.
+//! An in-memory log of recent failed publish attempts, for the event timeline.
 //!
-//! In memory and bounded; after a restart the row's own facts are what is left.
+//! An outbox row stores only the attempt count and the last error. This log adds the individual attempts. It is bounded
+//! and is lost on restart.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,7 +11,7 @@ use crate::telemetry::recent;
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::relay::decide::{Decision, Verdict};
 
-/// One attempt of one event.
+/// An attempt that did not publish its event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
     pub seq: Seq,
@@ -19,21 +20,21 @@ pub struct Attempt {
     pub then: Then,
 }
 
-/// What follows on it.
+/// What happens to the event after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Then {
-    /// Tried again at this instant; counted or not.
+    /// The event is retried at `at`. `counted` is true if the attempt counts towards the retry limit.
     Retry { at: Millis, counted: bool },
-    /// Withdrawn.
+    /// The event has failed permanently.
     Failed,
 }
 
-/// The last attempts. Cheap to clone.
+/// The most recent failed attempts. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Attempts(Arc<Mutex<VecDeque<Attempt>>>);
 
 impl Attempts {
-    /// Notes what a decision says about an event; what was published is no news.
+    /// Records an attempt if it failed for a reason specific to the event or its subject.
     pub fn note(&self, seq: Seq, at: Millis, decision: &Decision) {
         let (reason, then) = match decision {
             Decision::Settle(Verdict::RetryAt { available_at, reason }) => {
@@ -44,14 +45,14 @@ impl Attempts {
                 let delay = Millis::try_from(delay.as_millis()).unwrap_or(Millis::MAX);
                 (reason, Then::Retry { at: at.saturating_add(delay), counted: false })
             }
-            // the link's fault is told once for all, not for each event
+            // A connection failure is reported once in the status rather than for each event.
             Decision::Settle(Verdict::Published { .. }) | Decision::AwaitLink { .. } | Decision::Unbundle => return,
         };
         let mut attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         recent::push(&mut attempts, Attempt { seq, at, reason: reason.clone(), then }, limits::ATTEMPTS);
     }
 
-    /// Of one event, oldest first.
+    /// Returns the recorded attempts of one event, oldest first.
     pub fn of(&self, seq: Seq) -> Vec<Attempt> {
         let attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         attempts.iter().filter(|attempt| attempt.seq == seq).cloned().collect()
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attempts_are_told_by_event_and_the_oldest_make_room() {
+    fn attempts_are_listed_per_event_and_the_oldest_are_evicted() {
         let attempts = Attempts::default();
         let reason = || "503".to_owned();
         attempts.note(7, 1_000, &Decision::Park { delay: Duration::from_secs(2), reason: reason(), unknown: false });

@@ -1,7 +1,10 @@
-//! The board: live facts of a running daemon, written by whoever knows them, read by status, metrics and health.
+//! The live status of a running daemon.
 //!
-//! Levels only, guarded by one mutex that is held for a copy; counters are in `metrics.rs`. The parts that can be serialized
-//! are parts of the status as they stand here, so their fields are declared once. Their names are part of the contract.
+//! Components write to [`SharedStatus`], and `status`, the metrics and the health checks read from it. It holds current
+//! values only, behind one mutex that is held just long enough to copy or update them. Counters are in
+//! [`metrics`](super::metrics).
+//!
+//! The serializable types are embedded directly in the JSON status, so their field names are a public interface.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -14,7 +17,7 @@ use outboxd_core::relay::pace;
 use outboxd_core::relay::stream::{Link, Outage};
 use outboxd_core::time;
 
-/// State of the daemon as `status` names it.
+/// The state of the daemon, as shown by `status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum State {
     #[default]
@@ -40,7 +43,7 @@ impl State {
     }
 }
 
-/// An aggregate that waits for its subject.
+/// An aggregate that is waiting to retry because its subject was rejected or got no reply.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Parked {
     pub aggregate: String,
@@ -48,40 +51,41 @@ pub struct Parked {
     pub reason: String,
 }
 
-/// How one durable of the inbox fares; but for its name, `status` shows it as it stands here.
+/// The state of one durable consumer of the inbox.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InboxFacts {
     #[serde(skip)]
     pub durable: String,
-    /// It pulls, and the server has taken its request.
+    /// The server has accepted the consumer's pull request.
     pub connected: bool,
-    /// Why it does not pull; empty where it does.
+    /// Why the consumer is not pulling. Empty if it is.
     pub reason: String,
-    /// Events that wait in the database: for another try, a table, an earlier one of their aggregate.
+    /// Events queued in the database until a retry is due, a table exists, or an earlier event of their aggregate is
+    /// done.
     pub waiting: u64,
-    /// Events that the application gets one after the other, by posts; without any trouble.
+    /// Events queued for HTTP delivery to the application, with no error so far.
     pub to_post: u64,
-    /// Why the last of them waits, or why the database cannot be written; empty where all is well.
+    /// Why the most recent waiting event is delayed, or why the database is not writable. Empty if there is no problem.
     pub trouble: String,
 }
 
-/// The link of the relay.
+/// The state of the relay's NATS connection.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Nats {
     pub connected: bool,
-    /// Why publishing cannot work now; empty where it can.
+    /// Why publishing is not possible. Empty if it is.
     pub reason: String,
-    /// RFC 3339: begin of the outage, or of the connection where publishing works.
+    /// When the current outage began or, if publishing works, when the connection was established (RFC 3339).
     pub since: Option<String>,
     pub server: String,
     pub reconnects: u64,
 }
 
-/// The running configuration, and the last reload.
+/// The running configuration and the result of the last reload.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Config {
-    /// From 1; 0 while no daemon runs.
+    /// Starts at 1. It is 0 if no daemon is running.
     pub generation: u64,
     pub digest: String,
     /// "ok", "rejected" or "none".
@@ -90,80 +94,81 @@ pub struct Config {
     pub last_reload_at: Option<String>,
 }
 
-/// HTTP, or the command line's socket.
+/// The state of the HTTP listener or the control socket.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Listener {
-    /// The address or path that is served; empty where it is off.
+    /// The address or path. Empty if not listening.
     pub listen: String,
-    /// Why it is not served; empty where it is.
+    /// Why listening failed. Empty if it did not.
     pub problem: String,
 }
 
-/// What is wrong with the database, in words.
+/// Descriptions of problems with the database. An empty string means that there is no such problem.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DatabaseFacts {
-    /// The process that holds the write lock, as far as it is known: `process 4711 (sqlite3)`.
+    /// The process that holds the write lock, if known, for example `process 4711 (sqlite3)`.
     pub locked_by: String,
-    /// Why the database cannot be written; empty where it can.
+    /// Why the database is not writable.
     pub unwritable: String,
-    /// Tables of outboxd that somebody has dropped, and what brings them back; empty where all are there.
+    /// Which of outboxd's tables were dropped, and how to recreate them.
     pub dropped: String,
-    /// Why the write-ahead log is large and stays so; empty where it does not.
+    /// Why the WAL is large and cannot be truncated.
     pub wal_kept: String,
-    /// Changes of captured tables that have no event; empty where all have.
+    /// Changes to captured tables that have no event.
     pub uncaptured: String,
-    /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`); empty if none.
+    /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).
     pub capture_drift: String,
 }
 
-/// The facts. Cheap to clone: it is copied for every status.
+/// The fields of [`SharedStatus`]. Every status request clones them, so they must stay small.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Facts {
     pub state: State,
     pub started_at: Millis,
     pub nats: Nats,
-    /// Generation of the last connection that worked.
+    /// The generation of the last working connection.
     pub nats_generation: u64,
-    /// Largest message that server and stream take, in bytes; `None` before the first connection.
+    /// The largest message that both the server and the stream accept. `None` before the first connection.
     pub nats_takes: Option<usize>,
     /// "starting", "active", "standby" or "off".
     pub relay_role: String,
-    /// How events are sent: [`outboxd_core::relay::pace::path`].
+    /// The publishing mode, as described by [`outboxd_core::relay::pace::path`].
     pub relay_path: String,
-    /// `relay.max_rate` in words; empty where there is no limit.
+    /// A description of `relay.max_rate`. Empty if there is no limit.
     pub relay_limit: String,
-    /// Machine of another relay that publishes under the same source; empty where none was heard.
+    /// The host of another relay that publishes under the same source. Empty if none was detected.
     pub twin: String,
-    /// By publisher, at most a hundred entries each.
+    /// Up to 100 parked aggregates per publisher.
     pub parked: Vec<Vec<Parked>>,
+    /// The total number of parked aggregates per publisher.
     pub parked_aggregates: Vec<u64>,
-    /// In the order of the configuration; none where no inbox is enabled.
+    /// The enabled inboxes, in configuration order.
     pub inboxes: Vec<InboxFacts>,
     pub config: Config,
-    /// When the running configuration came into force: the start, or the last accepted reload.
+    /// When the last accepted reload took effect, or 0 if there was none.
     pub config_applied_at: Millis,
     pub http: Listener,
     pub admin: Listener,
     pub database: DatabaseFacts,
-    /// The write lock has been held by another process since this instant; 0 where it is not.
+    /// When another process acquired the write lock, or 0 if none holds it.
     pub locked_since: Millis,
     pub unwritable_since: Millis,
-    /// When the disk is full if everything goes on as in the last hour; 0 where it is not foreseen.
+    /// When the disk will be full at the growth rate of the last hour, or 0 if it is not filling up.
     pub disk_full_at: Millis,
     pub last_error: String,
 }
 
 impl Facts {
-    /// Whether every inbox pulls; false where there is none.
+    /// Returns whether there is at least one inbox and all are connected.
     pub fn inbox_connected(&self) -> bool {
         !self.inboxes.is_empty() && self.inboxes.iter().all(|inbox| inbox.connected)
     }
 
-    /// Why inboxes do not pull, with their durables where there are several; empty where all do.
+    /// Returns why inboxes are disconnected, naming each consumer if there are several. Empty if all are connected.
     pub fn inbox_reason(&self) -> String {
-        let silent = self.inboxes.iter().filter(|inbox| !inbox.reason.is_empty());
-        let reasons: Vec<String> = silent
+        let disconnected = self.inboxes.iter().filter(|inbox| !inbox.reason.is_empty());
+        let reasons: Vec<String> = disconnected
             .map(|inbox| match self.inboxes.len() {
                 1 => inbox.reason.clone(),
                 _ => format!("{}: {}", inbox.durable, inbox.reason),
@@ -172,13 +177,13 @@ impl Facts {
         reasons.join("; ")
     }
 
-    /// Notes how the link to NATS is, as of `now`.
+    /// Updates the NATS fields from a connection state observed at `now`.
     pub fn note_link(&mut self, link: &Link, now: Millis) {
         self.nats.connected = link.is_connected();
         let mut is_new = self.nats.since.is_none();
         if let Link::Up { generation, topology, .. } = link {
             let before = std::mem::replace(&mut self.nats_generation, *generation);
-            // a reload changes the connection while everything works
+            // A reload can replace the connection without an outage.
             if before != *generation {
                 is_new = true;
                 self.nats.reconnects += u64::from(before > 0);
@@ -194,13 +199,13 @@ impl Facts {
         }
     }
 
-    /// Seconds until the disk is full, as foreseen; `None` where it is not.
+    /// Returns the estimated seconds until the disk is full, or `None` if it is not filling up.
     pub fn disk_full_in(&self, now: Millis) -> Option<f64> {
         (self.disk_full_at > 0).then(|| (self.disk_full_at - now).max(0) as f64 / 1000.0)
     }
 }
 
-/// Shared by everything in the daemon.
+/// A handle to the daemon's live status. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Board {
     facts: Arc<Mutex<Facts>>,
@@ -209,33 +214,33 @@ pub struct Board {
 }
 
 impl Board {
-    /// A copy of the facts as they are now.
+    /// Returns a copy of the current status.
     pub fn read(&self) -> Facts {
         self.facts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Changes some facts; `change` must be short and must not block.
+    /// Updates the status under the lock. `change` must be short and must not block.
     pub fn write<T>(&self, change: impl FnOnce(&mut Facts) -> T) -> T {
         change(&mut self.facts.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Changes the facts of one durable, which is new where nobody has told of it yet.
+    /// Updates the status of one durable consumer, adding it if necessary.
     pub fn inbox<T>(&self, durable: &str, change: impl FnOnce(&mut InboxFacts) -> T) -> T {
-        self.write(|facts| {
-            let at = facts.inboxes.iter().position(|inbox| inbox.durable == durable).unwrap_or_else(|| {
-                facts.inboxes.push(InboxFacts { durable: durable.to_owned(), ..InboxFacts::default() });
-                facts.inboxes.len() - 1
+        self.write(|status| {
+            let index = status.inboxes.iter().position(|inbox| inbox.durable == durable).unwrap_or_else(|| {
+                status.inboxes.push(InboxFacts { durable: durable.to_owned(), ..InboxFacts::default() });
+                status.inboxes.len() - 1
             });
-            change(&mut facts.inboxes[at])
+            change(&mut status.inboxes[index])
         })
     }
 
-    /// The signs of life of the daemon's loops: each registers here, beats or rests.
+    /// Returns the monitor with which the daemon's loops register their heartbeats.
     pub fn loops(&self) -> &Loops {
         &self.loops
     }
 
-    /// What the last attempts came to that did not publish.
+    /// Returns the log of recent failed publish attempts.
     pub fn attempts(&self) -> &Attempts {
         &self.attempts
     }
@@ -264,26 +269,30 @@ mod tests {
     }
 
     #[test]
-    fn since_is_the_begin_of_the_outage_or_of_the_connection() {
-        let mut facts = Facts::default();
+    fn since_is_the_start_of_the_outage_or_connection() {
+        let mut status = Facts::default();
         let outage = |since, reason: &str| Outage { since, reason: reason.into() };
         let mut since = |link: Link, now| {
-            facts.note_link(&link, now);
+            status.note_link(&link, now);
             (
-                facts.nats.connected,
-                facts.nats.since.as_deref().and_then(time::parse).unwrap(),
-                facts.nats.reason.clone(),
+                status.nats.connected,
+                status.nats.since.as_deref().and_then(time::parse).unwrap(),
+                status.nats.reason.clone(),
             )
         };
         let none = String::new();
         assert_eq!(since(Link::Down { since: 10, reason: "not yet".into() }, 11), (false, 10, "not yet".into()));
         assert_eq!(since(up(1, None), 20), (true, 20, none.clone()));
-        assert_eq!(since(up(1, None), 30), (true, 20, none.clone()), "the stream has grown");
-        assert_eq!(since(up(2, None), 40), (true, 40, none.clone()), "another server, by a reload");
+        assert_eq!(since(up(1, None), 30), (true, 20, none.clone()), "the connection is unchanged");
+        assert_eq!(since(up(2, None), 40), (true, 40, none.clone()), "a reload switched servers");
         assert_eq!(since(Link::Unusable { since: 50, reason: "full".into() }, 51), (true, 50, "full".into()));
-        assert_eq!(since(up(2, Some(outage(50, "full"))), 60), (true, 50, "full".into()), "not proven yet");
+        assert_eq!(
+            since(up(2, Some(outage(50, "full"))), 60),
+            (true, 50, "full".into()),
+            "no ack has confirmed the recovery yet"
+        );
         assert_eq!(since(up(2, None), 70), (true, 70, none.clone()));
         assert_eq!(since(up(9, None), 80), (true, 80, none));
-        assert_eq!(facts.nats.reconnects, 2, "over the others nothing worked");
+        assert_eq!(status.nats.reconnects, 2, "only connections that worked are counted");
     }
 }

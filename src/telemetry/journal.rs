@@ -1,7 +1,8 @@
-//! The journal's own protocol (systemd.io/JOURNAL_NATIVE_PROTOCOL): one datagram an event.
+//! A `tracing` layer for journald's native protocol (<https://systemd.io/JOURNAL_NATIVE_PROTOCOL>).
 //!
-//! The message carries the fields too, because `journalctl -u` shows nothing else; each stands beside it as a field of
-//! its own for those who filter. The socket never blocks: an event that the journal does not take is dropped and counted.
+//! Each event is one datagram. Its fields are appended to the message, because `journalctl -u` shows nothing else, and
+//! are also sent as journal fields for filtering. The socket is non-blocking: an event that the journal does not accept
+//! is dropped and counted.
 
 use std::fmt;
 use std::io;
@@ -13,10 +14,10 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// Where journald listens.
+/// The path of journald's socket.
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 
-/// Longest value in bytes: a datagram has to fit into the socket's buffer as a whole.
+/// Longer values are truncated, because a whole datagram must fit into the socket buffer.
 const VALUE_MAX: usize = 32 * 1_024;
 
 /// Sends every event of its subscriber to the journal.
@@ -35,16 +36,16 @@ impl Journal {
 
 impl<S: Subscriber> Layer<S> for Journal {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut said = Said::default();
-        event.record(&mut said);
-        let datagram = said.datagram(*event.metadata().level(), event.metadata().target());
+        let mut fields = Said::default();
+        event.record(&mut fields);
+        let datagram = fields.datagram(*event.metadata().level(), event.metadata().target());
         if self.0.send(&datagram).is_err() {
             crate::telemetry::logging::count_dropped();
         }
     }
 }
 
-/// Message and fields of one event.
+/// The message and the fields of a `tracing` event.
 #[derive(Default)]
 pub(super) struct Said {
     pub(super) message: String,
@@ -66,7 +67,7 @@ impl Visit for Said {
 }
 
 impl Said {
-    /// The fields as text, `name=value` each.
+    /// Formats each field as `name=value`.
     pub(super) fn details(&self) -> Vec<String> {
         self.fields.iter().map(|(name, value)| format!("{name}={value}")).collect()
     }
@@ -85,7 +86,7 @@ impl Said {
     }
 }
 
-/// Levels of syslog: what needs a person is an error, what we coped with a warning, the life cycle a notice.
+/// Maps a level to a syslog priority. `INFO` is used for lifecycle messages, so it maps to `notice`.
 fn priority(level: Level) -> &'static str {
     match level {
         Level::ERROR => "3",
@@ -96,12 +97,12 @@ fn priority(level: Level) -> &'static str {
     }
 }
 
-/// A field's name as the journal takes it: capitals, digits and underscores.
+/// Converts a field name to the journal's alphabet of uppercase letters, digits and underscores.
 fn key(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }).take(48).collect()
 }
 
-/// `KEY=value`, or with its length where the value has more than one line.
+/// Appends `KEY=value`, or the length-prefixed form if the value contains a newline.
 fn put(datagram: &mut Vec<u8>, name: &str, value: &str) {
     let value = &value.as_bytes()[..value.floor_char_boundary(VALUE_MAX)];
     datagram.extend_from_slice(name.as_bytes());
@@ -121,13 +122,13 @@ mod tests {
     use std::time::Duration;
     use tracing_subscriber::layer::SubscriberExt;
 
-    fn heard(say: impl FnOnce()) -> Vec<u8> {
+    fn capture_datagram(log: impl FnOnce()) -> Vec<u8> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let journald = UnixDatagram::bind(&path).unwrap();
         journald.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let subscriber = tracing_subscriber::registry().with(Journal::connect(&path).unwrap());
-        tracing::subscriber::with_default(subscriber, say);
+        tracing::subscriber::with_default(subscriber, log);
         let mut buffer = vec![0; 256 * 1_024];
         let size = journald.recv(&mut buffer).expect("no datagram within 10 s");
         buffer.truncate(size);
@@ -135,8 +136,8 @@ mod tests {
     }
 
     #[test]
-    fn the_message_says_everything_and_each_field_stands_alone_too() {
-        let datagram = heard(|| tracing::error!(why = %"unknown key", generation = 2, "reload rejected"));
+    fn fields_appear_in_the_message_and_as_journal_fields() {
+        let datagram = capture_datagram(|| tracing::error!(why = %"unknown key", generation = 2, "reload rejected"));
         let text = String::from_utf8(datagram).unwrap();
         for line in [
             "PRIORITY=3",
@@ -150,8 +151,8 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_many_lines_cannot_forge_a_field() {
-        let datagram = heard(|| tracing::info!(error = "first\nPRIORITY=0", "failed"));
+    fn multiline_value_cannot_forge_a_field() {
+        let datagram = capture_datagram(|| tracing::info!(error = "first\nPRIORITY=0", "failed"));
         let mut expected = b"OUTBOXD_ERROR\n".to_vec();
         expected.extend_from_slice(&16u64.to_le_bytes());
         expected.extend_from_slice(b"first\nPRIORITY=0\n");
@@ -159,13 +160,13 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_is_cut_between_characters_and_a_full_journal_costs_events_only() {
-        let datagram = heard(|| tracing::info!("{}", "ü".repeat(VALUE_MAX)));
+    fn long_value_is_truncated_and_full_journal_drops_events() {
+        let datagram = capture_datagram(|| tracing::info!("{}", "ü".repeat(VALUE_MAX)));
         assert!(String::from_utf8(datagram).unwrap().contains("MESSAGE=ü"));
 
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
-        let _deaf = UnixDatagram::bind(&path).unwrap();
+        let _never_read = UnixDatagram::bind(&path).unwrap();
         let subscriber = tracing_subscriber::registry().with(Journal::connect(&path).unwrap());
         let before = crate::telemetry::logging::dropped_lines();
         tracing::subscriber::with_default(subscriber, || (0..10_000).for_each(|_| tracing::info!("nobody reads this")));

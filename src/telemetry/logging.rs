@@ -1,7 +1,7 @@
-//! Logging to standard error or to the journal, at a level that can be changed while the daemon runs.
+//! Logging to standard error or journald, with a level that can be changed at run time.
 //!
-//! A log that nobody takes must not stop an event: a closed pipe, a full disk or a stalled reader costs log lines, which
-//! are counted, and at most one short wait until the reader is back.
+//! Logging must never block event processing. If the pipe is closed, the disk is full or the reader has stalled, lines
+//! are dropped and counted. A stalled reader causes at most one short wait until it recovers.
 
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
@@ -18,52 +18,52 @@ use crate::telemetry::journal::{self, Journal};
 use crate::telemetry::recent::Recent;
 use crate::telemetry::repeats::Repeats;
 
-/// The form of a log line.
+/// The log output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     Text,
     Json,
     Journald,
-    /// The journal where standard error is connected to it, else text.
+    /// journald if standard error is connected to the journal, otherwise text.
     Auto,
 }
 
-/// Why logging could not be set up, or its level changed.
+/// An error from initializing logging or changing the level.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// It is neither a level nor a list of directives.
+    /// The value is neither a level nor a list of filter directives.
     #[error(
-        "log level {level:?} is not understood: {why}; allowed: error, warn, info, debug, trace, or directives such as \"info,outboxd::relay=debug\""
+        "invalid log level {level:?}: {why}; allowed: error, warn, info, debug, trace, or directives such as \
+         \"info,outboxd::relay=debug\""
     )]
     Level { level: String, why: String },
-    #[error("the journal cannot be reached at /run/systemd/journal/socket (log.format = \"journald\")")]
+    #[error("cannot connect to the journal at /run/systemd/journal/socket (log.format = \"journald\")")]
     Journal(#[source] io::Error),
-    #[error("logging is set up already")]
+    #[error("logging is already initialized")]
     Twice,
 }
 
-/// The running log, for changing its level.
+/// A handle for changing the log level.
 #[derive(Debug)]
 pub struct Logging(reload::Handle<EnvFilter, Registry>);
 
-/// Log lines that nobody took, since the start of the process.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-/// See [`DROPPED`].
+/// Returns the number of log lines that could not be written since the process started.
 pub fn dropped_lines() -> u64 {
     DROPPED.load(Ordering::Relaxed)
 }
 
-/// One more of [`dropped_lines`].
+/// Counts one dropped line.
 pub(super) fn count_dropped() {
     DROPPED.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Sets the log of this process up. Once only.
+/// Installs the global subscriber. Fails if one is already installed.
 pub fn init(level: &str, format: Format) -> Result<Logging, LogError> {
     let (filter, handle) = reload::Layer::new(filter(level)?);
     let format = if format == Format::Auto && stderr_is_journal() { Format::Journald } else { format };
-    // internal errors would go out by eprintln!, which panics on the closed pipe that caused them
+    // Internal errors are reported with `eprintln!`, which would panic on the closed pipe that caused them.
     let lines =
         || tracing_subscriber::fmt::layer().with_writer(Buffer::default).with_ansi(false).log_internal_errors(false);
     let layer: Box<dyn Layer<_> + Send + Sync> = match format {
@@ -77,24 +77,24 @@ pub fn init(level: &str, format: Format) -> Result<Logging, LogError> {
 }
 
 impl Logging {
-    /// Changes the level at once.
+    /// Changes the level with immediate effect.
     pub fn set_level(&self, level: &str) -> Result<(), LogError> {
         let new = filter(level)?;
-        // fails only where the subscriber is gone, and then there is nothing to change
+        // This fails only if the subscriber has been dropped, and then there is nothing to change.
         let _ = self.0.reload(new);
         Ok(())
     }
 }
 
-/// Whether a level of the configuration can be used.
+/// Checks that `level` is a valid value for `log.level`.
 pub fn check_level(level: &str) -> Result<(), LogError> {
     filter(level).map(|_| ())
 }
 
-/// A bare level speaks of this program; what its libraries say is of use only as a warning.
+/// Builds the filter. A bare level applies to outboxd only, and dependencies log nothing below `warn`.
 fn filter(level: &str) -> Result<EnvFilter, LogError> {
     let bad = |why: String| LogError::Level { level: level.to_string(), why };
-    // the library would take a blank beside a comma for a part of the name behind it
+    // `EnvFilter` would treat a space after a comma as part of the next target name.
     let plain: String = level.split_whitespace().collect();
     let directives = match plain.to_ascii_lowercase().as_str() {
         "" => return Err(bad("it is empty".into())),
@@ -110,24 +110,25 @@ fn colours() -> bool {
     io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty())
 }
 
-/// systemd tells device and inode of the stream that it connected to the journal: another stream has others.
+/// Returns whether standard error is the journal stream. systemd sets `JOURNAL_STREAM` to that stream's device and
+/// inode.
 fn stderr_is_journal() -> bool {
-    let Ok(named) = std::env::var("JOURNAL_STREAM") else { return false };
-    let Ok(own) = rustix::fs::fstat(io::stderr()) else { return false };
-    named == format!("{}:{}", own.st_dev, own.st_ino)
+    let Ok(expected) = std::env::var("JOURNAL_STREAM") else { return false };
+    let Ok(stat) = rustix::fs::fstat(io::stderr()) else { return false };
+    expected == format!("{}:{}", stat.st_dev, stat.st_ino)
 }
 
-/// What the library lets pass of those that change a line as it is read: it escapes the other control characters.
+/// Returns whether `c` can disguise a line and is not among the control characters that `tracing-subscriber` escapes.
 fn steers(c: char) -> bool {
     c == '\r' || turns_text(c)
 }
 
-/// Characters that turn the direction of a text: with them a line can be read as another one.
+/// Returns whether `c` is a Unicode bidirectional control, which can make a line display as different text.
 pub fn turns_text(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// One event's line. When it is dropped, standard error takes it as a whole or loses it, and never fails.
+/// Buffers one log line and writes it to standard error on drop. A failed write loses the line and is not an error.
 #[derive(Debug, Default)]
 struct Buffer(Vec<u8>);
 
@@ -148,7 +149,7 @@ impl Drop for Buffer {
         if let Ok(text) = std::str::from_utf8(&self.0)
             && text.contains(steers)
         {
-            // the same escape in text and in JSON
+            // This escape is valid in both the text and the JSON format.
             let escape = |c: char| if steers(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
             self.0 = text.chars().map(escape).collect::<String>().into_bytes();
         }
@@ -158,23 +159,23 @@ impl Drop for Buffer {
     }
 }
 
-/// Longest wait for a reader that does not keep up, paid once until it is back.
+/// How long to wait for a slow reader. After one timeout, writes do not wait again until the reader recovers.
 const PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 
-/// `poll` promises room for this much in a pipe (PIPE_BUF of Linux): a write of it does not block.
+/// The number of bytes that can be written to a pipe without blocking once `poll` reports it writable (Linux).
 const CHUNK: usize = 4_096;
 
-/// Writes lines to a descriptor without ever waiting long.
+/// Writes lines to a file descriptor, and drops them rather than block.
 #[derive(Debug)]
 struct Sink {
-    /// Guards the descriptor; true while its reader does not keep up.
+    /// True while the reader is not keeping up. The mutex also serializes writes.
     stalled: Mutex<bool>,
-    /// A line was torn: the next one starts with a line break.
+    /// The previous line was only partly written, so the next one must start with a newline.
     torn: AtomicBool,
 }
 
 impl Sink {
-    /// Whether all of it was written.
+    /// Returns whether the whole line was written.
     fn put(&self, fd: impl AsFd, line: &[u8]) -> bool {
         let mut stalled = self.stalled.lock().unwrap_or_else(PoisonError::into_inner);
         if self.torn.load(Ordering::Relaxed) && self.write(&fd, b"\n", &mut stalled) {
@@ -208,7 +209,7 @@ impl Sink {
                     bytes = &bytes[written..];
                 }
                 Err(rustix::io::Errno::INTR) => {}
-                // a full disk, a closed pipe: this line is lost, the next one may find it fixed
+                // A full disk or a closed pipe loses this line only. The next line tries again.
                 Err(_) => return false,
             }
         }
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_level_is_understood_and_a_misspelt_one_is_refused_with_what_is_allowed() {
+    fn misspelled_level_is_rejected_with_the_allowed_values() {
         for level in ["off", "error", "warn", "info", "DEBUG", " trace ", "info,outboxd::relay=trace"] {
             check_level(level).unwrap();
         }
@@ -244,42 +245,42 @@ mod tests {
     }
 
     #[test]
-    fn blanks_between_directives_mean_nothing() {
+    fn whitespace_in_directives_is_ignored() {
         for (blanks, plain) in [("info, debug", "info,debug"), (" warn , outboxd = trace ", "warn,outboxd=trace")] {
             assert_eq!(filter(blanks).unwrap().to_string(), filter(plain).unwrap().to_string());
         }
     }
 
     #[test]
-    fn a_closed_pipe_costs_the_line_and_nothing_else() {
+    fn closed_pipe_drops_the_line() {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
         assert!(!sink().put(&writer, b"hello\n"));
     }
 
     #[test]
-    fn a_full_disk_costs_the_line_and_nothing_else() {
+    fn full_disk_drops_the_line() {
         let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
         assert!(!sink().put(&full, b"hello\n"));
     }
 
     #[test]
-    fn a_stalled_reader_costs_one_short_wait_and_its_lines_and_gets_whole_lines_when_it_is_back() {
+    fn stalled_reader_causes_one_wait_and_gets_whole_lines_after_recovery() {
         let (mut reader, writer) = io::pipe().unwrap();
         let sink = sink();
         let line = [b"x".repeat(999), b"\n".to_vec()].concat();
-        let mut taken = 0;
+        let mut written = 0;
         while sink.put(&writer, &line) {
-            taken += 1;
-            assert!(taken < 10_000, "the pipe takes everything");
+            written += 1;
+            assert!(written < 10_000, "the pipe never filled up");
         }
         let start = Instant::now();
         for _ in 0..1_000 {
             assert!(!sink.put(&writer, &line));
         }
-        // one wait was paid by the line that found the pipe full; a thousand waits would be 20 s
+        // Only the line that found the pipe full has waited. A thousand waits would take 20 s.
         assert!(start.elapsed().as_secs() < 10, "{:?}", start.elapsed());
-        let mut buffer = vec![0; taken * line.len()];
+        let mut buffer = vec![0; written * line.len()];
         reader.read_exact(&mut buffer).unwrap();
         assert!(sink.put(&writer, b"back\n"));
         drop(writer);
@@ -289,10 +290,10 @@ mod tests {
     }
 
     #[test]
-    fn after_a_torn_line_the_next_one_starts_afresh() {
+    fn line_after_a_partial_write_starts_with_a_newline() {
         let (mut reader, writer) = io::pipe().unwrap();
         let sink = sink();
-        // longer than any pipe: its head is written, its tail has no room
+        // The line is larger than any pipe buffer, so only its beginning is written.
         assert!(!sink.put(&writer, &b"y".repeat(1 << 20)));
         let mut head = vec![0; 1 << 19];
         let read = reader.read(&mut head).unwrap();

@@ -1,9 +1,10 @@
-//! Metrics in the OpenMetrics text form: counters and histograms that the actors feed, gauges set at each scrape.
+//! Prometheus metrics in the OpenMetrics text format.
 //!
-//! Each is declared once: a line of [`counters`], a [`Labelled`] in [`Metrics::new`], a line of a table in `scraped.rs`.
+//! Actors update the counters and histograms through [`Metrics`], and gauges are computed on each scrape. Each metric
+//! is declared once: in `counters!`, in [`Metrics::new`], or in a table in [`scraped`].
 //!
-//! Names are part of the contract with dashboards and alerts: prefix `outboxd_`, base units, `_total`. Never an event
-//! id, an aggregate or a subject as a label: every label value is one of a closed list in this program's text.
+//! Dashboards and alerts depend on the names, which use the prefix `outboxd_`, base units and the `_total` suffix.
+//! Label values come from fixed lists and never contain an event ID, an aggregate or a subject.
 
 use std::fmt::{Debug, Write as _};
 use std::hash::Hash;
@@ -31,12 +32,12 @@ mod scraped;
 
 use scraped::Scraped;
 
-/// Media type of what [`Metrics::render`] returns.
+/// The media type of the output of [`Metrics::render`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 type Float = Gauge<f64, AtomicU64>;
 
-/// Values of a label. Their names are what the exposition shows.
+/// Defines an enum of label values. The variant names are exported verbatim.
 macro_rules! values {
     ($(#[$doc:meta])* $name:ident { $($(#[$of:meta])* $value:ident,)* }) => {
         $(#[$doc])*
@@ -53,7 +54,7 @@ macro_rules! values {
 }
 
 values! {
-    /// What one publish came to.
+    /// The result of a publish attempt.
     AttemptResult {
         stored,
         duplicate,
@@ -86,35 +87,35 @@ impl From<&Outcome> for AttemptResult {
 }
 
 values! {
-    /// Why an event failed, as a class.
+    /// Why an event failed permanently.
     FailReason {
-        /// The row's own fault: too large, illegal header or subject.
+        /// The event itself is invalid: it is too large or has an illegal header or subject.
         row,
-        /// The stream holds another message under its id.
+        /// The stream holds a different message with the same ID.
         collision,
-        /// Attempts and time were both exceeded.
+        /// Both the attempt limit and the time limit were exceeded.
         exhausted,
     }
 }
 
 values! {
-    /// For whom a transaction of the daemon held the database's write lock.
+    /// The component on whose behalf a transaction held the write lock.
     Holder {
-        /// Leases and what became of them.
+        /// Leasing events and recording results.
         relay,
         inbox,
-        /// Events and assets that came by HTTP.
+        /// Events and assets received over HTTP.
         ingest,
         retention,
-        /// Commands, and trials whether the file can be written.
+        /// Operator commands, and probes of whether the database is writable.
         operator,
-        /// More than one of them, committed together.
+        /// A group commit for more than one component.
         several,
     }
 }
 
 values! {
-    /// What became of an event that came by HTTP.
+    /// The result of ingesting an event over HTTP.
     Taken {
         created,
         exists,
@@ -124,25 +125,25 @@ values! {
 }
 
 values! {
-    /// Why a request to change something was turned away before its content was looked at, or without a commit.
+    /// Why an HTTP write request was rejected, regardless of its content.
     Turned {
         cross_site,
         unauthorised,
-        /// Too much waited at the writer.
+        /// Too many requests were waiting for the writer.
         busy,
-        /// The commit was not there in time.
+        /// The commit did not finish in time.
         late,
         stopping,
     }
 }
 
-/// Exports a metric; what is given back counts for it.
+/// Registers a metric and returns a handle that updates it.
 fn registered<M: Metric + Clone>(r: &mut Registry, (name, help): (&str, &str), metric: M) -> M {
     r.register(name, help, metric.clone());
     metric
 }
 
-/// A metric for each value of one label.
+/// A metric family with one label.
 type By<T, M> = Family<[(&'static str, T); 1], M>;
 
 /// A counter for each value of one label.
@@ -150,22 +151,22 @@ type By<T, M> = Family<[(&'static str, T); 1], M>;
 struct Labelled<T> {
     label: &'static str,
     counters: By<T, Counter>,
-    /// Those that are known from the start: the family takes a lock and a hash to find one.
+    /// The counters of the values known in advance. Looking one up in the family would cost a lock and a hash.
     known: Vec<(T, Counter)>,
 }
 
 impl<T: Copy + Debug + Eq + Hash + EncodeLabelValue + Send + Sync + 'static> Labelled<T> {
-    /// All of `values` begin at zero: alerts on an increase need the first sample.
-    fn new(r: &mut Registry, named: (&str, &str), label: &'static str, values: &[T]) -> Self {
-        let counters: By<T, Counter> = registered(r, named, Family::default());
-        let known = values.iter().map(|value| (*value, counters.get_or_create_owned(&[(label, *value)]))).collect();
-        Self { label, counters, known }
+    /// Creates a series at zero for each of `values`, because alerts on an increase need an initial sample.
+    fn new(r: &mut Registry, name_and_help: (&str, &str), label: &'static str, values: &[T]) -> Self {
+        let counters: By<T, Counter> = registered(r, name_and_help, Family::default());
+        let cached = values.iter().map(|value| (*value, counters.get_or_create_owned(&[(label, *value)]))).collect();
+        Self { label, counters, known: cached }
     }
 
-    fn add(&self, value: T, more: u64) {
+    fn add(&self, value: T, amount: u64) {
         match self.known.iter().find(|(known, _)| *known == value) {
-            Some((_, counter)) => counter.inc_by(more),
-            None => self.counters.get_or_create(&[(self.label, value)]).inc_by(more),
+            Some((_, counter)) => counter.inc_by(amount),
+            None => self.counters.get_or_create(&[(self.label, value)]).inc_by(amount),
         };
     }
 
@@ -174,7 +175,7 @@ impl<T: Copy + Debug + Eq + Hash + EncodeLabelValue + Send + Sync + 'static> Lab
     }
 }
 
-/// Counters without a label, each with the method that adds to it.
+/// Defines counters without labels, each with a method on [`Metrics`] that increments it.
 macro_rules! counters {
     ($($name:ident: $help:literal;)*) => {
         #[derive(Debug)]
@@ -190,61 +191,63 @@ macro_rules! counters {
 
         impl Metrics {
             $(#[doc = $help]
-            pub fn $name(&self, more: u64) {
-                self.0.counters.$name.inc_by(more);
+            pub fn $name(&self, amount: u64) {
+                self.0.counters.$name.inc_by(amount);
             })*
         }
     };
 }
 
 counters! {
-    published: "Events settled as published";
-    retries: "Counted failures that will be tried again";
-    lease_expiries: "Leases that ran out before they were settled";
-    inbox_applied: "Inbound messages whose effect was committed";
-    inbox_duplicates: "Inbound messages processed before";
-    inbox_unmatched: "Inbound messages that no handler was for";
-    inbox_stale: "Inbound events that changed nothing, most often because a later state was there already";
-    inbox_version_jumps: "Inbound events whose version lies far above the one before of their source and aggregate";
-    inbox_missed: "Messages that the stream dropped before the inbox saw them";
-    inbox_emptied: "Dead letters whose content was not kept, because there are too many";
+    published: "Events recorded as published";
+    retries: "Failed attempts that count towards the retry limit and will be retried";
+    lease_expiries: "Leases that expired before their result was recorded";
+    inbox_applied: "Inbound messages that were applied and committed";
+    inbox_duplicates: "Inbound messages that had already been processed";
+    inbox_unmatched: "Inbound messages with no matching handler";
+    inbox_stale: "Inbound events that changed nothing, usually because a newer version had already been applied";
+    inbox_version_jumps: "Inbound events whose version is far above the previous one from the same source and aggregate";
+    inbox_missed: "Messages that the stream removed before the inbox received them";
+    inbox_emptied: "Dead letters stored without their content because there are too many";
 }
 
-/// Counts since the start of the daemon.
+/// Event counts since the daemon started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     pub published: u64,
     pub applied: u64,
-    /// Events that came by HTTP and are in the outbox.
+    /// Events that were received over HTTP and are in the outbox.
     pub ingested: u64,
 }
 
-/// How many events took how long from their commit to their acknowledgement, by bucket.
+/// A snapshot of the delivery latency histogram: the number of events per bucket, from commit to acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Deliveries([u64; DELIVERY_BUCKETS.len() + 1]);
 
 impl Deliveries {
-    /// The time in seconds within which this share of the events since `before` was acknowledged; `None` where there was
-    /// none. Within a bucket they are taken to be spread evenly; above the last one its bound is all that is known.
-    pub fn quantile_since(&self, before: &Self, share: f64) -> Option<f64> {
+    /// Estimates a latency quantile in seconds for the events since `before`. Returns `None` if there were none.
+    ///
+    /// Values are interpolated linearly within a bucket. A quantile above the last bucket is reported as that bucket's
+    /// bound.
+    pub fn quantile_since(&self, before: &Self, quantile: f64) -> Option<f64> {
         let counts: Vec<u64> = self.0.iter().zip(before.0).map(|(now, before)| now.saturating_sub(before)).collect();
         let total: u64 = counts.iter().sum();
         if total == 0 {
             return None;
         }
-        let wanted = total as f64 * share;
-        let (mut below, mut floor) = (0.0, 0.0);
+        let rank = total as f64 * quantile;
+        let (mut below, mut lower) = (0.0, 0.0);
         for (count, bound) in counts.iter().map(|count| *count as f64).zip(DELIVERY_BUCKETS) {
-            if count > 0.0 && below + count >= wanted {
-                return Some(floor + (bound - floor) * (wanted - below) / count);
+            if count > 0.0 && below + count >= rank {
+                return Some(lower + (bound - lower) * (rank - below) / count);
             }
-            (below, floor) = (below + count, bound);
+            (below, lower) = (below + count, bound);
         }
-        Some(floor)
+        Some(lower)
     }
 }
 
-/// The handle that actors call. Cheap to clone; no call blocks for longer than a histogram's bucket search.
+/// The handle through which actors record metrics. Cheap to clone. No update blocks for longer than a bucket search.
 #[derive(Clone, Debug)]
 pub struct Metrics(Arc<Registered>);
 
@@ -260,13 +263,13 @@ struct Registered {
     actor_restarts: Labelled<&'static str>,
     publish_duration: Histogram,
     delivery_latency: Histogram,
-    /// The same by bucket, the last one for what is above all: the library does not let its own be read.
+    /// The bucket counts of `delivery_latency` plus an overflow bucket, because the library's histogram cannot be read.
     delivered: [AtomicU64; DELIVERY_BUCKETS.len() + 1],
     ingest_commit: Histogram,
     write_lock: By<Holder, Histogram>,
     write_lock_longest: By<Holder, Float>,
     scraped: Scraped,
-    /// Held for one scrape, so that two of them do not mix their gauges.
+    /// Locked for the duration of a scrape, so that concurrent scrapes do not mix their gauges.
     registry: Mutex<Registry>,
 }
 
@@ -280,34 +283,39 @@ impl Metrics {
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("outboxd");
         let r = &mut registry;
-        let attempts = ("publish_attempts", "Publishes by what they came to");
-        let failed = ("failed", "Events that failed for good");
-        let ingested = ("ingested_events", "Events that came by HTTP, by what became of them");
-        let turned_away = ("http_turned_away", "Requests that were turned away before they were served");
+        let attempts = ("publish_attempts", "Publish attempts by result");
+        let failed = ("failed", "Events that failed permanently");
+        let ingested = ("ingested_events", "Events received over HTTP, by result");
+        let rejected = ("http_turned_away", "HTTP requests that were rejected regardless of their content");
         let inbox_dead = ("inbox_dead", "Inbound messages that became dead letters");
         let pruned = ("pruned_rows", "Rows removed by retention");
-        let restarts = ("actor_restarts", "Crashed actors that were started again");
-        let publish =
-            ("publish_duration_seconds", "Time from sending a message, or a run of one aggregate, to its answer");
+        let restarts = ("actor_restarts", "Restarts of crashed actors");
+        let publish = (
+            "publish_duration_seconds",
+            "Time from sending a message, or an atomic batch of one aggregate, to the server's reply",
+        );
         let delivery = (
             "delivery_latency_seconds",
             "Time from the commit of an event (created_at) to its acknowledgement by JetStream",
         );
         let commit = (
             "ingest_commit_duration_seconds",
-            "Time from a request, array or group of lines read to its commit on disk",
+            "Time from reading an HTTP request, array or group of lines to its durable commit",
         );
         let lock = (
             "write_lock_seconds",
-            "Time for which a transaction of this daemon held the write lock of the database, its commit included",
+            "Time for which a transaction of this daemon held the database write lock, including the commit",
         );
-        let longest = ("write_lock_longest_seconds", "The longest of these since the start");
-        // in this order they are exported
+        let longest = (
+            "write_lock_longest_seconds",
+            "Longest time that a transaction held the write lock since the daemon started",
+        );
+        // Metrics are exported in the order of registration.
         let inner = Registered {
             attempts: Labelled::new(r, attempts, "result", AttemptResult::ALL),
             failed: Labelled::new(r, failed, "reason", FailReason::ALL),
             ingested: Labelled::new(r, ingested, "result", Taken::ALL),
-            http_turned_away: Labelled::new(r, turned_away, "reason", Turned::ALL),
+            http_turned_away: Labelled::new(r, rejected, "reason", Turned::ALL),
             inbox_dead: Labelled::new(r, inbox_dead, "reason", &Cause::LABELS),
             pruned: Labelled::new(r, pruned, "table", &retention::Class::ALL.map(retention::Class::table)),
             actor_restarts: Labelled::new(r, restarts, "actor", &ACTORS),
@@ -321,7 +329,7 @@ impl Metrics {
             write_lock_longest: registered(r, longest, Family::default()),
             registry: Mutex::default(),
         };
-        r.register("build", "What is running", Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]));
+        r.register("build", "Version of the running daemon", Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]));
         for holder in Holder::ALL {
             drop(inner.write_lock.get_or_create(&[("holder", *holder)]));
             drop(inner.write_lock_longest.get_or_create(&[("holder", *holder)]));
@@ -330,75 +338,75 @@ impl Metrics {
         Self(Arc::new(inner))
     }
 
-    /// `events` that went out together came to `outcome`, `took` after they were sent.
-    pub fn attempted(&self, outcome: &Outcome, events: u64, took: Duration) {
+    /// Records the result of a publish request that carried `events` events.
+    pub fn attempted(&self, outcome: &Outcome, events: u64, elapsed: Duration) {
         let result = AttemptResult::from(outcome);
         self.0.attempts.add(result, events);
-        // these have no duration: nothing was sent, or nothing was answered
+        // These results have no duration, because nothing was sent or no reply arrived.
         if !matches!(result, AttemptResult::not_sent | AttemptResult::unknown) {
-            self.0.publish_duration.observe(took.as_secs_f64());
+            self.0.publish_duration.observe(elapsed.as_secs_f64());
         }
     }
 
-    /// One event was acknowledged at `acked`, which the application had committed at `created`.
+    /// Records the latency of an event that was committed at `created` and acknowledged at `acked`.
     pub fn delivered(&self, created: Millis, acked: Millis) {
         let seconds = acked.saturating_sub(created).max(0) as f64 / 1000.0;
         self.0.delivery_latency.observe(seconds);
         self.0.delivered[DELIVERY_BUCKETS.partition_point(|bound| *bound < seconds)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Acknowledged events by the time that they took, since the start of the daemon.
+    /// Returns the delivery latency histogram since the daemon started.
     pub fn deliveries(&self) -> Deliveries {
         Deliveries(self.0.delivered.each_ref().map(|count| count.load(Ordering::Relaxed)))
     }
 
-    /// One event failed for good.
+    /// Counts an event that failed permanently.
     pub fn failed(&self, reason: FailReason) {
         self.0.failed.add(reason, 1);
     }
 
-    /// One inbound message became a dead letter; `reason` is a class, not a text with values in it.
+    /// Counts a dead letter. `reason` must be a fixed label value, not an error message.
     pub fn inbox_dead(&self, reason: &'static str) {
         self.0.inbox_dead.add(reason, 1);
     }
 
-    /// Events that came by HTTP and what became of them.
-    pub fn ingested(&self, taken: Taken, events: u64) {
-        self.0.ingested.add(taken, events);
+    /// Counts events received over HTTP.
+    pub fn ingested(&self, result: Taken, events: u64) {
+        self.0.ingested.add(result, events);
     }
 
-    /// Events that came by HTTP, and assets, were committed `took` after they had been read.
-    pub fn ingest_committed(&self, took: Duration) {
-        self.0.ingest_commit.observe(took.as_secs_f64());
+    /// Records the time from reading events or assets over HTTP to committing them.
+    pub fn ingest_committed(&self, elapsed: Duration) {
+        self.0.ingest_commit.observe(elapsed.as_secs_f64());
     }
 
-    /// One request to change something was turned away.
+    /// Counts a rejected HTTP write request.
     pub fn http_turned_away(&self, reason: Turned) {
         self.0.http_turned_away.add(reason, 1);
     }
 
-    /// A transaction held the write lock of the database for this long.
-    pub fn lock_held(&self, holder: Holder, took: Duration) {
-        let (seconds, label) = (took.as_secs_f64(), [("holder", holder)]);
+    /// Records how long a transaction held the write lock.
+    pub fn lock_held(&self, holder: Holder, elapsed: Duration) {
+        let (seconds, label) = (elapsed.as_secs_f64(), [("holder", holder)]);
         self.0.write_lock.get_or_create(&label).observe(seconds);
         let longest = self.0.write_lock_longest.get_or_create(&label);
-        // one writer calls this, so nothing comes in between
+        // Only the writer calls this method, so the check and the update cannot race.
         if seconds > longest.get() {
             longest.set(seconds);
         }
     }
 
-    /// Rows that retention removed from `table`.
+    /// Counts rows that retention deleted from `table`.
     pub fn pruned(&self, table: &'static str, rows: u64) {
         self.0.pruned.add(table, rows);
     }
 
-    /// An actor crashed and was started again; `actor` is its kind, without a number.
+    /// Counts the restart of a crashed actor. `actor` is its kind, without an index.
     pub fn actor_restarted(&self, actor: &'static str) {
         self.0.actor_restarts.add(actor, 1);
     }
 
-    /// The counters that rates are made of.
+    /// Returns the counters from which rates are computed.
     pub fn totals(&self) -> Totals {
         Totals {
             published: self.0.counters.published.get(),
@@ -407,31 +415,31 @@ impl Metrics {
         }
     }
 
-    /// The exposition: counters as they are, gauges from the board and from what was read for this scrape.
-    pub fn render(&self, board: &Board, figures: Option<&Figures>, now: Millis) -> String {
+    /// Updates the gauges from the shared status and `stats`, and renders all metrics.
+    pub fn render(&self, board: &Board, stats: Option<&Figures>, now: Millis) -> String {
         let registry = self.0.registry.lock().unwrap_or_else(PoisonError::into_inner);
-        self.0.scraped.set(board, figures, now);
+        self.0.scraped.set(board, stats, now);
         let mut text = String::with_capacity(16 * 1024);
         if encode(&mut text, &registry).is_err() {
-            // writing into a String does not fail; an encoder's bug must not take the endpoint down
+            // Writing to a `String` cannot fail, but a bug in the encoder must not take the endpoint down.
             let _ = writeln!(text, "# EOF");
         }
         text
     }
 }
 
-/// The kinds of actors that can crash.
+/// The values of the `actor` label.
 const ACTORS: [&str; 6] = ["writer", "relay", "publisher", "consumer", "janitor", "keeper"];
 
 /// From half a millisecond (one fsync and a round trip on a fast machine) to the default lease.
 const PUBLISH_BUCKETS: [f64; 16] =
     [0.0005, 0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0];
 
-/// Fine around [`crate::limits::WRITER_HOLD`], up to a disk that does not answer.
+/// Dense around [`crate::limits::WRITER_HOLD`], and extending far enough to show a stalled disk.
 const LOCK_BUCKETS: [f64; 14] =
     [0.0005, 0.001, 0.0015, 0.002, 0.0025, 0.003, 0.004, 0.005, 0.0075, 0.01, 0.02, 0.05, 0.2, 1.0];
 
-/// From one millisecond, the resolution of `created_at`, to a day without the broker.
+/// From one millisecond (the resolution of `created_at`) to a day-long broker outage.
 const DELIVERY_BUCKETS: [f64; 18] = [
     0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0, 10.0, 60.0, 300.0, 3_600.0, 21_600.0,
     86_400.0,

@@ -1,4 +1,4 @@
-//! The exposition as a scraper sees it.
+//! Tests of the OpenMetrics output.
 
 use super::*;
 use outboxd_core::outbox::figures::OutboxCounts;
@@ -9,24 +9,24 @@ fn rendered(metrics: &Metrics, board: &Board) -> String {
     metrics.render(board, None, NOW)
 }
 
-fn has(text: &str, line: &str) {
+fn assert_line(text: &str, line: &str) {
     assert!(text.lines().any(|l| l == line), "no line {line:?} in\n{text}");
 }
 
 #[test]
-fn counters_stand_under_their_names_and_start_at_zero() {
+fn counters_are_exported_and_start_at_zero() {
     let metrics = Metrics::new();
     let board = Board::default();
     for line in ["outboxd_published_total 0", "outboxd_failed_total{reason=\"collision\"} 0"] {
-        has(&rendered(&metrics, &board), line);
+        assert_line(&rendered(&metrics, &board), line);
     }
     metrics.published(3);
     metrics.failed(FailReason::collision);
     metrics.inbox_dead("identity_mismatch");
     let text = rendered(&metrics, &board);
-    has(&text, "outboxd_published_total 3");
-    has(&text, "outboxd_failed_total{reason=\"collision\"} 1");
-    has(&text, "outboxd_inbox_dead_total{reason=\"identity_mismatch\"} 1");
+    assert_line(&text, "outboxd_published_total 3");
+    assert_line(&text, "outboxd_failed_total{reason=\"collision\"} 1");
+    assert_line(&text, "outboxd_inbox_dead_total{reason=\"identity_mismatch\"} 1");
     assert!(text.ends_with("# EOF\n"));
 }
 
@@ -36,51 +36,51 @@ fn an_unanswered_publish_is_counted_but_has_no_duration() {
     metrics.attempted(&Outcome::Unknown { detail: String::new() }, 2, Duration::from_secs(5));
     metrics.attempted(&Outcome::Stored { stream_seq: 1, duplicate: Duplicate::No }, 4, Duration::from_millis(4));
     let text = rendered(&metrics, &Board::default());
-    has(&text, "outboxd_publish_attempts_total{result=\"unknown\"} 2");
-    has(&text, "outboxd_publish_attempts_total{result=\"stored\"} 4");
-    has(&text, "outboxd_publish_duration_seconds_count 1");
-    has(&text, "outboxd_publish_duration_seconds_bucket{le=\"0.005\"} 1");
-    has(&text, "outboxd_publish_duration_seconds_bucket{le=\"0.003\"} 0");
+    assert_line(&text, "outboxd_publish_attempts_total{result=\"unknown\"} 2");
+    assert_line(&text, "outboxd_publish_attempts_total{result=\"stored\"} 4");
+    assert_line(&text, "outboxd_publish_duration_seconds_count 1");
+    assert_line(&text, "outboxd_publish_duration_seconds_bucket{le=\"0.005\"} 1");
+    assert_line(&text, "outboxd_publish_duration_seconds_bucket{le=\"0.003\"} 0");
 }
 
 #[test]
-fn quantiles_are_of_what_was_delivered_in_between() {
+fn quantiles_cover_deliveries_between_two_snapshots() {
     let metrics = Metrics::new();
     let begin = metrics.deliveries();
     assert_eq!(begin.quantile_since(&begin, 0.5), None);
     (0..50).for_each(|_| metrics.delivered(1_000, 1_003));
     (0..50).for_each(|_| metrics.delivered(1_000, 1_200));
     let then = metrics.deliveries();
-    let ms = |share| (then.quantile_since(&begin, share).unwrap() * 1_000.0).round();
+    let ms = |quantile| (then.quantile_since(&begin, quantile).unwrap() * 1_000.0).round();
     assert_eq!((ms(0.5), ms(0.95), ms(1.0)), (3.0, 190.0, 200.0));
     metrics.delivered(0, 200_000_000);
     assert_eq!(metrics.deliveries().quantile_since(&then, 0.5), Some(86_400.0));
 }
 
 #[test]
-fn what_could_not_be_read_is_nan_and_not_the_value_of_the_last_scrape() {
+fn unreadable_statistics_are_nan_rather_than_stale() {
     let metrics = Metrics::new();
     let board = Board::default();
-    let mut figures = Figures::default();
-    figures.counts.outbox = OutboxCounts { oldest_pending_age_seconds: 1.5, pending: 7, ..Default::default() };
-    let text = metrics.render(&board, Some(&figures), NOW);
-    has(&text, "outboxd_oldest_pending_age_seconds 1.5");
-    has(&text, "outboxd_events{state=\"pending\"} 7.0");
-    has(&rendered(&metrics, &board), "outboxd_oldest_pending_age_seconds NaN");
+    let mut stats = Figures::default();
+    stats.counts.outbox = OutboxCounts { oldest_pending_age_seconds: 1.5, pending: 7, ..Default::default() };
+    let text = metrics.render(&board, Some(&stats), NOW);
+    assert_line(&text, "outboxd_oldest_pending_age_seconds 1.5");
+    assert_line(&text, "outboxd_events{state=\"pending\"} 7.0");
+    assert_line(&rendered(&metrics, &board), "outboxd_oldest_pending_age_seconds NaN");
 }
 
 #[test]
-fn totals_kept_on_the_board_only_grow() {
+fn mirrored_counters_follow_the_shared_status() {
     let metrics = Metrics::new();
     let board = Board::default();
     board.write(|f| f.nats.reconnects = 4);
     rendered(&metrics, &board);
     board.write(|f| f.nats.reconnects = 5);
-    has(&rendered(&metrics, &board), "outboxd_nats_reconnects_total 5");
+    assert_line(&rendered(&metrics, &board), "outboxd_nats_reconnects_total 5");
 }
 
 #[test]
-fn facts_of_the_configuration_are_one_series_a_generation() {
+fn config_info_shows_only_the_current_generation() {
     let metrics = Metrics::new();
     let board = Board::default();
     board.write(|f| (f.config.generation, f.config.digest) = (1, "aa".into()));
@@ -90,43 +90,46 @@ fn facts_of_the_configuration_are_one_series_a_generation() {
         f.config.last_reload = "rejected".into();
     });
     let text = rendered(&metrics, &board);
-    has(&text, "outboxd_config_info{digest=\"bb\",generation=\"2\"} 1");
+    assert_line(&text, "outboxd_config_info{digest=\"bb\",generation=\"2\"} 1");
     assert!(!text.contains("digest=\"aa\""), "{text}");
-    has(&text, "outboxd_config_last_reload_successful 0");
-    has(&text, &format!("outboxd_build_info{{version=\"{}\"}} 1", env!("CARGO_PKG_VERSION")));
+    assert_line(&text, "outboxd_config_last_reload_successful 0");
+    assert_line(&text, &format!("outboxd_build_info{{version=\"{}\"}} 1", env!("CARGO_PKG_VERSION")));
 }
 
 #[test]
-fn each_loop_shows_when_it_was_last_seen() {
+fn each_loop_exports_its_last_progress() {
     let metrics = Metrics::new();
     let board = Board::default();
-    let heart = board.loops().register("writer", Duration::from_secs(1));
-    heart.rest();
-    has(&rendered(&metrics, &board), "outboxd_loop_last_progress_timestamp_seconds{loop=\"writer\"} 1800000000.0");
-    heart.retire();
+    let heartbeat = board.loops().register("writer", Duration::from_secs(1));
+    heartbeat.rest();
+    assert_line(
+        &rendered(&metrics, &board),
+        "outboxd_loop_last_progress_timestamp_seconds{loop=\"writer\"} 1800000000.0",
+    );
+    heartbeat.retire();
     assert!(!rendered(&metrics, &board).contains("loop=\"writer\""));
 }
 
-/// The exposition with every series that there can be.
-fn complete() -> String {
+/// Renders an exposition that contains every possible series.
+fn full_exposition() -> String {
     let metrics = Metrics::new();
     let board = Board::default();
     board.write(|facts| facts.config.digest = "..".into());
-    let _hearts = LOOPS.map(|name| board.loops().register(name, Duration::from_secs(1)));
+    let _heartbeats = LOOPS.map(|name| board.loops().register(name, Duration::from_secs(1)));
     rendered(&metrics, &board)
 }
 
 const LOOPS: [&str; 2] = ["writer", "publisher-0"];
 
-/// Names of metrics that a text uses: words that begin with the prefix.
+/// Returns the metric names in `text`, which are the words that start with `outboxd_`.
 fn names(text: &str) -> std::collections::BTreeSet<String> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     text.split(|c| !is_name(c)).filter(|w| w.starts_with("outboxd_")).map(str::to_string).collect()
 }
 
 #[test]
-fn every_metric_of_the_alerts_and_of_the_board_is_exported() {
-    let exported = names(&complete());
+fn alerts_and_grafana_dashboard_use_only_exported_metrics() {
+    let exported = names(&full_exposition());
     for (file, text) in [
         ("alerts.yml", include_str!("../../monitoring/alerts.yml")),
         ("alerts_test.yml", include_str!("../../monitoring/alerts_test.yml")),
@@ -139,9 +142,9 @@ fn every_metric_of_the_alerts_and_of_the_board_is_exported() {
     }
 }
 
-/// A row of the page for each metric: what stands in the exposition, and nothing else.
+/// Builds the rows of the metrics reference table from the exposition.
 fn reference_rows() -> String {
-    let exposition = complete();
+    let exposition = full_exposition();
     let mut rows = String::new();
     let mut help = "";
     for line in exposition.lines() {
@@ -161,7 +164,7 @@ fn reference_rows() -> String {
     rows
 }
 
-/// Labels of a metric with the values that they can have.
+/// Formats the labels of a metric with their possible values.
 fn labels(exposition: &str, name: &str) -> String {
     let mut found: Vec<(&str, Vec<&str>)> = Vec::new();
     let series = exposition.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('{')?.split_once('}'));
@@ -184,22 +187,25 @@ fn labels(exposition: &str, name: &str) -> String {
 }
 
 #[test]
-fn the_page_about_metrics_is_what_is_exported() {
+fn metrics_reference_matches_the_exposition() {
     const HEAD: &str = "|---|---|---|---|---|\n";
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/metrics.md")).unwrap();
     let (before, table) = page.split_once(HEAD).unwrap();
     let after = table.split_once("\n\n").map_or("", |(_, after)| after);
-    let wanted = format!("{before}{HEAD}{}\n{after}", reference_rows());
-    if page != wanted {
+    let expected = format!("{before}{HEAD}{}\n{after}", reference_rows());
+    if page != expected {
         let copy = std::env::temp_dir().join("outboxd-metrics.md");
-        std::fs::write(&copy, wanted).unwrap();
-        panic!("docs/metrics.md is not what is exported; if the code is right: cp {} docs/metrics.md", copy.display());
+        std::fs::write(&copy, expected).unwrap();
+        panic!(
+            "docs/metrics.md differs from the exported metrics; if the code is right, run: cp {} docs/metrics.md",
+            copy.display()
+        );
     }
 }
 
 #[test]
-fn no_label_can_carry_what_an_event_says() {
-    // the only free texts in labels: a digest, a generation, a version, and names of loops that this program gives
+fn labels_cannot_contain_event_data() {
+    // The only free-form label values are the digest, the generation, the version and the loop names.
     let metrics = Metrics::new();
     let text = rendered(&metrics, &Board::default());
     let labels: std::collections::BTreeSet<&str> = text

@@ -1,4 +1,4 @@
-//! What the daemon tells about itself: the board of live facts, signs of life, metrics, logging, the service manager.
+//! Observability: the shared status, heartbeats, metrics, logs, traces and service manager notifications.
 
 pub mod attempts;
 pub mod board;

@@ -1,7 +1,7 @@
-//! The protocol of the service manager (sd_notify(3)): READY, RELOADING, STOPPING, STATUS, more time, the watchdog.
+//! Service manager notifications (`sd_notify(3)`): readiness, reloading, stopping, status, timeouts and the watchdog.
 //!
-//! Without a manager every call does nothing. Nothing here fails the daemon: a manager that is not there, or does not
-//! read, is not an error of ours.
+//! Without a service manager, every call does nothing. Failures are never fatal: if the manager is absent or does not
+//! read its socket, the message is dropped.
 
 use std::ffi::{OsStr, OsString};
 use std::os::linux::net::SocketAddrExt;
@@ -12,19 +12,19 @@ use std::time::Duration;
 
 use crate::telemetry::board::{Board, Facts, State};
 
-/// Longest STATUS= that is sent, in bytes; `systemctl status` shows one line of it.
+/// The maximum length of `STATUS=`. `systemctl status` shows it on one line.
 const STATUS_MAX: usize = 400;
 
-/// How often STATUS= is looked at where there is no watchdog.
+/// How often the status is checked for changes, unless the watchdog needs a shorter interval.
 const PACE: Duration = Duration::from_secs(1);
 
-/// How often more time is asked for, each time three of these.
+/// How often a timeout extension is requested. Each request asks for three times this interval.
 const STEP: Duration = Duration::from_secs(10);
 
-/// A start that takes longer is taken for one that hangs: a migration copies gigabytes in minutes.
+/// How long extensions are requested before startup is considered hung. A migration copies gigabytes in minutes.
 const LONGEST: Duration = Duration::from_secs(3_600);
 
-/// The way to the service manager. Cheap to clone.
+/// A client for the service manager's notification socket. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Notifier {
     to: Option<Arc<(UnixDatagram, SocketAddr)>>,
@@ -32,85 +32,89 @@ pub struct Notifier {
 }
 
 impl Notifier {
-    /// From NOTIFY_SOCKET, WATCHDOG_USEC and WATCHDOG_PID of this process.
+    /// Creates a notifier from `NOTIFY_SOCKET`, `WATCHDOG_USEC` and `WATCHDOG_PID`.
     pub fn from_env() -> Self {
         Self::new(|name| std::env::var_os(name), std::process::id())
     }
 
-    /// From given variables; `pid` is compared with WATCHDOG_PID.
+    /// Creates a notifier from the given environment. The watchdog is enabled only if `WATCHDOG_PID` is unset or equals
+    /// `pid`.
     pub fn new(variable: impl Fn(&str) -> Option<OsString>, pid: u32) -> Self {
-        let to = variable("NOTIFY_SOCKET").and_then(|path| {
+        let target = variable("NOTIFY_SOCKET").and_then(|path| {
             let address = address(&path)?;
             let socket = UnixDatagram::unbound().ok()?;
-            // a manager that does not read must not stop us
+            // A manager that does not read its socket must not block the daemon.
             socket.set_write_timeout(Some(Duration::from_millis(200))).ok()?;
             Some(Arc::new((socket, address)))
         });
         let number = |name: &str| variable(name).and_then(|v| v.to_str()?.trim().parse::<u64>().ok());
         let ours = variable("WATCHDOG_PID").is_none() || number("WATCHDOG_PID") == Some(u64::from(pid));
         let watchdog = number("WATCHDOG_USEC").filter(|usec| ours && *usec > 0).map(Duration::from_micros);
-        Self { to, watchdog }
+        Self { to: target, watchdog }
     }
 
-    /// Whether there is a manager to talk to.
+    /// Returns whether the process runs under a service manager.
     pub fn is_managed(&self) -> bool {
         self.to.is_some()
     }
 
-    /// The time after which the manager ends a silent daemon.
+    /// Returns the time after which the manager kills a daemon that has not pinged the watchdog.
     pub fn watchdog(&self) -> Option<Duration> {
         self.watchdog
     }
 
-    /// The start is done, or the reload is.
+    /// Reports that startup or a reload has finished.
     pub fn ready(&self, status: &str) {
         self.send(&format!("READY=1\nSTATUS={}", one_line(status)));
     }
 
-    /// A reload begins; [`Notifier::ready`] must follow in every case. One datagram, as systemd 253 and later ask for.
+    /// Reports that a reload has started. [`Notifier::ready`] must follow whether or not it succeeds.
+    ///
+    /// systemd 253 and later require `MONOTONIC_USEC` in the same datagram.
     pub fn reloading(&self) {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
         let usec = i128::from(now.tv_sec) * 1_000_000 + i128::from(now.tv_nsec) / 1_000;
         self.send(&format!("RELOADING=1\nMONOTONIC_USEC={usec}\nSTATUS=reloading the configuration"));
     }
 
-    /// The drain begins.
+    /// Reports that shutdown has started.
     pub fn stopping(&self, status: &str) {
         self.send(&format!("STOPPING=1\nSTATUS={}", one_line(status)));
     }
 
-    /// What the daemon does or waits for.
+    /// Sets the status line.
     pub fn status(&self, status: &str) {
         self.send(&format!("STATUS={}", one_line(status)));
     }
 
-    /// More time for a start or a stop, counted from now.
+    /// Extends the start or stop timeout to `by` from now.
     pub fn extend(&self, by: Duration) {
         self.send(&format!("EXTEND_TIMEOUT_USEC={}", by.as_micros()));
     }
 
-    /// Does what may take long before READY or after STOPPING: says what it is, and asks for more time again and again,
-    /// in all for [`LONGEST`].
+    /// Runs slow `work` during startup or shutdown. Sets the status and keeps extending the timeout, for up to
+    /// [`MAX_EXTENSION`].
     pub async fn patiently<T>(&self, status: &str, work: impl Future<Output = T>) -> T {
         self.status(status);
         tokio::pin!(work);
         for _ in 0..LONGEST.as_secs() / STEP.as_secs() {
             self.extend(STEP * 3);
-            if let Ok(done) = tokio::time::timeout(STEP, &mut work).await {
-                return done;
+            if let Ok(output) = tokio::time::timeout(STEP, &mut work).await {
+                return output;
             }
         }
         work.await
     }
 
-    /// Pings the watchdog at half its limit while every loop makes progress, and tells the manager what the daemon
-    /// does whenever that changes. Ends never; to be aborted at the end.
+    /// Pings the watchdog and keeps the status line up to date. Never returns.
+    ///
+    /// Pings are sent at least twice per watchdog period, but only while every loop is making progress.
     pub async fn accompany(self, board: Board) {
         if !self.is_managed() {
             return std::future::pending().await;
         }
-        let pace = self.watchdog().map_or(PACE, |limit| PACE.min(limit / 2));
-        let (mut told, mut warned) = (String::new(), false);
+        let interval = self.watchdog().map_or(PACE, |limit| PACE.min(limit / 2));
+        let (mut last_line, mut warned) = (String::new(), false);
         loop {
             let stuck = board.loops().stuck();
             let line = stuck.first().map_or_else(|| status_line(&board.read()), ToString::to_string);
@@ -118,14 +122,14 @@ impl Notifier {
                 self.send("WATCHDOG=1");
             }
             if !stuck.is_empty() && !warned {
-                tracing::error!(what = %line, "the daemon is stuck; the watchdog is not pinged");
+                tracing::error!(what = %line, "the daemon is stuck; no longer pinging the watchdog");
             }
             warned = !stuck.is_empty();
-            if line != told {
+            if line != last_line {
                 self.status(&line);
-                told = line;
+                last_line = line;
             }
-            tokio::time::sleep(pace).await;
+            tokio::time::sleep(interval).await;
         }
     }
 
@@ -133,12 +137,13 @@ impl Notifier {
         if let Some((socket, address)) = self.to.as_deref()
             && let Err(error) = socket.send_to_addr(message.as_bytes(), address)
         {
-            tracing::debug!(%error, "the service manager did not take a message");
+            tracing::debug!(%error, "cannot notify the service manager");
         }
     }
 }
 
-/// A path, or `@name` for the abstract namespace. Others (vsock) are for managers outside of this machine.
+/// Parses a path, or `@name` for an abstract socket. Other forms (vsock) address managers on another machine and are
+/// ignored.
 fn address(path: &OsStr) -> Option<SocketAddr> {
     match path.as_bytes() {
         [b'@', name @ ..] if !name.is_empty() => SocketAddr::from_abstract_name(name).ok(),
@@ -147,39 +152,39 @@ fn address(path: &OsStr) -> Option<SocketAddr> {
     }
 }
 
-/// A message is lines: a status has none inside, and an end.
+/// Replaces control characters and limits the length, because newlines separate the assignments in a message.
 fn one_line(text: &str) -> String {
     let mut line: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     line.truncate(line.floor_char_boundary(STATUS_MAX));
     line
 }
 
-/// What the daemon does, in one line for `systemctl status`.
-pub fn status_line(facts: &Facts) -> String {
-    let mut says =
-        vec![facts.state.as_str().to_owned(), facts.database.dropped.clone(), facts.database.unwritable.clone()];
-    if matches!(facts.state, State::Running | State::Paused) {
-        if !facts.nats.reason.is_empty() {
-            says.push(format!("waiting for NATS: {}", facts.nats.reason));
-        } else if facts.nats.connected {
-            says.push("connected to NATS".into());
+/// Summarizes the daemon's state in one line for `systemctl status`.
+pub fn status_line(status: &Facts) -> String {
+    let mut parts =
+        vec![status.state.as_str().to_owned(), status.database.dropped.clone(), status.database.unwritable.clone()];
+    if matches!(status.state, State::Running | State::Paused) {
+        if !status.nats.reason.is_empty() {
+            parts.push(format!("waiting for NATS: {}", status.nats.reason));
+        } else if status.nats.connected {
+            parts.push("connected to NATS".into());
         }
-        if !facts.twin.is_empty() {
-            says.push(format!("a relay on {} publishes under the same source", facts.twin));
+        if !status.twin.is_empty() {
+            parts.push(format!("a relay on {} publishes under the same source", status.twin));
         }
-        if facts.relay_role == "standby" {
-            says.push("another daemon relays this database, standing by".into());
+        if status.relay_role == "standby" {
+            parts.push("standing by while another daemon publishes from this database".into());
         }
     }
-    if facts.locked_since > 0 {
-        says.push(format!("{} holds the write lock of the database", facts.database.locked_by));
+    if status.locked_since > 0 {
+        parts.push(format!("{} holds the database write lock", status.database.locked_by));
     }
-    says.extend([facts.database.wal_kept.clone(), facts.database.uncaptured.clone()]);
-    if facts.config.last_reload == "rejected" {
-        says.push("the last reload was rejected, the configuration before it is in force".into());
+    parts.extend([status.database.wal_kept.clone(), status.database.uncaptured.clone()]);
+    if status.config.last_reload == "rejected" {
+        parts.push("the last reload was rejected, so the previous configuration is still in effect".into());
     }
-    says.retain(|text| !text.is_empty());
-    says.join("; ")
+    parts.retain(|text| !text.is_empty());
+    parts.join("; ")
 }
 
 #[cfg(test)]
@@ -187,13 +192,13 @@ mod tests {
     use super::*;
     use std::collections::HashMap;
 
-    struct Manager {
+    struct FakeManager {
         socket: UnixDatagram,
         _dir: tempfile::TempDir,
         path: String,
     }
 
-    impl Manager {
+    impl FakeManager {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("notify");
@@ -223,22 +228,22 @@ mod tests {
     }
 
     #[test]
-    fn reloading_and_its_clock_come_in_one_datagram() {
-        let manager = Manager::new();
+    fn reloading_includes_the_timestamp_in_the_same_datagram() {
+        let manager = FakeManager::new();
         notifier(&[("NOTIFY_SOCKET", &manager.path)]).reloading();
         let message = manager.next();
         let usec: u64 = message
             .lines()
             .find_map(|l| l.strip_prefix("MONOTONIC_USEC="))
-            .unwrap_or_else(|| panic!("no clock in {message:?}"))
+            .unwrap_or_else(|| panic!("no timestamp in {message:?}"))
             .parse()
             .unwrap();
         assert!(message.starts_with("RELOADING=1\n") && usec > 0, "{message:?}");
     }
 
     #[test]
-    fn ready_stopping_and_more_time_are_told() {
-        let manager = Manager::new();
+    fn ready_stopping_and_extend_messages_are_sent() {
+        let manager = FakeManager::new();
         let notifier = notifier(&[("NOTIFY_SOCKET", &manager.path)]);
         notifier.ready("generation 2\nREADY=0");
         assert_eq!(manager.next(), "READY=1\nSTATUS=generation 2 READY=0");
@@ -251,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abstract_socket_is_reached() {
+    fn abstract_socket_is_supported() {
         let name = format!("outboxd-test-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).unwrap();
         let socket = UnixDatagram::bind_addr(&address).unwrap();
@@ -263,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn no_manager_and_a_dead_one_are_no_error() {
+    fn missing_or_dead_manager_is_not_an_error() {
         assert!(!notifier(&[]).is_managed());
         assert!(!notifier(&[("NOTIFY_SOCKET", "")]).is_managed());
         notifier(&[]).ready("up");
@@ -271,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn the_watchdog_is_ours_only_where_its_pid_is() {
+    fn watchdog_is_enabled_only_for_the_matching_pid() {
         let usec = ("WATCHDOG_USEC", "2000000");
         let two = Some(Duration::from_secs(2));
         assert_eq!(notifier(&[usec]).watchdog(), two);
@@ -283,8 +288,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_start_says_what_it_does_and_asks_for_more_time_until_it_is_done() {
-        let manager = Manager::new();
+    async fn slow_startup_sets_the_status_and_extends_the_timeout() {
+        let manager = FakeManager::new();
         let notifier = notifier(&[("NOTIFY_SOCKET", &manager.path)]);
         let work = tokio::time::sleep(Duration::from_secs(25));
         notifier.patiently("opening the database", work).await;
@@ -295,50 +300,50 @@ mod tests {
         assert!(manager.is_silent());
     }
 
-    fn watched(manager: &Manager, board: &Board) -> tokio::task::JoinHandle<()> {
+    fn spawn_watchdog(manager: &FakeManager, board: &Board) -> tokio::task::JoinHandle<()> {
         let notifier = notifier(&[("NOTIFY_SOCKET", &manager.path), ("WATCHDOG_USEC", "500000")]);
         tokio::spawn(notifier.accompany(board.clone()))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pings_come_at_half_the_limit_while_the_loops_make_progress() {
-        let (manager, board) = (Manager::new(), Board::default());
+    async fn watchdog_is_pinged_twice_per_period_while_loops_make_progress() {
+        let (manager, board) = (FakeManager::new(), Board::default());
         board.loops().register("writer", Duration::from_secs(60)).rest();
-        let _heart = board.loops().register("relay", Duration::from_secs(60));
-        let task = watched(&manager, &board);
+        let _heartbeat = board.loops().register("relay", Duration::from_secs(60));
+        let task = spawn_watchdog(&manager, &board);
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert_eq!([manager.next(), manager.next()], ["WATCHDOG=1", "STATUS=starting"]);
         tokio::time::sleep(Duration::from_millis(1_000)).await;
         let pings = std::iter::from_fn(|| (!manager.is_silent()).then_some(())).count();
-        assert_eq!(pings, 4, "one each 250 ms");
+        assert_eq!(pings, 4, "expected one ping every 250 ms");
         task.abort();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stuck_loop_gets_no_ping_and_is_named_in_the_status() {
-        let (manager, board) = (Manager::new(), Board::default());
+    async fn stuck_loop_stops_pings_and_appears_in_the_status() {
+        let (manager, board) = (FakeManager::new(), Board::default());
         drop(board.loops().register("writer", Duration::ZERO));
-        // the register's clock is the real one: wait until a millisecond has passed on it
+        // The monitor uses the real clock, so spin until a millisecond has passed.
         while board.loops().stuck().is_empty() {
             std::thread::yield_now();
         }
-        let task = watched(&manager, &board);
+        let task = spawn_watchdog(&manager, &board);
         tokio::time::sleep(Duration::from_millis(1)).await;
         let message = manager.next();
-        assert!(message.starts_with("STATUS=loop writer is gone"), "{message}");
+        assert!(message.starts_with("STATUS=loop writer has not been running"), "{message}");
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert!(manager.is_silent());
         task.abort();
     }
 
     #[test]
-    fn the_status_line_says_what_is_waited_for() {
-        let mut facts = Facts { state: State::Running, ..Facts::default() };
-        facts.nats.reason = "connection refused".into();
-        assert_eq!(status_line(&facts), "running; waiting for NATS: connection refused");
-        facts.nats.reason.clear();
-        facts.nats.connected = true;
-        facts.config.last_reload = "rejected".into();
-        assert!(status_line(&facts).starts_with("running; connected to NATS; the last reload was rejected"));
+    fn status_line_names_what_the_daemon_waits_for() {
+        let mut status = Facts { state: State::Running, ..Facts::default() };
+        status.nats.reason = "connection refused".into();
+        assert_eq!(status_line(&status), "running; waiting for NATS: connection refused");
+        status.nats.reason.clear();
+        status.nats.connected = true;
+        status.config.last_reload = "rejected".into();
+        assert!(status_line(&status).starts_with("running; connected to NATS; the last reload was rejected"));
     }
 }

@@ -1,10 +1,12 @@
-//! Signs of life of the daemon's loops. [`Loops::stuck`] is the one predicate of progress: `/livez`, `/readyz`, the
-//! watchdog of the service manager, status and metrics all ask it.
+//! Heartbeats of the daemon's loops.
 //!
-//! A loop registers under a name with the longest time that one round may take, and then beats (the next sign is due
-//! within that bound), waits (for an answer that has a time-out of its own) or rests (for work that may never come). A
-//! loop that is gone without having retired counts as stuck after the same bound, which is the time its supervisor has
-//! to start it again.
+//! [`LoopMonitor::stuck`] is the single definition of progress. `/livez`, `/readyz`, the systemd watchdog, the status
+//! and the metrics all rely on it.
+//!
+//! A loop registers with a name and a timeout for one iteration, and receives a [`Heartbeat`]. It then reports that it
+//! is working ([`Heartbeat::beat`]), waiting for a reply that has its own timeout ([`Heartbeat::expect_within`]), or
+//! idle ([`Heartbeat::set_idle`]). A loop that exits without deregistering counts as stuck after the same timeout,
+//! which gives its supervisor time to restart it.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -12,14 +14,14 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Time between two beats of [`Heart::pulse`].
+/// The interval of [`Heartbeat::beat_forever`].
 const PULSE: Duration = Duration::from_secs(1);
 
 const WORKING: u8 = 0;
 const RESTING: u8 = 1;
 const GONE: u8 = 2;
 
-/// The register of all loops. Cheap to clone.
+/// Tracks the heartbeats of all loops. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Loops(Arc<Register>);
 
@@ -32,39 +34,41 @@ struct Register {
 #[derive(Debug)]
 struct Entry {
     name: String,
-    /// Of one round.
+    /// The time limit for one iteration.
     bound: Duration,
-    /// Milliseconds since the register's origin.
+    /// Milliseconds since the registry's origin.
     last: AtomicU64,
-    /// Milliseconds after `last` in which the next sign is due.
+    /// Milliseconds after `last_beat` by which the next beat is due.
     within: AtomicU64,
     mode: AtomicU8,
 }
 
-/// A loop's own end: it beats, rests, retires. Dropped without [`Heart::retire`] it tells that the loop is gone.
+/// The handle through which a loop reports progress.
+///
+/// Dropping it without calling [`Heartbeat::deregister`] marks the loop as exited.
 #[derive(Debug)]
 pub struct Heart {
     register: Arc<Register>,
     entry: Arc<Entry>,
 }
 
-/// The last sign of a loop.
+/// The state of a loop at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sign {
     pub name: String,
-    /// Zero for one that rests: waiting for work is progress.
+    /// The time since the last beat. Zero for an idle loop, because waiting for work counts as progress.
     pub age: Duration,
-    /// The next one is due before the last is older than this.
+    /// The loop is stuck if `age` exceeds this.
     pub bound: Duration,
-    /// Its task is gone and nobody started it again.
+    /// The loop's task has exited and has not been restarted.
     pub gone: bool,
 }
 
 impl fmt::Display for Sign {
-    /// For a loop that broke its bound.
+    /// Describes a loop that is stuck.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = if self.gone { "is gone" } else { "made no progress" };
-        write!(f, "loop {} {what} for {} s (bound {} s)", self.name, self.age.as_secs(), self.bound.as_secs())
+        let what = if self.gone { "has not been running" } else { "has made no progress" };
+        write!(f, "loop {} {what} for {} s (limit {} s)", self.name, self.age.as_secs(), self.bound.as_secs())
     }
 }
 
@@ -75,13 +79,13 @@ impl Default for Loops {
 }
 
 impl Loops {
-    /// Registers a loop, which counts as having beaten just now. One of the same name is replaced.
-    pub fn register(&self, name: &str, bound: Duration) -> Heart {
+    /// Registers a loop, replacing any with the same name. Registration counts as the first beat.
+    pub fn register(&self, name: &str, timeout: Duration) -> Heart {
         let entry = Arc::new(Entry {
             name: name.to_string(),
-            bound,
+            bound: timeout,
             last: AtomicU64::new(self.0.now()),
-            within: AtomicU64::new(millis(bound)),
+            within: AtomicU64::new(millis(timeout)),
             mode: AtomicU8::new(WORKING),
         });
         let mut entries = self.0.entries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -90,34 +94,34 @@ impl Loops {
         Heart { register: self.0.clone(), entry }
     }
 
-    /// The loops that broke their bound, as of now.
+    /// Returns the loops that have exceeded their timeout.
     pub fn stuck(&self) -> Vec<Sign> {
         self.stuck_at(self.0.now())
     }
 
     fn stuck_at(&self, now: u64) -> Vec<Sign> {
-        self.signs_at(now).into_iter().filter(|sign| sign.age > sign.bound).collect()
+        self.signs_at(now).into_iter().filter(|status| status.age > status.bound).collect()
     }
 
-    /// All loops have ended on purpose: none is expected to show life any more.
+    /// Deregisters all loops after they were stopped deliberately.
     pub fn forget(&self) {
         self.0.entries.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// The last sign of every loop.
+    /// Returns the state of every loop.
     pub fn signs(&self) -> Vec<Sign> {
         self.signs_at(self.0.now())
     }
 
     fn signs_at(&self, now: u64) -> Vec<Sign> {
         let entries = self.0.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let sign = |entry: &Arc<Entry>| {
+        let status = |entry: &Arc<Entry>| {
             let mode = entry.mode.load(Ordering::Acquire);
             let age = if mode == RESTING { 0 } else { now.saturating_sub(entry.last.load(Ordering::Acquire)) };
-            let bound = Duration::from_millis(entry.within.load(Ordering::Acquire));
-            Sign { name: entry.name.clone(), age: Duration::from_millis(age), bound, gone: mode == GONE }
+            let timeout = Duration::from_millis(entry.within.load(Ordering::Acquire));
+            Sign { name: entry.name.clone(), age: Duration::from_millis(age), bound: timeout, gone: mode == GONE }
         };
-        entries.iter().map(sign).collect()
+        entries.iter().map(status).collect()
     }
 }
 
@@ -132,22 +136,22 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl Heart {
-    /// Work is being done; the next sign comes within the bound.
+    /// Reports progress. The next beat is due within the loop's timeout.
     pub fn beat(&self) {
         self.set(WORKING, self.entry.bound);
     }
 
-    /// The round is done, and an answer is on its way that comes `within` this time, be it a time-out.
+    /// Reports that the loop is waiting for a reply that will arrive or time out `within` this time.
     pub fn wait(&self, within: Duration) {
         self.set(WORKING, within);
     }
 
-    /// Nothing to do: waits for work that may never come, and beats as soon as there is some.
+    /// Reports that the loop is waiting for work. It may stay idle indefinitely, and must beat when work arrives.
     pub fn rest(&self) {
         self.set(RESTING, self.entry.bound);
     }
 
-    /// Beats for a thread that only runs a runtime: as long as that turns its tasks over, the thread is alive.
+    /// Beats periodically on behalf of a thread that only runs a runtime, which is alive as long as it polls its tasks.
     pub async fn pulse(&self) -> Infallible {
         loop {
             self.beat();
@@ -155,7 +159,7 @@ impl Heart {
         }
     }
 
-    /// The loop ends because it was told to.
+    /// Removes the loop from the monitor when it stops deliberately.
     pub fn retire(&self) {
         let mut entries = self.register.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|e| !Arc::ptr_eq(e, &self.entry));
@@ -178,63 +182,63 @@ impl Drop for Heart {
 mod tests {
     use super::*;
 
-    const BOUND: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     fn names(stuck: &[Sign]) -> Vec<&str> {
         stuck.iter().map(|s| s.name.as_str()).collect()
     }
 
     #[test]
-    fn a_loop_that_beats_within_its_bound_is_alive_and_one_that_does_not_is_stuck() {
+    fn loop_is_stuck_after_its_timeout() {
         let loops = Loops::default();
-        let writer = loops.register("writer", BOUND);
+        let writer = loops.register("writer", TIMEOUT);
         let now = writer.entry.last.load(Ordering::Acquire);
         assert_eq!(loops.stuck_at(now + 5_000), []);
         let stuck = loops.stuck_at(now + 6_100);
         assert_eq!(names(&stuck), ["writer"]);
-        assert_eq!(stuck[0].to_string(), "loop writer made no progress for 6 s (bound 5 s)");
+        assert_eq!(stuck[0].to_string(), "loop writer has made no progress for 6 s (limit 5 s)");
     }
 
     #[test]
-    fn a_loop_that_waits_has_the_time_of_its_answer() {
+    fn waiting_loop_uses_the_timeout_of_its_reply() {
         let loops = Loops::default();
-        let heart = loops.register("publisher-0", BOUND);
-        heart.wait(BOUND * 3);
+        let heartbeat = loops.register("publisher-0", TIMEOUT);
+        heartbeat.wait(TIMEOUT * 3);
         let now = loops.0.now();
         assert_eq!(loops.stuck_at(now + 14_000), []);
         assert_eq!(names(&loops.stuck_at(now + 16_000)), ["publisher-0"]);
-        heart.beat();
+        heartbeat.beat();
         assert_eq!(names(&loops.stuck_at(now + 14_000)), ["publisher-0"]);
     }
 
     #[test]
-    fn a_loop_that_rests_may_rest_for_ever() {
+    fn idle_loop_is_never_stuck() {
         let loops = Loops::default();
-        let heart = loops.register("publisher-0", BOUND);
-        heart.rest();
+        let heartbeat = loops.register("publisher-0", TIMEOUT);
+        heartbeat.rest();
         assert_eq!(loops.stuck_at(u64::MAX), []);
         assert_eq!(loops.signs()[0].age, Duration::ZERO);
-        heart.beat();
+        heartbeat.beat();
         assert_eq!(names(&loops.stuck_at(u64::MAX)), ["publisher-0"]);
     }
 
     #[test]
-    fn a_loop_that_died_turns_red_after_the_time_that_its_supervisor_has() {
+    fn exited_loop_is_stuck_after_its_timeout() {
         let loops = Loops::default();
-        let heart = loops.register("consumer", BOUND);
-        heart.rest();
-        drop(heart);
+        let heartbeat = loops.register("consumer", TIMEOUT);
+        heartbeat.rest();
+        drop(heartbeat);
         let now = loops.0.now();
         assert_eq!(loops.stuck_at(now), []);
         let stuck = loops.stuck_at(now + 6_000);
-        assert!(stuck[0].gone && stuck[0].to_string().contains("is gone"), "{stuck:?}");
+        assert!(stuck[0].gone && stuck[0].to_string().contains("has not been running"), "{stuck:?}");
     }
 
     #[test]
-    fn a_respawned_loop_takes_the_place_of_the_dead_one() {
+    fn restarted_loop_replaces_the_old_entry() {
         let loops = Loops::default();
-        let first = loops.register("consumer", BOUND);
-        let second = loops.register("consumer", BOUND);
+        let first = loops.register("consumer", TIMEOUT);
+        let second = loops.register("consumer", TIMEOUT);
         second.rest();
         drop(first);
         assert_eq!(loops.stuck_at(u64::MAX), []);
@@ -242,9 +246,9 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_loop_is_forgotten() {
+    fn deregistered_loop_is_not_tracked() {
         let loops = Loops::default();
-        loops.register("janitor", BOUND).retire();
+        loops.register("janitor", TIMEOUT).retire();
         assert_eq!(loops.stuck_at(u64::MAX), []);
         assert_eq!(loops.signs(), []);
     }

@@ -1,6 +1,6 @@
-//! The last warnings and errors of the log, for the dashboard: who looks at it should not need a shell for the reason.
+//! Keeps the most recent warnings and errors in memory, so that the dashboard can show them without shell access.
 //!
-//! A layer beside the log itself, under the same level. What is said again only adds to its count.
+//! The layer is subject to the same level filter as the log. A repeated line only increases its count.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -14,10 +14,10 @@ use crate::limits;
 use crate::telemetry::journal::Said;
 use outboxd_core::event::Millis;
 
-/// One line of the log, and how often it was said.
+/// A log line and the number of times it occurred.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// When it was last said.
+    /// When the line last occurred.
     pub at: Millis,
     pub is_error: bool,
     pub message: String,
@@ -28,32 +28,32 @@ pub struct Line {
 
 static LINES: Lines = Lines(Mutex::new(VecDeque::new()));
 
-/// The last lines of this process, newest first.
+/// Returns the recent warnings and errors of this process, newest first.
 pub fn lines() -> Vec<Line> {
     LINES.read()
 }
 
-/// Keeps what passes it.
+/// A layer that records warnings and errors for [`lines`].
 #[derive(Debug)]
 pub(super) struct Recent;
 
 impl<S: Subscriber> Layer<S> for Recent {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let level = *event.metadata().level();
-        // the more verbose a level, the greater it is
+        // More verbose levels compare as greater.
         if level > Level::WARN {
             return;
         }
-        let mut said = Said::default();
-        event.record(&mut said);
+        let mut fields = Said::default();
+        event.record(&mut fields);
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = Millis::try_from(at).unwrap_or(Millis::MAX);
-        let detail = said.details().join(" ");
-        LINES.add(Line { at, is_error: level == Level::ERROR, message: said.message, detail, count: 1 });
+        let detail = fields.details().join(" ");
+        LINES.add(Line { at, is_error: level == Level::ERROR, message: fields.message, detail, count: 1 });
     }
 }
 
-/// The ring, oldest first.
+/// A bounded buffer of lines, oldest first.
 struct Lines(Mutex<VecDeque<Line>>);
 
 impl Lines {
@@ -69,9 +69,9 @@ impl Lines {
     }
 }
 
-/// Adds to a ring. Its oldest entry makes room where there are `most`.
-pub fn push<T>(ring: &mut VecDeque<T>, entry: T, most: usize) {
-    if ring.len() == most {
+/// Appends to a ring buffer, evicting the oldest entry if it already holds `limit` entries.
+pub fn push<T>(ring: &mut VecDeque<T>, entry: T, limit: usize) {
+    if ring.len() == limit {
         ring.pop_front();
     }
     ring.push_back(entry);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_line_is_one_with_a_count_and_the_oldest_one_makes_room() {
+    fn repeated_lines_are_merged_and_the_oldest_are_evicted() {
         let lines = Lines(Mutex::default());
         for (at, message) in [(1, "a"), (2, "b"), (3, "a")] {
             lines.add(line(at, message));
@@ -106,9 +106,9 @@ mod tests {
             tracing::info!("all is well with the recent lines");
             tracing::warn!(event_id = "evt-1", reason = "too large", "a recent line");
         });
-        let kept = lines();
-        let found = kept.iter().find(|l| l.message == "a recent line").expect("it is kept");
+        let recent = lines();
+        let found = recent.iter().find(|l| l.message == "a recent line").expect("the warning is recorded");
         assert_eq!((found.detail.as_str(), found.is_error), ("event_id=evt-1 reason=too large", false));
-        assert!(!kept.iter().any(|l| l.message.contains("all is well")), "{kept:?}");
+        assert!(!recent.iter().any(|l| l.message.contains("all is well")), "{recent:?}");
     }
 }

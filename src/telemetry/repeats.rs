@@ -1,7 +1,7 @@
-//! The same cause again and again is a few lines and a count, not a full disk.
+//! Suppresses repeated log lines, so that a recurring error cannot fill the disk.
 //!
-//! Lines from one place in the program with the same message and the same cause count as the same, whatever row or
-//! number they name. The first [`BURST`] of a time are written, the others counted; [`tell`] says how many there were.
+//! Lines count as repeats if they have the same call site, message and cause, ignoring digits and other fields. The
+//! first [`BURST`] lines in each [`WINDOW`] are written and the rest are counted. [`flush`] logs the counts.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,17 +14,17 @@ use tracing_subscriber::layer::Context;
 
 use crate::telemetry::journal::Said;
 
-/// Lines that are written before the rest is counted.
+/// The number of identical lines that are written before suppression starts.
 const BURST: u64 = 5;
-/// How long a count goes on.
+/// How long repeats are counted before they are summarized.
 const TIME: Duration = Duration::from_secs(30);
-/// Causes that are counted at once. One more is written as it is.
+/// The number of distinct lines that are tracked at once. Further lines are never suppressed.
 const CAUSES: usize = 256;
 
-/// Fields that say why, as opposed to which row or how long.
+/// The fields that describe a cause, as opposed to a row or a duration.
 const CAUSE: [&str; 4] = ["error", "reason", "why", "cause"];
 
-/// Holds back what repeats itself. For the log of a daemon that calls [`tell`] now and then.
+/// A layer that suppresses repeated lines. The program must call [`flush`] periodically.
 #[derive(Debug)]
 pub(super) struct Repeats;
 
@@ -41,49 +41,49 @@ static SEEN: LazyLock<Mutex<HashMap<u64, Same>>> = LazyLock::new(Mutex::default)
 impl<S: Subscriber> Layer<S> for Repeats {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let level = *event.metadata().level();
-        // who asks for debug wants all of it
+        // Debug and trace output is never suppressed.
         if level > Level::INFO {
             return true;
         }
-        let mut said = Said::default();
-        event.record(&mut said);
-        let causes = said.fields.into_iter().filter(|(name, _)| CAUSE.contains(name)).map(|(_, value)| value);
-        let text = std::iter::once(said.message).chain(causes).collect::<Vec<_>>().join(": ");
+        let mut recorded = Said::default();
+        event.record(&mut recorded);
+        let causes = recorded.fields.into_iter().filter(|(name, _)| CAUSE.contains(name)).map(|(_, value)| value);
+        let text = std::iter::once(recorded.message).chain(causes).collect::<Vec<_>>().join(": ");
         let mut hasher = DefaultHasher::new();
         event.metadata().callsite().hash(&mut hasher);
-        // sizes, ids and times differ from line to line
+        // Ignore digits, because sizes, IDs and times differ from line to line.
         text.chars().filter(|c| !c.is_ascii_digit()).for_each(|c| c.hash(&mut hasher));
         count(&mut SEEN.lock().unwrap_or_else(PoisonError::into_inner), hasher.finish(), level, text, Instant::now())
     }
 }
 
-/// Whether this line is written.
-fn count(seen: &mut HashMap<u64, Same>, key: u64, level: Level, text: String, now: Instant) -> bool {
-    if let Some(same) = seen.get_mut(&key) {
-        same.lines += 1;
-        return same.lines <= BURST;
+/// Counts a line and returns whether it should be written.
+fn count(tracked: &mut HashMap<u64, Same>, key: u64, level: Level, text: String, now: Instant) -> bool {
+    if let Some(entry) = tracked.get_mut(&key) {
+        entry.lines += 1;
+        return entry.lines <= BURST;
     }
-    if seen.len() < CAUSES {
-        seen.insert(key, Same { since: now, lines: 1, level, text });
+    if tracked.len() < CAUSES {
+        tracked.insert(key, Same { since: now, lines: 1, level, text });
     }
     true
 }
 
-/// Causes whose time is over, or all, with the lines that were held back.
-fn over(seen: &mut HashMap<u64, Same>, all: bool, now: Instant) -> Vec<Same> {
-    let ended = seen.extract_if(|_, same| all || now - same.since >= TIME);
-    ended.map(|(_, same)| same).filter(|same| same.lines > BURST).collect()
+/// Removes the entries whose window has ended, or all entries, and returns those with suppressed lines.
+fn over(tracked: &mut HashMap<u64, Same>, all: bool, now: Instant) -> Vec<Same> {
+    let expired = tracked.extract_if(|_, entry| all || now - entry.since >= TIME);
+    expired.map(|(_, entry)| entry).filter(|entry| entry.lines > BURST).collect()
 }
 
-/// Writes the counts whose time is over; `all`: at the end of the program, the others too.
+/// Logs a summary for each window that has ended. Pass `all` at exit to include the open windows.
 pub fn tell(all: bool) {
-    let over = over(&mut SEEN.lock().unwrap_or_else(PoisonError::into_inner), all, Instant::now());
-    for Same { since, lines, level, text } in over {
+    let expired = over(&mut SEEN.lock().unwrap_or_else(PoisonError::into_inner), all, Instant::now());
+    for Same { since, lines, level, text } in expired {
         let (times, seconds) = (lines - BURST, since.elapsed().as_secs());
         match level {
-            Level::ERROR => tracing::error!(times, seconds, again = text, "the same again"),
-            Level::WARN => tracing::warn!(times, seconds, again = text, "the same again"),
-            _ => tracing::info!(times, seconds, again = text, "the same again"),
+            Level::ERROR => tracing::error!(times, seconds, again = text, "repeated log lines were suppressed"),
+            Level::WARN => tracing::warn!(times, seconds, again = text, "repeated log lines were suppressed"),
+            _ => tracing::info!(times, seconds, again = text, "repeated log lines were suppressed"),
         }
     }
 }
@@ -95,24 +95,24 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use tracing_subscriber::layer::SubscriberExt;
 
-    /// Counts what is written.
-    struct Written(Arc<AtomicUsize>);
+    /// A layer that counts the lines that pass the filter.
+    struct LineCounter(Arc<AtomicUsize>);
 
-    impl<S: Subscriber> Layer<S> for Written {
+    impl<S: Subscriber> Layer<S> for LineCounter {
         fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn written(say: impl FnOnce()) -> usize {
+    fn written(log: impl FnOnce()) -> usize {
         let lines = Arc::new(AtomicUsize::new(0));
-        let subscriber = tracing_subscriber::registry().with(Written(lines.clone())).with(Repeats);
-        tracing::subscriber::with_default(subscriber, say);
+        let subscriber = tracing_subscriber::registry().with(LineCounter(lines.clone())).with(Repeats);
+        tracing::subscriber::with_default(subscriber, log);
         lines.load(Ordering::Relaxed)
     }
 
     #[test]
-    fn a_thousand_rows_with_one_cause_are_a_few_lines_and_a_count() {
+    fn lines_with_the_same_cause_are_suppressed_after_a_burst() {
         let lines = written(|| {
             for seq in 0..1_000 {
                 let reason = format!("too large: {} bytes", 70_000 + seq);
@@ -120,7 +120,7 @@ mod tests {
             }
         });
         assert_eq!(lines, BURST as usize);
-        // another cause, and another place, are other lines; debug is not counted
+        // Other causes and call sites are counted separately, and debug lines are not counted.
         let lines = written(|| {
             for n in 0..100 {
                 tracing::debug!(n, "detail");
@@ -132,14 +132,14 @@ mod tests {
     }
 
     #[test]
-    fn a_count_is_told_when_its_time_is_over() {
-        let (mut seen, start) = (HashMap::new(), Instant::now());
-        let written = (0..100).filter(|_| count(&mut seen, 1, Level::WARN, "full".into(), start)).count();
+    fn count_is_reported_when_the_window_ends() {
+        let (mut tracked, start) = (HashMap::new(), Instant::now());
+        let written = (0..100).filter(|_| count(&mut tracked, 1, Level::WARN, "full".into(), start)).count();
         assert_eq!(written as u64, BURST);
-        assert!(count(&mut seen, 2, Level::WARN, "once".into(), start));
-        assert!(over(&mut seen, false, start).is_empty());
-        let told = over(&mut seen, false, start + TIME);
-        assert_eq!(told.iter().map(|same| (same.lines, same.text.as_str())).collect::<Vec<_>>(), [(100, "full")]);
-        assert!(seen.is_empty() && count(&mut seen, 1, Level::WARN, "full".into(), start + TIME));
+        assert!(count(&mut tracked, 2, Level::WARN, "once".into(), start));
+        assert!(over(&mut tracked, false, start).is_empty());
+        let expired = over(&mut tracked, false, start + TIME);
+        assert_eq!(expired.iter().map(|entry| (entry.lines, entry.text.as_str())).collect::<Vec<_>>(), [(100, "full")]);
+        assert!(tracked.is_empty() && count(&mut tracked, 1, Level::WARN, "full".into(), start + TIME));
     }
 }

@@ -1,9 +1,10 @@
-//! Traces: what the relay sent, linked to the traces in which applications made the events.
+//! OpenTelemetry spans for publishing, linked to the application traces that created the events.
 //!
-//! The creation context of an event is the `traceparent` in its `headers_json`, which goes out unmodified. What the relay
-//! does with many events at once is one span of kind CLIENT with one link an event, by the semantic conventions for
-//! messaging; a span is exported where at least one of its events belongs to a sampled trace. Compiled with the cargo
-//! feature `otel` only, and silent without `log.otlp`; else the functions here are empty.
+//! An event's creation context is the `traceparent` in its `headers_json`, which is published unmodified. Following the
+//! semantic conventions for messaging, a batch of events is one `CLIENT` span with one link per event. A span is
+//! exported if at least one of its events belongs to a sampled trace.
+//!
+//! Export requires the cargo feature `otel` and the `log.otlp` key. Without them, these functions do nothing.
 
 use outboxd_core::event::Millis;
 use outboxd_core::relay::decide::Outcome;
@@ -12,7 +13,7 @@ use outboxd_core::relay::decide::Outcome;
 #[path = "trace_otlp.rs"]
 mod otlp;
 
-/// Without the feature nothing is exported.
+/// No-op stubs for builds without the `otel` feature.
 #[cfg(not(feature = "otel"))]
 mod otlp {
     pub fn is_on() -> bool {
@@ -39,39 +40,39 @@ pub struct Origin {
     pub tracestate: String,
 }
 
-/// Events that were sent together and came to one end.
+/// A span for events that were sent together and had the same result.
 #[derive(Clone, Debug, Default)]
 pub struct Sent {
-    /// Those with a creation context.
+    /// The creation contexts of the events that have one.
     pub origins: Vec<Origin>,
-    /// All of them.
+    /// The total number of events.
     pub events: usize,
-    /// When the first was sent.
+    /// When the first event was sent.
     pub since: Millis,
-    /// Class of the trouble; `None`: the stream has them.
+    /// The error type, or `None` if the stream stored the events.
     pub error: Option<&'static str>,
 }
 
 impl Sent {
-    /// One more event, which was sent at `sent_at`. Costs nothing where nothing is exported.
+    /// Adds an event that was sent at `sent_at`. Returns immediately if export is disabled.
     pub fn add(&mut self, event_id: &str, headers_json: Option<&str>, sent_at: Millis) {
         if !is_on() {
             return;
         }
         self.since = if self.events == 0 { sent_at } else { self.since.min(sent_at) };
         self.events += 1;
-        // most events have no headers, and few headers are a trace's
+        // Avoid parsing in the common case, where there is no trace header.
         let Some(json) = headers_json.filter(|json| json.to_ascii_lowercase().contains("traceparent")) else { return };
         let Ok(headers) = outboxd_core::headers::parse(json) else { return };
-        let value = |wanted: &str| {
-            let found = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
+        let value = |header: &str| {
+            let found = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(header));
             found.map(|(_, value)| value.clone()).unwrap_or_default()
         };
         let (traceparent, tracestate) = (value("traceparent"), value("tracestate"));
         self.origins.push(Origin { event_id: event_id.to_owned(), traceparent, tracestate });
     }
 
-    /// Exports the span, if there is something to link to. `destination` is the template of the subjects.
+    /// Exports the span if any event has a creation context. `destination` is the subject template.
     pub fn end(self, destination: &str, now: Millis) {
         if !self.origins.is_empty() {
             export(&self, destination, now);
@@ -79,7 +80,7 @@ impl Sent {
     }
 }
 
-/// The class of what kept events out of the stream; `None` where they are in it.
+/// Returns the `error.type` attribute for a publish result, or `None` if the events were stored.
 pub fn error_type(outcome: &Outcome) -> Option<&'static str> {
     match outcome {
         Outcome::Stored { .. } => None,

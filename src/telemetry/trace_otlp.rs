@@ -1,7 +1,7 @@
-//! The exporter: OTLP over HTTP with protobuf, in batches, on a thread of its own.
+//! The span exporter: batched OTLP over HTTP with protobuf, on its own thread.
 //!
-//! A collector that is away costs spans and nothing else: the queue is bounded, and the end of the program waits for it
-//! for [`LAST`] at most, whatever the exporter does (its shutdown was reported to hang).
+//! An unreachable collector only loses spans. The queue is bounded, and the process waits at most [`SHUTDOWN_TIMEOUT`]
+//! at exit, because the exporter's own shutdown has been reported to hang.
 
 use std::sync::mpsc;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -19,24 +19,25 @@ use super::{Origin, Sent};
 use crate::limits;
 use outboxd_core::event::Millis;
 
-/// How long one export may take.
+/// The time limit for one export.
 const EXPORT: Duration = Duration::from_secs(5);
-/// How long the end of the program waits for the last spans.
+/// How long the process waits at exit for the last spans to be exported.
 const LAST: Duration = Duration::from_secs(2);
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 static PROVIDER: Mutex<Option<SdkTracerProvider>> = Mutex::new(None);
 
-/// Whether spans are exported.
+/// Returns whether spans are exported.
 pub fn is_on() -> bool {
     TRACER.get().is_some()
 }
 
-/// Exports spans to the collector at `endpoint` from now on, `http://127.0.0.1:4318` for instance. Once a process, and
-/// outside of an asynchronous runtime.
+/// Starts exporting spans to `endpoint`, for example `http://127.0.0.1:4318`. Does nothing if it is empty.
+///
+/// Call this once per process, outside any async runtime.
 ///
 /// # Errors
-/// What the exporter says about the endpoint.
+/// Returns the exporter's message if it rejects the endpoint.
 pub fn start(endpoint: &str, source: &str) -> Result<(), String> {
     if endpoint.is_empty() {
         return Ok(());
@@ -56,7 +57,7 @@ pub fn start(endpoint: &str, source: &str) -> Result<(), String> {
     let provider = SdkTracerProvider::builder()
         .with_batch_exporter(exporter)
         .with_resource(resource)
-        // the applications have decided: only spans with a sampled link get here
+        // The applications have already sampled: only spans with a sampled link get here.
         .with_sampler(Sampler::AlwaysOn)
         .with_max_links_per_span(u32::try_from(limits::WINDOW).unwrap_or(u32::MAX))
         .build();
@@ -66,20 +67,20 @@ pub fn start(endpoint: &str, source: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Sends what is left, within a hard limit of time.
+/// Flushes the remaining spans, waiting at most [`SHUTDOWN_TIMEOUT`].
 pub fn stop() {
     let Some(provider) = PROVIDER.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
-    let (done, is_done) = mpsc::channel();
-    // a thread that hangs ends with the process
+    let (result_tx, result_rx) = mpsc::channel();
+    // If the shutdown hangs, this thread is abandoned and ends with the process.
     std::thread::spawn(move || {
-        let _ = done.send(provider.shutdown_with_timeout(LAST));
+        let _ = result_tx.send(provider.shutdown_with_timeout(LAST));
     });
-    let error = match is_done.recv_timeout(LAST) {
+    let error = match result_rx.recv_timeout(LAST) {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no answer within {} s", LAST.as_secs()),
+        Err(_) => format!("no response within {} s", LAST.as_secs()),
     };
-    tracing::warn!(error, "the collector of traces did not take the last spans");
+    tracing::warn!(error, "cannot export the last spans to the trace collector");
 }
 
 pub(super) fn export(sent: &Sent, destination: &str, now: Millis) {
@@ -102,7 +103,7 @@ pub(super) fn export(sent: &Sent, destination: &str, now: Millis) {
         .with_start_time(instant(sent.since))
         .with_attributes(attributes)
         .with_links(links);
-    // a root: it belongs to as many traces as it has links
+    // The span has no parent, because it is related to a different trace through each link.
     let mut span = tracer.build_with_context(span, &Context::new());
     if let Some(error) = sent.error {
         span.set_status(Status::error(error));
@@ -110,9 +111,10 @@ pub(super) fn export(sent: &Sent, destination: &str, now: Millis) {
     span.end_with_timestamp(instant(now));
 }
 
-/// A link to the span in which the event was made; `None` where its `traceparent` is none.
+/// Returns a link to the span that created the event, or `None` if its `traceparent` is invalid.
 fn link(origin: &Origin) -> Option<Link> {
-    // version, trace, span and flags (W3C Trace Context, section 3.2); later versions may have more
+    // The fields are version, trace ID, span ID and flags (W3C Trace Context, section 3.2). Later versions may add
+    // more.
     let mut parts = origin.traceparent.trim().split('-');
     let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
     if version.len() != 2 || version == "ff" || trace.len() != 32 || span.len() != 16 || flags.len() != 2 {

@@ -1,6 +1,6 @@
-//! Sizes, spans and counts as a person reads them.
+//! Human-readable formatting of sizes, durations and counts.
 
-/// Bytes as a person reads them: `1.5 MiB`.
+/// Formats a size, for example `1.5 MiB`.
 pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;
@@ -12,7 +12,7 @@ pub fn bytes(count: u64) -> String {
     if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
-/// A length of time as a person reads it: at most two units, `250ms`, `12s`, `3m 20s`, `2h 5m`, `4d 1h`.
+/// Formats a duration with at most two units, for example `250ms`, `12s`, `3m 20s`, `2h 5m` or `4d 1h`.
 pub fn span(seconds: f64) -> String {
     if !seconds.is_finite() || seconds < 0.0 {
         return "0s".into();
@@ -22,7 +22,9 @@ pub fn span(seconds: f64) -> String {
     }
     let whole = seconds as u64;
     let (days, hours, minutes, rest) = (whole / 86_400, whole / 3_600 % 24, whole / 60 % 60, whole % 60);
-    let two = |a: u64, an: &str, b: u64, bn: &str| if b == 0 { format!("{a}{an}") } else { format!("{a}{an} {b}{bn}") };
+    let two = |a: u64, a_unit: &str, b: u64, b_unit: &str| {
+        if b == 0 { format!("{a}{a_unit}") } else { format!("{a}{a_unit} {b}{b_unit}") }
+    };
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{rest}s"),
         (0, 0, m) => two(m, "m", rest, "s"),
@@ -31,12 +33,12 @@ pub fn span(seconds: f64) -> String {
     }
 }
 
-/// `1 event`, `2 events`.
+/// Formats a count with a regular plural, for example `1 event` or `2 events`.
 pub fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// A list that stays short: `a`, `a, b, c`, `a, b, c and 37 more`.
+/// Formats up to three names and counts the rest, for example `a, b, c and 37 more`.
 pub fn abridged(names: &[impl AsRef<str>]) -> String {
     const SHOWN: usize = 3;
     let shown = names.iter().take(SHOWN).map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
@@ -48,9 +50,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_and_bytes_read_well() {
-        let spans: Vec<String> = [0.0, 0.25, 12.9, 60.0, 200.0, 7_500.0, 349_200.0, f64::NAN, -1.0].map(span).into();
-        assert_eq!(spans, ["0ms", "250ms", "12s", "1m", "3m 20s", "2h 5m", "4d 1h", "0s", "0s"]);
+    fn durations_and_sizes_are_formatted() {
+        let durations: Vec<String> =
+            [0.0, 0.25, 12.9, 60.0, 200.0, 7_500.0, 349_200.0, f64::NAN, -1.0].map(span).into();
+        assert_eq!(durations, ["0ms", "250ms", "12s", "1m", "3m 20s", "2h 5m", "4d 1h", "0s", "0s"]);
         assert_eq!([0, 1023, 1536, 5 << 30].map(bytes), ["0 B", "1023 B", "1.5 KiB", "5.0 GiB"]);
     }
 }

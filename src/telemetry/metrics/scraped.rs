@@ -1,5 +1,6 @@
-//! What is set at each scrape: from the board, and from what was read of the database for it. A line of a table is all that a
-//! new one needs.
+//! Metrics that are computed on each scrape from the shared status and the database statistics.
+//!
+//! To add a metric, add a row to one of the tables below.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -12,23 +13,25 @@ use crate::telemetry::metrics::{By, Float, registered};
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::figures::Figures;
 
-/// Of each: its name, what the exposition says of it, and how it is read.
+/// Rows of metric name, help text and a function that reads the value.
 type Table<F> = &'static [(&'static str, &'static str, F)];
 
-/// 1 where it is so, else 0.
+/// Gauges that are 1 if a condition holds and 0 otherwise.
 const SIGNS: Table<fn(&Facts) -> bool> = &[
     ("nats_connected", "1 while the relay is connected to NATS", |f| f.nats.connected),
-    ("relay_active", "1 where this daemon relays, 0 where it stands by or is off", |f| f.relay_role == "active"),
+    ("relay_active", "1 while this daemon is the leader, 0 while it is a standby or its relay is disabled", |f| {
+        f.relay_role == "active"
+    }),
     ("paused", "1 while publishing is paused by an operator", |f| f.state == State::Paused),
     ("source_shared", "1 while another relay publishes under the same source", |f| !f.twin.is_empty()),
-    ("inbox_enabled", "1 where this daemon has an inbox and does not stand by", |f| {
+    ("inbox_enabled", "1 if this daemon has an inbox and is not a standby", |f| {
         !f.inboxes.is_empty() && f.relay_role != "standby"
     }),
-    ("inbox_connected", "1 while every durable of the inbox pulls", Facts::inbox_connected),
-    ("db_unwritable", "1 while the database cannot be written: a full disk, a lost right", |f| {
+    ("inbox_connected", "1 while all durable consumers of the inbox are pulling messages", Facts::inbox_connected),
+    ("db_unwritable", "1 while the database is not writable, for example because the disk is full", |f| {
         !f.database.unwritable.is_empty()
     }),
-    ("capture_incomplete", "1 while changes of a captured table make no events, and for an hour after", |f| {
+    ("capture_incomplete", "1 while changes to a captured table produce no events, and for an hour afterwards", |f| {
         !f.database.uncaptured.is_empty()
     }),
     ("config_last_reload_successful", "0 after a rejected reload, until one is accepted", |f| {
@@ -36,53 +39,55 @@ const SIGNS: Table<fn(&Facts) -> bool> = &[
     }),
 ];
 
-/// Of the daemon.
+/// Gauges read from the shared status.
 const LEVELS: Table<fn(&Facts, Millis) -> f64> = &[
-    ("parked_aggregates", "Aggregates waiting for their subject", |f, _| {
+    ("parked_aggregates", "Aggregates waiting to retry because their subject was rejected or got no reply", |f, _| {
         f.parked_aggregates.iter().sum::<u64>() as f64
     }),
-    ("inbox_waiting", "Inbound events that wait in the database for their turn", |f, _| {
+    ("inbox_waiting", "Inbound events queued in the database for a retry or behind an earlier event", |f, _| {
         f.inboxes.iter().map(|inbox| inbox.waiting).sum::<u64>() as f64
     }),
-    ("inbox_to_post", "Inbound events that the application gets one after the other, without any trouble", |f, _| {
+    ("inbox_to_post", "Inbound events queued for HTTP delivery to the application, with no error so far", |f, _| {
         f.inboxes.iter().map(|inbox| inbox.to_post).sum::<u64>() as f64
     }),
     (
         "disk_full_in_seconds",
-        "Time until the free space is used up at the pace of the last minutes, +Inf where it is not shrinking",
+        "Estimated time until the disk is full at the recent rate of growth, +Inf if free space is not shrinking",
         |f, now| f.disk_full_in(now).unwrap_or(f64::INFINITY),
     ),
     (
         "database_locked_since_timestamp_seconds",
-        "Since when another process has held the write lock, 0 where none does",
+        "When another process acquired the write lock, 0 if none holds it",
         |f, _| seconds(f.locked_since),
     ),
-    ("config_last_reload_success_timestamp_seconds", "When the running configuration came into force", |f, _| {
+    ("config_last_reload_success_timestamp_seconds", "When the running configuration took effect", |f, _| {
         seconds(f.config_applied_at.max(f.started_at))
     }),
     ("start_timestamp_seconds", "When this daemon started", |f, _| seconds(f.started_at)),
 ];
 
-/// Of the database.
+/// Gauges read from the database.
 const FIGURES: Table<fn(&Figures) -> f64> = &[
     (
         "oldest_pending_age_seconds",
-        "Age of the oldest event that is due and waits for no other of its aggregate, 0 where there is none",
+        "Age of the oldest event that is due and not behind another event of its aggregate, 0 if there is none",
         |f| f.counts.outbox.oldest_pending_age_seconds,
     ),
-    ("pending_bytes", "Payloads that wait to be published, about", |f| f.counts.outbox.pending_bytes as f64),
-    ("held_aggregates", "Aggregates behind a failed event", |f| f.counts.outbox.held_aggregates as f64),
-    ("leased_events", "Events leased by this daemon now", |f| f.counts.leased as f64),
+    ("pending_bytes", "Approximate total payload size of the pending events", |f| f.counts.outbox.pending_bytes as f64),
+    ("held_aggregates", "Aggregates blocked by a failed event", |f| f.counts.outbox.held_aggregates as f64),
+    ("leased_events", "Events currently leased by this daemon", |f| f.counts.leased as f64),
     ("db_bytes", "Size of the database file", |f| f.sizes.bytes as f64),
     ("db_wal_bytes", "Size of the write-ahead log", |f| f.sizes.wal_bytes as f64),
-    ("disk_free_bytes", "Free space where the database lies", |f| known(f.sizes.disk_free_bytes)),
-    ("disk_bytes", "Size of the whole disk where the database lies", |f| known(f.sizes.disk_bytes)),
+    ("disk_free_bytes", "Free space on the file system that holds the database", |f| known(f.sizes.disk_free_bytes)),
+    ("disk_bytes", "Size of the file system that holds the database", |f| known(f.sizes.disk_bytes)),
 ];
 
-/// Counted elsewhere since the start of the daemon.
+/// Counters that mirror totals kept elsewhere since the daemon started.
 const TOTALS: Table<fn(&Facts) -> u64> = &[
-    ("nats_reconnects", "Connections to NATS that worked, after the first one", |f| f.nats.reconnects),
-    ("log_lines_dropped", "Log lines that nobody took", |_| logging::dropped_lines()),
+    ("nats_reconnects", "Successful connections to NATS after the first", |f| f.nats.reconnects),
+    ("log_lines_dropped", "Log lines that were dropped because they could not be written", |_| {
+        logging::dropped_lines()
+    }),
 ];
 
 fn seconds(millis: Millis) -> f64 {
@@ -93,7 +98,7 @@ fn known(bytes: Option<u64>) -> f64 {
     bytes.map_or(f64::NAN, |bytes| bytes as f64)
 }
 
-/// Each list has the order of its table.
+/// The registered metrics. Each `Vec` is in the order of its table.
 #[derive(Debug)]
 pub(super) struct Scraped {
     signs: Vec<Gauge>,
@@ -106,51 +111,51 @@ pub(super) struct Scraped {
 }
 
 impl Scraped {
-    pub(super) fn new(r: &mut Registry) -> Self {
-        let events = ("events", "Rows of outbox_events by state; published may be a minute old");
-        let loops = ("loop_last_progress_timestamp_seconds", "When each loop of the daemon was last seen alive");
-        let config = ("config_info", "The running configuration");
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let events = ("events", "Rows in outbox_events by state; the published count may be up to a minute old");
+        let loops = ("loop_last_progress_timestamp_seconds", "When each loop of the daemon last made progress");
+        let config = ("config_info", "Digest and generation of the running configuration");
         Self {
-            signs: register(r, SIGNS),
-            levels: register(r, LEVELS),
-            figures: register(r, FIGURES),
-            totals: register(r, TOTALS),
-            events: registered(r, events, Family::default()),
-            loops: registered(r, loops, Family::default()),
-            config: registered(r, config, Family::default()),
+            signs: register(registry, SIGNS),
+            levels: register(registry, LEVELS),
+            figures: register(registry, FIGURES),
+            totals: register(registry, TOTALS),
+            events: registered(registry, events, Family::default()),
+            loops: registered(registry, loops, Family::default()),
+            config: registered(registry, config, Family::default()),
         }
     }
 
-    /// `figures` is `None` where the database could not be read: shown as NaN, never as an old value.
-    pub(super) fn set(&self, board: &Board, figures: Option<&Figures>, now: Millis) {
-        let facts = board.read();
+    /// Sets all metrics. If the database could not be read, `stats` is `None` and its gauges are NaN rather than stale.
+    pub(super) fn set(&self, board: &Board, stats: Option<&Figures>, now: Millis) {
+        let status = board.read();
         for (gauge, (.., read)) in self.signs.iter().zip(SIGNS) {
-            gauge.set(i64::from(read(&facts)));
+            gauge.set(i64::from(read(&status)));
         }
         for (gauge, (.., read)) in self.levels.iter().zip(LEVELS) {
-            gauge.set(read(&facts, now));
+            gauge.set(read(&status, now));
         }
         for (gauge, (.., read)) in self.figures.iter().zip(FIGURES) {
-            gauge.set(figures.map_or(f64::NAN, read));
+            gauge.set(stats.map_or(f64::NAN, read));
         }
         for (counter, (.., read)) in self.totals.iter().zip(TOTALS) {
-            counter.inc_by(read(&facts).saturating_sub(counter.get()));
+            counter.inc_by(read(&status).saturating_sub(counter.get()));
         }
         let by_state = |f: &Figures| [f.counts.outbox.pending, f.counts.outbox.failed, f.published].map(|n| n as f64);
-        let counts = figures.map_or([f64::NAN; 3], by_state);
+        let counts = stats.map_or([f64::NAN; 3], by_state);
         for (state, count) in ["pending", "failed", "published"].into_iter().zip(counts) {
             self.events.get_or_create(&[("state", state)]).set(count);
         }
         self.loops.clear();
-        for sign in board.loops().signs() {
-            self.loops.get_or_create(&[("loop", sign.name)]).set(seconds(now) - sign.age.as_secs_f64());
+        for entry in board.loops().signs() {
+            self.loops.get_or_create(&[("loop", entry.name)]).set(seconds(now) - entry.age.as_secs_f64());
         }
         self.config.clear();
-        let generation = facts.config.generation.to_string();
-        self.config.get_or_create(&[("digest", facts.config.digest.clone()), ("generation", generation)]).set(1);
+        let generation = status.config.generation.to_string();
+        self.config.get_or_create(&[("digest", status.config.digest.clone()), ("generation", generation)]).set(1);
     }
 }
 
-fn register<M: Metric + Clone + Default, F>(r: &mut Registry, lines: Table<F>) -> Vec<M> {
-    lines.iter().map(|(name, help, _)| registered(r, (*name, *help), M::default())).collect()
+fn register<M: Metric + Clone + Default, F>(registry: &mut Registry, table: Table<F>) -> Vec<M> {
+    table.iter().map(|(name, help, _)| registered(registry, (*name, *help), M::default())).collect()
 }
