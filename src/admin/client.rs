@@ -1,7 +1,7 @@
-//! The command line's end of the unix socket. Blocking, because a command does one thing.
+//! The client side of the control socket. It uses blocking I/O, because a command makes one request at a time.
 //!
-//! What matters is what a failure means: [`Answer::Absent`] lets the caller work on the file itself; everything else
-//! does not, because somebody holds the socket.
+//! Only [`RequestOutcome::NoDaemon`] allows the caller to work on the database directly. Any other outcome means that
+//! some process holds the socket.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -15,25 +15,27 @@ use crate::admin::protocol::{self, Envelope, Fault, GREETING_WAIT, Greeting, LIN
 use crate::admin::socket::is_believed;
 use outboxd_core::event::Millis;
 
-/// How a request ended.
+/// The outcome of a request to the daemon.
 #[derive(Debug)]
 pub enum Answer {
-    /// The daemon answered.
+    /// The daemon replied.
     Replied(Reply),
-    /// No daemon: no socket, or nobody listens on it. Nothing was asked.
+    /// The socket does not exist or has no listener. The request was not sent.
     Absent,
-    /// A daemon is there, but not for this user. Nothing was asked.
+    /// A daemon is running, but this user may not use it. The request was not sent.
     Forbidden(Fault),
-    /// Somebody holds the socket and does not greet: a daemon that hangs or is stopped. Nothing was asked.
+    /// A process holds the socket but sent no greeting, as a hung or suspended daemon does. The request was not sent.
     Silent(Fault),
-    /// The daemon took the request and did not answer in time: it may be done, or be done yet, until it expires.
+    /// The request was sent but no reply arrived in time. It may have been executed, or may still be until it expires.
     Unknown(Fault),
 }
 
-/// Asks the daemon at the first of `sockets` that somebody holds. `owner` is that of the database, `now` the wall clock.
+/// Sends `request` to the first of `sockets` that has a listener.
+///
+/// `owner` is the user ID that owns the database, and `now` is the system time.
 pub fn ask(sockets: &[PathBuf], owner: Option<u32>, request: &Request, now: Millis) -> Answer {
-    let mut answers = sockets.iter().map(|path| converse(path, owner, request, now));
-    answers.find(|answer| !matches!(answer, Answer::Absent)).unwrap_or(Answer::Absent)
+    let mut outcomes = sockets.iter().map(|path| converse(path, owner, request, now));
+    outcomes.find(|outcome| !matches!(outcome, Answer::Absent)).unwrap_or(Answer::Absent)
 }
 
 fn converse(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> Answer {
@@ -45,8 +47,12 @@ fn converse(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> 
         Ok(peer) if is_believed(path, peer.uid.as_raw(), owner) => {}
         Ok(peer) => {
             return Answer::Forbidden(Fault::unavailable(
-                format!("uid {} listens on {}, where everybody could", peer.uid.as_raw(), path.display()),
-                "if that is the daemon, set admin.socket to a path in a folder of its own",
+                format!(
+                    "untrusted uid {} is listening on {}, which is in a world-writable directory",
+                    peer.uid.as_raw(),
+                    path.display()
+                ),
+                "if that is the daemon, set admin.socket to a path in a private directory",
             ));
         }
         Err(error) => return silent(path, &error.into()),
@@ -54,17 +60,17 @@ fn converse(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> 
     let mut reader = BufReader::new(&stream);
     let greeting: Greeting = match read(&mut reader, GREETING_WAIT) {
         Ok(greeting) => greeting,
-        // whoever had it closed it without a word: a daemon that just ended
+        // A connection that is closed without a greeting means that the daemon has just exited.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Answer::Absent,
         Err(error) => return silent(path, &error),
     };
     if let Some(fault) = greeting.refused {
         return Answer::Forbidden(fault);
     }
-    let patience = request.patience();
+    let timeout = request.patience();
     let envelope = Envelope {
         v: protocol::VERSION,
-        expires_at: now.saturating_add(i64::try_from((GREETING_WAIT + patience).as_millis()).unwrap_or(i64::MAX)),
+        expires_at: now.saturating_add(i64::try_from((GREETING_WAIT + timeout).as_millis()).unwrap_or(i64::MAX)),
         sudo_user: std::env::var("SUDO_USER").ok(),
         request: request.clone(),
     };
@@ -72,14 +78,14 @@ fn converse(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> 
         .set_write_timeout(Some(GREETING_WAIT))
         .and_then(|()| (&stream).write_all(protocol::line(&envelope).as_bytes()));
     if let Err(error) = sent {
-        // a line without its end is never acted upon
+        // The daemon never executes a line that lacks its newline.
         return silent(path, &error);
     }
-    match read(&mut reader, patience) {
+    match read(&mut reader, timeout) {
         Ok(reply) => Answer::Replied(reply),
         Err(error) => Answer::Unknown(Fault::unavailable(
-            format!("the daemon (pid {}) took the request and did not answer: {error}", greeting.pid),
-            "look with `outboxd status` and `outboxd audit` whether it was done, and at the daemon's log",
+            format!("the daemon (pid {}) received the request but did not reply: {error}", greeting.pid),
+            "check `outboxd status`, `outboxd audit` and the daemon's log to see whether it was executed",
         )),
     }
 }
@@ -88,7 +94,7 @@ fn refused(path: &Path, error: &io::Error) -> Answer {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => Answer::Absent,
         io::ErrorKind::PermissionDenied => Answer::Forbidden(Fault::unavailable(
-            format!("the daemon's socket {} is forbidden to this user; nothing was written", path.display()),
+            format!("permission denied on the daemon's socket {}; nothing was written", path.display()),
             "run the command as root, as the daemon's user or as the owner of the database",
         )),
         _ => silent(path, error),
@@ -97,31 +103,31 @@ fn refused(path: &Path, error: &io::Error) -> Answer {
 
 fn silent(path: &Path, error: &io::Error) -> Answer {
     Answer::Silent(Fault::unavailable(
-        format!("a daemon holds {} and does not answer ({error}); nothing was written", path.display()),
-        "look at its log; if it hangs, stop it: the command then works on the file itself",
+        format!("a daemon holds {} but is not responding ({error}); nothing was written", path.display()),
+        "check its log; if it is hung, stop it, and the command will work on the database directly",
     ))
 }
 
-/// Connects within `wait`, also where the queue of the other side is full.
-pub(super) fn connect(path: &Path, wait: Duration) -> io::Result<UnixStream> {
+/// Connects with a timeout that also applies while the listener's backlog is full.
+pub(super) fn connect(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    // Linux: the send time-out also bounds connect(2) of a unix socket
-    set_socket_timeout(&socket, Timeout::Send, Some(wait))?;
+    // On Linux, the send timeout also limits connect(2) on a Unix socket.
+    set_socket_timeout(&socket, Timeout::Send, Some(timeout))?;
     connect_socket(&socket, &SocketAddrUnix::new(path)?)?;
     Ok(UnixStream::from(socket))
 }
 
-fn read<T: serde::de::DeserializeOwned>(reader: &mut BufReader<&UnixStream>, wait: Duration) -> io::Result<T> {
-    reader.get_ref().set_read_timeout(Some(wait))?;
+fn read<T: serde::de::DeserializeOwned>(reader: &mut BufReader<&UnixStream>, timeout: Duration) -> io::Result<T> {
+    reader.get_ref().set_read_timeout(Some(timeout))?;
     let mut line = Vec::new();
     reader.take(LINE_MAX as u64).read_until(b'\n', &mut line).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => {
-            io::Error::new(io::ErrorKind::TimedOut, format!("nothing for {} s", wait.as_secs()))
+            io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {} s", timeout.as_secs()))
         }
         _ => error,
     })?;
     if line.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection"));
+        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"));
     }
     serde_json::from_slice(&line).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
 }

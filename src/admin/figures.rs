@@ -1,7 +1,7 @@
-//! What only the database knows, for status, metrics and readiness: read by the daemon, or by a command from the file.
+//! Reads database statistics for the status, the metrics and the readiness check.
 //!
-//! The count of published rows is the one that grows with the history: it is kept for a hundred times of what it cost,
-//! and never longer than a minute.
+//! The cost of counting published rows grows with the history. The daemon therefore caches that count for 100 times as
+//! long as it took to compute, up to one minute.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,48 +17,48 @@ use outboxd_core::outbox::figures::{self, Figures};
 use outboxd_core::sqlite::direct;
 use outboxd_core::sqlite::error::Result;
 
-/// Oldest count of published rows that is shown.
+/// The maximum age of the cached count of published rows.
 const KEEP_MOST: Duration = Duration::from_secs(60);
 
-/// A count may use one part in so many of a core.
+/// A count is cached for this multiple of its duration, which limits counting to 1% of a core.
 const KEEP_TIMES: u32 = 100;
 
-/// Reads through the reading connections of the daemon. `source` is the one in force.
+/// Returns a reader that uses the daemon's monitoring connections. `source` is the source name in effect.
 pub fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>) -> ReadFigures {
-    let kept = Arc::new(Kept::default());
+    let cache = Arc::new(Kept::default());
     Arc::new(move || {
-        let (store, kept, source, now) = (store.clone(), kept.clone(), source.clone(), clock.now());
+        let (store, cache, source, now) = (store.clone(), cache.clone(), source.clone(), clock.now());
         Box::pin(async move {
             let store = store.get()?;
             let path = store.path().to_path_buf();
-            let read = move |conn: &_| Figures::read(conn, &path, now, || kept.get(|| figures::published(conn)));
-            let mut figures = store.look(read).await?;
-            figures.counts.source = source;
-            Ok(figures)
+            let read = move |conn: &_| Figures::read(conn, &path, now, || cache.get(|| figures::published(conn)));
+            let mut stats = store.look(read).await?;
+            stats.counts.source = source;
+            Ok(stats)
         })
     })
 }
 
-/// Reads the file at `path`, which no daemon serves.
+/// Reads the statistics directly from the database at `path`, for use when no daemon is running.
 pub fn from_file(path: &Path, now: Millis) -> Result<Figures> {
     direct::read(path, |conn| Figures::read(conn, path, now, || figures::published(conn)))
 }
 
-/// A count that is expensive, with the time until which it is good.
+/// An expensive count and its expiry time.
 #[derive(Debug, Default)]
 struct Kept(Mutex<Option<(Instant, u64)>>);
 
 impl Kept {
     fn get(&self, count: impl FnOnce() -> Result<u64>) -> Result<u64> {
         let start = Instant::now();
-        let known = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, value)) = known.filter(|(until, _)| start < *until) {
+        let cached = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, value)) = cached.filter(|(until, _)| start < *until) {
             return Ok(value);
         }
         let value = count()?;
         let end = Instant::now();
-        let good_until = end + ((end - start) * KEEP_TIMES).min(KEEP_MOST);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((good_until, value));
+        let expires_at = end + ((end - start) * KEEP_TIMES).min(KEEP_MOST);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((expires_at, value));
         Ok(value)
     }
 }
@@ -69,19 +69,19 @@ mod tests {
     use outboxd_core::schema;
 
     #[tokio::test(start_paused = true)]
-    async fn a_count_is_kept_for_a_hundred_times_its_cost_and_a_minute_at_most() {
-        let kept = Kept::default();
-        // under a paused clock counting costs nothing: it is done each time
-        assert_eq!(kept.get(|| Ok(1)).unwrap(), 1);
-        assert_eq!(kept.get(|| Ok(2)).unwrap(), 2);
-        *kept.0.lock().unwrap() = Some((Instant::now() + KEEP_MOST, 4));
-        assert_eq!(kept.get(|| Ok(5)).unwrap(), 4);
+    async fn cached_count_is_used_until_it_expires() {
+        let cache = Kept::default();
+        // With the clock paused, counting takes no time, so the result expires immediately.
+        assert_eq!(cache.get(|| Ok(1)).unwrap(), 1);
+        assert_eq!(cache.get(|| Ok(2)).unwrap(), 2);
+        *cache.0.lock().unwrap() = Some((Instant::now() + KEEP_MOST, 4));
+        assert_eq!(cache.get(|| Ok(5)).unwrap(), 4);
         tokio::time::advance(KEEP_MOST).await;
-        assert_eq!(kept.get(|| Ok(5)).unwrap(), 5);
+        assert_eq!(cache.get(|| Ok(5)).unwrap(), 5);
     }
 
     #[test]
-    fn a_file_is_counted_without_a_daemon_and_a_missing_one_is_named() {
+    fn from_file_reads_statistics_and_names_a_missing_database() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         let missing = from_file(&path, 0).unwrap_err();

@@ -1,7 +1,7 @@
-//! The last hour and the last day in samples, so that the charts of the dashboard are not empty when it is opened.
+//! Samples of the last hour and the last day, so that the dashboard's charts have data as soon as it is opened.
 //!
-//! In memory and bounded; it begins again with each start of the daemon. Sampling uses a two-hundredth of a core at most,
-//! however long the backlog.
+//! The history is bounded, kept in memory and lost on restart. Sampling uses at most 0.5% of a core, whatever the size
+//! of the backlog.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,50 +17,51 @@ use crate::telemetry::recent;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::figures;
 
-/// A pause is at least so many times what the sample before it cost.
+/// The interval between samples is at least this multiple of the time that the last sample took.
 const COST: u32 = 200;
 
-/// What a moment looked like, or the worst of several.
+/// The state at one point in time, or the worst of several merged samples.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Sample {
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub at: Millis,
-    /// `None` where the database could not be read; the same for the next three.
+    /// This and the next two fields are `None` if the database could not be read.
     pub pending: Option<u64>,
     pub failed: Option<u64>,
     pub oldest_pending_age_seconds: Option<f64>,
     pub published_per_second: f64,
     pub applied_per_second: f64,
-    /// From the commit of an event to its acknowledgement; `None` where nothing was published.
+    /// The time from commit to acknowledgement. `None` if nothing was published.
     pub latency_p50_seconds: Option<f64>,
     pub latency_p95_seconds: Option<f64>,
     pub nats_connected: bool,
 }
 
 impl Sample {
-    /// The worst of two neighbours, and the mean of their rates; `before` stands for so many samples.
+    /// Merges this sample with `before`, which represents `samples` samples. Rates are averaged, and other fields keep
+    /// the worse value.
     fn merged(self, before: &Self, samples: usize) -> Self {
         let mean = |before: f64, now: f64| (before * samples as f64 + now) / (samples as f64 + 1.0);
-        let most = |a: Option<f64>, b: Option<f64>| a.into_iter().chain(b).reduce(f64::max);
+        let max = |a: Option<f64>, b: Option<f64>| a.into_iter().chain(b).reduce(f64::max);
         Self {
             at: self.at,
             pending: self.pending.max(before.pending),
             failed: self.failed.max(before.failed),
-            oldest_pending_age_seconds: most(self.oldest_pending_age_seconds, before.oldest_pending_age_seconds),
+            oldest_pending_age_seconds: max(self.oldest_pending_age_seconds, before.oldest_pending_age_seconds),
             published_per_second: mean(before.published_per_second, self.published_per_second),
             applied_per_second: mean(before.applied_per_second, self.applied_per_second),
-            latency_p50_seconds: most(self.latency_p50_seconds, before.latency_p50_seconds),
-            latency_p95_seconds: most(self.latency_p95_seconds, before.latency_p95_seconds),
+            latency_p50_seconds: max(self.latency_p50_seconds, before.latency_p50_seconds),
+            latency_p95_seconds: max(self.latency_p95_seconds, before.latency_p95_seconds),
             nats_connected: self.nats_connected && before.nats_connected,
         }
     }
 }
 
-/// The samples. Cheap to clone.
+/// The sample history. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct History(Arc<Mutex<Rings>>);
 
-/// How far back.
+/// The time range of a history request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Span {
@@ -69,20 +70,20 @@ pub enum Span {
     Day,
 }
 
-/// Oldest first.
+/// Ring buffers of samples, oldest first.
 #[derive(Debug, Default)]
 struct Rings {
     hour: VecDeque<Sample>,
     day: VecDeque<Sample>,
-    /// Samples in the last one of `day`.
+    /// The number of samples merged into the last entry of `day`.
     merged: usize,
 }
 
 impl History {
-    /// The samples after `since`, oldest first.
-    pub fn samples(&self, span: Span, since: Millis) -> Vec<Sample> {
+    /// Returns the samples taken after `since`, oldest first.
+    pub fn samples(&self, range: Span, since: Millis) -> Vec<Sample> {
         let rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let ring = match span {
+        let ring = match range {
             Span::Hour => &rings.hour,
             Span::Day => &rings.day,
         };
@@ -106,7 +107,7 @@ impl History {
     }
 }
 
-/// Counts since the start of the daemon, as they were at one moment.
+/// The values of the counters at one point in time.
 struct Counters {
     at: Instant,
     totals: Totals,
@@ -119,18 +120,18 @@ impl Counters {
     }
 }
 
-/// Takes samples until it is dropped or aborted.
+/// Takes samples until the future is dropped.
 pub async fn run(services: Services, store: CurrentStore) {
     let mut last = Counters::read(&services.metrics);
     loop {
-        let (begun, at) = (Instant::now(), services.clock.now());
+        let (started, at) = (Instant::now(), services.clock.now());
         let counts = async { store.get()?.look(move |conn| figures::counts(conn, at)).await };
         let outbox = counts.await.ok().map(|counts| counts.outbox);
         let now = Counters::read(&services.metrics);
         let seconds = now.at.duration_since(last.at).as_secs_f64();
-        // the first one follows at once on the start: it has no rate yet
+        // The first sample is taken right after startup, too early to compute a rate.
         let rate = |now: u64, then: u64| if seconds < 1.0 { 0.0 } else { now.saturating_sub(then) as f64 / seconds };
-        let latency = |share| now.deliveries.quantile_since(&last.deliveries, share);
+        let latency = |quantile| now.deliveries.quantile_since(&last.deliveries, quantile);
         services.history.add(Sample {
             at,
             pending: outbox.map(|outbox| outbox.pending),
@@ -143,7 +144,7 @@ pub async fn run(services: Services, store: CurrentStore) {
             nats_connected: services.board.read().nats.connected,
         });
         last = now;
-        tokio::time::sleep(limits::HISTORY_PACE.max(begun.elapsed() * COST)).await;
+        tokio::time::sleep(limits::HISTORY_PACE.max(started.elapsed() * COST)).await;
     }
 }
 
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn both_rings_are_bounded_and_the_day_keeps_the_worst() {
+    fn rings_are_bounded_and_the_day_keeps_the_worst_values() {
         let history = History::default();
         let all = limits::HISTORY_MERGED * (limits::HISTORY_DAY + 3);
         for n in 0..all as u64 {
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_in_a_merged_sample_is_told_by_what_could_be_read() {
+    fn merging_ignores_missing_values() {
         let down = Sample { nats_connected: false, ..Sample::default() };
         let merged = sample(2, 5).merged(&down, 1);
         assert_eq!((merged.pending, merged.nats_connected, merged.published_per_second), (Some(5), false, 2.5));

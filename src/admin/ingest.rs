@@ -1,7 +1,11 @@
-//! What comes in by HTTP, on its way to the writer: an open edge, so it passes a gate.
+//! Admission control between HTTP requests and the database writer.
 //!
-//! Invariants: every job carries its permits, so what waits at the writer is bounded in number and in bytes · a job whose
-//! asker is gone is not run · once closed nothing new is taken, and what was taken is answered.
+//! The writer's mailbox is unbounded and HTTP clients can send any number of requests, so [`Ingest`] limits them with
+//! semaphores.
+//!
+//! - Every job carries its permits, which bounds both the number and the size of the jobs waiting for the writer.
+//! - A job whose caller has gone away is not run.
+//! - After [`Ingest::close`], new jobs are rejected and accepted jobs still get their reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,34 +21,34 @@ use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::subject::Template;
 
-/// Bytes of a body that are counted against [`limits::HTTP_HELD`] until this is dropped.
+/// A permit that counts the bytes of a request body against [`limits::HTTP_HELD`] until it is dropped.
 pub type Reserved = OwnedSemaphorePermit;
 
-/// Why something could not be written.
+/// An error from an [`Ingest`] operation.
 #[derive(Debug, thiserror::Error)]
 pub enum IngestError {
-    /// Too much waits at the writer.
-    #[error("too many requests wait for the database")]
+    /// Too many jobs are waiting for the writer.
+    #[error("too many requests are waiting for the database")]
     Busy,
     #[error("the daemon is stopping")]
     Closed,
-    /// Not known whether it was written: it may be under way.
+    /// The job did not finish in time. A write may have been committed, or may still be.
     #[error("not confirmed within {} s", .0.as_secs())]
     Late(Duration),
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// How long a request waits for its turn at the writer.
+/// What a write does when no permit is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
-    /// Not at all: it is told to come again.
+    /// Fail immediately, so that the client retries later.
     None,
-    /// A stream waits, and its producer with it.
+    /// Wait for a permit. This applies backpressure to a streaming request.
     Some,
 }
 
-/// The way in. Cheap to clone.
+/// The handle through which HTTP requests access the database. Cheap to clone.
 #[derive(Clone)]
 pub struct Ingest {
     store: CurrentStore,
@@ -78,20 +82,20 @@ impl Ingest {
         self.subject_rule.borrow().clone()
     }
 
-    /// The source of this database; empty before [`set_subject_rule`](Self::set_subject_rule).
+    /// Returns the source name of this database. Empty before [`set_subject_rule`](Self::set_subject_rule) is called.
     pub fn source(&self) -> String {
         self.subject_rule().map(|rule| rule.source.clone()).unwrap_or_default()
     }
 
-    /// Counts bytes that are about to be held; `None` where too many are.
+    /// Reserves memory for a request body. Returns `None` if that would exceed the limit.
     pub fn hold(&self, bytes: usize) -> Option<Reserved> {
         self.bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
     }
 
-    /// Reads on a reading connection.
+    /// Runs `job` on a read connection.
     ///
     /// # Errors
-    /// [`IngestError::Late`], and those of the job.
+    /// Returns [`IngestError::Timeout`] or the error of the job.
     pub async fn read<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
@@ -99,10 +103,10 @@ impl Ingest {
         within(self.patience, self.store.get()?.read(job)).await
     }
 
-    /// The same for those who only look, on a connection of their own.
+    /// Like [`read`](Self::read), but uses the connections reserved for monitoring.
     ///
     /// # Errors
-    /// [`IngestError::Late`], and those of the job.
+    /// Returns [`IngestError::Timeout`] or the error of the job.
     pub async fn look<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
@@ -110,49 +114,52 @@ impl Ingest {
         within(self.patience, self.store.get()?.look(job)).await
     }
 
-    /// Runs a job in the writer's next transaction and answers once its commit is on disk. `held` goes with the job.
+    /// Runs `job` in the writer's next transaction and returns once the commit is durable. `reserved` is released with
+    /// the job.
     ///
     /// # Errors
-    /// [`IngestError`]; where it is [`IngestError::Late`] the job may have been done.
+    /// See [`IngestError`]. After [`IngestError::Timeout`], the job may still have been committed.
     pub async fn write<T: Send + 'static>(
         &self,
         kind: Kind,
-        held: Option<Reserved>,
-        patience: Patience,
+        reserved: Option<Reserved>,
+        when_busy: Patience,
         mut job: impl FnMut(&Transaction<'_>) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
         self.check_available()?;
-        let turn = self.turn(patience).await?;
-        // `idle` waits only for turns that were taken before it.
+        let permit = self.turn(when_busy).await?;
+        // Check again, because `wait_idle` waits only for permits that were acquired before it was called.
         self.check_available()?;
         let job = move |tx: &Transaction<'_>| {
-            let _with_it = (&turn, &held);
+            let _permits = (&permit, &reserved);
             job(tx)
         };
         within(self.patience, self.writer.write(kind, job)).await
     }
 
-    async fn turn(&self, patience: Patience) -> Result<OwnedSemaphorePermit, IngestError> {
+    async fn turn(&self, when_busy: Patience) -> Result<OwnedSemaphorePermit, IngestError> {
         if !self.is_open() {
             return Err(IngestError::Closed);
         }
-        let turns = self.turns.clone();
-        match patience {
-            Patience::None => turns.try_acquire_owned().map_err(|_| IngestError::Busy),
+        let permits = self.turns.clone();
+        match when_busy {
+            Patience::None => permits.try_acquire_owned().map_err(|_| IngestError::Busy),
             Patience::Some => {
-                let turn = tokio::time::timeout(self.patience, turns.acquire_owned()).await;
-                turn.map_err(|_| IngestError::Busy)?.map_err(|_| IngestError::Closed)
+                let permit = tokio::time::timeout(self.patience, permits.acquire_owned()).await;
+                permit.map_err(|_| IngestError::Busy)?.map_err(|_| IngestError::Closed)
             }
         }
     }
 
+    /// Checks that the database is open.
+    ///
     /// # Errors
-    /// [`StoreError::Maintenance`] while the database is closed.
+    /// Returns [`StoreError::Maintenance`] while it is closed for maintenance.
     pub fn check_available(&self) -> Result<(), StoreError> {
         self.store.get().map(drop)
     }
 
-    /// Returns when everything that was taken so far is answered.
+    /// Waits until all jobs accepted so far have finished.
     pub async fn idle(&self) {
         let _ = self.turns.acquire_many(u32::try_from(limits::WRITER_GATE).unwrap_or(u32::MAX)).await;
     }
@@ -161,16 +168,16 @@ impl Ingest {
         !self.closing.is_cancelled()
     }
 
-    /// Returns once nothing new is taken.
+    /// Completes when [`close`](Self::close) has been called.
     pub async fn closing(&self) {
         self.closing.cancelled().await;
     }
 
-    /// Takes nothing new, and returns when everything that was taken is answered.
+    /// Rejects new jobs and waits until the accepted ones have finished.
     pub async fn close(&self) {
         self.closing.cancel();
         let all = u32::try_from(limits::WRITER_GATE).unwrap_or(u32::MAX);
-        // an error here means that it was closed before
+        // An error means that the semaphore is already closed.
         if let Ok(all) = self.turns.acquire_many(all).await {
             all.forget();
             self.turns.close();
@@ -180,18 +187,18 @@ impl Ingest {
 
 #[cfg(test)]
 impl Ingest {
-    /// Another time than [`limits::HTTP_COMMIT`] to wait for a commit.
-    pub fn patient_for(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    /// Replaces the default timeout of [`limits::HTTP_COMMIT`].
+    pub fn patient_for(self, timeout: Duration) -> Self {
+        Self { patience: timeout, ..self }
     }
 
-    /// Requests that wait at the writer or are being written.
+    /// Returns the number of jobs that are queued or running.
     pub fn under_way(&self) -> usize {
         limits::WRITER_GATE.saturating_sub(self.turns.available_permits())
     }
 }
 
-async fn within<T>(bound: Duration, work: impl Future<Output = Result<T, StoreError>>) -> Result<T, IngestError> {
-    let answer = tokio::time::timeout(bound, work).await.map_err(|_| IngestError::Late(bound))?;
-    answer.map_err(IngestError::Store)
+async fn within<T>(timeout: Duration, work: impl Future<Output = Result<T, StoreError>>) -> Result<T, IngestError> {
+    let result = tokio::time::timeout(timeout, work).await.map_err(|_| IngestError::Late(timeout))?;
+    result.map_err(IngestError::Store)
 }

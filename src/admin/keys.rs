@@ -1,8 +1,10 @@
-//! Keys for the dashboard: whoever may use the command socket gets one by `outboxd dashboard`, and may then do in a
-//! browser what he may do at the command line, under his own name in the audit.
+//! Temporary access keys for the dashboard.
 //!
-//! Invariants: a key lives in the memory of the daemon only, for [`limits::DASHBOARD_KEY_LIFE`] · it has 256 bits from
-//! the kernel · it is never logged.
+//! A user with access to the control socket gets a key from `outboxd dashboard`. The key grants the same rights in a
+//! browser, and the audit log attributes its actions to that user.
+//!
+//! A key consists of 256 random bits from the kernel. It exists only in the daemon's memory, expires after
+//! [`limits::DASHBOARD_KEY_LIFE`] and is never logged.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::limits;
 
-/// The keys that are valid. Cheap to clone.
+/// The set of valid keys. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Keys(Arc<Mutex<Vec<Key>>>);
 
@@ -22,34 +24,34 @@ struct Key {
 }
 
 impl Keys {
-    /// A new key for `actor`; where there are too many the oldest ends.
+    /// Issues a key for `actor`, revoking the oldest key if the limit is reached.
     ///
     /// # Errors
-    /// The kernel gives no random bytes.
+    /// Fails if the kernel cannot provide random bytes.
     pub fn issue(&self, actor: &str) -> io::Result<String> {
-        let text = random()?;
+        let secret = random()?;
         let mut keys = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         keys.retain(|key| key.until > now);
         if keys.len() == limits::DASHBOARD_KEYS {
             keys.remove(0);
         }
-        keys.push(Key { text: text.clone(), actor: actor.to_owned(), until: now + limits::DASHBOARD_KEY_LIFE });
-        Ok(text)
+        keys.push(Key { text: secret.clone(), actor: actor.to_owned(), until: now + limits::DASHBOARD_KEY_LIFE });
+        Ok(secret)
     }
 
-    /// Whose key it is that `is_given` recognises.
-    pub fn holder(&self, is_given: impl Fn(&[u8]) -> bool) -> Option<String> {
+    /// Returns the actor of the unexpired key for which `matches` returns true.
+    pub fn holder(&self, matches: impl Fn(&[u8]) -> bool) -> Option<String> {
         let keys = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        keys.iter().find(|key| key.until > now && is_given(key.text.as_bytes())).map(|key| key.actor.clone())
+        keys.iter().find(|key| key.until > now && matches(key.text.as_bytes())).map(|key| key.actor.clone())
     }
 }
 
-/// 256 random bits of the kernel, in hexadecimal digits.
+/// Returns 256 random bits from the kernel as hexadecimal digits.
 ///
 /// # Errors
-/// The kernel gives none.
+/// Fails if the kernel cannot provide random bytes.
 pub(super) fn random() -> io::Result<String> {
     let mut bytes = [0_u8; 32];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
@@ -61,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_is_its_holders_until_it_ends_or_too_many_are_issued() {
+    async fn key_is_valid_until_it_expires_or_is_evicted() {
         let keys = Keys::default();
         let holder = |key: &str| keys.holder(|known| known == key.as_bytes());
         let first = keys.issue("uid 0").unwrap();

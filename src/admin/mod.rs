@@ -1,6 +1,6 @@
-//! What an operator talks to while the daemon runs: the unix socket of the command line and HTTP.
+//! The operator interface of a running daemon: status, operator commands and the control socket.
 //!
-//! Everything here works on [`Services`], which the composition root fills.
+//! The daemon builds one [`Services`] value at startup and shares it between the control socket and HTTP.
 
 pub mod client;
 pub mod figures;
@@ -41,86 +41,91 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 use protocol::Request;
 use status::Status;
 
-/// A write transaction of an operator; what it answers goes into the reply.
+/// An operator's write transaction. Its result becomes the body of the reply.
 type Job = Box<dyn FnMut(&Transaction<'_>) -> Result<Value, StoreError> + Send>;
 
-/// Reads what only the database knows, on a reading connection.
+/// Reads the database statistics on a read connection.
 pub type ReadFigures = Arc<dyn Fn() -> BoxFuture<'static, Result<Figures, StoreError>> + Send + Sync>;
 
-/// What the admin side asks of the daemon. Events that an operator has changed need no word: the watch on the file tells.
+/// A message to the daemon's main loop.
+///
+/// Changes to outbox events need no message, because the WAL watcher detects them.
 #[derive(Debug)]
 pub enum Control {
-    /// Read the configuration again and say what came of it.
+    /// Reloads the configuration and replies with the result.
     Reload { reply: oneshot::Sender<Reloaded> },
-    /// `outboxd_meta` says something else about pausing now. The watch tells that too, and the next status is to know it.
+    /// The pause in `outboxd_meta` has changed. The WAL watcher also detects this, but the very next status should show
+    /// it.
     PauseChanged,
-    /// Dead letters of the inbox were given back.
+    /// Dead letters were retried or discarded.
     InboxChanged,
 }
 
-/// What came of a reload.
+/// The result of a reload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reloaded {
     /// "ok", "unchanged" or "rejected".
     pub result: String,
-    /// The generation that is in force now.
+    /// The generation in effect after the reload.
     pub generation: u64,
     pub digest: String,
-    /// Why it was rejected, or what was done, in words.
+    /// A summary of the changes, or the reason for the rejection.
     pub message: String,
     pub changed: Vec<Change>,
 }
 
-/// Whether the daemon makes progress. Probes restart what is not alive, so nothing counts here that a restart cannot fix:
-/// neither NATS nor the database.
+/// The result of a liveness check.
+///
+/// A failed probe restarts the daemon, so problems that a restart cannot fix, such as those of NATS or the database,
+/// are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
     pub alive: bool,
-    /// What the daemon does or waits for, in words.
+    /// A description of what the daemon is doing or waiting for.
     pub doing: String,
-    /// Loops that made no progress within their bound.
+    /// Descriptions of the loops that have exceeded their timeout.
     pub stuck: Vec<String>,
 }
 
-/// What the admin side works with. Cheap to clone.
+/// The parts of the daemon that request handlers use. Cheap to clone.
 #[derive(Clone)]
 pub struct Services {
     pub board: Board,
     pub metrics: Metrics,
     pub clock: Arc<dyn Clock>,
     pub figures: ReadFigures,
-    /// For the changes of the command line; those by HTTP pass the gate of `ingest`.
+    /// Used by commands from the control socket. HTTP writes go through `ingest`, which limits them.
     pub writer: Writer,
     pub ingest: ingest::Ingest,
     pub control: mpsc::Sender<Control>,
     pub rates: rates::Meter,
     pub history: history::History,
     pub keys: keys::Keys,
-    /// Sockets that were placed before root became another user.
+    /// Sockets that were bound before the daemon dropped root privileges.
     pub sockets: socket::Held,
-    /// The running handlers of the inboxes, for a dead letter that is tried again.
+    /// The current inbox handlers, which are needed to retry a dead letter.
     pub inboxes: watch::Receiver<Inboxes>,
 }
 
 impl Services {
-    /// The status of the running daemon, as it is now.
+    /// Returns the current status of the daemon.
     pub async fn status(&self) -> Result<Status, StoreError> {
-        let figures = match (self.figures)().await {
-            // a daemon that halted says why; figures of a damaged file say nothing
+        let stats = match (self.figures)().await {
+            // The statistics of a corrupt database are meaningless, but a halted daemon must still report its state.
             Err(error) if error.is_damage() => Figures::default(),
             read => read?,
         };
-        Ok(self.status_with(&figures))
+        Ok(self.status_with(&stats))
     }
 
-    /// The same where the database cannot be read: what the daemon knows by itself, and the reason, without figures.
+    /// Returns a status for when the database cannot be read, with the in-memory state and `error` but no statistics.
     pub fn status_without_figures(&self, error: &StoreError) -> Status {
         let why = chain(error);
         let status = self.status_with(&Figures::default());
-        Status { doing: format!("{}; no figures: {why}", status.doing), last_error: why, ..status }
+        Status { doing: format!("{}; statistics are unavailable: {why}", status.doing), last_error: why, ..status }
     }
 
-    /// What `/livez` and `status --check` tell.
+    /// Returns the liveness reported by `/livez` and `status --check`.
     pub fn health(&self) -> Health {
         let stuck = self.stuck();
         Health { alive: stuck.is_empty(), doing: status_line(&self.board.read()), stuck }
@@ -130,41 +135,43 @@ impl Services {
         self.board.loops().stuck().iter().map(ToString::to_string).collect()
     }
 
-    fn status_with(&self, figures: &Figures) -> Status {
-        let mut status = Status::running(&self.board.read(), figures, self.stuck(), self.clock.now());
+    fn status_with(&self, stats: &Figures) -> Status {
+        let mut status = Status::running(&self.board.read(), stats, self.stuck(), self.clock.now());
         status.rates = self.rates.per_second(tokio::time::Instant::now(), self.metrics.totals());
         status
     }
 
-    /// The transaction of a part of a request, which is refused when its turn comes after `expires_at`.
+    /// Builds the transaction for one part of a request. It fails without writing if it starts after `expires_at`.
     fn job(&self, part: &Request, actor: &str, expires_at: Millis) -> Job {
-        // as they are now: a reload may have changed the handlers
+        // Fetch the handlers for each job, because a reload may have changed them.
         let (clock, inboxes) = (self.clock.clone(), self.inboxes.borrow().clone());
         let (request, actor) = (part.clone(), actor.to_owned());
         Box::new(move |tx| {
             let now = clock.now();
             if now > expires_at {
-                let why = "the request was too old when its turn came; nothing was written";
+                let why = "the request expired while it was queued; nothing was written";
                 return Err(StoreError::Refused(why.into()));
             }
             operate::perform(tx, &request, &inboxes, &actor, now)
         })
     }
 
-    /// Ends a request whose parts are done: the daemon gets to know of what it would notice late, and a pause is waited for.
+    /// Notifies the main loop of a completed request and, for a pause, waits until it has taken effect.
     async fn conclude(&self, request: &Request, result: &mut Value) {
-        // it is in no hurry: what is told is a level in the database that the daemon also reads when it starts
+        // A lost notification is harmless: the change is stored in the database, which the daemon also reads at
+        // startup.
         if let Some(control) = operate::news(request)
             && tokio::time::timeout(Duration::from_secs(1), self.control.send(control)).await.is_err()
         {
-            tracing::debug!("the daemon is busy; it learns of the change when it next looks");
+            tracing::debug!("the daemon is busy; it will see the change at its next check");
         }
         if matches!(request, Request::Pause { .. }) {
             result["obeyed"] = self.pause_is_obeyed().await.into();
         }
     }
 
-    /// Waits until every daemon on the database obeys a pause; `false` where one does not within [`limits::PAUSE_WAIT`].
+    /// Waits until every daemon on the database has paused. Returns `false` if that takes longer than
+    /// [`limits::PAUSE_WAIT`].
     async fn pause_is_obeyed(&self) -> bool {
         let obeyed = async {
             while !matches!(self.writer.write(Kind::Operate, |tx| pause::is_obeyed(tx)).await, Ok(true)) {

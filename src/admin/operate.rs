@@ -1,5 +1,7 @@
-//! What a change of an operator does to the database: the same function in the daemon, through its writer, and in a
-//! command that works on the file while no daemon runs. One transaction, its audit row in it.
+//! Executes operator commands that change the database.
+//!
+//! The daemon runs [`execute`] through its writer, and the CLI calls it directly when no daemon is running. A change
+//! and its audit row are written in the same transaction.
 
 mod captures;
 
@@ -17,7 +19,7 @@ use outboxd_core::outbox::replay::{self, Manner};
 use outboxd_core::outbox::{audit, operate, pause};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
-/// What the daemon has to be told after a change, because it would notice it late.
+/// Returns the message for the main loop after `request`, if the daemon would otherwise notice the change late.
 pub(super) fn news(request: &Request) -> Option<Control> {
     match request {
         Request::Pause { .. } | Request::Resume => Some(Control::PauseChanged),
@@ -26,8 +28,9 @@ pub(super) fn news(request: &Request) -> Option<Control> {
     }
 }
 
-/// The transactions that a request is done in. Each dead letter has its own: a handler can take seconds, and can roll back
-/// all that was done.
+/// Splits a request into parts that each run in their own transaction.
+///
+/// Each dead letter is retried separately, because a handler can take seconds and can roll back the whole transaction.
 pub fn parts(request: &Request) -> Vec<Request> {
     match request {
         Request::InboxRetry { ids } if ids.len() > 1 => {
@@ -37,33 +40,36 @@ pub fn parts(request: &Request) -> Vec<Request> {
     }
 }
 
-/// Adds what became of a part to `all`. A letter whose handler rolled the transaction back is left as it is, and so is each
-/// that cannot be tried after others were.
+/// Merges the result of one part into `all`.
+///
+/// A dead letter is reported as `left` if its handler rolled back the transaction, or if it cannot be retried after
+/// others already were.
 ///
 /// # Errors
-/// Why the request cannot go on.
-pub fn add(all: &mut Value, part: &Request, done: Result<Value>) -> Result<()> {
-    let done = match (part, done) {
+/// Returns the part's error if the request cannot continue.
+pub fn add(all: &mut Value, part: &Request, result: Result<Value>) -> Result<()> {
+    let result = match (part, result) {
         (Request::InboxRetry { ids }, Err(error)) if all.is_array() || matches!(error, StoreError::Refused(_)) => {
             ids.iter().map(|id| json!({"id": id, "state": "left", "detail": chain(&error)})).collect()
         }
-        (_, done) => done?,
+        (_, result) => result?,
     };
-    match (all, done) {
+    match (all, result) {
         (Value::Array(all), Value::Array(mut more)) => all.append(&mut more),
-        (all, done) => *all = done,
+        (all, result) => *all = result,
     }
     Ok(())
 }
 
-/// Does a change in `tx` and answers what was done, as JSON. `inboxes` have the handlers that a retried message needs.
+/// Executes a request in `tx` and returns the result as JSON. `inboxes` provides the handlers for retried messages.
 ///
 /// # Errors
-/// [`StoreError::Refused`] and [`StoreError::NotFound`] with a text for the operator; nothing is written then.
+/// Returns [`StoreError::Refused`] or [`StoreError::NotFound`] with a message for the operator. Nothing is written in
+/// that case.
 pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor: &str, now: Millis) -> Result<Value> {
     match request {
         Request::Status | Request::Health | Request::Reload | Request::Dashboard => {
-            Err(StoreError::Refused("this is not a change of the database".into()))
+            Err(StoreError::Refused("this request does not change the database".into()))
         }
         Request::Pause { for_ms } => {
             let length = for_ms.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
@@ -97,21 +103,21 @@ pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
                 let why = "the inbox has no handlers in this configuration; add [[inbox.handler]]";
                 return Err(StoreError::NotFound(why.into()));
             }
-            // around the whole list: an error that gets out of there has to end the transaction
+            // This wraps the whole list, because an error that escapes from it must abort the transaction.
             capture::silently(tx, || {
                 each(tx, ids, |id| {
                     let retried = letters::retry(tx, inboxes, id, now)?;
-                    let became = format!("{}: {}", retried.state, retried.detail);
-                    audit::write(tx, actor, "inbox retry", &id.to_string(), &became)?;
+                    let outcome = format!("{}: {}", retried.state, retried.detail);
+                    audit::write(tx, actor, "inbox retry", &id.to_string(), &outcome)?;
                     Ok(json!(retried))
                 })
             })
         }
         Request::InboxDiscard { ids, reason } => each(tx, ids, |id| {
-            let whole = letters::discard(tx, id)?;
-            // what is discarded stays in the audit row, payload included
-            let kept = json!({"reason": reason, "message": whole}).to_string();
-            audit::write(tx, actor, "inbox discard", &id.to_string(), &kept)?;
+            let message = letters::discard(tx, id)?;
+            // The audit row keeps the discarded message, including its payload.
+            let detail = json!({"reason": reason, "message": message}).to_string();
+            audit::write(tx, actor, "inbox discard", &id.to_string(), &detail)?;
             Ok(json!({"id": id, "state": "discarded", "detail": reason}))
         }),
         Request::CaptureAdd { definition, dry_run, skip_refused } => {
@@ -125,36 +131,35 @@ pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
     }
 }
 
-/// Changes one dead letter after the other. What concerns one of them only leaves it as it is, with the reason; the others are
-/// done.
+/// Applies `change` to each dead letter. One that is missing or rejected is reported as `left`, and the others proceed.
 fn each(tx: &Transaction<'_>, ids: &[i64], change: impl Fn(i64) -> Result<Value>) -> Result<Value> {
     let changed = ids.iter().map(|id| match change(*id) {
-        // a handler can roll the whole transaction back: then nothing is done
+        // If a handler has rolled back the transaction, nothing was changed and the error is returned.
         Err(error @ (StoreError::NotFound(_) | StoreError::Refused(_))) if !tx.is_autocommit() => {
             Ok(json!({"id": id, "state": "left", "detail": chain(&error)}))
         }
-        done => done,
+        result => result,
     });
     changed.collect()
 }
 
-/// What became of each row, `state` being that of the changed ones.
+/// Builds one JSON result per row. Changed rows get `state`, and the others get `left`.
 fn rows(changed: operate::Changed<impl serde::Serialize>, state: &str, dry_run: bool) -> Vec<Value> {
-    let detail = if dry_run { "would be, nothing was changed" } else { "" };
+    let detail = if dry_run { "dry run, nothing was changed" } else { "" };
     let done = changed.done.into_iter().map(|id| json!({"id": id, "state": state, "detail": detail}));
     let left = changed.left.into_iter().map(|(id, why)| json!({"id": id, "state": "left", "detail": why}));
     done.chain(left).collect()
 }
 
-/// What a retry (`done`) or a discard (`discarded`) of inbound messages would do.
+/// Returns what retrying (`state` is `done`) or discarding (`discarded`) dead letters would do.
 ///
 /// # Errors
-/// Those of reading.
+/// Fails if the database cannot be read.
 pub fn would_settle(conn: &rusqlite::Connection, ids: &[i64], state: &str) -> Result<Vec<Value>> {
     Ok(rows(operate::dead_letters(conn, ids)?, state, true))
 }
 
-/// The reply that goes with what was done: partly, where some of a list could not be; failed, where none could.
+/// Wraps a result in a reply. The exit code is 0 if all rows succeeded, 3 if some did and 1 if none did.
 pub fn reply(result: Value) -> Reply {
     let is_left = |row: &&Value| matches!(row["state"].as_str(), Some("left" | "dead" | "skipped"));
     let rows = result.as_array().map(Vec::as_slice).unwrap_or_default();
@@ -166,7 +171,7 @@ pub fn reply(result: Value) -> Reply {
     Reply::with_exit(exit, result)
 }
 
-/// An error of the store as the command line tells it.
+/// Converts a store error to the error that the CLI reports.
 pub fn fault(error: &StoreError) -> Fault {
     let exit = match error {
         StoreError::Busy(_) | StoreError::Replaced { .. } | StoreError::Unsynced { .. } => 69,
@@ -182,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exit_tells_all_some_or_none() {
+    fn exit_code_distinguishes_all_some_and_none() {
         let exit = |states: &[&str]| reply(states.iter().map(|s| json!({"state": s})).collect()).exit;
         assert_eq!(exit(&["pending", "pending"]), 0);
         assert_eq!(exit(&["pending", "left"]), 3);

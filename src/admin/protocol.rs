@@ -1,8 +1,8 @@
-//! What the command line and a running daemon say to each other over the unix socket: one JSON value a line.
+//! The control socket protocol between the CLI and a running daemon: one JSON value per line.
 //!
-//! The daemon speaks first (a [`Greeting`]), so that a request is only ever sent to somebody who listens: where no
-//! greeting comes nothing was asked, and nothing will be done later. A request also carries the instant after which it
-//! must not be begun any more. Bounded in size and in time on both sides.
+//! The daemon sends a [`Greeting`] first, and the client sends its request only after receiving it. Without a greeting,
+//! the client therefore knows that nothing will be executed later. Each request also carries a deadline after which it
+//! must not be started. Both sides limit message size and waiting time.
 
 use std::time::Duration;
 
@@ -13,50 +13,50 @@ use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::replay::Missing;
 
-/// Version of this protocol; both sides refuse another one.
+/// The protocol version. Both sides reject any other.
 pub const VERSION: u32 = 1;
 
-/// Longest line in bytes: room for tens of thousands of ids.
+/// The maximum length of a line, which is enough for tens of thousands of IDs.
 pub const LINE_MAX: usize = 4 * 1024 * 1024;
 
-/// How long the client waits for the greeting of a daemon that took the connection.
+/// How long the client waits for the greeting after connecting.
 pub const GREETING_WAIT: Duration = Duration::from_secs(3);
 
-/// The first line of the daemon.
+/// The first line that the daemon sends on a connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Greeting {
     pub outboxd: u32,
     pub version: String,
     pub pid: u32,
-    /// Why this peer is not served; the daemon closes after it.
+    /// Why this client is rejected. If set, the daemon closes the connection after the greeting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Fault>,
 }
 
-/// One request.
+/// A request with its protocol version and deadline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Envelope {
     pub v: u32,
-    /// Wall clock of this machine; a change that was not begun by then is refused.
+    /// The system time after which the daemon no longer starts the change.
     pub expires_at: Millis,
-    /// The login behind `sudo`; believed only from root.
+    /// The user who invoked `sudo`. Trusted only if the client is root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sudo_user: Option<String>,
     pub request: Request,
 }
 
-/// What can be asked of a running daemon.
+/// A command for a running daemon.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
     Status,
-    /// Whether the daemon makes progress; answered without the database.
+    /// Checks liveness without accessing the database.
     Health,
     Reload,
-    /// A key for the dashboard.
+    /// Issues a dashboard key.
     Dashboard,
     Pause {
-        /// Milliseconds; `None`: until `resume`.
+        /// The duration in milliseconds, or `None` to pause until `resume`.
         for_ms: Option<u64>,
     },
     Resume,
@@ -67,20 +67,20 @@ pub enum Request {
     EventsDiscard {
         ids: Vec<String>,
         reason: String,
-        /// Also where the stream may have the event already.
+        /// Discard the event even if the stream may already have stored it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         even_if_stored: bool,
         dry_run: bool,
     },
     EventsReplay {
         ids: Vec<String>,
-        /// Under new message ids.
+        /// Publish the events under new message IDs.
         new_id: bool,
-        /// For how long the stream remembers an id.
+        /// The stream's duplicate window.
         window_ms: u64,
         dry_run: bool,
     },
-    /// What `verify --repair` found missing.
+    /// Republishes the events that `verify --repair` found missing from the stream.
     EventsRepair {
         rows: Vec<Missing>,
     },
@@ -99,7 +99,7 @@ pub enum Request {
         skip_refused: bool,
     },
     CaptureRefresh {
-        /// None: all.
+        /// An empty list means all captured tables.
         tables: Vec<String>,
     },
     /// One transaction of a backfill.
@@ -118,10 +118,11 @@ pub enum Request {
 }
 
 impl Request {
-    /// How long the client waits for the answer. A write waits for foreign locks; a reload connects to NATS.
+    /// Returns how long the client waits for the reply. A write may wait for other processes' locks, and a reload for
+    /// NATS.
     pub fn patience(&self) -> Duration {
         match self {
-            // a probe has a time-out of its own, and has to say why before that
+            // A liveness probe has its own timeout, and the command must report the reason before that expires.
             Request::Health => Duration::from_secs(3),
             Request::Status | Request::Dashboard => Duration::from_secs(10),
             Request::Reload => Duration::from_secs(60),
@@ -141,7 +142,7 @@ impl Request {
     }
 }
 
-/// The answer to a request: an exit code with a result, or with what went wrong.
+/// The reply to a request: an exit code with either a result or an error.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Reply {
     pub v: u32,
@@ -153,7 +154,7 @@ pub struct Reply {
     pub error: Option<Fault>,
 }
 
-/// What went wrong, for a person.
+/// An error for the user: what went wrong and, optionally, how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
     pub exit: u8,
@@ -167,32 +168,32 @@ impl Fault {
         Self { exit, what: what.into(), fix: Some(fix.into()) }
     }
 
-    /// Something that is needed is not there now, or not for this user (EX_UNAVAILABLE).
+    /// Creates a fault for a resource that is unavailable, temporarily or to this user (`EX_UNAVAILABLE`).
     pub fn unavailable(what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self::new(69, what, fix)
     }
 }
 
 impl Reply {
-    /// It was done.
+    /// Creates a successful reply.
     pub fn done(result: Value) -> Self {
         Self { v: VERSION, exit: 0, result, error: None }
     }
 
-    /// It was done in part, or another exit code goes with the result.
+    /// Creates a reply with a result and an explicit exit code, for example after a partial success.
     pub fn with_exit(exit: u8, result: Value) -> Self {
         Self { v: VERSION, exit, result, error: None }
     }
 
-    /// It was not done.
+    /// Creates an error reply.
     pub fn failed(fault: Fault) -> Self {
         Self { v: VERSION, exit: fault.exit, result: Value::Null, error: Some(fault) }
     }
 }
 
-/// A value as its line.
+/// Serializes a value as one line of JSON, including the newline.
 pub fn line(value: &impl Serialize) -> String {
-    let mut text = serde_json::to_string(value).expect("our shapes have string keys and no failing serializer");
+    let mut text = serde_json::to_string(value).expect("protocol types have string keys and infallible serializers");
     text.push('\n');
     text
 }
@@ -203,7 +204,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_request_is_one_line_and_comes_back_equal() {
+    fn request_round_trips_as_one_line() {
         let envelope = Envelope {
             v: VERSION,
             expires_at: 7,
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_verb_or_argument_is_refused() {
+    fn unknown_command_or_argument_is_rejected() {
         for bad in [json!({"verb": "drop"}), json!({"verb": "pause", "until": 3}), json!({"verb": "events_retry"})] {
             assert!(serde_json::from_value::<Request>(bad.clone()).is_err(), "{bad}");
         }

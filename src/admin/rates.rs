@@ -1,4 +1,4 @@
-//! How fast events go, over the last half minute: differences of counters, sampled every few seconds.
+//! Event rates over the last 30 seconds, computed from periodic samples of the counters.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,18 +10,17 @@ use crate::admin::status;
 use crate::telemetry::metrics::{Metrics, Totals};
 use crate::telemetry::recent;
 
-/// Time between two samples.
 const PACE: Duration = Duration::from_secs(5);
 
-/// Samples kept: the window is one less of them.
+/// The number of samples kept. The window is one interval shorter than this.
 const SAMPLES: usize = 7;
 
-/// The samples. Cheap to clone.
+/// A sliding window of counter samples. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Meter(Arc<Mutex<VecDeque<(Instant, Totals)>>>);
 
 impl Meter {
-    /// Samples until it is dropped or aborted.
+    /// Takes samples until the future is dropped.
     pub async fn run(&self, metrics: &Metrics) {
         loop {
             let sample = (Instant::now(), metrics.totals());
@@ -30,12 +29,12 @@ impl Meter {
         }
     }
 
-    /// From the oldest sample to now.
+    /// Returns the average rates between the oldest sample and `totals`, which were read at `now`.
     pub fn per_second(&self, now: Instant, totals: Totals) -> status::Rates {
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((since, before)) = samples.front() else { return status::Rates::default() };
         let seconds = now.saturating_duration_since(*since).as_secs_f64();
-        // two readings right after each other say nothing
+        // Two readings that are very close together give no meaningful rate.
         let rate = |now: u64, before: u64| {
             if seconds < 0.1 { 0.0 } else { (now.saturating_sub(before) as f64 / seconds * 10.0).round() / 10.0 }
         };
@@ -52,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_rate_is_over_the_window_and_forgets_what_is_older() {
+    async fn rate_covers_only_the_sliding_window() {
         let (rates, metrics) = (Meter::default(), Metrics::new());
         assert_eq!(rates.per_second(Instant::now(), metrics.totals()), status::Rates::default());
         metrics.published(1_000_000);

@@ -1,6 +1,6 @@
-//! The daemon's end of the unix socket: binds it for as long as the daemon lives, and does what is asked.
+//! The server side of the control socket, which keeps the socket bound and handles requests.
 //!
-//! A change goes through the writer in one transaction, unless its asker's patience has run out before it is begun.
+//! A change runs as a transaction of the writer, unless the request has expired before the transaction starts.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -20,40 +20,41 @@ use crate::admin::{Control, Services};
 use crate::database::writer::Kind;
 use outboxd_core::event::Millis;
 
-/// Pause between two tries to bind: another daemon on the same database may end.
+/// The delay between attempts to bind. The socket may belong to another daemon on the same database, which may exit.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long a reload may take before its asker is told that it goes on.
+/// How long to wait for a reload before telling the client that it is still in progress.
 const RELOAD_WAIT: Duration = Duration::from_secs(55);
 
-/// Serves the command line until `stop`. A socket that cannot be bound is tried again each second and shown in status.
+/// Serves the control socket until `stop` is cancelled. A failure to bind is shown in the status and retried every
+/// second.
 pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf, stop: CancellationToken) {
     let path = socket::choose(&candidates).to_path_buf();
-    let operator = Arc::new(Operator { services: services.clone(), database: database.clone() });
+    let handler = Arc::new(Operator { services: services.clone(), database: database.clone() });
     while !stop.is_cancelled() {
         match Bound::bind(&path, mode(&database), &services.sockets) {
-            Ok(bound) => {
+            Ok(listener) => {
                 services.board.write(|f| {
-                    (f.admin.listen, f.admin.problem) = (bound.path().display().to_string(), String::new());
+                    (f.admin.listen, f.admin.problem) = (listener.path().display().to_string(), String::new());
                 });
                 tokio::select! {
-                    ended = socket::serve(&bound, operator.clone()) => {
-                        if let Err(error) = ended {
-                            tracing::warn!(%error, "the command socket failed; it is opened again");
+                    result = socket::serve(&listener, handler.clone()) => {
+                        if let Err(error) = result {
+                            tracing::warn!(%error, "the control socket failed; reopening it");
                         }
                     }
-                    () = bound.replaced() => {
-                        tracing::warn!(path = %path.display(), "the command socket was removed; it is made again");
+                    () = listener.replaced() => {
+                        tracing::warn!(path = %path.display(), "the control socket was removed; recreating it");
                     }
                     () = stop.cancelled() => {}
                 }
                 services.board.write(|f| f.admin.listen.clear());
             }
             Err(error) => {
-                let problem = format!("cannot serve {}: {error}", path.display());
-                let told = services.board.write(|f| std::mem::replace(&mut f.admin.problem, problem.clone()));
-                if problem != told {
-                    tracing::warn!(problem, "the command socket is not served; tried again each second");
+                let problem = format!("cannot listen on {}: {error}", path.display());
+                let previous = services.board.write(|f| std::mem::replace(&mut f.admin.problem, problem.clone()));
+                if problem != previous {
+                    tracing::warn!(problem, "the control socket is unavailable; retrying every second");
                 }
             }
         }
@@ -61,27 +62,31 @@ pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf
     }
 }
 
-/// The group may connect where it may write the database; who it is then decides whether it is served.
+/// Returns the file mode for the socket.
+///
+/// The group may connect if it may write to the database. The peer's user ID still decides whether it is served.
 pub fn mode(database: &std::path::Path) -> u32 {
     let group = std::fs::metadata(database).is_ok_and(|m| m.permissions().mode() & 0o020 != 0);
     if group { 0o660 } else { 0o600 }
 }
 
-/// The address for a browser on this machine: who listens on all addresses also does on loopback. Behind a unix socket only the
-/// operator knows by which name his proxy is called.
+/// Returns the dashboard URL for a browser on this machine.
+///
+/// A wildcard address maps to loopback. A Unix socket gets a placeholder, because only the operator knows the name of
+/// the reverse proxy.
 fn nearest(listen: &str) -> String {
     if listen.starts_with(http::UNIX) {
         return "https://YOUR-PROXY/".into();
     }
-    let near = match listen.parse::<SocketAddr>() {
+    let address = match listen.parse::<SocketAddr>() {
         Ok(SocketAddr::V4(all)) if all.ip().is_unspecified() => format!("127.0.0.1:{}", all.port()),
         Ok(SocketAddr::V6(all)) if all.ip().is_unspecified() => format!("[::1]:{}", all.port()),
         _ => listen.to_owned(),
     };
-    format!("http://{near}/")
+    format!("http://{address}/")
 }
 
-/// Does what a peer asks for.
+/// Handles the requests that arrive on the control socket.
 struct Operator {
     services: Services,
     database: PathBuf,
@@ -103,46 +108,52 @@ impl Handler for Operator {
     }
 
     fn owner(&self) -> u32 {
-        // a database that cannot be seen has no owner that could be served: root's number, whom we serve anyway
+        // If the owner cannot be determined, fall back to root, who is always allowed.
         socket::owner(&self.database).unwrap_or(0)
     }
 }
 
 impl Operator {
     async fn reload(&self) -> Reply {
-        let (reply, answer) = oneshot::channel();
-        let busy = || Fault::unavailable("the daemon takes no reload now: it is starting or ending", "try again");
+        let (reply, reloaded_rx) = oneshot::channel();
+        let busy = || Fault::unavailable("the daemon cannot reload while it is starting or stopping", "try again");
         if self.services.control.send(Control::Reload { reply }).await.is_err() {
             return Reply::failed(busy());
         }
-        match tokio::time::timeout(RELOAD_WAIT, answer).await {
+        match tokio::time::timeout(RELOAD_WAIT, reloaded_rx).await {
             Ok(Ok(reloaded)) => {
                 let exit = if reloaded.result == "rejected" { 78 } else { 0 };
                 Reply::with_exit(exit, json!(reloaded))
             }
             Ok(Err(_)) => Reply::failed(busy()),
             Err(_) => Reply::failed(Fault::unavailable(
-                format!("the reload is not done after {} s and goes on", RELOAD_WAIT.as_secs()),
-                "look at config.last_reload in outboxd status",
+                format!("the reload is still in progress after {} s", RELOAD_WAIT.as_secs()),
+                "check config.last_reload in `outboxd status`",
             )),
         }
     }
 
-    /// Where the dashboard is, and a key for it.
+    /// Replies with the dashboard URL and a new access key.
     fn dashboard(&self, actor: &str) -> Reply {
-        let facts = self.services.board.read();
-        if facts.http.listen.is_empty() {
-            let (what, fix) = match facts.http.problem.as_str() {
-                "" => ("http is off in the configuration".to_owned(), "set http.listen, then `outboxd reload`"),
-                problem => (format!("http is not served: {problem}"), "free the address or change http.listen"),
+        let status = self.services.board.read();
+        if status.http.listen.is_empty() {
+            let (what, fix) = match status.http.problem.as_str() {
+                "" => {
+                    ("HTTP is disabled in the configuration".to_owned(), "set http.listen, then run `outboxd reload`")
+                }
+                problem => {
+                    (format!("the HTTP server is not listening: {problem}"), "free the address or change http.listen")
+                }
             };
             return Reply::failed(Fault::unavailable(what, fix));
         }
         match self.services.keys.issue(actor) {
-            Ok(key) => Reply::done(json!({"address": nearest(&facts.http.listen), "key": key})),
-            Err(error) => {
-                Reply::failed(Fault::new(70, format!("no random bytes: {error}"), "look at the kernel's log"))
-            }
+            Ok(key) => Reply::done(json!({"address": nearest(&status.http.listen), "key": key})),
+            Err(error) => Reply::failed(Fault::new(
+                70,
+                format!("cannot generate a dashboard key: {error}"),
+                "check the kernel log",
+            )),
         }
     }
 
@@ -150,11 +161,11 @@ impl Operator {
         let mut result = Value::Null;
         for part in operate::parts(request) {
             let job = self.services.job(&part, actor, expires_at);
-            let done = match self.services.ingest.check_available() {
+            let part_result = match self.services.ingest.check_available() {
                 Ok(()) => self.services.writer.write(Kind::Operate, job).await,
                 Err(error) => Err(error),
             };
-            if let Err(error) = operate::add(&mut result, &part, done) {
+            if let Err(error) = operate::add(&mut result, &part, part_result) {
                 return Reply::failed(operate::fault(&error));
             }
         }
@@ -168,7 +179,7 @@ mod tests {
     use super::nearest;
 
     #[test]
-    fn the_dashboard_of_a_listener_on_all_addresses_is_opened_on_loopback() {
+    fn dashboard_url_uses_loopback_for_wildcard_addresses() {
         for (listen, address) in [
             ("0.0.0.0:8787", "http://127.0.0.1:8787/"),
             ("[::]:80", "http://[::1]:80/"),

@@ -1,9 +1,11 @@
-//! The unix socket of the command line: where it lies, who may use it, and the loop that serves it. HTTP binds its own in the
-//! same way.
+//! Unix socket handling: choosing the path, binding, authorizing peers and the accept loop of the control socket.
 //!
-//! Invariants: the file appears with its final mode (bound under another name, then renamed) · a socket that answers is
-//! never taken away from its owner · a peer is root, the daemon's own user or the owner of the database, by the kernel's
-//! word (SO_PEERCRED).
+//! The HTTP server binds its Unix socket with the same code.
+//!
+//! - The socket file appears with its final mode, because it is bound under a temporary name and then renamed.
+//! - A socket that accepts connections is never replaced.
+//! - A peer of the control socket must be root, the daemon's user or the owner of the database, according to
+//!   `SO_PEERCRED`.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -25,31 +27,33 @@ use crate::admin::protocol::{self, Envelope, Fault, Greeting, LINE_MAX, Reply};
 use crate::limits::SOCKET_PATH;
 use outboxd_core::event::fnv;
 
-/// Connections that one user may have at once; the next one is refused. Nobody else notices.
+/// Further connections from the same user are rejected. Other users are not affected.
 const CONNECTIONS: usize = 64;
 
-/// A connection that says nothing for this long is closed.
+/// A connection that sends nothing for this long is closed.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Connections that wait in the kernel's queue.
+/// The length of the kernel's accept queue.
 const QUEUE: i32 = 1_024;
 
-/// Pause between two looks whether the socket is still in its place.
+/// The interval between checks that the socket file still exists.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// A peer that does not take its answer for this long is given up.
+/// A peer that does not read its reply for this long is disconnected.
 const WRITE_WAIT: Duration = Duration::from_secs(10);
 
-/// The user id that the kernel shows for users it cannot name here (user namespaces): never a proof of anything.
+/// The user ID that the kernel reports for any user who is not mapped in this user namespace. It identifies no one.
 pub(super) const NOBODY: u32 = 65_534;
 
-/// Where the socket of a database can lie: the configured path alone, or beside the database, or where that is too long
-/// a short name under the run-time folder.
+/// Returns the possible socket paths for a database.
+///
+/// A configured path is the only candidate. Otherwise the socket is next to the database or, if that path is too long,
+/// has a short name in `/run/outboxd` or `/tmp`.
 pub fn candidates(configured: Option<&Path>, database: &Path) -> Vec<PathBuf> {
     if let Some(path) = configured {
         return vec![path.to_path_buf()];
     }
-    // one file has one socket, by whatever link it is reached
+    // Resolve symlinks, so that every path to a database leads to the same socket.
     let file = std::fs::canonicalize(database).unwrap_or_else(|_| database.to_path_buf());
     let mut beside = file.clone().into_os_string();
     beside.push(".outboxd.sock");
@@ -60,7 +64,7 @@ pub fn candidates(configured: Option<&Path>, database: &Path) -> Vec<PathBuf> {
     vec![Path::new("/run/outboxd").join(&name), Path::new("/tmp").join(&name)]
 }
 
-/// The candidate that a daemon takes: the first whose folder it can write to.
+/// Returns the first candidate in a writable directory, or else the first candidate.
 pub fn choose(candidates: &[PathBuf]) -> &Path {
     let writable = |path: &&PathBuf| {
         path.parent().is_some_and(|dir| rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_ok())
@@ -68,7 +72,7 @@ pub fn choose(candidates: &[PathBuf]) -> &Path {
     candidates.iter().find(writable).or(candidates.first()).expect("there is at least one candidate")
 }
 
-/// A socket with its name, where nobody listens yet.
+/// A socket that is bound to its path but not yet listening.
 #[derive(Debug)]
 struct Placed {
     socket: OwnedFd,
@@ -77,7 +81,7 @@ struct Placed {
 }
 
 impl Placed {
-    /// Takes the path over, unless somebody answers there. With an `owner` the socket is given to this user and group.
+    /// Binds a socket at `path`, replacing a stale one. `owner` is the user and group that should own the file.
     fn new(path: &Path, mode: u32, owner: Option<(u32, u32)>) -> io::Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         if path.as_os_str().len() > SOCKET_PATH {
@@ -87,17 +91,17 @@ impl Placed {
             ));
         }
         refuse_if_taken(path)?;
-        // a name of its own first: until the rename nobody sees a socket with a mode that is not final
+        // Bind under a temporary name, so that the socket never appears at `path` with the wrong mode.
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let own = path.with_file_name(format!(".ob{}.{count}", std::process::id()));
-        let _ = std::fs::remove_file(&own);
+        let temp_path = path.with_file_name(format!(".ob{}.{count}", std::process::id()));
+        let _ = std::fs::remove_file(&temp_path);
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-        rustix::net::bind(&socket, &SocketAddrUnix::new(&own)?)?;
-        match share(&own, mode, owner).and_then(|inode| std::fs::rename(&own, path).map(|()| inode)) {
+        rustix::net::bind(&socket, &SocketAddrUnix::new(&temp_path)?)?;
+        match share(&temp_path, mode, owner).and_then(|inode| std::fs::rename(&temp_path, path).map(|()| inode)) {
             Ok(inode) => Ok(Self { socket, path: path.to_path_buf(), inode }),
             Err(error) => {
-                let _ = std::fs::remove_file(&own);
+                let _ = std::fs::remove_file(&temp_path);
                 Err(error)
             }
         }
@@ -108,24 +112,25 @@ impl Placed {
     }
 }
 
-/// Sockets that root placed before it became another user, who may make no files in their folders. Cheap to clone.
+/// Sockets that were bound as root, for a daemon user who cannot create files in their directories. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Held(Arc<Vec<Placed>>);
 
 impl Held {
-    /// Places sockets, each with its mode, for this user and group. One that cannot be placed is tried again by the daemon, which
-    /// tells why.
+    /// Binds each socket with the given mode and gives it to `owner`, a user and group.
+    ///
+    /// Failures are ignored here. The daemon binds those sockets again later and reports the error then.
     pub fn place(sockets: &[(PathBuf, u32)], owner: (u32, u32)) -> Self {
-        let place = |(path, mode): &(PathBuf, u32)| Placed::new(path, *mode, Some(owner)).ok();
-        Self(Arc::new(sockets.iter().filter_map(place).collect()))
+        let bind = |(path, mode): &(PathBuf, u32)| Placed::new(path, *mode, Some(owner)).ok();
+        Self(Arc::new(sockets.iter().filter_map(bind).collect()))
     }
 
     fn find(&self, path: &Path) -> Option<&Placed> {
-        self.0.iter().find(|placed| placed.path == path && placed.is_in_place())
+        self.0.iter().find(|bound| bound.path == path && bound.is_in_place())
     }
 }
 
-/// A socket that listens; its file is removed with it, where it is still this one.
+/// A listening socket. Dropping it removes the socket file, unless another file has replaced it.
 #[derive(Debug)]
 pub struct Bound {
     listener: UnixListener,
@@ -133,31 +138,31 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// Listens at a path: on the socket that is held for it, else on a new one with this mode.
-    pub fn bind(path: &Path, mode: u32, held: &Held) -> io::Result<Self> {
-        let placed = match held.find(path) {
+    /// Listens on `path`, using the prebound socket for it if there is one, and otherwise a new socket with `mode`.
+    pub fn bind(path: &Path, mode: u32, prebound: &Held) -> io::Result<Self> {
+        let bound = match prebound.find(path) {
             Some(Placed { socket, path, inode }) => {
                 Placed { socket: socket.try_clone()?, path: path.clone(), inode: *inode }
             }
             None => Placed::new(path, mode, None)?,
         };
-        rustix::net::listen(&placed.socket, QUEUE)?;
-        let listener = UnixListener::from_std(placed.socket.try_clone()?.into())?;
-        Ok(Self { listener, placed })
+        rustix::net::listen(&bound.socket, QUEUE)?;
+        let listener = UnixListener::from_std(bound.socket.try_clone()?.into())?;
+        Ok(Self { listener, placed: bound })
     }
 
     pub fn path(&self) -> &Path {
         &self.placed.path
     }
 
-    /// The next connection, and the user at its other end.
+    /// Accepts a connection and returns it with the peer's user ID.
     pub async fn accept(&self) -> io::Result<(UnixStream, u32)> {
         let (stream, _) = self.listener.accept().await?;
         let uid = stream.peer_cred()?.uid();
         Ok((stream, uid))
     }
 
-    /// Ends when the file is no longer this socket: a clean-up of temporary files, a hand.
+    /// Completes when the socket file has been removed or replaced, for example by a cleanup of temporary files.
     pub async fn replaced(&self) {
         while self.placed.is_in_place() {
             tokio::time::sleep(LOOK).await;
@@ -173,37 +178,42 @@ impl Drop for Bound {
     }
 }
 
-/// Gives the socket its owner and mode, and answers which file it is. By its descriptor: in a folder of another user the name
-/// may be a link by now.
-fn share(own: &Path, mode: u32, owner: Option<(u32, u32)>) -> io::Result<(u64, u64)> {
-    let file =
-        File::options().read(true).custom_flags((OFlags::PATH | OFlags::NOFOLLOW).bits().cast_signed()).open(own)?;
-    let found = file.metadata()?;
-    if !found.file_type().is_socket() || found.uid() != rustix::process::geteuid().as_raw() {
-        return Err(io::Error::other("somebody has put another file in the place of the socket"));
+/// Sets the socket's owner and mode, and returns its device and inode.
+///
+/// This works through a file descriptor because, in another user's directory, the path may have been replaced by a
+/// symlink.
+fn share(temp_path: &Path, mode: u32, owner: Option<(u32, u32)>) -> io::Result<(u64, u64)> {
+    let file = File::options()
+        .read(true)
+        .custom_flags((OFlags::PATH | OFlags::NOFOLLOW).bits().cast_signed())
+        .open(temp_path)?;
+    let metadata = file.metadata()?;
+    if !metadata.file_type().is_socket() || metadata.uid() != rustix::process::geteuid().as_raw() {
+        return Err(io::Error::other("the socket was replaced by another file"));
     }
-    // a descriptor that only names a file has no fchmod
-    let named = format!("/proc/self/fd/{}", file.as_raw_fd());
+    // `fchmod` does not work on an `O_PATH` descriptor.
+    let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
     if let Some((uid, gid)) = owner {
-        chown(&named, Some(uid), Some(gid))?;
+        chown(&fd_path, Some(uid), Some(gid))?;
     }
-    std::fs::set_permissions(named, std::fs::Permissions::from_mode(mode))?;
-    Ok((found.dev(), found.ino()))
+    std::fs::set_permissions(fd_path, std::fs::Permissions::from_mode(mode))?;
+    Ok((metadata.dev(), metadata.ino()))
 }
 
-/// Who owns a database, where it is there.
+/// Returns the user ID that owns the database, if the file exists.
 pub fn owner(database: &Path) -> Option<u32> {
     std::fs::metadata(database).ok().map(|file| file.uid())
 }
 
-/// Whether the user at the other end of a socket can be the daemon: where everybody may make files, everybody can wait for what
-/// root asks. `owner` is that of the database.
+/// Returns whether a client may assume that the listener with user ID `uid` is the daemon. `owner` owns the database.
+///
+/// In a world-writable directory, any user could create the socket and receive root's requests.
 pub(super) fn is_believed(path: &Path, uid: u32, owner: Option<u32>) -> bool {
     let is_shared = path.parent().and_then(|dir| std::fs::metadata(dir).ok()).is_none_or(|dir| dir.mode() & 0o002 > 0);
     !is_shared || uid == 0 || uid == rustix::process::geteuid().as_raw() || Some(uid) == owner
 }
 
-/// A stale socket may be replaced; a living one, and anything that is no socket, may not.
+/// Fails unless `path` is free or a stale socket. A live socket or any other kind of file must not be replaced.
 fn refuse_if_taken(path: &Path) -> io::Result<()> {
     let meta = match std::fs::symlink_metadata(path) {
         Ok(meta) => meta,
@@ -211,25 +221,25 @@ fn refuse_if_taken(path: &Path) -> io::Result<()> {
         Err(error) => return Err(error),
     };
     if !meta.file_type().is_socket() {
-        let why = "a file that is no socket lies there; remove it, or name another path in the configuration";
+        let why = "the path exists and is not a socket; remove the file, or set another path in the configuration";
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
     }
     match crate::admin::client::connect(path, Duration::from_millis(500)) {
         Ok(_) => Err(io::Error::new(
             io::ErrorKind::AddrInUse,
-            "another daemon serves it; the configuration can name one for this daemon alone",
+            "another daemon is listening on it; set a separate path in this daemon's configuration",
         )),
         Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Root, the daemon's own user, and the owner of the database may change things; nobody else.
+/// Returns whether `uid` may use the control socket. Only root, the daemon's user and the owner of the database may.
 fn may_operate(uid: u32, daemon: u32, owner: u32) -> bool {
     uid == 0 || (uid != NOBODY && (uid == daemon || uid == owner))
 }
 
-/// The name for the audit: the user id, and from root the login behind `sudo`.
+/// Returns the actor name for the audit log: the user ID and, for root, the user who invoked `sudo`.
 pub fn actor(uid: u32, sudo_user: Option<&str>) -> String {
     match sudo_user {
         Some(login) if uid == 0 && !login.is_empty() => {
@@ -240,21 +250,21 @@ pub fn actor(uid: u32, sudo_user: Option<&str>) -> String {
     }
 }
 
-/// What a server does with a request. Called concurrently.
+/// Handles control socket requests. Methods may be called concurrently.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers one request of a user who may operate; `uid` comes from the kernel.
+    /// Handles one request from an authorized user. `uid` is reported by the kernel.
     fn handle(&self, uid: u32, envelope: Envelope) -> impl Future<Output = Reply> + Send;
 
-    /// The user that owns the database now; asked at each connection, because a restored file may have another.
+    /// Returns the current owner of the database. Called for each connection, because a restore may change the owner.
     fn owner(&self) -> u32;
 }
 
-/// Serves until it is dropped or aborted; ends only where the listener fails for good.
-pub async fn serve(bound: &Bound, handler: Arc<impl Handler>) -> io::Result<()> {
-    // each connection of a user holds one of his
+/// Accepts and serves connections until the future is dropped. Returns only if the listener fails permanently.
+pub async fn serve(listener: &Bound, handler: Arc<impl Handler>) -> io::Result<()> {
+    // Each connection holds a clone of its user's `Arc`, so the strong count tracks that user's connections.
     let mut users: HashMap<u32, Arc<()>> = HashMap::new();
     loop {
-        let (stream, uid) = match bound.accept().await {
+        let (stream, uid) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) if is_passing(&error) => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -262,23 +272,24 @@ pub async fn serve(bound: &Bound, handler: Arc<impl Handler>) -> io::Result<()> 
             }
             Err(error) => return Err(error),
         };
-        users.retain(|_, held| Arc::strong_count(held) > 1);
-        let held = users.entry(uid).or_default();
-        let has_room = Arc::strong_count(held) <= CONNECTIONS;
-        let (held, handler) = (held.clone(), handler.clone());
+        users.retain(|_, count| Arc::strong_count(count) > 1);
+        let count = users.entry(uid).or_default();
+        let has_room = Arc::strong_count(count) <= CONNECTIONS;
+        let (count, handler) = (count.clone(), handler.clone());
         tokio::spawn(async move {
-            // a peer that hangs up in the middle is its own business
+            // An I/O error here affects only this client.
             let _ = converse(stream, uid, has_room, &*handler).await;
-            drop(held);
+            drop(count);
         });
     }
 }
 
-/// No descriptors left, or a peer that was gone before it was accepted: the listener itself is sound.
+/// Returns whether an `accept` error leaves the listener usable, such as running out of descriptors or an aborted
+/// connection.
 fn is_passing(error: &io::Error) -> bool {
     use rustix::io::Errno;
-    let passing = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM, Errno::CONNABORTED, Errno::INTR];
-    error.raw_os_error().is_some_and(|code| passing.iter().any(|e| e.raw_os_error() == code))
+    let transient = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM, Errno::CONNABORTED, Errno::INTR];
+    error.raw_os_error().is_some_and(|code| transient.iter().any(|e| e.raw_os_error() == code))
 }
 
 async fn converse(stream: UnixStream, uid: u32, has_room: bool, handler: &impl Handler) -> io::Result<()> {
@@ -292,13 +303,13 @@ async fn converse(stream: UnixStream, uid: u32, has_room: bool, handler: &impl H
     };
     if !may_operate(uid, daemon, handler.owner()) {
         greeting.refused = Some(Fault::unavailable(
-            format!("the daemon does not serve uid {uid}"),
+            format!("uid {uid} is not allowed to control the daemon"),
             "run the command as root, as the daemon's user or as the owner of the database",
         ));
     } else if !has_room {
         greeting.refused = Some(Fault::unavailable(
-            format!("uid {uid} has {CONNECTIONS} connections to the daemon already; nothing was written"),
-            "try again when some of its commands have ended",
+            format!("uid {uid} already has {CONNECTIONS} connections to the daemon; nothing was written"),
+            "try again when some of this user's commands have finished",
         ));
     }
     if greeting.refused.is_some() {
@@ -312,25 +323,36 @@ async fn converse(stream: UnixStream, uid: u32, has_room: bool, handler: &impl H
         let read = tokio::time::timeout(IDLE, limited.read_until(b'\n', &mut line)).await;
         let Ok(Ok(1..)) = read else { return Ok(()) };
         if line.last() != Some(&b'\n') {
-            return send(&mut writer, &Reply::failed(malformed("it is too long or has no end"))).await;
+            return send(&mut writer, &Reply::failed(malformed("the line is too long or incomplete"))).await;
         }
         let envelope = match serde_json::from_slice::<Envelope>(&line) {
             Ok(envelope) if envelope.v == protocol::VERSION => envelope,
             Ok(other) => {
-                let what = format!("the daemon speaks version {}, the command {}", protocol::VERSION, other.v);
-                let fault = Fault::unavailable(what, "use the command of the version that runs, or restart the daemon");
+                let what = format!(
+                    "the daemon speaks version {} of the control protocol, but this command speaks version {}",
+                    protocol::VERSION,
+                    other.v
+                );
+                let fault = Fault::unavailable(
+                    what,
+                    "use the same outboxd version as the running daemon, or restart the daemon",
+                );
                 return send(&mut writer, &Reply::failed(fault)).await;
             }
             Err(error) => return send(&mut writer, &Reply::failed(malformed(&error.to_string()))).await,
         };
-        // once begun it is finished, whether its asker waits or not: a half-done request would be the worse answer
+        // A request runs to completion even if the client disconnects, so that it is never left half done.
         let reply = handler.handle(uid, envelope).await;
         send(&mut writer, &reply).await?;
     }
 }
 
 fn malformed(why: &str) -> Fault {
-    Fault::new(70, format!("the daemon did not understand the request: {why}"), "compare `outboxd version` of both")
+    Fault::new(
+        70,
+        format!("the daemon did not understand the request: {why}"),
+        "check with `outboxd version` that the command and the daemon match",
+    )
 }
 
 async fn send(writer: &mut tokio::net::unix::OwnedWriteHalf, value: &impl serde::Serialize) -> io::Result<()> {

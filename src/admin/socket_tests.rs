@@ -1,4 +1,4 @@
-//! The socket with both its ends: who is served, who is not, and what the client makes of silence.
+//! Tests of the control socket with a real client and server.
 
 use std::os::unix::net::UnixListener as StdListener;
 use std::sync::Mutex;
@@ -9,14 +9,14 @@ use super::*;
 use crate::admin::client::{Answer, ask};
 use crate::admin::protocol::{Request, VERSION};
 
-struct Echo {
+struct RecordingHandler {
     owner: u32,
-    seen: Mutex<Vec<(u32, Request)>>,
+    requests: Mutex<Vec<(u32, Request)>>,
 }
 
-impl Handler for Echo {
+impl Handler for RecordingHandler {
     async fn handle(&self, uid: u32, envelope: Envelope) -> Reply {
-        self.seen.lock().unwrap().push((uid, envelope.request.clone()));
+        self.requests.lock().unwrap().push((uid, envelope.request.clone()));
         Reply::done(json!({"did": format!("{:?}", envelope.request)}))
     }
 
@@ -25,54 +25,54 @@ impl Handler for Echo {
     }
 }
 
-struct Served {
+struct TestServer {
     dir: tempfile::TempDir,
     path: PathBuf,
-    echo: Arc<Echo>,
+    recorder: Arc<RecordingHandler>,
     task: tokio::task::JoinHandle<()>,
 }
 
-fn served() -> Served {
+fn start_server() -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db.outboxd.sock");
     let bound = Bound::bind(&path, 0o600, &Held::default()).unwrap();
-    let echo = Arc::new(Echo { owner: 0, seen: Mutex::default() });
-    let handler = echo.clone();
+    let recorder = Arc::new(RecordingHandler { owner: 0, requests: Mutex::default() });
+    let handler = recorder.clone();
     let task = tokio::spawn(async move {
         serve(&bound, handler).await.unwrap();
     });
-    Served { dir, path, echo, task }
+    TestServer { dir, path, recorder, task }
 }
 
-async fn asked(path: &Path, request: Request) -> Answer {
+async fn send_to(path: &Path, request: Request) -> Answer {
     let paths = vec![path.to_path_buf()];
     tokio::task::spawn_blocking(move || ask(&paths, None, &request, 0)).await.unwrap()
 }
 
 #[tokio::test]
-async fn a_request_is_answered_and_its_peer_is_known() {
-    let served = served();
-    let Answer::Replied(reply) = asked(&served.path, Request::Pause { for_ms: Some(5) }).await else { panic!() };
+async fn request_is_handled_with_the_peer_uid() {
+    let server = start_server();
+    let Answer::Replied(reply) = send_to(&server.path, Request::Pause { for_ms: Some(5) }).await else { panic!() };
     assert_eq!(reply.exit, 0);
-    let seen = served.echo.seen.lock().unwrap().clone();
+    let requests = server.recorder.requests.lock().unwrap().clone();
     let uid = rustix::process::geteuid().as_raw();
-    assert_eq!(seen, [(uid, Request::Pause { for_ms: Some(5) })]);
-    served.task.abort();
+    assert_eq!(requests, [(uid, Request::Pause { for_ms: Some(5) })]);
+    server.task.abort();
 }
 
 #[tokio::test]
-async fn the_socket_is_for_its_owner_only_and_goes_with_the_daemon() {
-    let served = served();
-    let mode = std::fs::metadata(&served.path).unwrap().permissions().mode();
+async fn socket_is_private_and_removed_on_drop() {
+    let server = start_server();
+    let mode = std::fs::metadata(&server.path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert_eq!(std::fs::read_dir(served.dir.path()).unwrap().count(), 1, "no temporary name is left");
-    served.task.abort();
-    let _ = served.task.await;
-    assert!(!served.path.exists());
+    assert_eq!(std::fs::read_dir(server.dir.path()).unwrap().count(), 1, "no temporary name is left");
+    server.task.abort();
+    let _ = server.task.await;
+    assert!(!server.path.exists());
 }
 
 #[test]
-fn absent_and_stale_sockets_leave_the_work_to_the_caller() {
+fn missing_or_stale_socket_means_no_daemon() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
     assert!(matches!(ask(std::slice::from_ref(&path), None, &Request::Status, 0), Answer::Absent));
@@ -91,16 +91,16 @@ async fn a_stale_socket_is_replaced_at_start() {
 }
 
 #[tokio::test]
-async fn a_socket_that_answers_is_not_taken_away() {
-    let served = served();
-    let error = Bound::bind(&served.path, 0o600, &Held::default()).unwrap_err();
+async fn live_socket_is_not_replaced() {
+    let server = start_server();
+    let error = Bound::bind(&server.path, 0o600, &Held::default()).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
-    assert!(matches!(asked(&served.path, Request::Status).await, Answer::Replied(_)));
-    served.task.abort();
+    assert!(matches!(send_to(&server.path, Request::Status).await, Answer::Replied(_)));
+    server.task.abort();
 }
 
 #[tokio::test]
-async fn a_file_that_is_no_socket_is_left_alone() {
+async fn regular_file_is_not_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("precious");
     std::fs::write(&path, "text").unwrap();
@@ -109,51 +109,51 @@ async fn a_file_that_is_no_socket_is_left_alone() {
 }
 
 #[test]
-fn a_silent_daemon_is_asked_nothing() {
+fn no_request_is_sent_without_a_greeting() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
-    // its kernel takes the connection, the process never does: a stopped daemon
+    // The kernel completes the connection but the process never accepts it, as with a suspended daemon.
     let listener = StdListener::bind(&path).unwrap();
     let Answer::Silent(fault) = ask(&[path], None, &Request::Resume, 0) else { panic!() };
     assert_eq!(fault.exit, 69);
     assert!(fault.what.contains("nothing was written"), "{}", fault.what);
     let (mut stream, _) = listener.accept().unwrap();
-    let mut heard = Vec::new();
-    io::Read::read_to_end(&mut stream, &mut heard).unwrap();
-    assert_eq!(heard, b"", "a request was sent before the greeting");
+    let mut received = Vec::new();
+    io::Read::read_to_end(&mut stream, &mut received).unwrap();
+    assert_eq!(received, b"", "a request was sent before the greeting");
 }
 
 #[tokio::test]
-async fn nonsense_another_version_and_endless_lines_are_answered_and_closed() {
-    let served = served();
+async fn malformed_requests_get_an_error_and_are_disconnected() {
+    let server = start_server();
     let talk = |bytes: Vec<u8>| {
-        let path = served.path.clone();
+        let path = server.path.clone();
         tokio::task::spawn_blocking(move || {
             let mut stream = crate::admin::client::connect(&path, Duration::from_secs(5)).unwrap();
             stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
             let _ = io::Write::write_all(&mut stream, &bytes);
-            let mut heard = String::new();
-            // the other side closes with bytes unread, which the kernel may tell as a reset after the answer
-            let _ = io::Read::read_to_string(&mut stream, &mut heard);
-            heard
+            let mut received = String::new();
+            // The server closes with unread data, which the kernel may report as a reset after the reply.
+            let _ = io::Read::read_to_string(&mut stream, &mut received);
+            received
         })
     };
     let other = format!("{{\"v\":{},\"expires_at\":0,\"request\":{{\"verb\":\"status\"}}}}\n", VERSION + 1);
     for (bytes, word) in [(b"what?\n".to_vec(), "did not understand"), (other.into_bytes(), "speaks version")] {
-        let heard = talk(bytes).await.unwrap();
-        assert_eq!(heard.lines().count(), 2, "a greeting and an answer: {heard}");
-        assert!(heard.contains(word), "{heard}");
+        let received = talk(bytes).await.unwrap();
+        assert_eq!(received.lines().count(), 2, "expected a greeting and a reply: {received}");
+        assert!(received.contains(word), "{received}");
     }
     talk(vec![b'x'; LINE_MAX + 2]).await.unwrap();
-    assert!(matches!(asked(&served.path, Request::Status).await, Answer::Replied(_)), "still served");
-    assert_eq!(served.echo.seen.lock().unwrap().len(), 1);
-    served.task.abort();
+    assert!(matches!(send_to(&server.path, Request::Status).await, Answer::Replied(_)), "still served");
+    assert_eq!(server.recorder.requests.lock().unwrap().len(), 1);
+    server.task.abort();
 }
 
 #[tokio::test]
-async fn a_user_with_many_connections_is_refused_more_and_keeps_nobody_out() {
-    let served = served();
-    let connect = || crate::admin::client::connect(&served.path, Duration::from_secs(5)).unwrap();
+async fn connection_limit_rejects_further_connections_without_blocking() {
+    let server = start_server();
+    let connect = || crate::admin::client::connect(&server.path, Duration::from_secs(5)).unwrap();
     let greeting = async |stream: std::os::unix::net::UnixStream| {
         stream.set_nonblocking(true).unwrap();
         let mut line = String::new();
@@ -161,23 +161,23 @@ async fn a_user_with_many_connections_is_refused_more_and_keeps_nobody_out() {
         reader.read_line(&mut line).await.unwrap();
         (serde_json::from_str::<Greeting>(&line).unwrap(), reader)
     };
-    let mut silent = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..CONNECTIONS {
         let (greeted, stream) = greeting(connect()).await;
         assert_eq!(greeted.refused, None);
-        silent.push(stream);
+        idle.push(stream);
     }
-    // answered at once: the loop that accepts everybody does not wait for those who say nothing
+    // The rejection is immediate, because the accept loop does not wait for idle connections.
     let refused = greeting(connect()).await.0.refused.unwrap();
     assert!(refused.exit == 69 && refused.what.contains("64 connections"), "{refused:?}");
-    silent.clear();
-    let served_again = async { while !matches!(asked(&served.path, Request::Status).await, Answer::Replied(_)) {} };
+    idle.clear();
+    let served_again = async { while !matches!(send_to(&server.path, Request::Status).await, Answer::Replied(_)) {} };
     tokio::time::timeout(Duration::from_secs(20), served_again).await.unwrap();
-    served.task.abort();
+    server.task.abort();
 }
 
 #[tokio::test]
-async fn a_socket_that_root_has_placed_is_listened_on_again_and_again() {
+async fn prebound_socket_can_be_listened_on_repeatedly() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
     let me = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
@@ -190,7 +190,7 @@ async fn a_socket_that_root_has_placed_is_listened_on_again_and_again() {
     let placed = inode();
     let first = Bound::bind(&path, 0o600, &held).unwrap();
     assert_eq!((inode(), std::fs::metadata(&path).unwrap().mode() & 0o777), (placed, 0o660));
-    // where its user may not remove the file, it stays for the next one
+    // Simulate a daemon user who cannot remove the file, which then remains for the next listener.
     std::mem::forget(first);
     let second = Bound::bind(&path, 0o600, &held).unwrap();
     assert_eq!(inode(), placed);
@@ -199,23 +199,23 @@ async fn a_socket_that_root_has_placed_is_listened_on_again_and_again() {
 }
 
 #[test]
-fn root_the_daemon_and_the_owner_may_operate_and_nobody_else() {
+fn only_root_daemon_user_and_database_owner_are_allowed() {
     let may = |uid| may_operate(uid, 990, 1_000);
     assert!(may(0) && may(990) && may(1_000));
     assert!(!may(1_001));
-    // in a user namespace every unknown user is the same number, the owner of the file included
+    // In a user namespace all unmapped users share one ID, possibly including the owner of the database.
     assert!(!may_operate(NOBODY, 990, NOBODY));
 }
 
 #[test]
-fn the_login_behind_sudo_is_believed_only_from_root() {
+fn sudo_user_is_trusted_only_from_root() {
     assert_eq!(actor(0, Some("alice\n")), "uid 0 (sudo by alice)");
     assert_eq!(actor(1_000, Some("alice")), "uid 1000");
     assert_eq!(actor(0, None), "uid 0");
 }
 
 #[test]
-fn the_socket_lies_beside_the_database_or_under_a_short_name() {
+fn socket_is_next_to_the_database_or_has_a_short_name() {
     let dir = tempfile::tempdir().unwrap();
     let db = dir.path().join("app.db");
     std::fs::write(&db, "").unwrap();
@@ -233,17 +233,17 @@ fn the_socket_lies_beside_the_database_or_under_a_short_name() {
 }
 
 #[test]
-fn in_a_folder_for_everybody_only_those_are_believed_who_may_be_the_daemon() {
+fn listener_in_a_world_writable_directory_must_be_a_trusted_user() {
     let dir = tempfile::tempdir().unwrap();
     let (path, me) = (dir.path().join("s"), rustix::process::geteuid().as_raw());
-    let believed = |uid| is_believed(&path, uid, Some(4_711));
-    assert!(believed(4_712), "who may write to the folder is trusted");
+    let trusted = |uid| is_believed(&path, uid, Some(4_711));
+    assert!(trusted(4_712), "any user who can write to a private directory is trusted");
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o1777)).unwrap();
-    assert_eq!([believed(4_712), believed(4_711), believed(0), believed(me)], [false, true, true, true]);
+    assert_eq!([trusted(4_712), trusted(4_711), trusted(0), trusted(me)], [false, true, true, true]);
 }
 
 #[test]
-fn the_mode_of_a_socket_is_set_through_no_link() {
+fn setting_the_socket_mode_does_not_follow_symlinks() {
     let dir = tempfile::tempdir().unwrap();
     let (other, link) = (dir.path().join("other"), dir.path().join("link"));
     std::fs::write(&other, "precious").unwrap();

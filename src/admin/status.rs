@@ -1,7 +1,7 @@
-//! What `status` and `/v1/status` show: one shape, put together from the board and from the database.
+//! The status document returned by `outboxd status` and `/v1/status`.
 //!
-//! While the daemon is down the same shape is filled from the file alone. Field names are part of the contract; more
-//! may be added.
+//! It combines the daemon's live status with statistics from the database. When no daemon is running, the same
+//! structure is filled from the database alone. The field names are a public interface, to which fields may be added.
 
 mod capture;
 
@@ -14,29 +14,30 @@ use outboxd_core::event::Millis;
 use outboxd_core::outbox::figures::{DurableCounts, Figures, InboxCounts, OutboxCounts, Sizes};
 use outboxd_core::time;
 
+/// The status of a daemon and its database.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     /// "stopped", "starting", "running", "draining", "paused", "maintenance" or "halted".
     pub state: String,
-    /// What it does or waits for, in words.
+    /// A description of what the daemon is doing or waiting for.
     pub doing: String,
     pub last_error: String,
     pub version: String,
-    /// Name of this machine.
+    /// The host name of this machine.
     #[serde(default)]
     pub host: String,
     pub pid: Option<u32>,
-    /// RFC 3339; `None` while stopped.
+    /// An RFC 3339 timestamp, or `None` if the daemon is stopped.
     pub started_at: Option<String>,
     pub uptime_seconds: f64,
     pub source: String,
-    /// RFC 3339, "until resume", or `None` where it is not paused.
+    /// An RFC 3339 timestamp, "until resume", or `None` if publishing is not paused.
     pub paused_until: Option<String>,
     pub nats: Nats,
     pub outbox: Outbox,
     pub relay: Relay,
     pub inbox: Inbox,
-    /// Over the last half minute.
+    /// Averages over the last 30 seconds.
     pub rates: Rates,
     pub config: Config,
     pub http: Listener,
@@ -44,9 +45,9 @@ pub struct Status {
     pub database: Database,
     #[serde(default)]
     pub capture: CaptureStatus,
-    /// Loops that made no progress within their bound.
+    /// Descriptions of the loops that have exceeded their timeout.
     pub stuck: Vec<String>,
-    /// What a person should know, the worst first.
+    /// Problems that need an operator's attention, most severe first.
     #[serde(default)]
     pub troubles: Vec<Trouble>,
 }
@@ -57,10 +58,11 @@ pub struct Outbox {
     pub counts: OutboxCounts,
     pub published: u64,
     pub parked_aggregates: u64,
-    /// Some of them.
+    /// Up to 100 of the parked aggregates.
     pub parked: Vec<Parked>,
 }
 
+/// An aggregate that is waiting to retry because its subject was rejected or got no reply.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Parked {
     pub aggregate: String,
@@ -74,7 +76,8 @@ pub struct Relay {
     pub role: String,
     pub leased: u64,
     pub path: String,
-    /// Machine of another relay that publishes under the same source: one of them is a copy. Empty where none was heard.
+    /// The host of another relay that publishes under the same source, which indicates a copied database. Empty if none
+    /// was detected.
     #[serde(default)]
     pub twin: String,
 }
@@ -85,12 +88,12 @@ pub struct Inbox {
     pub reason: String,
     #[serde(flatten)]
     pub counts: InboxCounts,
-    /// One by one; those that the configuration does not name any more keep their figures.
+    /// The status of each durable consumer, including those that are no longer configured but still have statistics.
     #[serde(default)]
     pub durables: Vec<Durable>,
 }
 
-/// One durable of the inbox: what is on record of it, and how it fares.
+/// The stored statistics and the live state of one durable consumer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Durable {
     #[serde(flatten)]
@@ -103,96 +106,96 @@ pub struct Durable {
 pub struct Rates {
     pub published_per_second: f64,
     pub applied_per_second: f64,
-    /// Events that came by HTTP.
+    /// Events received over HTTP.
     #[serde(default)]
     pub ingested_per_second: f64,
 }
 
-/// What an older daemon does not tell of it has its default.
+/// The status of the database. Fields that an older daemon does not send get their default values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Database {
     pub path: String,
     #[serde(flatten)]
     pub sizes: Sizes,
-    /// For how long another process has held the write lock; 0 where none does.
+    /// How long another process has held the write lock, or 0 if none holds it.
     pub locked_seconds: f64,
     #[serde(flatten)]
     pub facts: DatabaseFacts,
     /// The views, triggers and indexes of outboxd that are missing; empty if there are none.
     pub missing: String,
-    /// Until the disk is full, if it goes on filling up as it does now; `None` where it does not.
+    /// The estimated time until the disk is full, or `None` if it is not filling up.
     pub disk_full_in_seconds: Option<f64>,
 }
 
 impl Status {
-    /// Of a running daemon.
-    pub fn running(facts: &Facts, figures: &Figures, stuck: Vec<String>, now: Millis) -> Self {
+    /// Builds the status of a running daemon.
+    pub fn running(live: &Facts, stats: &Figures, stuck: Vec<String>, now: Millis) -> Self {
         let age = |since: Millis| if since > 0 { (now - since).max(0) as f64 / 1000.0 } else { 0.0 };
-        let parked = facts.parked.iter().flatten().take(100).map(|p| Parked {
+        let parked = live.parked.iter().flatten().take(100).map(|p| Parked {
             aggregate: p.aggregate.clone(),
             since: instant(p.since),
             reason: p.reason.clone(),
         });
         let mut status = Self {
-            state: facts.state.as_str().into(),
-            doing: crate::telemetry::notify::status_line(facts),
-            last_error: facts.last_error.clone(),
+            state: live.state.as_str().into(),
+            doing: crate::telemetry::notify::status_line(live),
+            last_error: live.last_error.clone(),
             pid: Some(std::process::id()),
-            started_at: instant(facts.started_at),
-            uptime_seconds: age(facts.started_at),
-            nats: facts.nats.clone(),
-            config: Config { last_reload: word_or(&facts.config.last_reload, "none"), ..facts.config.clone() },
-            http: facts.http.clone(),
-            admin: facts.admin.clone(),
+            started_at: instant(live.started_at),
+            uptime_seconds: age(live.started_at),
+            nats: live.nats.clone(),
+            config: Config { last_reload: word_or(&live.config.last_reload, "none"), ..live.config.clone() },
+            http: live.http.clone(),
+            admin: live.admin.clone(),
             stuck,
-            ..Self::from_file(figures)
+            ..Self::from_file(stats)
         };
         status.outbox.parked = parked.collect();
-        status.outbox.parked_aggregates = facts.parked_aggregates.iter().sum();
-        status.inbox.connected = facts.inbox_connected();
-        status.inbox.reason = facts.inbox_reason();
-        for inbox in &facts.inboxes {
+        status.outbox.parked_aggregates = live.parked_aggregates.iter().sum();
+        status.inbox.connected = live.inbox_connected();
+        status.inbox.reason = live.inbox_reason();
+        for inbox in &live.inboxes {
             let durables = &mut status.inbox.durables;
-            let at = durables.iter().position(|d| d.counts.durable == inbox.durable).unwrap_or_else(|| {
+            let index = durables.iter().position(|d| d.counts.durable == inbox.durable).unwrap_or_else(|| {
                 let counts = DurableCounts { durable: inbox.durable.clone(), ..DurableCounts::default() };
                 durables.push(Durable { counts, ..Durable::default() });
                 durables.len() - 1
             });
-            durables[at].facts.clone_from(inbox);
+            durables[index].facts.clone_from(inbox);
         }
-        let mut path = vec![&*facts.relay_path, &*facts.relay_limit];
+        let mut path = vec![&*live.relay_path, &*live.relay_limit];
         path.retain(|part| !part.is_empty());
         status.relay = Relay {
-            role: word_or(&facts.relay_role, "off"),
-            leased: figures.counts.leased,
+            role: word_or(&live.relay_role, "off"),
+            leased: stats.counts.leased,
             path: path.join(", "),
-            twin: facts.twin.clone(),
+            twin: live.twin.clone(),
         };
         status.database = Database {
-            locked_seconds: age(facts.locked_since),
-            facts: facts.database.clone(),
-            disk_full_in_seconds: facts.disk_full_in(now),
+            locked_seconds: age(live.locked_since),
+            facts: live.database.clone(),
+            disk_full_in_seconds: live.disk_full_in(now),
             ..status.database
         };
         status.troubles = trouble::find(&status);
         status
     }
 
-    /// Of a database that no daemon serves.
-    pub fn stopped(figures: &Figures, http_listen: &str) -> Self {
+    /// Builds the status of a database that has no running daemon.
+    pub fn stopped(stats: &Figures, http_listen: &str) -> Self {
         let mut status = Self {
             state: "stopped".into(),
-            doing: "no daemon runs; figures are from the database".into(),
+            doing: "no daemon is running; statistics are read from the database".into(),
             http: Listener { listen: http_listen.into(), problem: String::new() },
-            ..Self::from_file(figures)
+            ..Self::from_file(stats)
         };
         status.troubles = trouble::find(&status);
         status
     }
 
-    fn from_file(figures: &Figures) -> Self {
-        let Figures { path, counts, published, sizes, captures, missing } = figures;
+    fn from_file(stats: &Figures) -> Self {
+        let Figures { path, counts, published, sizes, captures, missing } = stats;
         let durable = |counts: &DurableCounts| Durable { counts: counts.clone(), ..Durable::default() };
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -214,15 +217,15 @@ impl Status {
     }
 }
 
-fn word_or(word: &str, other: &str) -> String {
-    if word.is_empty() { other.into() } else { word.into() }
+fn word_or(value: &str, default: &str) -> String {
+    if value.is_empty() { default.into() } else { value.into() }
 }
 
 fn instant(at: Millis) -> Option<String> {
     (at > 0).then(|| time::rfc3339(at))
 }
 
-/// The end of a pause in words.
+/// Formats the end of a pause.
 pub(super) fn paused_until(end: Millis) -> String {
     if end == Millis::MAX { "until resume".into() } else { time::rfc3339(end) }
 }
@@ -234,7 +237,7 @@ mod tests {
     use outboxd_core::outbox::figures::Counts;
     use serde_json::Value;
 
-    /// Every field that programs outside rely on.
+    /// The fields that external programs rely on.
     const CONTRACT: [&str; 18] = [
         "state",
         "nats.connected",
@@ -261,11 +264,11 @@ mod tests {
     }
 
     #[test]
-    fn every_field_of_the_contract_is_there_in_every_state() {
-        let mut figures = Figures::default();
-        figures.counts.outbox.pending = 3;
-        let stopped = serde_json::to_value(Status::stopped(&figures, "127.0.0.1:8787")).unwrap();
-        let running = serde_json::to_value(Status::running(&Facts::default(), &figures, vec![], 0)).unwrap();
+    fn contract_fields_are_present_when_running_and_stopped() {
+        let mut stats = Figures::default();
+        stats.counts.outbox.pending = 3;
+        let stopped = serde_json::to_value(Status::stopped(&stats, "127.0.0.1:8787")).unwrap();
+        let running = serde_json::to_value(Status::running(&Facts::default(), &stats, vec![], 0)).unwrap();
         for value in [&stopped, &running] {
             for path in CONTRACT {
                 at(value, path);
@@ -281,13 +284,13 @@ mod tests {
     #[test]
     fn parked_aggregates_are_summed_over_publishers_and_named() {
         let parked = |n: i64| board::Parked { aggregate: format!("asset/{n}"), since: n, reason: "503".into() };
-        let facts = Facts {
+        let live = Facts {
             state: State::Running,
             parked: vec![vec![parked(1_000)], vec![], vec![parked(2_000)]],
             parked_aggregates: vec![150, 0, 1],
             ..Facts::default()
         };
-        let status = Status::running(&facts, &Figures::default(), vec![], 5_000);
+        let status = Status::running(&live, &Figures::default(), vec![], 5_000);
         assert_eq!(status.outbox.parked_aggregates, 151);
         assert_eq!(status.outbox.parked.len(), 2);
         assert_eq!(status.outbox.parked[0].since.as_deref(), Some("1970-01-01T00:00:01.000Z"));
@@ -295,15 +298,15 @@ mod tests {
 
     #[test]
     fn ages_are_seconds_and_never_negative() {
-        let facts = Facts { started_at: 10_000, locked_since: 14_500, ..Facts::default() };
-        let status = Status::running(&facts, &Figures::default(), vec![], 15_000);
+        let live = Facts { started_at: 10_000, locked_since: 14_500, ..Facts::default() };
+        let status = Status::running(&live, &Figures::default(), vec![], 15_000);
         assert_eq!((status.uptime_seconds, status.database.locked_seconds), (5.0, 0.5));
-        let early = Status::running(&facts, &Figures::default(), vec![], 1);
+        let early = Status::running(&live, &Figures::default(), vec![], 1);
         assert_eq!(early.uptime_seconds, 0.0);
     }
 
     #[test]
-    fn a_pause_without_an_end_says_so() {
+    fn indefinite_pause_is_shown_as_until_resume() {
         let until = |at| {
             let counts = Counts { paused_until: at, ..Counts::default() };
             Status::stopped(&Figures { counts, ..Figures::default() }, "").paused_until

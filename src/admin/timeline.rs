@@ -1,6 +1,6 @@
-//! The way of one event in words, oldest first: what its row, the memory of the relay and the audit know of it.
+//! The timeline of an event, built from its row, the relay's recent attempts and the audit log.
 //!
-//! Pure.
+//! The functions in this module perform no I/O.
 
 use serde::Serialize;
 
@@ -12,42 +12,42 @@ use outboxd_core::outbox::browse::{Behind, Event};
 use outboxd_core::outbox::figures::EventLine;
 use outboxd_core::time;
 
-/// One moment of it.
+/// One entry in the timeline of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Moment {
-    /// RFC 3339; `None` where it is not known.
+    /// An RFC 3339 timestamp, or `None` if the time is unknown.
     pub at: Option<String>,
     pub what: String,
     pub detail: String,
 }
 
-/// What happened to an event, and what comes next.
-pub fn timeline(event: &Event, attempts: &[Attempt], facts: &Facts, now: Millis) -> Vec<Moment> {
-    let mut moments: Vec<(Millis, Moment)> = Vec::new();
+/// Returns what has happened to an event, oldest first, followed by what it is waiting for if it is pending.
+pub fn timeline(event: &Event, attempts: &[Attempt], status: &Facts, now: Millis) -> Vec<Moment> {
+    let mut entries: Vec<(Millis, Moment)> = Vec::new();
     let mut add = |at: Option<Millis>, what: String, detail: String| {
-        let moment = Moment { at: at.map(time::rfc3339), what, detail };
-        moments.push((at.unwrap_or(Millis::MIN), moment));
+        let entry = Moment { at: at.map(time::rfc3339), what, detail };
+        entries.push((at.unwrap_or(Millis::MIN), entry));
     };
     let line = &event.line;
     add(time::parse(&line.created_at), "committed".into(), "by the application, in its own transaction".into());
     for attempt in attempts {
         let (what, detail) = match attempt.then {
-            Then::Failed => ("failed for good", attempt.reason.clone()),
+            Then::Failed => ("failed permanently", attempt.reason.clone()),
             Then::Retry { at, counted } => {
-                let what = if counted { "attempt failed" } else { "not taken" };
-                (what, format!("{}; tried again at {}", attempt.reason, time::rfc3339(at)))
+                let what = if counted { "attempt failed" } else { "attempt deferred" };
+                (what, format!("{}; retry scheduled for {}", attempt.reason, time::rfc3339(at)))
             }
         };
         add(Some(attempt.at), what.into(), detail);
     }
-    let remembered = attempts.iter().any(|attempt| !matches!(attempt.then, Then::Retry { counted: false, .. }));
-    if let (Some(since), false) = (&event.failing_since, remembered) {
+    let has_logged_failure = attempts.iter().any(|attempt| !matches!(attempt.then, Then::Retry { counted: false, .. }));
+    if let (Some(since), false) = (&event.failing_since, has_logged_failure) {
         let attempts = count(line.attempt_count.unsigned_abs(), "attempt");
-        let last = line.last_error.as_deref().unwrap_or("no reason is known");
-        add(time::parse(since), format!("fails since then, {attempts}"), last.into());
-    } else if line.status == "failed" && !remembered {
-        // its instant is not kept on the row
-        add(None, "failed for good".into(), line.last_error.clone().unwrap_or_default());
+        let last = line.last_error.as_deref().unwrap_or("reason unknown");
+        add(time::parse(since), format!("started failing ({attempts} so far)"), last.into());
+    } else if line.status == "failed" && !has_logged_failure {
+        // The row does not store when the event failed.
+        add(None, "failed permanently".into(), line.last_error.clone().unwrap_or_default());
     }
     for change in &event.operated {
         add(time::parse(&change.at), format!("{} by {}", change.verb, change.actor), change.detail.clone());
@@ -55,20 +55,22 @@ pub fn timeline(event: &Event, attempts: &[Attempt], facts: &Facts, now: Millis)
     if let Some(at) = &line.published_at {
         let detail = match (&line.stream, line.stream_seq) {
             (Some(stream), Some(seq)) => format!("stream {stream}, sequence {seq}"),
-            _ => "by another relay: no sequence is known".into(),
+            _ => "by another relay; the stream sequence is unknown".into(),
         };
         add(time::parse(at), "published".into(), detail);
     }
-    // stable: what has no instant stands first, what has the same stays in this order
-    moments.sort_by_key(|(at, _)| *at);
-    let waits = waits_for(line, event.behind.as_ref(), event.lease_expires_at.is_some(), facts, now);
-    let next = (!waits.is_empty()).then(|| Moment { at: None, what: "waits".into(), detail: waits });
-    moments.into_iter().map(|(_, moment)| moment).chain(next).collect()
+    // Entries without a time come first. The sort is stable, so entries with equal times keep their order.
+    entries.sort_by_key(|(at, _)| *at);
+    let waits = waits_for(line, event.behind.as_ref(), event.lease_expires_at.is_some(), status, now);
+    let next = (!waits.is_empty()).then(|| Moment { at: None, what: "waiting".into(), detail: waits });
+    entries.into_iter().map(|(_, entry)| entry).chain(next).collect()
 }
 
-/// What a pending event waits for, in words; empty for any other one. What concerns all events stands before its turn,
-/// because it is what somebody can change.
-pub fn waits_for(line: &EventLine, behind: Option<&Behind>, is_leased: bool, facts: &Facts, now: Millis) -> String {
+/// Describes what a pending event is waiting for, as a phrase that follows "waiting". Empty for other events.
+///
+/// A condition that blocks all events takes precedence over the event's position in the queue, because an operator can
+/// act on it.
+pub fn waits_for(line: &EventLine, behind: Option<&Behind>, is_leased: bool, status: &Facts, now: Millis) -> String {
     if line.status != "pending" {
         return String::new();
     }
@@ -76,36 +78,36 @@ pub fn waits_for(line: &EventLine, behind: Option<&Behind>, is_leased: bool, fac
         return format!("behind {} (failed) of the same aggregate", failed.event_id);
     }
     if let Some(due) = time::parse(&line.available_at).filter(|due| *due > now) {
-        let what = if line.attempt_count > 0 { "for the next attempt at" } else { "for its time," };
+        let what = if line.attempt_count > 0 { "for the next attempt at" } else { "for its scheduled time," };
         return format!("{what} {}", time::rfc3339(due));
     }
-    if let Some(why) = stands_still(facts) {
+    if let Some(why) = stands_still(status) {
         return why;
     }
     let aggregate = format!("{}/{}", line.aggregate_type, line.aggregate_id);
-    if let Some(parked) = facts.parked.iter().flatten().find(|parked| parked.aggregate == aggregate) {
-        return format!("because the broker does not take the events of its aggregate: {}", parked.reason);
+    if let Some(parked) = status.parked.iter().flatten().find(|parked| parked.aggregate == aggregate) {
+        return format!("because NATS is not accepting the events of its aggregate: {}", parked.reason);
     }
     match behind {
         Some(before) => format!("behind {} ({}) of the same aggregate", before.event_id, before.status),
-        None if is_leased => "for the answer of the stream".into(),
-        None => "for its turn".into(),
+        None if is_leased => "for an acknowledgement from JetStream".into(),
+        None => "to be published".into(),
     }
 }
 
-/// Why this daemon publishes nothing at all now.
-fn stands_still(facts: &Facts) -> Option<String> {
-    let why = match facts.state {
+/// Returns why this daemon is not publishing any events, if that is the case.
+fn stands_still(status: &Facts) -> Option<String> {
+    let why = match status.state {
         State::Paused => "until publishing is resumed",
-        State::Maintenance => "until the maintenance has ended",
-        State::Halted => "because the daemon has stopped working",
-        State::Starting | State::Running | State::Draining => match facts.relay_role.as_str() {
-            "standby" => return Some("for another daemon, which relays this database".into()),
-            "" | "off" => "because the relay is off in this daemon",
-            _ if !facts.database.unwritable.is_empty() => "because the database cannot be written",
-            _ if !facts.nats.connected => "because NATS is unreachable",
-            _ if !facts.nats.reason.is_empty() => {
-                return Some(format!("because publishing cannot work: {}", facts.nats.reason));
+        State::Maintenance => "until maintenance has finished",
+        State::Halted => "because the daemon has halted",
+        State::Starting | State::Running | State::Draining => match status.relay_role.as_str() {
+            "standby" => return Some("for another daemon, which is the leader for this database".into()),
+            "" | "off" => "because the relay is disabled in this daemon",
+            _ if !status.database.unwritable.is_empty() => "because the database is not writable",
+            _ if !status.nats.connected => "because NATS is unreachable",
+            _ if !status.nats.reason.is_empty() => {
+                return Some(format!("because publishing to NATS is blocked: {}", status.nats.reason));
             }
             _ => return None,
         },
@@ -150,8 +152,8 @@ mod tests {
         }
     }
 
-    /// A relay at work.
-    fn facts() -> Facts {
+    /// Returns the status of a healthy leader.
+    fn status() -> Facts {
         Facts {
             state: State::Running,
             relay_role: "active".into(),
@@ -160,13 +162,13 @@ mod tests {
         }
     }
 
-    fn told(event: &Event, attempts: &[Attempt]) -> Vec<String> {
+    fn timeline_lines(event: &Event, attempts: &[Attempt]) -> Vec<String> {
         let line = |m: Moment| format!("{} {}: {}", m.at.as_deref().map_or("-", |at| &at[11..19]), m.what, m.detail);
-        timeline(event, attempts, &facts(), NOW).into_iter().map(line).collect()
+        timeline(event, attempts, &status(), NOW).into_iter().map(line).collect()
     }
 
     #[test]
-    fn attempts_changes_and_the_ack_stand_in_their_order() {
+    fn entries_are_in_chronological_order() {
         let noon = time::parse("2026-12-01 12:00:00").unwrap();
         let again = Then::Retry { at: noon + 3_000, counted: true };
         let attempts = [
@@ -185,11 +187,11 @@ mod tests {
         event.line.published_at = Some("2026-12-01 12:05:01.000".into());
         (event.line.stream, event.line.stream_seq) = (Some("EVENTS".into()), Some(40));
         assert_eq!(
-            told(&event, &attempts),
+            timeline_lines(&event, &attempts),
             [
                 "12:00:00 committed: by the application, in its own transaction",
-                "12:00:01 attempt failed: 503; tried again at 2026-12-01T12:00:03.000Z",
-                "12:00:03 failed for good: too large",
+                "12:00:01 attempt failed: 503; retry scheduled for 2026-12-01T12:00:03.000Z",
+                "12:00:03 failed permanently: too large",
                 "12:05:00 events retry by uid 0: 1 events",
                 "12:05:01 published: stream EVENTS, sequence 40",
             ]
@@ -197,41 +199,41 @@ mod tests {
     }
 
     #[test]
-    fn after_a_restart_the_row_tells_what_it_knows() {
-        assert!(told(&event("failed"), &[]).contains(&"- failed for good: too large".into()));
+    fn timeline_falls_back_to_the_row_after_a_restart() {
+        assert!(timeline_lines(&event("failed"), &[]).contains(&"- failed permanently: too large".into()));
         let failing = Event { failing_since: Some("2026-12-01 12:00:09.000".into()), ..event("pending") };
-        assert_eq!(told(&failing, &[])[1], "12:00:09 fails since then, 2 attempts: too large");
+        assert_eq!(timeline_lines(&failing, &[])[1], "12:00:09 started failing (2 attempts so far): too large");
     }
 
     #[test]
-    fn a_pending_event_says_what_it_waits_for() {
-        let waits = |event: &Event, facts: &Facts| {
-            waits_for(&event.line, event.behind.as_ref(), event.lease_expires_at.is_some(), facts, NOW)
+    fn pending_event_shows_what_it_is_waiting_for() {
+        let waits = |event: &Event, status: &Facts| {
+            waits_for(&event.line, event.behind.as_ref(), event.lease_expires_at.is_some(), status, NOW)
         };
-        assert_eq!(told(&event("pending"), &[]).pop().unwrap(), "- waits: for its turn");
-        assert_eq!(waits(&event("published"), &facts()), "");
+        assert_eq!(timeline_lines(&event("pending"), &[]).pop().unwrap(), "- waiting: to be published");
+        assert_eq!(waits(&event("published"), &status()), "");
         let mut waiting = event("pending");
         waiting.lease_expires_at = Some("2027-01-15 08:00:10.000".into());
-        assert_eq!(waits(&waiting, &facts()), "for the answer of the stream");
+        assert_eq!(waits(&waiting, &status()), "for an acknowledgement from JetStream");
         waiting.behind = Some(Behind { event_id: "evt-6".into(), status: "pending".into() });
-        assert_eq!(waits(&waiting, &facts()), "behind evt-6 (pending) of the same aggregate");
-        // what stops all of them is what somebody can change
+        assert_eq!(waits(&waiting, &status()), "behind evt-6 (pending) of the same aggregate");
+        // Conditions that an operator can act on take precedence over the queue position.
         let parked = Parked { aggregate: "asset/a".into(), since: 0, reason: "no stream".into() };
-        for (facts, why) in [
-            (Facts { nats: Nats::default(), ..facts() }, "because NATS is unreachable"),
+        for (status, why) in [
+            (Facts { nats: Nats::default(), ..status() }, "because NATS is unreachable"),
             (
-                Facts { nats: Nats { reason: "the stream is full".into(), ..facts().nats }, ..facts() },
-                "publishing cannot work: the stream is full",
+                Facts { nats: Nats { reason: "the stream is full".into(), ..status().nats }, ..status() },
+                "publishing to NATS is blocked: the stream is full",
             ),
-            (Facts { state: State::Paused, ..facts() }, "until publishing is resumed"),
-            (Facts { relay_role: "standby".into(), ..facts() }, "for another daemon"),
-            (Facts { parked: vec![vec![parked]], ..facts() }, "of its aggregate: no stream"),
+            (Facts { state: State::Paused, ..status() }, "until publishing is resumed"),
+            (Facts { relay_role: "standby".into(), ..status() }, "for another daemon"),
+            (Facts { parked: vec![vec![parked]], ..status() }, "of its aggregate: no stream"),
         ] {
-            assert!(waits(&waiting, &facts).contains(why), "{}", waits(&waiting, &facts));
+            assert!(waits(&waiting, &status).contains(why), "{}", waits(&waiting, &status));
         }
         waiting.line.available_at = "2030-01-01 08:00:00.000".into();
-        assert_eq!(waits(&waiting, &facts()), "for the next attempt at 2030-01-01T08:00:00.000Z");
+        assert_eq!(waits(&waiting, &status()), "for the next attempt at 2030-01-01T08:00:00.000Z");
         waiting.behind = Some(Behind { event_id: "evt-6".into(), status: "failed".into() });
-        assert_eq!(waits(&waiting, &facts()), "behind evt-6 (failed) of the same aggregate");
+        assert_eq!(waits(&waiting, &status()), "behind evt-6 (failed) of the same aggregate");
     }
 }

@@ -1,4 +1,4 @@
-//! `status`: from the daemon where one answers, else from the database alone.
+//! The `status` command. It asks the daemon, and falls back to reading the database if no daemon replies.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -18,23 +18,23 @@ use crate::telemetry::words::{abridged, count};
 use outboxd_core::maintenance::lock;
 use outboxd_core::outbox::figures::{DurableCounts, Figures, InboxCounts, OutboxCounts};
 
-/// Time between two looks of `--watch`.
+/// The refresh interval of `--watch`.
 const PACE: Duration = Duration::from_secs(2);
 
-/// Tables whose withheld columns the text lists; the JSON has all of them.
+/// How many tables with withheld columns the text output lists. The JSON output has all of them.
 const WITHHELD_SHOWN: usize = 5;
 
-/// Prints the status once, or again and again until it is interrupted. Exit 0 in every state.
+/// Prints the status once or, with `watch`, repeatedly until interrupted. The exit code is 0 in every state.
 pub fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliError> {
     loop {
-        let (status, whole) = read(context)?;
+        let (status, raw) = read(context)?;
         if watch && !json && std::io::stdout().is_terminal() {
-            // home, and erase what is below
+            // Move the cursor home and clear the screen.
             render::text("\u{1b}[H\u{1b}[J")?;
         }
         let exit = match (json, watch) {
-            (true, false) => render::json(&whole)?,
-            (true, true) => render::text(&format!("{whole}\n"))?,
+            (true, false) => render::json(&raw)?,
+            (true, true) => render::text(&format!("{raw}\n"))?,
             (false, _) => render::text(&text(&status))?,
         };
         if !watch {
@@ -44,52 +44,53 @@ pub fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliErr
     }
 }
 
-/// One line for a probe: what the daemon does, or why it should be started again. Exit 0 or 69.
+/// Prints one line for a liveness probe: what the daemon is doing, or why it should be restarted. Exits with 0 or 69.
 pub fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
-    let silent = |doing: String| Health { alive: false, doing, stuck: vec![] };
+    let not_alive = |doing: String| Health { alive: false, doing, stuck: vec![] };
     let health = match context.ask(&Request::Health) {
         Answer::Replied(reply) => context::parsed(context::result(reply)?.1)?,
-        Answer::Absent => silent(format!("no daemon runs on {}", context.database().display())),
-        Answer::Forbidden(fault) | Answer::Silent(fault) | Answer::Unknown(fault) => silent(fault.what),
+        Answer::Absent => not_alive(format!("no daemon is running on {}", context.database().display())),
+        Answer::Forbidden(fault) | Answer::Silent(fault) | Answer::Unknown(fault) => not_alive(fault.what),
     };
     let why = health.stuck.first().unwrap_or(&health.doing);
     let line = if json { serde_json::json!(health).to_string() } else { visible(why) };
     render::with_exit(render::text(&format!("{line}\n")), if health.alive { Exit::Ok } else { Exit::Unavailable })
 }
 
-/// The status, and all that the daemon said of it: one of another version may say more.
+/// Returns the status together with its raw JSON, which may have more fields if the daemon is a different version.
 fn read(context: &Context) -> Result<(Status, Value), CliError> {
     let (state, why) = match context.ask(&Request::Status) {
         Answer::Replied(reply) => {
-            let (_, whole) = context::result(reply)?;
-            let status = serde_json::from_value(whole.clone())
-                .map_err(|e| CliError::internal(format!("the daemon's status is not understood: {e}")))?;
-            return Ok((status, whole));
+            let (_, raw) = context::result(reply)?;
+            let status = serde_json::from_value(raw.clone())
+                .map_err(|e| CliError::internal(format!("cannot parse the daemon's status: {e}")))?;
+            return Ok((status, raw));
         }
-        Answer::Absent => ("stopped", "no daemon runs".to_owned()),
+        Answer::Absent => ("stopped", "no daemon is running".to_owned()),
         Answer::Forbidden(fault) => ("running", fault.what),
         Answer::Silent(fault) | Answer::Unknown(fault) => ("halted", fault.what),
     };
     if let Err(request) = lock::check(context.database()) {
         // Opening the database could get in the way of the migration.
         let mut status = Status::stopped(&Figures::default(), &context.config().http.listen);
-        (status.state, status.doing) = (State::Maintenance.as_str().into(), format!("{why}; no figures: {request}"));
+        (status.state, status.doing) =
+            (State::Maintenance.as_str().into(), format!("{why}; statistics are unavailable: {request}"));
         status.troubles = trouble::find(&status);
-        let whole = serde_json::json!(status);
-        return Ok((status, whole));
+        let raw = serde_json::json!(status);
+        return Ok((status, raw));
     }
-    let figures = figures::from_file(context.database(), context::now())?;
-    let mut status = Status::stopped(&figures, &context.config().http.listen);
-    (status.state, status.doing) = (state.into(), format!("{why}; figures are from the database"));
-    let whole = serde_json::json!(status);
-    Ok((status, whole))
+    let stats = figures::from_file(context.database(), context::now())?;
+    let mut status = Status::stopped(&stats, &context.config().http.listen);
+    (status.state, status.doing) = (state.into(), format!("{why}; statistics are read from the database"));
+    let raw = serde_json::json!(status);
+    Ok((status, raw))
 }
 
-/// The status for people.
+/// Renders the status as text.
 pub fn text(status: &Status) -> String {
     let Status { outbox, relay, inbox, config, database, .. } = status;
     let mut lines = vec![headline(status)];
-    // some of it was written by others, and must not steer the terminal
+    // Some values come from other programs, so control characters are escaped to protect the terminal.
     let mut line = |name: &str, text: &str| lines.push(format!("  {name:<10} {}", visible(text)));
     line("nats", &nats(status));
     let OutboxCounts { pending, pending_bytes, failed, held_aggregates: held, .. } = outbox.counts;
@@ -97,7 +98,10 @@ pub fn text(status: &Status) -> String {
     let (due, published) = (span(outbox.counts.oldest_pending_age_seconds), outbox.published);
     line("outbox", &format!("{pending} pending{size}, oldest due {due}; {failed} failed; {published} published"));
     let parked = outbox.parked_aggregates;
-    line("aggregates", &format!("{held} held behind a failed event; {parked} parked by their subject"));
+    line(
+        "aggregates",
+        &format!("{held} blocked by a failed event; {parked} waiting to retry a rejected or unanswered subject"),
+    );
     for parked in outbox.parked.iter().take(5) {
         line("", &format!("{}: {}", parked.aggregate, parked.reason));
     }
@@ -106,7 +110,7 @@ pub fn text(status: &Status) -> String {
     line("relay", &join(&[&relay.role, &leased, &rate, &relay.path]));
     if !relay.twin.is_empty() {
         let twin = &relay.twin;
-        line("", &format!("a relay on {twin} publishes under the same source: give the copy a `source` of its own"));
+        line("", &format!("a relay on {twin} publishes under the same source; give the copy its own `source`"));
     }
     let connected = match (inbox.connected, inbox.durables.is_empty()) {
         (true, _) => "connected",
@@ -114,17 +118,17 @@ pub fn text(status: &Status) -> String {
         (false, false) => "not connected",
     };
     let InboxCounts { processed, duplicates, stale, missed, dead, emptied } = inbox.counts;
-    let figures = format!("{processed} processed, {duplicates} duplicates, {dead} dead");
-    let emptied = some(emptied, "of them without their content");
+    let summary = format!("{processed} processed, {duplicates} duplicates, {dead} dead");
+    let emptied = some(emptied, "of them stored without content");
     let stale = some(stale, "stale");
-    let missed = some(missed, "dropped by the stream before they were seen");
-    line("inbox", &join(&[connected, &inbox.reason, &figures, &emptied, &stale, &missed]));
+    let missed = some(missed, "removed from the stream before they were received");
+    line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed]));
     for Durable { counts, facts } in &inbox.durables {
         if inbox.durables.len() > 1 || !facts.trouble.is_empty() || facts.to_post > 0 {
             let DurableCounts { durable, settled_seq, inbox: InboxCounts { processed, dead, .. }, .. } = counts;
-            let figures = format!("{durable}: {processed} processed, {dead} dead, settled to {settled_seq}");
-            let (waiting, to_post) = (some(facts.waiting, "waiting"), some(facts.to_post, "to be posted"));
-            line("", &join(&[&figures, &waiting, &to_post, &facts.trouble]));
+            let summary = format!("{durable}: {processed} processed, {dead} dead, acknowledged up to {settled_seq}");
+            let (waiting, to_post) = (some(facts.waiting, "waiting"), some(facts.to_post, "queued for HTTP delivery"));
+            line("", &join(&[&summary, &waiting, &to_post, &facts.trouble]));
         }
     }
     if let Some(until) = &status.paused_until {
@@ -136,23 +140,23 @@ pub fn text(status: &Status) -> String {
     line("http", served(&status.http));
     line("socket", served(&status.admin));
     let size = bytes(database.sizes.bytes);
-    let log = format!("write-ahead log {}", bytes(database.sizes.wal_bytes));
-    let free = database.sizes.disk_free_bytes.map_or(String::new(), |free| format!("{} free on its disk", bytes(free)));
-    line("database", &join(&[&database.path, &size, &log, &free]));
+    let wal = format!("write-ahead log {}", bytes(database.sizes.wal_bytes));
+    let free = database.sizes.disk_free_bytes.map_or(String::new(), |free| format!("{} free on disk", bytes(free)));
+    line("database", &join(&[&database.path, &size, &wal, &free]));
     if database.locked_seconds > 0.0 {
         let by = if database.facts.locked_by.is_empty() { "another process" } else { &database.facts.locked_by };
         line("locked", &format!("by {by} for {}", span(database.locked_seconds)));
     }
-    for trouble in [&database.facts.unwritable, &database.facts.wal_kept].into_iter().filter(|text| !text.is_empty()) {
-        line("disk", trouble);
+    for problem in [&database.facts.unwritable, &database.facts.wal_kept].into_iter().filter(|text| !text.is_empty()) {
+        line("disk", problem);
     }
     if let Some(left) = database.disk_full_in_seconds {
-        line("disk", &format!("full in {} if it goes on filling up as it does now", span(left)));
+        line("disk", &format!("full in {} at the current rate of growth", span(left)));
     }
     let CaptureStatus { missed, withheld } = &status.capture;
-    // A recent gap is among the troubles already.
+    // A recent gap is already listed among the problems.
     if !missed.is_empty() && !database.facts.uncaptured.contains(BACKFILL_MISSED) {
-        line("missed", &format!("changes of {} may have no event; run `{BACKFILL_MISSED}`", abridged(missed)));
+        line("missed", &format!("changes to {} may have no event; run `{BACKFILL_MISSED}`", abridged(missed)));
     }
     for WithheldColumns { table, columns, include_command, exclude_command } in withheld.iter().take(WITHHELD_SHOWN) {
         line("withheld", &format!("{table}: {} (not published, may hold a secret)", columns.join(", ")));
@@ -176,12 +180,13 @@ pub fn text(status: &Status) -> String {
 fn headline(status: &Status) -> String {
     let mut line = format!("outboxd {} {}", status.version, status.state);
     if let (Some(pid), Some(since)) = (status.pid, &status.started_at) {
-        let runs = span(status.uptime_seconds);
-        // since when it is paused is another matter
-        let runs = if status.state == "running" { format!(" for {runs}") } else { format!(", started {runs} ago") };
-        line.push_str(&format!("{runs} (since {since}, pid {pid})"));
+        let uptime = span(status.uptime_seconds);
+        // "paused for 3h" would be read as the length of the pause.
+        let uptime =
+            if status.state == "running" { format!(" for {uptime}") } else { format!(", started {uptime} ago") };
+        line.push_str(&format!("{uptime} (since {since}, pid {pid})"));
     }
-    // what it does begins with its state where the daemon says it
+    // A description from the daemon starts with the state, which the headline already shows.
     let doing = status.doing.strip_prefix(&status.state).unwrap_or(&status.doing).trim_start_matches("; ");
     if !doing.is_empty() && (status.troubles.is_empty() || status.pid.is_none()) {
         line.push_str(&format!("\n  {}", visible(doing)));
@@ -214,15 +219,15 @@ fn served(listener: &Listener) -> &str {
     }
 }
 
-/// The parts that there are.
+/// Joins the non-empty parts with commas.
 fn join(parts: &[&str]) -> String {
-    let there: Vec<&str> = parts.iter().copied().filter(|part| !part.is_empty()).collect();
-    there.join(", ")
+    let present: Vec<&str> = parts.iter().copied().filter(|part| !part.is_empty()).collect();
+    present.join(", ")
 }
 
-/// A figure that is told only where there is one.
-fn some(number: u64, what: &str) -> String {
-    if number == 0 { String::new() } else { format!("{number} {what}") }
+/// Formats a number with its label, or returns an empty string if it is zero.
+fn some(number: u64, label: &str) -> String {
+    if number == 0 { String::new() } else { format!("{number} {label}") }
 }
 
 #[cfg(test)]
@@ -233,8 +238,8 @@ mod tests {
     use outboxd_core::outbox::figures::{Figures, OutboxCounts};
 
     #[test]
-    fn a_running_daemon_reads_well() {
-        let facts = Facts {
+    fn running_daemon_is_rendered() {
+        let live = Facts {
             state: State::Running,
             started_at: 1_800_000_000_000,
             nats: Nats { connected: true, server: "nats-server 2.15.1".into(), ..Nats::default() },
@@ -244,11 +249,11 @@ mod tests {
             http: Listener { listen: "127.0.0.1:8787".into(), problem: String::new() },
             ..Facts::default()
         };
-        let mut figures = Figures { path: "/srv/app.db".into(), published: 5_000, ..Figures::default() };
-        figures.counts.outbox = OutboxCounts { pending: 12, oldest_pending_age_seconds: 0.25, ..Default::default() };
-        figures.counts.leased = 24;
-        figures.sizes.bytes = 1_572_864;
-        let text = text(&Status::running(&facts, &figures, vec![], 1_800_000_200_000));
+        let mut stats = Figures { path: "/srv/app.db".into(), published: 5_000, ..Figures::default() };
+        stats.counts.outbox = OutboxCounts { pending: 12, oldest_pending_age_seconds: 0.25, ..Default::default() };
+        stats.counts.leased = 24;
+        stats.sizes.bytes = 1_572_864;
+        let text = text(&Status::running(&live, &stats, vec![], 1_800_000_200_000));
         let expected = [
             "running for 3m 20s (since 2027-01-15T08:00:00.000Z, pid ",
             "nats       connected, nats-server 2.15.1, 0 reconnects",
@@ -265,34 +270,36 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_comes_first_and_a_pause_is_not_as_old_as_the_daemon() {
-        let mut facts =
+    fn problems_come_first_and_uptime_is_not_shown_as_pause_length() {
+        let mut live =
             Facts { state: State::Paused, started_at: 1_000, relay_role: "active".into(), ..Facts::default() };
-        facts.nats.reason = "connection refused".into();
-        facts.nats.since = Some(outboxd_core::time::rfc3339(1_800_000_000_000));
-        let mut figures = Figures::default();
-        figures.counts.outbox.failed = 1;
-        figures.counts.paused_until = Some(1_800_000_060_000);
-        let text = text(&Status::running(&facts, &figures, vec![], 1_800_000_000_000));
+        live.nats.reason = "connection refused".into();
+        live.nats.since = Some(outboxd_core::time::rfc3339(1_800_000_000_000));
+        let mut stats = Figures::default();
+        stats.counts.outbox.failed = 1;
+        stats.counts.paused_until = Some(1_800_000_060_000);
+        let text = text(&Status::running(&live, &stats, vec![], 1_800_000_000_000));
         let first: Vec<&str> = text.lines().take(4).collect();
         assert!(first[0].contains(" paused, started ") && first[0].contains(" ago (since "), "{text}");
         assert!(first[1].starts_with("  !! NATS is unreachable: Since 2027-01-15T08:00:00.000Z. "), "{text}");
-        assert_eq!(first[2], "  !! 1 event failed: Nothing waits for them.");
+        assert_eq!(first[2], "  !! 1 event failed: No other events are blocked.");
         assert_eq!(first[3], "  !  Publishing is paused: Until 2027-01-15T08:01:00.000Z.");
         assert!(text.contains("nats       not connected since 2027-01-15T08:00:00.000Z, connection refused"), "{text}");
         assert!(text.contains("paused     until 2027-01-15T08:01:00.000Z"), "{text}");
     }
 
     #[test]
-    fn trouble_has_lines_of_its_own_and_cannot_steer_the_terminal() {
+    fn problems_get_their_own_lines_with_control_characters_escaped() {
         let mut status = Status::stopped(&Figures::default(), "");
-        status.stuck = vec!["loop writer is gone".into()];
+        status.stuck = vec!["loop writer has not been running".into()];
         status.last_error = "a\u{1b}[2Jb".into();
         status.http.problem = "cannot listen on 127.0.0.1:80: permission denied".into();
         status.outbox.parked =
             vec![Parked { aggregate: "asset/1".into(), since: None, reason: "no permission".into() }];
         let text = text(&status);
-        for part in ["stuck      loop writer is gone", "http       cannot listen", "asset/1: no permission"] {
+        for part in
+            ["stuck      loop writer has not been running", "http       cannot listen", "asset/1: no permission"]
+        {
             assert!(text.contains(part), "no {part:?} in\n{text}");
         }
         assert!(!text.contains('\u{1b}'));

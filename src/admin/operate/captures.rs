@@ -13,15 +13,15 @@ use outboxd_core::sqlite::holders;
 pub(super) fn add(
     tx: &Transaction<'_>,
     actor: &str,
-    wanted: &Definition,
+    definition: &Definition,
     dry_run: bool,
     skip_refused: bool,
 ) -> Result<Value> {
-    match capture::add(tx, actor, wanted, dry_run) {
-        Ok(done) if dry_run => Ok(json!([done])),
-        Ok(done) => record_missed(tx, &[done]),
+    match capture::add(tx, actor, definition, dry_run) {
+        Ok(result) if dry_run => Ok(json!([result])),
+        Ok(result) => record_missed(tx, &[result]),
         Err(StoreError::Refused(why)) if skip_refused => Ok(
-            json!([{"table": wanted.table, "type": wanted.table, "state": "skipped", "detail": why, "warnings": [], "missed": false}]),
+            json!([{"table": definition.table, "type": definition.table, "state": "skipped", "detail": why, "warnings": [], "missed": false}]),
         ),
         Err(error) => Err(error),
     }
@@ -33,14 +33,16 @@ pub(super) fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> R
 
 /// Records the tables that need a backfill, and returns all results as JSON.
 fn record_missed(tx: &Transaction<'_>, results: &[Done]) -> Result<Value> {
-    for done in results.iter().filter(|done| done.missed) {
-        missed::mark(tx, &done.table, None)?;
+    for result in results.iter().filter(|result| result.missed) {
+        missed::mark(tx, &result.table, None)?;
     }
     Ok(json!(results))
 }
 
-/// Runs one transaction of a backfill. The command chooses the next pause from two more members of the result: `data_version`,
-/// which shows commits of other processes, and `alone`, which is true if none has the database open.
+/// Runs one transaction of a backfill.
+///
+/// The CLI chooses the next delay from two extra fields of the result: `data_version`, which reveals commits by other
+/// processes, and `alone`, which is true if no other process has the database open.
 pub(super) fn backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, idle: bool) -> Result<Value> {
     let is_alone = || tx.path().is_some_and(|path| !holders::is_open_elsewhere(Path::new(path)));
     let hold = match idle {

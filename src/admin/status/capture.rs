@@ -1,4 +1,4 @@
-//! The part of the status about captured tables.
+//! The capture section of the status.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use outboxd_core::outbox::figures::{Captures, Withheld};
 /// The command that backfills every table with missed changes.
 pub const BACKFILL_MISSED: &str = "outboxd capture backfill --missed";
 
-/// The captured tables that wait for an operator. Neither list affects the daemon's health.
+/// The captured tables that need an operator's attention. Neither list affects the daemon's health.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CaptureStatus {
