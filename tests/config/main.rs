@@ -1,19 +1,12 @@
 //! The configuration file: the shipped one, the strict parse, relations, environment, discovery, the reload plan.
 
-#[path = "config_file/limits.rs"]
 mod limits;
-#[path = "config_file/paths.rs"]
+mod parser;
 mod paths;
-#[path = "config_file/relations.rs"]
 mod relations;
-#[path = "config_file/reload.rs"]
 mod reload;
-#[path = "config_file/sources.rs"]
 mod sources;
-#[path = "config_file/spellings.rs"]
 mod spellings;
-#[path = "config_file/strict.rs"]
-mod strict;
 
 use std::collections::BTreeSet;
 use std::path::Path;
