@@ -1,18 +1,19 @@
-//! Checks of single string values. Each says what is wrong with the value, after `must be ...`; a secret is not
-//! repeated.
+//! Validators for individual string values.
+//!
+//! An error is the reason that follows "KEY must be ...: " in a message. It never quotes a secret.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::limits::SOCKET_PATH;
 use outboxd_core::subject::{Template, check_filter};
 
-/// `source`: it stands in a message id, where control characters and blanks at the ends get lost.
+/// Validates `source`. It is part of the message ID header, which loses control characters and surrounding white space.
 pub(super) fn source(text: &str) -> Result<(), String> {
     if text.chars().any(char::is_control) || text.trim() != text {
-        return Err("it has a control character, or a blank at an end".into());
+        return Err("it contains a control character, or leading or trailing white space".into());
     }
     if text.len() > 256 {
-        return Err(format!("it has {} bytes", text.len()));
+        return Err(format!("it is {} bytes long", text.len()));
     }
     Ok(())
 }
@@ -42,91 +43,101 @@ pub(super) fn is_uri_reference(text: &str) -> bool {
         && consists_of(fragment, ":@/?")
 }
 
-/// A stream or consumer name (nats-server refuses these characters, and names above 255 bytes).
+/// Validates a stream or consumer name by the rules of nats-server.
 pub(super) fn name(text: &str) -> Result<(), String> {
     if text.is_empty() {
         return Err("it is empty".into());
     }
     if let Some(bad) = text.chars().find(|c| c.is_whitespace() || c.is_control() || ".*>/\\".contains(*c)) {
-        return Err(format!("it has {bad:?}"));
+        return Err(format!("it contains {bad:?}"));
     }
     if text.len() > 255 {
-        return Err(format!("it has {} bytes, 255 is the limit", text.len()));
+        return Err(format!("it is {} bytes long, and the limit is 255", text.len()));
     }
     Ok(())
 }
 
-/// A JetStream domain or nothing.
+/// Validates a JetStream domain, which may be empty.
 pub(super) fn domain(text: &str) -> Result<(), String> {
     if text.is_empty() { Ok(()) } else { name(text) }
 }
 
-/// A subject with wildcards.
+/// Validates `inbox.name`, the key under which the database stores an inbox's records.
+///
+/// The name defaults to the durable and must be able to hold a previous one, so it follows the rules for consumer
+/// names.
+pub(super) fn inbox_name(text: &str) -> Result<(), String> {
+    if text.is_empty() { Ok(()) } else { name(text) }
+}
+/// Validates a subject filter, which may contain wildcards.
 pub(super) fn filter(text: &str) -> Result<(), String> {
     check_filter(text).map_err(|e| e.to_string())
 }
 
-/// The begin of subjects.
+/// Validates a subject prefix, which must not contain wildcards.
 pub(super) fn prefix(text: &str) -> Result<(), String> {
     filter(text)?;
-    if text.contains(['*', '>']) { Err("it has a wildcard".into()) } else { Ok(()) }
+    if text.contains(['*', '>']) { Err("it contains a wildcard".into()) } else { Ok(()) }
 }
 
-/// A subject template.
+/// Validates a subject template.
 pub(super) fn template(text: &str) -> Result<(), String> {
     Template::parse(text).map(|_| ()).map_err(|e| e.to_string())
 }
 
-/// `http://host[:port][/path]`: traces go to a collector on this machine or in this network, not over TLS.
+/// Validates an OTLP collector URL, `http://host[:port][/path]`. TLS is not supported, so the collector should be on
+/// this machine or the local network.
 pub(super) fn collector(text: &str) -> Result<(), String> {
     match text.strip_prefix("http://") {
         _ if text.is_empty() => Ok(()),
         Some(rest) if !rest.is_empty() && !rest.starts_with([':', '/']) && !rest.contains([' ', '@']) => Ok(()),
-        Some(_) => Err("it names no host".into()),
-        None => Err("it must begin with http://; a collector beside outboxd takes it further".into()),
+        Some(_) => Err("it has no valid host".into()),
+        None => Err("it must start with http://; use a local collector to forward traces over TLS".into()),
     }
 }
 
-/// A server URL without credentials: `[nats://|tls://]host[:port]`.
+/// Validates a NATS server URL without credentials, `[nats://|tls://]host[:port]`.
 pub(super) fn url(text: &str) -> Result<(), String> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("nats", text));
     if rest.contains('@') {
-        return Err("it carries credentials, which are refused in a URL: use user with password_file, token_file, \
-                    nkey_seed_file or credentials_file"
-            .into());
+        return Err(
+            "it contains credentials; use user and password_file, token_file, nkey_seed_file or credentials_file \
+             instead"
+                .into(),
+        );
     }
     if !matches!(scheme, "nats" | "tls") {
-        return Err(format!("{scheme:?} is no scheme we speak: nats or tls"));
+        return Err(format!("unsupported scheme {scheme:?}; use nats or tls"));
     }
     if rest.contains(',') {
-        return Err("it is a comma list: write several strings".into());
+        return Err("it contains a comma; write each URL as a separate string".into());
     }
     let (host, port) = split(rest);
     let bracketed = rest.starts_with('[');
     if bracketed && host.parse::<std::net::Ipv6Addr>().is_err() {
-        return Err(format!("{host:?} is no IPv6 address"));
+        return Err(format!("{host:?} is not an IPv6 address"));
     }
     if host.is_empty() || host.chars().any(|c| c.is_whitespace() || c.is_control() || "/?#".contains(c)) {
-        return Err("it has no host, or more than host and port".into());
+        return Err("expected a host and an optional port".into());
     }
     if !bracketed && host.contains(':') {
-        return Err("an IPv6 address stands in brackets".into());
+        return Err("an IPv6 address must be enclosed in brackets".into());
     }
     match port {
-        Some(port) if !port.parse::<u16>().is_ok_and(|p| p > 0) => Err(format!("{port:?} is no port")),
+        Some(port) if !port.parse::<u16>().is_ok_and(|p| p > 0) => Err(format!("{port:?} is not a valid port")),
         Some(_) | None => Ok(()),
     }
 }
 
-/// Whether a URL that [`url`] takes leads to another machine without asking for TLS.
+/// Returns whether a URL accepted by [`url`] points to another machine without requiring TLS.
 pub(super) fn is_plain_and_far(url: &str) -> bool {
     let (scheme, rest) = url.split_once("://").unwrap_or(("nats", url));
     let (host, _) = split(rest);
-    let is_near = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    scheme == "nats" && !is_near
+    let is_local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    scheme == "nats" && !is_local
 }
 
-/// Host and port of what stands behind the scheme of a URL.
+/// Splits the part of a URL after the scheme into host and port.
 fn split(rest: &str) -> (&str, Option<&str>) {
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     match rest.strip_prefix('[').and_then(|inner| inner.split_once(']')) {
@@ -136,11 +147,11 @@ fn split(rest: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// The address of `http.listen`: `None` for off, and for a unix socket. No host means loopback.
+/// Parses `http.listen`. Returns `None` if HTTP is disabled or uses a Unix socket. An empty host means loopback.
 pub(super) fn address(text: &str) -> Result<Option<SocketAddr>, String> {
     if let Some(path) = text.strip_prefix("unix:") {
         if !path.starts_with('/') || path.len() > SOCKET_PATH {
-            return Err(format!("the path of a unix socket begins with / and has at most {SOCKET_PATH} bytes"));
+            return Err(format!("a Unix socket path must be absolute and at most {SOCKET_PATH} bytes long"));
         }
         return Ok(None);
     }
@@ -148,29 +159,29 @@ pub(super) fn address(text: &str) -> Result<Option<SocketAddr>, String> {
         return Ok(None);
     }
     let (host, port) = text.rsplit_once(':').ok_or("it has no port")?;
-    let port: u16 = port.parse().map_err(|_| format!("{port:?} is no port"))?;
+    let port: u16 = port.parse().map_err(|_| format!("{port:?} is not a valid port"))?;
     let host: IpAddr = match host {
         "" | "localhost" => Ipv4Addr::LOCALHOST.into(),
         _ => {
             let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']')).unwrap_or(host);
-            bare.parse().map_err(|_| format!("{host:?} is no IP address"))?
+            bare.parse().map_err(|_| format!("{host:?} is not an IP address"))?
         }
     };
     Ok(Some(SocketAddr::new(host, port)))
 }
 
-/// A name of `http.hosts`, as it stands in `Host`.
+/// Validates an entry of `http.hosts`, which is compared with the `Host` header.
 pub(super) fn host_name(text: &str) -> Result<(), String> {
     let legal = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     match text {
         "" => Err("it is empty".into()),
         _ if text.chars().all(legal) => Ok(()),
-        _ => Err(format!("{text:?} is more than a name: no scheme, port, path or *")),
+        _ => Err(format!("{text:?} is not a plain host name; remove any scheme, port, path or wildcard")),
     }
 }
 
-/// A level, or directives `target=level` and levels, separated by commas. Blanks around each part mean nothing, here and for
-/// the log.
+/// Validates a comma-separated list of levels and `target=level` directives. Like the logger, it ignores white space
+/// around each part.
 pub(super) fn level(text: &str) -> Result<(), String> {
     for directive in text.split(',') {
         let (target, level) = match directive.split_once('=') {
@@ -178,41 +189,42 @@ pub(super) fn level(text: &str) -> Result<(), String> {
             None => (None, directive.trim()),
         };
         if !matches!(level, "trace" | "debug" | "info" | "warn" | "error" | "off") {
-            return Err(format!("{level:?} is no level"));
+            return Err(format!("{level:?} is not a log level"));
         }
         let legal = |c: char| c.is_ascii_alphanumeric() || "_:-".contains(c);
         if let Some(target) = target.filter(|target| target.is_empty() || !target.chars().all(legal)) {
-            return Err(format!("{target:?} is no module path"));
+            return Err(format!("{target:?} is not a module path"));
         }
     }
     Ok(())
 }
 
-/// `http://host[:port][/path]` of a program on this machine: events are posted there as they are.
+/// Validates a handler URL, `http://host[:port][/path]`. Events are posted unencrypted, so the host must be a loopback
+/// address.
 pub(super) fn application(text: &str) -> Result<(), String> {
-    let rest = text.strip_prefix("http://").ok_or("it must begin with http://")?;
+    let rest = text.strip_prefix("http://").ok_or("it must start with http://")?;
     if let Some(bad) = rest.chars().find(|c| !c.is_ascii_graphic() || "#@\"<>\\^`{|}".contains(*c)) {
-        return Err(format!("it has {bad:?}"));
+        return Err(format!("it contains {bad:?}"));
     }
     let host = host_and_port(text);
     match address(&host) {
         Ok(Some(address)) if !host.starts_with(':') && address.ip().is_loopback() && address.port() > 0 => Ok(()),
-        _ => Err(format!("{host:?} is not this machine: localhost, 127.0.0.1 or [::1], and a port")),
+        _ => Err(format!("{host:?} is not a loopback address; use localhost, 127.0.0.1 or [::1] with a port")),
     }
 }
 
-/// Of a URL that [`application`] takes.
+/// Returns `host:port` of a URL accepted by [`application_url`].
 pub(super) fn host_and_port(url: &str) -> String {
     let host = url.trim_start_matches("http://").split(['/', '?']).next().unwrap_or_default();
     let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
     if has_port || host.is_empty() { host.to_owned() } else { format!("{host}:80") }
 }
 
-/// `event_type` of a handler: exact, a prefix with `*` at its end, or `*`.
+/// Validates a handler's `event_type`: an exact type, a prefix followed by `*`, or `*`.
 pub(super) fn event_pattern(text: &str) -> Result<(), String> {
     match text.find('*') {
         _ if text.is_empty() => Err("it is empty".into()),
-        Some(at) if at + 1 != text.len() => Err("'*' stands at the end only".into()),
+        Some(at) if at + 1 != text.len() => Err("'*' is only allowed at the end".into()),
         Some(_) | None => Ok(()),
     }
 }
@@ -222,19 +234,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_for_tls_or_for_this_machine() {
-        for far in ["nats://hub:4222", "10.0.0.7", "nats://[2001:db8::1]:4222/"] {
-            assert!(is_plain_and_far(far), "{far}");
+    fn remote_urls_without_tls_are_detected() {
+        for remote in ["nats://hub:4222", "10.0.0.7", "nats://[2001:db8::1]:4222/"] {
+            assert!(is_plain_and_far(remote), "{remote}");
         }
-        for fine in
+        for safe in
             ["tls://hub:4222", "nats://127.0.0.1:4222", "localhost", "nats://[::1]:4222", "nats://[::1]", "127.0.0.1/"]
         {
-            assert!(!is_plain_and_far(fine), "{fine}");
+            assert!(!is_plain_and_far(safe), "{safe}");
         }
     }
 
     #[test]
-    fn urls_are_host_and_port() {
+    fn server_url_is_a_host_and_an_optional_port() {
         for good in [
             "nats://127.0.0.1:4222",
             "tls://nats.example",
@@ -264,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_in_a_url_are_refused_and_not_repeated() {
+    fn credentials_in_a_url_are_rejected_and_not_quoted() {
         for bad in ["nats://bob:hunter2@h:4222", "hunter2@h", "tls://hunter2@h", "ftp://bob:hunter2@h"] {
             let error = url(bad).unwrap_err();
             assert!(error.contains("credentials") && !error.contains("hunter2"), "{bad}: {error}");
@@ -287,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_posted_to_this_machine_only() {
+    fn handler_url_must_be_loopback() {
         for good in [
             "http://127.0.0.1:3000/outbox",
             "http://localhost:3000",
@@ -323,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_and_directives() {
+    fn log_filter_accepts_levels_and_directives() {
         for good in ["info", "off", "info,outboxd=debug", "warn, outboxd::relay = trace"] {
             assert_eq!(level(good), Ok(()), "{good}");
         }
@@ -333,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn names_sources_and_patterns() {
+    fn names_sources_and_patterns_are_validated() {
         assert_eq!((name("EVENTS"), domain(""), source("edge/7:x")), (Ok(()), Ok(()), Ok(())));
         for bad in ["", "a b", "a.b", "a*", "a>", "a/b", "a\\b", "a\u{7}"] {
             assert!(name(bad).is_err(), "{bad:?}");

@@ -20,7 +20,7 @@ pub(super) fn string(text: &str) -> Spanned<DeValue<'_>> {
 pub(super) fn variable_value<'a>(kind: &Kind, text: &'a str) -> Spanned<DeValue<'a>> {
     let unquoted = spelling::unquote(text.trim());
     match kind {
-        // for these kinds bare text is the value, even where it looks like a number
+        // For these kinds, bare text is the value even if it looks like a number.
         Kind::Text { .. } | Kind::Path { .. } | Kind::Choice(_) | Kind::Duration { .. } => {
             let quoted = DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
             quoted.unwrap_or_else(|| string(text))
@@ -36,53 +36,53 @@ pub(super) fn variable_value<'a>(kind: &Kind, text: &'a str) -> Spanned<DeValue<
     }
 }
 
-/// A field with the default of its key.
+/// Returns a field set to its key's default.
 ///
 /// # Panics
-/// For one that a file could not say; a test reads them all.
+/// Panics if the default is not a valid value. A test parses every default.
 pub(super) fn initial<T: Field + Default>(kind: &Kind, default: &str) -> T {
-    let default = DeValue::parse(default).expect("a default is TOML");
+    let default = DeValue::parse(default).expect("defaults are valid TOML");
     let value = match default.get_ref() {
         DeValue::Array(_) if matches!(kind, Kind::Handlers) => Value::Handlers(Vec::new()),
         DeValue::Array(texts) => {
             Value::List(texts.iter().filter_map(|text| text.get_ref().as_str()).map(str::to_owned).collect())
         }
-        value => scalar(kind, value).expect("a default is allowed"),
+        value => scalar(kind, value).expect("defaults are valid values"),
     };
     let mut field = T::default();
     field.put(value);
     field
 }
 
-/// A value that is neither a list nor a table, or what follows "must be {allowed}".
+/// Converts a value that is neither a list nor a table. The error is the text that follows "must be {description}".
 pub(super) fn scalar(kind: &Kind, value: &DeValue<'_>) -> Result<Value, String> {
-    let wrong = || format!(", not {}", given(value));
+    let mismatch = || format!(", not {}", given(value));
     match kind {
         Kind::Text { normalize, check, .. } => {
-            text(value.as_str().ok_or_else(wrong)?, *normalize, *check).map(Value::Text)
+            text(value.as_str().ok_or_else(mismatch)?, *normalize, *check).map(Value::Text)
         }
-        Kind::Path { .. } => value.as_str().map(|text| Value::Text(text.to_owned())).ok_or_else(wrong),
+        Kind::Path { .. } => value.as_str().map(|text| Value::Text(text.to_owned())).ok_or_else(mismatch),
         Kind::Bool => {
             let boolean = match value {
                 DeValue::String(text) => spelling::boolean(text),
                 DeValue::Integer(number) => spelling::boolean(number.as_str()),
                 other => other.as_bool(),
             };
-            boolean.map(Value::Bool).ok_or_else(wrong)
+            boolean.map(Value::Bool).ok_or_else(mismatch)
         }
         Kind::Count { min, max } => {
-            integer(value).filter(|n| (min..=max).contains(&n)).map(Value::Count).ok_or_else(wrong)
+            integer(value).filter(|n| (min..=max).contains(&n)).map(Value::Count).ok_or_else(mismatch)
         }
         Kind::Size { min } => {
             let size = match value.as_str() {
-                Some(text) => parse_size(text).map_err(|why| format!(": {why}"))?,
-                None => integer(value).filter(|n| i64::try_from(*n).is_ok()).ok_or_else(wrong)?,
+                Some(text) => parse_size(text).map_err(|reason| format!(": {reason}"))?,
+                None => integer(value).filter(|n| i64::try_from(*n).is_ok()).ok_or_else(mismatch)?,
             };
-            if size < *min { Err(wrong()) } else { Ok(Value::Bytes(size)) }
+            if size < *min { Err(mismatch()) } else { Ok(Value::Bytes(size)) }
         }
         Kind::Duration { zero } => {
-            let text = value.as_str().ok_or_else(wrong)?;
-            parse_duration(text, *zero).map(Value::Duration).map_err(|why| format!(": {why}"))
+            let text = value.as_str().ok_or_else(mismatch)?;
+            parse_duration(text, *zero).map(Value::Duration).map_err(|reason| format!(": {reason}"))
         }
         Kind::Factor => {
             let number = match value {
@@ -90,10 +90,10 @@ pub(super) fn scalar(kind: &Kind, value: &DeValue<'_>) -> Result<Value, String> 
                 DeValue::String(text) => text.trim().parse().ok(),
                 other => integer(other).map(|n| n as f64),
             };
-            number.filter(|x: &f64| x.is_finite() && *x >= 1.0).map(Value::Float).ok_or_else(wrong)
+            number.filter(|x: &f64| x.is_finite() && *x >= 1.0).map(Value::Float).ok_or_else(mismatch)
         }
         Kind::Choice(names) => {
-            let text = value.as_str().ok_or_else(wrong)?;
+            let text = value.as_str().ok_or_else(mismatch)?;
             let (names, name) = (names(), spelling::lowercase(text));
             if names.contains(&name.as_str()) {
                 return Ok(Value::Text(name));
@@ -101,26 +101,26 @@ pub(super) fn scalar(kind: &Kind, value: &DeValue<'_>) -> Result<Value, String> 
             Err(format!(", not {}{}", quoted(text), did_you_mean(&name, names)))
         }
         Kind::Texts { least, normalize, check, .. } => {
-            let texts = comma_list(value.as_str().ok_or_else(wrong)?, *normalize, *check)?;
+            let texts = comma_list(value.as_str().ok_or_else(mismatch)?, *normalize, *check)?;
             if texts.len() < *least { Err(", not an empty list".into()) } else { Ok(Value::List(texts)) }
         }
-        Kind::Handlers => Err(wrong()),
+        Kind::Handlers => Err(mismatch()),
     }
 }
 
 type Normalize = fn(&str) -> String;
 type Check = fn(&str) -> Result<(), String>;
 
-/// A normalized string that passes its check, or what follows "must be {allowed}".
+/// Normalizes and validates a string. The error is the text that follows "must be {description}".
 fn text(text: &str, normalize: Normalize, check: Check) -> Result<String, String> {
     let text = normalize(text);
-    check(&text).map(|()| text).map_err(|why| format!(": {why}"))
+    check(&text).map(|()| text).map_err(|reason| format!(": {reason}"))
 }
 
 /// Reads a list that is written as one comma-separated string.
 fn comma_list(list: &str, normalize: Normalize, check: Check) -> Result<Vec<String>, String> {
     let entries = spelling::split_list(list);
-    // Credentials are refused first: if a password contains a comma, another message could quote a part of it.
+    // Check for credentials first. If a password contains a comma, another error could quote part of it.
     for entry in entries.iter().filter(|entry| entry.contains('@')) {
         text(entry, normalize, check)?;
     }
@@ -150,16 +150,16 @@ fn integer(value: &DeValue<'_>) -> Option<u64> {
     u64::from_str_radix(integer.as_str(), integer.radix()).ok()
 }
 
-/// The value of a key of `[[inbox.handler]]`, or what follows "must be".
+/// Converts the value of an `[[inbox.handler]]` key. The error is the text that follows "must be".
 pub(super) fn handler_text(name: &str, value: &DeValue<'_>) -> Result<String, String> {
     let raw = value.as_str().ok_or_else(|| format!("a string, not {}", given(value)))?;
     let (allowed, checked) = match name {
         "event_type" => {
-            let allowed = "an event type, a prefix with '*' at its end, or \"*\"";
+            let allowed = "an event type, a prefix followed by '*', or \"*\"";
             (allowed.to_owned(), text(raw, spelling::trim, check::event_pattern))
         }
         "url" if !raw.trim().is_empty() => {
-            let allowed = "an address of this machine, such as \"http://127.0.0.1:3000/outbox\"";
+            let allowed = "a loopback URL such as \"http://127.0.0.1:3000/outbox\"";
             (allowed.to_owned(), text(raw, spelling::http_url, check::application))
         }
         "apply" => {
@@ -168,16 +168,16 @@ pub(super) fn handler_text(name: &str, value: &DeValue<'_>) -> Result<String, St
         }
         _ => return Ok(raw.to_owned()),
     };
-    checked.map_err(|why| format!("{allowed}{why}"))
+    checked.map_err(|reason| format!("{allowed}{reason}"))
 }
 
-/// A value as it was given, for a message.
+/// Describes a TOML value for an error message.
 pub(super) fn given(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => format!("the string {}", quoted(text)),
         DeValue::Integer(n) => n.to_string(),
         DeValue::Float(x) => x.to_string(),
-        DeValue::Boolean(yes) => yes.to_string(),
+        DeValue::Boolean(flag) => flag.to_string(),
         DeValue::Datetime(time) => format!("the time {time}"),
         DeValue::Array(_) => "a list".into(),
         DeValue::Table(_) => "a table".into(),

@@ -1,6 +1,6 @@
-//! From the configuration to values of the domain.
+//! Converts configuration tables to the types that the rest of the program uses.
 //!
-//! A configuration that was loaded has been checked: these conversions cannot fail for it.
+//! The conversions cannot fail for a loaded configuration, because it has been validated.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,20 +14,20 @@ use outboxd_core::relay::decide::RetryRules;
 use outboxd_core::subject::Template;
 
 impl MaxRate {
-    /// For the status; empty where there is no limit.
+    /// Describes the limit for `status`. Returns an empty string if there is none.
     pub fn words(&self) -> String {
         let events = (self.events > 0).then(|| format!("{} events", self.events));
         let bytes = (self.bytes > 0).then(|| format!("{} bytes", self.bytes));
         let limits: Vec<String> = events.into_iter().chain(bytes).collect();
-        if limits.is_empty() { String::new() } else { format!("at most {} a second", limits.join(" and ")) }
+        if limits.is_empty() { String::new() } else { format!("at most {} per second", limits.join(" and ")) }
     }
 }
 
 impl Relay {
-    /// When a row that fails by itself is withdrawn, and how long it waits in between.
+    /// Returns the retry policy: the backoff between attempts, and when an event is marked failed.
     ///
     /// # Panics
-    /// For a backoff that a load refuses.
+    /// Panics if the backoff settings are invalid, which loading rules out.
     pub fn retry_rules(&self) -> RetryRules {
         let keys::Backoff { initial, factor, cap, jitter } = self.backoff;
         let backoff = Backoff::new(initial, factor, cap, jitter)
@@ -35,17 +35,18 @@ impl Relay {
         RetryRules { backoff, max_attempts: self.max_attempts, min_failing_for: self.min_failing_for }
     }
 
-    /// The subject template.
+    /// Returns the parsed subject template.
     ///
     /// # Panics
-    /// For a template that a load refuses.
+    /// Panics if the template is invalid, which loading rules out.
     pub fn template(&self) -> Template {
         Template::parse(&self.subject).expect("the template was checked when the configuration was loaded")
     }
 }
 
 impl Config {
-    /// The rules of every inbox that runs or has handlers, in file order. `is_first` is for the database to say.
+    /// Returns the settings of every inbox that is enabled or has handlers, in file order. `is_first` is a placeholder,
+    /// since it depends on what the database has recorded.
     pub fn inbox_rules(&self, source: &str) -> Vec<InboxRules> {
         let has_rules = |inbox: &&Inbox| inbox.enabled || !inbox.handler.is_empty();
         let remembers = self.retention.processed;
@@ -54,12 +55,12 @@ impl Config {
 }
 
 impl Inbox {
-    /// Its own name, which stays where it gets another durable.
+    /// Returns the name under which the inbox's records are stored: `inbox.name`, or the durable if that is empty.
     pub fn name(&self) -> &str {
         if self.name.is_empty() { &self.durable } else { &self.name }
     }
 
-    /// How the durable treats what arrives; `source` is the identity of this database.
+    /// Returns the settings for processing inbound messages. `source` identifies this database.
     pub fn rules(&self, source: &str) -> InboxRules {
         let action = |handler: &Handler| match handler.apply {
             Apply::Assets => Action::Assets,
@@ -83,14 +84,14 @@ impl Inbox {
 }
 
 impl Handler {
-    /// `host:port` of the application that it posts to; `None` where it does something else.
+    /// Returns `host:port` of the application that an HTTP handler posts to, or `None` for other handlers.
     pub fn application(&self) -> Option<String> {
         (self.apply == Apply::Http).then(|| check::host_and_port(&self.url))
     }
 }
 
 impl Http {
-    /// The address to listen on; `None` is off, or a unix socket. No host in the text means loopback.
+    /// Returns the TCP address to listen on, or `None` if HTTP is disabled or uses a Unix socket.
     pub fn address(&self) -> Option<SocketAddr> {
         check::address(&self.listen).expect("the address was checked when the configuration was loaded")
     }

@@ -1,4 +1,4 @@
-//! Documents that derive from the table of keys: the shipped `config.toml`, the JSON Schema.
+//! Generates the default `config.toml` and the JSON Schema from the table of keys.
 
 use serde_json::{Value as Json, json};
 
@@ -6,26 +6,29 @@ use crate::config::keys::{Class, KEYS, Key, Kind, tables};
 use crate::config::value::{Apply, names};
 
 const HEAD: &str = "\
-# outboxd: every key with its default. What you do not set keeps its default; an unknown key is refused.
-# Relative paths are relative to this file. Durations: \"200ms\", \"30s\", \"5m\", \"7d\"; sizes: 4096 or \"4MiB\".
-# Each key can be overridden by an environment variable: OUTBOXD_ and its path in capitals (OUTBOXD_RELAY_BATCH=256).
-# `outboxd config check` validates, `outboxd config show` prints what is in force and where it comes from.
-# A reload (SIGHUP, `outboxd reload`) takes a change over at once, with a new connection where a key says [reconnect],
-# and is refused as a whole where a key says [restart].
+# outboxd configuration, with every key set to its default. Omitted keys keep their defaults; unknown keys are errors.
+#
+# Relative paths are relative to this file. Durations: \"200ms\", \"30s\", \"5m\", \"7d\". Sizes: 4096 or \"4MiB\".
+# To override a key, set OUTBOXD_ followed by its path in upper case, for example OUTBOXD_RELAY_BATCH=256.
+# `outboxd config check` validates this file. `outboxd config show` prints the effective values and their origins.
+#
+# `outboxd reload` (or SIGHUP) applies changes immediately. Changing a key marked [reconnect] opens a new NATS
+# connection. Changing a key marked [restart] makes the whole reload fail; restart the daemon instead.
 ";
 
 const HANDLERS: &str = "\
 # [[inbox.handler]]
-# event_type = \"asset.*\"  # exact, a prefix with *, or \"*\"
-# apply = \"assets\"        # assets: the example domain; store: keep it in inbox_events; sql: run the statements below;
-#                         # http: post it to a program on this machine, at least once
-# sql = \"\"                # for \"sql\": statements run in the dedupe transaction, with :event_id, :event_type,
-#                         # :aggregate_type, :aggregate_id, :aggregate_version, :source, :event (JSON), :data (JSON)
-# url = \"\"                # for \"http\": where the program takes events, such as \"http://127.0.0.1:3000/outbox\"
-# secret_file = \"\"        # for \"http\": the secret that signs them; docs/inbox.md has the command that makes one
+# event_type = \"asset.*\"  # An exact type, a prefix followed by *, or \"*\".
+# apply = \"assets\"        # \"assets\" updates the example table, \"store\" saves the event in inbox_events, \"sql\" runs
+#                         # the statements below, and \"http\" posts it to a local application at least once.
+# sql = \"\"                # For \"sql\": statements to run in the deduplication transaction. Parameters: :event_id,
+#                         # :event_type, :aggregate_type, :aggregate_id, :aggregate_version, :source, :event (JSON)
+#                         # and :data (JSON).
+# url = \"\"                # For \"http\": the application's endpoint, such as \"http://127.0.0.1:3000/outbox\".
+# secret_file = \"\"        # For \"http\": file with the signing secret. docs/inbox.md shows how to create one.
 ";
 
-/// The shipped `config.toml`: every key with its default and its reason.
+/// Returns the default `config.toml`, which lists every key with its default and description.
 pub fn shipped_file() -> String {
     let mut text = HEAD.to_owned();
     for table in tables() {
@@ -50,7 +53,7 @@ pub fn shipped_file() -> String {
     text
 }
 
-/// Breaks text at blanks into lines of at most `width` characters where words allow it.
+/// Wraps text at spaces into lines of at most `width` characters. A longer word gets a line of its own.
 fn wrapped(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
@@ -65,7 +68,7 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// The JSON Schema (draft 2020-12) of the file, for editors.
+/// Returns the JSON Schema (draft 2020-12) of the configuration file, for use by editors.
 pub fn schema() -> Json {
     let mut root = object("outboxd configuration");
     root["$schema"] = json!("https://json-schema.org/draft/2020-12/schema");
@@ -80,7 +83,7 @@ pub fn schema() -> Json {
         }
         node["properties"][name] = property(key);
     }
-    // several inboxes are a list of the same tables
+    // `inbox` is either one table or an array of such tables.
     let inbox = &mut root["properties"]["inbox"];
     inbox["items"] = inbox.clone();
     inbox["type"] = json!(["object", "array"]);
@@ -121,8 +124,8 @@ fn property(key: &Key) -> Json {
             },
         } }),
     };
-    property["default"] = json!(key.default.parse::<toml::Value>().expect("a default of the table is TOML"));
-    let description = format!("{}\nmust be {}; on reload: {}", key.doc, key.kind.allowed(), key.class.as_str());
+    property["default"] = json!(key.default.parse::<toml::Value>().expect("defaults are valid TOML"));
+    let description = format!("{}\nMust be {}. On reload: {}.", key.doc, key.kind.allowed(), key.class.as_str());
     property["description"] = description.into();
     property
 }

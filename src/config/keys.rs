@@ -1,9 +1,9 @@
-//! The table of keys: path, type, kind, default, what a reload does with it, and the reason for the default.
+//! The table of configuration keys, with the type, default, reload class and description of each.
 //!
-//! Everything else derives from it: [`Config`] and its defaults, the strict parse, environment variables, `config schema`,
-//! `config show`, the shipped `config.toml` and its documentation.
+//! [`Config`] and its defaults, the parser, the environment variables, `config schema`, `config show`, the default
+//! `config.toml` and the reference page all derive from this table.
 //!
-//! In a [`Config`] paths are absolute: relative ones were resolved when it was loaded.
+//! Paths in a loaded [`Config`] are absolute.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,15 +18,15 @@ use outboxd_core::inbox::progress::{OwnEvents, Unmatched};
 use outboxd_core::message::Format;
 use outboxd_core::sqlite::connection::Synchronous;
 
-/// What a reload does when the key changed.
+/// How a reload applies a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
-    /// Taken over by the running parts.
+    /// Applied in place.
     Hot,
-    /// Taken over by a new connection to NATS, which is made before the old one is given up.
+    /// Applied by opening a new NATS connection before closing the old one.
     Reconnect,
-    /// Only a restart of the daemon can change it: the reload is refused by name.
+    /// Requires a restart. The reload is rejected with an error that names the key.
     Restart,
 }
 
@@ -40,40 +40,40 @@ impl Class {
     }
 }
 
-/// What a key's value may be.
+/// The values that a key accepts.
 #[derive(Clone, Copy)]
 pub enum Kind {
-    /// A string; `what` says in words which. It is normalized before it is checked.
+    /// A string, normalized before it is checked. `description` is shown in errors.
     Text { what: &'static str, normalize: fn(&str) -> String, check: fn(&str) -> Result<(), String> },
-    /// A path; the empty string is "none" where it is not required.
+    /// A path. If it is not required, the empty string means none.
     Path { required: bool },
     /// `true` or `false`.
     Bool,
-    /// A whole number.
+    /// An integer in an inclusive range.
     Count { min: u64, max: u64 },
-    /// Bytes: a whole number or a string such as "4MiB".
+    /// A size in bytes: an integer or a string such as "4MiB".
     Size { min: u64 },
-    /// A string in humantime's form.
+    /// A duration in `humantime` syntax.
     Duration { zero: bool },
     /// A finite number of at least 1.
     Factor,
-    /// One of some names.
+    /// One of a fixed set of names.
     Choice(fn() -> Vec<&'static str>),
-    /// A list of strings, each checked, at least so many.
+    /// A list of at least `min_len` strings, each normalized and checked.
     Texts { least: usize, what: &'static str, normalize: fn(&str) -> String, check: fn(&str) -> Result<(), String> },
     /// `[[inbox.handler]]`.
     Handlers,
 }
 
 impl Kind {
-    /// What is allowed, in words, after "must be".
+    /// Describes the accepted values as a phrase that follows "must be".
     pub fn allowed(&self) -> String {
         match self {
-            Kind::Text { what, .. } => format!("a string: {what}"),
-            Kind::Path { required: true } => "a string: the path of a file".into(),
-            Kind::Path { required: false } => "a string: the path of a file, or \"\" for none".into(),
+            Kind::Text { what, .. } => format!("a string ({what})"),
+            Kind::Path { required: true } => "a string (the path of a file)".into(),
+            Kind::Path { required: false } => "a string (the path of a file, or \"\" for none)".into(),
             Kind::Bool => "true or false".into(),
-            Kind::Count { min, max } => format!("a whole number from {min} to {max}"),
+            Kind::Count { min, max } => format!("an integer from {min} to {max}"),
             Kind::Size { min } => format!("a size of at least {min} bytes, such as 4194304 or \"4MiB\""),
             Kind::Duration { zero: false } => "a duration greater than zero, such as \"30s\" or \"5m\"".into(),
             Kind::Duration { zero: true } => "a duration such as \"30s\" or \"7d\", or \"0s\"".into(),
@@ -82,61 +82,64 @@ impl Kind {
                 let quoted: Vec<String> = names().iter().map(|n| format!("\"{n}\"")).collect();
                 format!("one of {}", quoted.join(", "))
             }
-            Kind::Texts { least: 0, what, .. } => format!("a list of strings: {what}"),
-            Kind::Texts { what, .. } => format!("a list of strings, at least one: {what}"),
-            Kind::Handlers => "tables written as [[inbox.handler]] with event_type, apply and, for \"sql\", sql; for \"http\", url and secret_file"
-                .into(),
+            Kind::Texts { least: 0, what, .. } => format!("a list of strings ({what})"),
+            Kind::Texts { what, .. } => format!("a non-empty list of strings ({what})"),
+            Kind::Handlers => {
+                "[[inbox.handler]] tables with event_type and apply, plus sql for \"sql\" or url and secret_file for \
+                 \"http\""
+                    .into()
+            }
         }
     }
 }
 
-/// One key.
+/// The definition of a configuration key.
 pub struct Key {
-    /// With dots, such as `relay.batch`.
+    /// The dotted path, such as `relay.batch`.
     pub path: &'static str,
     pub kind: Kind,
-    /// As it stands in the file.
+    /// The default value as TOML.
     pub default: &'static str,
     pub class: Class,
-    /// Its value is not shown.
+    /// Whether the value is masked in output.
     pub secret: bool,
-    /// What it is and why the default is what it is.
+    /// The description shown in `config.toml`, the JSON Schema and the reference page.
     pub doc: &'static str,
-    /// Its field.
+    /// Returns the field that stores the value.
     pub field: fn(&mut Config) -> &mut dyn Field,
 }
 
 impl Key {
-    /// The table it stands in, empty for the top level, and its name there.
+    /// Returns the key's table (empty for the top level) and its name in that table.
     pub fn split(&self) -> (&'static str, &'static str) {
         self.path.rsplit_once('.').unwrap_or(("", self.path))
     }
 
-    /// The environment variable that overrides it.
+    /// Returns the name of the environment variable that overrides the key.
     pub fn variable(&self) -> String {
         format!("{PREFIX}{}", self.path.replace('.', "_").to_uppercase())
     }
 }
 
-/// What all environment variables of ours begin with.
+/// The prefix of outboxd's environment variables.
 pub const PREFIX: &str = "OUTBOXD_";
 
-/// Variables with that prefix that are no keys.
+/// Variables that have the prefix but do not correspond to a key.
 pub const RESERVED: [&str; 2] = ["OUTBOXD_CONFIG", "OUTBOXD_NATS_SERVER"];
 
-/// The key with this path.
+/// Returns the key with the given dotted path.
 pub fn find(path: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.path == path)
 }
 
-/// The tables in the order of the file, the top level (empty) first.
+/// Returns the table names in file order, starting with the top level (empty).
 pub fn tables() -> Vec<&'static str> {
     let mut tables: Vec<&'static str> = KEYS.iter().map(|key| key.split().0).collect();
     tables.dedup();
     tables
 }
 
-/// One line of [`KEYS`]: the path of a key, and its field, are the same tokens.
+/// Builds one entry of [`KEYS`]. The path and the field come from the same tokens, so they cannot disagree.
 macro_rules! key {
     ([$($table:ident).*] $name:ident, $($what:ident: $value:expr),*) => {
         Key {
@@ -147,11 +150,12 @@ macro_rules! key {
     };
 }
 
-/// Declares the tables of the file, each as a struct. A line is a key and its field:
+/// Declares a struct for each TOML table and a [`KEYS`] entry for each of its fields:
 ///
-/// `name: type, kind, default as in the file, class, what it is and why this default;`
+/// `name: type, kind, default as TOML, reload class, description;`
 ///
-/// See [`Kind`] and [`Class`]. The value of a `name(secret)` is not shown. A table in a table is a line `+ name: Struct;`.
+/// See [`ValueKind`] and [`ReloadClass`]. `name(secret)` masks the value in output, and `+ name: Struct;` declares a
+/// nested table.
 macro_rules! keys {
     ($($at:tt $Table:ident {
         $($name:ident $(($secret:ident))?: $type:ty, $kind:expr, $default:literal, $class:ident, $doc:literal;)*
@@ -174,7 +178,7 @@ macro_rules! keys {
             }
         )*
 
-        /// Every key, in the order of the file.
+        /// All keys, in file order.
         pub const KEYS: &[Key] = &[$($(key!(
             $at $name,
             kind: $kind,
@@ -192,31 +196,36 @@ const FILE: Kind = Path { required: false };
 const POSITIVE: Kind = Kind::Duration { zero: false };
 const OR_ZERO: Kind = Kind::Duration { zero: true };
 const NAME: Kind = Text {
-    what: "a JetStream name, without blanks, dots, wildcards and slashes",
+    what: "a JetStream name without spaces, dots, wildcards or slashes",
     normalize: spelling::trim,
     check: check::name,
 };
 const DOMAIN: Kind =
     Text { what: "a JetStream domain, or \"\" for none", normalize: spelling::trim, check: check::domain };
+const INBOX_NAME: Kind = Text {
+    what: "an inbox name without spaces, dots, wildcards or slashes, or \"\" to use inbox.durable",
+    normalize: spelling::trim,
+    check: check::inbox_name,
+};
 const FILTERS: Kind =
     Texts { least: 1, what: "subjects such as \"events.>\"", normalize: spelling::trim, check: check::filter };
 const ATTEMPTS: Kind = Count { min: 1, max: 1_000_000 };
 
 keys! {
-    // the whole configuration; one that was loaded is valid, every relation between keys included
+    // The root table. In a loaded configuration, every key and every relation between keys is valid.
     [] Config {
         source: String,
-            Text { what: "an identity of at most 256 bytes", normalize: spelling::trim, check: check::source },
+            Text { what: "an identifier of at most 256 bytes", normalize: spelling::trim, check: check::source },
             "\"\"", Restart,
-            "identity in ce-source and Nats-Msg-Id; empty: the id made at `db init`, kept in the database, so that a \
-             copied configuration cannot make two databases look like one";
+            "Identifies this database in ce-source and Nats-Msg-Id. If empty, the ID that `db init` stored in the \
+             database is used, so databases that share a configuration file still have distinct sources.";
         + database: Database;
         + nats: Nats;
         + stream: Stream;
         + relay: Relay;
-        // [inbox], or the first table of [[inbox]]
+        // `[inbox]`, or the first `[[inbox]]` table.
         + inbox: Inbox;
-        // the tables of [[inbox]] after the first
+        // The remaining `[[inbox]]` tables.
         + more_inboxes: Vec<Inbox>;
         + capture: Capture;
         + retention: Retention;
@@ -227,42 +236,43 @@ keys! {
 
     [database] Database {
         path: PathBuf, Path { required: true }, "\"outboxd.db\"", Restart,
-            "the application's SQLite file, which holds the outbox beside its own tables";
+            "The application's SQLite database. The outbox is stored in it, next to the application's tables.";
         synchronous: Synchronous, Choice(names::<Synchronous>), "\"full\"", Hot,
-            "full: each settle is on disk when it is done; normal: a power cut may undo settles, which costs repeats \
-             within the duplicate window; leases, inbox, ingest and assets are always full";
+            "Durability of recorded publish results. \"full\" syncs every commit. With \"normal\", a power failure \
+             can lose results, and those events are republished within the duplicate window. Leases and inbox, \
+             ingest and asset writes always use \"full\".";
         busy_timeout: Duration, POSITIVE, "\"5s\"", Restart,
-            "how long one statement waits for the write lock of another process before the daemon reports it and goes \
-             on waiting; nothing is counted against any event";
+            "How long a statement waits for another process's write lock before the daemon reports the delay. The \
+             daemon keeps waiting, and the wait does not count as an attempt of any event.";
         readers: usize, Count { min: 1, max: 64 }, "2", Restart,
-            "connections that read; two keep status and metrics apart from the relay";
+            "Number of read connections. With two, status and metrics queries do not delay the relay.";
         checkpoint: Checkpoint, Choice(names::<Checkpoint>), "\"passive\"", Restart,
-            "passive cuts a large -wal file down where nobody has to wait longer than 5 ms for it; truncate waits for \
-             readers up to 50 ms; off leaves it to litestream";
+            "How a large WAL is truncated. \"passive\" truncates it if that blocks other connections for at most 5 \
+             ms, \"truncate\" waits up to 50 ms for readers, and \"off\" leaves checkpoints to Litestream.";
     }
 
     [nats] Nats {
         urls: Vec<String>,
             Texts {
                 least: 1,
-                what: "servers such as \"nats://127.0.0.1:4222\" or \"tls://nats.example:4222\", without credentials",
+                what: "URLs without credentials, such as \"nats://127.0.0.1:4222\" or \"tls://nats.example:4222\"",
                 normalize: spelling::lowercase,
                 check: check::url,
             },
             "[\"nats://127.0.0.1:4222\"]", Reconnect,
-            "servers of one cluster, tried in turn; credentials in a URL are refused, because URLs are logged";
+            "Servers of one NATS cluster, tried in turn. URLs are logged, so they must not contain credentials.";
         user(secret): String,
             Text { what: "a user name, or \"\" for none", normalize: spelling::trim, check: |_| Ok(()) },
             "\"\"", Reconnect,
-            "user name, with password_file";
+            "User name. Requires password_file.";
         password_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
-            "file with the password of `user`; read again at each connect";
+            "File that contains the user's password. Read on every connection attempt.";
         token_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
-            "file with a token; read again at each connect";
+            "File that contains an authentication token. Read on every connection attempt.";
         nkey_seed_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
-            "file with an nkey seed (SU...); read again at each connect";
+            "File that contains an NKey seed (SU...). Read on every connection attempt.";
         credentials_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
-            "credentials file of `nsc` (JWT and seed); read again at each connect";
+            "Credentials file created by `nsc` (JWT and seed). Read on every connection attempt.";
         inbox_prefix: String,
             Text {
                 what: "a subject without wildcards, such as \"_INBOX.plant-a\"",
@@ -270,210 +280,227 @@ keys! {
                 check: check::prefix,
             },
             "\"_INBOX\"", Reconnect,
-            "begins the subjects on which answers come; one of its own for each node keeps the others from reading and \
-             forging them (docs/security.md)";
+            "Prefix of reply subjects. Give each node its own prefix so that other nodes cannot read or forge its \
+             replies (see docs/security.md).";
         ping_interval: Duration, POSITIVE, "\"5s\"", Reconnect,
-            "a server that answers no two pings is given up; the client's own default of a minute would see a frozen \
-             one after minutes";
+            "Interval between pings. The connection is closed after two unanswered pings. The NATS client's default \
+             of one minute would take minutes to detect a frozen server.";
         + tls: Tls;
     }
 
     [nats.tls] Tls {
         ca_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
-            "PEM file of the authority that signed the server's certificate; none: the system's";
+            "PEM file of the CA that signed the server's certificate. If empty, the system's root certificates are \
+             used.";
         cert_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
-            "PEM file of our own certificate, for mutual TLS, with key_file";
+            "PEM file of the client certificate for mutual TLS. Requires key_file.";
         key_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
-            "PEM file of the key of our own certificate";
+            "PEM file of the client certificate's private key.";
         first: bool, Bool, "false", Reconnect,
-            "TLS handshake before the server says anything (handshake_first of the server)";
+            "Perform the TLS handshake before the server sends INFO. Use this if the server sets handshake_first.";
     }
 
     [stream] Stream {
         name: String, NAME, "\"EVENTS\"", Reconnect,
-            "the stream that must acknowledge every event";
+            "The JetStream stream that must acknowledge every event.";
         subjects: Vec<String>, FILTERS, "[\"events.>\"]", Reconnect,
-            "its subjects if outboxd creates it; they must cover relay.subject, else no event is acknowledged";
+            "Subjects of the stream if outboxd creates it. They must cover relay.subject, or events are not \
+             acknowledged.";
         domain: String, DOMAIN, "\"\"", Reconnect,
-            "JetStream domain of the stream, for leaf nodes; an acknowledgement of another domain does not count";
+            "JetStream domain of the stream, for leaf nodes. Acknowledgements from other domains are ignored.";
         manage: Manage, Choice(names::<Manage>), "\"create\"", Reconnect,
-            "create: make the stream if it is missing; check: only look at it; off: no opinion on its settings; a \
-             stream that exists is never altered or shrunk";
+            "\"create\" creates the stream if it is missing, \"check\" only checks its settings, and \"off\" skips \
+             the check. An existing stream is never modified.";
         replicas: usize, Count { min: 1, max: 5 }, "1", Reconnect,
-            "copies of the stream if outboxd creates it; 3 in a cluster";
+            "Number of replicas if outboxd creates the stream. Use 3 in a cluster.";
         max_age: Duration, OR_ZERO, "\"0s\"", Reconnect,
-            "age limit where it is made here; 0s: none, because only you know how long consumers may be away (`doctor` \
-             warns of a stream without any limit)";
+            "Maximum message age if outboxd creates the stream, or \"0s\" for no limit. Choose it by how long \
+             consumers may be offline. `outboxd doctor` warns about a stream without any limit.";
         max_bytes: u64, Size { min: 0 }, "0", Reconnect,
-            "size limit if outboxd creates it; 0: none";
+            "Maximum size if outboxd creates the stream, or 0 for no limit.";
         duplicate_window: Duration, POSITIVE, "\"2m\"", Reconnect,
-            "how long the server remembers ids; should exceed relay.lease + 2 x relay.ack_wait, so that a repeat after \
-             a crash is recognised without a look";
+            "How long the server deduplicates by message ID. It should exceed relay.lease + 2 x relay.ack_wait, so \
+             that an event republished after a crash is deduplicated without a lookup.";
     }
 
     [relay] Relay {
         enabled: bool, Bool, "true", Restart,
-            "false: this node only consumes";
+            "Publish the outbox. Set to false on a node that only consumes.";
         publishers: usize, Count { min: 1, max: 64 }, "1", Restart,
-            "number of publishers, the same on any machine; each aggregate belongs to one of them; more than one cost \
-             CPU and latency and gain little, because the server limits a stream's throughput";
+            "Number of publishers. Each aggregate is assigned to one of them. The default does not depend on the \
+             machine: the server limits a stream's throughput, so more publishers cost CPU and latency for little \
+             gain.";
         batch: usize, Count { min: 1, max: 10_000 }, "512", Hot,
-            "most events in one batch; two batches make the 1,024 in flight at which JetStream stops getting faster";
+            "Maximum number of events per batch. Two default batches put 1,024 messages in flight, beyond which \
+             JetStream gets no faster.";
         batch_bytes: u64, Size { min: 1 }, "\"4MiB\"", Hot,
-            "most bytes of one lease; a larger event is leased alone";
+            "Maximum size of a batch. A larger event is leased on its own.";
         linger: Duration, OR_ZERO, "\"0s\"", Hot,
-            "how long new events wait for others, to be sent together; 100ms saves a battery most of the work of a \
-             trickle (docs/sizing.md)";
+            "How long new events wait so that they can be published together. At low event rates, \"100ms\" saves \
+             most of the work, which helps on battery power (see docs/sizing.md).";
         lease: Duration, POSITIVE, "\"30s\"", Reconnect,
-            "how long a batch belongs to its publisher; a frozen daemon is replaced after this time, a dead one at \
-             once";
+            "How long a publisher holds the lease on a batch. A standby replaces a frozen daemon after this time, \
+             and a dead one immediately.";
         ack_wait: Duration, POSITIVE, "\"5s\"", Reconnect,
-            "how long to wait for the next acknowledgement before the outcome of what is on its way counts as unknown; \
-             shorter than the lease";
+            "How long to wait for the next acknowledgement before the results of in-flight events count as unknown. \
+             Must be shorter than relay.lease.";
         subject: String,
             Text {
-                what: "a subject template that begins with a literal token",
+                what: "a subject template that starts with a literal token",
                 normalize: spelling::trim,
                 check: check::template,
             },
             "\"events.{aggregate_type}.{aggregate_id}.{event}\"", Reconnect,
-            "placeholders: {aggregate_type} {aggregate_id} {event} (the type without its leading aggregate type) \
-             {event_type} {event_id} {schema_version} {source} (keeps sites behind leaf nodes apart); what is not \
-             legal in a token is escaped as %XX";
+            "Subject template. The placeholders are {aggregate_type}, {aggregate_id}, {event_type}, {event} (the \
+             event type without its aggregate type prefix), {event_id}, {schema_version} and {source} (to separate \
+             sites behind leaf nodes). Characters that are not allowed in a subject token are escaped as %XX.";
         format: Format, Choice(names::<Format>), "\"envelope\"", Hot,
-            "envelope: the bytes of payload_json unchanged; cloudevents: a structured CloudEvent around them";
+            "Message body. \"envelope\" publishes payload_json unchanged, and \"cloudevents\" wraps it in a \
+             structured CloudEvent.";
         ordering: Ordering, Choice(names::<Ordering>), "\"aggregate\"", Restart,
-            "aggregate: events of one aggregate enter the stream in commit order, whatever happens; none: without this \
-             promise";
+            "\"aggregate\" guarantees that the events of each aggregate enter the stream in commit order, even after \
+             failures. \"none\" gives no ordering guarantee.";
         on_failed: OnFailed, Choice(names::<OnFailed>), "\"hold\"", Hot,
-            "hold: a failed event keeps later ones of its aggregate until someone retries or discards it; skip: they \
-             pass";
+            "\"hold\" blocks the later events of an aggregate until its failed event is retried or discarded. \
+             \"skip\" publishes them anyway.";
         max_attempts: u32, ATTEMPTS, "10", Hot,
-            "an event fails for good only after this many attempts of its own fault AND min_failing_for; outages never \
-             count";
+            "An event is marked failed once it has been rejected this many times and has been failing for \
+             min_failing_for. Attempts during an outage do not count.";
         min_failing_for: Duration, POSITIVE, "\"5m\"", Hot,
-            "see max_attempts: a minute of trouble must not use up ten quick attempts";
+            "Minimum time an event must keep failing before it is marked failed, so that a brief problem cannot use \
+             up max_attempts.";
         barrier: bool, Bool, "true", Hot,
-            "publish nothing that a power cut could still take back from the application's file; false waits for no \
-             disk: after a power cut an event that went out may be gone from the file, or go out again";
+            "Sync the application's commits to disk before publishing them. If false, a power failure can roll back \
+             an event that was already published, or cause it to be published again.";
         + backoff: Backoff;
         + max_rate: MaxRate;
     }
 
     [relay.backoff] Backoff {
         initial: Duration, POSITIVE, "\"200ms\"", Hot,
-            "first wait of an event that is tried again, or of an aggregate that was refused or not answered";
+            "Delay before the first retry of an event, or of an aggregate whose subject was rejected or unanswered.";
         factor: f64, Factor, "2.0", Hot,
-            "growth of the wait from attempt to attempt";
+            "Multiplier applied to the delay after each attempt.";
         cap: Duration, POSITIVE, "\"1m\"", Hot,
-            "longest wait; at least `initial`";
+            "Maximum delay. Must be at least `initial`.";
         jitter: Jitter, Choice(names::<Jitter>), "\"full\"", Hot,
-            "full: a random wait below the computed one, so that aggregates do not come back in step; none: the \
-             computed one";
+            "\"full\" picks a random delay up to the computed one, so that aggregates do not retry in lockstep. \
+             \"none\" uses the computed delay.";
     }
 
     [relay.max_rate] MaxRate {
         events: u32, Count { min: 0, max: 1_000_000 }, "0", Hot,
-            "most events a second; 0: no limit; if relay.publishers is more than 1, each publisher gets an equal share";
+            "Maximum events per second, or 0 for no limit. The limit is divided equally among the publishers.";
         bytes: u64, Size { min: 0 }, "0", Hot,
-            "most bytes a second, for a metered or a slow line: subjects, headers and payloads count; 0: no limit";
+            "Maximum bytes per second, or 0 for no limit. Counts subjects, headers and payloads. Useful on metered \
+             or slow links.";
     }
 
     [inbox] Inbox {
         enabled: bool, Bool, "false", Restart,
-            "consume events into this database; needs at least one handler. Written as [[inbox]], the table can stand \
-             there several times, each with a durable of its own; environment variables are for the first";
+            "Consume events into this database. Requires at least one handler. For several inboxes, repeat the table \
+             as [[inbox]] with a different durable in each. Environment variables apply to the first.";
         stream: String, NAME, "\"EVENTS\"", Restart,
-            "the stream to consume from";
+            "The stream to consume from.";
         domain: String, DOMAIN, "\"\"", Restart,
-            "its JetStream domain";
+            "JetStream domain of that stream.";
         durable: String, NAME, "\"outboxd\"", Restart,
-            "name of the durable consumer; each database needs one of its own";
-        name: String, DOMAIN, "\"\"", Restart,
-            "name under which the second and later inboxes keep what they have processed; empty: the durable's. Set it \
-             to the old durable when such an inbox gets another one, or it repeats every effect";
+            "Name of the durable consumer. Each database needs its own.";
+        name: String, INBOX_NAME, "\"\"", Restart,
+            "Name under which the database stores the deduplication records and waiting events of the second and \
+             later inboxes. If empty, the durable is used. When you change the durable, set this to the old one, or \
+             the inbox applies every event again.";
         filter_subjects: Vec<String>, FILTERS, "[\"events.>\"]", Restart,
-            "subjects to consume; a durable keeps its filter, so another filter needs another durable";
+            "Subjects to consume. The filter of a durable is fixed, so changing this requires a new durable.";
         deliver: Deliver, Choice(names::<Deliver>), "\"all\"", Restart,
-            "where a new durable starts: all messages, or only new ones";
+            "Where a new durable starts: \"all\" stored messages, or only \"new\" ones.";
         batch: usize, Count { min: 1, max: 10_000 }, "256", Hot,
-            "most messages of one transaction: many enough to share its fsync, few enough to hold the lock for \
-             milliseconds";
+            "Maximum number of messages per transaction. The default amortizes the fsync while holding the write \
+             lock for only milliseconds.";
         ack_wait: Duration, POSITIVE, "\"30s\"", Reconnect,
-            "a message that is not acknowledged within this time is delivered again";
+            "The server redelivers a message that is not acknowledged within this time.";
         max_deliver: u32, ATTEMPTS, "10", Hot,
-            "failures of a message's own handler, counted in the database, before it becomes a dead row; the JetStream \
-             consumer itself has no limit, because the server would drop the message in silence";
+            "Number of handler failures after which a message becomes a dead letter. Failures are counted in the \
+             database. The JetStream consumer has no delivery limit, because the server would drop the message \
+             silently.";
         own_events: OwnEvents, Choice(names::<OwnEvents>), "\"skip\"", Hot,
-            "events with our own source: skip them, or apply them too";
+            "Whether to \"skip\" or \"apply\" events that have this database's own source.";
         unmatched: Unmatched, Choice(names::<Unmatched>), "\"skip\"", Hot,
-            "events without a handler: skip, store, or dead; without identity or type always dead";
+            "What to do with events that match no handler: \"skip\" them, \"store\" them, or make them \"dead\" \
+             letters. Events without an ID or a type always become dead letters.";
         on_failed: OnFailed, Choice(names::<OnFailed>), "\"skip\"", Hot,
-            "after a dead row: skip lets later events of its aggregate pass, hold keeps them until someone retries or \
-             discards it";
+            "\"skip\" applies the later events of an aggregate that has a dead letter. \"hold\" blocks them until it \
+             is retried or discarded.";
         on_gap: OnGap, Choice(names::<OnGap>), "\"apply\"", Hot,
-            "no effect, accepted for older files: the order of the stream decides, not the versions";
+            "Has no effect and is accepted for compatibility. Events are applied in stream order, regardless of \
+             their versions.";
         gap_wait: Duration, POSITIVE, "\"1m\"", Hot,
-            "no effect, as on_gap";
+            "Has no effect and is accepted for compatibility.";
         handler: Vec<Handler>, Handlers, "[]", Hot,
-            "what to do with each event: the handler of its exact type, else that of the longest prefix, else \"*\"; \
-             none by default";
+            "Handlers for inbound events. An exact event type takes precedence, then the longest prefix, then \"*\". \
+             There are none by default.";
     }
 
     [capture] Capture {
         restore: bool, Bool, "true", Restart,
-            "update the triggers of a capture when a migration has changed or rebuilt its table; \
-             false: only report the difference";
+            "Update a capture's triggers when a migration changes or rebuilds its table. If false, the difference is \
+             only reported.";
     }
 
     [retention] Retention {
         published: Duration, OR_ZERO, "\"7d\"", Hot,
-            "only rows with a stream_seq, so that `verify` and `replay` reach back a week; 0s: keep for ever";
+            "How long published events are kept, which is how far back `verify` and `events replay` reach. Only rows \
+             with a stream_seq are removed. In this table, \"0s\" keeps rows forever.";
         processed: Duration, OR_ZERO, "\"30d\"", Hot,
-            "the dedupe horizon for events that come again under another sequence";
+            "How long deduplication records are kept. They detect events that arrive again with a different stream \
+             sequence.";
         inbox: Duration, OR_ZERO, "\"30d\"", Hot,
-            "done rows of the inbox; dead ones stay until someone decides";
+            "How long inbox messages in the state \"done\" are kept. Dead letters are kept until they are retried or \
+             discarded.";
         audit: Duration, OR_ZERO, "\"365d\"", Hot,
-            "who changed what, when";
+            "How long audit log entries are kept.";
     }
 
     [http] Http {
         listen: String,
             Text {
-                what: "an address such as \"127.0.0.1:8787\", \":0\" for a free port, \"unix:/run/outboxd/http.sock\", \"\" for off",
+                what: "an address such as \"127.0.0.1:8787\", \":0\" or \"unix:/run/outboxd/http.sock\", or \"\" to \
+                     disable HTTP",
                 normalize: spelling::listen_address,
                 check: |text| check::address(text).map(|_| ()),
             },
             "\"127.0.0.1:8787\"", Hot,
-            "\"\" is off, \":0\" a free port (shown in status), \"unix:/PATH\" a socket for a proxy; what cannot be \
-             bound is an error in status and tried again, the relay runs";
+            "Address of the HTTP listener. \"\" disables it, \":0\" picks a free port (shown by `outboxd status`), \
+             and \"unix:/PATH\" listens on a Unix socket for a proxy. If binding fails, the daemon reports the error \
+             in its status, retries, and keeps publishing.";
         token_file: Option<PathBuf>, FILE, "\"\"", Hot,
-            "file with one bearer token for everything; `tokens` has a name and a role for each program";
+            "File that contains a single bearer token with full access. Use `tokens` to give each client a name and \
+             a role.";
         tokens: Option<PathBuf>, FILE, "\"\"", Hot,
-            "file with named tokens, which `outboxd token NAME ROLE` writes; writing needs a token, and so does \
-             everything but health where `listen` is not a loopback address";
+            "File of named tokens, written by `outboxd token NAME ROLE`. Writes require a token. If `listen` is not \
+             a loopback address, so does everything except the health checks.";
         produce_without_token: bool, Bool, "false", Hot,
-            "accept events and asset changes without a token while http.listen is a loopback address; any local \
-             process can then insert events";
+            "Accept events and asset changes without a token if `listen` is a loopback address. Any local process \
+             can then insert events.";
         hosts: Vec<String>,
             Texts {
                 least: 0,
-                what: "names such as \"outboxd\" or \"events.example.com\", without a port",
+                what: "host names without a port, such as \"outboxd\" or \"events.example.com\"",
                 normalize: spelling::lowercase,
                 check: check::host_name,
             },
             "[]", Hot,
-            "further names by which others call the listener: the service in a container network, the one of a proxy; \
-             a name that is not known could be a web page's, which has it point here";
+            "Additional names to accept in the Host header, such as a container service name or the name of a proxy. \
+             Unknown names are rejected to prevent DNS rebinding.";
         ready_without_nats: bool, Bool, "true", Hot,
-            "events are kept while NATS is unreachable, so `/readyz` stays green; false for servers behind a balancer \
-             that should ask another one then";
+            "Report ready on /readyz while NATS is unreachable, since events are kept in the outbox. Set to false if \
+             a load balancer should route requests to another server instead.";
     }
 
     [admin] Admin {
         socket: Option<PathBuf>, FILE, "\"\"", Restart,
-            "unix socket of the command line; empty: beside the database, or a short path under the run-time folder \
-             where that is too long (107 bytes)";
+            "Unix socket that the command line uses to reach the daemon. If empty, it is created next to the \
+             database, or in the runtime directory if that path would exceed 107 bytes.";
     }
 
     [log] Log {
@@ -484,28 +511,30 @@ keys! {
                 check: check::level,
             },
             "\"info\"", Hot,
-            "info tells the life cycle, debug each batch, trace each message";
+            "Log level or filter directives. \"info\" logs lifecycle events, \"debug\" each batch, and \"trace\" \
+             each message.";
         format: LogFormat, Choice(names::<LogFormat>), "\"auto\"", Restart,
-            "auto: journald where standard error goes to the journal, else text; or text, json, journald";
+            "\"text\", \"json\" or \"journald\". \"auto\" selects journald if standard error is connected to the \
+             journal, and text otherwise.";
         otlp: String,
             Text {
-                what: "a collector such as \"http://127.0.0.1:4318\", or \"\" for none",
+                what: "a collector URL such as \"http://127.0.0.1:4318\", or \"\" for none",
                 normalize: spelling::http_url,
                 check: check::collector,
             },
             "\"\"", Restart,
-            "where the relay's traces go, by OpenTelemetry's protocol over HTTP; only in a build with the cargo \
-             feature `otel`";
+            "OpenTelemetry collector that receives the relay's traces over OTLP/HTTP. Requires a build with the \
+             Cargo feature `otel`.";
     }
 }
 
 impl Config {
-    /// Every inbox, enabled or not, in file order.
+    /// Returns all inboxes in file order, including disabled ones.
     pub fn inboxes(&self) -> impl Iterator<Item = &Inbox> {
         std::iter::once(&self.inbox).chain(&self.more_inboxes)
     }
 
-    /// A copy of the configuration for each inbox, which stands there in the place of the first.
+    /// Returns one copy of the configuration per inbox, each with that inbox as its only one.
     pub(super) fn of_each_inbox(&self) -> impl Iterator<Item = Config> {
         let shared = Config { more_inboxes: Vec::new(), ..self.clone() };
         self.inboxes().map(move |inbox| Config { inbox: inbox.clone(), ..shared.clone() })
@@ -517,17 +546,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_and_variables_are_unique_and_none_is_reserved() {
+    fn env_vars_are_unique_and_not_reserved() {
         let mut variables: Vec<String> = KEYS.iter().map(Key::variable).collect();
         assert!(RESERVED.iter().all(|reserved| !variables.iter().any(|v| v == reserved)));
         variables.sort();
-        let all = variables.len();
+        let total = variables.len();
         variables.dedup();
-        assert_eq!(variables.len(), all);
+        assert_eq!(variables.len(), total);
     }
 
     #[test]
-    fn a_path_is_its_field() {
+    fn key_path_addresses_its_field() {
         assert_eq!(find("relay.backoff.cap").unwrap().variable(), "OUTBOXD_RELAY_BACKOFF_CAP");
         let mut config = Config::default();
         let key = find("relay.batch").unwrap();
@@ -536,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_named_keys_are_secret() {
+    fn only_the_nats_user_is_secret() {
         let secret: Vec<&str> = KEYS.iter().filter(|key| key.secret).map(|key| key.path).collect();
         assert_eq!(secret, ["nats.user"]);
     }

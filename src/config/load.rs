@@ -1,4 +1,4 @@
-//! Finds the file, reads it and the environment, judges the whole.
+//! Finds the configuration file, parses it, applies overrides and validates the result.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,31 +16,31 @@ use crate::config::value::Value;
 use outboxd_core::event::fnv;
 use outboxd_core::text::{self, DecodeError};
 
-/// The largest configuration file.
+/// The maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// How much of a credentials or certificate file is fingerprinted.
 const MAX_STAMP_BYTES: usize = 4 << 20;
 
-/// Where to look for the file, and the environment.
+/// The inputs of [`load`].
 #[derive(Clone, Debug, Default)]
 pub struct LoadOptions {
     /// `--config`.
     pub path: Option<PathBuf>,
-    /// `--database`: stands above what file and environment say.
+    /// `--database`, which overrides the file and the environment.
     pub database: Option<PathBuf>,
     /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.
     pub environment: Vec<(String, String)>,
-    /// Where to look when neither `--config` nor `OUTBOXD_CONFIG` names a file; the first that exists, alone.
+    /// Paths to try if neither `--config` nor `OUTBOXD_CONFIG` is set. Only the first existing file is read.
     pub places: Vec<PathBuf>,
-    /// The configuration itself, of a program that has the daemon inside: then no file is looked for.
+    /// TOML text from a program that embeds the daemon. If set, no file is read.
     pub text: Option<String>,
-    /// That program brings handlers of inbound events along, so that none need stand in the configuration.
+    /// Whether the embedding program registers inbox handlers, in which case the configuration needs none.
     pub brings_handlers: bool,
 }
 
 impl LoadOptions {
-    /// With the environment of this process and the usual places.
+    /// Returns options with this process's environment and the default search paths.
     pub fn from_process(path: Option<PathBuf>, database: Option<PathBuf>) -> Self {
         let utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
@@ -60,43 +60,43 @@ impl LoadOptions {
     }
 
     /// Returns the value of a variable, unless it is blank.
-    pub(super) fn variable(&self, wanted: &str) -> Option<&str> {
-        self.variables().find(|(name, value)| *name == wanted && !value.trim().is_empty()).map(|(_, value)| value)
+    pub(super) fn variable(&self, key: &str) -> Option<&str> {
+        self.variables().find(|(name, value)| *name == key && !value.trim().is_empty()).map(|(_, value)| value)
     }
 }
 
-/// Stands for the file where there is none.
+/// The placeholder file name of a configuration that has no file.
 const NO_FILE: &str = "(no configuration file)";
 
-/// A configuration in force, with where each value comes from.
+/// A valid configuration and the origin of each value.
 #[derive(Clone, Debug)]
 pub struct Loaded {
     pub config: Config,
-    /// The file, absolute.
+    /// The absolute path of the file.
     pub path: PathBuf,
-    /// Where each key was set; a key that is missing here has its default.
+    /// Where each key was set. Keys that are absent have their defaults.
     pub origins: BTreeMap<&'static str, Place>,
-    /// The same for each table of `[[inbox]]` after the first.
+    /// The origins for each `[[inbox]]` table after the first.
     pub more_origins: Vec<BTreeMap<&'static str, Place>>,
     pub warnings: Vec<Problem>,
-    /// Of the effective values: the same digest means that nothing changed. 16 hex digits.
+    /// A hash of the effective values as 16 hex digits, used to detect changes.
     pub digest: String,
-    /// What the files hold that `nats` names, as they were when this was loaded.
+    /// Fingerprints of the files named in `[nats]`, taken at load time.
     pub(super) stamps: Vec<Stamp>,
 }
 
 impl Loaded {
-    /// Whether everything comes from the environment and the defaults.
+    /// Returns whether all values come from overrides and defaults.
     pub fn is_without_file(&self) -> bool {
         self.path.ends_with(NO_FILE)
     }
 
-    /// The file, for people.
+    /// Returns the file's path for display.
     pub fn file(&self) -> String {
         if self.is_without_file() { NO_FILE.into() } else { self.path.display().to_string() }
     }
 
-    /// Every key with its effective value and its origin, in the order of the file.
+    /// Returns every key with its effective value and origin, in file order.
     pub fn shown(&self) -> Vec<Shown> {
         let shown = |entry: Entry| {
             let mut origins = std::iter::once(&self.origins).chain(&self.more_origins);
@@ -111,18 +111,18 @@ impl Loaded {
 /// One line of `config show`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shown {
-    /// With dots; `inbox[1].batch` is of the second table of `[[inbox]]`.
+    /// The dotted path. `inbox[1].batch` belongs to the second `[[inbox]]` table.
     pub key: String,
-    /// As TOML; masked where the key is secret.
+    /// The value as TOML, masked if the key is secret.
     pub value: String,
     /// Where it was set, or `default`.
     pub origin: String,
 }
 
-/// Loads a configuration, or says everything that is wrong with it.
+/// Loads and validates the configuration, reporting all problems at once.
 pub fn load(options: &LoadOptions) -> Result<Loaded, Problems> {
     let (path, text) = match &options.text {
-        // relative paths in it are relative to the current directory
+        // The pseudo path makes relative paths resolve against the current directory.
         Some(text) => (std::path::absolute("configuration").unwrap_or_default(), text.clone()),
         None => match find(options)? {
             Some(path) => {
@@ -136,9 +136,9 @@ pub fn load(options: &LoadOptions) -> Result<Loaded, Problems> {
     let mut loaded = judged(&path, &text, options)?;
     loaded.stamps = stamps(&loaded.config);
     for stamp in &loaded.stamps {
-        if let Err(why) = &stamp.content {
+        if let Err(reason) = &stamp.content {
             let place = loaded.origins.get(stamp.key).cloned().unwrap_or_else(|| Place::Whole(loaded.path.clone()));
-            let message = format!("{}: cannot read {}: {why}", stamp.key, stamp.path.display());
+            let message = format!("{}: cannot read {}: {reason}", stamp.key, stamp.path.display());
             loaded.warnings.push(Problem { place, message });
         }
     }
@@ -164,7 +164,7 @@ fn read_prefix(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
 fn read_file(path: &Path) -> Result<Vec<u8>, Problems> {
     let message = match read_prefix(path, MAX_FILE_BYTES + 1) {
         Ok(bytes) if bytes.starts_with(b"SQLite format 3\0") => {
-            "this is a SQLite database, not a configuration file; name it with --database".to_owned()
+            "this is a SQLite database, not a configuration file; pass it with --database".to_owned()
         }
         Ok(bytes) if bytes.len() > MAX_FILE_BYTES => format!(
             "larger than {} MiB, the limit for a configuration file; check that this is the right file",
@@ -173,7 +173,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, Problems> {
         Ok(bytes) => return Ok(bytes),
         Err(error) => {
             let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
-            let help = if is_denied { "; use sudo, or add this user to the group that may read it" } else { "" };
+            let help = if is_denied { "; use sudo, or add this user to the file's group" } else { "" };
             format!("cannot read the configuration: {error}{help}")
         }
     };
@@ -192,7 +192,7 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<String, Problems> {
     })
 }
 
-/// A fingerprint of a file with credentials, keys or certificates, so that a reload sees a new one under an old name.
+/// A fingerprint of a credentials, key or certificate file. It lets a reload detect new contents at the same path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Stamp {
     pub(super) key: &'static str,
@@ -201,7 +201,7 @@ pub(super) struct Stamp {
     pub(super) content: Result<u64, String>,
 }
 
-/// The stamps of all files that `nats` names. The files are opened for reading and nothing else.
+/// Fingerprints every file named in `[nats]`. The files are opened read-only.
 fn stamps(config: &Config) -> Vec<Stamp> {
     let is_file = |key: &Key| key.path.starts_with("nats.") && matches!(key.kind, Kind::Path { .. });
     let stamp = |entry: Entry| match entry.value {
@@ -214,7 +214,7 @@ fn stamps(config: &Config) -> Vec<Stamp> {
     entries(config).into_iter().filter_map(stamp).collect()
 }
 
-/// Reads the text of a configuration file at `path` (absolute), which need not exist.
+/// Parses `text` as the configuration file at the absolute `path`, which need not exist.
 pub fn parse(path: &Path, text: &str, environment: &[(String, String)]) -> Result<Loaded, Problems> {
     judged(path, text, &LoadOptions { environment: environment.to_vec(), ..LoadOptions::default() })
 }
@@ -239,15 +239,16 @@ fn judged(path: &Path, text: &str, options: &LoadOptions) -> Result<Loaded, Prob
         return Err(Problems(problems));
     }
     warnings.sort();
-    // no secret is in them
+    // Passwords and tokens are stored in separate files, so they are not part of the digest.
     let values: String = entries(&config).iter().map(|entry| format!("{} = {}\n", entry.name, entry.value)).collect();
     let digest = format!("{:016x}", fnv(values.bytes()));
     let more_origins = more.into_iter().map(|marks| marks.places).collect();
     Ok(Loaded { config, path, origins: marks.places, more_origins, warnings, digest, stamps: Vec::new() })
 }
 
-/// What can still be understood of a configuration that [`load`] refuses, for commands that only have to find the running
-/// daemon and its database; `None` where the file or the environment names no database. Never good enough to run with.
+/// Returns the readable part of a configuration that [`load`] rejects, or `None` if it does not name a database.
+///
+/// The result is only for locating a running daemon and its database. Never run the daemon with it.
 pub fn salvage(options: &LoadOptions) -> Option<Config> {
     let path = std::path::absolute(find(options).ok()?.unwrap_or_default()).ok()?;
     let bytes = read_file(&path).unwrap_or_default();
@@ -258,25 +259,26 @@ pub fn salvage(options: &LoadOptions) -> Option<Config> {
     (places.contains_key("database.path") && !broken.contains("database.path")).then_some(reading.config)
 }
 
-/// The file to read; `None` where there is none and none is needed, because the database is named without it. A file that was
-/// named but is not there is an error: silence would start another configuration.
+/// Returns the file to read, or `None` if there is none and an override names the database.
+///
+/// An explicitly named file must exist. Falling back to another one would silently start a different configuration.
 fn find(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
     let flag = options.path.as_ref().map(|path| ("--config", path.clone()));
     let named = flag.or_else(|| options.variable("OUTBOXD_CONFIG").map(|value| ("OUTBOXD_CONFIG", value.into())));
-    if let Some((how, path)) = named {
+    if let Some((origin, path)) = named {
         let resolver = Resolver { origin: Origin::Argument, home: options.variable("HOME") };
         let path = path.to_str().and_then(|text| resolver.file(text).ok()).map_or(path, |resolved| resolved.path);
         return match std::fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Err(Problems::one(Place::Whole(path), format!("no such file, named by {how}")))
+                Err(Problems::one(Place::Whole(path), format!("no such file (named by {origin})")))
             }
-            // anything else is told by reading it
+            // Other errors are reported when the file is read.
             Ok(_) | Err(_) => Ok(Some(path)),
         };
     }
-    // a place that cannot be looked at is taken, so that its error is told instead of another file being used
-    let there = |path: &&PathBuf| !matches!(std::fs::metadata(path), Err(e) if e.kind() == io::ErrorKind::NotFound);
-    let found = options.places.iter().find(|path| there(path) && distrusted(path).is_none()).cloned();
+    // An inaccessible path counts as existing, so that its error is reported instead of another file being used.
+    let may_exist = |path: &&PathBuf| !matches!(std::fs::metadata(path), Err(e) if e.kind() == io::ErrorKind::NotFound);
+    let found = options.places.iter().find(|path| may_exist(path) && distrusted(path).is_none()).cloned();
     if found.is_some() || options.database.is_some() || options.variable("OUTBOXD_DATABASE_PATH").is_some() {
         return Ok(found);
     }
@@ -285,30 +287,31 @@ fn find(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
     }
     let tried: Vec<String> = options.places.iter().map(|p| p.display().to_string()).collect();
     let message = format!(
-        "no file found: --config and OUTBOXD_CONFIG name none, and there is none at {}; name the database by --database FILE, \
-         and all else has its default, or start from what `outboxd config default` prints",
+        "no file found at {}, and neither --config nor OUTBOXD_CONFIG is set; pass --database FILE to run with the \
+         defaults, or create a file with `outboxd config default`",
         tried.join(" or ")
     );
     Err(Problems::one(Place::Nowhere, message))
 }
 
-/// A file in the current folder that does not count, because root may stand in a folder of somebody else.
+/// Returns a problem for a file in the current directory that was ignored because root does not trust it.
 fn ignored(options: &LoadOptions) -> Option<Problem> {
-    let (path, whose) = options.places.iter().find_map(|path| Some((path, distrusted(path)?)))?;
+    let (path, reason) = options.places.iter().find_map(|path| Some((path, distrusted(path)?)))?;
     let message = format!(
-        "{whose}, so for root it counts only where it is named: --config {0}, or OUTBOXD_CONFIG={0}",
+        "ignored when running as root because {reason}; to use it, pass --config {0} or set OUTBOXD_CONFIG={0}",
         path.display()
     );
     Some(Problem { place: Place::Whole(path.clone()), message })
 }
 
-/// Why root does not take a file that only lies in the current folder: another user decides what it says.
+/// Returns why root must not implicitly load this file. The current directory may belong to another user, who would
+/// then control the configuration.
 fn distrusted(path: &Path) -> Option<String> {
     if !path.is_relative() || !rustix::process::geteuid().is_root() {
         return None;
     }
-    let found = std::fs::metadata(path).ok()?;
-    let others = found.mode() & 0o022 > 0;
-    (found.uid() != 0 || others)
-        .then(|| format!("it belongs to uid {} with mode {:04o}", found.uid(), found.mode() & 0o7777))
+    let metadata = std::fs::metadata(path).ok()?;
+    let is_writable_by_others = metadata.mode() & 0o022 > 0;
+    (metadata.uid() != 0 || is_writable_by_others)
+        .then(|| format!("it is owned by uid {} with mode {:04o}", metadata.uid(), metadata.mode() & 0o7777))
 }

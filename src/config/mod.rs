@@ -1,7 +1,8 @@
-//! Configuration: strict parse, problems, reload classification.
+//! Loading, validating and reloading the configuration.
 //!
-//! One table of keys ([`keys`]) is the source of everything: parse, environment, schema, the shipped file. A [`Config`]
-//! that came out of `load` is valid: every value and every relation was checked, once.
+//! The table in [`keys`] defines every key, and the parser, the environment variables, the JSON Schema and the default
+//! file derive from it. A [`Config`] returned by [`load()`] is valid: every value and every relation between keys has
+//! been checked.
 
 mod check;
 mod coerce;

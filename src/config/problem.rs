@@ -1,26 +1,26 @@
-//! Problems of a configuration: where they stand and what is wrong. Up to [`MAX_PROBLEMS`] are reported at once.
+//! Configuration errors and warnings with their locations. Up to [`MAX_PROBLEMS`] are reported at once.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// The most problems that one load reports.
+/// The maximum number of problems that one load reports.
 pub const MAX_PROBLEMS: usize = 20;
 
-/// The longest message, in characters. Messages quote keys and values, which can be as long as the file.
+/// The maximum message length in characters. Messages quote keys and values, which can be as long as the file.
 const MAX_MESSAGE_CHARS: usize = 600;
 
-/// Where something in the configuration comes from.
+/// The location of a value or a problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// Line and column (in characters) count from 1.
+    /// A position in a file. Line and column (in characters) start at 1.
     File { path: PathBuf, line: usize, column: usize },
-    /// A file as a whole, or its absence.
+    /// A whole file, which may be missing.
     Whole(PathBuf),
     /// An environment variable.
     Environment(String),
-    /// An argument of the command line.
+    /// A command-line argument.
     Argument(&'static str),
-    /// No place at all: nothing was found.
+    /// No location, because no configuration was found.
     Nowhere,
 }
 
@@ -36,7 +36,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// One problem, or one warning.
+/// An error or a warning.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[error("{place}: {message}")]
 pub struct Problem {
@@ -55,35 +55,35 @@ impl Problem {
     }
 }
 
-/// Why a configuration is refused: at least one problem, in the order of the file. Prints one a line.
+/// The errors of an invalid configuration, in file order. Never empty. Displays one per line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.iter().map(Problem::to_string).collect::<Vec<_>>().join("\n"))]
 pub struct Problems(pub Vec<Problem>);
 
 impl Problems {
-    /// A single one.
+    /// Creates a list with a single problem.
     pub fn one(place: Place, message: impl Into<String>) -> Self {
         Self(vec![Problem { place, message: message.into() }])
     }
 }
 
-/// The candidate that somebody may have meant, where one is near enough.
-pub(super) fn nearest<'a>(wrong: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let length = wrong.chars().count();
+/// Returns the candidate closest to a misspelled name, if any is close enough.
+pub(super) fn nearest<'a>(input: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let length = input.chars().count();
     let limit = (length / 3).max(1);
     candidates
         .into_iter()
         // The distance is at least the difference in length, which is much cheaper to compute.
         .filter(|candidate| candidate.chars().count().abs_diff(length) <= limit)
-        .map(|candidate| (strsim::osa_distance(wrong, candidate), candidate))
+        .map(|candidate| (strsim::osa_distance(input, candidate), candidate))
         .filter(|(distance, _)| *distance <= limit)
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
 }
 
-/// [`nearest`] as the end of a message, or nothing.
-pub(super) fn did_you_mean<'a>(wrong: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
-    nearest(wrong, candidates).map_or(String::new(), |name| format!("; did you mean \"{name}\"?"))
+/// Formats the result of [`nearest`] as a message suffix, which is empty if there is no suggestion.
+pub(super) fn did_you_mean<'a>(input: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
+    nearest(input, candidates).map_or(String::new(), |name| format!("; did you mean \"{name}\"?"))
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_name_is_near() {
+    fn nearest_suggests_only_similar_names() {
         let known = ["batch", "batch_bytes", "lease", "max_attempts"];
         let cases = [
             ("batchh", Some("batch")),
@@ -100,13 +100,13 @@ mod tests {
             ("zzz", None),
             ("", None),
         ];
-        for (wrong, wanted) in cases {
-            assert_eq!(nearest(wrong, known), wanted, "{wrong}");
+        for (input, expected) in cases {
+            assert_eq!(nearest(input, known), expected, "{input}");
         }
     }
 
     #[test]
-    fn a_problem_is_one_line_that_an_editor_can_follow() {
+    fn problems_display_as_file_line_column() {
         let place = Place::File { path: "/etc/outboxd/config.toml".into(), line: 3, column: 1 };
         let problems = Problems(vec![
             Problem { place, message: "first".into() },

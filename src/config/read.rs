@@ -1,7 +1,8 @@
-//! The strict parse: TOML with positions in, a configuration and every problem out.
+//! The configuration parser. It reads TOML and overrides into a [`Config`] and collects every problem with its
+//! location.
 //!
-//! Invariants: a key that is set has its place in `places`; a key whose value was refused is in `broken` and keeps its
-//! default, so that relations are not judged on it.
+//! Every key that is set has an entry in `locations`. A key with a rejected value keeps its default and is listed in
+//! `invalid`, so that relations involving it are not checked.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -22,22 +23,22 @@ const DATABASE_PATH: &str = "database.path";
 /// How many syntax errors are shown for a file that has more than [`MAX_PROBLEMS`].
 const WRONG_FILE_SAMPLE: usize = 3;
 
-/// What has been read so far.
+/// The configuration and the problems collected so far.
 #[derive(Default)]
 pub(super) struct Reading {
     pub(super) config: Config,
-    /// The file, absolute; relative paths in it are relative to its folder.
+    /// The absolute path of the file. Relative paths in the file resolve against its directory.
     pub(super) path: PathBuf,
     pub(super) problems: Vec<Problem>,
     pub(super) warnings: Vec<Problem>,
     pub(super) marks: Marks,
-    /// Of each table of `[[inbox]]` after the first.
+    /// The key states of each `[[inbox]]` table after the first.
     pub(super) more: Vec<Marks>,
     /// The value of `HOME`.
     home: Option<String>,
 }
 
-/// What is known about the keys.
+/// Where each key was set, and which values were rejected.
 #[derive(Default)]
 pub(super) struct Marks {
     pub(super) places: BTreeMap<&'static str, Place>,
@@ -70,7 +71,7 @@ impl Source<'_> {
 }
 
 impl Reading {
-    /// Nothing read yet: the defaults, for a file at `path`.
+    /// Creates a parser that starts from the defaults, for a file at `path`.
     pub(super) fn new(path: &Path, options: &LoadOptions) -> Self {
         let home = options.variable("HOME").map(str::to_owned);
         let mut reading = Self { path: path.to_path_buf(), home, ..Self::default() };
@@ -78,8 +79,9 @@ impl Reading {
         reading
     }
 
-    /// Reads the text of the file. Returns whether it was TOML at all; even if not, what could be made out is read, so
-    /// that a mistyped key is reported beside a syntax error.
+    /// Reads the file's text and returns whether it is valid TOML.
+    ///
+    /// The parser recovers from syntax errors, so misspelled keys are reported along with them.
     pub(super) fn file(&mut self, text: &str) -> bool {
         let (path, text) = (self.path.clone(), &normalize_file(text));
         let source = Source::File { path: &path, text };
@@ -97,7 +99,7 @@ impl Reading {
             return false;
         }
         let syntax: Vec<Problem> = errors.iter().map(|error| syntax_problem(&source, text, error)).collect();
-        // what recovery made of a broken line says nothing
+        // Other problems on a line with a syntax error are artifacts of the recovery.
         let line = |place: &Place| if let Place::File { line, .. } = place { Some(*line) } else { None };
         let lines: BTreeSet<_> = syntax.iter().filter_map(|p| line(&p.place)).collect();
         self.problems.retain(|p| line(&p.place).is_none_or(|l| !lines.contains(&l)));
@@ -105,7 +107,7 @@ impl Reading {
         false
     }
 
-    /// Reads what stands outside of the file, and above it.
+    /// Applies the environment variables and `--database`, which override the file.
     pub(super) fn outside(&mut self, options: &LoadOptions) {
         self.environment(options);
         let Some(database) = &options.database else { return };
@@ -121,7 +123,7 @@ impl Reading {
         }
     }
 
-    /// Reads environment variables; those that do not begin with our prefix are none of our business.
+    /// Applies the variables that have the `OUTBOXD_` prefix.
     fn environment(&mut self, options: &LoadOptions) {
         for (name, text) in options.variables() {
             if !name.starts_with(PREFIX) || RESERVED.contains(&name) {
@@ -131,7 +133,7 @@ impl Reading {
             let Some(key) = KEYS.iter().find(|key| key.variable() == name) else {
                 let known: Vec<String> = KEYS.iter().map(Key::variable).collect();
                 let hint = did_you_mean(name, known.iter().map(String::as_str).chain(RESERVED));
-                self.warn(&source, 0..0, format!("no key has this name, it is ignored{hint}"));
+                self.warn(&source, 0..0, format!("ignored because it matches no configuration key{hint}"));
                 continue;
             };
             if text.contains(char::REPLACEMENT_CHARACTER) {
@@ -144,7 +146,7 @@ impl Reading {
     }
 
     fn table(&mut self, source: &Source<'_>, table: &DeTable<'_>, prefix: &str) {
-        // In file order, so that the problems that are reported are the first ones.
+        // Visit the entries in file order, so that the first problems are the ones reported.
         let mut entries: Vec<_> = table.iter().collect();
         entries.sort_by_key(|(name, _)| name.span().start);
         for (name, value) in entries {
@@ -167,7 +169,8 @@ impl Reading {
         }
     }
 
-    /// The tables of `[[inbox]]`. The first has the place of `[inbox]`, the others are read as if they stood there.
+    /// Reads the `[[inbox]]` tables. Keys always address the first inbox, so each later table is swapped into its place
+    /// while it is read.
     fn inboxes(&mut self, source: &Source<'_>, items: &DeArray<'_>) {
         for (index, item) in items.iter().enumerate() {
             let DeValue::Table(table) = item.get_ref() else {
@@ -199,7 +202,7 @@ impl Reading {
         }
     }
 
-    /// The value of a key, or `None` after its problems were noted.
+    /// Converts the value of a key. Records the problems and returns `None` if it is invalid.
     fn convert(&mut self, source: &Source<'_>, key: &Key, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         let inner = value.get_ref();
         let converted = match (&key.kind, inner) {
@@ -209,7 +212,7 @@ impl Reading {
             (Kind::Texts { normalize, check, .. }, DeValue::Array(items)) => {
                 let convert = |item: &Spanned<DeValue<'_>>| {
                     let texts = list_item(item.get_ref(), *normalize, *check);
-                    texts.inspect_err(|why| self.refuse(source, item.span(), key, why)).ok()
+                    texts.inspect_err(|reason| self.refuse(source, item.span(), key, reason)).ok()
                 };
                 let items: Vec<_> = items.iter().map(convert).collect();
                 return items.into_iter().collect::<Option<Vec<_>>>().map(|items| Value::List(items.concat()));
@@ -223,7 +226,7 @@ impl Reading {
             }
             (Kind::Path { .. }, DeValue::String(text)) => {
                 let path = self.resolve(source, value.span(), key.path, text);
-                path.map(|path| Value::Text(path.display().to_string())).map_err(|why| format!(": {why}"))
+                path.map(|path| Value::Text(path.display().to_string())).map_err(|reason| format!(": {reason}"))
             }
             (Kind::Duration { .. }, DeValue::String(text)) => {
                 if let Some(warning) = months_warning(text) {
@@ -233,7 +236,7 @@ impl Reading {
             }
             _ => scalar(&key.kind, inner),
         };
-        converted.inspect_err(|why| self.refuse(source, value.span(), key, why)).ok()
+        converted.inspect_err(|reason| self.refuse(source, value.span(), key, reason)).ok()
     }
 
     /// Resolves the path that is the value of `key`.
@@ -251,17 +254,17 @@ impl Reading {
         Ok(resolved.path)
     }
 
-    /// One `[[inbox.handler]]`.
+    /// Reads one `[[inbox.handler]]` table.
     fn handler(&mut self, source: &Source<'_>, item: &Spanned<DeValue<'_>>) -> Option<Handler> {
         const NAMES: [&str; 5] = ["event_type", "apply", "sql", "url", "secret_file"];
-        /// What one kind of handler needs, and no other has.
-        const NEEDS: [(Apply, &str, &str); 3] = [
+        /// Keys that are required by one kind of handler and not allowed in the others.
+        const REQUIRED_KEYS: [(Apply, &str, &str); 3] = [
             (Apply::Sql, "sql", "statements in sql"),
-            (Apply::Http, "url", "url, where the application takes events"),
+            (Apply::Http, "url", "url, the application's endpoint"),
             (
                 Apply::Http,
                 "secret_file",
-                "secret_file: `echo whsec_$(head -c 32 /dev/urandom | base64) > outbox.secret` makes one",
+                "secret_file; create one with `echo whsec_$(head -c 32 /dev/urandom | base64) > outbox.secret`",
             ),
         ];
         if self.is_full() {
@@ -269,7 +272,7 @@ impl Reading {
         }
         let before = self.problems.len();
         let DeValue::Table(table) = item.get_ref() else {
-            let message = format!("inbox.handler must hold {}", Kind::Handlers.allowed());
+            let message = format!("inbox.handler must be {}", Kind::Handlers.allowed());
             self.problem(source, item.span(), message);
             return None;
         };
@@ -284,27 +287,27 @@ impl Reading {
                 Ok(text) => {
                     texts.insert(name, (text, value.span()));
                 }
-                Err(why) => self.problem(source, value.span(), format!("inbox.handler.{name} must be {why}")),
+                Err(reason) => self.problem(source, value.span(), format!("inbox.handler.{name} must be {reason}")),
             }
         }
         for required in &NAMES[..2] {
             if !table.contains_key(*required) {
-                self.problem(source, item.span(), format!("this [[inbox.handler]] has no {required}"));
+                self.problem(source, item.span(), format!("this [[inbox.handler]] is missing {required}"));
             }
         }
-        let (event_type, (apply, at)) = (texts.remove("event_type"), texts.remove("apply")?);
+        let (event_type, (apply, apply_span)) = (texts.remove("event_type"), texts.remove("apply")?);
         let (_, apply) = *Apply::CHOICES.iter().find(|(name, _)| *name == apply)?;
         texts.retain(|_, (text, _)| !text.trim().is_empty());
-        // an illegal one has its problem already
-        let is_legal = self.problems.len() == before;
-        for (of, name, needed) in NEEDS {
+        // A key with an invalid value has been reported already, so it is not also reported as missing.
+        let is_valid = self.problems.len() == before;
+        for (required_by, name, needed) in REQUIRED_KEYS {
             match texts.get(name) {
-                None if of == apply && is_legal => {
-                    self.problem(source, at.clone(), format!("apply = {} needs {needed}", apply.value()));
+                None if required_by == apply && is_valid => {
+                    self.problem(source, apply_span.clone(), format!("apply = {} needs {needed}", apply.value()));
                 }
-                Some((_, span)) if of != apply => {
-                    let (of, apply) = (of.value(), apply.value());
-                    let message = format!("{name} is for apply = {of} only, here apply is {apply}");
+                Some((_, span)) if required_by != apply => {
+                    let (required_by, apply) = (required_by.value(), apply.value());
+                    let message = format!("{name} is only valid with apply = {required_by}, but apply is {apply}");
                     self.problem(source, span.clone(), message);
                 }
                 Some(_) | None => {}
@@ -317,15 +320,16 @@ impl Reading {
             None => PathBuf::new(),
             Some((text, span)) => {
                 let path = self.resolve(source, span.clone(), "inbox.handler.secret_file", &text);
-                path.map_err(|why| self.problem(source, span, format!("inbox.handler.secret_file: {why}"))).ok()?
+                path.map_err(|reason| self.problem(source, span, format!("inbox.handler.secret_file: {reason}")))
+                    .ok()?
             }
         };
         let mut text = |name: &str| texts.remove(name).map(|(text, _)| text).unwrap_or_default();
         Some(Handler { event_type: event_type?.0, apply, sql: text("sql"), url: text("url"), secret_file })
     }
 
-    fn refuse(&mut self, source: &Source<'_>, span: Range<usize>, key: &Key, why: &str) {
-        self.problem(source, span, format!("{} must be {}{why}", key.path, key.kind.allowed()));
+    fn refuse(&mut self, source: &Source<'_>, span: Range<usize>, key: &Key, reason: &str) {
+        self.problem(source, span, format!("{} must be {}{reason}", key.path, key.kind.allowed()));
     }
 
     fn problem(&mut self, source: &Source<'_>, span: Range<usize>, message: String) {
@@ -359,34 +363,34 @@ fn normalize_file(text: &str) -> String {
     text
 }
 
-/// What to say of a name that nobody knows at this place.
+/// Returns the message for an unknown key or table, with a suggestion if there is one.
 fn unknown(table: &str, name: &str, value: &DeValue<'_>) -> String {
     if value.is_table() {
         let path = if table.is_empty() { name.to_owned() } else { format!("{table}.{name}") };
         let known: Vec<&str> = keys::tables().into_iter().filter(|t| !t.is_empty()).collect();
         let hint = did_you_mean(&path, known.iter().copied());
-        return format!("unknown table [{path}]{hint} (known: {})", known.join(", "));
+        return format!("unknown table [{path}]{hint} (known tables: {})", known.join(", "));
     }
     let here: Vec<&str> = KEYS.iter().map(Key::split).filter(|(t, _)| *t == table).map(|(_, n)| n).collect();
     let elsewhere: Vec<String> = KEYS
         .iter()
         .map(Key::split)
         .filter(|(t, n)| *n == name && *t != table)
-        .map(|(t, _)| if t.is_empty() { "the top of the file".into() } else { format!("[{t}]") })
+        .map(|(t, _)| if t.is_empty() { "the top level".into() } else { format!("[{t}]") })
         .collect();
-    let place = if table.is_empty() { "at the top of the file".to_owned() } else { format!("in [{table}]") };
+    let place = if table.is_empty() { "at the top level".to_owned() } else { format!("in [{table}]") };
     if !elsewhere.is_empty() && crate::config::problem::nearest(name, here.iter().copied()).is_none() {
-        return format!("unknown key \"{name}\" {place}; it belongs to {}", elsewhere.join(" or "));
+        return format!("unknown key \"{name}\" {place}; it belongs in {}", elsewhere.join(" or "));
     }
     unknown_key(name, &place, &here)
 }
 
 fn unknown_key(name: &str, place: &str, known: &[&str]) -> String {
     let hint = did_you_mean(name, known.iter().copied());
-    format!("unknown key \"{name}\" {place}{hint} (known there: {})", known.join(", "))
+    format!("unknown key \"{name}\" {place}{hint} (known keys: {})", known.join(", "))
 }
 
-/// A syntax error of TOML, with the text that caused it where that is short.
+/// Converts a TOML syntax error to a problem, quoting the offending text if it is short.
 fn syntax_problem(source: &Source<'_>, text: &str, error: &toml::de::Error) -> Problem {
     let span = error.span().unwrap_or(0..0);
     let cause = text.get(span.clone()).filter(|t| !t.trim().is_empty() && t.len() <= 40 && !t.contains('\n'));

@@ -1,6 +1,7 @@
-//! Relations between keys: the closed list of impossible ones, and what is merely unwise.
+//! Validation of relations between keys.
 //!
-//! Invariant: a relation is not judged on a key whose own value was refused.
+//! Combinations that cannot work are errors, and questionable ones are warnings. A relation is skipped if one of its
+//! keys has an invalid value.
 
 use std::time::Duration;
 
@@ -11,218 +12,225 @@ use crate::config::read::Reading;
 use crate::config::value::{Handler, Manage, OnGap, duration_text};
 use outboxd_core::subject::{Template, overlap};
 
-/// What a relation found: the keys that it is about, the one to blame first, and the message.
+/// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.
 type Finding = (&'static [&'static str], String);
 
-/// Adds the problems and warnings of all relations to a reading.
-pub(super) fn judge(reading: &mut Reading, brings_handlers: bool) {
-    let first = &reading.marks;
-    // a later table of [[inbox]] is judged in the place of the first, and only for itself
-    let tables = reading.config.of_each_inbox().zip(std::iter::once(first).chain(&reading.more));
+/// Checks all relations and adds the errors and warnings to the parser.
+pub(super) fn judge(parser: &mut Reading, brings_handlers: bool) {
+    let first = &parser.marks;
+    // Each `[[inbox]]` table is checked as if it were the only one. Violations that involve no inbox key are reported
+    // for the first table only.
+    let tables = parser.config.of_each_inbox().zip(std::iter::once(first).chain(&parser.more));
     for (index, (config, marks)) in tables.enumerate() {
-        if reading.problems.len() > MAX_PROBLEMS {
+        if parser.problems.len() > MAX_PROBLEMS {
             break;
         }
         let others: Vec<&str> =
-            reading.config.inboxes().take(index).flat_map(|inbox| [inbox.durable.as_str(), inbox.name()]).collect();
+            parser.config.inboxes().take(index).flat_map(|inbox| [inbox.durable.as_str(), inbox.name()]).collect();
         for (findings, list) in [
-            (impossible(&config, &others, brings_handlers), &mut reading.problems),
-            (unwise(&config), &mut reading.warnings),
+            (impossible(&config, &others, brings_handlers), &mut parser.problems),
+            (unwise(&config), &mut parser.warnings),
         ] {
             for (keys, message) in findings {
-                let is_told = index > 0 && !keys.iter().any(|key| key.starts_with("inbox."));
-                if is_told || keys.iter().any(|key| marks.broken.contains(key) || first.broken.contains(key)) {
+                let is_duplicate = index > 0 && !keys.iter().any(|key| key.starts_with("inbox."));
+                if is_duplicate || keys.iter().any(|key| marks.broken.contains(key) || first.broken.contains(key)) {
                     continue;
                 }
                 let place = keys.iter().find_map(|key| marks.places.get(key).or_else(|| first.places.get(key)));
-                let place = place.cloned().unwrap_or_else(|| Place::Whole(reading.path.clone()));
+                let place = place.cloned().unwrap_or_else(|| Place::Whole(parser.path.clone()));
                 list.push(Problem { place, message });
             }
         }
     }
 }
 
-/// The closed list; `others` are the durables and names of the inboxes before this one. Counts, durations above zero,
-/// factors and legal subjects are checked key by key.
+/// Returns the combinations that cannot work. `others` holds the durables and names of the preceding inboxes.
 fn impossible(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Finding> {
     let Config { source, stream, relay, inbox, http, .. } = config;
-    let mut found: Vec<Finding> = Vec::new();
+    let mut violations: Vec<Finding> = Vec::new();
     if relay.ack_wait >= relay.lease {
         let (ack_wait, lease) = (duration_text(relay.ack_wait), duration_text(relay.lease));
         let message = format!(
-            "relay.ack_wait ({ack_wait}) must be shorter than relay.lease ({lease}): a batch must \
-             be able to hear of its fate while it is leased"
+            "relay.ack_wait ({ack_wait}) must be shorter than relay.lease ({lease}), so that acknowledgements arrive \
+             before the lease expires"
         );
-        found.push((&["relay.ack_wait", "relay.lease"], message));
+        violations.push((&["relay.ack_wait", "relay.lease"], message));
     }
     if relay.backoff.initial > relay.backoff.cap {
         let (initial, cap) = (duration_text(relay.backoff.initial), duration_text(relay.backoff.cap));
         let message = format!("relay.backoff.initial ({initial}) must not exceed relay.backoff.cap ({cap})");
-        found.push((&["relay.backoff.initial", "relay.backoff.cap"], message));
+        violations.push((&["relay.backoff.initial", "relay.backoff.cap"], message));
     }
     if relay.enabled && Template::parse(&relay.subject).is_ok_and(|t| !t.covered_by(&stream.subjects, source)) {
         let unknown = source.is_empty() && relay.subject.contains("{source}");
         let message = format!(
-            "relay.subject ({}) can make subjects that stream.subjects ({}) does not cover: \
-             no stream would acknowledge them{}",
+            "relay.subject ({}) can produce subjects that stream.subjects ({}) does not cover, so no stream would \
+             acknowledge them{}",
             relay.subject,
             stream.subjects.join(", "),
-            if unknown { "; set source, so that {source} is known here" } else { "" }
+            if unknown { "; set source so that {source} can be checked" } else { "" }
         );
-        found.push((&["relay.subject", "stream.subjects", "relay.enabled", "source"], message));
+        violations.push((&["relay.subject", "stream.subjects", "relay.enabled", "source"], message));
     }
-    let is_beyond = check::address(&http.listen).ok().flatten().is_some_and(|address| !address.ip().is_loopback());
-    // a proxy brings others to a unix socket
-    if (is_beyond || http.listen.starts_with("unix:")) && http.token_file.is_none() && http.tokens.is_none() {
+    let is_public = check::address(&http.listen).ok().flatten().is_some_and(|address| !address.ip().is_loopback());
+    // A Unix socket counts as public, because a proxy forwards remote clients to it.
+    if (is_public || http.listen.starts_with("unix:")) && http.token_file.is_none() && http.tokens.is_none() {
         let message = format!(
-            "http.listen ({}) is not a loopback address, so http.tokens must name a file for tokens (`outboxd token` \
-             writes it), or http.token_file one with a token",
+            "http.listen ({}) is not a loopback address, so authentication is required; set http.tokens (written by \
+             `outboxd token`) or http.token_file",
             http.listen
         );
-        found.push((&["http.listen", "http.tokens", "http.token_file"], message));
+        violations.push((&["http.listen", "http.tokens", "http.token_file"], message));
     }
     if inbox.enabled && inbox.handler.is_empty() && !brings_handlers {
         let message =
             "inbox.enabled needs at least one [[inbox.handler]], such as event_type = \"*\" with apply = \"store\"";
-        found.push((&["inbox.enabled", "inbox.handler"], message.into()));
+        violations.push((&["inbox.enabled", "inbox.handler"], message.into()));
     }
-    let mut programs: Vec<String> = inbox.handler.iter().filter_map(Handler::application).collect();
-    programs.dedup();
-    if let [one, other, ..] = &programs[..] {
+    let mut applications: Vec<String> = inbox.handler.iter().filter_map(Handler::application).collect();
+    applications.dedup();
+    if let [one, other, ..] = &applications[..] {
         let message = format!(
-            "the handlers of one inbox post to one program, here to {one} and {other}: while one is down the other would \
-             wait for it. Give each an [[inbox]] with a durable of its own"
+            "the handlers of an inbox must post to one application, but these post to {one} and {other}, so an \
+             outage of one would block the other; give each its own [[inbox]] and durable"
         );
-        found.push((&["inbox.handler"], message));
+        violations.push((&["inbox.handler"], message));
     }
     if let Some(taken) = [inbox.durable.as_str(), inbox.name()].into_iter().find(|name| others.contains(name)) {
         let message = format!(
-            "two tables of [[inbox]] have the durable \"{taken}\", or this name: each needs one of its own, under \
-             which its position and its records are kept"
+            "two [[inbox]] tables use \"{taken}\" as their durable or name; each needs its own, because its position \
+             and records are stored under it"
         );
-        found.push((&["inbox.durable", "inbox.name"], message));
+        violations.push((&["inbox.durable", "inbox.name"], message));
     }
-    found
+    violations
 }
 
-/// Unwise, but possible: the daemon starts and says so.
+/// Returns the questionable combinations. The daemon logs them and starts anyway.
 fn unwise(config: &Config) -> Vec<Finding> {
-    let mut found = Vec::new();
-    stream_warnings(config, &mut found);
-    inbox_warnings(config, &mut found);
-    nats_warnings(config, &mut found);
-    retention_warnings(config, &mut found);
-    http_warnings(config, &mut found);
+    let mut violations = Vec::new();
+    stream_warnings(config, &mut violations);
+    inbox_warnings(config, &mut violations);
+    nats_warnings(config, &mut violations);
+    retention_warnings(config, &mut violations);
+    http_warnings(config, &mut violations);
     if config.relay.enabled && !check::is_uri_reference(&config.source) {
         let message = format!(
             "source {:?} is not a URI reference, so strict CloudEvents consumers may reject its events; use letters, \
              digits and - . _ ~ /. Consumers deduplicate by source, so change it only when no event is pending",
             config.source
         );
-        found.push((&["source"], message));
+        violations.push((&["source"], message));
     }
     if !config.log.otlp.is_empty() && !cfg!(feature = "otel") {
-        found
-            .push((&["log.otlp"], "log.otlp: this outboxd was built without the cargo feature otel; no traces".into()));
+        violations.push((
+            &["log.otlp"],
+            "log.otlp has no effect, because outboxd was built without the Cargo feature otel".into(),
+        ));
     }
-    found
+    violations
 }
 
-fn stream_warnings(config: &Config, found: &mut Vec<Finding>) {
+fn stream_warnings(config: &Config, violations: &mut Vec<Finding>) {
     let Config { stream, relay, .. } = config;
     let needed = relay.lease + 2 * relay.ack_wait;
     if relay.enabled && stream.duplicate_window <= needed {
         let (window, needed) = (duration_text(stream.duplicate_window), duration_text(needed));
         let message = format!(
-            "stream.duplicate_window ({window}) should exceed relay.lease + 2 x relay.ack_wait ({needed}), or every \
-             repeat after a crash has to be looked up"
+            "stream.duplicate_window ({window}) should exceed relay.lease + 2 x relay.ack_wait ({needed}); otherwise \
+             every in-doubt event must be looked up in the stream after a crash"
         );
-        found.push((&["stream.duplicate_window", "relay.lease", "relay.ack_wait"], message));
+        violations.push((&["stream.duplicate_window", "relay.lease", "relay.ack_wait"], message));
     }
     if !stream.max_age.is_zero() && stream.duplicate_window > stream.max_age && stream.manage == Manage::Create {
         let (window, age) = (duration_text(stream.duplicate_window), duration_text(stream.max_age));
         let message = format!(
-            "stream.duplicate_window ({window}) is longer than stream.max_age ({age}): \
-             the server refuses to make such a stream"
+            "stream.duplicate_window ({window}) is longer than stream.max_age ({age}), so the server will refuse to \
+             create the stream"
         );
-        found.push((&["stream.duplicate_window", "stream.max_age"], message));
+        violations.push((&["stream.duplicate_window", "stream.max_age"], message));
     }
     if stream.replicas % 2 == 0 {
-        let message =
-            format!("stream.replicas = {} survives no more failures than {}", stream.replicas, stream.replicas - 1);
-        found.push((&["stream.replicas"], message));
+        let message = format!(
+            "stream.replicas = {} tolerates no more failures than {}; use an odd number",
+            stream.replicas,
+            stream.replicas - 1
+        );
+        violations.push((&["stream.replicas"], message));
     }
     if let Some((one, other)) = overlapping(&stream.subjects) {
-        let message = format!("stream.subjects {one} and {other} overlap: the server refuses to make such a stream");
-        found.push((&["stream.subjects"], message));
+        let message =
+            format!("stream.subjects {one} and {other} overlap, so the server will refuse to create the stream");
+        violations.push((&["stream.subjects"], message));
     }
 }
 
-fn inbox_warnings(config: &Config, found: &mut Vec<Finding>) {
+fn inbox_warnings(config: &Config, violations: &mut Vec<Finding>) {
     let Config { stream, inbox, .. } = config;
     if !inbox.enabled && !inbox.handler.is_empty() {
-        found.push((&["inbox.enabled", "inbox.handler"], "there are handlers, but inbox.enabled is false".into()));
+        violations
+            .push((&["inbox.enabled", "inbox.handler"], "handlers are configured, but inbox.enabled is false".into()));
     }
     if let Some((one, other)) = overlapping(&inbox.filter_subjects) {
-        let message =
-            format!("inbox.filter_subjects {one} and {other} overlap: the server refuses to make such a consumer");
-        found.push((&["inbox.filter_subjects"], message));
+        let message = format!(
+            "inbox.filter_subjects {one} and {other} overlap, so the server will refuse to create the consumer"
+        );
+        violations.push((&["inbox.filter_subjects"], message));
     }
     if inbox.enabled && inbox.stream == stream.name && inbox.domain == stream.domain && stream.manage == Manage::Create
     {
-        let unfed = |filter: &&String| !stream.subjects.iter().any(|subject| overlap(subject, filter));
-        if let Some(filter) = inbox.filter_subjects.iter().find(unfed) {
+        let is_unmatched = |filter: &&String| !stream.subjects.iter().any(|subject| overlap(subject, filter));
+        if let Some(filter) = inbox.filter_subjects.iter().find(is_unmatched) {
             let message = format!("nothing in stream.subjects can match inbox.filter_subjects {filter}");
-            found.push((&["inbox.filter_subjects", "stream.subjects"], message));
+            violations.push((&["inbox.filter_subjects", "stream.subjects"], message));
         }
     }
     if inbox.on_gap == OnGap::Wait {
-        let message = "inbox.on_gap has no meaning any more: events are applied in the order of the stream, whatever \
-                       their versions";
-        found.push((&["inbox.on_gap"], message.into()));
+        let message = "inbox.on_gap has no effect; events are applied in stream order, regardless of their versions";
+        violations.push((&["inbox.on_gap"], message.into()));
     }
     for (index, handler) in inbox.handler.iter().enumerate() {
         if inbox.handler[..index].iter().any(|earlier| earlier.event_type == handler.event_type) {
             let message = format!(
-                "the second handler for \"{}\" is never reached: the first one takes them all",
+                "the second handler for \"{}\" is never reached, because the first one handles the same events",
                 handler.event_type
             );
-            found.push((&["inbox.handler"], message));
+            violations.push((&["inbox.handler"], message));
         }
     }
 }
 
-fn nats_warnings(config: &Config, found: &mut Vec<Finding>) {
+fn nats_warnings(config: &Config, violations: &mut Vec<Finding>) {
     let nats = &config.nats;
     if nats.user.is_empty() != nats.password_file.is_none() {
-        let message = "nats.user and nats.password_file belong together, one of them is empty";
-        found.push((&["nats.user", "nats.password_file"], message.into()));
+        let message = "nats.user and nats.password_file must be set together";
+        violations.push((&["nats.user", "nats.password_file"], message.into()));
     }
-    let ways = [&nats.password_file, &nats.token_file, &nats.nkey_seed_file, &nats.credentials_file];
-    if ways.into_iter().flatten().count() > 1 {
+    let methods = [&nats.password_file, &nats.token_file, &nats.nkey_seed_file, &nats.credentials_file];
+    if methods.into_iter().flatten().count() > 1 {
         let keys = &["nats.credentials_file", "nats.nkey_seed_file", "nats.token_file", "nats.password_file"];
-        let message = "more than one way to log in is set: password_file, token_file, nkey_seed_file, credentials_file";
-        found.push((keys, message.into()));
+        let message = "more than one authentication method is set; choose one of password_file, token_file, \
+                       nkey_seed_file and credentials_file";
+        violations.push((keys, message.into()));
     }
     let has_secret = nats.password_file.is_some() || nats.token_file.is_some();
-    let is_open = |url: &&String| !nats.tls.first && check::is_plain_and_far(url);
-    if has_secret && let Some(url) = nats.urls.iter().find(is_open) {
-        let message =
-            format!("{url}: whoever is between here and that server can read the password; write tls:// for nats://");
-        found.push((&["nats.urls", "nats.password_file", "nats.token_file"], message));
+    let is_unencrypted = |url: &&String| !nats.tls.first && check::is_plain_and_far(url);
+    if has_secret && let Some(url) = nats.urls.iter().find(is_unencrypted) {
+        let message = format!("{url}: the password or token may be sent unencrypted; use tls:// instead of nats://");
+        violations.push((&["nats.urls", "nats.password_file", "nats.token_file"], message));
     }
     if nats.tls.cert_file.is_some() != nats.tls.key_file.is_some() {
-        let message = "nats.tls.cert_file and nats.tls.key_file belong together, one of them is empty";
-        found.push((&["nats.tls.cert_file", "nats.tls.key_file"], message.into()));
+        let message = "nats.tls.cert_file and nats.tls.key_file must be set together";
+        violations.push((&["nats.tls.cert_file", "nats.tls.key_file"], message.into()));
     }
     if nats.ping_interval > Duration::from_secs(30) {
         let interval = duration_text(nats.ping_interval);
-        let message = format!("nats.ping_interval = {interval}: a frozen server is noticed after two of them");
-        found.push((&["nats.ping_interval"], message));
+        let message = format!("nats.ping_interval = {interval}: detecting a frozen server takes two such intervals");
+        violations.push((&["nats.ping_interval"], message));
     }
 }
 
-fn http_warnings(config: &Config, found: &mut Vec<Finding>) {
+fn http_warnings(config: &Config, violations: &mut Vec<Finding>) {
     let http = &config.http;
     let is_loopback = check::address(&http.listen).ok().flatten().is_some_and(|address| address.ip().is_loopback());
     if http.produce_without_token && !http.listen.is_empty() && !is_loopback {
@@ -231,35 +239,35 @@ fn http_warnings(config: &Config, found: &mut Vec<Finding>) {
              producer a token",
             http.listen
         );
-        found.push((&["http.produce_without_token", "http.listen"], message));
+        violations.push((&["http.produce_without_token", "http.listen"], message));
     }
 }
 
-/// Published rows are what can be sent again when a server lost what it had acknowledged.
+/// Events that a server loses after acknowledging them can only be republished while their rows exist.
 const SHORTEST_PUBLISHED: Duration = Duration::from_secs(600);
-/// A horizon below a day is over before somebody looks at a dead letter.
+/// A shorter deduplication horizon expires before an operator is likely to retry a dead letter.
 const SHORTEST_PROCESSED: Duration = Duration::from_secs(86_400);
 
-fn retention_warnings(config: &Config, found: &mut Vec<Finding>) {
+fn retention_warnings(config: &Config, violations: &mut Vec<Finding>) {
     let retention = &config.retention;
     if !retention.published.is_zero() && retention.published < SHORTEST_PUBLISHED {
         let message = format!(
-            "retention.published = {}: keep published rows at least 10m, so that they can be sent \
-             again when a server lost them",
+            "retention.published = {}: keep published events for at least 10m, so that they can be republished if \
+             the server loses them",
             duration_text(retention.published)
         );
-        found.push((&["retention.published"], message));
+        violations.push((&["retention.published"], message));
     }
     if config.inbox.enabled && !retention.processed.is_zero() && retention.processed < SHORTEST_PROCESSED {
         let message = format!(
-            "retention.processed = {}: an event that comes again later under another sequence is applied twice",
+            "retention.processed = {}: an event that is republished after this time is applied twice",
             duration_text(retention.processed)
         );
-        found.push((&["retention.processed"], message));
+        violations.push((&["retention.processed"], message));
     }
 }
 
-/// Two entries of a list that some subject matches both.
+/// Returns two filters that match a common subject, if there are any.
 fn overlapping(subjects: &[String]) -> Option<(&String, &String)> {
     subjects.iter().enumerate().find_map(|(index, one)| {
         subjects[index + 1..].iter().find(|other| overlap(one, other)).map(|other| (one, other))

@@ -1,4 +1,4 @@
-//! The reload plan: what changed between two configurations, and what each change costs.
+//! Compares two configurations and determines what a reload must do.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,12 +6,12 @@ use crate::config::keys::{Class, Config, KEYS, Key};
 use crate::config::load::Loaded;
 use crate::config::value::Value;
 
-/// One changed key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// With dots, such as `relay.batch`; `inbox[1].batch` is of the second table of `[[inbox]]`.
+    /// The dotted path, such as `relay.batch`. `inbox[1].batch` belongs to the second `[[inbox]]` table.
     pub key: String,
-    /// As TOML, masked where secret. The same for `new`.
+    /// The old value as TOML, masked if the key is secret. `new` has the same format.
     pub old: String,
     pub new: String,
     pub class: Class,
@@ -23,11 +23,11 @@ impl std::fmt::Display for Change {
     }
 }
 
-/// What a reload would change, in the order of the file.
+/// The changes that a reload would apply, in file order.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Plan {
     pub changed: Vec<Change>,
-    /// Files that a changed connection needs and that cannot be read.
+    /// An error message for each credentials or certificate file that cannot be read.
     pub unreadable: Vec<String>,
 }
 
@@ -36,41 +36,43 @@ impl Plan {
         self.changed.is_empty()
     }
 
-    /// Whether a change of these tables (`nats.`) needs a new connection.
+    /// Returns whether a change in one of `tables`, given as prefixes such as `nats.`, requires a new connection.
     pub fn reconnects(&self, tables: &[&str]) -> bool {
-        let mut needing = self.changed.iter().filter(|change| change.class == Class::Reconnect);
-        needing.any(|change| tables.iter().any(|table| change.key.starts_with(table)))
+        let mut changes = self.changed.iter().filter(|change| change.class == Class::Reconnect);
+        changes.any(|change| tables.iter().any(|table| change.key.starts_with(table)))
     }
 
-    /// Whether this key changed, or one of this table (`nats.`).
+    /// Returns whether `key` changed. A prefix that ends in a dot, such as `nats.`, matches the whole table.
     pub fn touches(&self, key: &str) -> bool {
         self.changed.iter().any(|change| change.key == key || (key.ends_with('.') && change.key.starts_with(key)))
     }
 
-    /// Why the reload is refused as a whole, naming every key that only a restart can change and every file that cannot
-    /// be read; `None` if it is not.
+    /// Returns why the reload must be rejected, or `None` if it can be applied. The reason names every key that
+    /// requires a restart and every unreadable file.
     pub fn refusal(&self) -> Option<String> {
         let restart: Vec<String> =
             self.changed.iter().filter(|change| change.class == Class::Restart).map(Change::to_string).collect();
         let mut reasons = Vec::new();
         if !restart.is_empty() {
-            reasons.push(format!("only a restart can change {}", restart.join("; ")));
+            reasons.push(format!("a restart is required to change {}", restart.join("; ")));
         }
         reasons.extend(self.unreadable.iter().cloned());
         (!reasons.is_empty()).then(|| format!("nothing was changed: {}", reasons.join("; ")))
     }
 }
 
-/// Compares the running configuration with a wanted one, and the contents of the files that `nats` names: a new
-/// password under the old name is a change too.
-pub fn plan(running: &Loaded, wanted: &Loaded) -> Plan {
-    let mut plan = diff(&running.config, &wanted.config);
-    for stamp in &wanted.stamps {
+/// Compares the running configuration with a new one, including the contents of the files named in `[nats]`. A new
+/// password at the same path counts as a change.
+pub fn plan(running: &Loaded, next: &Loaded) -> Plan {
+    let mut plan = diff(&running.config, &next.config);
+    for stamp in &next.stamps {
         let before = running.stamps.iter().find(|old| old.key == stamp.key && old.path == stamp.path);
         match &stamp.content {
-            Err(why) => plan.unreadable.push(format!("{}: cannot read {}: {why}", stamp.key, stamp.path.display())),
+            Err(reason) => {
+                plan.unreadable.push(format!("{}: cannot read {}: {reason}", stamp.key, stamp.path.display()))
+            }
             Ok(content) if before.is_some_and(|old| old.content.as_ref() != Ok(content)) => {
-                let (old, new) = ("(its old content)".to_owned(), "(new content)".to_owned());
+                let (old, new) = ("(old content)".to_owned(), "(new content)".to_owned());
                 plan.changed.push(Change { key: stamp.key.to_owned(), old, new, class: Class::Reconnect });
             }
             Ok(_) => {}
@@ -80,12 +82,12 @@ pub fn plan(running: &Loaded, wanted: &Loaded) -> Plan {
 }
 
 /// Compares the values of two configurations.
-pub fn diff(running: &Config, wanted: &Config) -> Plan {
-    let pairs = entries(running).into_iter().zip(entries(wanted)).filter(|(old, new)| old.value != new.value);
+pub fn diff(running: &Config, next: &Config) -> Plan {
+    let pairs = entries(running).into_iter().zip(entries(next)).filter(|(old, new)| old.value != new.value);
     let mut changed: Vec<Change> = pairs
         .map(|(old, new)| Change { old: old.text(), new: new.text(), class: old.key.class, key: old.name })
         .collect();
-    let (old, new) = (running.inboxes().count(), wanted.inboxes().count());
+    let (old, new) = (running.inboxes().count(), next.inboxes().count());
     if old != new {
         let tables = |n: usize| format!("{n} {}", if n == 1 { "table" } else { "tables" });
         changed.push(Change { key: "inbox".into(), old: tables(old), new: tables(new), class: Class::Restart });
@@ -93,25 +95,25 @@ pub fn diff(running: &Config, wanted: &Config) -> Plan {
     Plan { changed, unreadable: Vec::new() }
 }
 
-/// A key of a configuration, with its value there.
+/// A key and its value in one configuration.
 pub(super) struct Entry {
-    /// With dots; `inbox[1].batch` is of the second table of `[[inbox]]`.
+    /// The dotted path. `inbox[1].batch` belongs to the second `[[inbox]]` table.
     pub(super) name: String,
     pub(super) key: &'static Key,
-    /// The place of its table in `[[inbox]]`; 0 for all that stands elsewhere.
+    /// The index of the key's `[[inbox]]` table, or 0 for keys in other tables.
     pub(super) table: usize,
     pub(super) value: Value,
 }
 
 impl Entry {
-    /// The value as TOML, unless it is secret and set.
+    /// Returns the value as TOML, masked if it is secret and not empty.
     pub(super) fn text(&self) -> String {
         let is_empty = matches!(&self.value, Value::Text(text) if text.is_empty());
         if self.key.secret && !is_empty { "\"***\"".into() } else { self.value.to_string() }
     }
 }
 
-/// Every key in the order of the file, then those of the tables of `[[inbox]]` after the first, table by table.
+/// Returns all keys in file order, followed by the keys of each `[[inbox]]` table after the first.
 pub(super) fn entries(config: &Config) -> Vec<Entry> {
     let mut entries = Vec::with_capacity(KEYS.len());
     for (table, mut config) in config.of_each_inbox().enumerate() {

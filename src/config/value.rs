@@ -1,6 +1,6 @@
-//! Values of keys: their text in TOML, durations and sizes, and the bridge to the typed fields of the configuration.
+//! Configuration values: TOML formatting, duration and size parsing, and conversion to typed fields.
 //!
-//! Invariant: what [`Value`] prints as TOML reads back as the same value.
+//! The TOML that a [`Value`] displays parses back to the same value.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -27,23 +27,23 @@ pub enum Value {
 /// One `[[inbox.handler]]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Handler {
-    /// Exact, a prefix with `*`, or `*`.
+    /// An exact type, a prefix followed by `*`, or `*`.
     pub event_type: String,
     pub apply: Apply,
-    /// Statements for [`Apply::Sql`], empty for the others.
+    /// The statements of an [`Apply::Sql`] handler, otherwise empty.
     pub sql: String,
-    /// Of the application on this machine for [`Apply::Http`], empty for the others.
+    /// The loopback URL of an [`Apply::Http`] handler, otherwise empty.
     pub url: String,
-    /// With the secret that signs what is posted.
+    /// The file with the secret that signs HTTP requests.
     pub secret_file: PathBuf,
 }
 
 impl fmt::Display for Value {
-    /// As TOML.
+    /// Formats the value as TOML.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Value::Text(text) => f.write_str(&quoted(text)),
-            Value::Bool(yes) => write!(f, "{yes}"),
+            Value::Bool(flag) => write!(f, "{flag}"),
             Value::Count(n) => write!(f, "{n}"),
             Value::Bytes(n) => f.write_str(&size_text(*n)),
             Value::Float(x) => write!(f, "{x:?}"),
@@ -53,22 +53,23 @@ impl fmt::Display for Value {
                 write!(f, "[{}]", items.join(", "))
             }
             Value::Handlers(handlers) => {
-                let one = |h: &Handler| {
+                let inline_table = |h: &Handler| {
                     let secret_file = h.secret_file.display().to_string();
-                    let more = [("sql", &h.sql), ("url", &h.url), ("secret_file", &secret_file)];
-                    let more = more.iter().filter(|(_, text)| !text.is_empty());
-                    let more: String = more.map(|(name, text)| format!(", {name} = {}", quoted(text))).collect();
+                    let optional = [("sql", &h.sql), ("url", &h.url), ("secret_file", &secret_file)];
+                    let optional = optional.iter().filter(|(_, text)| !text.is_empty());
+                    let optional: String =
+                        optional.map(|(name, text)| format!(", {name} = {}", quoted(text))).collect();
                     let (event_type, apply) = (quoted(&h.event_type), h.apply.value());
-                    format!("{{ event_type = {event_type}, apply = {apply}{more} }}")
+                    format!("{{ event_type = {event_type}, apply = {apply}{optional} }}")
                 };
-                let items: Vec<String> = handlers.iter().map(one).collect();
+                let items: Vec<String> = handlers.iter().map(inline_table).collect();
                 write!(f, "[{}]", items.join(", "))
             }
         }
     }
 }
 
-/// A basic string of TOML.
+/// Quotes text as a TOML basic string.
 pub fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -87,7 +88,7 @@ pub fn quoted(text: &str) -> String {
     out
 }
 
-/// A duration in the largest unit that divides it, such as `90s`, `2m`, `7d`; precise to the nanosecond.
+/// Formats a duration exactly, in the largest unit that divides it, such as `90s`, `2m` or `7d`.
 pub fn duration_text(duration: Duration) -> String {
     const UNITS: [(u128, &str); 7] = [
         (86_400_000_000_000, "d"),
@@ -102,11 +103,12 @@ pub fn duration_text(duration: Duration) -> String {
     if nanos == 0 {
         return "0s".into();
     }
-    let (unit, name) = UNITS.iter().find(|(unit, _)| nanos.is_multiple_of(*unit)).expect("one divides every number");
+    let (unit, name) =
+        UNITS.iter().find(|(unit, _)| nanos.is_multiple_of(*unit)).expect("every duration is a multiple of 1 ns");
     format!("{}{name}", nanos / unit)
 }
 
-/// The longest duration a key takes: ten years, far from any overflow of milliseconds.
+/// The longest duration that a key accepts. Ten years cannot overflow a millisecond timestamp.
 pub const LONGEST: Duration = Duration::from_secs(10 * 366 * 86_400);
 
 /// Splits a duration such as `1h 30m` into its units.
@@ -121,7 +123,7 @@ pub fn parse_any_duration(text: &str) -> Result<Duration, String> {
         return Err(format!("M is ambiguous in {text:?}: write m for minutes, or months"));
     }
     let normalized = if has_months { text.trim().to_owned() } else { text.trim().to_ascii_lowercase() };
-    humantime::parse_duration(&normalized).map_err(|e| format!("{text:?} is no duration: {e}"))
+    humantime::parse_duration(&normalized).map_err(|e| format!("{text:?} is not a duration: {e}"))
 }
 
 /// Returns a warning if a duration uses `M`, which is easily mistaken for minutes.
@@ -133,10 +135,10 @@ pub fn months_warning(text: &str) -> Option<String> {
     })
 }
 
-/// Parses the duration of a key: from a millisecond to [`LONGEST`], or zero if `zero` allows it.
-pub fn parse_duration(text: &str, zero: bool) -> Result<Duration, String> {
+/// Parses the duration of a key, from one millisecond to [`MAX_DURATION`], or zero if that is allowed.
+pub fn parse_duration(text: &str, allow_zero: bool) -> Result<Duration, String> {
     let duration = parse_any_duration(text)?;
-    if duration.is_zero() && !zero {
+    if duration.is_zero() && !allow_zero {
         return Err("it is zero".into());
     }
     if !duration.is_zero() && duration < Duration::from_millis(1) {
@@ -159,7 +161,7 @@ const SIZES: [(u64, &str); 8] = [
     (1_000, "kB"),
 ];
 
-/// A size as TOML: a binary unit where it divides it, else plain bytes.
+/// Formats a size as TOML, in the largest binary unit that divides it or as plain bytes.
 fn size_text(bytes: u64) -> String {
     match SIZES[..4].iter().find(|(unit, _)| bytes != 0 && bytes.is_multiple_of(*unit)) {
         Some((unit, name)) => format!("\"{}{name}\"", bytes / unit),
@@ -171,7 +173,7 @@ fn size_text(bytes: u64) -> String {
 ///
 /// Units are case-insensitive and their `B` is optional: `1G` is 1 GB and `1Gi` is 1 GiB.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let no_size = || format!("{text:?} is no size: a number with B, kB, MB, GB, TB, KiB, MiB, GiB or TiB");
+    let invalid = || format!("{text:?} is not a size; use a number with B, kB, MB, GB, TB, KiB, MiB, GiB or TiB");
     let trimmed = text.trim();
     let (number, unit) = trimmed.split_at(trimmed.bytes().take_while(|b| b.is_ascii_digit() || *b == b'.').count());
     let prefix = unit.strip_suffix(['B', 'b']).unwrap_or(unit).trim_start();
@@ -179,11 +181,11 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         Some((factor, _)) => *factor,
         // A fraction of a byte is more likely a thousands separator.
         None if prefix.is_empty() && !number.contains('.') => 1,
-        None => return Err(no_size()),
+        None => return Err(invalid()),
     };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| no_size())?;
-    let scale = u32::try_from(fraction.len()).ok().and_then(|places| 10u128.checked_pow(places)).ok_or_else(no_size)?;
+    let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| invalid())?;
+    let scale = u32::try_from(fraction.len()).ok().and_then(|places| 10u128.checked_pow(places)).ok_or_else(invalid)?;
     match digits.checked_mul(factor.into()).and_then(|scaled| i64::try_from(scaled / scale).ok()) {
         None => Err(format!("{text:?} is too large")),
         // Zero means "no limit" for some keys.
@@ -192,9 +194,9 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A field of the configuration that a [`Value`] can fill and that can be shown as one.
+/// A configuration field that converts to and from a [`Value`].
 ///
-/// `put` panics where kind and field disagree; a test puts the default of every key.
+/// `set` panics if the value does not match the field's type. A test sets the default of every key.
 pub trait Field {
     fn put(&mut self, value: Value);
     fn value(&self) -> Value;
@@ -206,7 +208,7 @@ macro_rules! field {
             fn put(&mut self, value: Value) {
                 match value {
                     Value::$variant($value) => *self = $put,
-                    other => unreachable!("a key's kind and its field disagree: {other:?}"),
+                    other => unreachable!("the key's kind does not match its field: {other:?}"),
                 }
             }
 
@@ -231,12 +233,12 @@ field!(Duration, Duration, v => v, this => *this);
 field!(Vec<String>, List, v => v, this => this.clone());
 field!(Vec<Handler>, Handlers, v => v, this => this.clone());
 
-/// Enumerations whose variants have a name in the file.
+/// An enum whose variants have names in the configuration file.
 pub trait Choice: Sized + Copy + 'static {
     const CHOICES: &'static [(&'static str, Self)];
 }
 
-/// The names of a [`Choice`], in the order of its declaration.
+/// Returns the names of a [`Choice`] in declaration order.
 pub fn names<T: Choice>() -> Vec<&'static str> {
     T::CHOICES.iter().map(|(name, _)| *name).collect()
 }
@@ -261,7 +263,7 @@ choices! {
     Unmatched { Skip = "skip", Store = "store", Dead = "dead" }
 }
 
-/// The same for enumerations that only the configuration has: this declares them.
+/// Declares enums that exist only for the configuration and implements [`Choice`] for them.
 macro_rules! own_choices {
     ($($type:ident { $first:ident = $first_name:literal, $($variant:ident = $name:literal),+ })+) => {
         $(
@@ -295,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_written_in_the_largest_unit_that_fits() {
+    fn durations_are_formatted_in_the_largest_exact_unit() {
         let cases = [
             (0, "0s"),
             (200, "200ms"),
@@ -313,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_that_is_none_is_refused_with_its_text() {
+    fn invalid_duration_is_quoted_in_the_error() {
         for text in ["", "5", "5 parsecs", "-1s", "1us", "11years", "0s"] {
             let error = parse_duration(text, false).unwrap_err();
             assert!(error.contains(text) || error == "it is zero", "{error}");
@@ -349,7 +351,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_reads_back(
+        fn formatted_values_round_trip(
             text in any::<String>(), millis in 0u64..=LONGEST.as_millis() as u64, n in 0u64..1 << 63,
         ) {
             let table: toml::Table = toml::from_str(&format!(

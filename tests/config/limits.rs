@@ -1,4 +1,4 @@
-//! A wrong or huge file is refused in a few short lines.
+//! An oversized file, or one that is not a configuration, is rejected with a few short messages.
 
 use std::path::Path;
 
@@ -8,33 +8,33 @@ use super::{assert_one, problems};
 
 const LOG_LINE: &str = "2026-01-01T10:00:00Z INFO published 12 events\n";
 
-fn refusal(path: &Path) -> String {
+fn load_error(path: &Path) -> String {
     let options = LoadOptions { path: Some(path.into()), ..LoadOptions::default() };
     assert_eq!(config::salvage(&options), None);
     config::load(&options).unwrap_err().to_string()
 }
 
 #[test]
-fn the_size_limit_is_exact_and_applies_to_devices() {
+fn size_limit_is_exact_and_applies_to_devices() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "#".repeat(MAX_FILE_BYTES)).unwrap();
     config::load(&LoadOptions { path: Some(file.path().into()), ..LoadOptions::default() }).unwrap();
     std::fs::write(&file, "#".repeat(MAX_FILE_BYTES + 1)).unwrap();
     for path in [file.path(), Path::new("/dev/zero")] {
-        assert!(refusal(path).contains("larger than 1 MiB"), "{}", refusal(path));
+        assert!(load_error(path).contains("larger than 1 MiB"), "{}", load_error(path));
     }
 }
 
 #[test]
-fn a_database_is_recognized() {
+fn database_is_recognized() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("app.db");
     outboxd::init(&path).unwrap();
-    assert!(refusal(&path).ends_with("a SQLite database, not a configuration file; name it with --database"));
+    assert!(load_error(&path).ends_with("a SQLite database, not a configuration file; pass it with --database"));
 }
 
 #[test]
-fn a_log_gets_its_first_errors_and_a_summary() {
+fn log_file_gets_its_first_errors_and_a_summary() {
     let found = problems(&LOG_LINE.repeat(2_000));
     assert_eq!(found.len(), 4, "{found:#?}");
     assert!(found[0].starts_with("1:") && found[3].ends_with("check that this is the right file"), "{found:#?}");
@@ -49,8 +49,8 @@ fn only_the_first_problems_of_valid_toml_are_reported() {
 }
 
 #[test]
-fn a_long_or_multiline_key_is_reported_in_one_short_line() {
+fn long_or_multiline_key_is_reported_in_one_short_line() {
     let found = problems(&format!("\"a\\n{}\" = 1", "x".repeat(100_000)));
-    assert_one(&found, "1:1: unknown key", &["at the top of the file"]);
+    assert_one(&found, "1:1: unknown key", &["at the top level"]);
     assert!(found[0].len() < 1_000 && !found[0].contains('\n'));
 }

@@ -1,4 +1,5 @@
-//! The configuration file: the shipped one, the strict parse, relations, environment, discovery, the reload plan.
+//! Tests of the configuration: the default file, parsing, relations between keys, overrides, file discovery and
+//! reloads.
 
 mod limits;
 mod parser;
@@ -27,48 +28,49 @@ fn parse_env(variables: &[(&str, &str)]) -> Result<Loaded, Problems> {
     config::parse(Path::new(PATH), "", &variables)
 }
 
-/// The problems of a text, one a line, without the path.
+/// Returns the errors of an invalid configuration, without the file's path.
 fn problems(text: &str) -> Vec<String> {
-    let problems = parse(text).expect_err(&format!("this should be refused:\n{text}"));
+    let problems = parse(text).expect_err(&format!("expected an error for:\n{text}"));
     problems.0.iter().map(|p| p.to_string().replace(&format!("{PATH}:"), "")).collect()
 }
 
 fn warnings(text: &str) -> Vec<String> {
-    let loaded = parse(text).unwrap_or_else(|p| panic!("this should pass:\n{text}\n{p}"));
+    let loaded = parse(text).unwrap_or_else(|p| panic!("expected no error for:\n{text}\n{p}"));
     loaded.warnings.iter().map(|p| p.to_string().replace(&format!("{PATH}:"), "")).collect()
 }
 
 #[track_caller]
-fn assert_one(found: &[String], place: &str, words: &[&str]) {
+fn assert_one(found: &[String], location: &str, fragments: &[&str]) {
     assert_eq!(found.len(), 1, "{found:#?}");
-    assert!(found[0].starts_with(place), "{found:#?}");
-    for word in words {
-        assert!(found[0].contains(word), "{word:?} is missing in {found:#?}");
+    assert!(found[0].starts_with(location), "{found:#?}");
+    for fragment in fragments {
+        assert!(found[0].contains(fragment), "{fragment:?} is missing in {found:#?}");
     }
 }
 
-// ---- the shipped file
+// The default file and the reference page.
 
-fn shipped() -> String {
+fn checked_in_file() -> String {
     std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/config.toml")).unwrap()
 }
 
-/// Compares a file of the repository with what the table of keys says, and leaves the latter where it can be copied from.
-fn assert_generated(file: &str, wanted: &str) {
+/// Asserts that a checked-in file matches its generated contents. If not, writes them to a file that can be copied over
+/// it.
+fn assert_generated(file: &str, expected: &str) {
     let found = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap_or_default();
-    if found != wanted {
+    if found != expected {
         let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join(Path::new(file).file_name().unwrap());
-        std::fs::write(&copy, wanted).unwrap();
-        panic!("{file} differs from the table of keys; if the table is right: cp {} {file}", copy.display());
+        std::fs::write(&copy, expected).unwrap();
+        panic!("{file} is out of date with src/config/keys.rs; to update it, run: cp {} {file}", copy.display());
     }
 }
 
 #[test]
-fn the_shipped_file_is_what_the_table_of_keys_says() {
+fn config_toml_is_up_to_date() {
     assert_generated("config.toml", &config::shipped_file());
 }
 
-/// The reference page: its hand-written introduction, then a table for each section of the file.
+/// Generates the reference page: its existing introduction, followed by one table per TOML table.
 fn reference() -> String {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md")).unwrap();
     let mut text = page.split_once("\n## Top level\n").expect("the first generated heading").0.to_owned();
@@ -77,7 +79,9 @@ fn reference() -> String {
             "" => text.push_str("\n## Top level\n"),
             _ => text.push_str(&format!("\n## [{table}]\n")),
         }
-        text.push_str("\n| key | default | must be | reload | environment | what it is, and why this default |\n|---|---|---|---|---|---|\n");
+        text.push_str(
+            "\n| Key | Default | Must be | Reload | Environment variable | Description |\n|---|---|---|---|---|---|\n",
+        );
         for key in KEYS.iter().filter(|key| key.split().0 == table) {
             let cells = [
                 format!("`{}`", key.split().1),
@@ -94,13 +98,13 @@ fn reference() -> String {
 }
 
 #[test]
-fn the_reference_page_is_what_the_table_of_keys_says() {
+fn reference_page_is_up_to_date() {
     assert_generated("docs/configuration.md", &reference());
 }
 
 #[test]
-fn the_shipped_file_equals_the_defaults_of_the_code() {
-    let loaded = parse(&shipped()).unwrap();
+fn config_toml_contains_the_defaults() {
+    let loaded = parse(&checked_in_file()).unwrap();
     let mut defaults = Config::default();
     defaults.database.path = "/srv/app/outboxd.db".into();
     assert_eq!(loaded.config, defaults);
@@ -108,8 +112,8 @@ fn the_shipped_file_equals_the_defaults_of_the_code() {
 }
 
 #[test]
-fn the_shipped_file_sets_every_key_but_the_handlers() {
-    let loaded = parse(&shipped()).unwrap();
+fn config_toml_sets_every_key_except_handlers() {
+    let loaded = parse(&checked_in_file()).unwrap();
     let set: BTreeSet<&str> = loaded.origins.keys().copied().collect();
     let all: BTreeSet<&str> = KEYS.iter().map(|key| key.path).filter(|path| *path != "inbox.handler").collect();
     assert_eq!(set, all);
@@ -119,7 +123,7 @@ fn the_shipped_file_sets_every_key_but_the_handlers() {
 fn every_field_of_the_configuration_is_a_key() {
     let text = format!("{:#?}", Config::default());
     let (mut tables, mut fields) = (Vec::new(), Vec::new());
-    // a line for each field; that of a table ends with a brace
+    // The debug output has one line per field, and a nested table's line ends with a brace.
     for line in text.lines().skip(1) {
         match line.trim().split_once(": ") {
             Some((table, value)) if value.ends_with('{') => tables.push(format!("{table}.")),
@@ -130,12 +134,12 @@ fn every_field_of_the_configuration_is_a_key() {
     }
     assert!(fields.len() > KEYS.len(), "{fields:?}");
     fields.retain(|field| !KEYS.iter().any(|key| key.path == field));
-    assert_eq!(fields, ["more_inboxes"], "these have no line in the table of keys: nobody can set them");
+    assert_eq!(fields, ["more_inboxes"], "these fields have no key, so they cannot be set");
 }
 
 #[test]
-fn the_handlers_of_the_shipped_file_work_when_their_comment_is_taken_away() {
-    let text = shipped();
+fn handler_example_in_config_toml_is_valid_when_uncommented() {
+    let text = checked_in_file();
     let start = text.find("# [[inbox.handler]]").unwrap();
     let example: String = text[start..].lines().take(4).map(|line| format!("{}\n", &line[2..])).collect();
     let loaded = parse(&example).unwrap();
@@ -143,18 +147,18 @@ fn the_handlers_of_the_shipped_file_work_when_their_comment_is_taken_away() {
 }
 
 #[test]
-fn no_line_of_the_shipped_file_is_wider_than_an_editor() {
-    let wide: Vec<String> = shipped().lines().filter(|l| l.chars().count() > 120).map(str::to_owned).collect();
+fn config_toml_lines_fit_in_120_columns() {
+    let wide: Vec<String> = checked_in_file().lines().filter(|l| l.chars().count() > 120).map(str::to_owned).collect();
     assert_eq!(wide, [""; 0]);
 }
 
 #[test]
-fn an_empty_file_is_the_defaults() {
-    assert_eq!(parse("").unwrap().config, parse(&shipped()).unwrap().config);
+fn empty_file_gives_the_defaults() {
+    assert_eq!(parse("").unwrap().config, parse(&checked_in_file()).unwrap().config);
 }
 
 #[test]
-fn the_default_of_each_key_can_be_written_in_a_file() {
+fn default_of_each_key_can_be_written_in_a_file() {
     for key in KEYS {
         let text = match key.path.rsplit_once('.') {
             Some((table, name)) => format!("[{table}]\n{name} = {}\n", key.default),
@@ -166,10 +170,10 @@ fn the_default_of_each_key_can_be_written_in_a_file() {
     }
 }
 
-// ---- conversions and the schema
+// Conversions and the JSON Schema.
 
 #[test]
-fn the_defaults_convert_into_values_of_the_domain() {
+fn defaults_convert_to_runtime_types() {
     let config = Config::default();
     let rules = config.relay.retry_rules();
     assert_eq!(rules.backoff.ceiling(1), Duration::from_millis(200));
@@ -179,7 +183,7 @@ fn the_defaults_convert_into_values_of_the_domain() {
 }
 
 #[test]
-fn the_schema_has_every_key_with_its_default() {
+fn schema_has_every_key_with_its_default() {
     let schema = config::schema();
     for key in KEYS {
         let pointer: String = key.path.split('.').map(|part| format!("/properties/{part}")).collect();
@@ -191,20 +195,20 @@ fn the_schema_has_every_key_with_its_default() {
     assert_eq!(schema["properties"]["nats"]["properties"]["tls"]["additionalProperties"], false);
 }
 
-// ---- damage
+// Corrupted input.
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// A damaged file is refused or read, never a panic, and every problem has a place inside the file.
+    /// Parsing a corrupted file never panics, and every problem's line lies within the file.
     #[test]
-    fn no_damage_to_the_file_makes_it_panic(
-        at in 0usize..8_000, cut in 0usize..40, put in "[\\[\\]{}\"'=.#a-z0-9 \n\\\\ü]{0,6}",
+    fn corrupted_file_never_panics(
+        at in 0usize..8_000, cut in 0usize..40, inserted in "[\\[\\]{}\"'=.#a-z0-9 \n\\\\ü]{0,6}",
     ) {
-        let mut text = shipped();
+        let mut text = checked_in_file();
         let at = (0..=at.min(text.len())).rev().find(|i| text.is_char_boundary(*i)).unwrap();
         let end = (at + cut..=text.len()).find(|i| text.is_char_boundary(*i)).unwrap_or(text.len()).max(at);
-        text.replace_range(at..end, &put);
+        text.replace_range(at..end, &inserted);
         if let Err(Problems(problems)) = parse(&text) {
             prop_assert!(!problems.is_empty());
             for Problem { place, .. } in problems {

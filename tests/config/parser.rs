@@ -1,4 +1,4 @@
-//! The strict parse: places, nearest names, types, values, handlers.
+//! The parser: error locations, suggestions, types, values and handlers.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use outboxd::telemetry::logging::check_level;
 use super::{assert_one, parse, problems};
 
 #[test]
-fn a_mistyped_key_is_named_with_its_place_and_the_nearest_name() {
+fn misspelled_key_is_reported_with_a_location_and_a_suggestion() {
     assert_one(
         &problems("[relay]\nbatch = 8\n  batchh = 3\n"),
         "3:3: ",
-        &["unknown key \"batchh\" in [relay]", "did you mean \"batch\"?", "known there: enabled, publishers, batch,"],
+        &["unknown key \"batchh\" in [relay]", "did you mean \"batch\"?", "known keys: enabled, publishers, batch,"],
     );
-    assert_one(&problems("sorce = \"x\"\n"), "1:1: ", &["at the top of the file", "did you mean \"source\"?"]);
+    assert_one(&problems("sorce = \"x\"\n"), "1:1: ", &["at the top level", "did you mean \"source\"?"]);
 }
 
 #[test]
-fn a_mistyped_key_is_named_beside_a_table_that_stands_twice() {
+fn misspelled_key_is_reported_along_with_a_duplicate_table() {
     let text = "[relay]\nbatch = 8\n\n[relay]\nbatchh = 3\nlease = \"0s\"\n";
     let found = problems(text);
     assert!(found.iter().any(|p| p.starts_with("4:2: not valid TOML: duplicate key at \"relay\"")), "{found:#?}");
@@ -32,21 +32,21 @@ fn a_mistyped_key_is_named_beside_a_table_that_stands_twice() {
 }
 
 #[test]
-fn a_key_in_the_wrong_table_is_told_where_it_belongs() {
-    assert_one(&problems("[stream]\nmax_attempts = 3\n"), "2:1: ", &["it belongs to [relay]"]);
-    assert_one(&problems("batch = 3\n"), "1:1: ", &["it belongs to [relay] or [inbox]"]);
-    assert_one(&problems("[relay]\nsource = \"x\"\n"), "2:1: ", &["it belongs to the top of the file"]);
+fn key_in_the_wrong_table_names_the_right_one() {
+    assert_one(&problems("[stream]\nmax_attempts = 3\n"), "2:1: ", &["it belongs in [relay]"]);
+    assert_one(&problems("batch = 3\n"), "1:1: ", &["it belongs in [relay] or [inbox]"]);
+    assert_one(&problems("[relay]\nsource = \"x\"\n"), "2:1: ", &["it belongs in the top level"]);
 }
 
 #[test]
-fn an_unknown_table_is_named_with_the_known_ones() {
+fn unknown_table_is_reported_with_a_suggestion() {
     assert_one(&problems("[relai]\nbatch = 3\n"), "1:2: ", &["unknown table [relai]", "did you mean \"relay\"?"]);
     assert_one(&problems("[relay.backof]\ncap = \"1s\"\n"), "1:8: ", &["[relay.backof]", "\"relay.backoff\""]);
     assert_one(&problems("relay = 3\n"), "1:9: ", &["relay must be a table, written as [relay], not 3"]);
 }
 
 #[test]
-fn all_problems_are_told_at_once_in_the_order_of_the_file() {
+fn all_problems_are_reported_in_file_order() {
     let found = problems(
         "[http]\nlisten = \"8787\"\n[relay]\nmax_atempts = 3\nbatch = 0\nlease = \"soon\"\n[stream]\nreplicas = \"three\"\n\
          [database]\nsynchronous = \"ful\"\n",
@@ -54,9 +54,9 @@ fn all_problems_are_told_at_once_in_the_order_of_the_file() {
     let starts = [
         "2:10: http.listen must be ",
         "4:1: unknown key \"max_atempts\"",
-        "5:9: relay.batch must be a whole number from 1 to 10000, not 0",
-        "6:9: relay.lease must be a duration greater than zero, such as \"30s\" or \"5m\": \"soon\" is no duration",
-        "8:12: stream.replicas must be a whole number from 1 to 5, not the string \"three\"",
+        "5:9: relay.batch must be an integer from 1 to 10000, not 0",
+        "6:9: relay.lease must be a duration greater than zero, such as \"30s\" or \"5m\": \"soon\" is not a duration",
+        "8:12: stream.replicas must be an integer from 1 to 5, not the string \"three\"",
         "10:15: database.synchronous must be one of \"full\", \"normal\", not \"ful\"; did you mean \"full\"?",
     ];
     assert_eq!(found.len(), starts.len(), "{found:#?}");
@@ -66,7 +66,7 @@ fn all_problems_are_told_at_once_in_the_order_of_the_file() {
 }
 
 #[test]
-fn a_syntax_error_has_its_line_and_column() {
+fn syntax_error_has_its_line_and_column() {
     assert_one(&problems("[relay]\nbatch = 3\n[stream\n"), "3:", &["not valid TOML"]);
     assert_one(&problems("[relay]\nbatch = \n"), "2:", &["not valid TOML"]);
     assert_one(&problems("[relay]\nbatch = 3 4\n"), "2:", &["not valid TOML"]);
@@ -74,8 +74,8 @@ fn a_syntax_error_has_its_line_and_column() {
 }
 
 #[test]
-fn every_wrong_type_is_refused_for_every_key() {
-    // no key takes a time of day, and each message names its key
+fn wrong_type_is_rejected_for_every_key() {
+    // No key accepts a time of day, and each message names its key.
     for key in KEYS {
         let (table, name) = key.path.rsplit_once('.').unwrap_or(("", key.path));
         let header = if table.is_empty() { String::new() } else { format!("[{table}]\n") };
@@ -84,20 +84,20 @@ fn every_wrong_type_is_refused_for_every_key() {
 }
 
 #[test]
-fn values_that_cannot_be_are_refused() {
+fn invalid_values_are_rejected() {
     let cases = [
-        ("source = \"a\\nb\"", "source must be a string: an identity"),
-        ("[database]\npath = \"\"", "database.path must be a string: the path of a file"),
+        ("source = \"a\\nb\"", "source must be a string (an identifier"),
+        ("[database]\npath = \"\"", "database.path must be a string (the path of a file)"),
         ("[database]\nbusy_timeout = \"0s\"", "it is zero"),
         ("[database]\nbusy_timeout = 5", "database.busy_timeout must be a duration"),
-        ("[nats]\nurls = []", "nats.urls must be a list of strings, at least one"),
-        ("[nats]\nurls = 4222", "nats.urls must be a list of strings"),
+        ("[nats]\nurls = []", "nats.urls must be a non-empty list of strings"),
+        ("[nats]\nurls = 4222", "nats.urls must be a non-empty list of strings"),
         ("[nats]\nurls = \",\"", "not an empty list"),
         ("[nats]\nurls = [4222]", "not 4222"),
-        ("[stream]\nname = \"a.b\"", "stream.name must be a string: a JetStream name"),
+        ("[stream]\nname = \"a.b\"", "stream.name must be a string (a JetStream name"),
         ("[stream]\nsubjects = [\"events..x\"]", "empty token"),
         ("[stream]\nmax_bytes = -1", "stream.max_bytes must be a size"),
-        ("[stream]\nmax_bytes = \"lots\"", "is no size"),
+        ("[stream]\nmax_bytes = \"lots\"", "is not a size"),
         ("[relay]\nsubject = \"{event}\"", "the first token must be literal"),
         ("[relay]\nsubject = \"events.{evnt}\"", "unknown placeholder {evnt}"),
         ("[relay]\nbatch = 1.5", "not 1.5"),
@@ -108,16 +108,16 @@ fn values_that_cannot_be_are_refused() {
         ("[inbox]\nfilter_subjects = [\"a b\"]", "blanks or control characters"),
         ("[inbox]\ndurable = \"\"", "inbox.durable must be"),
         ("[retention]\npublished = \"-7d\"", "retention.published must be"),
-        ("[http]\nlisten = \"example.org:80\"", "is no IP address"),
-        ("[log]\nlevel = \"inof\"", "\"inof\" is no level"),
+        ("[http]\nlisten = \"example.org:80\"", "is not an IP address"),
+        ("[log]\nlevel = \"inof\"", "\"inof\" is not a log level"),
     ];
-    for (text, words) in cases {
-        assert_one(&problems(text), "", &[words]);
+    for (text, fragment) in cases {
+        assert_one(&problems(text), "", &[fragment]);
     }
 }
 
 #[test]
-fn the_log_understands_every_level_that_passes() {
+fn logger_accepts_every_valid_level() {
     for level in ["off", " info", "info, debug", "warn, outboxd::relay=trace", "warn,outboxd = debug , a-b_c=info"] {
         let config = parse(&format!("[log]\nlevel = \"{level}\"\n")).unwrap().config;
         check_level(&config.log.level).unwrap();
@@ -131,7 +131,7 @@ fn only_retention_max_age_and_linger_may_be_zero() {
         let Err(problems) = parse(&format!("[{table}]\n{name} = \"0s\"\n")) else {
             assert!(
                 table == "retention" || ["stream.max_age", "relay.linger"].contains(&key.path),
-                "{} took 0s",
+                "{} accepted 0s",
                 key.path
             );
             continue;
@@ -141,7 +141,7 @@ fn only_retention_max_age_and_linger_may_be_zero() {
 }
 
 #[test]
-fn credentials_in_a_url_are_refused_without_being_repeated() {
+fn credentials_in_a_url_are_rejected_and_not_quoted() {
     let found = problems("[nats]\nurls = [\"nats://ok:1\", \"nats://bob:hunter2@h:4222\"]\n");
     assert_one(&found, "2:24: ", &["nats.urls", "credentials", "password_file"]);
     assert!(!found[0].contains("hunter2"), "{found:?}");
@@ -176,7 +176,7 @@ fn handler(lines: &str) -> String {
 }
 
 #[test]
-fn handlers_are_read_in_their_order() {
+fn handlers_are_read_in_order() {
     let text = handler("event_type = \"asset.*\"\napply = \"assets\"")
         + &handler("event_type = \"order.placed\"\napply = \"sql\"\nsql = \"INSERT INTO t VALUES (:event_id)\"")
         + &handler("event_type = \"*\"\napply = \"store\"\nsql = \"\"");
@@ -188,32 +188,32 @@ fn handlers_are_read_in_their_order() {
     assert_eq!(loaded.warnings, []);
 }
 
-const POSTS: &str = "apply = \"http\"\nsecret_file = \"outbox.secret\"\nurl = \"http://127.0.0.1:3000";
+const HTTP_HANDLER: &str = "apply = \"http\"\nsecret_file = \"outbox.secret\"\nurl = \"http://127.0.0.1:3000";
 
 #[test]
-fn a_handler_that_posts_has_an_address_and_a_secret_beside_the_file() {
-    let text =
-        handler(&format!("event_type = \"a\"\n{POSTS}/a\"")) + &handler(&format!("event_type = \"b\"\n{POSTS}/b?c\""));
+fn http_handlers_resolve_the_secret_file_and_share_one_application() {
+    let text = handler(&format!("event_type = \"a\"\n{HTTP_HANDLER}/a\""))
+        + &handler(&format!("event_type = \"b\"\n{HTTP_HANDLER}/b?c\""));
     let loaded = parse(&format!("{text}[inbox]\nenabled = true\n")).unwrap();
     let handlers = &loaded.config.inbox.handler;
     assert_eq!((handlers[1].apply, handlers[1].url.as_str()), (Apply::Http, "http://127.0.0.1:3000/b?c"));
     assert_eq!(handlers[0].secret_file, loaded.path.parent().unwrap().join("outbox.secret"));
-    let other = handler(&format!("event_type = \"c\"\n{}/c\"", POSTS.replace("3000", "3001")));
+    let other = handler(&format!("event_type = \"c\"\n{}/c\"", HTTP_HANDLER.replace("3000", "3001")));
     let two = format!("{text}{other}[inbox]\nenabled = true\n");
-    assert_one(&problems(&two), "", &["post to one program, here to 127.0.0.1:3000 and 127.0.0.1:3001"]);
+    assert_one(&problems(&two), "", &["post to one application, but these post to 127.0.0.1:3000 and 127.0.0.1:3001"]);
 }
 
 #[test]
-fn a_handler_that_cannot_work_is_refused() {
+fn invalid_handlers_are_rejected() {
     let cases = [
-        ("event_type = \"*\"", "1:1: ", "has no apply"),
-        ("apply = \"store\"", "1:1: ", "has no event_type"),
-        ("event_type = \"*.x\"\napply = \"store\"", "2:14: ", "'*' stands at the end only"),
+        ("event_type = \"*\"", "1:1: ", "is missing apply"),
+        ("apply = \"store\"", "1:1: ", "is missing event_type"),
+        ("event_type = \"*.x\"\napply = \"store\"", "2:14: ", "'*' is only allowed at the end"),
         ("event_type = \"\"\napply = \"store\"", "2:14: ", "it is empty"),
         ("event_type = \"*\"\napply = \"stor\"", "3:9: ", "did you mean \"store\"?"),
         ("event_type = \"*\"\napply = \"sql\"", "3:9: ", "needs statements"),
         ("event_type = \"*\"\napply = \"sql\"\nsql = \"  \"", "3:9: ", "needs statements"),
-        ("event_type = \"*\"\napply = \"store\"\nsql = \"DELETE\"", "4:7: ", "sql is for apply = \"sql\" only"),
+        ("event_type = \"*\"\napply = \"store\"\nsql = \"DELETE\"", "4:7: ", "sql is only valid with apply = \"sql\""),
         ("event_type = \"*\"\napply = \"store\"\nevent = \"x\"", "4:1: ", "unknown key \"event\" in [[inbox.handler]]"),
         ("event_type = 1\napply = \"store\"", "2:14: ", "inbox.handler.event_type must be a string, not 1"),
         ("event_type = \"*\"\napply = \"http\"\nsecret_file = \"s\"", "3:9: ", "apply = \"http\" needs url"),
@@ -221,12 +221,16 @@ fn a_handler_that_cannot_work_is_refused() {
         (
             "event_type = \"*\"\napply = \"http\"\nurl = \"http://hub:3000/a\"\nsecret_file = \"s\"",
             "4:7: ",
-            "\"hub:3000\" is not this machine",
+            "\"hub:3000\" is not a loopback address",
         ),
-        ("event_type = \"*\"\napply = \"store\"\nurl = \"http://[::1]\"", "4:7: ", "url is for apply = \"http\" only"),
+        (
+            "event_type = \"*\"\napply = \"store\"\nurl = \"http://[::1]\"",
+            "4:7: ",
+            "url is only valid with apply = \"http\"",
+        ),
     ];
-    for (lines, place, words) in cases {
-        assert_one(&problems(&handler(lines)), place, &[words]);
+    for (lines, place, fragment) in cases {
+        assert_one(&problems(&handler(lines)), place, &[fragment]);
     }
     assert_one(&problems("[inbox.handler]\nevent_type = \"*\"\n"), "1:1: ", &["[[inbox.handler]]", "not a table"]);
 }

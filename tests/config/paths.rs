@@ -1,4 +1,4 @@
-//! Paths and connection strings, given to the real program so that each case has its own current directory.
+//! Paths and connection strings. The tests run the binary, so that each case has its own current directory.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 /// A directory with `etc/config.toml`, the current directory `work`, and the home directory `home`.
-struct Site {
+struct Fixture {
     root: PathBuf,
     _directory: tempfile::TempDir,
 }
@@ -18,17 +18,17 @@ enum Via {
     Argument,
 }
 
-const EVERY_WAY: [Via; 3] = [Via::File, Via::Environment, Via::Argument];
+const ALL_ORIGINS: [Via; 3] = [Via::File, Via::Environment, Via::Argument];
 
-impl Site {
+impl Fixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let site = Self { root: directory.path().canonicalize().unwrap(), _directory: directory };
+        let fixture = Self { root: directory.path().canonicalize().unwrap(), _directory: directory };
         for name in ["etc", "work", "home"] {
-            std::fs::create_dir(site.root.join(name)).unwrap();
+            std::fs::create_dir(fixture.root.join(name)).unwrap();
         }
-        site.write("etc/config.toml", "");
-        site
+        fixture.write("etc/config.toml", "");
+        fixture
     }
 
     fn write(&self, name: &str, text: &str) -> PathBuf {
@@ -71,7 +71,7 @@ fn stderr(output: &Output) -> String {
 }
 
 /// Returns the effective value of a path key, with a canonical directory, and the warnings.
-fn shown(mut command: Command, key: &str) -> (PathBuf, String) {
+fn effective_path(mut command: Command, key: &str) -> (PathBuf, String) {
     let output = command.args(["config", "show", "--json"]).output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", stderr(&output));
     let rows: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
@@ -82,9 +82,9 @@ fn shown(mut command: Command, key: &str) -> (PathBuf, String) {
 
 #[test]
 fn connection_strings_name_the_database() {
-    let site = Site::new();
-    for via in EVERY_WAY {
-        let expected = site.base(via).join("my app.db");
+    let fixture = Fixture::new();
+    for via in ALL_ORIGINS {
+        let expected = fixture.base(via).join("my app.db");
         let absolute = expected.display();
         for text in [
             "my app.db\r",
@@ -104,7 +104,7 @@ fn connection_strings_name_the_database() {
             &format!("file://localhost{absolute}?mode=ro"),
             &format!("sqlite+aiosqlite:///{absolute}"),
         ] {
-            let found = shown(site.with_database(via, text), "database.path");
+            let found = effective_path(fixture.with_database(via, text), "database.path");
             assert_eq!(found, (expected.clone(), String::new()), "{via:?} {text:?}");
         }
     }
@@ -112,17 +112,17 @@ fn connection_strings_name_the_database() {
 
 #[test]
 fn db_init_creates_the_named_database_and_no_other() {
-    let site = Site::new();
-    assert!(site.command().args(["db", "init", "file:app.db?mode=rwc"]).output().unwrap().status.success());
-    let files = site.files();
-    assert!(files.contains(&site.root.join("work/app.db")), "{files:?}");
+    let fixture = Fixture::new();
+    assert!(fixture.command().args(["db", "init", "file:app.db?mode=rwc"]).output().unwrap().status.success());
+    let files = fixture.files();
+    assert!(files.contains(&fixture.root.join("work/app.db")), "{files:?}");
     assert!(files.iter().all(|file| file.file_name().unwrap().to_str().unwrap().starts_with("app.db")), "{files:?}");
 }
 
 #[test]
-fn what_names_no_local_file_is_refused_and_creates_nothing() {
-    let site = Site::new();
-    for via in EVERY_WAY {
+fn non_file_database_is_rejected_and_creates_nothing() {
+    let fixture = Fixture::new();
+    for via in ALL_ORIGINS {
         for (text, cause) in [
             (":memory:", "in-memory"),
             ("sqlite::memory:", "in-memory"),
@@ -136,56 +136,66 @@ fn what_names_no_local_file_is_refused_and_creates_nothing() {
             ("sqlite:///outboxd-test.db", "none of them exists"),
             ("\"\"", "the path of a file"),
         ] {
-            let output = site.with_database(via, text).args(["db", "init"]).output().unwrap();
+            let output = fixture.with_database(via, text).args(["db", "init"]).output().unwrap();
             let error = stderr(&output);
             assert_eq!(output.status.code(), Some(78), "{via:?} {text:?}: {error}");
             assert!(error.contains(cause) && !error.contains("hunter2"), "{via:?} {text:?}: {error}");
         }
     }
-    assert_eq!(site.files(), Vec::<PathBuf>::new());
+    assert_eq!(fixture.files(), Vec::<PathBuf>::new());
 }
 
 #[test]
 fn three_slashes_mean_the_file_that_exists() {
-    let site = Site::new();
-    let database = site.write("work/app.db", "");
+    let fixture = Fixture::new();
+    let database = fixture.write("work/app.db", "");
     for text in ["sqlite:///app.db", &format!("sqlite://{}", database.display())] {
-        assert_eq!(shown(site.with_database(Via::Environment, text), "database.path").0, database, "{text}");
+        assert_eq!(
+            effective_path(fixture.with_database(Via::Environment, text), "database.path").0,
+            database,
+            "{text}"
+        );
     }
 }
 
 #[test]
-fn an_existing_file_keeps_its_name() {
-    for via in EVERY_WAY {
+fn existing_file_with_the_literal_name_is_preferred() {
+    for via in ALL_ORIGINS {
         for name in ["file:app.db?mode=rwc", "app.db\r", ":memory:"] {
-            let site = Site::new();
-            let literal = site.base(via).join(name);
+            let fixture = Fixture::new();
+            let literal = fixture.base(via).join(name);
             std::fs::write(&literal, "").unwrap();
-            assert_eq!(shown(site.with_database(via, name), "database.path"), (literal.clone(), String::new()));
-            std::fs::write(site.base(via).join("app.db"), "").unwrap();
-            let (path, warnings) = shown(site.with_database(via, name), "database.path");
+            assert_eq!(
+                effective_path(fixture.with_database(via, name), "database.path"),
+                (literal.clone(), String::new())
+            );
+            std::fs::write(fixture.base(via).join("app.db"), "").unwrap();
+            let (path, warnings) = effective_path(fixture.with_database(via, name), "database.path");
             assert_eq!((path, warnings.contains("is used instead of")), (literal, name != ":memory:"), "{warnings}");
         }
     }
 }
 
 #[test]
-fn a_tilde_is_the_home_directory_except_in_the_file() {
-    let site = Site::new();
+fn tilde_is_the_home_directory_except_in_the_file() {
+    let fixture = Fixture::new();
     for via in [Via::Environment, Via::Argument] {
-        assert_eq!(shown(site.with_database(via, "~/app.db"), "database.path").0, site.root.join("home/app.db"));
+        assert_eq!(
+            effective_path(fixture.with_database(via, "~/app.db"), "database.path").0,
+            fixture.root.join("home/app.db")
+        );
     }
-    let output = site.with_database(Via::File, "~/app.db").args(["db", "init"]).output().unwrap();
+    let output = fixture.with_database(Via::File, "~/app.db").args(["db", "init"]).output().unwrap();
     assert!(stderr(&output).contains("write the full path"), "{}", stderr(&output));
 
-    site.write("home/config.toml", "database.path = 'other.db'");
-    let mut command = site.command();
+    fixture.write("home/config.toml", "database.path = 'other.db'");
+    let mut command = fixture.command();
     command.env("OUTBOXD_CONFIG", "\"~/config.toml\"\r");
-    assert_eq!(shown(command, "database.path").0, site.root.join("home/other.db"));
+    assert_eq!(effective_path(command, "database.path").0, fixture.root.join("home/other.db"));
 }
 
 #[test]
-fn a_relative_path_in_the_environment_is_in_the_current_directory_unless_it_exists_beside_the_file() {
+fn relative_path_in_the_environment_prefers_a_file_next_to_the_configuration() {
     use outboxd::config::keys::{KEYS, Kind};
     for key in KEYS {
         let value = match key.kind {
@@ -193,16 +203,16 @@ fn a_relative_path_in_the_environment_is_in_the_current_directory_unless_it_exis
             Kind::Handlers => "[{ event_type = '*', apply = 'http', url = 'http://localhost', secret_file = 'x' }]",
             _ => continue,
         };
-        let site = Site::new();
+        let fixture = Fixture::new();
         let resolve = || {
-            let mut command = site.command();
+            let mut command = fixture.command();
             command.env(key.variable(), value);
-            shown(command, key.path)
+            effective_path(command, key.path)
         };
-        assert_eq!(resolve().0, site.root.join("work/x"), "{}", key.path);
-        let old = site.write("etc/x", "");
+        assert_eq!(resolve().0, fixture.root.join("work/x"), "{}", key.path);
+        let old = fixture.write("etc/x", "");
         assert_eq!(resolve().0, old, "{}", key.path);
-        site.write("work/x", "");
+        fixture.write("work/x", "");
         let (path, warnings) = resolve();
         assert_eq!(path, old, "{}", key.path);
         assert!(warnings.contains("write an absolute path"), "{warnings}");

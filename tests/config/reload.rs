@@ -1,4 +1,4 @@
-//! The reload plan: what changed and what it costs.
+//! The reload plan: which keys changed, and how each change is applied.
 
 use outboxd::config::keys::{Class, KEYS};
 use outboxd::config::{self, Config, LoadOptions};
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::parse;
 
 #[test]
-fn a_plan_names_key_old_new_and_class() {
+fn plan_lists_key_old_value_new_value_and_class() {
     let old = parse("[nats]\nuser = \"bob\"\npassword_file = \"p\"\n").unwrap().config;
     let new = parse(
         "[nats]\nuser = \"eve\"\npassword_file = \"p\"\n[relay]\nbatch = 64\n[database]\npath = \"other.db\"\n\
@@ -17,13 +17,13 @@ fn a_plan_names_key_old_new_and_class() {
     .config;
     let plan = config::diff(&old, &new);
     let shown: Vec<(String, Class)> = plan.changed.iter().map(|c| (c.to_string(), c.class)).collect();
-    let wanted = [
+    let expected = [
         ("database.path: \"/srv/app/outboxd.db\" -> \"/srv/app/other.db\"", Class::Restart),
         ("nats.user: \"***\" -> \"***\"", Class::Reconnect),
         ("relay.batch: 512 -> 64", Class::Hot),
         ("inbox.handler: [] -> [{ event_type = \"*\", apply = \"store\" }]", Class::Hot),
     ];
-    assert_eq!(shown, wanted.map(|(text, class)| (text.to_owned(), class)));
+    assert_eq!(shown, expected.map(|(text, class)| (text.to_owned(), class)));
     let refusal = plan.refusal().unwrap();
     assert!(refusal.contains("database.path") && !refusal.contains("relay.batch"), "{refusal}");
     assert!(plan.reconnects(&["nats."]) && !plan.reconnects(&["relay.", "inbox."]));
@@ -31,7 +31,7 @@ fn a_plan_names_key_old_new_and_class() {
 }
 
 #[test]
-fn a_plan_without_restart_keys_is_not_refused() {
+fn plan_without_restart_keys_is_accepted() {
     let old = Config::default();
     let mut new = old.clone();
     new.relay.batch = 7;
@@ -39,11 +39,11 @@ fn a_plan_without_restart_keys_is_not_refused() {
 }
 
 #[test]
-fn a_new_password_under_the_old_name_is_a_change() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).unwrap();
+fn new_password_at_the_same_path_is_a_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     let load = || {
-        let path = Some(folder.path().join("config.toml"));
+        let path = Some(dir.path().join("config.toml"));
         config::load(&LoadOptions { path, ..LoadOptions::default() }).unwrap()
     };
     file("config.toml", "[nats]\nuser = \"bob\"\npassword_file = \"pw\"\n");
@@ -62,9 +62,9 @@ fn a_new_password_under_the_old_name_is_a_change() {
 }
 
 #[test]
-fn a_reload_onto_a_file_that_cannot_be_read_is_refused_and_a_start_is_warned() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("config.toml");
+fn unreadable_credentials_file_rejects_a_reload_and_warns_at_startup() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config.toml");
     let options = LoadOptions { path: Some(path.clone()), ..LoadOptions::default() };
     std::fs::write(&path, "").unwrap();
     let old = config::load(&options).unwrap();
@@ -80,14 +80,14 @@ fn a_reload_onto_a_file_that_cannot_be_read_is_refused_and_a_start_is_warned() {
 }
 
 #[test]
-fn every_key_is_compared_and_stands_in_the_order_of_the_table() {
+fn every_key_is_listed_in_file_order() {
     let shown: Vec<String> = parse("").unwrap().shown().into_iter().map(|shown| shown.key).collect();
     let table: Vec<&str> = KEYS.iter().map(|key| key.path).collect();
     assert_eq!(shown, table);
 }
 
 #[test]
-fn the_digest_depends_on_the_values_only() {
+fn digest_depends_on_the_values_only() {
     let one = parse("[relay]\nbatch = 512\n").unwrap();
     let two = parse("# a comment\nrelay.batch = 0x200\n").unwrap();
     let three = parse("[relay]\nbatch = 511\n").unwrap();
@@ -97,7 +97,7 @@ fn the_digest_depends_on_the_values_only() {
 
 proptest! {
     #[test]
-    fn a_plan_of_a_configuration_with_itself_is_empty(batch in 1u64..10_000, lease in 6u64..100, user in "[a-z]{0,4}") {
+    fn plan_of_a_configuration_with_itself_is_empty(batch in 1u64..10_000, lease in 6u64..100, user in "[a-z]{0,4}") {
         let text = format!("[relay]\nbatch = {batch}\nlease = \"{lease}s\"\n[nats]\nuser = \"{user}\"\n");
         let (one, two) = (parse(&text).unwrap(), parse(&text).unwrap());
         prop_assert!(config::diff(&one.config, &two.config).is_empty());
@@ -106,14 +106,14 @@ proptest! {
 }
 
 #[test]
-fn changes_of_a_later_inbox_are_named_and_their_number_needs_a_restart() {
-    let one = |durable: &str, batch: usize| format!("[[inbox]]\ndurable = \"{durable}\"\nbatch = {batch}\n");
+fn later_inboxes_are_indexed_and_adding_one_requires_a_restart() {
+    let inbox = |durable: &str, batch: usize| format!("[[inbox]]\ndurable = \"{durable}\"\nbatch = {batch}\n");
     let plan = |old: &str, new: &str| config::diff(&parse(old).unwrap().config, &parse(new).unwrap().config);
-    let changed = plan(&(one("a", 1) + &one("b", 2)), &(one("a", 1) + &one("b", 3)));
+    let changed = plan(&(inbox("a", 1) + &inbox("b", 2)), &(inbox("a", 1) + &inbox("b", 3)));
     assert_eq!(changed.changed.iter().map(ToString::to_string).collect::<Vec<_>>(), ["inbox[1].batch: 2 -> 3"]);
     assert_eq!(changed.refusal(), None);
-    let more = plan(&one("a", 1), &(one("a", 1) + &one("b", 2)));
+    let more = plan(&inbox("a", 1), &(inbox("a", 1) + &inbox("b", 2)));
     assert!(more.refusal().unwrap().contains("inbox: 1 table -> 2 tables"), "{more:?}");
-    let digests: Vec<_> = [2, 3].iter().map(|n| parse(&(one("a", 1) + &one("b", *n))).unwrap().digest).collect();
+    let digests: Vec<_> = [2, 3].iter().map(|n| parse(&(inbox("a", 1) + &inbox("b", *n))).unwrap().digest).collect();
     assert_ne!(digests[0], digests[1]);
 }

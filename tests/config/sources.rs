@@ -1,4 +1,4 @@
-//! Where values come from: the environment, and which file is taken.
+//! Environment overrides and the search for the configuration file.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use outboxd::config::{self, LoadOptions, Synchronous};
 use super::{PATH, parse_env};
 
 #[test]
-fn the_environment_overrides_the_file() {
+fn environment_overrides_the_file() {
     let env = [("OUTBOXD_RELAY_BATCH".to_owned(), "256".to_owned())];
     let loaded = config::parse(Path::new(PATH), "[relay]\nbatch = 8\nlease = \"1m\"\n", &env).unwrap();
     assert_eq!((loaded.config.relay.batch, loaded.config.relay.lease), (256, Duration::from_secs(60)));
@@ -17,7 +17,7 @@ fn the_environment_overrides_the_file() {
 }
 
 #[test]
-fn a_refused_value_in_the_file_is_told_even_where_a_variable_hides_it() {
+fn invalid_value_in_the_file_is_reported_even_if_overridden() {
     let env = [("OUTBOXD_DATABASE_SYNCHRONOUS".to_owned(), "normal".to_owned())];
     let found = config::parse(Path::new(PATH), "[database]\nsynchronous = \"ful\"\n", &env).unwrap_err().to_string();
     assert!(found.starts_with("/srv/app/config.toml:2:15: database.synchronous must be"), "{found}");
@@ -26,7 +26,7 @@ fn a_refused_value_in_the_file_is_told_even_where_a_variable_hides_it() {
 }
 
 #[test]
-fn bare_text_and_toml_are_both_understood() {
+fn variables_accept_bare_text_and_toml() {
     let loaded = parse_env(&[
         ("OUTBOXD_SOURCE", "007"),
         ("OUTBOXD_STREAM_NAME", "\"QUOTED\""),
@@ -55,7 +55,7 @@ fn bare_text_and_toml_are_both_understood() {
 }
 
 #[test]
-fn a_list_with_one_entry_may_be_that_entry() {
+fn single_value_is_accepted_as_a_list() {
     let loaded =
         parse_env(&[("OUTBOXD_NATS_URLS", "nats://hub:4222"), ("OUTBOXD_STREAM_SUBJECTS", "\"events.>\"")]).unwrap();
     assert_eq!(loaded.config.nats.urls, ["nats://hub:4222"]);
@@ -63,47 +63,47 @@ fn a_list_with_one_entry_may_be_that_entry() {
 }
 
 #[test]
-fn where_the_database_is_named_no_file_is_needed() {
-    let folder = Folder(tempfile::tempdir().unwrap());
-    let named = LoadOptions { database: Some("shop.db".into()), ..folder.options(None, None, &["missing"]) };
+fn file_is_optional_if_the_database_is_given() {
+    let fixture = Fixture(tempfile::tempdir().unwrap());
+    let named = LoadOptions { database: Some("shop.db".into()), ..fixture.options(None, None, &["missing"]) };
     let loaded = config::load(&named).unwrap();
     assert_eq!(loaded.config.database.path, std::path::absolute("shop.db").unwrap());
     assert_eq!(loaded.origins["database.path"].to_string(), "--database");
     let environment = vec![("OUTBOXD_DATABASE_PATH".to_owned(), "/srv/shop.db".to_owned())];
-    let alone = config::load(&LoadOptions { environment, ..folder.options(None, None, &["missing"]) }).unwrap();
+    let alone = config::load(&LoadOptions { environment, ..fixture.options(None, None, &["missing"]) }).unwrap();
     assert_eq!(alone.config.database.path, Path::new("/srv/shop.db"));
-    // a file that is there counts, and the argument stands above it
-    folder.file("here", "source = \"shop\"\n[database]\npath = \"other.db\"\n");
+    // An existing file is still read, and the argument overrides it.
+    fixture.file("here", "source = \"shop\"\n[database]\npath = \"other.db\"\n");
     let both =
-        config::load(&LoadOptions { database: named.database, ..folder.options(None, None, &["here"]) }).unwrap();
+        config::load(&LoadOptions { database: named.database, ..fixture.options(None, None, &["here"]) }).unwrap();
     assert_eq!((both.config.source.as_str(), both.config.database.path), ("shop", loaded.config.database.path));
 }
 
 #[test]
-fn a_bad_variable_is_refused_by_its_name() {
+fn invalid_variable_is_reported_by_name() {
     let cases = [
-        ("OUTBOXD_RELAY_BATCH", "many", "relay.batch must be a whole number from 1 to 10000, not the string \"many\""),
-        ("OUTBOXD_STREAM_SUBJECTS", "[\"events.>\"", "stream.subjects must be a list of strings"),
-        ("OUTBOXD_NATS_URLS", "ftp://x", "nats.urls must be a list of strings"),
+        ("OUTBOXD_RELAY_BATCH", "many", "relay.batch must be an integer from 1 to 10000, not the string \"many\""),
+        ("OUTBOXD_STREAM_SUBJECTS", "[\"events.>\"", "stream.subjects must be a non-empty list of strings"),
+        ("OUTBOXD_NATS_URLS", "ftp://x", "nats.urls must be a non-empty list of strings"),
         ("OUTBOXD_RELAY_LEASE", "3s", "must be shorter than relay.lease (3s)"),
     ];
-    for (name, value, words) in cases {
+    for (name, value, fragment) in cases {
         let found = parse_env(&[(name, value)]).unwrap_err().to_string();
-        assert!(found.starts_with(&format!("environment variable {name}: ")) && found.contains(words), "{found}");
+        assert!(found.starts_with(&format!("environment variable {name}: ")) && found.contains(fragment), "{found}");
     }
 }
 
 #[test]
-fn an_unknown_variable_is_a_warning_with_the_nearest_name() {
+fn unknown_variable_is_a_warning_with_the_nearest_name() {
     let warnings = parse_env(&[("OUTBOXD_RELAY_BACTH", "3")]).unwrap().warnings;
     assert_eq!(warnings.len(), 1);
     let text = warnings[0].to_string();
     assert!(text.contains("OUTBOXD_RELAY_BACTH") && text.contains("did you mean \"OUTBOXD_RELAY_BATCH\""), "{text}");
 }
 
-struct Folder(tempfile::TempDir);
+struct Fixture(tempfile::TempDir);
 
-impl Folder {
+impl Fixture {
     fn file(&self, name: &str, text: &str) -> PathBuf {
         let path = self.0.path().join(name);
         std::fs::write(&path, text).unwrap();
@@ -124,47 +124,47 @@ impl Folder {
 }
 
 #[test]
-fn the_first_file_that_exists_is_taken_alone() {
-    let folder = Folder(tempfile::tempdir().unwrap());
+fn only_the_first_existing_file_is_read() {
+    let fixture = Fixture(tempfile::tempdir().unwrap());
     for name in ["flag", "variable", "etc", "here"] {
-        folder.file(name, &format!("source = \"{name}\"\n"));
+        fixture.file(name, &format!("source = \"{name}\"\n"));
     }
     let source = |options: &LoadOptions| config::load(options).unwrap().config.source;
-    assert_eq!(source(&folder.options(Some("flag"), Some("variable"), &["etc", "here"])), "flag");
-    assert_eq!(source(&folder.options(None, Some("variable"), &["etc", "here"])), "variable");
-    assert_eq!(source(&folder.options(None, None, &["etc", "here"])), "etc");
-    assert_eq!(source(&folder.options(None, None, &["missing", "here"])), "here");
+    assert_eq!(source(&fixture.options(Some("flag"), Some("variable"), &["etc", "here"])), "flag");
+    assert_eq!(source(&fixture.options(None, Some("variable"), &["etc", "here"])), "variable");
+    assert_eq!(source(&fixture.options(None, None, &["etc", "here"])), "etc");
+    assert_eq!(source(&fixture.options(None, None, &["missing", "here"])), "here");
 }
 
 #[test]
-fn a_named_file_that_is_missing_is_an_error_and_not_another_file() {
-    let folder = Folder(tempfile::tempdir().unwrap());
-    folder.file("etc", "");
-    for options in [folder.options(Some("gone"), None, &["etc"]), folder.options(None, Some("gone"), &["etc"])] {
+fn missing_named_file_does_not_fall_back() {
+    let fixture = Fixture(tempfile::tempdir().unwrap());
+    fixture.file("etc", "");
+    for options in [fixture.options(Some("gone"), None, &["etc"]), fixture.options(None, Some("gone"), &["etc"])] {
         let text = config::load(&options).unwrap_err().to_string();
-        assert!(text.contains("gone: no such file, named by"), "{text}");
+        assert!(text.contains("gone: no such file (named by"), "{text}");
     }
-    let text = config::load(&folder.options(None, None, &["a", "b"])).unwrap_err().to_string();
+    let text = config::load(&fixture.options(None, None, &["a", "b"])).unwrap_err().to_string();
     assert!(text.contains("no file found") && text.contains("/a or ") && text.contains("/b"), "{text}");
 }
 
 #[test]
-fn a_file_that_cannot_be_read_says_why() {
-    let folder = Folder(tempfile::tempdir().unwrap());
-    std::fs::create_dir(folder.0.path().join("folder")).unwrap();
-    let text = config::load(&folder.options(Some("folder"), None, &[])).unwrap_err().to_string();
+fn unreadable_file_reports_the_reason() {
+    let fixture = Fixture(tempfile::tempdir().unwrap());
+    std::fs::create_dir(fixture.0.path().join("folder")).unwrap();
+    let text = config::load(&fixture.options(Some("folder"), None, &[])).unwrap_err().to_string();
     assert!(text.contains("folder: cannot read the configuration"), "{text}");
-    std::fs::write(folder.0.path().join("latin1"), b"# ok\nsource = \"\xfc\"\n").unwrap();
-    let text = config::load(&folder.options(Some("latin1"), None, &[])).unwrap_err().to_string();
+    std::fs::write(fixture.0.path().join("latin1"), b"# ok\nsource = \"\xfc\"\n").unwrap();
+    let text = config::load(&fixture.options(Some("latin1"), None, &[])).unwrap_err().to_string();
     assert!(text.contains("latin1:2:11: not UTF-8"), "{text}");
 }
 
 #[test]
-fn for_root_a_file_that_was_only_found_counts_where_nobody_else_writes_it() {
-    let folder = tempfile::tempdir().unwrap();
-    // a relative path, like ./config.toml
+fn root_ignores_a_discovered_file_that_others_can_write() {
+    let dir = tempfile::tempdir().unwrap();
+    // The check only applies to relative paths such as `./config.toml`.
     let to_root = "../".repeat(std::env::current_dir().unwrap().components().count() - 1);
-    let file = Path::new(&to_root).join(folder.path().strip_prefix("/").unwrap()).join("config.toml");
+    let file = Path::new(&to_root).join(dir.path().strip_prefix("/").unwrap()).join("config.toml");
     let advice = format!("--config {}", file.display());
     std::fs::write(&file, "source = \"found\"").unwrap();
     let named = LoadOptions { path: Some(file.clone()), ..LoadOptions::default() };

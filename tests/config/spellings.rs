@@ -43,12 +43,12 @@ const SPELLINGS: &[(&str, &str, &str)] = &[
 ];
 
 fn from_file(text: &str) -> Config {
-    parse(text).unwrap_or_else(|why| panic!("{text}: {why}")).config
+    parse(text).unwrap_or_else(|error| panic!("{text}: {error}")).config
 }
 
 fn from_environment(key: &str, value: &str) -> Config {
     let name = config::keys::find(key).unwrap().variable();
-    parse_env(&[(&name, value)]).unwrap_or_else(|why| panic!("{value:?}: {why}")).config
+    parse_env(&[(&name, value)]).unwrap_or_else(|error| panic!("{value:?}: {error}")).config
 }
 
 fn load(bytes: &[u8]) -> Result<String, Problems> {
@@ -87,16 +87,16 @@ fn unquoted_booleans_may_be_capitalized_or_numeric() {
 }
 
 #[test]
-fn an_item_of_a_list_is_split_only_where_a_comma_is_illegal() {
+fn list_item_is_split_only_if_it_is_invalid_as_a_whole() {
     assert_eq!(from_file("nats.urls = ['a:1, b:1', 'c:1']").nats.urls, ["a:1", "b:1", "c:1"]);
     assert_eq!(from_file("inbox.filter_subjects = ['events.a,b']").inbox.filter_subjects, ["events.a,b"]);
 }
 
 #[test]
-fn a_malformed_list_is_refused_without_quoting_credentials() {
+fn malformed_list_is_rejected_without_quoting_credentials() {
     for value in ["nats://bob:hunter,2@hub", "[\"nats://bob:hunter2@hub\"", "[a:1,b:1]"] {
         let error = parse_env(&[("OUTBOXD_NATS_URLS", value)]).unwrap_err().to_string();
-        assert!(error.contains(if value.contains('@') { "carries credentials" } else { "neither" }), "{error}");
+        assert!(error.contains(if value.contains('@') { "contains credentials" } else { "neither" }), "{error}");
         assert!(!error.contains("hunter"), "{error}");
     }
     assert!(parse_env(&[("OUTBOXD_INBOX_FILTER_SUBJECTS", "[events.a,events.b]")]).is_err());
@@ -116,7 +116,7 @@ fn handlers_accept_the_same_spellings() {
 }
 
 #[test]
-fn a_capital_m_means_months_and_is_a_warning() {
+fn capital_m_means_months_and_is_a_warning() {
     assert_eq!(from_file("retention.audit = '5M'").retention.audit, Duration::from_secs(5 * 2_630_016));
     assert_one(&warnings("retention.audit = '5M'"), "1:19: ", &["retention.audit", "means months", "\"5m\""]);
     assert_eq!(parse_env(&[("OUTBOXD_RETENTION_AUDIT", "5M")]).unwrap().warnings.len(), 1);
@@ -140,7 +140,7 @@ fn encodings_and_line_endings_give_the_same_configuration() {
 }
 
 #[test]
-fn a_syntax_error_names_a_cause_that_is_hard_to_see() {
+fn syntax_error_names_a_cause_that_is_hard_to_see() {
     for (text, cause) in [
         ("source =\u{a0}\"shop\"", "no-break"),
         ("# note\nsource = “shop”", "typographic quotes"),
@@ -151,7 +151,7 @@ fn a_syntax_error_names_a_cause_that_is_hard_to_see() {
 }
 
 #[test]
-fn a_source_that_is_no_uri_reference_is_a_warning() {
+fn source_that_is_not_a_uri_reference_is_a_warning() {
     for source in ["plant-a", "edge/7:x", "urn:shop:1", "https://u@[::1]:80/a?b=c#d", "/shop", "caf%C3%A9"] {
         assert_eq!(warnings(&format!("source = '{source}'")), [""; 0]);
     }
@@ -162,7 +162,7 @@ fn a_source_that_is_no_uri_reference_is_a_warning() {
 }
 
 #[test]
-fn producing_without_a_token_is_a_warning_where_it_has_no_effect() {
+fn produce_without_token_warns_if_it_has_no_effect() {
     let text = |listen| format!("[http]\nproduce_without_token = true\ntokens = 'tokens'\nlisten = '{listen}'");
     for listen in ["0.0.0.0:8787", "unix:/run/http.sock"] {
         assert_one(&warnings(&text(listen)), "2:25: ", &["has no effect"]);
