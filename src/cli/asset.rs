@@ -1,5 +1,7 @@
-//! `outboxd asset`: the example domain. Row and event are written in one transaction on the file; a daemon beside it
-//! notices the commit like that of any application.
+//! `outboxd asset`: commands for the example table.
+//!
+//! Each command writes the row and its event directly to the database in one transaction. A running daemon detects the
+//! commit like any application's.
 
 use std::path::Path;
 
@@ -9,7 +11,7 @@ use crate::cli::{CliError, Exit, context, render};
 use outboxd_core::example::assets::{self, Asset, Change};
 use outboxd_core::sqlite::direct;
 
-/// `asset get ID`.
+/// Runs `asset get`.
 pub fn get(path: &Path, id: &str, json: bool) -> Result<Exit, CliError> {
     match direct::read(path, |conn| assets::get(conn, id))? {
         Some(asset) => show(&asset, None, json),
@@ -17,20 +19,20 @@ pub fn get(path: &Path, id: &str, json: bool) -> Result<Exit, CliError> {
     }
 }
 
-/// `asset create ID --name .. --material ..`.
+/// Runs `asset create`.
 pub fn create(path: &Path, id: &str, name: &str, material: &str, json: bool) -> Result<Exit, CliError> {
     let now = context::now();
     match direct::change(path, |tx| assets::create(tx, id, name, material, now))? {
         Change::Written { asset, event_id } => show(&asset, Some(&event_id), json),
         Change::Conflict { current } => {
-            Err(CliError::failure(format!("asset {id} is there already, at version {current}; nothing was written"))
+            Err(CliError::failure(format!("asset {id} already exists at version {current}; nothing was written"))
                 .fix(format!("outboxd asset update {id} --expected-version {current} --name .. --material ..")))
         }
         Change::Missing => Err(missing(path, id)),
     }
 }
 
-/// `asset update ID --expected-version N --name .. --material ..`.
+/// Runs `asset update`.
 pub fn update(path: &Path, id: &str, expected: i64, name: &str, material: &str, json: bool) -> Result<Exit, CliError> {
     let now = context::now();
     match direct::change(path, |tx| assets::update(tx, id, expected, name, material, now))? {
@@ -38,13 +40,13 @@ pub fn update(path: &Path, id: &str, expected: i64, name: &str, material: &str, 
         Change::Conflict { current } => Err(CliError::failure(format!(
             "version conflict: asset {id} is at version {current}, not {expected}; nothing was written"
         ))
-        .fix(format!("read it again (`outboxd asset get {id}`) and decide again"))),
+        .fix(format!("check its current state with `outboxd asset get {id}` and try again"))),
         Change::Missing => Err(missing(path, id)),
     }
 }
 
 fn missing(path: &Path, id: &str) -> CliError {
-    CliError::failure(format!("there is no asset {id} in {}; nothing was written", path.display()))
+    CliError::failure(format!("asset {id} not found in {}; nothing was written", path.display()))
         .fix(format!("outboxd asset create {id} --name .. --material .."))
 }
 

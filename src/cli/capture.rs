@@ -1,5 +1,6 @@
-//! `outboxd capture`: which business tables are captured. The list reads the file; a change goes through the daemon where
-//! one runs.
+//! `outboxd capture`: manages the captured tables.
+//!
+//! `list` reads the database directly. Changes go through the daemon if one is running.
 
 mod add_all;
 pub mod backfill;
@@ -20,8 +21,8 @@ use outboxd_core::sqlite::direct;
 use report::Report;
 pub(super) use verbs::CaptureVerb;
 
-pub(super) fn dispatch(context: &Context, verb: CaptureVerb) -> Result<Exit, CliError> {
-    match verb {
+pub(super) fn dispatch(context: &Context, command: CaptureVerb) -> Result<Exit, CliError> {
+    match command {
         CaptureVerb::Add { table: None, all: _, options, change: Change { dry_run, json } } => {
             add_all::run(context, &options.definition(String::new()), dry_run, json.json)
         }
@@ -41,13 +42,13 @@ pub(super) fn dispatch(context: &Context, verb: CaptureVerb) -> Result<Exit, Cli
     }
 }
 
-/// `capture list`: exit 0, also where something drifted.
+/// Runs `capture list`. Exits with 0 even if some triggers are out of date.
 pub fn list(database: &Path, as_json: bool) -> Result<Exit, CliError> {
     let captures = direct::read(database, capture::list)?;
     if as_json { render::json(&json!(captures)) } else { render::list(&report::listing(&captures), false) }
 }
 
-/// `capture add`, `refresh`, `remove`; a dry run of `add` prints the triggers as a script.
+/// Runs `capture add`, `refresh` or `remove`. A dry run of `add` prints the triggers as an SQL script.
 pub fn change(context: &Context, request: &Request, dry_run: bool, as_json: bool) -> Result<Exit, CliError> {
     let (exit, result) = control::change(context, request)?;
     if as_json {

@@ -1,4 +1,4 @@
-//! `outboxd config`: check, show. They work offline and touch nothing but the file that they read.
+//! `outboxd config check` and `config show`. Neither opens the database or contacts the daemon.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use crate::cli::{CliError, Exit, render};
 use crate::config::{self, LoadOptions, Loaded};
 use crate::telemetry::words::count;
 
-/// `config check`: every problem, one a line as `file:line:column: message`, and 78; or the warnings and 0.
+/// Runs `config check`. Prints each problem as `file:line:column: message` and exits with 78 if there are errors.
 pub fn check(options: &LoadOptions) -> Result<Exit, CliError> {
     let Some(loaded) = load(options) else { return Ok(Exit::Config) };
     let warnings = match loaded.warnings.len() as u64 {
@@ -16,20 +16,20 @@ pub fn check(options: &LoadOptions) -> Result<Exit, CliError> {
     render::text(&format!("{}: ok{warnings}\n", loaded.file()))
 }
 
-/// `config show`: the effective values as TOML with their origin, or with `--json` as key, value, origin.
+/// Runs `config show`, which prints the effective values and their origins as TOML or JSON.
 pub fn show(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
     let Some(loaded) = load(options) else { return Ok(Exit::Config) };
     if !json {
         return render::text(&listing_text(&loaded));
     }
     let shown = loaded.shown().into_iter();
-    let rows = shown.map(|one| json!({"key": one.key, "value": json_value(&one.value), "origin": one.origin}));
+    let rows = shown.map(|entry| json!({"key": entry.key, "value": json_value(&entry.value), "origin": entry.origin}));
     render::json(&rows.collect())
 }
 
-/// Loads as the daemon would; complains about problems and warnings on standard error.
+/// Loads the configuration as the daemon would, and prints errors and warnings to standard error.
 fn load(options: &LoadOptions) -> Option<Loaded> {
-    // bare lines, so that an editor can follow file:line:column
+    // The lines have no prefix, so that editors can parse `file:line:column`.
     let loaded = config::load(options).inspect_err(|problems| render::complain(&problems.to_string())).ok()?;
     for warning in &loaded.warnings {
         render::complain(&format!("{}: warning: {}", warning.place, warning.message));
@@ -37,24 +37,24 @@ fn load(options: &LoadOptions) -> Option<Loaded> {
     Some(loaded)
 }
 
-/// A TOML file again, with the origin of each value as a comment.
+/// Formats the configuration as TOML, with each value's origin as a comment.
 fn listing_text(loaded: &Loaded) -> String {
     let mut text = format!("# {}\n# digest {}\n", loaded.file(), loaded.digest);
     let mut table = String::new();
     for shown in loaded.shown() {
-        let (here, name) = shown.key.rsplit_once('.').unwrap_or(("", &shown.key));
-        if here != table {
-            // several inboxes are a list of tables
-            let is_list = here.starts_with("inbox") && !loaded.config.more_inboxes.is_empty();
-            text.push_str(&if is_list { "\n[[inbox]]\n".to_owned() } else { format!("\n[{here}]\n") });
-            here.clone_into(&mut table);
+        let (key_table, name) = shown.key.rsplit_once('.').unwrap_or(("", &shown.key));
+        if key_table != table {
+            // Multiple inboxes are written as an array of tables.
+            let is_list = key_table.starts_with("inbox") && !loaded.config.more_inboxes.is_empty();
+            text.push_str(&if is_list { "\n[[inbox]]\n".to_owned() } else { format!("\n[{key_table}]\n") });
+            key_table.clone_into(&mut table);
         }
         text.push_str(&format!("{name} = {}  # {}\n", shown.value, shown.origin));
     }
     text
 }
 
-/// A value that was printed as TOML, as JSON.
+/// Converts a value from TOML text to JSON.
 fn json_value(toml_text: &str) -> Value {
     toml_text.parse::<toml::Value>().ok().and_then(|value| serde_json::to_value(value).ok()).unwrap_or_default()
 }
@@ -64,15 +64,15 @@ mod tests {
     use super::*;
 
     fn file(text: &str) -> (tempfile::TempDir, LoadOptions) {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.toml");
         std::fs::write(&path, text).unwrap();
-        (folder, LoadOptions { path: Some(path), ..LoadOptions::default() })
+        (dir, LoadOptions { path: Some(path), ..LoadOptions::default() })
     }
 
     #[test]
-    fn what_show_prints_is_a_file_that_means_the_same() {
-        let (_folder, options) = file("[nats]\nuser = \"bob\"\npassword_file = \"pw\"\n[relay.backoff]\nfactor = 3\n");
+    fn show_output_parses_to_the_same_configuration() {
+        let (_dir, options) = file("[nats]\nuser = \"bob\"\npassword_file = \"pw\"\n[relay.backoff]\nfactor = 3\n");
         let loaded = config::load(&options).unwrap();
         let (text, path) = (listing_text(&loaded), loaded.path.clone());
         assert!(text.contains(&format!("factor = 3.0  # {}:5:10\n", path.display())), "{text}");
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(
             plan.changed.iter().map(|c| c.key.as_str()).collect::<Vec<_>>(),
             ["nats.user"],
-            "only what is masked differs"
+            "only the masked value differs"
         );
     }
 

@@ -1,6 +1,6 @@
-//! What a verb that works on a daemon or on its database needs: the configuration, the socket, the clock.
+//! The state shared by subcommands: the configuration, the daemon's socket and the clock.
 //!
-//! A verb is a composition root of its own, so the wall clock is read here and nowhere else in `cli`.
+//! Each subcommand is its own composition root. This is the only module in `cli` that reads the system clock.
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -20,39 +20,40 @@ use outboxd_core::schema;
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::StoreError;
 
-/// The configuration of a verb, and where its daemon would be.
+/// The configuration of a subcommand, and the sockets on which its daemon may listen.
 #[derive(Debug)]
 pub struct Context {
     config: Config,
-    /// Why the file would be refused; the daemon may still run with the one before.
+    /// The configuration's errors, if any. The daemon may still be running with an earlier version.
     problems: Option<Problems>,
     sockets: Vec<PathBuf>,
 }
 
 impl Context {
-    /// Loads the configuration as the daemon does. Warnings are the daemon's and `config check`'s to tell.
+    /// Loads the configuration as the daemon does. Warnings are left to the daemon and `config check`.
     ///
     /// # Errors
-    /// Exit 78 with every problem.
+    /// Prints the problems and fails with exit code 78 if the configuration is invalid.
     pub fn load(options: &LoadOptions) -> Result<Self, CliError> {
         let context = Self::find(options)?;
         context.require_sound()?;
         Ok(context)
     }
 
-    /// As [`Context::load`], but a refused file is good enough where it still says where the database is: an operator who
-    /// has just broken the file must be able to look at the daemon that runs on with the one before.
+    /// Like [`Context::load`], but accepts an invalid configuration if it still names the database.
+    ///
+    /// An operator who has just broken the file must still be able to reach the running daemon.
     ///
     /// # Errors
-    /// Exit 78 with every problem.
+    /// Prints the problems and fails with exit code 78 if the database cannot be determined.
     pub fn find(options: &LoadOptions) -> Result<Self, CliError> {
         Self::look_for(options).map_err(|problems| refused(&problems))
     }
 
-    /// As [`Context::find`], and says nothing.
+    /// Like [`Context::load_lenient`], but prints nothing.
     ///
     /// # Errors
-    /// Every problem of a file that does not even name a database.
+    /// Returns the problems if the database cannot be determined.
     pub fn look_for(options: &LoadOptions) -> Result<Self, Problems> {
         let (config, problems) = match config::load(options) {
             Ok(loaded) => (loaded.config, None),
@@ -68,10 +69,10 @@ impl Context {
         Ok(Self { config, problems, sockets })
     }
 
-    /// For what is done without a daemon.
+    /// Requires a valid configuration, as operations that run without a daemon do.
     ///
     /// # Errors
-    /// Exit 78 with every problem.
+    /// Prints the problems and fails with exit code 78 if the configuration is invalid.
     pub fn require_sound(&self) -> Result<(), CliError> {
         self.problems.as_ref().map_or(Ok(()), |problems| Err(refused(problems)))
     }
@@ -80,12 +81,12 @@ impl Context {
         &self.config
     }
 
-    /// The database's file.
+    /// Returns the path of the database.
     pub fn database(&self) -> &Path {
         &self.config.database.path
     }
 
-    /// The identity in force: the configured one, else the one that is kept in the database.
+    /// Returns the configured source, or the one stored in the database if none is configured.
     pub fn source(&self, conn: &Connection) -> Result<String, StoreError> {
         if self.config.source.is_empty() {
             return Ok(schema::meta_get(conn, "source")?.unwrap_or_default());
@@ -93,15 +94,16 @@ impl Context {
         Ok(self.config.source.clone())
     }
 
-    /// Asks the daemon, if there is one.
+    /// Sends a request to the daemon, if one is running.
     pub fn ask(&self, request: &Request) -> Answer {
         client::ask(&self.sockets, socket::owner(self.database()), request, now())
     }
 
-    /// What the daemon answers; `None` where there is none.
+    /// Sends a request to the daemon and returns its result, or `None` if no daemon is running.
     ///
     /// # Errors
-    /// Why it refuses, or that it is silent or not for this user: nobody may work around it then.
+    /// Fails if the daemon rejects the request, does not respond, or denies this user access. Callers must not fall
+    /// back to the database in these cases.
     pub fn answer(&self, request: &Request) -> Result<Option<(Exit, Value)>, CliError> {
         match self.ask(request) {
             Answer::Replied(reply) => result(reply).map(Some),
@@ -111,24 +113,24 @@ impl Context {
     }
 }
 
-/// Problems as bare lines, so that an editor can follow file:line:column.
+/// Prints the problems without a prefix, so that editors can parse `file:line:column`, and returns a silent error.
 pub(super) fn refused(problems: &Problems) -> CliError {
     render::complain(&problems.to_string());
     CliError::new(Exit::Config, String::new())
 }
 
-/// Who types, for the audit of a change on the file itself.
+/// Returns the user name to record in the audit log for a change made without the daemon.
 pub fn actor() -> String {
     socket::actor(rustix::process::geteuid().as_raw(), std::env::var("SUDO_USER").ok().as_deref())
 }
 
-/// The wall clock.
+/// Returns the current system time.
 pub fn now() -> Millis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Millis::try_from(since.as_millis()).unwrap_or(Millis::MAX)
 }
 
-/// A reply of the daemon as what the verb returns.
+/// Converts a reply from the daemon to a subcommand's result.
 pub fn result(reply: Reply) -> Result<(Exit, Value), CliError> {
     match reply.error {
         Some(fault) => Err(fault.into()),
@@ -136,10 +138,9 @@ pub fn result(reply: Reply) -> Result<(Exit, Value), CliError> {
     }
 }
 
-/// The result of such a reply in its own type.
+/// Deserializes the result of a reply.
 pub fn parsed<T: DeserializeOwned>(result: Value) -> Result<T, CliError> {
-    serde_json::from_value(result)
-        .map_err(|e| CliError::internal(format!("the daemon's answer is not understood: {e}")))
+    serde_json::from_value(result).map_err(|e| CliError::internal(format!("cannot parse the daemon's reply: {e}")))
 }
 
 impl From<Fault> for CliError {
@@ -153,27 +154,27 @@ mod tests {
     use super::*;
 
     fn file(text: &str) -> (tempfile::TempDir, LoadOptions) {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.toml");
         std::fs::write(&path, text).unwrap();
-        (folder, LoadOptions { path: Some(path), ..LoadOptions::default() })
+        (dir, LoadOptions { path: Some(path), ..LoadOptions::default() })
     }
 
     #[test]
-    fn a_broken_file_is_good_enough_to_find_the_daemon_and_nothing_else() {
+    fn invalid_file_can_only_locate_the_daemon() {
         for end in ["[relay]\nbatchh = 3\n", "[relay\n", "[relay]\nlease = \"0s\"\n", "[nats]\nurls = 3\n"] {
-            let (folder, options) = file(&format!("[database]\npath = \"app.db\"\n{end}"));
+            let (dir, options) = file(&format!("[database]\npath = \"app.db\"\n{end}"));
             let context = Context::find(&options).unwrap_or_else(|e| panic!("{end}: {e}"));
-            assert_eq!(context.database(), folder.path().join("app.db"), "{end}");
+            assert_eq!(context.database(), dir.path().join("app.db"), "{end}");
             assert_eq!(context.require_sound().unwrap_err().exit, Exit::Config, "{end}");
             assert_eq!(Context::load(&options).unwrap_err().exit, Exit::Config, "{end}");
         }
     }
 
     #[test]
-    fn a_broken_file_that_names_no_database_is_no_reason_to_guess_one() {
+    fn invalid_file_without_a_database_path_is_an_error() {
         for text in ["[relay\n", "[database]\npath = 3\n", "[relay]\nbatchh = 3\n"] {
-            let (_folder, options) = file(text);
+            let (_dir, options) = file(text);
             assert_eq!(Context::find(&options).unwrap_err().exit, Exit::Config, "{text}");
         }
     }

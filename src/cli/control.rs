@@ -1,4 +1,6 @@
-//! `reload`, `pause`, `resume`, `dashboard`, `token`: orders to the daemon. A pause is also done on the file while no daemon runs.
+//! Operator commands: `reload`, `pause`, `resume`, `dashboard`, `token` and bulk changes.
+//!
+//! A change goes through the daemon if one is running, and is otherwise applied directly to the database.
 
 use std::time::{Duration, Instant};
 
@@ -23,8 +25,9 @@ use outboxd_core::sqlite::connection::{self, Access, Settings};
 use outboxd_core::sqlite::error::{Step, StoreError};
 use outboxd_core::sqlite::writes::yielder::Yielder;
 
-/// Does a change: the daemon where one answers, else on the file in one transaction. A daemon that is silent or not for
-/// this user is never worked around.
+/// Applies a change through the daemon or, if none is running, directly in one transaction.
+///
+/// A daemon that does not respond or denies access is never bypassed.
 pub fn change(context: &Context, request: &Request) -> Result<(Exit, Value), CliError> {
     Session::new(context).change(request)
 }
@@ -44,8 +47,8 @@ impl<'a> Session<'a> {
 
     /// Like [`change`].
     pub fn change(&mut self, request: &Request) -> Result<(Exit, Value), CliError> {
-        if let Some(answer) = self.context.answer(request)? {
-            return Ok(answer);
+        if let Some(result) = self.context.answer(request)? {
+            return Ok(result);
         }
         self.context.require_sound()?;
         let conn = match &mut self.conn {
@@ -69,22 +72,22 @@ fn open(context: &Context) -> Result<Connection, StoreError> {
     Ok(conn)
 }
 
-const COMMIT: &str = "commit a change of the database";
+const COMMIT: &str = "commit the change";
 
 fn inboxes(context: &Context, conn: &Connection) -> Result<Inboxes, StoreError> {
     Inboxes::new(conn, context.config().inbox_rules(&context.source(conn)?), &Handlers::default())
 }
 
-/// Like [`on_file`], for requests that come in long series. It yields to the open transactions of other processes as the daemon does,
-/// because a commit makes a deferred transaction fail.
+/// Like [`apply_directly`], for long series of requests. Like the daemon, it yields to the open transactions of other
+/// processes, because a commit makes a deferred transaction fail.
 fn in_a_gap(context: &Context, conn: &Connection, yielder: &Yielder, request: &Request) -> Result<Reply, StoreError> {
     loop {
         let tx = yielder.begin(conn).map_err(|error| error.of_file(context.database()))?;
-        let done = operate::perform(&tx, request, &inboxes(context, &tx)?, &context::actor(), context::now())?;
+        let outcome = operate::perform(&tx, request, &inboxes(context, &tx)?, &context::actor(), context::now())?;
         if yielder.may_commit(&tx)? {
             tx.commit().step(COMMIT)?;
             yielder.finish();
-            return Ok(operate::reply(done));
+            return Ok(operate::reply(outcome));
         }
     }
 }
@@ -92,21 +95,21 @@ fn in_a_gap(context: &Context, conn: &Connection, yielder: &Yielder, request: &R
 fn on_file(context: &Context, conn: &mut Connection, request: &Request) -> Result<Reply, StoreError> {
     let tx = connection::begin(conn, context.database())?;
     let inboxes = inboxes(context, &tx)?;
-    let done = operate::perform(&tx, request, &inboxes, &context::actor(), context::now());
-    let done = done.and_then(|done| tx.commit().step(COMMIT).map(|()| done));
+    let outcome = operate::perform(&tx, request, &inboxes, &context::actor(), context::now());
+    let outcome = outcome.and_then(|outcome| tx.commit().step(COMMIT).map(|()| outcome));
     let mut result = Value::Null;
-    operate::add(&mut result, request, done)?;
+    operate::add(&mut result, request, outcome)?;
     if matches!(request, Request::Pause { .. }) {
         result["obeyed"] = await_pause(conn)?.into();
     }
     Ok(operate::reply(result))
 }
 
-/// A daemon that serves another socket, or none, may relay this file.
+/// Waits until the pause is in effect. A daemon with a different socket, or none, may be publishing from this database.
 fn await_pause(conn: &Connection) -> Result<bool, StoreError> {
-    let end = Instant::now() + limits::PAUSE_WAIT;
+    let deadline = Instant::now() + limits::PAUSE_WAIT;
     while !pause::is_obeyed(conn)? {
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             return Ok(false);
         }
         std::thread::sleep(pause::LOOK);
@@ -114,29 +117,30 @@ fn await_pause(conn: &Connection) -> Result<bool, StoreError> {
     Ok(true)
 }
 
-/// Rows of one request: each is a transaction, whose lock an application must not feel.
+/// The number of rows per request. Each request is one transaction, which must not noticeably block the application.
 const CHUNK: usize = 250;
 
-/// Rows that a terminal is shown one by one; programs get all.
+/// The number of rows printed as text. JSON output has all rows.
 const SHOWN: usize = 50;
 
-/// A change of several rows, in as many requests as it takes; what became of each is listed. Exit 0 where all could be
-/// changed, 3 some, 1 none.
+/// Applies a change to many rows in chunks and prints the result for each row.
+///
+/// Exits with 0 if all rows were changed, 3 if some were, and 1 if none were.
 pub fn bulk<I: Clone>(
     context: &Context,
-    verb: &str,
+    action: &str,
     ids: Vec<I>,
     request: impl Fn(Vec<I>) -> Request,
     json: bool,
 ) -> Result<Exit, CliError> {
-    // the handler of a dead letter can take seconds, and a request has its end
+    // A dead letter's handler can take seconds, so each retry gets its own request to stay within the timeout.
     let size = if matches!(request(Vec::new()), Request::InboxRetry { .. }) { 1 } else { CHUNK };
-    let progress = (ids.len() > CHUNK).then(|| Progress::of(verb, ids.len() as u64, "rows"));
+    let progress = (ids.len() > CHUNK).then(|| Progress::of(action, ids.len() as u64, "rows"));
     let mut rows: Vec<Value> = Vec::new();
     for chunk in ids.chunks(size) {
         let (_, result) = change(context, &request(chunk.to_vec())).map_err(|error| match rows.len() {
             0 => error,
-            done => CliError { what: format!("{} (the first {done} rows were done)", error.what), ..error },
+            done => CliError { what: format!("{} (the first {done} rows were processed)", error.what), ..error },
         })?;
         rows.extend(result.as_array().into_iter().flatten().cloned());
         if let Some(progress) = &progress {
@@ -147,7 +151,7 @@ pub fn bulk<I: Clone>(
     outcome(rows, json)
 }
 
-/// Shows what became of each row of a bulk change, and answers with the exit that goes with it.
+/// Prints the per-row results of a bulk change and returns the corresponding exit code.
 pub fn outcome(rows: Vec<Value>, json: bool) -> Result<Exit, CliError> {
     let shown = if json { rows.len() } else { SHOWN.min(rows.len()) };
     let written = render::list(&Listing::of(&["id", "state", "detail"], &rows[..shown]), json);
@@ -157,7 +161,7 @@ pub fn outcome(rows: Vec<Value>, json: bool) -> Result<Exit, CliError> {
     render::with_exit(written, Exit::from_code(operate::reply(Value::Array(rows)).exit))
 }
 
-/// How many rows came to which end: `3 pending, 1 left`.
+/// Counts the rows by state, such as `3 pending, 1 left`.
 fn tally(rows: &[Value]) -> String {
     let mut counts: Vec<(String, usize)> = Vec::new();
     for row in rows {
@@ -171,80 +175,84 @@ fn tally(rows: &[Value]) -> String {
     counts.join(", ")
 }
 
-/// `pause [--for D]`. Exit 3 where a relay has not obeyed yet.
+/// Runs `pause`. Exits with 3 if a relay has not confirmed the pause yet.
 pub fn pause(context: &Context, period: Option<Duration>) -> Result<Exit, CliError> {
     let for_ms = period.map(|period| u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
     let (exit, result) = change(context, &Request::Pause { for_ms })?;
     let written = render::text(&format!("paused: {}\n", cell(&result["paused_until"])));
     if result["obeyed"] == false {
         render::complain(
-            "a relay has not confirmed it yet: it waits for answers of NATS, or hangs; until relay.leased in \
-             `outboxd status` is 0, events that it had in hand may still go out",
+            "a relay has not confirmed the pause yet, because it is waiting for NATS or is stuck; leased events may \
+             still be published until relay.leased in `outboxd status` is 0",
         );
         return render::with_exit(written, Exit::Partly);
     }
     render::with_exit(written, exit)
 }
 
-/// `resume`.
+/// Runs `resume`.
 pub fn resume(context: &Context) -> Result<Exit, CliError> {
     let (_, result) = change(context, &Request::Resume)?;
-    render::text(if result["was_paused"] == true { "resumed\n" } else { "it was not paused\n" })
+    render::text(if result["was_paused"] == true { "resumed\n" } else { "publishing was not paused\n" })
 }
 
-/// `dashboard`: its address, with a key that only those get who may use the daemon's socket.
+/// Runs `dashboard`. Only users with access to the daemon's socket can obtain a key.
 pub fn dashboard(context: &Context) -> Result<Exit, CliError> {
     let Some((_, result)) = context.answer(&Request::Dashboard)? else {
-        return Err(CliError::unavailable("no daemon runs on this database, and it is who serves the dashboard")
-            .fix("start it with `outboxd run`, or look with `outboxd status`"));
+        return Err(CliError::unavailable("no daemon is running on this database, so there is no dashboard")
+            .fix("start it with `outboxd run`, or use `outboxd status`"));
     };
-    // behind the #: a browser keeps that part to itself, so that no log and no proxy sees the key
+    // The key goes in the URL fragment, which browsers do not send, so logs and proxies never see it.
     render::text(&format!("{}#key={}\n", cell(&result["address"]), cell(&result["key"])))
 }
 
-/// `token`: one more for the file of `http.tokens`. The daemon reads the file when it has changed.
+/// Runs `token`, which adds a token to the `http.tokens` file. The daemon rereads the file when it changes.
 pub fn token(context: &Context, name: &str, role: Role) -> Result<Exit, CliError> {
     let Some(file) = &context.config().http.tokens else {
-        return Err(CliError::config("http.tokens names no file, so the daemon would not know the token")
-            .fix("add `tokens = \"tokens\"` under [http] in the configuration, then outboxd reload"));
+        return Err(CliError::config("http.tokens is not set, so there is no file to store the token in")
+            .fix("add `tokens = \"tokens\"` under [http] in the configuration, then run `outboxd reload`"));
     };
     let is_legal = |c: char| c.is_ascii_alphanumeric() || "-._@".contains(c);
     if name.is_empty() || name.len() > 64 || !name.chars().all(is_legal) {
-        let what = "a name has up to 64 letters, digits and -._@, because it stands in a line of the file";
-        return Err(CliError::usage(what));
+        let message = "a token name must be 1 to 64 characters long and contain only letters, digits and -._@";
+        return Err(CliError::usage(message));
     }
     let path = file.display();
-    let cannot = |error| CliError::failure(format!("cannot write {path}: {error}"));
-    let token = http::issue(file, name, role).map_err(cannot)?;
+    let write_error = |error| CliError::failure(format!("cannot write {path}: {error}"));
+    let token = http::issue(file, name, role).map_err(write_error)?;
     render::text(&format!("{token}\n"))?;
-    render::complain(&format!("its hash is in {path}, and the token nowhere; without that line it is void"));
+    render::complain(&format!(
+        "the token is shown only once; its hash is stored in {path}, and deleting that line revokes it"
+    ));
     Ok(Exit::Ok)
 }
 
-/// `reload [--wait]`: what SIGHUP does, with its result. The socket answers when it is done, so it is always waited for.
+/// Runs `reload`. The daemon replies once the reload has finished, so `--wait` has no effect.
 pub fn reload(context: Result<Context, CliError>, json: bool) -> Result<Exit, CliError> {
     let context = context.inspect_err(|_| signal_main_process())?;
     let Some((exit, result)) = context.answer(&Request::Reload)? else {
-        return Err(CliError::unavailable("no daemon runs on this database, nothing to reload")
-            .fix("the configuration is read when it starts; outboxd config check judges it now"));
+        return Err(CliError::unavailable("no daemon is running on this database, so there is nothing to reload")
+            .fix("the daemon reads the configuration when it starts; validate it with `outboxd config check`"));
     };
     if json {
         return render::with_exit(render::json(&result), exit);
     }
-    let shown = report(&context::parsed::<Reloaded>(result)?);
+    let output = report(&context::parsed::<Reloaded>(result)?);
     if exit == Exit::Ok {
-        return render::text(&shown);
+        return render::text(&output);
     }
-    render::complain(shown.trim_end());
+    render::complain(output.trim_end());
     Ok(exit)
 }
 
-/// Where the configuration cannot be read nobody knows where the daemon listens. As `ExecReload=` the command is told its
-/// process: a signal makes it read the same file, so that its status and log say what is wrong too.
+/// Sends SIGHUP to `$MAINPID`, which systemd sets for `ExecReload=`.
+///
+/// The daemon's socket is unknown if the configuration cannot be read. The signal makes the daemon read the same file,
+/// so that the error also appears in its status and log.
 fn signal_main_process() {
-    let named = std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok());
-    if let Some(pid) = named.and_then(Pid::from_raw) {
-        // the command fails in any case
+    let main_pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok());
+    if let Some(pid) = main_pid.and_then(Pid::from_raw) {
+        // The command fails whether or not the signal is delivered.
         let _ = kill_process(pid, Signal::HUP);
     }
 }
@@ -252,7 +260,7 @@ fn signal_main_process() {
 fn report(reloaded: &Reloaded) -> String {
     let Reloaded { result, generation, digest, message, changed } = reloaded;
     let mut text = match result.as_str() {
-        "rejected" => format!("reload rejected, generation {generation} stays in force\n"),
+        "rejected" => format!("reload rejected, generation {generation} remains active\n"),
         other => format!("reload {other}: generation {generation}, digest {digest}\n"),
     };
     for line in message.lines() {
@@ -270,7 +278,7 @@ mod tests {
     use crate::config::keys::Class;
 
     #[test]
-    fn a_rejected_reload_names_what_stays_and_every_problem() {
+    fn rejected_reload_shows_the_active_generation_and_all_problems() {
         let reloaded = Reloaded {
             result: "rejected".into(),
             generation: 3,
@@ -279,17 +287,17 @@ mod tests {
         };
         let text = report(&reloaded);
         assert_eq!(text.lines().count(), 3, "{text}");
-        assert!(text.starts_with("reload rejected, generation 3 stays in force\n"), "{text}");
+        assert!(text.starts_with("reload rejected, generation 3 remains active\n"), "{text}");
     }
 
     #[test]
-    fn a_tally_counts_each_end_in_the_order_of_their_first() {
+    fn tally_counts_states_in_order_of_first_appearance() {
         let rows: Vec<Value> = ["pending", "left", "pending"].iter().map(|s| serde_json::json!({"state": s})).collect();
         assert_eq!(tally(&rows), "2 pending, 1 left");
     }
 
     #[test]
-    fn an_accepted_reload_shows_the_difference() {
+    fn accepted_reload_shows_the_changes() {
         let changed = Change { key: "relay.batch".into(), old: "512".into(), new: "64".into(), class: Class::Hot };
         let reloaded = Reloaded {
             result: "ok".into(),

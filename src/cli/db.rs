@@ -1,4 +1,6 @@
-//! `outboxd db`: init, migrate, schema, check, backup, restore, prune, uninstall. They work on the file, beside a daemon or without.
+//! `outboxd db`: init, migrate, schema, check, backup, restore, prune and uninstall.
+//!
+//! These commands access the database directly instead of going through the daemon.
 
 use std::path::Path;
 
@@ -21,29 +23,34 @@ use outboxd_core::schema::upkeep::{self, Uninstall};
 use outboxd_core::schema::{self as tables, Layout, ddl, tools};
 use outboxd_core::sqlite::{connection, direct};
 
-/// `db init [--example]`: the only verb that creates a file. Running it again changes nothing.
+/// Runs `db init`, the only command that creates a missing database. It is idempotent.
 pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> {
-    let is_told = tell_switch(path)?;
+    let is_announced = tell_switch(path)?;
     let is_new = !path.exists();
-    let made = tables::init(path, source, example)?;
+    let result = tables::init(path, source, example)?;
     let mut lines = Vec::new();
     if is_new {
-        lines.push(format!("{}: made this database, because there was none", path.display()));
+        lines.push(format!("{}: created a new database", path.display()));
     }
-    lines.extend(made.notes.into_iter().filter(|note| !(is_told && note.contains("is now in WAL mode"))));
-    lines.extend(made.restored);
-    lines.push(if made.tables {
-        format!("{}: tables of outboxd made, schema version {}, source {}", path.display(), ddl::VERSION, made.source)
+    lines.extend(result.notes.into_iter().filter(|note| !(is_announced && note.contains("is now in WAL mode"))));
+    lines.extend(result.restored);
+    lines.push(if result.tables {
+        format!(
+            "{}: created outboxd's tables, schema version {}, source {}",
+            path.display(),
+            ddl::VERSION,
+            result.source
+        )
     } else {
-        format!("{}: has the tables of outboxd already, source {}", path.display(), made.source)
+        format!("{}: already initialized, source {}", path.display(), result.source)
     });
-    if made.example {
-        lines.push("the example table assets was made".into());
+    if result.example {
+        lines.push("created the example table assets".into());
     }
     render::text(&(lines.join("\n") + "\n" + &migration_tools(path)? + &application_advice(path)?))
 }
 
-/// The settings that the application needs beside outboxd, and where the remaining limits are listed.
+/// Returns the settings that the application needs to run alongside outboxd, and a pointer to the other limitations.
 fn application_advice(path: &Path) -> Result<String, CliError> {
     let conn = connection::open(path, connection::Access::Read, &connection::Settings::default())?.conn;
     let mut lines: Vec<String> = frameworks::detect(&conn).iter().map(ToString::to_string).collect();
@@ -55,18 +62,18 @@ fn application_advice(path: &Path) -> Result<String, CliError> {
     Ok(lines.join("\n") + "\n")
 }
 
-/// The migration tools of a file, with the line that keeps each of them off our tables.
+/// Lists the migration tools detected in the database, each with the setting that makes it ignore outboxd's tables.
 pub(super) fn migration_tools(path: &Path) -> Result<String, CliError> {
     let found = tools::find(&connection::open(path, connection::Access::Read, &connection::Settings::default())?.conn)?;
     Ok(found.iter().map(|tool| format!("{tool}\n")).collect())
 }
 
-/// `db migrate [--dry-run] [--failed hold] [--compat debezium]`.
+/// Runs `db migrate`.
 pub fn migrate(path: &Path, options: &MigrateOptions, dry_run: bool, json: bool) -> Result<Exit, CliError> {
     if !dry_run && !json {
         tell_switch(path)?;
     }
-    let progress = Progress::endless(if dry_run { "look" } else { "migrate" });
+    let progress = Progress::endless(if dry_run { "plan" } else { "migrate" });
     let migration = if dry_run {
         migrate::examine(path, options)?
     } else {
@@ -76,16 +83,16 @@ pub fn migrate(path: &Path, options: &MigrateOptions, dry_run: bool, json: bool)
     if json {
         return render::json(&migration_json(&migration, dry_run));
     }
-    // A takeover is the first contact with this database, as `db init` is for others.
+    // A takeover replaces `db init` for this database, so it prints the same advice.
     let advice = if migration.plan.is_some() { application_advice(path)? } else { String::new() };
     render::text(&(migration_text(&migration, dry_run) + &advice))
 }
 
-/// Says before it is done what a change of the journal mode means to other programs; whether there was one to tell.
+/// Warns of an upcoming switch to WAL mode, which affects other programs. Returns whether there is one.
 fn tell_switch(path: &Path) -> Result<bool, CliError> {
-    let Some(ahead) = connection::switch_ahead(path)? else { return Ok(false) };
-    // also where nobody reads it the work goes on
-    let written = render::text(&format!("{ahead}\n"));
+    let Some(warning) = connection::switch_ahead(path)? else { return Ok(false) };
+    // A closed standard output must not abort the command.
+    let written = render::text(&format!("{warning}\n"));
     render::with_exit(written, Exit::Ok).map(|_| true)
 }
 
@@ -118,25 +125,22 @@ fn plan_lines(path: &str, plan: &Plan) -> Vec<String> {
     let counts = format!("{pending} pending, {published} published, {failed} failed");
     let mut lines = vec![
         format!("{path}: a classic outbox with {rows} rows ({counts}) in {}", render::bytes(plan.file_bytes)),
-        "nothing was changed; without --dry-run it would be taken over in one transaction".into(),
+        "nothing was changed; run without --dry-run to take it over in one transaction".into(),
     ];
     if let Some(estimate) = plan.estimate {
         lines.push(format!(
-            "writers would wait for about {} (from a copy of some of the rows in memory; a slow disk adds to it)",
+            "writers would be blocked for about {} (estimated from a sample in memory; longer on a slow disk)",
             render::span(estimate.as_secs_f64())
         ));
     }
     for (rows, what) in [
-        (plan.held_aggregates, "aggregates have an old failed row before pending ones; --failed hold would hold them"),
-        (
-            plan.reordered_aggregates,
-            "aggregates were not inserted in the order of their versions; seq will follow the versions",
-        ),
-        (plan.times_rewritten, "rows have a time in another form; it is rewritten as the same instant"),
-        (plan.times_unreadable, "rows have a time that cannot be read"),
-        (plan.unscheduled, "pending rows have an available_at that cannot be read; they become failed instead of due"),
-        (plan.withdrawn, "pending rows can never be published; they become failed, with the reason"),
-        (plan.not_json, "rows have a payload that is not JSON; it is kept as it is"),
+        (plan.held_aggregates, "aggregates have a failed row before pending ones; --failed hold would block them"),
+        (plan.reordered_aggregates, "aggregates were not inserted in version order; seq will follow the versions"),
+        (plan.times_rewritten, "rows have a timestamp in another format; it will be normalized"),
+        (plan.times_unreadable, "rows have a timestamp that cannot be parsed"),
+        (plan.unscheduled, "pending rows have an available_at that cannot be parsed; they will be marked failed"),
+        (plan.withdrawn, "pending rows can never be published; they will be marked failed with the reason"),
+        (plan.not_json, "rows have a payload that is not JSON; it will be kept unchanged"),
     ] {
         if rows > 0 {
             lines.push(format!("{rows} {what}"));
@@ -146,17 +150,18 @@ fn plan_lines(path: &str, plan: &Plan) -> Vec<String> {
     let shown = plan.odd.iter().take(SHOWN);
     lines.extend(shown.map(|(id, what)| format!("  row {}: {}", render::visible(id), render::visible(what))));
     if plan.odd.len() > SHOWN {
-        lines.push("  --json names up to a hundred of them".into());
+        lines.push("  use --json to list up to 100 of them".into());
     }
-    let around = &plan.dependents;
+    let dependents = &plan.dependents;
     lines.extend(
-        around.indexes.iter().filter(|(n, _)| n != "idx_outbox_delivery").map(|(n, _)| format!("kept: index {n}")),
+        dependents.indexes.iter().filter(|(n, _)| n != "idx_outbox_delivery").map(|(n, _)| format!("kept: index {n}")),
     );
-    lines.extend(around.triggers.iter().map(|(n, _)| format!("kept: trigger {n}")));
-    lines.extend(around.outer_triggers.iter().map(|(n, t)| format!("kept and tried: trigger {n} of {t}")));
-    lines.extend(around.views.iter().map(|n| format!("kept and tried: view {n}")));
-    lines
-        .extend(around.references.iter().map(|r| format!("kept and tried: reference from {} ({})", r.table, r.column)));
+    lines.extend(dependents.triggers.iter().map(|(n, _)| format!("kept: trigger {n}")));
+    lines.extend(dependents.outer_triggers.iter().map(|(n, t)| format!("kept and tested: trigger {n} on {t}")));
+    lines.extend(dependents.views.iter().map(|n| format!("kept and tested: view {n}")));
+    lines.extend(
+        dependents.references.iter().map(|r| format!("kept and tested: reference from {} ({})", r.table, r.column)),
+    );
     lines.extend(plan.extra_columns.iter().map(|c| format!("kept: column {c}")));
     lines
 }
@@ -185,12 +190,12 @@ fn migration_json(migration: &Migration, dry_run: bool) -> Value {
     })
 }
 
-/// `db schema`: the DDL, for teams that keep their own migrations.
+/// Runs `db schema`, which prints the DDL.
 pub fn schema() -> Result<Exit, CliError> {
     render::text(&tables::script())
 }
 
-/// `db check`: exit 1 where something is wrong.
+/// Runs `db check`. Exits with 1 if a check fails.
 pub fn check(path: &Path, json: bool) -> Result<Exit, CliError> {
     let progress = Progress::endless("check");
     let findings = check::check(path)?;
@@ -199,24 +204,24 @@ pub fn check(path: &Path, json: bool) -> Result<Exit, CliError> {
     render::with_exit(findings::show(&findings, json), exit)
 }
 
-/// `db backup FILE`.
+/// Runs `db backup`.
 pub fn backup(path: &Path, file: &Path) -> Result<Exit, CliError> {
-    let progress = Progress::endless("copy");
+    let progress = Progress::endless("backup");
     let copied = upkeep::backup(path, file)?;
     drop(progress);
     let (file, size) = (copied.file.display(), render::bytes(copied.bytes));
-    let mut lines = vec![format!("{file}: {size} with {} events, whole and checked", copied.events)];
+    let mut lines = vec![format!("{file}: {size} with {} events, verified", copied.events)];
     lines.extend(copied.notes.iter().map(|note| render::visible(note)));
     render::text(&(lines.join("\n") + "\n"))
 }
 
-/// `db restore COPY`: the copy is put in order before it takes the place of the database.
+/// Runs `db restore`. The backup is reconciled with the stream before it replaces the database.
 pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     let (path, config) = (context.database(), context.config());
-    let users = neighbours::of(path, None);
-    if let Some(user) = users.first() {
-        let what = format!("{user} has {} open; nothing was changed", path.display());
-        return Err(CliError::failure(what).fix("stop every program that uses the file, then the same again"));
+    let processes = neighbours::of(path, None);
+    if let Some(process) = processes.first() {
+        let message = format!("{process} has {} open; nothing was changed", path.display());
+        return Err(CliError::failure(message).fix("stop every process that uses the database and try again"));
     }
     let progress = Progress::endless("restore");
     progress.say("copying".into());
@@ -230,18 +235,19 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     drop(progress);
     let mut lines = vec![format!("{}: restored from {} with {events} events", path.display(), copy.display())];
     lines.extend(notes.iter().map(|note| render::visible(note)));
-    lines.extend(kept.map(|kept| format!("the file before is kept as {}", kept.display())));
+    lines.extend(kept.map(|kept| format!("the previous file was saved as {}", kept.display())));
     lines.push(match compared {
-        Ok(None) => "nothing was published since the copy was made".into(),
-        Ok(Some(lost)) => format!("{}; new events go on above them", render::visible(&lost.to_string())),
-        Err(why) => {
-            format!("not compared with the stream yet ({why}); the daemon does it before it publishes anything")
+        Ok(None) => "nothing was published since the backup was made".into(),
+        Ok(Some(lost)) => format!("{}; new events continue with higher versions", render::visible(&lost.to_string())),
+        Err(reason) => {
+            format!("not yet compared with the stream ({reason}); the daemon does this before it publishes anything")
         }
     });
     render::text(&(lines.join("\n") + "\n"))
 }
 
-/// `db prune`: what the daemon's retention does, now. It pauses at least as long as it holds the lock.
+/// Runs `db prune`, which applies retention once. After each transaction it sleeps at least as long as it held the
+/// lock.
 pub fn prune(path: &Path, keep: Keep, json: bool) -> Result<Exit, CliError> {
     let now = context::now();
     let mut before = Vec::new();
@@ -255,7 +261,7 @@ pub fn prune(path: &Path, keep: Keep, json: bool) -> Result<Exit, CliError> {
     render::list(&Listing { columns: vec!["table", "removed"], rows }, json)
 }
 
-/// `db uninstall [--yes] [--force]`: lists, and with `--yes` removes, what outboxd made in the file.
+/// Runs `db uninstall`, which lists outboxd's objects and removes them if `yes` is set.
 pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit, CliError> {
     let Uninstall { removes, keeps, blockers, unpublished, done } = upkeep::uninstall(path, yes, force)?;
     if json {
@@ -264,15 +270,16 @@ pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit
             "removes": removes, "keeps": keeps, "blockers": blockers, "unpublished": unpublished, "done": done,
         }));
     }
-    let verb = if done { "removed" } else { "would remove" };
-    let mut lines: Vec<String> = removes.iter().map(|(kind, name)| format!("{verb}: {kind} {name}")).collect();
-    lines.extend(keeps.iter().map(|k| format!("stays: {k}")));
+    let action = if done { "removed" } else { "would remove" };
+    let mut lines: Vec<String> = removes.iter().map(|(kind, name)| format!("{action}: {kind} {name}")).collect();
+    lines.extend(keeps.iter().map(|k| format!("kept: {k}")));
     if !done {
-        lines.extend(blockers.iter().map(|b| format!("in the way: {b}")));
+        lines.extend(blockers.iter().map(|b| format!("blocked by: {b}")));
         if unpublished > 0 {
-            lines.push(format!("in the way: {unpublished} events are not published yet (--force overrules this)"));
+            lines.push(format!("blocked by: {unpublished} unpublished events (use --force to override)"));
         }
-        lines.push("nothing was changed; a backup first (`outboxd db backup FILE`), then the same with --yes".into());
+        lines
+            .push("nothing was changed; make a backup with `outboxd db backup FILE`, then run again with --yes".into());
     }
     render::text(&(lines.join("\n") + "\n"))
 }

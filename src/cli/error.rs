@@ -1,38 +1,38 @@
-//! How a command ends: the exit codes and the one error type of the command line.
+//! The exit codes and the error type of the command line.
 
 use std::fmt;
 
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// Exit codes of every verb.
+/// A process exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
     Ok = 0,
-    /// It failed, or a stop had to be forced.
+    /// The command failed, or a shutdown had to be forced.
     Failure = 1,
-    /// The command line itself is wrong; clap uses the same number.
+    /// The arguments are invalid. clap uses the same code.
     Usage = 2,
-    /// Done in part: warnings of `doctor`, missing events of `verify`, some of several ids.
+    /// Partial success: `doctor` has warnings, `verify` found missing events, or only some IDs were changed.
     Partly = 3,
-    /// Something that is needed is not there now: the database, the daemon (EX_UNAVAILABLE).
+    /// The database or the daemon is currently unavailable (`EX_UNAVAILABLE`).
     Unavailable = 69,
-    /// A defect of outboxd (EX_SOFTWARE).
+    /// A bug in outboxd (`EX_SOFTWARE`).
     Internal = 70,
-    /// A person has to change the configuration or run a named command first (EX_CONFIG); systemd does not restart.
+    /// An operator must change the configuration or run a command first (`EX_CONFIG`). systemd does not restart.
     Config = 78,
 }
 
 impl Exit {
-    /// The number that the process ends with.
+    /// Returns the numeric code.
     pub fn code(self) -> u8 {
         self as u8
     }
 
-    /// The exit that a number stands for; an unknown one is a failure.
+    /// Converts a numeric code. Unknown codes map to [`Exit::Failure`].
     pub fn from_code(code: u8) -> Self {
-        let others = [Exit::Ok, Exit::Usage, Exit::Partly, Exit::Unavailable, Exit::Internal, Exit::Config];
-        others.into_iter().find(|exit| exit.code() == code).unwrap_or(Exit::Failure)
+        let known = [Exit::Ok, Exit::Usage, Exit::Partly, Exit::Unavailable, Exit::Internal, Exit::Config];
+        known.into_iter().find(|exit| exit.code() == code).unwrap_or(Exit::Failure)
     }
 }
 
@@ -42,47 +42,47 @@ impl From<Exit> for std::process::ExitCode {
     }
 }
 
-/// What a verb says when it does not do what was asked: what happened, to what, and what to do about it.
+/// The error of a subcommand, with an exit code and an optional fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CliError {
     pub exit: Exit,
-    /// What happened, to which file, key or row. Lower case, no full stop.
+    /// What happened, and to which file, key or row. Lower case, without a final period.
     pub what: String,
-    /// What to do; one instruction, best a command to type.
+    /// One instruction for fixing the problem, preferably a command.
     pub fix: Option<String>,
 }
 
 impl CliError {
-    pub fn new(exit: Exit, what: impl Into<String>) -> Self {
-        Self { exit, what: what.into(), fix: None }
+    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
+        Self { exit, what: message.into(), fix: None }
     }
 
-    /// Exit 1.
-    pub fn failure(what: impl Into<String>) -> Self {
-        Self::new(Exit::Failure, what)
+    /// Creates an error with exit code 1.
+    pub fn failure(message: impl Into<String>) -> Self {
+        Self::new(Exit::Failure, message)
     }
 
-    /// Exit 2.
-    pub fn usage(what: impl Into<String>) -> Self {
-        Self::new(Exit::Usage, what)
+    /// Creates an error with exit code 2.
+    pub fn usage(message: impl Into<String>) -> Self {
+        Self::new(Exit::Usage, message)
     }
 
-    /// Exit 69.
-    pub fn unavailable(what: impl Into<String>) -> Self {
-        Self::new(Exit::Unavailable, what)
+    /// Creates an error with exit code 69.
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(Exit::Unavailable, message)
     }
 
-    /// Exit 70.
-    pub fn internal(what: impl Into<String>) -> Self {
-        Self::new(Exit::Internal, what)
+    /// Creates an error with exit code 70.
+    pub fn internal(message: impl Into<String>) -> Self {
+        Self::new(Exit::Internal, message)
     }
 
-    /// Exit 78.
-    pub fn config(what: impl Into<String>) -> Self {
-        Self::new(Exit::Config, what)
+    /// Creates an error with exit code 78.
+    pub fn config(message: impl Into<String>) -> Self {
+        Self::new(Exit::Config, message)
     }
 
-    /// Adds what to do.
+    /// Adds a suggested fix.
     pub fn fix(mut self, fix: impl Into<String>) -> Self {
         self.fix = Some(fix.into());
         self
@@ -101,7 +101,7 @@ impl fmt::Display for CliError {
 
 impl std::error::Error for CliError {}
 
-/// Writing to standard output failed. A reader that went away (`outboxd events list | head`) is no failure.
+/// Converts an error from writing to standard output. A closed pipe (`outboxd events list | head`) is not a failure.
 impl From<std::io::Error> for CliError {
     fn from(error: std::io::Error) -> Self {
         match error.kind() {
@@ -111,7 +111,7 @@ impl From<std::io::Error> for CliError {
     }
 }
 
-/// What an error of the store means for the one who typed the command; its text names the file and what to do.
+/// Picks the exit code for a database error, whose message already names the file and the fix.
 impl From<StoreError> for CliError {
     fn from(error: StoreError) -> Self {
         let exit = match error {
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_exit_survives_the_way_through_its_number() {
+    fn exit_codes_round_trip() {
         for exit in
             [Exit::Ok, Exit::Failure, Exit::Usage, Exit::Partly, Exit::Unavailable, Exit::Internal, Exit::Config]
         {
@@ -159,19 +159,19 @@ mod tests {
     }
 
     #[test]
-    fn an_error_says_what_happened_and_then_what_to_do() {
+    fn error_displays_the_message_and_the_fix() {
         let error = CliError::unavailable("no database at /srv/app.db").fix("outboxd db init");
         assert_eq!(error.to_string(), "no database at /srv/app.db\n  what to do: outboxd db init");
     }
 
     #[test]
-    fn a_reader_that_went_away_is_no_failure() {
+    fn broken_pipe_is_not_a_failure() {
         let error = CliError::from(std::io::Error::from(std::io::ErrorKind::BrokenPipe));
         assert_eq!((error.exit, error.what.as_str()), (Exit::Ok, ""));
     }
 
     #[test]
-    fn what_a_person_has_to_fix_is_78_and_what_may_come_yet_is_69() {
+    fn missing_database_exits_with_69_and_classic_outbox_with_78() {
         let path = std::path::PathBuf::from("/srv/app.db");
         let missing = CliError::from(StoreError::NoFile { path: path.clone() });
         assert_eq!(missing.exit, Exit::Unavailable);

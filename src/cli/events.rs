@@ -1,4 +1,4 @@
-//! `outboxd events list | show | tail` and `audit`: read from the file, whether a daemon runs or not.
+//! `outboxd events list`, `show` and `tail`, and `outboxd audit`. They read the database directly.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,22 +10,20 @@ use crate::cli::render::{self, Listing};
 use crate::cli::verbs::ListOptions;
 use crate::cli::{CliError, Exit};
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::outbox::audit as trail;
+use outboxd_core::outbox::audit as audit_log;
 use outboxd_core::outbox::figures::{self, EventLine, Filter};
 use outboxd_core::sqlite::direct;
 
 impl ListOptions {
-    /// The filter for the store.
+    /// Converts the options to a database filter.
     ///
     /// # Errors
-    /// A usage error for an unknown status, or an aggregate without a slash.
+    /// Returns a usage error for an unknown status or an aggregate without a slash.
     fn filter(&self, now: Millis) -> Result<Filter, CliError> {
         if let Some(status) = self.status.as_deref().filter(|s| !matches!(*s, "pending" | "published" | "failed")) {
-            return Err(
-                CliError::usage(format!("no event has the status {status}")).fix("pending, published or failed")
-            );
+            return Err(CliError::usage(format!("unknown status {status}")).fix("use pending, published or failed"));
         }
-        let no_slash = || CliError::usage("an aggregate is written TYPE/ID").fix("--aggregate asset/asset-042");
+        let no_slash = || CliError::usage("an aggregate must be written as TYPE/ID").fix("--aggregate asset/asset-042");
         let aggregate = self.aggregate.as_deref().map(|a| a.split_once('/').ok_or_else(no_slash)).transpose()?;
         let age = |d: Duration| i64::try_from(d.as_millis()).unwrap_or(i64::MAX);
         Ok(Filter {
@@ -38,7 +36,7 @@ impl ListOptions {
     }
 }
 
-/// The members of an event in the order of `events show`, which an object of JSON does not keep.
+/// The order of the fields in `events show`. A JSON object does not preserve it.
 const MEMBERS: [&str; 23] = [
     "seq",
     "event_id",
@@ -65,7 +63,7 @@ const MEMBERS: [&str; 23] = [
     "payload_json",
 ];
 
-/// `events list`: of pending and failed events the oldest first, else the newest first.
+/// Runs `events list`. Pending and failed events are listed oldest first, others newest first.
 pub(super) fn list(path: &Path, options: &ListOptions, now: Millis, json: bool) -> Result<Exit, CliError> {
     let lines = find(path, options, now)?;
     if json {
@@ -73,12 +71,12 @@ pub(super) fn list(path: &Path, options: &ListOptions, now: Millis, json: bool) 
     }
     render::list(&short(&lines), false)?;
     if lines.len() == options.limit as usize {
-        render::complain(&format!("the first {} events; --limit shows more", options.limit));
+        render::complain(&format!("showing the first {} events; use --limit to see more", options.limit));
     }
     Ok(Exit::Ok)
 }
 
-/// The events that a filter finds, in the order of the list.
+/// Returns the events that match the options, in the order of `events list`.
 pub(super) fn find(path: &Path, options: &ListOptions, now: Millis) -> Result<Vec<EventLine>, CliError> {
     let filter = options.filter(now)?;
     Ok(direct::read(path, |conn| figures::list(conn, &filter, options.limit))?)
@@ -95,13 +93,13 @@ pub(super) fn default_reason(path: &Path, ids: &[String], now: Millis) -> Result
         all_failed &= figures::show(&conn, id, now)?.is_some_and(|event| event.line.status == "failed");
     }
     if !all_failed {
-        let what = "a reason is required, except for failed events that are named by id";
-        return Err(CliError::usage(what).fix("add --reason 'why they are discarded'"));
+        let message = "a reason is required, except for failed events given by ID";
+        return Err(CliError::usage(message).fix("add --reason 'why they are discarded'"));
     }
     Ok("failed, and discarded by an operator".into())
 }
 
-/// What a person looks at first.
+/// Builds the table of `events list`, which has only the most useful columns.
 fn short(lines: &[EventLine]) -> Listing {
     let row = |line: &EventLine| {
         let mut row = json!(line);
@@ -113,11 +111,11 @@ fn short(lines: &[EventLine]) -> Listing {
     Listing::of(&["seq", "event_id", "aggregate", "version", "event_type", "status", "last_error"], &rows)
 }
 
-/// `events show ID`: every column, its lease, and how often a crash hit it.
+/// Runs `events show`, which prints every column of an event, its lease and its crash count.
 pub fn show(path: &Path, event_id: &str, now: Millis, json: bool) -> Result<Exit, CliError> {
     let Some(event) = direct::read(path, |conn| figures::show(conn, event_id, now))? else {
-        return Err(CliError::failure(format!("there is no event {event_id} in {}", path.display()))
-            .fix("`outboxd events list` shows the ids; published ones are removed after their retention"));
+        return Err(CliError::failure(format!("event {event_id} not found in {}", path.display()))
+            .fix("list the IDs with `outboxd events list`; published events are removed after retention.published"));
     };
     let event = json!(event);
     if json {
@@ -127,10 +125,10 @@ pub fn show(path: &Path, event_id: &str, now: Millis, json: bool) -> Result<Exit
     render::text(&lines.concat())
 }
 
-/// Between two looks of `tail`: short against a person, long against the database.
+/// The polling interval of `tail`. It feels immediate and puts little load on the database.
 const REST: Duration = Duration::from_millis(250);
 
-/// `events tail`: new events as they are committed, until the reader goes away.
+/// Runs `events tail`, which prints new events until standard output is closed.
 pub fn tail(path: &Path, json: bool) -> Result<Exit, CliError> {
     let newest = |conn: &_| Ok(figures::list(conn, &Filter::default(), 1)?.first().map_or(0, |line| line.seq));
     let mut after: Seq = direct::read(path, newest)?;
@@ -143,16 +141,16 @@ pub fn tail(path: &Path, json: bool) -> Result<Exit, CliError> {
     }
 }
 
-/// An event as a line for people.
+/// Formats an event as one line of text.
 fn brief(event: &EventLine) -> String {
     let EventLine { seq, event_id, event_type, created_at, .. } = event;
     let (kind, id, version) = (&event.aggregate_type, &event.aggregate_id, event.aggregate_version);
     render::visible(&format!("{created_at} {seq} {event_type} {kind}/{id} v{version} {event_id}")) + "\n"
 }
 
-/// `audit`: who changed what, newest first.
+/// Runs `audit`, which lists the audit log, newest first.
 pub fn audit(path: &Path, limit: u32, json: bool) -> Result<Exit, CliError> {
-    let mut changes = direct::read(path, |conn| trail::list(conn, limit))?;
+    let mut changes = direct::read(path, |conn| audit_log::list(conn, limit))?;
     if json {
         return render::json(&json!(changes));
     }
@@ -162,11 +160,11 @@ pub fn audit(path: &Path, limit: u32, json: bool) -> Result<Exit, CliError> {
     render::list(&Listing::of(&["id", "at", "actor", "verb", "target", "detail"], &changes), false)
 }
 
-/// The beginning of a long text: what was discarded stands there whole, with its payload.
+/// Truncates an audit detail, which can contain the whole payload of a discarded event.
 fn cut(text: &str) -> String {
-    const SHOWN: usize = 200;
-    match text.char_indices().nth(SHOWN) {
-        Some((end, _)) => format!("{} ... (--json has all of it)", &text[..end]),
+    const MAX_CHARS: usize = 200;
+    match text.char_indices().nth(MAX_CHARS) {
+        Some((end, _)) => format!("{} ... (use --json for the full text)", &text[..end]),
         None => text.to_owned(),
     }
 }
@@ -176,21 +174,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_are_read_or_refused_with_an_example() {
-        let of = |change: fn(&mut ListOptions)| {
+    fn list_options_are_parsed_or_rejected() {
+        let filter_with = |change: fn(&mut ListOptions)| {
             let mut options = ListOptions::default();
             change(&mut options);
             options.filter(10_000)
         };
-        let filter = of(|o| {
+        let filter = filter_with(|o| {
             o.aggregate = Some("asset/a/b".into());
             o.older_than = Some(Duration::from_secs(3));
         })
         .unwrap();
         assert_eq!(filter.aggregate, Some(("asset".into(), "a/b".into())));
         assert_eq!(filter.created_before, Some(7_000));
-        assert_eq!(of(|o| o.status = Some("dead".into())).unwrap_err().exit, Exit::Usage);
-        assert_eq!(of(|o| o.aggregate = Some("asset".into())).unwrap_err().exit, Exit::Usage);
-        assert_eq!(of(|o| o.older_than = Some(Duration::MAX)).unwrap().created_before, Some(10_000 - i64::MAX));
+        assert_eq!(filter_with(|o| o.status = Some("dead".into())).unwrap_err().exit, Exit::Usage);
+        assert_eq!(filter_with(|o| o.aggregate = Some("asset".into())).unwrap_err().exit, Exit::Usage);
+        assert_eq!(
+            filter_with(|o| o.older_than = Some(Duration::MAX)).unwrap().created_before,
+            Some(10_000 - i64::MAX)
+        );
     }
 }

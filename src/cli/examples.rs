@@ -1,57 +1,60 @@
-//! The examples below each verb's `--help`. A test parses every line of them with the definitions of the verbs.
+//! The examples at the end of each subcommand's `--help`. A test checks that every example parses.
 
 use clap::Command;
 
 pub(super) const OVERVIEW: &str = "\
 Examples:
-  outboxd demo                                   see how it works, with faults and a proof
-  outboxd config default > config.toml           a file to start from
-  outboxd db init                                create the tables of outboxd in your database
-  outboxd run                                    the daemon
-  outboxd status                                 what it does, and what waits
-  outboxd doctor                                 what is wrong, and the exact fix
-  outboxd events list --status failed            dead letters, with the reason
-  outboxd events retry evt-01K6W3P8Y7
-  outboxd explain 10077                          what a code means, and what to do
+  outboxd demo                                   Run a local demo with injected faults
+  outboxd config default > config.toml           Create a configuration file
+  outboxd db init                                Create outboxd's tables in your database
+  outboxd run                                    Start the daemon
+  outboxd status                                 Show the daemon's state and the backlog
+  outboxd doctor                                 Diagnose problems and suggest fixes
+  outboxd events list --status failed            List failed events and their errors
+  outboxd events retry evt-01K6W3P8Y7            Retry a failed event
+  outboxd explain 10077                          Explain an error code
 
-Exit codes: 0 ok, 1 failure, 2 usage, 3 partly, 69 unavailable, 70 internal, 78 configuration
-(`outboxd explain CODE` tells more).";
+Exit codes: 0 ok, 1 failure, 2 usage, 3 partial, 69 unavailable, 70 internal, 78 configuration.
+See `outboxd explain CODE` for details.";
 
-/// The examples of each verb, below its name.
+/// The examples and notes of each subcommand, under a `## name` heading.
 const VERBS: &str = r#"
 ## run
   outboxd run
   outboxd --config plant-a.toml run --grace 5s
 
-SIGTERM and SIGINT: outboxd finishes what is under way within --grace, and exits with 0. A second
-signal ends it at once with 1. Nothing is lost by that.
-SIGHUP: what `outboxd reload` does.
-Exit 69: no database or no tables yet; 78: a person has to act first.
+On SIGTERM or SIGINT, outboxd finishes in-flight work within --grace and exits with 0. A second
+signal stops it immediately with exit code 1. No events are lost in either case.
+SIGHUP reloads the configuration, like `outboxd reload`.
+Exits with 69 if the database or its tables do not exist yet, and with 78 if an operator must act.
 
 ## status
   outboxd status
   outboxd status --watch
   outboxd status --json | jq .outbox.pending
-  outboxd status --check                         the health check of a container
+  outboxd status --check                         Container health check
 
-If no daemon runs, the figures come from the database. Exit 0 in every state.
-With --check the answer is that of /livez. It fails only where a restart can help: without NATS,
-with a full disk or during a pause the daemon is healthy, and `status` says what it waits for.
+If no daemon is running, the statistics are read from the database. Without --check, the exit code
+is 0 in every state.
+--check reports the same result as /livez and fails only if a restart could help. The daemon counts
+as healthy while NATS is down, the disk is full or publishing is paused; `status` shows the reason.
 
 ## maintenance
   outboxd maintenance -- npx prisma migrate deploy
   outboxd maintenance --drop-triggers -- python manage.py migrate
 
-Daemons close the database, COMMAND runs, captures are restored, and rows that changed without an
-event get one. The exit code is COMMAND's: 128 plus the signal that ended it, or 126 or 127 if it
-cannot be started. If this command is killed, the daemon finishes the work and resumes.
+Daemons close the database while COMMAND runs. Afterwards, captures are restored and an event is
+emitted for each row that changed without one. If outboxd is killed, the daemon finishes this work
+and resumes.
+Exits with COMMAND's exit code, with 128 plus the signal number if it was killed, or with 126 or
+127 if it could not be started.
 
 ## pause
-  outboxd pause --for 30m                        during work on the NATS servers
+  outboxd pause --for 30m                        Pause during NATS maintenance
   outboxd pause
 
-Events are kept and go out in order afterwards. A pause holds for every daemon on the database.
-The command returns when nothing goes out any more.
+Events accumulate in the outbox and are published in order afterwards. The pause applies to every
+daemon on the database. The command returns once publishing has stopped.
 
 ## resume
   outboxd resume
@@ -59,56 +62,56 @@ The command returns when nothing goes out any more.
 ## reload
   outboxd config check && outboxd reload --wait
 
-If anything in the file is wrong, exit 78, and the running configuration stays in force. The same if
-a changed key needs a restart; the message names it.
+If the configuration is invalid or a changed key requires a restart, the daemon keeps its current
+configuration, and the command names the key and exits with 78.
 
 ## dashboard
-  outboxd dashboard                              the address to open in a browser
-  ssh -L 8787:127.0.0.1:8787 plant-a outboxd dashboard     then open the address on this side
+  outboxd dashboard                              Print the URL to open in a browser
+  ssh -L 8787:127.0.0.1:8787 plant-a outboxd dashboard     Open a remote dashboard locally
 
-Looking needs no key. The key is good for 12 hours or until the daemon ends, and what is done with
-it stands in the audit under the name of whoever asked for it.
+Viewing the dashboard needs no key. A key is valid for 12 hours or until the daemon exits. Actions
+taken with it are recorded in the audit log under the user who requested it.
 
 ## token
-  outboxd token shop produce                     for a program that sends events
-  outboxd token prometheus read                  for one that looks
-  TOKEN=$(outboxd token shop produce)            in a script; then curl -H "Authorization: Bearer $TOKEN" ...
+  outboxd token shop produce                     For a client that sends events
+  outboxd token prometheus read                  For a read-only client
+  TOKEN=$(outboxd token shop produce)            Send it as "Authorization: Bearer $TOKEN"
 
-produce sends events and changes assets; read sees lists of events, dead letters and changes; operate
-reads too, sees payloads, retries, discards and pauses. To take a token back delete its line in the
-file of http.tokens.
+`produce` allows sending events and changing assets. `read` allows listing events, dead letters and
+the audit log. `operate` adds viewing payloads, retrying, discarding and pausing to `read`.
+To revoke a token, delete its line from the http.tokens file.
 
 ## audit
   outboxd audit
-  outboxd audit --limit 1 --json | jq -r '.[].detail'    the payload of what was discarded last
+  outboxd audit --limit 1 --json | jq -r '.[].detail'    Recover a payload that was just discarded
 
 ## verify
   outboxd verify
   outboxd verify --since 24h --json
-  outboxd verify --repair                        after a power cut of a NATS server
+  outboxd verify --repair                        Repair after a NATS server lost power
 
-What the stream's own limits removed is counted apart. A repair touches only rows with a stream
-sequence, asks the stream's leader before it calls one missing, and the relay looks once more
-before it sends.
+Events that the stream's limits removed are counted separately. --repair only changes rows that
+have a stream sequence. An event counts as missing only if the stream leader confirms it, and the
+relay checks again before republishing.
 
 ## doctor
   outboxd doctor
-  sudo outboxd doctor                            sees other programs that have the database open
+  sudo outboxd doctor                            Also inspect other users' processes
   outboxd doctor --json | jq '.[] | select(.level != "ok")'
 
-Exit 0 where all is well, 3 with warnings, 1 with a failure. It changes nothing, and works with the
-daemon up or down. Checks that read much of the database end after five seconds; `outboxd db check`
-reads all of it.
+Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails. It changes
+nothing and does not need a running daemon. Checks that scan the database stop after five seconds;
+use `outboxd db check` for a full scan.
 
 ## demo
   outboxd demo
   outboxd demo --fast --keep
 
-Exit 0 only where every event arrived once, in order, byte for byte.
+Exits with 0 only if every event arrived exactly once, in order and unmodified.
 
 ## bench
-  outboxd bench drain latency                    about a minute
-  outboxd bench drain --server always            a server that syncs each message
+  outboxd bench drain latency                    Takes about a minute
+  outboxd bench drain --server always            Use a server that syncs every message
   outboxd bench inbox --events 100000 --json
 
 ## explain
@@ -128,20 +131,20 @@ Exit 0 only where every event arrived once, in order, byte for byte.
   outboxd version
 
 ## db init
-  outboxd db init                                in the database of the configuration
+  outboxd db init                                Use the configured database
   outboxd db init shop.db
-  outboxd db init --example                      with a table `assets` to play with
+  outboxd db init --example                      Also create the example table `assets`
 
-It changes no table of yours, and running it again does no harm: it only brings back what is
-missing. No other verb creates a file.
+Your own tables are not modified. Running it again is safe and only recreates missing objects.
+No other command creates a missing database.
 
 ## db migrate
-  outboxd db migrate --dry-run                   what would be done, and for how long writers wait
+  outboxd db migrate --dry-run                   Show the plan and how long writers would wait
   outboxd db migrate
-  outboxd db migrate --compat debezium           applications that insert into a table `outbox`
+  outboxd db migrate --compat debezium           For applications that insert into `outbox`
 
-Take a copy first: `outboxd db backup FILE`. All of it is one transaction: on any error the file
-is as it was. It also puts missing indexes and triggers of outboxd back.
+Make a backup first with `outboxd db backup FILE`. The migration runs in one transaction, so an
+error leaves the database unchanged. It also recreates outboxd's missing indexes and triggers.
 
 ## db schema
   outboxd db schema > outbox.sql
@@ -150,29 +153,29 @@ is as it was. It also puts missing indexes and triggers of outboxd back.
   outboxd db check
   outboxd db check --json
 
-Reads the whole file: seconds for each gigabyte. `outboxd doctor` has a quick one.
+Reads the whole file, which takes seconds per gigabyte. `outboxd doctor` runs a quicker check.
 
 ## db backup
   outboxd db backup /var/backups/app.db
 
-The copy is the database at one moment, opened and checked before it gets its name.
-`outboxd db restore` puts it back.
+The backup is a consistent snapshot. It is verified before it gets its final name.
+Use `outboxd db restore` to restore it.
 
 ## db restore
   outboxd db restore /var/backups/app.db
 
-Stop the application and outboxd first. The copy is read and stays where it is; the old file is
-kept beside the database. Versions go on above those that were published since the copy was made,
-and it says how many published events the copy lacks. Without NATS the daemon does that before it
-publishes again.
+Stop the application and outboxd first. The backup is not modified, and the replaced file is kept
+next to the database. Aggregate versions continue after those published since the backup, and the
+command reports how many published events the backup lacks. If NATS is unreachable, the daemon
+does this before it publishes again.
 
 ## db prune
   outboxd db prune
 
-The daemon does it all the time; this is for a database whose daemon is down.
+The daemon prunes continuously. Use this command for a database without a running daemon.
 
 ## db uninstall
-  outboxd db uninstall                           the list; nothing is changed
+  outboxd db uninstall                           List the objects without removing them
   outboxd db backup before.db
   outboxd db uninstall --yes
 
@@ -195,26 +198,26 @@ The daemon does it all the time; this is for a database whose daemon is down.
   outboxd events retry --aggregate asset/asset-042 --dry-run
   outboxd events retry --all
 
-The failed event goes out first, then the later events of its aggregate in their order.
+The failed event is published first, followed in order by the later events of its aggregate.
 
 ## events replay
   outboxd events replay --from 2026-12-01 --to '2026-12-01 08:30' --dry-run
   outboxd events replay --from 2h --subject 'events.asset.>'
   outboxd events replay --from 10m --as-new-msg-id
 
-Inside of its duplicate window a stream drops a known Nats-Msg-Id: such events are left,
-unless --as-new-msg-id sends them as SOURCE:ID:rN. Consumers that dedupe by ce-id ignore
-both. Replayed events stand behind later ones of their aggregate.
+A stream drops a repeated Nats-Msg-Id within its duplicate window, so such events are skipped
+unless --as-new-msg-id publishes them as SOURCE:ID:rN. Consumers that deduplicate by ce-id ignore
+the replay either way. Replayed events enter the stream after later events of their aggregate.
 
 ## events discard
-  outboxd events discard evt-01K6W3P8Y7 --reason 'made by a defective import'
-  outboxd events discard --type asset.scrapped --older-than 30d --reason 'nobody consumes it'
+  outboxd events discard evt-01K6W3P8Y7 --reason 'created by a faulty import'
+  outboxd events discard --type asset.scrapped --older-than 30d --reason 'no longer consumed'
 
-A discarded event is never sent. An event that is being sent now is not discarded, nor one that
-the stream may have already.
+A discarded event is never published. Events that are in flight are skipped, as are events that may
+already be in the stream unless you pass --even-if-stored.
 
 ## inbox list
-  outboxd inbox list                             dead letters, with the reason
+  outboxd inbox list                             List dead letters and their errors
   outboxd inbox list --state stored --limit 10
 
 ## inbox show
@@ -225,21 +228,21 @@ the stream may have already.
   outboxd inbox retry --type 'order.paid' --dry-run
   outboxd inbox retry --all
 
-Each is applied at once. If it fails again, it stays in the list with its new reason.
+Each message is applied immediately. If it fails again, it remains a dead letter with the new error.
 
 ## inbox discard
-  outboxd inbox discard 7 --reason 'a test of another team'
+  outboxd inbox discard 7 --reason 'test message from another team'
   outboxd inbox discard --all --dry-run
 
 ## capture add
   outboxd capture add orders --type order
   outboxd capture add order_lines --key order_id,line --type order-line --image both
   outboxd capture add users --exclude password_hash
-  outboxd capture add users --columns name,age   only these columns and the key
-  outboxd capture add users --include api_key    publish a column that was withheld
+  outboxd capture add users --columns name,age   Publish only these columns and the key
+  outboxd capture add users --include api_key    Publish a withheld column
   outboxd capture add orders --refresh --skip-unchanged
-  outboxd capture add --all                      every table that can be captured
-  outboxd capture add orders --dry-run           the triggers as SQL, nothing is changed
+  outboxd capture add --all                      Capture every eligible table
+  outboxd capture add orders --dry-run           Print the triggers without creating them
 
 Warnings about likely secrets and large values go to standard error.
 
@@ -247,23 +250,23 @@ Warnings about likely secrets and large values go to standard error.
   outboxd capture list
 
 ## capture refresh
-  outboxd capture refresh                        after every migration of the application
+  outboxd capture refresh                        Run after each application migration
   outboxd capture refresh orders
 
-Without a name, a capture that cannot be updated is skipped, with the reason. The exit code is then 3,
-or 1 if all were skipped.
+Without table names, captures that cannot be updated are skipped and reported. The exit code is
+then 3, or 1 if all were skipped.
 
 ## capture backfill
-  outboxd capture backfill orders --dry-run      how many events it would make
+  outboxd capture backfill orders --dry-run      Count the events without creating them
   outboxd capture backfill orders
   outboxd capture backfill orders --as updated
-  outboxd capture backfill --all                 for a new reader
-  outboxd capture backfill --missed              after a migration; `status` names the tables
+  outboxd capture backfill --all                 Bootstrap a new consumer
+  outboxd capture backfill --missed              Catch up the tables that `status` lists
 
-The application can go on writing. If it is interrupted, run it again: it continues. With --all the
-tables that were finished are sent again.
-With --all and --missed a table that cannot be backfilled is skipped, with the reason. The exit code
-is then 3, unless the table was dropped.
+The application can keep writing during a backfill. If it is interrupted, run it again to continue.
+With --all, tables that had finished are backfilled again.
+With --all or --missed, tables that cannot be backfilled are skipped and reported. The exit code is
+then 3, unless the table was dropped.
 
 ## capture remove
   outboxd capture remove orders
@@ -285,23 +288,23 @@ is then 3, unless the table was dropped.
   outboxd config show --json | jq '.[] | select(.origin != "default")'
 
 ## config schema
-  outboxd config schema > outboxd.schema.json    for the completion of an editor
+  outboxd config schema > outboxd.schema.json    Enable completion in an editor
 
 ## config default
   outboxd config default > config.toml
 "#;
 
-/// Puts the examples of a verb, and of those under it, below their help.
-pub(super) fn add(verb: Command) -> Command {
-    let group = verb.get_name().to_owned();
-    with_examples(&group, verb).mut_subcommands(|one| with_examples(&format!("{group} {}", one.get_name()), one))
+/// Appends the examples to the help of a subcommand and of its own subcommands.
+pub(super) fn add(command: Command) -> Command {
+    let group = command.get_name().to_owned();
+    with_examples(&group, command).mut_subcommands(|sub| with_examples(&format!("{group} {}", sub.get_name()), sub))
 }
 
-fn with_examples(name: &str, verb: Command) -> Command {
-    let of_verb = |section: &'static str| section.strip_prefix(name)?.strip_prefix('\n');
-    match VERBS.split("\n## ").find_map(of_verb) {
-        Some(text) => verb.after_help(format!("Examples:\n{}", text.trim_end())),
-        None => verb,
+fn with_examples(name: &str, command: Command) -> Command {
+    let matching_section = |section: &'static str| section.strip_prefix(name)?.strip_prefix('\n');
+    match VERBS.split("\n## ").find_map(matching_section) {
+        Some(text) => command.after_help(format!("Examples:\n{}", text.trim_end())),
+        None => command,
     }
 }
 
@@ -318,15 +321,15 @@ mod tests {
         }
     }
 
-    /// The commands of this program in a line as a shell takes it: up to a pipe, a redirection or the remark behind it.
+    /// Splits an example like a shell would, up to a pipe, a redirection or the trailing description.
     fn arguments(line: &str) -> Vec<String> {
-        let (mut words, mut word, mut quoted, mut blanks) = (Vec::new(), String::new(), false, 0);
+        let (mut words, mut word, mut quoted, mut spaces) = (Vec::new(), String::new(), false, 0);
         for c in line.chars().chain([' ']) {
-            blanks = if c == ' ' && !quoted { blanks + 1 } else { 0 };
+            spaces = if c == ' ' && !quoted { spaces + 1 } else { 0 };
             match c {
                 '\'' => quoted = !quoted,
                 ' ' if !quoted => {
-                    if ["|", ">", "&&"].contains(&word.as_str()) || blanks > 2 {
+                    if ["|", ">", "&&"].contains(&word.as_str()) || spaces > 2 {
                         break;
                     }
                     if !word.is_empty() {
@@ -340,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn every_verb_has_examples_and_each_of_them_parses() {
+    fn every_subcommand_has_examples_that_parse() {
         let root = Cli::command();
         let mut all = vec![&root];
         leaves(&root, &mut all);
@@ -360,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn no_examples_are_left_of_a_verb_that_is_gone() {
+    fn every_example_section_belongs_to_a_subcommand() {
         let (root, mut all) = (Cli::command(), Vec::new());
         leaves(&root, &mut all);
         assert_eq!(super::VERBS.matches("\n## ").count(), all.len());

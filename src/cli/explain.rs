@@ -1,7 +1,7 @@
-//! `explain CODE`: what an exit code, a code of JetStream or an alert means, and what to do about it.
+//! `outboxd explain`: describes an exit code, a JetStream error code or an alert, and what to do about it.
 //!
-//! The text is that of `docs/codes.md` and `docs/runbook.md`, so that whoever is called at night has it without a network.
-//! `explain compatibility` prints `docs/compatibility.md`.
+//! The text of `docs/codes.md` and `docs/runbook.md` is compiled in, so that it is available offline. `explain
+//! compatibility` prints `docs/compatibility.md`.
 
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render;
@@ -19,21 +19,21 @@ struct Section {
 
 impl Section {
     fn all() -> impl Iterator<Item = Section> {
-        let of_page = |page: &'static str| page.split("\n## ").skip(1);
-        PAGES.into_iter().flat_map(of_page).filter_map(|section| {
+        let split_page = |page: &'static str| page.split("\n## ").skip(1);
+        PAGES.into_iter().flat_map(split_page).filter_map(|section| {
             let (heading, body) = section.split_once('\n')?;
             Some(Section { heading, body: body.trim() })
         })
     }
 
-    /// The codes that a heading begins with (`exit 78: ..`, `10054, 10097 JetStream: ..`), or the name of an alert.
+    /// Returns the codes (`exit 78: ..`, `10054, 10097 JetStream: ..`) or the alert name at the start of the heading.
     fn names(self) -> impl Iterator<Item = &'static str> {
         let words = self.heading.trim_start_matches("exit ").split([' ', ',', ':']).filter(|word| !word.is_empty());
         let is_name = |word: &&str| word.bytes().all(|b| b.is_ascii_digit()) || word.starts_with("Outboxd");
         words.take_while(is_name)
     }
 
-    /// The section for a terminal: commands bare, links as their words.
+    /// Formats the section for a terminal, without code fences or link targets.
     fn text(self) -> String {
         let mut text = format!("{}\n\n", self.heading);
         for line in self.body.lines() {
@@ -47,7 +47,7 @@ impl Section {
     }
 }
 
-/// `[words](address)` as `words`.
+/// Replaces each `[text](url)` with `text`.
 fn without_links(line: &str) -> String {
     let mut text = String::with_capacity(line.len());
     let mut rest = line;
@@ -60,7 +60,7 @@ fn without_links(line: &str) -> String {
     text + rest
 }
 
-/// Prints the section of a code or an alert, or the list of all of them where `code` is `all`.
+/// Prints the section for a code or an alert, or all headings if `code` is `all`.
 pub fn explain(code: &str) -> Result<Exit, CliError> {
     if code.eq_ignore_ascii_case("all") {
         let headings: Vec<&str> = Section::all().map(|section| section.heading).collect();
@@ -72,15 +72,15 @@ pub fn explain(code: &str) -> Result<Exit, CliError> {
     }
     let Some(section) = find(code) else {
         return Err(CliError::usage(format!("no explanation for {code:?}")).fix(
-            "outboxd explain all lists what there is; other codes of JetStream come with their text in last_error",
+            "list the known codes with `outboxd explain all`; for other JetStream codes, see the event's last_error",
         ));
     };
     render::text(&section.text())
 }
 
 fn find(code: &str) -> Option<Section> {
-    let wanted = code.trim().trim_start_matches("exit").trim();
-    Section::all().find(|section| section.names().any(|name| name.eq_ignore_ascii_case(wanted)))
+    let query = code.trim().trim_start_matches("exit").trim();
+    Section::all().find(|section| section.names().any(|name| name.eq_ignore_ascii_case(query)))
 }
 
 #[cfg(test)]
@@ -99,16 +99,16 @@ mod tests {
     }
 
     #[test]
-    fn every_code_that_an_event_can_be_refused_with_has_an_explanation() {
-        let classed = CODES.iter().filter(|(_, class, _)| class.is_some());
-        let known: Vec<u32> = classed.flat_map(|(codes, ..)| codes.clone()).chain([503, 10_060, 10_158]).collect();
+    fn every_rejection_code_has_an_explanation() {
+        let classified = CODES.iter().filter(|(_, class, _)| class.is_some());
+        let known: Vec<u32> = classified.flat_map(|(codes, ..)| codes.clone()).chain([503, 10_060, 10_158]).collect();
         assert!(known.len() > 50, "{known:?}");
         let missing: Vec<u32> = known.into_iter().filter(|code| find(&code.to_string()).is_none()).collect();
         assert_eq!(missing, Vec::<u32>::new());
     }
 
     #[test]
-    fn no_name_stands_there_twice_and_each_code_says_what_to_do() {
+    fn names_are_unique_and_each_code_has_a_fix() {
         let mut names: Vec<&str> = Section::all().flat_map(Section::names).collect();
         let count = names.len();
         names.sort_unstable();
@@ -116,13 +116,13 @@ mod tests {
         assert_eq!(names.len(), count);
         for section in Section::all() {
             assert!(section.names().next().is_some(), "{:?} has no name", section.heading);
-            let says = section.body.contains("What to do:") || section.heading.starts_with("Outboxd");
-            assert!(says, "{}", section.heading);
+            let has_fix = section.body.contains("What to do:") || section.heading.starts_with("Outboxd");
+            assert!(has_fix, "{}", section.heading);
         }
     }
 
     #[test]
-    fn a_section_reads_well_on_a_terminal() {
+    fn sections_are_formatted_for_a_terminal() {
         assert_eq!(without_links("see [sizing.md](sizing.md), [a] and [b](c)."), "see sizing.md, [a] and b.");
         let text = find("outboxdlate").unwrap().text();
         assert!(text.contains("\n    outboxd doctor\n") && !text.contains("```") && !text.contains("]("), "{text}");
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_code_is_a_usage_error_that_names_the_list() {
+    fn unknown_code_is_a_usage_error() {
         let error = explain("4711").unwrap_err();
         assert_eq!(error.exit, Exit::Usage);
         assert!(error.to_string().contains("explain all"), "{error}");

@@ -1,4 +1,4 @@
-//! Findings of `db check` and `doctor`: a line a check, and below it what to do.
+//! Prints the findings of `db check` and `doctor`, one line per check with any fix below it.
 
 use std::io::{self, IsTerminal};
 
@@ -8,7 +8,7 @@ use crate::cli::render::{self, visible};
 use crate::cli::{CliError, Exit};
 use outboxd_core::schema::check::{Finding, Level};
 
-/// Writes findings in their order, and their tally at the end.
+/// Prints the findings in order, followed by the count of each level.
 pub(super) fn show(findings: &[Finding], json: bool) -> Result<Exit, CliError> {
     if json {
         return render::json(&json!(findings));
@@ -21,14 +21,14 @@ fn text(findings: &[Finding], colours: bool) -> String {
     let width = findings.iter().map(|f| f.check.len()).max().unwrap_or(0);
     let mut text = String::new();
     for Finding { check, level, detail, fix } in findings {
-        // its word, and the escape sequence that begins its colour: green, yellow, red
-        let (word, colour) = match level {
+        // The escape sequences select green, yellow and bold red.
+        let (label, colour) = match level {
             Level::Ok => ("ok", "\u{1b}[32m"),
             Level::Warn => ("warn", "\u{1b}[33m"),
             Level::Fail => ("fail", "\u{1b}[1;31m"),
         };
         let (on, off) = if colours { (colour, "\u{1b}[0m") } else { ("", "") };
-        let line = format!("{on}{word:<4}{off}  {check:<width$}  {}", visible(detail));
+        let line = format!("{on}{label:<4}{off}  {check:<width$}  {}", visible(detail));
         text.push_str(line.trim_end());
         text.push('\n');
         if !fix.is_empty() {
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_check_has_a_line_and_what_to_do_stands_below_it() {
+    fn fix_is_printed_below_its_finding() {
         let findings =
             [Finding::ok("schema", "version 3"), Finding::fail("disk", "full\u{1b}[2J", "free space on /srv")];
         assert_eq!(

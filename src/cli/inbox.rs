@@ -1,5 +1,4 @@
-//! `outboxd inbox`: list, show. They read the file, whether a daemon runs or not; retry and discard are changes and go
-//! through the daemon where there is one.
+//! `outboxd inbox`: the commands that read the database directly. `retry` and `discard` go through [`control`].
 
 use std::path::Path;
 
@@ -14,61 +13,61 @@ use outboxd_core::sqlite::direct::open;
 /// States that can be listed.
 pub const STATES: [&str; 3] = ["dead", "stored", "done"];
 
-/// `inbox list`: rows in one of [`STATES`], oldest first.
+/// Runs `inbox list`, which prints the rows in one of [`STATES`], oldest first.
 ///
 /// # Errors
-/// Exit 2 for another state, exit 69 where there is no database.
+/// Fails with exit code 2 for an unknown state, and 69 if the database does not exist.
 pub fn list(database: &Path, state: &str, limit: usize, as_json: bool) -> Result<Exit, CliError> {
     if !STATES.contains(&state) {
-        return Err(CliError::usage(format!("there is no state {state:?}; there are {}", STATES.join(", "))));
+        return Err(CliError::usage(format!("unknown state {state:?}; use one of {}", STATES.join(", "))));
     }
     let rows = letters::list(&open(database)?, state, 0, limit)?;
     if as_json { render::json(&json!(rows)) } else { render::list(&listing(&rows), false) }
 }
 
-/// The columns that fit a terminal.
+/// Builds a table with the columns that fit a terminal.
 fn listing(rows: &[Row]) -> Listing {
     Listing::of(&["id", "received_at", "subject", "event_id", "reason"], rows)
 }
 
-/// The dead letters that a filter finds, oldest first.
+/// Returns the IDs of the dead letters, optionally of one event type, oldest first.
 ///
 /// # Errors
-/// Exit 69 where there is no database.
+/// Fails with exit code 69 if the database does not exist.
 pub fn dead(database: &Path, event_type: Option<&str>) -> Result<Vec<i64>, CliError> {
     let rows = letters::list(&open(database)?, "dead", 0, usize::MAX)?;
-    let wanted = |row: &Row| event_type.is_none_or(|t| row.event_type.as_deref() == Some(t));
-    let ids: Vec<i64> = rows.into_iter().filter(wanted).map(|row| row.id).collect();
+    let is_match = |row: &Row| event_type.is_none_or(|t| row.event_type.as_deref() == Some(t));
+    let ids: Vec<i64> = rows.into_iter().filter(is_match).map(|row| row.id).collect();
     if ids.is_empty() {
-        render::complain("no dead letter fits");
+        render::complain("no dead letters match");
     }
     Ok(ids)
 }
 
-/// What a retry (`done`) or a discard (`discarded`) would do; changes nothing.
+/// Prints what a retry (`state` is `done`) or a discard (`discarded`) would do, without changing anything.
 pub fn rehearse(database: &Path, ids: &[i64], state: &str, as_json: bool) -> Result<Exit, CliError> {
     control::outcome(operate::would_settle(&open(database)?, ids, state)?, as_json)
 }
 
-/// `inbox show ID`: one row whole.
+/// Runs `inbox show`, which prints a message with its payload.
 ///
 /// # Errors
-/// Exit 1 where there is no such row.
+/// Fails with exit code 1 if the message does not exist.
 pub fn show(database: &Path, id: i64, as_json: bool) -> Result<Exit, CliError> {
-    let whole = letters::show(&open(database)?, id)?;
-    if as_json { render::json(&json!(whole)) } else { render::text(&text(&whole)) }
+    let message = letters::show(&open(database)?, id)?;
+    if as_json { render::json(&json!(message)) } else { render::text(&text(&message)) }
 }
 
-/// A line a column; foreign bytes are made visible.
-fn text(whole: &Whole) -> String {
+/// Formats a message with one line per column. Control characters are escaped, because the content is untrusted.
+fn text(message: &Whole) -> String {
     let mut text = String::new();
-    let Value::Object(members) = json!(whole) else { return text };
-    for (name, value) in &members {
+    let Value::Object(fields) = json!(message) else { return text };
+    for (name, value) in &fields {
         if name != "payload" && !value.is_null() {
             text.push_str(&format!("{name:<18} {}\n", render::cell(value)));
         }
     }
-    text.push_str(&format!("\n{}\n", visible(&whole.payload)));
+    text.push_str(&format!("\n{}\n", visible(&message.payload)));
     text
 }
 
@@ -98,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_for_programs_has_every_column() {
+    fn json_list_has_every_column() {
         let value = json!([row()]);
         let first = value[0].as_object().unwrap();
         assert_eq!(first.len(), json!(row()).as_object().unwrap().len());
@@ -106,17 +105,17 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stranger_wrote_cannot_steer_the_terminal() {
-        let whole = Whole { row: row(), headers_json: None, payload: "\u{1b}]0;x\u{7}".into(), payload_bytes: 6 };
-        let text = text(&whole);
+    fn control_characters_in_messages_are_escaped() {
+        let message = Whole { row: row(), headers_json: None, payload: "\u{1b}]0;x\u{7}".into(), payload_bytes: 6 };
+        let text = text(&message);
         assert!(!text.contains(['\u{1b}', '\u{7}']), "{text:?}");
         assert!(!listing(&[row()]).to_table(Some(200)).contains('\u{1b}'));
     }
 
     #[test]
-    fn an_unknown_state_and_a_missing_file_are_told_apart() {
-        let folder = tempfile::tempdir().unwrap();
-        let database = folder.path().join("none.db");
+    fn unknown_state_and_missing_database_have_distinct_exit_codes() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = dir.path().join("none.db");
         assert_eq!(list(&database, "lost", 10, true).unwrap_err().exit, Exit::Usage);
         assert_eq!(list(&database, "dead", 10, true).unwrap_err().exit, Exit::Unavailable);
         schema::init(&database, "hub", false).unwrap();

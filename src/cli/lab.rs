@@ -1,4 +1,4 @@
-//! `demo` and `bench`: they play with this very program from outside, and are not in the packages for servers.
+//! `outboxd demo` and `bench`, which run this binary as a child process. Server packages are built without them.
 
 use clap::ValueEnum;
 use outboxd_lab::{bench, demo};

@@ -17,7 +17,7 @@ use outboxd_core::maintenance::{Maintenance, Observer};
 use outboxd_core::sqlite::connection::Settings;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// The least time to wait for a lock of the application. Giving up could leave the triggers missing.
+/// The minimum time to wait for the application's lock. Giving up could leave the triggers missing.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
@@ -25,12 +25,12 @@ pub(super) struct Options {
     /// Remove the capture triggers while COMMAND runs, for statements that fail with them
     #[arg(long)]
     drop_triggers: bool,
-    /// The program to run, and its arguments; no shell is involved
+    /// Program to run and its arguments, executed without a shell
     #[arg(last = true, required = true, value_name = "COMMAND", value_hint = ValueHint::Other)]
     command: Vec<OsString>,
 }
 
-/// Refuses a command that would open the database during maintenance.
+/// Rejects a command that would open the database during maintenance.
 pub(super) fn refuse_during(context: Context) -> Result<Context, CliError> {
     lock::check(context.database())?;
     Ok(context)

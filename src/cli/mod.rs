@@ -1,7 +1,7 @@
-//! The command line: one file a verb; tables and JSON are rendered in one place.
+//! The command-line interface.
 //!
-//! A verb is a function from plain values to an [`Exit`] or a [`CliError`]; clap is known here, in `verbs`, `examples` and
-//! `shell`.
+//! `args` defines the subcommands, and each group of them has a module. A subcommand is a function that returns an
+//! [`Exit`] or a [`CliError`]. All output goes through [`render`].
 
 pub mod asset;
 pub mod capture;
@@ -52,27 +52,27 @@ use outboxd_core::schema::migrate::MigrateOptions;
 #[command(name = "outboxd", version, after_help = examples::OVERVIEW, propagate_version = false, max_term_width = 100)]
 #[command(mut_subcommands = examples::add)]
 pub struct Cli {
-    /// Configuration; else OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml
+    /// Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]
     #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
     config: Option<PathBuf>,
 
-    /// Database file; without a configuration file all other settings have their defaults
+    /// Database file; overrides database.path and makes the configuration file optional
     #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
     database: Option<PathBuf>,
 
     #[command(subcommand)]
-    verb: Verb,
+    command: Verb,
 }
 
-/// The whole program: parses the arguments, does the verb, says what went wrong.
+/// Parses the arguments, runs the subcommand and prints any error.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
     hush_client();
     let cli = match Cli::try_parse_from(args) {
         Ok(cli) => cli,
         Err(error) => {
-            // a reader that went away is nobody to complain to
+            // If the output is closed, there is nowhere to report the failure.
             let _ = error.print();
-            // help and version are no errors, and go to standard output
+            // clap returns `--help` and `--version` as errors that print to standard output.
             return if error.use_stderr() { Exit::Usage } else { Exit::Ok };
         }
     };
@@ -84,36 +84,38 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
     })
 }
 
-/// The NATS client panics over headers that it cannot parse, which any publisher can write. That ends a connection, and
-/// whoever reads by it goes on around the message: the words of the panic would only alarm.
+/// Suppresses the panic message of async-nats for headers that it cannot parse.
+///
+/// Any publisher can write such headers. The panic only closes a connection, and readers recover by working around the
+/// message, so the output would be a false alarm.
 fn hush_client() {
-    let others = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| match panic.location().map(|at| at.file()) {
         Some(file) if file.contains("async-nats") && file.ends_with("header.rs") => {
             tracing::debug!("the NATS client cannot parse the headers of a message");
         }
-        Some(_) | None => others(panic),
+        Some(_) | None => previous_hook(panic),
     }));
 }
 
 fn dispatch(cli: Cli) -> Result<Exit, CliError> {
-    // a file that was just broken must not keep anybody from looking at the daemon that runs on without it
+    // Commands that talk to the daemon load leniently, so that an invalid file does not lock the operator out.
     let load = LoadOptions::from_process(cli.config, cli.database);
     let find = || Context::find(&load);
     let available = || find().and_then(maintenance::refuse_during);
     let loaded = || Context::load(&load).and_then(maintenance::refuse_during);
-    match cli.verb {
+    match cli.command {
         Verb::Run { grace } => run::run(load, grace),
         Verb::Status { json, check: true, .. } => status::check(&find()?, json.json),
         Verb::Status { json, watch, .. } => status::status(&find()?, json.json, watch),
-        // needs no configuration
+        // This command needs no configuration.
         Verb::Db(DbVerb::Schema) => db::schema(),
-        Verb::Db(verb) => db_verb(load, verb),
-        Verb::Events(verb) => events_verb(&available()?, verb),
-        Verb::Inbox(verb) => inbox_verb(&available()?, verb),
-        Verb::Capture(verb) => capture::dispatch(&available()?, verb),
+        Verb::Db(command) => db_verb(load, command),
+        Verb::Events(command) => events_verb(&available()?, command),
+        Verb::Inbox(command) => inbox_verb(&available()?, command),
+        Verb::Capture(command) => capture::dispatch(&available()?, command),
         Verb::Maintenance(options) => maintenance::run(&Context::load(&load)?, &options),
-        Verb::Asset(verb) => asset_verb(&loaded()?, verb),
+        Verb::Asset(command) => asset_verb(&loaded()?, command),
         Verb::Pause { period } => control::pause(&available()?, period),
         Verb::Resume => control::resume(&available()?),
         Verb::Reload { wait: _, json } => control::reload(find(), json.json),
@@ -135,13 +137,13 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     }
 }
 
-fn db_verb(mut load: LoadOptions, verb: DbVerb) -> Result<Exit, CliError> {
-    if let DbVerb::Init { file: Some(file), .. } = &verb {
+fn db_verb(mut load: LoadOptions, command: DbVerb) -> Result<Exit, CliError> {
+    if let DbVerb::Init { file: Some(file), .. } = &command {
         load.database = Some(file.clone());
     }
     let context = Context::load(&load)?;
     let path = context.database();
-    match verb {
+    match command {
         DbVerb::Init { file: _, example } => db::init(path, &context.config().source, example),
         DbVerb::Migrate { dry_run, failed, compat, json } => {
             let options = MigrateOptions {
@@ -169,18 +171,18 @@ fn db_verb(mut load: LoadOptions, verb: DbVerb) -> Result<Exit, CliError> {
     }
 }
 
-/// Neither tables nor the file are taken away under a daemon that uses them.
+/// Fails if a daemon is running, so that its tables or its file are not removed while it uses them.
 fn require_no_daemon(context: &Context) -> Result<(), CliError> {
     if matches!(context.ask(&Request::Status), Answer::Absent) {
         return Ok(());
     }
-    let what = format!("a daemon runs on {}; nothing was changed", context.database().display());
-    Err(CliError::failure(what).fix("systemctl stop outboxd, then the same again"))
+    let message = format!("a daemon is running on {}; nothing was changed", context.database().display());
+    Err(CliError::failure(message).fix("stop it with `systemctl stop outboxd` and try again"))
 }
 
-fn events_verb(context: &Context, verb: EventsVerb) -> Result<Exit, CliError> {
+fn events_verb(context: &Context, command: EventsVerb) -> Result<Exit, CliError> {
     let path = context.database();
-    match verb {
+    match command {
         EventsVerb::List { options, json } => events::list(path, &options, context::now(), json.json),
         EventsVerb::Show { id, json } => events::show(path, &id, context::now(), json.json),
         EventsVerb::Tail { json } => events::tail(path, json),
@@ -198,7 +200,7 @@ fn events_verb(context: &Context, verb: EventsVerb) -> Result<Exit, CliError> {
     }
 }
 
-/// The ids that were named, or those of the failed events that a filter finds.
+/// Returns the given IDs, or the IDs of the failed events that match the filter.
 fn chosen(path: &Path, which: Which) -> Result<Vec<String>, CliError> {
     let Which { ids, aggregate, event_type, older_than, all: _ } = which;
     if !ids.is_empty() {
@@ -208,13 +210,13 @@ fn chosen(path: &Path, which: Which) -> Result<Vec<String>, CliError> {
     let options = ListOptions { status, aggregate, event_type, older_than, limit: u32::MAX };
     let found = events::find(path, &options, context::now())?;
     if found.is_empty() {
-        render::complain("no failed event fits");
+        render::complain("no failed events match");
     }
     Ok(found.into_iter().map(|event| event.event_id).collect())
 }
 
-fn inbox_verb(context: &Context, verb: InboxVerb) -> Result<Exit, CliError> {
-    match verb {
+fn inbox_verb(context: &Context, command: InboxVerb) -> Result<Exit, CliError> {
+    match command {
         InboxVerb::List { state, limit, json } => inbox::list(context.database(), &state, limit, json.json),
         InboxVerb::Show { id, json } => inbox::show(context.database(), id, json.json),
         InboxVerb::Retry { which, change } => {
@@ -235,15 +237,15 @@ fn inbox_verb(context: &Context, verb: InboxVerb) -> Result<Exit, CliError> {
     }
 }
 
-/// The ids that were named, or those of the dead letters that a filter finds.
+/// Returns the given IDs, or the IDs of the dead letters that match the filter.
 fn letters(path: &Path, which: Letters) -> Result<Vec<i64>, CliError> {
     let Letters { ids, event_type, all: _ } = which;
     if ids.is_empty() { inbox::dead(path, event_type.as_deref()) } else { Ok(ids) }
 }
 
-fn asset_verb(context: &Context, verb: AssetVerb) -> Result<Exit, CliError> {
+fn asset_verb(context: &Context, command: AssetVerb) -> Result<Exit, CliError> {
     let path = context.database();
-    match verb {
+    match command {
         AssetVerb::Get { id, json } => asset::get(path, &id, json.json),
         AssetVerb::Create { id, name, material, json } => asset::create(path, &id, &name, &material, json.json),
         AssetVerb::Update { id, expected_version, name, material, json } => {
@@ -258,7 +260,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_definition_of_the_command_line_is_sound() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

@@ -1,17 +1,17 @@
-//! `demo` and `bench` in the program for servers, which is built without them: they say where they are.
+//! Stubs of `demo` and `bench` for builds without the `lab` feature.
 
 use crate::cli::verbs::Bench;
 use crate::cli::{CliError, Exit};
 
 pub(super) fn demo(_fast: bool, _keep: bool) -> Result<Exit, CliError> {
-    Err(elsewhere("demo"))
+    Err(not_included("demo"))
 }
 
 pub(super) fn bench(_options: Bench) -> Result<Exit, CliError> {
-    Err(elsewhere("bench"))
+    Err(not_included("bench"))
 }
 
-fn elsewhere(verb: &str) -> CliError {
-    CliError::unavailable(format!("this is the program for servers, without `outboxd {verb}`"))
-        .fix(format!("run `cargo run --release -- {verb}` in a checkout of the source"))
+fn not_included(command: &str) -> CliError {
+    CliError::unavailable(format!("this build does not include `outboxd {command}`"))
+        .fix(format!("run `cargo run --release -- {command}` in a source checkout"))
 }

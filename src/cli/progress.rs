@@ -1,5 +1,7 @@
-//! The progress of long work, on standard error so that the output can be piped: a bar on a terminal, and otherwise nothing or an
-//! occasional line.
+//! Progress reporting for long-running commands.
+//!
+//! Progress goes to standard error, so that standard output can be piped. A terminal gets a progress bar. Otherwise
+//! nothing is printed, or an occasional line if [`Progress::or_lines`] is used.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -11,15 +13,15 @@ use crate::cli::render;
 /// Work of at least this many steps is announced with a line before the first step.
 const ANNOUNCED: u64 = 10_000;
 
-/// The time between two lines doubles from the first value to the second.
+/// The interval between lines doubles from `FIRST_INTERVAL` up to `MAX_INTERVAL`.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How far long work has come.
+/// A progress indicator that is cleared when dropped.
 #[derive(Clone, Debug)]
 pub(super) struct Progress(ProgressBar, Option<Lines>);
 
-/// Progress for a log file.
+/// Reports progress as lines, for log files.
 #[derive(Clone, Debug)]
 struct Lines {
     what: &'static str,
@@ -45,24 +47,24 @@ impl Lines {
 }
 
 impl Progress {
-    /// Work of `total` steps, such as `rows`.
-    pub(super) fn of(what: &str, total: u64, unit: &str) -> Self {
+    /// Creates a bar for `total` steps, counted in `unit`, such as `rows`.
+    pub(super) fn of(label: &str, total: u64, unit: &str) -> Self {
         let style =
-            format!("{what} {{bar:30}} {{human_pos}}/{{human_len}} {unit}, {{per_sec:.0}}, {{eta}} left {{msg}}");
+            format!("{label} {{bar:30}} {{human_pos}}/{{human_len}} {unit}, {{per_sec:.0}}, {{eta}} left {{msg}}");
         Self::shown(Some(total), &style)
     }
 
-    /// Work of unknown length, such as one long statement of the database.
-    pub(super) fn endless(what: &str) -> Self {
-        let bar = Self::shown(None, &format!("{what} {{spinner}} {{elapsed}} {{msg}}"));
+    /// Creates a spinner for work of unknown length, such as a long SQL statement.
+    pub(super) fn endless(label: &str) -> Self {
+        let bar = Self::shown(None, &format!("{label} {{spinner}} {{elapsed}} {{msg}}"));
         bar.0.enable_steady_tick(Duration::from_millis(200));
         bar
     }
 
     fn shown(total: Option<u64>, template: &str) -> Self {
-        // draws nothing where standard error is no terminal
+        // This target draws nothing if standard error is not a terminal.
         let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr_with_hz(10));
-        // a template that does not parse would cost the style, never the work
+        // An invalid template falls back to the default style instead of failing the command.
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
         }
@@ -88,9 +90,9 @@ impl Progress {
         }
     }
 
-    /// What stands behind the figures, such as what was found so far.
-    pub(super) fn say(&self, what: String) {
-        self.0.set_message(what);
+    /// Sets the text that follows the counters.
+    pub(super) fn say(&self, message: String) {
+        self.0.set_message(message);
     }
 }
 
@@ -105,14 +107,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_become_rarer() {
+    fn interval_between_lines_grows() {
         let lines = Lines { what: "backfill", unit: "rows", due: Cell::new(FIRST_INTERVAL) };
         let printed: Vec<u64> = (0..130).filter(|second| lines.is_due(Duration::from_secs(*second))).collect();
         assert_eq!(printed, [1, 2, 4, 8, 16, 32, 62, 92, 122]);
     }
 
     #[test]
-    fn both_kinds_have_a_style_that_parses() {
+    fn bar_and_spinner_templates_parse() {
         for template in [
             "verify {bar:30} {human_pos}/{human_len} rows, {per_sec:.0}, {eta} left {msg}",
             "x {spinner} {elapsed} {msg}",

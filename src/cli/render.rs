@@ -1,4 +1,4 @@
-//! Lists for people and for programs: a table on the terminal, an array of objects with `--json`.
+//! Output of the command line: text, tables and JSON.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -10,10 +10,10 @@ use crate::cli::error::{CliError, Exit};
 use crate::telemetry::logging::turns_text;
 pub use crate::telemetry::words::{bytes, span};
 
-/// Characters that the last column keeps in any case.
+/// The minimum width of the last column, in characters.
 const LEAST_WORDS: usize = 20;
 
-/// A list: the names of its columns, and a value a column in every row.
+/// A table with named columns. Every row has one value per column.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Listing {
     pub columns: Vec<&'static str>,
@@ -25,29 +25,29 @@ impl Listing {
         Self { columns: columns.to_vec(), rows: Vec::new() }
     }
 
-    /// Some members of each row, by the names of the columns.
+    /// Builds a table from the fields of `rows` that are named in `columns`.
     pub fn of(columns: &[&'static str], rows: &[impl Serialize]) -> Self {
         let mut listing = Self::new(columns);
         for row in rows {
-            let members = serde_json::json!(row);
-            listing.row(columns.iter().map(|column| members[*column].clone()).collect());
+            let fields = serde_json::json!(row);
+            listing.row(columns.iter().map(|column| fields[*column].clone()).collect());
         }
         listing
     }
 
-    /// Adds a row, which has as many values as there are columns.
+    /// Adds a row, which must have one value per column.
     pub fn row(&mut self, values: Vec<Value>) {
         debug_assert_eq!(values.len(), self.columns.len());
         self.rows.push(values);
     }
 
-    /// The rows as objects under the names of the columns, in their order.
+    /// Returns the rows as an array of objects keyed by column name.
     pub fn to_json(&self) -> Value {
         let object = |row: &Vec<Value>| self.columns.iter().copied().zip(row.iter().cloned()).collect::<Value>();
         self.rows.iter().map(object).collect()
     }
 
-    /// The list as aligned columns, no wider than `width` where one is given.
+    /// Formats the rows as aligned columns, wrapped to `width` if it is given.
     pub fn to_table(&self, width: Option<u16>) -> String {
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
@@ -59,22 +59,22 @@ impl Listing {
         for row in &self.rows {
             table.add_row(row.iter().map(cell));
         }
-        // an id that is broken over two lines cannot be copied: the last column, which has the words, gives way alone
-        let words = self.columns.len().saturating_sub(1);
-        let wide = table.column_max_content_widths().into_iter().take(words);
-        let fixed: usize = wide.map(|width| usize::from(width) + 2).sum();
+        // An ID that spans two lines cannot be copied, so only the last column, which holds free text, is wrapped.
+        let leading_columns = self.columns.len().saturating_sub(1);
+        let widths = table.column_max_content_widths().into_iter().take(leading_columns);
+        let fixed: usize = widths.map(|width| usize::from(width) + 2).sum();
         if width.is_some_and(|width| fixed + LEAST_WORDS <= usize::from(width)) {
-            for column in table.column_iter_mut().take(words) {
+            for column in table.column_iter_mut().take(leading_columns) {
                 column.set_constraint(ColumnConstraint::ContentWidth);
             }
         }
-        let bare = |line: &str| format!("{}\n", line.strip_prefix(' ').unwrap_or(line).trim_end());
-        table.to_string().lines().map(bare).collect()
+        let trim_line = |line: &str| format!("{}\n", line.strip_prefix(' ').unwrap_or(line).trim_end());
+        table.to_string().lines().map(trim_line).collect()
     }
 }
 
-/// A value as a person reads it: text bare, commas between what a list has, control characters shown and not obeyed,
-/// nothing for null.
+/// Formats a value for a table cell. Strings are unquoted and escaped, arrays are joined with commas, and null is
+/// empty.
 pub fn cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -84,18 +84,18 @@ pub fn cell(value: &Value) -> String {
     }
 }
 
-/// Text with its control characters escaped: what an event carries must not steer a terminal.
+/// Escapes control and bidirectional formatting characters, so that event data cannot manipulate the terminal.
 pub fn visible(text: &str) -> String {
     escaped(text, |_| false)
 }
 
 fn escaped(text: &str, is_kept: impl Fn(char) -> bool) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut output = String::with_capacity(text.len());
     for c in text.chars() {
-        let steers = (c.is_control() || turns_text(c)) && !is_kept(c);
-        if steers { shown.extend(c.escape_default()) } else { shown.push(c) }
+        let needs_escape = (c.is_control() || turns_text(c)) && !is_kept(c);
+        if needs_escape { output.extend(c.escape_default()) } else { output.push(c) }
     }
-    shown
+    output
 }
 
 /// Writes a list to standard output.
@@ -116,9 +116,9 @@ pub fn json(value: &Value) -> Result<Exit, CliError> {
     text(&format!("{value:#}\n"))
 }
 
-/// Writes text to standard output as it stands. Never panics where the reader went away, as `println!` would.
+/// Writes text to standard output verbatim. Unlike `println!`, it does not panic on a closed pipe.
 ///
-/// It answers with [`Exit::Ok`], as the other writers here do: most verbs end with what they print.
+/// Like the other writers in this module, it returns [`Exit::Ok`], because most subcommands end by printing.
 pub fn text(text: &str) -> Result<Exit, CliError> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
@@ -126,12 +126,13 @@ pub fn text(text: &str) -> Result<Exit, CliError> {
     Ok(Exit::Ok)
 }
 
-/// The end of a command whose exit tells what it found: also where the reader of `written` went away.
+/// Returns `exit` unless writing the output failed. A closed pipe does not count as a failure.
 pub fn with_exit(written: Result<Exit, CliError>, exit: Exit) -> Result<Exit, CliError> {
     written.map_or_else(|error| if error.exit == Exit::Ok { Ok(exit) } else { Err(error) }, |_| Ok(exit))
 }
 
-/// Writes text to standard error; nobody can be told where that fails. Whatever an error quotes steers no terminal.
+/// Writes a line to standard error, escaping control characters other than newline and tab. Write errors are ignored,
+/// since there is nowhere to report them.
 pub fn complain(text: &str) {
     let text = escaped(text, |c| matches!(c, '\n' | '\t'));
     if cfg!(test) {
@@ -142,7 +143,7 @@ pub fn complain(text: &str) {
     }
 }
 
-/// Columns of the terminal on standard output.
+/// Returns the width of the terminal on standard output.
 fn terminal_width() -> Option<u16> {
     if let Some(columns) = std::env::var("COLUMNS").ok().and_then(|c| c.parse().ok()) {
         return Some(columns);
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_has_a_line_a_row_under_its_header_and_no_trailing_blanks() {
+    fn table_has_a_header_and_one_trimmed_line_per_row() {
         let table = listing().to_table(None);
         let lines: Vec<&str> = table.lines().collect();
         assert_eq!(lines.len(), 3, "{table}");
@@ -181,18 +182,18 @@ mod tests {
     }
 
     #[test]
-    fn an_event_cannot_steer_the_terminal() {
+    fn control_characters_are_escaped() {
         assert!(!listing().to_table(None).contains('\u{1b}'));
         assert_eq!(visible("a\nb\u{9b}c\u{202e}ü"), "a\\nb\\u{9b}c\\u{202e}ü");
     }
 
     #[test]
-    fn an_empty_list_is_an_empty_array() {
+    fn empty_list_is_an_empty_array() {
         assert_eq!(Listing::new(&["id"]).to_json(), json!([]));
     }
 
     #[test]
-    fn a_narrow_terminal_wraps_and_does_not_overflow() {
+    fn narrow_terminal_wraps_and_does_not_overflow() {
         let mut listing = Listing::new(&["id", "payload"]);
         listing.row(vec![json!(1), json!("word ".repeat(40))]);
         let table = listing.to_table(Some(40));
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_stays_on_one_line_while_the_words_give_way() {
+    fn only_the_last_column_wraps() {
         let id = "01a282b5-2466-734d-8250-a56c336a89c5";
         let mut listing = Listing::new(&["event_id", "last_error"]);
         listing.row(vec![json!(id), json!("word ".repeat(40))]);

@@ -1,6 +1,7 @@
-//! `events replay`: published events go out once more, chosen by the time of their creation and by subject.
+//! `outboxd events replay`: republishes events, selected by creation time and subject.
 //!
-//! What a stream still remembers it would drop as a duplicate, so its duplicate window is asked for first.
+//! The stream would drop events within its duplicate window, so the command queries the window first and skips those
+//! events.
 
 use std::time::Duration;
 
@@ -15,15 +16,15 @@ use outboxd_core::outbox::replay::{self, Outgoing, Page};
 use outboxd_core::sqlite::direct;
 use outboxd_core::subject;
 
-/// Longest wait for the answer about the duplicate window.
+/// The timeout for querying the stream's duplicate window.
 const ASK: Duration = Duration::from_secs(5);
 
-/// The server's memory of ids ends by a timer of its own.
+/// The server expires message IDs on a timer, so they can outlive the window.
 const MARGIN: Duration = Duration::from_secs(5);
 
 const PAGE: Page = Page { after: 0, rows: 5_000, bytes: usize::MAX };
 
-/// `events replay --from T [--to T] [--subject P] [--as-new-msg-id] [--dry-run]`.
+/// Runs `events replay`.
 pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<Exit, CliError> {
     let (dry_run, json) = (options.change.dry_run, options.change.json.json);
     let now = context::now();
@@ -37,7 +38,7 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<Exit,
     }
     let ids = choose(context, from, to, options.subject.as_deref())?;
     if ids.is_empty() {
-        render::complain("no published event was created in that time; older ones are removed by retention.published");
+        render::complain("no published events match; events older than retention.published have been removed");
     }
     let window = if options.as_new_msg_id || ids.is_empty() { Duration::ZERO } else { window(context)? + MARGIN };
     let window_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
@@ -45,49 +46,50 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<Exit,
     let exit = control::bulk(context, "replay", ids, request, json)?;
     if !dry_run && exit != Exit::Failure && !json {
         render::complain(
-            "replayed events enter the stream behind later ones of their aggregate; ce-id and version tell",
+            "replayed events enter the stream after later events of their aggregate; consumers can recognize them by \
+             ce-id and version",
         );
     }
     Ok(exit)
 }
 
-/// The ids of the events, in their order.
+/// Returns the IDs of the matching events in outbox order.
 fn choose(context: &Context, from: Millis, to: Option<Millis>, pattern: Option<&str>) -> Result<Vec<String>, CliError> {
     let conn = direct::open(context.database())?;
     let (template, source) = (context.config().relay.template(), context.source(&conn)?);
-    let wanted = |event: &Outgoing| {
+    let is_match = |event: &Outgoing| {
         let Some(pattern) = pattern else { return true };
         let subject = template.render(&verify::fields(event, &source));
         subject.is_ok_and(|subject| subject::matches(pattern, &subject))
     };
     let (mut ids, mut page) = (Vec::new(), PAGE);
     loop {
-        let found = replay::replayable(&conn, from, to, page)?;
-        let Some(last) = found.last() else { return Ok(ids) };
+        let events = replay::replayable(&conn, from, to, page)?;
+        let Some(last) = events.last() else { return Ok(ids) };
         page.after = last.seq;
-        ids.extend(found.into_iter().filter(|event| wanted(event)).map(|event| event.event_id));
+        ids.extend(events.into_iter().filter(|event| is_match(event)).map(|event| event.event_id));
     }
 }
 
-/// For how long the stream remembers ids: what it says, else what the configuration says.
+/// Returns the stream's duplicate window, or the configured one if the stream cannot be queried.
 fn window(context: &Context) -> Result<Duration, CliError> {
     let config = context.config();
-    let ask = async {
+    let query = async {
         let inspector = Inspector::connect(&config.nats).await.map_err(|e| e.to_string())?;
         let found = inspector.witness(&config.stream.name, &config.stream.domain).await.map_err(|e| e.to_string())?;
         Ok::<_, String>(found.map(|witness| witness.duplicate_window()))
     };
-    let answer = verify::runtime()?.block_on(async { tokio::time::timeout(ASK, ask).await });
-    let reason = match answer {
+    let result = verify::runtime()?.block_on(async { tokio::time::timeout(ASK, query).await });
+    let reason = match result {
         Ok(Ok(Some(window))) => return Ok(window),
-        // a stream that is re-created remembers nothing
+        // A missing stream is recreated with no message IDs to deduplicate against.
         Ok(Ok(None)) => return Ok(Duration::ZERO),
         Ok(Err(reason)) => reason,
-        Err(_) => format!("no answer within {} s", ASK.as_secs()),
+        Err(_) => format!("no response within {} s", ASK.as_secs()),
     };
     let window = config.stream.duplicate_window;
     render::complain(&format!(
-        "the stream could not be asked for its duplicate window ({reason}); {} of the configuration is used",
+        "cannot query the stream's duplicate window ({reason}); using the configured value of {}",
         humantime::format_duration(window)
     ));
     Ok(window)

@@ -1,4 +1,4 @@
-//! `run`: the daemon.
+//! `outboxd run`: starts the daemon.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::daemon::{self, RunOptions};
 use crate::telemetry::logging::{self, Format};
 use outboxd_core::inbox::handlers::Handlers;
 
-/// Loads the configuration, sets the log up and hands over to the daemon.
+/// Loads the configuration, initializes logging and runs the daemon until it exits.
 pub fn run(load: LoadOptions, grace: Duration) -> Result<Exit, CliError> {
     let loaded = config::load(&load).map_err(|problems| context::refused(&problems))?;
     let format = match loaded.config.log.format {

@@ -1,4 +1,4 @@
-//! `completions`, `man`, `version`: what packages and shells ask of the program.
+//! `outboxd completions`, `man` and `version`.
 
 use std::path::Path;
 
@@ -14,18 +14,18 @@ pub(super) fn completions(shell: clap_complete::Shell) -> Result<Exit, CliError>
     render::text(&String::from_utf8_lossy(&script))
 }
 
-/// Writes `outboxd.1` and a page a verb into `dir`, which is made where it is missing.
+/// Writes `outboxd.1` and one page per subcommand to `dir`, creating it if necessary.
 pub(super) fn man(dir: &Path) -> Result<Exit, CliError> {
     let failed = |error: std::io::Error| {
-        CliError::failure(format!("cannot write manual pages into {}: {error}", dir.display()))
-            .fix("name a folder that you may write to")
+        CliError::failure(format!("cannot write manual pages to {}: {error}", dir.display()))
+            .fix("choose a writable directory")
     };
     std::fs::create_dir_all(dir).map_err(failed)?;
     clap_mangen::generate_to(Cli::command(), dir).map_err(failed)?;
     Ok(Exit::Ok)
 }
 
-/// Prints the versions that a report of a fault needs.
+/// Prints the versions to include in a bug report.
 pub(super) fn version() -> Result<Exit, CliError> {
     let sqlite = rusqlite::version();
     render::text(&format!("outboxd {}\nsqlite {sqlite} (bundled)\n", env!("CARGO_PKG_VERSION")))

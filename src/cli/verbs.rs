@@ -1,5 +1,4 @@
-//! The verbs as clap knows them: names, arguments, the words of `--help`. What they do stands beside each verb's file, and
-//! their examples stand in `examples.rs`.
+//! The clap definitions of the subcommands, including their help texts. Their examples are in `examples.rs`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,155 +22,155 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Run the daemon: publish what is committed, apply what arrives
+    /// Run the daemon, which publishes the outbox and consumes into the inbox
     Run {
-        /// Longest orderly stop after SIGTERM or SIGINT
+        /// Maximum time for a graceful shutdown after SIGTERM or SIGINT
         #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
         grace: Duration,
     },
-    /// Show state, NATS, backlog, ages, failed and held events, sizes
+    /// Show the state of the daemon, the NATS connection, the outbox and the inbox
     Status {
         #[command(flatten)]
         json: Json,
-        /// Update every two seconds until Ctrl-C
+        /// Refresh every two seconds until interrupted
         #[arg(long)]
         watch: bool,
-        /// For probes: one line, and exit 69 where no daemon answers or one makes no progress
+        /// Print one line for health checks; exit with 69 if the daemon does not respond or is stuck
         #[arg(long, conflicts_with = "watch")]
         check: bool,
     },
-    /// Create, upgrade, check, copy and restore the database
+    /// Initialize, migrate, check, back up and restore the database
     #[command(subcommand)]
     Db(DbVerb),
-    /// Look at events of the outbox; retry or discard failed ones
+    /// Inspect, retry, replay and discard outbox events
     #[command(subcommand)]
     Events(EventsVerb),
-    /// Look at inbound dead letters; retry or discard them
+    /// Inspect, retry and discard inbound dead letters
     #[command(subcommand)]
     Inbox(InboxVerb),
-    /// Put every change of a business table into the outbox, by triggers
+    /// Capture changes to a table as events, using triggers
     #[command(subcommand)]
     Capture(CaptureVerb),
-    /// Run a migration with the database closed by all daemons, then catch readers up
+    /// Run a migration while daemons have the database closed, then emit events for changed rows
     Maintenance(crate::cli::maintenance::Options),
-    /// The example domain: a row and its event in one transaction
+    /// Manage the example `assets` table, writing each row and its event in one transaction
     #[command(subcommand)]
     Asset(AssetVerb),
-    /// Stop publishing until `resume`, or for a given time; a restart does not end the pause
+    /// Pause publishing; the pause survives restarts
     Pause {
-        /// For how long, such as 30m; without it until `resume`
+        /// Resume automatically after this time, such as 30m
         #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
         period: Option<Duration>,
     },
-    /// Publish again
+    /// Resume publishing
     Resume,
-    /// Read the configuration again, as SIGHUP does, and print the result
+    /// Reload the daemon's configuration, like SIGHUP, and print the result
     Reload {
-        /// No effect: reload always waits for the result
+        /// Accepted for compatibility; reload always waits for the result
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Print the address of the dashboard, with a key to retry, discard and pause from a browser
+    /// Print the dashboard URL, with a key that allows retrying, discarding and pausing
     Dashboard,
-    /// Make a token with which a program may use HTTP, and print it
+    /// Create and print a token for the HTTP API
     Token {
-        /// A name for the program; the audit shows it
+        /// Name of the client, recorded in the audit log
         name: String,
-        /// What it may do: produce events, read, or operate
-        #[arg(value_parser = PossibleValuesParser::new(Role::NAMES).try_map(|n| Role::named(&n).ok_or("no role")))]
+        /// What the token allows
+        #[arg(value_parser = PossibleValuesParser::new(Role::NAMES).try_map(|n| Role::named(&n).ok_or("unknown role")))]
         role: Role,
     },
-    /// Show which operator changed what, newest first
+    /// Show the audit log of operator actions, newest first
     Audit {
-        /// Show no more rows than this
+        /// Maximum number of entries to show
         #[arg(long, default_value_t = 100)]
         limit: u32,
         #[command(flatten)]
         json: Json,
     },
-    /// Check that JetStream holds every published event; with --repair send what is missing
+    /// Check that the stream contains every published event
     Verify {
-        /// Only events published since: a date, a time (UTC), or how long ago
-        #[arg(long, value_name = "T")]
+        /// Only check events published since TIME: a date, a UTC timestamp, or an age such as 24h
+        #[arg(long, value_name = "TIME")]
         since: Option<String>,
-        /// Send missing events again, and correct rows with a wrong sequence
+        /// Republish missing events and correct rows with a wrong stream sequence
         #[arg(long)]
         repair: bool,
         #[command(flatten)]
         json: Json,
     },
-    /// Find what is wrong with configuration, database, NATS and daemon, and the fix
+    /// Diagnose the configuration, database, NATS and daemon, and suggest fixes
     Doctor {
         #[command(flatten)]
         json: Json,
     },
-    /// Check, show and describe the configuration, without a daemon
+    /// Validate and inspect the configuration
     #[command(subcommand)]
     Config(ConfigVerb),
-    /// Try everything on this machine, with crashes and outages, and prove that no event was lost
+    /// Run a local demo with crashes and outages, and verify that no event is lost
     Demo {
-        /// With fewer events and shorter outages
+        /// Use fewer events and shorter outages
         #[arg(long)]
         fast: bool,
-        /// Keep the folder with databases, configurations and logs
+        /// Keep the directory with the databases, configuration files and logs
         #[arg(long)]
         keep: bool,
     },
-    /// Measure this machine: rates and latency beside the raw limits
+    /// Benchmark throughput and latency on this machine against raw SQLite and NATS
     Bench(Bench),
-    /// Say what an exit code or a JetStream code means, and what to do
+    /// Explain an exit code, a JetStream error code or an alert
     Explain {
-        /// An exit code such as 78, a JetStream code such as 10077, `compatibility`, or `all`
+        /// An exit code such as 78, a JetStream error code such as 10077, an alert name, `compatibility`, or `all`
         code: String,
     },
-    /// Print the completion script of a shell
+    /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
-    /// Write the manual pages into a folder
+    /// Write the manual pages to a directory
     Man {
-        /// The folder; it is created if it does not exist
+        /// Output directory, created if it does not exist
         #[arg(value_hint = ValueHint::DirPath)]
         dir: PathBuf,
     },
-    /// Print versions of outboxd and of what it is built on
+    /// Print the versions of outboxd and SQLite
     Version,
 }
 
-/// Every list and every answer is also there for programs.
+/// The `--json` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct Json {
-    /// JSON for programs (docs/json.md)
+    /// Print JSON (see docs/json.md)
     #[arg(long)]
     pub(super) json: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Bench {
-    /// What to measure; everything if none is given
+    /// Benchmarks to run [default: all]
     pub(super) measures: Vec<Measure>,
-    /// How the nats-servers keep what they ack
+    /// Durability setting of the NATS servers
     #[arg(long, value_name = "SETTING", default_value = "default")]
     pub(super) server: Server,
-    /// Number of events of a backlog
+    /// Number of events in the backlog
     #[arg(long, default_value_t = 50_000)]
     pub(super) events: usize,
-    /// How often each measurement is repeated
+    /// Number of times to repeat each benchmark
     #[arg(long, default_value_t = 3)]
     pub(super) rounds: usize,
-    /// Length of the latency, trickle, impact and idle measurements
+    /// Duration of the latency, trickle, impact and idle benchmarks
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(super) duration: Duration,
-    /// Published rows before the backlog of `flatness`, and those that `retention` removes
+    /// Published rows in the history of `flatness`, and rows that `retention` removes
     #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
     pub(super) published: usize,
-    /// Failed rows before the backlog of `flatness`, each of an aggregate of its own
+    /// Failed rows in the history of `flatness`, each in its own aggregate
     #[arg(long, value_name = "ROWS", default_value_t = 20_000)]
     pub(super) failed: usize,
-    /// Rows before the backlog of `flatness` that wait for a retry, each of an aggregate of its own
+    /// Rows in backoff in the history of `flatness`, each in its own aggregate
     #[arg(long, value_name = "ROWS", default_value_t = 20_000)]
     pub(super) backoff: usize,
-    /// Small pending rows of `memory`
+    /// Small pending rows for `memory`
     #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
     pub(super) pending: usize,
     #[command(flatten)]
@@ -184,93 +183,93 @@ pub(super) enum Server {
     Default,
     /// One server with `sync_interval: always`
     Always,
-    /// A cluster of three, each message on all of them
+    /// A cluster of three servers with three replicas
     R3,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum Measure {
-    /// A backlog of many aggregates
+    /// Throughput of a backlog with many aggregates
     Drain,
-    /// A backlog of a single aggregate
+    /// Throughput of a backlog with a single aggregate
     OneAggregate,
-    /// From commit to stream, one event a transaction
+    /// Latency from commit to stream, with one event per transaction
     Latency,
-    /// CPU of an event where there are few, beside the application's own commit
+    /// CPU time per event at a low rate, compared with the application's own commit
     Trickle,
-    /// From the instant of scheduled events to the stream
+    /// Latency from the due time of a scheduled event to the stream
     Scheduled,
-    /// Drain and poll with a long history beside an empty one
+    /// Drain and poll performance with a long history, compared with an empty one
     Flatness,
-    /// Commits of an application beside the relay
+    /// Effect of the relay on the application's commits
     Impact,
-    /// Old rows removed: how long the lock is held, and the commits of an application meanwhile
+    /// Write lock time and application commits while old rows are removed
     Retention,
-    /// Memory with large rows and with many
+    /// Memory use with large rows and with many rows
     Memory,
-    /// CPU and memory with nothing to do
+    /// CPU and memory use while idle
     Idle,
-    /// Inbound messages applied
+    /// Throughput of inbound messages
     Inbox,
-    /// Events by HTTP, beside the same inserts
+    /// Throughput of HTTP ingest, compared with direct inserts
     Ingest,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DbVerb {
-    /// Create the tables of outboxd in your database; create the file if it does not exist
+    /// Create outboxd's tables, and the database file if it does not exist
     Init {
-        /// The database; default: the one of the configuration
+        /// Database file [default: database.path]
         #[arg(value_hint = ValueHint::FilePath)]
         file: Option<PathBuf>,
-        /// Also create the table `assets`, an example to try things with
+        /// Also create the example table `assets`
         #[arg(long)]
         example: bool,
     },
-    /// Upgrade the tables of an older outboxd, or take over a classic outbox table, in one transaction
+    /// Upgrade outboxd's tables, or take over an existing (classic) outbox table
     Migrate {
-        /// Change nothing; list what would be done, what depends on the table, odd rows, the lock time
+        /// Show the plan, dependent objects, unusual rows and estimated lock time without changing anything
         #[arg(long)]
         dry_run: bool,
-        /// `hold`: old failed rows hold the later events of their aggregate; without it they hold nobody
+        /// With `hold`, existing failed rows block the later events of their aggregate; by default they do not
         #[arg(long, value_name = "RULE", value_parser = ["hold"])]
         failed: Option<String>,
-        /// `debezium`: add a view `outbox` that applications of Debezium's layout insert into
+        /// With `debezium`, add a view `outbox` that accepts inserts in Debezium's layout
         #[arg(long, value_name = "LAYOUT", value_parser = ["debezium"])]
         compat: Option<String>,
         #[command(flatten)]
         json: Json,
     },
-    /// Print the tables as SQL, for teams that write their own migrations
+    /// Print the schema as SQL, for use in your own migrations
     Schema,
-    /// Check the file, its tables, guards and indexes; exit 1 where something is wrong
+    /// Check the database's integrity, tables, triggers and indexes; exit with 1 on failure
     Check {
         #[command(flatten)]
         json: Json,
     },
-    /// Copy the database into a new file, while the programs that use it go on
+    /// Back up the database while it is in use
     Backup {
-        /// The copy; a file that is there already is never overwritten
+        /// Backup file to create; an existing file is never overwritten
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Replace the database by a copy, so that versions go on above those that the stream has
+    /// Restore the database from a backup, and advance aggregate versions past those in the stream
     Restore {
-        /// A database file: from `db backup`, or any other whole copy
+        /// A file from `db backup`, or any other consistent copy of the database
         #[arg(value_hint = ValueHint::FilePath)]
         copy: PathBuf,
     },
-    /// Remove old rows now, as [retention] of the configuration says
+    /// Remove old rows now, according to the [retention] settings
     Prune {
         #[command(flatten)]
         json: Json,
     },
-    /// List what outboxd made in the file, and with --yes remove it
+    /// List outboxd's objects in the database, and remove them with --yes
     Uninstall {
-        /// Remove it
+        /// Remove the listed objects
         #[arg(long)]
         yes: bool,
-        /// Also if there are events that were not published yet
+        /// Remove them even if there are unpublished events
         #[arg(long, requires = "yes")]
         force: bool,
         #[command(flatten)]
@@ -280,43 +279,43 @@ pub(super) enum DbVerb {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum EventsVerb {
-    /// List events: pending and failed ones oldest first, else newest first
+    /// List events, newest first (oldest first for pending and failed events)
     List {
         #[command(flatten)]
         options: ListOptions,
         #[command(flatten)]
         json: Json,
     },
-    /// Show everything about one event
+    /// Show all details of an event
     Show {
-        /// Its event_id
+        /// Event ID
         id: String,
         #[command(flatten)]
         json: Json,
     },
-    /// Show new events as they are committed, until it is interrupted
+    /// Print new events as they are committed, until interrupted
     Tail {
-        /// One JSON object a line
+        /// Print one JSON object per line
         #[arg(long)]
         json: bool,
     },
-    /// Send failed events again, with a new count of attempts
+    /// Retry failed events and reset their attempt count
     Retry {
         #[command(flatten)]
         which: Which,
         #[command(flatten)]
         change: Change,
     },
-    /// Send published events once more; they come behind later events of their aggregate
+    /// Republish published events; they enter the stream after later events of their aggregate
     Replay(ReplayOptions),
-    /// Remove failed or pending events; each payload is kept in the audit
+    /// Remove failed or pending events, keeping their payloads in the audit log
     Discard {
         #[command(flatten)]
         which: Which,
-        /// Why, for the audit; optional for failed events that are named by id
+        /// Reason for the audit log; optional for failed events given by ID
         #[arg(long)]
         reason: Option<String>,
-        /// Also events that the stream holds, or may hold: frees an id or a version that somebody took
+        /// Also discard events that are or may be in the stream, to free their ID or version
         #[arg(long)]
         even_if_stored: bool,
         #[command(flatten)]
@@ -324,68 +323,68 @@ pub(super) enum EventsVerb {
     },
 }
 
-/// Which events are listed.
+/// The filters of `events list`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct ListOptions {
-    /// Only events of this status
+    /// Only list events with this status
     #[arg(long, value_parser = ["pending", "published", "failed"])]
     pub(super) status: Option<String>,
-    /// Only events of this aggregate: TYPE/ID, such as asset/asset-042
-    #[arg(long, value_name = "T/ID")]
+    /// Only list events of this aggregate, such as asset/asset-042
+    #[arg(long, value_name = "TYPE/ID")]
     pub(super) aggregate: Option<String>,
-    /// Only events of this type
-    #[arg(long = "type", value_name = "T")]
+    /// Only list events of this type
+    #[arg(long = "type", value_name = "TYPE")]
     pub(super) event_type: Option<String>,
-    /// Only events created longer ago than this, such as 10m
+    /// Only list events older than this, such as 10m
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) older_than: Option<Duration>,
-    /// Show no more events than this
+    /// Maximum number of events to show
     #[arg(long, default_value_t = 100)]
     pub(super) limit: u32,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct ReplayOptions {
-    /// Created at or after: a time (UTC), how long ago, or a date, which means the start of that day (UTC)
-    #[arg(long, value_name = "T")]
+    /// Replay events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)
+    #[arg(long, value_name = "TIME")]
     pub(super) from: String,
-    /// Created at or before: as for --from, but a date means the end of that day (UTC)
-    #[arg(long, value_name = "T")]
+    /// Replay events created at or before TIME: as for --from, but a date means the end of the day
+    #[arg(long, value_name = "TIME")]
     pub(super) to: Option<String>,
-    /// Only events of these subjects, such as 'events.asset.>'
+    /// Only replay events whose subject matches, such as 'events.asset.>'
     #[arg(long, value_name = "PATTERN")]
     pub(super) subject: Option<String>,
-    /// Under a new Nats-Msg-Id, which the stream's duplicate window does not know; ce-id stays
+    /// Use a new Nats-Msg-Id to bypass the stream's duplicate window; ce-id is unchanged
     #[arg(long)]
     pub(super) as_new_msg_id: bool,
     #[command(flatten)]
     pub(super) change: Change,
 }
 
-/// Which events: ids, or a filter over the failed ones.
+/// Selects events by ID, or failed events by a filter.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct Which {
-    /// Their event_id
+    /// Event IDs
     #[arg(required_unless_present_any = ["aggregate", "event_type", "older_than", "all"])]
     pub(super) ids: Vec<String>,
-    /// Failed events of this aggregate: TYPE/ID
-    #[arg(long, value_name = "T/ID", conflicts_with = "ids")]
+    /// Select the failed events of this aggregate
+    #[arg(long, value_name = "TYPE/ID", conflicts_with = "ids")]
     pub(super) aggregate: Option<String>,
-    /// Failed events of this type
-    #[arg(long = "type", value_name = "T", conflicts_with = "ids")]
+    /// Select the failed events of this type
+    #[arg(long = "type", value_name = "TYPE", conflicts_with = "ids")]
     pub(super) event_type: Option<String>,
-    /// Failed events created longer ago, such as 1h
+    /// Select the failed events older than this, such as 1h
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "ids")]
     pub(super) older_than: Option<Duration>,
-    /// All failed events
+    /// Select all failed events
     #[arg(long, conflicts_with = "ids")]
     pub(super) all: bool,
 }
 
-/// Arguments of every bulk change.
+/// The flags shared by commands that modify the database.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct Change {
-    /// Change nothing, say what would be done
+    /// Show what would be done without changing anything
     #[arg(long)]
     pub(super) dry_run: bool,
     #[command(flatten)]
@@ -394,36 +393,36 @@ pub(super) struct Change {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum InboxVerb {
-    /// List inbound messages that are in the database, oldest first
+    /// List the inbound messages stored in the database, oldest first
     List {
-        /// Only messages of this state
+        /// Only list messages in this state
         #[arg(long, default_value = "dead", value_parser = crate::cli::inbox::STATES)]
         state: String,
-        /// Show no more messages than this
+        /// Maximum number of messages to show
         #[arg(long, default_value_t = 1_000)]
         limit: usize,
         #[command(flatten)]
         json: Json,
     },
-    /// Show everything about one message
+    /// Show all details of a message
     Show {
-        /// Its id in `inbox list`
+        /// Message ID from `inbox list`
         id: i64,
         #[command(flatten)]
         json: Json,
     },
-    /// Apply dead letters again
+    /// Run the handlers of dead letters again
     Retry {
         #[command(flatten)]
         which: Letters,
         #[command(flatten)]
         change: Change,
     },
-    /// Remove dead letters; each is kept in the audit
+    /// Remove dead letters, keeping them in the audit log
     Discard {
         #[command(flatten)]
         which: Letters,
-        /// Why, for the audit
+        /// Reason for the audit log
         #[arg(long, default_value = "discarded by an operator")]
         reason: String,
         #[command(flatten)]
@@ -431,16 +430,16 @@ pub(super) enum InboxVerb {
     },
 }
 
-/// Which dead letters: ids, or a filter over them.
+/// Selects dead letters by ID or by a filter.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct Letters {
-    /// Their id in `inbox list`
+    /// Message IDs from `inbox list`
     #[arg(required_unless_present_any = ["event_type", "all"])]
     pub(super) ids: Vec<i64>,
-    /// Dead letters of this event type
-    #[arg(long = "type", value_name = "T", conflicts_with = "ids")]
+    /// Select the dead letters of this event type
+    #[arg(long = "type", value_name = "TYPE", conflicts_with = "ids")]
     pub(super) event_type: Option<String>,
-    /// All dead letters
+    /// Select all dead letters
     #[arg(long, conflicts_with = "ids")]
     pub(super) all: bool,
 }
@@ -449,28 +448,35 @@ pub(super) struct Letters {
 pub(super) enum AssetVerb {
     /// Show an asset
     Get {
+        /// Asset ID
         id: String,
         #[command(flatten)]
         json: Json,
     },
-    /// Create an asset and its event asset.created
+    /// Create an asset and emit asset.created
     Create {
+        /// Asset ID
         id: String,
+        /// Name of the asset
         #[arg(long)]
         name: String,
+        /// Material of the asset
         #[arg(long)]
         material: String,
         #[command(flatten)]
         json: Json,
     },
-    /// Change an asset if it still has the version that you know, and write its event asset.updated
+    /// Update an asset and emit asset.updated
     Update {
+        /// Asset ID
         id: String,
-        /// The version that you know; if the asset has another one, nothing is written
+        /// Fail without writing anything unless the asset is at this version
         #[arg(long, value_name = "N")]
         expected_version: i64,
+        /// New name
         #[arg(long)]
         name: String,
+        /// New material
         #[arg(long)]
         material: String,
         #[command(flatten)]
@@ -480,15 +486,15 @@ pub(super) enum AssetVerb {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ConfigVerb {
-    /// List all problems of the configuration file, one a line; exit 0 or 78
+    /// Validate the configuration and print each problem; exit with 78 if it is invalid
     Check,
-    /// Print the values in force and where each comes from; secrets are masked
+    /// Print the effective values and their origins, with secrets masked
     Show {
         #[command(flatten)]
         json: Json,
     },
-    /// Print the JSON Schema of the file
+    /// Print the JSON Schema of the configuration file
     Schema,
-    /// Print a configuration file to start from, with every key, its default and its reason
+    /// Print a configuration file with every key, its default and its description
     Default,
 }

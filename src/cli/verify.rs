@@ -1,8 +1,7 @@
-//! `verify`: every row with a stream sequence is compared with what JetStream holds; `--repair` has missing ones sent
-//! again.
+//! `outboxd verify`: compares every row that has a stream sequence with the message stored in JetStream.
 //!
-//! Reads the file page by page, so that no snapshot is held open beside the application. A repair is a change like any
-//! other: the daemon does it where one answers.
+//! The database is read in pages, so that no long-lived snapshot blocks checkpoints. `--repair` marks missing events
+//! for republishing. Like any change, it goes through the daemon if one is running.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -24,16 +23,16 @@ use outboxd_core::sqlite::direct;
 use outboxd_core::subject::{Fields, Template};
 use outboxd_core::{message, time};
 
-/// Rows that are compared at a time: their payloads are in memory.
+/// The rows compared at a time, limited because their payloads are held in memory.
 const PAGE: Page = Page { after: 0, rows: 2_000, bytes: 16 << 20 };
 
-/// Rows that are named one by one; the rest is counted.
+/// The maximum number of mismatches to list. The rest are only counted.
 const NAMED: usize = 1_000;
 
-/// The server's memory of ids ends by a timer of its own.
+/// The server expires message IDs on a timer, so they can outlive the duplicate window.
 const MARGIN: Millis = 10_000;
 
-/// A row that is not as the outbox says.
+/// A row that does not match the stream.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 struct Row {
     seq: i64,
@@ -59,8 +58,8 @@ struct Report {
     seconds: f64,
 }
 
-/// `verify [--since T] [--repair]`: exit 0 where the stream holds everything, 3 where something is missing, moved or
-/// different, 69 where the stream cannot be read.
+/// Runs `verify`. Exits with 0 if the stream has every event, 3 if any is missing, moved or different, and 69 if the
+/// stream cannot be read.
 pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: bool) -> Result<Exit, CliError> {
     let now = context::now();
     let since = since.map(|text| when::instant(&text, now)).transpose()?;
@@ -70,10 +69,10 @@ pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: b
     let (source, used) = (context.source(&conn)?, subjects::used(&conn)?);
     let inspector = runtime
         .block_on(Inspector::connect(&context.config().nats))
-        .map_err(|e| CliError::unavailable(format!("cannot ask the stream: {e}")).fix("outboxd doctor"))?;
+        .map_err(|e| CliError::unavailable(format!("cannot query the stream: {e}")).fix("outboxd doctor"))?;
     let mut run = Run::new(context, source, &used, inspector);
     run.report.unproven = unproven;
-    let began = Instant::now();
+    let started = Instant::now();
     let progress = Progress::of("verify", total, "rows");
     let mut page = PAGE;
     loop {
@@ -81,19 +80,20 @@ pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: b
         let Some(last) = rows.last() else { break };
         page.after = last.seq;
         let found = runtime.block_on(run.compare(&rows)).map_err(|error| {
-            CliError::unavailable(error.to_string()).fix("try again when NATS is well; nothing was concluded")
+            CliError::unavailable(error.to_string())
+                .fix("try again when NATS is available; the verification is incomplete")
         })?;
         run.take(&rows, found, repair, now)?;
         progress.add(rows.len() as u64);
         progress.say(format!("{} missing", run.report.missing));
     }
     drop(progress);
-    run.report.seconds = began.elapsed().as_secs_f64();
+    run.report.seconds = started.elapsed().as_secs_f64();
     let exit = if run.report.rows.is_empty() { Exit::Ok } else { Exit::Partly };
     render::with_exit(show(&run.report, repair, as_json), exit)
 }
 
-/// One thread is enough: the server is the ceiling.
+/// Creates a single-threaded runtime. The server is the bottleneck, so one thread is enough.
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -101,7 +101,7 @@ pub(super) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
         .map_err(|e| CliError::internal(format!("cannot start a runtime: {e}")))
 }
 
-/// What the subject of an event is made of.
+/// Returns the values for the placeholders of the subject template.
 pub(super) fn fields<'a>(event: &'a Outgoing, source: &'a str) -> Fields<'a> {
     Fields {
         aggregate_type: &event.aggregate_type,
@@ -113,44 +113,44 @@ pub(super) fn fields<'a>(event: &'a Outgoing, source: &'a str) -> Fields<'a> {
     }
 }
 
-/// One verification.
+/// The state of one `verify` run.
 struct Run<'a> {
     context: &'a Context,
     source: String,
-    /// Today's, and those of before.
+    /// The current subject template, followed by those used earlier.
     templates: Vec<Template>,
     inspector: Inspector,
-    /// By stream: rows may have been published to another one earlier. `None`: there is none of that name.
+    /// One verifier per stream, since older rows may have gone to another stream. `None` if the stream does not exist.
     witnesses: HashMap<String, Option<Witness>>,
     report: Report,
 }
 
 impl<'a> Run<'a> {
     fn new(context: &'a Context, source: String, used: &[String], inspector: Inspector) -> Self {
-        let today = context.config().relay.template();
-        let former = used.iter().filter_map(|text| Template::parse(text).ok()).filter(|template| *template != today);
-        let templates = std::iter::once(today.clone()).chain(former).collect();
+        let current = context.config().relay.template();
+        let former = used.iter().filter_map(|text| Template::parse(text).ok()).filter(|template| *template != current);
+        let templates = std::iter::once(current.clone()).chain(former).collect();
         Self { context, source, templates, inspector, witnesses: HashMap::new(), report: Report::default() }
     }
 
-    /// What the streams say of a page of rows, in its order.
+    /// Compares a page of rows with their streams and returns one result per row, in order.
     async fn compare(&mut self, rows: &[Outgoing]) -> Result<Vec<Held>, NotRead> {
         let mut by_stream: HashMap<String, Vec<usize>> = HashMap::new();
         for (index, row) in rows.iter().enumerate() {
             by_stream.entry(self.stream_of(row).to_owned()).or_default().push(index);
         }
-        let mut answers = vec![Held::Expired; rows.len()];
+        let mut results = vec![Held::Expired; rows.len()];
         for (stream, indexes) in by_stream {
             let claims: Vec<Claim> = indexes.iter().map(|i| self.claim(&rows[*i])).collect();
             let held = match self.witness(&stream).await? {
                 Some(witness) => witness.compare(&claims).await?,
-                None => vec![Held::Missing(format!("there is no stream {stream}")); claims.len()],
+                None => vec![Held::Missing(format!("stream {stream} does not exist")); claims.len()],
             };
             for (index, held) in indexes.into_iter().zip(held) {
-                answers[index] = held;
+                results[index] = held;
             }
         }
-        Ok(answers)
+        Ok(results)
     }
 
     fn stream_of<'r>(&'r self, row: &'r Outgoing) -> &'r str {
@@ -167,9 +167,10 @@ impl<'a> Run<'a> {
 
     fn claim(&self, row: &Outgoing) -> Claim {
         let fields = fields(row, &self.source);
-        let mut subjects: Vec<String> = self.templates.iter().filter_map(|one| one.render(&fields).ok()).collect();
+        let mut subjects: Vec<String> =
+            self.templates.iter().filter_map(|template| template.render(&fields).ok()).collect();
         if subjects.is_empty() {
-            // one that could not go out under any of them may stand anywhere
+            // No template yields a subject for this event, so search all subjects.
             subjects.push(">".into());
         }
         Claim {
@@ -182,7 +183,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Counts and names what was found, and has it repaired where that was asked for.
+    /// Adds the results to the report, and repairs the rows if `repair` is set.
     fn take(&mut self, rows: &[Outgoing], found: Vec<Held>, repair: bool, now: Millis) -> Result<(), CliError> {
         let mut missing = Vec::new();
         for (row, held) in rows.iter().zip(found) {
@@ -196,14 +197,16 @@ impl<'a> Run<'a> {
                     self.report.expired += 1;
                     continue;
                 }
-                Held::Moved(at) => (&mut self.report.moved, "moved", format!("it stands at {at}"), Some(at)),
+                Held::Moved(at) => {
+                    (&mut self.report.moved, "moved", format!("found at stream sequence {at}"), Some(at))
+                }
                 Held::Differs(detail) => (&mut self.report.differs, "differs", detail, None),
                 Held::Missing(detail) => (&mut self.report.missing, "missing", detail, None),
             };
             *count += 1;
             let stream = self.stream_of(row).to_owned();
             let stream_seq = row.stream_seq.unwrap_or(0);
-            // another stream's events are not sent to this one
+            // Events of another stream must not be republished to the configured one.
             if finding != "differs" && stream == self.context.config().stream.name {
                 let new_id = found_at.is_none() && self.remembers(&stream, row, now);
                 missing.push(Missing { event_id: row.event_id.clone(), stream_seq, new_id, found_at });
@@ -221,7 +224,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Whether the stream may still drop this id as a duplicate.
+    /// Returns whether the stream may still drop this event's ID as a duplicate.
     fn remembers(&self, stream: &str, row: &Outgoing, now: Millis) -> bool {
         let window = self.witnesses.get(stream).and_then(Option::as_ref).map(Witness::duplicate_window);
         let window = window.unwrap_or(self.context.config().stream.duplicate_window);
@@ -247,28 +250,28 @@ fn show(report: &Report, repair: bool, as_json: bool) -> Result<Exit, CliError> 
 fn summary(report: &Report, rate: f64, repair: bool) -> String {
     let Report { checked, held, missing, moved, differs, expired, unproven, repaired, rows, seconds } = report;
     let (wrong, listed, took) = (missing + moved + differs, rows.len(), render::span(*seconds));
-    let mut lines = vec![format!("{checked} rows compared in {took} ({rate:.0} a second): {held} are in the stream")];
+    let mut lines = vec![format!("{checked} rows compared in {took} ({rate:.0} per second): {held} are in the stream")];
     for (count, what) in [
-        (missing, "are missing in the stream"),
-        (moved, "stand at another sequence of the stream"),
-        (differs, "have another payload in the stream"),
-        (expired, "were removed by the stream's own limits"),
-        (unproven, "were published by others and could not be compared"),
+        (missing, "are missing from the stream"),
+        (moved, "are stored at a different stream sequence"),
+        (differs, "have a different payload in the stream"),
+        (expired, "were removed by the stream's limits"),
+        (unproven, "were published by another relay and cannot be compared"),
     ] {
         if *count > 0 {
             lines.push(format!("{count} {what}"));
         }
     }
     if wrong > listed as u64 {
-        lines.push(format!("the first {listed} of them are listed"));
+        lines.push(format!("only the first {listed} are listed"));
     }
     if repair && wrong > 0 {
         lines.push(format!(
-            "{repaired} repaired: what is missing is pending again and goes out behind later events of its aggregate; \
-             verify again when nothing is pending"
+            "{repaired} repaired: missing events are pending again and will be published after later events of their \
+             aggregate; verify again when nothing is pending"
         ));
     } else if missing + moved > 0 {
-        lines.push("outboxd verify --repair sends what is missing again".into());
+        lines.push("run `outboxd verify --repair` to republish the missing events".into());
     }
     lines.join("\n") + "\n"
 }
@@ -278,9 +281,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_names_only_what_was_found_and_what_to_do() {
+    fn summary_lists_only_nonzero_counts_and_the_next_step() {
         let mut report = Report { checked: 10, held: 10, seconds: 2.0, ..Report::default() };
-        assert_eq!(summary(&report, 5.0, false), "10 rows compared in 2s (5 a second): 10 are in the stream\n");
+        assert_eq!(summary(&report, 5.0, false), "10 rows compared in 2s (5 per second): 10 are in the stream\n");
         (report.held, report.missing, report.expired) = (7, 1, 2);
         let text = summary(&report, 5.0, false);
         assert!(text.contains("1 are missing") && text.contains("verify --repair"), "{text}");

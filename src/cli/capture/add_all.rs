@@ -21,7 +21,7 @@ pub(super) fn run(context: &Context, options: &Definition, dry_run: bool, as_jso
     let (mut session, progress) = (Session::new(context), Progress::of("capture", tables.len() as u64, "tables"));
     let mut results = Vec::new();
     for table in tables {
-        let began = Instant::now();
+        let started = Instant::now();
         let definition = Definition { table: table.clone(), ..options.clone() };
         let (_, result) =
             session.change(&Request::CaptureAdd { definition, dry_run, skip_refused: true }).map_err(|error| {
@@ -29,7 +29,7 @@ pub(super) fn run(context: &Context, options: &Definition, dry_run: bool, as_jso
             })?;
         results.extend(result.as_array().into_iter().flatten().cloned());
         progress.add(1);
-        std::thread::sleep(began.elapsed().min(LONGEST_PAUSE));
+        std::thread::sleep(started.elapsed().min(LONGEST_PAUSE));
     }
     drop(progress);
     let results = Value::Array(results);
@@ -43,10 +43,10 @@ pub(super) fn run(context: &Context, options: &Definition, dry_run: bool, as_jso
     written
 }
 
-/// Lists the tables that need a remark, and counts all. The output of a dry run is an SQL script.
+/// Lists the tables that have a remark, followed by the totals. The output of a dry run is an SQL script.
 fn summary(reports: &[Report], dry_run: bool) -> String {
     if reports.is_empty() {
-        return format!("{}the database has no tables of an application\n", Report::comment(dry_run));
+        return format!("{}the database has no application tables\n", Report::comment(dry_run));
     }
     let scripts = reports.iter().filter(|report| !report.sql.is_empty());
     let remarks = reports.iter().filter(|report| report.sql.is_empty() && !report.detail.is_empty());

@@ -62,7 +62,7 @@ pub fn many(context: &Context, which: Tables, kind: Kind, dry_run: bool, as_json
 fn select(conn: &Connection, which: Tables) -> Result<Vec<String>, StoreError> {
     let mut tables = backfill::captured_tables(conn)?;
     if which == Tables::Missed {
-        // A table without triggers is missing changes right now. It is selected so that the summary says what to do.
+        // A table without triggers is currently missing changes. Select it so that the summary shows the fix.
         let (missed, holes) = (missed::list(conn)?, capture::holes(conn)?);
         tables.retain(|table| {
             missed.iter().any(|missed| missed.table == *table)
@@ -80,8 +80,8 @@ pub fn run(context: &Context, tables: &[String], kind: Kind, dry_run: bool) -> R
     let conn = direct::open(context.database())?;
     let mut outcomes = Vec::new();
     for table in tables {
-        let nothing = Told { table: table.clone(), event_type: String::new(), rows: 0, finished: false };
-        let mut outcome = Outcome { result: nothing, skipped: false, detail: String::new() };
+        let empty = Told { table: table.clone(), event_type: String::new(), rows: 0, finished: false };
+        let mut outcome = Outcome { result: empty, skipped: false, detail: String::new() };
         match backfill::ahead(&conn, table, kind) {
             Ok(result) => outcome.result = result,
             Err(error) => outcome.skip(error.into())?,
@@ -115,17 +115,17 @@ impl Outcome {
 
 fn resumable(error: CliError, events: i64) -> CliError {
     let remedy = if error.exit == Exit::Failure { "" } else { "; run the same command again to continue" };
-    let what = format!("{} ({events} events were made{remedy})", error.what);
+    let what = format!("{} ({events} events were created{remedy})", error.what);
     CliError { what, ..error }
 }
 
 fn made(dry_run: bool) -> &'static str {
-    if dry_run { "would make" } else { "made" }
+    if dry_run { "would create" } else { "created" }
 }
 
 fn summary(outcomes: &[Outcome], which: Tables, dry_run: bool) -> String {
     match (outcomes, which) {
-        ([], Tables::All) => return "nothing is captured\n".into(),
+        ([], Tables::All) => return "no tables are captured\n".into(),
         ([], Tables::Missed) => return "no table has missed changes\n".into(),
         _ => {}
     }
@@ -158,8 +158,8 @@ impl<'a> Backfill<'a> {
     fn run(&mut self, result: &mut Told) -> Result<(), CliError> {
         result.rows = 0;
         while !result.finished {
-            let began = Instant::now();
-            let idle = self.pacer.is_idle(began);
+            let started = Instant::now();
+            let idle = self.pacer.is_idle(started);
             let request = Request::CaptureBackfill { table: result.table.clone(), kind: self.kind, idle };
             let (_, reply) = self.session.change(&request)?;
             self.pacer.observe(reply["data_version"].as_i64(), reply["alone"] == true, Instant::now());
@@ -167,7 +167,7 @@ impl<'a> Backfill<'a> {
             self.progress.add(slice.rows.unsigned_abs());
             self.events += slice.rows;
             *result = Told { rows: result.rows + slice.rows, ..slice };
-            std::thread::sleep(self.pacer.pause(began.elapsed(), Instant::now()));
+            std::thread::sleep(self.pacer.pause(started.elapsed(), Instant::now()));
         }
         Ok(())
     }
@@ -189,7 +189,7 @@ struct Pacer {
 }
 
 impl Pacer {
-    /// Notes the `data_version` of the writing connection, which changes only when another connection commits.
+    /// Records the `data_version` of the writing connection, which changes only when another connection commits.
     fn observe(&mut self, data_version: Option<i64>, is_alone: bool, now: Instant) {
         if self.data_version.is_some() && self.data_version != data_version {
             self.foreign_commit_at = Some(now);
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_foreign_commit_slows_the_backfill_down_for_a_while() {
+    fn foreign_commit_slows_the_backfill_down_for_a_while() {
         let (mut pacer, start, ms) = (Pacer::default(), Instant::now(), Duration::from_millis);
         assert!(!pacer.is_idle(start), "nothing is known yet");
         let mut pause = |data_version, at| {
@@ -232,7 +232,7 @@ mod tests {
         let mut alone = Pacer::default();
         alone.observe(Some(1), true, start);
         assert_eq!(alone.pause(ms(30), start), Duration::ZERO);
-        // An application that connects for each request is not seen in between.
+        // An application that connects per request does not have the database open between its commits.
         alone.observe(Some(2), true, start);
         assert_eq!(alone.pause(ms(30), start), ms(30));
     }

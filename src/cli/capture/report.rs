@@ -30,7 +30,7 @@ impl Report {
     pub(super) fn text(&self, dry_run: bool, in_script: bool) -> String {
         let would = if dry_run { "would be " } else { "" };
         let what = match self.state.as_str() {
-            // The table itself stays.
+            // Only the capture is removed, not the table.
             "removed" => format!("capture {would}removed"),
             "skipped" => format!("{would}skipped"),
             state => format!("{would}{state} as {}", self.aggregate_type),
@@ -44,7 +44,7 @@ impl Report {
 
 pub(super) fn text(reports: &[Report], dry_run: bool) -> String {
     if reports.is_empty() {
-        return "nothing is captured\n".into();
+        return "no tables are captured\n".into();
     }
     let mut text: String = reports.iter().map(|report| report.text(dry_run, !report.sql.is_empty())).collect();
     if !dry_run && reports.iter().filter(|report| report.missed).count() > 1 {
@@ -102,13 +102,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_done_is_one_line_and_a_dry_run_a_script() {
+    fn result_is_one_line_and_dry_run_is_a_script() {
         let text = |result, dry_run| text(&serde_json::from_value::<Vec<Report>>(result).unwrap(), dry_run);
         let done = json!([{"table": "orders", "type": "order", "state": "captured", "detail": ""}]);
         assert_eq!(text(done, false), "orders: captured as order\n");
         let dry =
             json!([{"table": "o", "type": "o", "state": "captured", "detail": "why", "sql": ["CREATE TRIGGER x"]}]);
         assert_eq!(text(dry, true), "-- o: would be captured as o; why\nCREATE TRIGGER x;\n");
-        assert_eq!(text(json!([]), false), "nothing is captured\n");
+        assert_eq!(text(json!([]), false), "no tables are captured\n");
     }
 }

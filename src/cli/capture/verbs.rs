@@ -10,13 +10,13 @@ use outboxd_core::capture::{Definition, Image};
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum CaptureVerb {
-    /// Make events of all changes of a table: TYPE.created, TYPE.updated, TYPE.deleted
+    /// Capture a table's changes as TYPE.created, TYPE.updated and TYPE.deleted events
     #[command(override_usage = "outboxd capture add [OPTIONS] <TABLE|--all>")]
     Add {
-        /// The table to capture
+        /// Table to capture
         #[arg(required_unless_present = "all")]
         table: Option<String>,
-        /// All tables of the application; one that cannot be captured is skipped, with the reason
+        /// Capture all application tables, skipping and reporting those that cannot be captured
         #[arg(long, conflicts_with_all = ["table", "key", "aggregate_type", "exclude", "columns", "all_columns", "include"])]
         all: bool,
         #[command(flatten)]
@@ -24,40 +24,43 @@ pub(in crate::cli) enum CaptureVerb {
         #[command(flatten)]
         change: Change,
     },
-    /// List the captured tables, and which of them have changed since
+    /// List the captured tables and whether their triggers are up to date
     List {
         #[command(flatten)]
         json: Json,
     },
-    /// Update the captures of tables that have changed; without a name, all that can be updated
+    /// Update the triggers of captured tables after a schema change
     Refresh {
+        /// Tables to refresh [default: all that can be refreshed]
         tables: Vec<String>,
         #[command(flatten)]
         json: Json,
     },
-    /// Make an event of every row of a captured table, for readers that missed changes or are new
+    /// Emit an event for every row of a captured table, for consumers that are new or missed changes
     #[command(override_usage = "outboxd capture backfill [OPTIONS] <TABLE|--all|--missed>")]
     Backfill {
-        /// The captured table
+        /// Captured table to backfill
         #[arg(required_unless_present_any = ["all", "missed"])]
         table: Option<String>,
-        /// All captured tables
+        /// Backfill all captured tables
         #[arg(long, conflicts_with_all = ["table", "missed"])]
         all: bool,
-        /// The tables whose changes may have had no event, or an incomplete one, since their last backfill
+        /// Backfill the tables that may have had missing or incomplete events since their last backfill
         #[arg(long, conflicts_with = "table")]
         missed: bool,
-        /// Type of the events: TYPE.snapshot, or TYPE.updated for readers that do not know snapshots
+        /// Emit TYPE.snapshot, or TYPE.updated for consumers that do not handle snapshots
         #[arg(long = "as", value_name = "KIND", default_value = "snapshot")]
         #[arg(value_parser = PossibleValuesParser::new(["snapshot", "updated"]).try_map(named::<Kind>))]
         kind: Kind,
         #[command(flatten)]
         change: Change,
     },
-    /// Stop capturing a table: drop the triggers, keep the counters of versions
+    /// Stop capturing a table; drop its triggers but keep its version counters
     Remove {
+        /// Captured table
         table: String,
-        /// Remove the counters too. A later capture then begins at version 1, and readers may ignore its events as old
+        /// Also remove the version counters; a later capture restarts at version 1, and consumers may ignore its events
+        /// as stale
         #[arg(long)]
         forget_versions: bool,
         #[command(flatten)]
@@ -67,51 +70,51 @@ pub(in crate::cli) enum CaptureVerb {
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AddOptions {
-    /// Columns that identify a row; they need a unique constraint. Default: the primary key
+    /// Columns that identify a row; they need a unique constraint [default: the primary key]
     #[arg(long, value_name = "COL", value_delimiter = ',')]
     key: Option<Vec<String>>,
-    /// Aggregate type, and the beginning of the event types. Default: the name of the table
+    /// Aggregate type, also used as the event type prefix [default: the table name]
     #[arg(long = "type", value_name = "NAME")]
     aggregate_type: Option<String>,
-    /// What an event carries: the row after the change, the row before and after it, or its key. Default: after
+    /// Event contents: the row after the change, the row before and after, or only its key [default: after]
     #[arg(long, value_name = "WHICH")]
     #[arg(value_parser = PossibleValuesParser::new(["after", "both", "key"]).try_map(named::<Image>))]
     image: Option<Image>,
-    /// Columns that no event carries; replaces the list of an existing capture
+    /// Columns to omit from events; replaces the list of an existing capture
     #[arg(long, value_name = "COL", value_delimiter = ',')]
     exclude: Option<Vec<String>>,
-    /// Publish only these columns and the key, also after the table gets new ones
+    /// Publish only these columns and the key, even if columns are added later
     #[arg(long, value_name = "COL", value_delimiter = ',')]
     columns: Option<Vec<String>>,
-    /// Remove the list of --columns from an existing capture
+    /// Remove the --columns restriction from an existing capture
     #[arg(long, conflicts_with = "columns")]
     all_columns: bool,
-    /// Publish columns that are withheld, excluded or not in the list of --columns; implies --refresh
+    /// Publish columns that are withheld, excluded or not listed in --columns; implies --refresh
     #[arg(long, value_name = "COL", value_delimiter = ',')]
     include: Option<Vec<String>>,
-    /// Let the daemon publish added columns, unless they may be secrets, and the new names of renamed ones (default)
+    /// Automatically publish added columns (except likely secrets) and the new names of renamed columns (default)
     #[arg(long, overrides_with = "no_follow")]
     follow: bool,
     /// Publish added columns and new names only after `capture refresh`
     #[arg(long)]
     no_follow: bool,
-    /// Make no event for an UPDATE that changes no published column
+    /// Emit no event for an UPDATE that changes no published column
     #[arg(long, overrides_with = "no_skip_unchanged")]
     skip_unchanged: bool,
-    /// Make an event for every updated row (default)
+    /// Emit an event for every updated row (default)
     #[arg(long)]
     no_skip_unchanged: bool,
-    /// Let the triggers find columns by name, so that one migration can rename a column and then drop it; events lack a renamed
-    /// column until the capture is updated (default in a PocketBase database)
+    /// Look up columns by name, so that one migration can rename a column and then drop it; events omit a renamed
+    /// column until the capture is refreshed (default for PocketBase databases)
     #[arg(long, overrides_with = "no_by_name")]
     by_name: bool,
-    /// Let the triggers keep reading a column after it is renamed (default elsewhere)
+    /// Keep reading a column after it is renamed (default for other databases)
     #[arg(long)]
     no_by_name: bool,
-    /// Also capture what the inbox changes; by default it is not captured, so that two nodes do not echo each other
+    /// Also capture changes made by the inbox; off by default, so that two nodes do not echo each other's events
     #[arg(long, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL", require_equals = true)]
     inbound: Option<bool>,
-    /// Change an existing capture; options that are not given stay as they are
+    /// Modify an existing capture; options that are not given keep their values
     #[arg(long)]
     refresh: bool,
 }
@@ -136,7 +139,7 @@ impl AddOptions {
     }
 }
 
-/// Parses a value by the name that it has in JSON.
+/// Parses an enum variant from its serde name.
 fn named<T: DeserializeOwned>(name: String) -> Result<T, serde_json::Error> {
     serde_json::from_value(name.into())
 }

@@ -27,7 +27,8 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     }
     for withheld in CaptureStatus::new(&Captures::read(conn)?).withheld {
         let (table, columns) = (withheld.table, withheld.columns.join(", "));
-        found.push(Finding::ok(NAME, format!("{table}: withheld until you decide: {columns}; see `outboxd status`")));
+        found
+            .push(Finding::ok(NAME, format!("{table}: withheld pending your review: {columns}; see `outboxd status`")));
     }
     Ok(found)
 }

@@ -1,4 +1,4 @@
-//! The daemon as it says itself, and what of its events needs a person.
+//! Checks the daemon's status and looks for events that need an operator.
 
 use crate::admin::protocol::Request;
 use crate::admin::status::Status;
@@ -11,17 +11,17 @@ use crate::config::Loaded;
 use outboxd_core::outbox::exam::Exam;
 use outboxd_core::schema::check::Finding;
 
-/// A lock that another process holds for longer is no matter of a transaction.
+/// A write lock held for longer than this many seconds is not an ordinary transaction.
 const LOCKED: f64 = 5.0;
 
-/// What answered on the socket: `None` where there is no daemon, an error where one does not talk to us.
+/// The daemon's status. `None` if no daemon is running, and an error if one does not respond or denies access.
 pub(super) type Daemon = Result<Option<Status>, CliError>;
 
 pub(super) fn ask(context: &Context) -> Daemon {
     let Some((_, status)) = context.answer(&Request::Status)? else { return Ok(None) };
     serde_json::from_value(status).map(Some).map_err(|error| {
-        CliError::failure(format!("its status is not understood: {error}"))
-            .fix("systemctl restart outboxd: another version runs than is installed")
+        CliError::failure(format!("cannot parse the daemon's status: {error}"))
+            .fix("run `systemctl restart outboxd`; the running version differs from the installed one")
     })
 }
 
@@ -31,59 +31,73 @@ pub(super) fn status(daemon: &Daemon) -> Option<&Status> {
 
 pub(super) fn judge(context: &Context, daemon: &Daemon, loaded: Option<&Loaded>, exam: Option<&Exam>) -> Vec<Finding> {
     const NAME: &str = "daemon";
-    let mut found = match daemon {
+    let mut findings = match daemon {
         Ok(Some(status)) => running(status, loaded),
-        Err(mute) => vec![Finding::fail(NAME, mute.what.clone(), mute.fix.clone().unwrap_or_default())],
+        Err(error) => vec![Finding::fail(NAME, error.what.clone(), error.fix.clone().unwrap_or_default())],
         Ok(None) => {
-            let fix = "systemctl start outboxd, or outboxd run";
-            vec![Finding::warn(NAME, "none runs on this database: nothing is published", fix)]
+            let fix = "run `systemctl start outboxd` or `outboxd run`";
+            vec![Finding::warn(NAME, "no daemon is running on this database, so nothing is published", fix)]
         }
     };
-    found.extend(nats::horizon(context.config()));
-    found.extend(exam.map(|exam| events(exam, status(daemon))).unwrap_or_default());
-    found
+    findings.extend(nats::horizon(context.config()));
+    findings.extend(exam.map(|exam| events(exam, status(daemon))).unwrap_or_default());
+    findings
 }
 
 fn running(status: &Status, loaded: Option<&Loaded>) -> Vec<Finding> {
     const NAME: &str = "daemon";
-    let doing = if status.doing.is_empty() { &status.state } else { &status.doing };
-    let mut found = vec![match status.state.as_str() {
-        "halted" => Finding::fail(NAME, doing.clone(), "journalctl -u outboxd tells the first error; outboxd status"),
+    let activity = if status.doing.is_empty() { &status.state } else { &status.doing };
+    let mut findings = vec![match status.state.as_str() {
+        "halted" => Finding::fail(
+            NAME,
+            activity.clone(),
+            "look for the first error in `journalctl -u outboxd`, and see `outboxd status`",
+        ),
         "paused" => {
             let until = status.paused_until.as_deref().unwrap_or("resume").trim_start_matches("until ");
-            Finding::warn(NAME, format!("paused until {until}"), "outboxd resume; outboxd audit says who paused it")
+            Finding::warn(
+                NAME,
+                format!("paused until {until}"),
+                "run `outboxd resume`; `outboxd audit` shows who paused it",
+            )
         }
-        _ => {
-            Finding::ok(NAME, format!("pid {}, for {}, {doing}", status.pid.unwrap_or(0), span(status.uptime_seconds)))
-        }
+        _ => Finding::ok(
+            NAME,
+            format!("pid {}, up {}, {activity}", status.pid.unwrap_or(0), span(status.uptime_seconds)),
+        ),
     }];
     if status.version != env!("CARGO_PKG_VERSION") {
-        let what = format!("version {} runs, {} is installed", status.version, env!("CARGO_PKG_VERSION"));
-        found.push(Finding::warn(NAME, what, "systemctl restart outboxd"));
+        let detail = format!("version {} is running, but {} is installed", status.version, env!("CARGO_PKG_VERSION"));
+        findings.push(Finding::warn(NAME, detail, "systemctl restart outboxd"));
     }
     for stuck in &status.stuck {
-        let fix = "journalctl -u outboxd; under systemd the watchdog starts it again, else do so by hand";
-        found.push(Finding::fail(NAME, stuck.clone(), fix));
+        let fix =
+            "see `journalctl -u outboxd`; the systemd watchdog restarts the daemon, otherwise restart it manually";
+        findings.push(Finding::fail(NAME, stuck.clone(), fix));
     }
     if status.relay.role == "standby" {
-        found.push(Finding::ok("relay", "stands by: another daemon publishes from this database"));
+        findings.push(Finding::ok("relay", "standby: another daemon publishes from this database"));
     }
     if status.database.locked_seconds > LOCKED {
-        let what = format!("another program has held the write lock for {}", span(status.database.locked_seconds));
-        found.push(Finding::warn("write lock", what, format!("fuser -v {} names it", status.database.path)));
+        let detail = format!("another process has held the write lock for {}", span(status.database.locked_seconds));
+        findings.push(Finding::warn(
+            "write lock",
+            detail,
+            format!("find the process with `fuser -v {}`", status.database.path),
+        ));
     }
-    found.push(reload(status, loaded));
+    findings.push(reload(status, loaded));
     for (name, key, listener) in [("http", "http.listen", &status.http), ("socket", "admin.socket", &status.admin)] {
-        found.push(match (listener.problem.as_str(), listener.listen.as_str()) {
+        findings.push(match (listener.problem.as_str(), listener.listen.as_str()) {
             ("", "") => Finding::ok(name, "off"),
             ("", listen) => Finding::ok(name, listen),
-            (problem, _) => Finding::warn(name, problem, format!("correct {key}, then outboxd reload --wait")),
+            (problem, _) => Finding::warn(name, problem, format!("correct {key}, then run `outboxd reload --wait`")),
         });
     }
-    found
+    findings
 }
 
-/// Whether the daemon runs with what stands in the file.
+/// Checks that the daemon is running with the current contents of the configuration file.
 fn reload(status: &Status, loaded: Option<&Loaded>) -> Finding {
     const NAME: &str = "running configuration";
     let config = &status.config;
@@ -91,18 +105,18 @@ fn reload(status: &Status, loaded: Option<&Loaded>) -> Finding {
     match loaded {
         _ if config.last_reload == "rejected" => Finding::warn(
             NAME,
-            format!("the last reload was rejected, {generation} stays in force: {}", config.last_reload_message),
-            "outboxd config check, then outboxd reload --wait; if only a restart can change a key, \
-             systemctl restart outboxd",
+            format!("the last reload was rejected, {generation} remains active: {}", config.last_reload_message),
+            "run `outboxd config check`, then `outboxd reload --wait`; if a key requires a restart, run `systemctl \
+             restart outboxd`",
         ),
-        // a shell seldom has all variables of the daemon, and a reload does not change those
+        // A shell rarely has the daemon's environment, and a reload would not change that environment.
         Some(loaded) if loaded.digest != config.digest && loaded.is_without_file() => Finding::ok(
             NAME,
-            format!("{generation}; the daemon has another file or other OUTBOXD_ variables than this shell"),
+            format!("{generation}; the daemon uses a different file or different OUTBOXD_ variables than this shell"),
         ),
         Some(loaded) if loaded.digest != config.digest => Finding::warn(
             NAME,
-            format!("{} was changed since the daemon read it", loaded.path.display()),
+            format!("{} has changed since the daemon loaded it", loaded.path.display()),
             "outboxd reload --wait",
         ),
         Some(_) | None => Finding::ok(NAME, generation),
@@ -111,50 +125,52 @@ fn reload(status: &Status, loaded: Option<&Loaded>) -> Finding {
 
 fn events(exam: &Exam, status: Option<&Status>) -> Vec<Finding> {
     let counts = &exam.counts;
-    let mut found = vec![match (counts.outbox.failed, counts.outbox.held_aggregates) {
+    let mut findings = vec![match (counts.outbox.failed, counts.outbox.held_aggregates) {
         (0, _) => Finding::ok("failed events", "none"),
         (failed, held) => Finding::warn(
             "failed events",
-            format!("{failed} failed, {held} aggregates wait behind one"),
-            "outboxd events list --status failed shows the reasons; then outboxd events retry ID, or outboxd events \
-             discard ID --reason WHY",
+            format!("{failed} failed, {held} aggregates blocked behind a failed event"),
+            "see the errors with `outboxd events list --status failed`, then run `outboxd events retry ID` or \
+             `outboxd events discard ID --reason WHY`",
         ),
     }];
     if let Some(status) = status.filter(|s| s.outbox.parked_aggregates > 0) {
         let first = status.outbox.parked.first().map_or(String::new(), |p| format!(": {}, {}", p.aggregate, p.reason));
-        found.push(Finding::warn(
+        findings.push(Finding::warn(
             "parked aggregates",
-            format!("{} wait for their subject{first}", status.outbox.parked_aggregates),
-            "let the user of [nats] publish there, and a stream cover it; they go on by themselves",
+            format!("{} waiting to retry a rejected or unanswered subject{first}", status.outbox.parked_aggregates),
+            "allow the NATS user to publish to the subject and make sure that a stream covers it; retries are \
+             automatic",
         ));
     }
-    let flows = status.is_some_and(|s| s.nats.connected && s.state == "running");
+    let is_publishing = status.is_some_and(|s| s.nats.connected && s.state == "running");
     let age = counts.outbox.oldest_pending_age_seconds;
     let backlog = format!("{} pending, the oldest due for {}", counts.outbox.pending, span(age));
-    found.push(if flows && age > LATE_SECONDS {
+    findings.push(if is_publishing && age > LATE_SECONDS {
         Finding::warn(
             "backlog",
             backlog,
-            "outboxd status says what holds it: a parked subject, a lock, or more comes in than goes out",
+            "see `outboxd status` for the cause: a rejected subject, a lock, or events arriving faster than they are \
+             published",
         )
     } else {
         Finding::ok("backlog", backlog)
     });
-    found.push(match counts.inbox.dead {
+    findings.push(match counts.inbox.dead {
         0 => Finding::ok("inbound dead letters", "none"),
         dead => Finding::warn(
             "inbound dead letters",
-            format!("{dead} lie there"),
-            "outboxd inbox list shows the reasons; then outboxd inbox retry ID, or outboxd inbox discard ID",
+            format!("{dead} waiting to be retried or discarded"),
+            "see the errors with `outboxd inbox list`, then run `outboxd inbox retry ID` or `outboxd inbox discard ID`",
         ),
     });
     let missed = counts.inbox.missed;
     if missed > 0 {
-        found.push(Finding::warn(
+        findings.push(Finding::warn(
             "inbound messages",
-            format!("the stream dropped {missed} before the inbox saw them"),
-            "give the stream larger limits (max_age, max_msgs, max_bytes), and have the producers send them again",
+            format!("the stream dropped {missed} messages before the inbox received them"),
+            "raise the stream's limits (max_age, max_msgs, max_bytes), and have the producers replay the events",
         ));
     }
-    found
+    findings
 }

@@ -1,4 +1,4 @@
-//! The database: whether it opens, SQLite's checks and ours, its disk, its write-ahead log, its clock.
+//! Checks the database: access, integrity, schema, disk space, WAL size and event timestamps.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,26 +19,26 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::{connection, direct};
 use outboxd_core::time;
 
-/// Each check that reads much of the file ends after this time.
+/// The time limit for each check that scans the database.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Free space below which the disk is about to be full; on a small one it is a twentieth of it.
+/// The disk counts as full below this much free space, or below 5% of its size if that is less.
 const FULL: u64 = 64 << 20;
 
-/// An outage over a weekend must find room.
+/// The disk should have room for a NATS outage that lasts a weekend.
 const OUTAGE_DAYS: f64 = 3.0;
 
-/// Clocks that differ by more are wrong, not late.
+/// A timestamp further in the future indicates a wrong clock rather than drift.
 const SKEW: i64 = 60_000;
 
-pub(super) fn examine(context: &Context, neighbours: &[Neighbour]) -> (Vec<Finding>, Option<Exam>) {
+pub(super) fn examine(context: &Context, processes: &[Neighbour]) -> (Vec<Finding>, Option<Exam>) {
     let path = context.database();
     match read(context) {
-        Ok((mut found, exam)) => {
+        Ok((mut findings, exam)) => {
             if let Some(exam) = &exam {
-                found.extend([disk(path, exam), log(context.config(), exam, neighbours), clock(exam)]);
+                findings.extend([disk(path, exam), log(context.config(), exam, processes), clock(exam)]);
             }
-            (found, exam)
+            (findings, exam)
         }
         Err(error) => (vec![Finding::fail("database", chain(&error), fix_of(&error))], None),
     }
@@ -48,21 +48,21 @@ fn read(context: &Context) -> Result<(Vec<Finding>, Option<Exam>), StoreError> {
     let path = context.database();
     lock::check(path)?;
     let conn = direct::open(path)?;
-    let mut found = vec![match connection::caution(path) {
+    let mut findings = vec![match connection::caution(path) {
         None => Finding::ok("database", path.display().to_string()),
         Some(caution) => Finding::warn("database", caution, "move it to a local disk"),
     }];
-    found.extend(check::findings(&conn, Some(PATIENCE))?);
+    findings.extend(check::findings(&conn, Some(PATIENCE))?);
     let durables: Vec<&str> = context.config().inboxes().map(|inbox| inbox.durable.as_str()).collect();
     let exam = match exam::examine(&conn, path, &durables, context::now()) {
         Ok(exam) => Some(exam),
-        // the questions need an index or a table that is missing, which has a line of its own
-        Err(_) if found.iter().any(|f| f.level == Level::Fail) => None,
+        // The queries need a missing table or index, which has been reported already.
+        Err(_) if findings.iter().any(|f| f.level == Level::Fail) => None,
         Err(error) => return Err(error),
     };
-    found.extend(handlers(context.config(), &conn));
-    found.extend(application_settings(&conn)?);
-    Ok((found, exam))
+    findings.extend(handlers(context.config(), &conn));
+    findings.extend(application_settings(&conn)?);
+    Ok((findings, exam))
 }
 
 /// Advice only: the settings of another program's connection cannot be inspected.
@@ -70,49 +70,50 @@ fn application_settings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     let advice = |framework: &Framework| {
         Finding::ok("application settings", format!("not checked; recommended {framework} ({COMPATIBILITY_PAGE})"))
     };
-    let mut found: Vec<Finding> = frameworks::detect(conn).iter().map(advice).collect();
-    found.extend(frameworks::encoding_warning(conn)?.map(|warning| Finding::ok("encoding", warning)));
-    Ok(found)
+    let mut findings: Vec<Finding> = frameworks::detect(conn).iter().map(advice).collect();
+    findings.extend(frameworks::encoding_warning(conn)?.map(|warning| Finding::ok("encoding", warning)));
+    Ok(findings)
 }
 
-/// Judges the statements of `sql` handlers as the daemon does at its start: `config check` does not know the schema.
+/// Checks the statements of `sql` handlers as the daemon does at startup. `config check` cannot, since it has no
+/// schema.
 fn handlers(config: &Config, conn: &Connection) -> Vec<Finding> {
     const NAME: &str = "inbox handler";
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for handler in config.inboxes().flat_map(|inbox| &inbox.handler).filter(|h| h.apply == Apply::Sql) {
         for problem in sql::check(conn, &handler.sql) {
-            let what = format!("{:?}: {problem}", handler.event_type);
-            found.push(if problem.may_pass() {
-                let fix = "run the application's migrations, or correct its sql in [[inbox.handler]]";
-                Finding::warn(NAME, format!("{what}; its events wait"), fix)
+            let detail = format!("{:?}: {problem}", handler.event_type);
+            findings.push(if problem.may_pass() {
+                let fix = "run the application's migrations, or correct sql in [[inbox.handler]]";
+                Finding::warn(NAME, format!("{detail}; its events will wait"), fix)
             } else {
-                let fix = "correct its sql in [[inbox.handler]], then start or reload the daemon";
-                Finding::fail(NAME, format!("{what}; the daemon does not start with it"), fix)
+                let fix = "correct sql in [[inbox.handler]], then start or reload the daemon";
+                Finding::fail(NAME, format!("{detail}; the daemon refuses to start with this handler"), fix)
             });
         }
     }
-    found
+    findings
 }
 
 fn fix_of(error: &StoreError) -> &'static str {
     match error {
-        StoreError::NoFile { .. } => "outboxd db init, or correct database.path",
+        StoreError::NoFile { .. } => "run `outboxd db init`, or correct database.path",
         StoreError::NoTables { .. } => "outboxd db init",
-        StoreError::Classic { .. } => "outboxd db migrate --dry-run, then outboxd db migrate",
-        StoreError::Older { .. } => "outboxd db migrate; the daemon does it when it starts",
+        StoreError::Classic { .. } => "run `outboxd db migrate --dry-run`, then `outboxd db migrate`",
+        StoreError::Older { .. } => "run `outboxd db migrate`, or start the daemon, which migrates automatically",
         StoreError::Newer { .. } => "install the version of outboxd that wrote it, or a later one",
         StoreError::Foreign { .. } => "rename that table, or correct database.path",
         StoreError::NotADatabase { .. } => "correct database.path",
         StoreError::Unsuitable { .. } => {
-            "keep the file on a local disk, under one name, and mount its folder, not the file"
+            "keep the database on a local disk under a single name, and mount its directory rather than the file"
         }
-        StoreError::NoAccess { .. } => "do as it says; or run doctor as root or as the owner of the file",
+        StoreError::NoAccess { .. } => "follow the advice above, or run doctor as root or as the owner of the file",
         StoreError::Denied(_) | StoreError::ReadOnly(_) => "run doctor as root or as the owner of the file",
-        StoreError::Busy(_) => "end the program that holds the lock (fuser -v FILE names it)",
-        StoreError::Maintenance { .. } => "run doctor again afterwards",
-        StoreError::Full(_) => "free some space",
+        StoreError::Busy(_) => "stop the process that holds the lock; `fuser -v FILE` identifies it",
+        StoreError::Maintenance { .. } => "run doctor again when the maintenance has finished",
+        StoreError::Full(_) => "free up disk space",
         StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Unsynced { .. } => {
-            "stop the programs that use the file, then restore the last backup: outboxd db restore COPY"
+            "stop the processes that use the database, then restore the latest backup with `outboxd db restore COPY`"
         }
         StoreError::Replaced { .. }
         | StoreError::Constraint(_)
@@ -127,58 +128,66 @@ fn fix_of(error: &StoreError) -> &'static str {
 fn disk(path: &Path, exam: &Exam) -> Finding {
     const NAME: &str = "disk";
     let Some(free) = exam.sizes.disk_free_bytes else {
-        return Finding::ok(NAME, "its free space cannot be read");
+        return Finding::ok(NAME, "free space is unknown");
     };
-    let folder = connection::folder(path);
+    let directory = connection::folder(path);
     let days = exam.growth.filter(|growth| *growth > 0.0).map(|growth| free as f64 / growth);
-    let mut what = format!("{} free, the database has {}", bytes(free), bytes(exam.sizes.bytes));
+    let mut detail = format!("{} free, the database uses {}", bytes(free), bytes(exam.sizes.bytes));
     if let (Some(days), Some(growth)) = (days, exam.growth) {
         let days = span(days * 86_400.0);
-        what.push_str(&format!("; without NATS the outbox grows by {} a day, for {days}", bytes(growth as u64)));
+        detail.push_str(&format!(
+            "; without NATS the outbox would grow by {} per day and fill the disk in {days}",
+            bytes(growth as u64)
+        ));
     }
-    let fix = format!("free space on the disk of {}, or shorten retention.published", folder.display());
-    if free < exam.sizes.disk_bytes.map_or(FULL, |all| FULL.min(all / 20)) {
-        Finding::fail(NAME, what, fix)
+    let fix = format!("free up space on the disk of {}, or shorten retention.published", directory.display());
+    if free < exam.sizes.disk_bytes.map_or(FULL, |total| FULL.min(total / 20)) {
+        Finding::fail(NAME, detail, fix)
     } else if exam.sizes.is_disk_low() || days.is_some_and(|days| days < OUTAGE_DAYS) {
-        Finding::warn(NAME, what, fix)
+        Finding::warn(NAME, detail, fix)
     } else {
-        Finding::ok(NAME, what)
+        Finding::ok(NAME, detail)
     }
 }
 
-fn log(config: &Config, exam: &Exam, neighbours: &[Neighbour]) -> Finding {
+fn log(config: &Config, exam: &Exam, processes: &[Neighbour]) -> Finding {
     const NAME: &str = "write-ahead log";
     let Some(log) = exam.log else { return Finding::ok(NAME, "none") };
-    let what = format!("{}, {} of it in use", bytes(exam.sizes.wal_bytes), bytes(log.used));
+    let detail = format!("{}, {} of it in use", bytes(exam.sizes.wal_bytes), bytes(log.used));
     if log.used < LOG_ALARM {
-        return Finding::ok(NAME, what);
+        return Finding::ok(NAME, detail);
     }
     if config.database.checkpoint == Checkpoint::Off && log.copied == 0 {
-        let fix = "look whether the replicator runs: it checkpoints where database.checkpoint = \"off\"";
-        return Finding::warn(NAME, what, fix);
+        let fix = "check that the replicator is running; with database.checkpoint = \"off\" it is responsible for \
+             checkpoints";
+        return Finding::warn(NAME, detail, fix);
     }
-    let who: Vec<String> = neighbours.iter().map(ToString::to_string).collect();
-    let fix = match who.as_slice() {
-        [] => "end the transaction that some program keeps open; as root doctor names the programs".to_owned(),
-        _ => format!("end the transaction that one of these keeps open: {}", who.join(", ")),
+    let names: Vec<String> = processes.iter().map(ToString::to_string).collect();
+    let fix = match names.as_slice() {
+        [] => "end the long-running transaction; run doctor as root to list the processes that may hold it".to_owned(),
+        _ => format!("end the long-running transaction in one of these processes: {}", names.join(", ")),
     };
-    Finding::warn(NAME, format!("{what}, {} copied: a reader holds an old state", bytes(log.copied)), fix)
+    Finding::warn(NAME, format!("{detail}, {} checkpointed: a reader holds an old snapshot", bytes(log.copied)), fix)
 }
 
-/// An application that writes local time, or whose clock is wrong, dates its events into the future.
+/// Checks for events dated in the future, which indicate an application that uses local time or has a wrong clock.
 fn clock(exam: &Exam) -> Finding {
     const NAME: &str = "clock of applications";
-    let Some(newest) = &exam.newest else { return Finding::ok(NAME, "no event yet") };
+    let Some(newest) = &exam.newest else { return Finding::ok(NAME, "no events yet") };
     match time::parse(&newest.created_at) {
         None => Finding::warn(
             NAME,
-            format!("created_at of event {} cannot be read", newest.event_id),
-            "leave created_at out of the INSERT: its default is right",
+            format!("created_at of event {} cannot be parsed", newest.event_id),
+            "omit created_at from the INSERT to use its default",
         ),
         Some(at) if at > context::now() + SKEW => Finding::warn(
             NAME,
-            format!("event {} is dated {} ahead", newest.event_id, span((at - context::now()) as f64 / 1_000.0)),
-            "leave created_at out of the INSERT: its default is right; times are UTC",
+            format!(
+                "event {} is dated {} in the future",
+                newest.event_id,
+                span((at - context::now()) as f64 / 1_000.0)
+            ),
+            "omit created_at from the INSERT to use its default; timestamps are in UTC",
         ),
         Some(_) => Finding::ok(NAME, ""),
     }
@@ -206,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_judged_by_what_an_outage_would_need() {
+    fn disk_check_accounts_for_growth_during_an_outage() {
         let level =
             |free, growth| disk(Path::new("/srv/app.db"), &exam(free, growth, Log { used: 0, copied: 0 })).level;
         assert_eq!(level(10 << 30, None), Level::Ok);
@@ -217,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_log_names_who_may_hold_it() {
+    fn large_wal_suggests_finding_the_reader() {
         let config = Config::default();
         let long = exam(1 << 40, None, Log { used: 300 << 20, copied: 4 << 20 });
         assert!(log(&config, &long, &[]).fix.contains("as root"), "{:?}", log(&config, &long, &[]));
@@ -226,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_of_tomorrow_is_an_application_with_local_time() {
+    fn future_or_invalid_timestamp_is_a_warning() {
         let mut exam = exam(0, None, Log { used: 0, copied: 0 });
         for (at, level) in [("1970-01-01 00:00", Level::Ok), ("soon", Level::Warn), ("9999-01-01 00:00", Level::Warn)] {
             exam.newest = Some(Outgoing { created_at: at.into(), ..Outgoing::default() });

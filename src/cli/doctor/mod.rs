@@ -1,14 +1,10 @@
-//! `doctor`: everything that keeps events from flowing, or will, with the exact fix. Changes nothing.
+//! `outboxd doctor`: finds problems that stop events from flowing, or soon will, and suggests a fix for each.
 //!
-//! ```text
-//! mod.rs        the order of the checks, the exit code     access.rs      owner, group and mode of the files
-//! database.rs   the file, its disk, its log                neighbours.rs  other programs that have it open
-//! nats.rs       server, stream, permissions, the inbox     daemon.rs      the daemon and its events
-//! application.rs    where inbound events are posted        captures.rs    what captured tables publish
-//! ```
+//! The checks are read-only. Each submodule covers one area, and this module runs them in order and picks the exit
+//! code.
 //!
-//! Invariant: the database, its -wal and its -shm are reached through the store and by stat alone; opened and closed by
-//! anything else they would cost SQLite its locks.
+//! The database and its `-wal` and `-shm` files must only be accessed through SQLite or `stat`. Closing any other
+//! descriptor of them would drop SQLite's POSIX locks.
 
 mod access;
 mod application;
@@ -23,7 +19,7 @@ use crate::cli::{CliError, Exit, findings, render};
 use crate::config::{self, LoadOptions, Loaded, Place, Problem};
 use outboxd_core::schema::check::{Finding, Level};
 
-/// `doctor [--json]`: exit 0 where all is well, 3 with warnings, 1 with a failure.
+/// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
 pub fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
     let found = examine(options);
     let exit = match found.iter().map(|f| f.level).max() {
@@ -36,17 +32,18 @@ pub fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
 
 fn examine(options: &LoadOptions) -> Vec<Finding> {
     let (mut found, loaded) = configuration(options);
-    // a refused file may still say where the database is
+    // An invalid configuration may still name the database.
     let Ok(context) = Context::look_for(options) else { return found };
     let daemon = daemon::ask(&context);
     let pid = daemon::status(&daemon).and_then(|status| status.pid);
     let writer = access::writer(pid, loaded.as_ref().map(|l| l.path.as_path()));
     let neighbours = neighbours::examined(context.database(), pid);
-    // before the file is opened: root's SQLite gives what lies beside it the owner of the database
+    // Check ownership before opening the database. When running as root, SQLite changes the owner of `-wal` and `-shm`
+    // to that of the database.
     found.extend(access::examine(context.database(), &writer));
     found.extend(loaded.as_ref().map(|loaded| access::secrets(loaded, &writer)));
-    let (on_file, exam) = database::examine(&context, &neighbours);
-    found.extend(on_file);
+    let (database_findings, exam) = database::examine(&context, &neighbours);
+    found.extend(database_findings);
     found.extend(captures::examine(context.database()));
     found.push(neighbours::judge(&neighbours));
     found.push(neighbours::attached(&neighbours, exam.as_ref().is_some_and(|exam| exam.alone)));
@@ -70,7 +67,7 @@ fn configuration(options: &LoadOptions) -> (Vec<Finding>, Option<Loaded>) {
         Err(problems) => {
             let fix = |place: &Place| match place {
                 Place::Nowhere => "outboxd config default > config.toml".to_owned(),
-                place => format!("correct {place}, then outboxd config check"),
+                place => format!("correct {place}, then run `outboxd config check`"),
             };
             (problems.0.iter().map(|p| Finding::fail(NAME, p.message.clone(), fix(&p.place))).collect(), None)
         }

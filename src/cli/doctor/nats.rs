@@ -1,5 +1,5 @@
-//! NATS: reachable with these credentials, the stream as the relay judges it, the right to publish, the inbox's durable,
-//! and whether somebody else publishes under our name.
+//! Checks NATS: the connection and credentials, the stream's settings, publish permissions, the inboxes' durable
+//! consumers, and whether another database publishes under the same source.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,19 +21,20 @@ use outboxd_core::sqlite::direct;
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::subject::Fields;
 
-/// Longest look at NATS as a whole.
+/// The time limit for all NATS checks together.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// From this share of its limit on, a stream that refuses more is nearly full.
+/// The fraction of its limit at which a stream that rejects further messages counts as nearly full.
 const NEARLY_FULL: f64 = 0.8;
 
-/// What helps where the server allows too little.
-const RIGHTS: &str = "allow it in the server's configuration, permissions { ... }; docs/security.md has the whole list";
+/// The fix for a missing permission.
+const RIGHTS: &str =
+    "grant it under permissions { ... } in the server's configuration; docs/security.md lists what is required";
 
-/// Clocks that differ by more are worth a look: times of events and of the stream are compared by people.
+/// A larger skew is worth a warning, because operators compare event timestamps with stream timestamps.
 const SKEW: i64 = 5_000;
 
-/// Newest messages of the stream that are compared with the outbox.
+/// The number of recent stream messages that are compared with the outbox.
 const NEWEST: u64 = 100;
 
 pub(super) fn examine(context: &Context, exam: Option<&Exam>, daemon: Option<&Status>) -> Vec<Finding> {
@@ -43,40 +44,41 @@ pub(super) fn examine(context: &Context, exam: Option<&Exam>, daemon: Option<&St
     }
     let runtime = match verify::runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return vec![Finding::fail("nats", error.what, "free some memory or threads")],
+        Err(error) => return vec![Finding::fail("nats", error.what, "free up memory or threads")],
     };
-    let mut found = Vec::new();
-    let look =
-        runtime.block_on(async { tokio::time::timeout(PATIENCE, look(context, exam, daemon, &mut found)).await });
-    if look.is_err() {
-        let what = format!("no end within {} s", PATIENCE.as_secs());
-        found.push(Finding::fail("nats", what, "look at the server and at the network between"));
+    let mut findings = Vec::new();
+    let result =
+        runtime.block_on(async { tokio::time::timeout(PATIENCE, look(context, exam, daemon, &mut findings)).await });
+    if result.is_err() {
+        let detail = format!("the checks timed out after {} s", PATIENCE.as_secs());
+        findings.push(Finding::fail("nats", detail, "check the server and the network connection to it"));
     }
-    found
+    findings
 }
 
-async fn look(context: &Context, exam: Option<&Exam>, daemon: Option<&Status>, found: &mut Vec<Finding>) {
+async fn look(context: &Context, exam: Option<&Exam>, daemon: Option<&Status>, findings: &mut Vec<Finding>) {
     let config = context.config();
     let inspector = match Inspector::connect(&config.nats).await {
         Ok(inspector) => inspector,
         Err(error) => {
-            let fix = match (error.refused, error.reason.contains("refuses the credentials")) {
+            let fix = match (error.refused, error.reason.contains("the credentials")) {
                 (true, true) => {
-                    "give [nats] the user, password_file, token_file, nkey_seed_file or credentials_file that the server knows"
+                    "set valid credentials in [nats]: user and password_file, token_file, nkey_seed_file or \
+                     credentials_file"
                 }
-                (true, false) => "correct the name in nats.urls, the files of [nats.tls], or the clock of this machine",
+                (true, false) => "check the host name in nats.urls, the files in [nats.tls], and this machine's clock",
                 (false, _) => {
-                    "start nats-server, or correct [nats]; events are kept and go out in order when it is there"
+                    "start nats-server, or correct [nats]; events are kept and published in order once it is reachable"
                 }
             };
-            found.push(Finding::fail("nats", error.reason, fix));
+            findings.push(Finding::fail("nats", error.reason, fix));
             return;
         }
     };
     let server = inspector.server();
-    found.push(Finding::ok("nats", format!("nats-server {} at {}", server.version, config.nats.urls.join(", "))));
+    findings.push(Finding::ok("nats", format!("nats-server {} at {}", server.version, config.nats.urls.join(", "))));
     if config.relay.enabled {
-        relay(context, exam, &inspector, found).await;
+        relay(context, exam, &inspector, findings).await;
     }
     for (index, inbox) in config.inboxes().enumerate().filter(|(_, inbox)| inbox.enabled) {
         let position = exam.and_then(|exam| exam.positions.get(index)?.as_ref());
@@ -85,53 +87,56 @@ async fn look(context: &Context, exam: Option<&Exam>, daemon: Option<&Status>, f
         let (nats, inbox, source) = (config.nats.clone(), inbox.clone(), source.into());
         let settings = PullSettings { nats, inbox, source, owns: false };
         let finding = consuming(settings, position, &inspector).await;
-        // some refusals are seen only by the client that creates the consumer or pulls from it
-        found.push(stalled.filter(|_| finding.level == Level::Ok).unwrap_or(finding));
+        // Some errors are only visible to the client that creates the consumer or pulls from it.
+        findings.push(stalled.filter(|_| finding.level == Level::Ok).unwrap_or(finding));
     }
 }
 
-async fn relay(context: &Context, exam: Option<&Exam>, inspector: &Inspector, found: &mut Vec<Finding>) {
+async fn relay(context: &Context, exam: Option<&Exam>, inspector: &Inspector, findings: &mut Vec<Finding>) {
     let config = context.config();
     let settings = crate::daemon::broker_settings(config);
     let stream = match inspector.examine(&settings).await {
         Ok(Some(stream)) => stream,
-        Ok(None) => return found.push(no_stream(config)),
+        Ok(None) => return findings.push(no_stream(config)),
         Err(error) => {
             let fix = match inspector.is_denied() {
                 true => RIGHTS,
-                false => "nats-server -js, or jetstream { } for server and account; after a full disk restart it",
+                false => {
+                    "enable JetStream for the server and the account (nats-server -js, or jetstream { }); restart \
+                     the server if its disk was full"
+                }
             };
-            return found.push(Finding::fail("stream", error.to_string(), fix));
+            return findings.push(Finding::fail("stream", error.to_string(), fix));
         }
     };
-    found.extend(judge(&config.stream.name, &stream));
+    findings.extend(judge(&config.stream.name, &stream));
     if stream.seen.findings.iter().any(|finding| finding.severity == Severity::Fatal) {
-        // it takes nothing, whatever the subject is
+        // The stream accepts nothing, so a trial publish would add no information.
         return;
     }
     let Some(exam) = exam else { return };
     let source = source_of(config, exam);
     let subject = subject(config, exam, source);
-    found.push(publish(&subject, &config.stream.name, inspector.try_publish(&settings, &subject).await));
+    findings.push(publish(&subject, &config.stream.name, inspector.try_publish(&settings, &subject).await));
     if stream.seen.size.messages > 0
-        // a user who may not read the stream back is no fault of the relay's
+        // The relay works without permission to read the stream, so an error here is not reported.
         && let Ok(newest) = inspector.newest(&settings, stream.seen.topology.last_seq, NEWEST).await
     {
-        found.push(same_source(context.database(), source, newest));
+        findings.push(same_source(context.database(), source, newest));
     }
 }
 
 fn no_stream(config: &Config) -> Finding {
     let stream = &config.stream;
-    let what = format!("there is no stream {}", stream.name);
+    let detail = format!("stream {} does not exist", stream.name);
     match stream.manage {
-        Manage::Create => Finding::ok("stream", format!("{what} yet; the daemon makes it")),
+        Manage::Create => Finding::ok("stream", format!("{detail} yet; the daemon will create it")),
         Manage::Check | Manage::Off => Finding::fail(
             "stream",
-            what,
+            detail,
             format!(
-                "nats stream add {} --subjects='{}' --storage=file --discard=new --dupe-window=2m --defaults, or \
-                 stream.manage = \"create\"",
+                "run `nats stream add {} --subjects='{}' --storage=file --discard=new --dupe-window=2m --defaults`, \
+                 or set stream.manage = \"create\"",
                 stream.name,
                 stream.subjects.join(",")
             ),
@@ -141,70 +146,74 @@ fn no_stream(config: &Config) -> Finding {
 
 fn judge(name: &str, stream: &StreamExam) -> Vec<Finding> {
     let StreamExam { seen, used, now, partial_interest, republished_to } = stream;
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for finding in &seen.findings {
-        let what = format!("{name}: {}", finding.what());
-        found.push(match finding.severity {
-            Severity::Fatal => Finding::fail("stream", what, finding.fix.clone()),
-            Severity::Warning => Finding::warn("stream", what, finding.fix.clone()),
+        let detail = format!("{name}: {}", finding.what());
+        findings.push(match finding.severity {
+            Severity::Fatal => Finding::fail("stream", detail, finding.fix.clone()),
+            Severity::Warning => Finding::warn("stream", detail, finding.fix.clone()),
         });
     }
     if let Some(filters) = partial_interest {
-        let what = format!(
-            "{name}: retention is interest and its consumers take only {}: events on other subjects are acknowledged and \
-             dropped",
+        let detail = format!(
+            "{name}: retention is interest and its consumers only cover {}, so events on other subjects are \
+             acknowledged and dropped",
             filters.join(", ")
         );
-        let fix = format!("add a consumer for the other subjects, or nats stream edit {name} --retention=limits");
-        found.push(Finding::warn("stream", what, fix));
+        let fix = format!("add a consumer for the other subjects, or run `nats stream edit {name} --retention=limits`");
+        findings.push(Finding::warn("stream", detail, fix));
     }
     for other in republished_to {
-        let what = format!(
-            "{name}: republish feeds the stream {other}, which refuses events of outboxd because their \
+        let detail = format!(
+            "{name}: republish feeds the stream {other}, which rejects outboxd's events because their \
              Nats-Expected-Stream header names {name}"
         );
-        let fix = format!("let {other} source from {name} instead: nats stream edit {other} --source={name}");
-        found.push(Finding::warn("stream", what, fix));
+        let fix = format!("make {other} source from {name} instead: nats stream edit {other} --source={name}");
+        findings.push(Finding::warn("stream", detail, fix));
     }
-    let holds = format!("{name}: {} messages, {}", seen.size.messages, bytes(seen.size.bytes));
-    let more = format!("nats stream edit {name} --max-bytes=... or --max-msgs=..., or purge what nobody needs");
-    found.push(match (&seen.full, *used) {
-        (Some(full), _) => Finding::fail("stream", format!("{name}: {full}"), more),
+    let usage = format!("{name}: {} messages, {}", seen.size.messages, bytes(seen.size.bytes));
+    let raise_limit = format!(
+        "raise the limit with `nats stream edit {name} --max-bytes=...` or `--max-msgs=...`, or purge old messages"
+    );
+    findings.push(match (&seen.full, *used) {
+        (Some(full), _) => Finding::fail("stream", format!("{name}: {full}"), raise_limit),
         (None, Some(used)) if used >= NEARLY_FULL => {
-            Finding::warn("stream", format!("{holds}, {:.0} % of its limit", used * 100.0), more)
+            Finding::warn("stream", format!("{usage}, {:.0} % of its limit", used * 100.0), raise_limit)
         }
-        (None, _) => Finding::ok("stream", holds),
+        (None, _) => Finding::ok("stream", usage),
     });
-    // such a stream allows neither batches nor replicas, and no sync_interval makes it safe
+    // A stream with asynchronous persistence supports neither batches nor replicas, and no `sync_interval` makes it
+    // durable.
     let is_async = seen.findings.iter().any(|finding| finding.field == "persist_mode");
     if !seen.topology.atomic && !is_async {
-        let why = "long runs of one aggregate go out one by one, not as atomic batches";
-        found.push(Finding {
-            fix: format!("nats-server 2.12.1 or later, and nats stream edit {name} --allow-batch"),
-            ..Finding::ok("atomic batches", why)
+        let reason = "not enabled: a backlog of one aggregate is published one event at a time";
+        findings.push(Finding {
+            fix: format!("use nats-server 2.12.1 or later, and run `nats stream edit {name} --allow-batch`"),
+            ..Finding::ok("atomic batches", reason)
         });
     }
     if seen.topology.replicas < 2 && !is_async {
-        let why = "one copy: a power cut of the server can take back what it acknowledged since its last sync";
-        found.push(Finding {
-            fix: "jetstream { sync_interval: always } in nats-server.conf, or a cluster and replicas = 3".into(),
-            ..Finding::ok("power cut", why)
+        let reason = "one replica: if the server loses power, it can lose messages acknowledged since its last sync";
+        findings.push(Finding {
+            fix: "set jetstream { sync_interval: always } in nats-server.conf, or use a cluster with replicas = 3"
+                .into(),
+            ..Finding::ok("power cut", reason)
         });
     }
-    if let Some(apart) = now.map(|now| (now - context::now()).abs()) {
-        found.push(if apart > SKEW {
-            let what = format!("differs by {} from that of the NATS server", span(apart as f64 / 1_000.0));
-            Finding::warn("clock", what, "timedatectl set-ntp true, on both machines")
+    if let Some(skew) = now.map(|now| (now - context::now()).abs()) {
+        findings.push(if skew > SKEW {
+            let detail = format!("differs from the NATS server's clock by {}", span(skew as f64 / 1_000.0));
+            Finding::warn("clock", detail, "run `timedatectl set-ntp true` on both machines")
         } else {
             Finding::ok("clock", "")
         });
     }
-    found
+    findings
 }
 
-/// That of the newest event, or of an invented one.
+/// Returns the subject of the newest event, or of a placeholder event if the outbox is empty.
 fn subject(config: &Config, exam: &Exam, source: &str) -> String {
-    let invented = Fields {
+    let placeholder = Fields {
         aggregate_type: "asset",
         aggregate_id: "doctor",
         event_type: "asset.examined",
@@ -212,8 +221,8 @@ fn subject(config: &Config, exam: &Exam, source: &str) -> String {
         schema_version: 1,
         source,
     };
-    let fields = exam.newest.as_ref().map_or(invented, |newest| verify::fields(newest, source));
-    // one that is too long fails by itself, and says so in its last_error
+    let fields = exam.newest.as_ref().map_or(placeholder, |newest| verify::fields(newest, source));
+    // An event whose subject is too long fails on its own and reports that in `last_error`.
     config.relay.template().render(&fields).unwrap_or_else(|_| "events.asset.doctor.examined".into())
 }
 
@@ -221,72 +230,73 @@ fn publish(subject: &str, stream: &str, trial: TrialPublish) -> Finding {
     const NAME: &str = "publishing";
     match trial {
         TrialPublish::Stored { here: false, .. } => {
-            let fix = format!("nats stream info {stream} shows its subjects; relay.subject must be among them");
-            Finding::fail(NAME, format!("no stream takes {subject}"), fix)
+            let fix = format!("relay.subject must match the stream's subjects; see `nats stream info {stream}`");
+            Finding::fail(NAME, format!("no stream covers {subject}"), fix)
         }
         TrialPublish::Stored { copies, .. } if copies.is_empty() => {
             Finding::ok(NAME, format!("{subject} goes to {stream}"))
         }
         TrialPublish::Stored { copies, .. } => {
             let others: Vec<String> = copies.iter().map(|domain| topology::in_words(domain)).collect();
-            let what = format!("{subject} is stored by the stream {stream} of {} too", others.join(" and "));
-            Finding::warn(NAME, what, topology::APART)
+            let detail = format!("{subject} is also stored by the stream {stream} of {}", others.join(" and "));
+            Finding::warn(NAME, detail, topology::APART)
         }
         TrialPublish::Dropped => Finding::warn(
             NAME,
             format!(
-                "{stream} acknowledges and drops {subject}: retention is interest, and no consumer takes this subject"
+                "{stream} acknowledges and drops {subject}: retention is interest, and no consumer covers this subject"
             ),
-            format!("add a consumer for it, or nats stream edit {stream} --retention=limits"),
+            format!("add a consumer for it, or run `nats stream edit {stream} --retention=limits`"),
         ),
         TrialPublish::Imported { account } => Finding {
-            fix: "allow_trace: true on the export lets doctor follow it to the stream".into(),
+            fix: "set allow_trace: true on the export so that doctor can trace it to the stream".into(),
             ..Finding::ok(NAME, format!("{subject} is allowed and goes to account {account}"))
         },
         TrialPublish::Allowed => Finding::ok(NAME, format!("{subject} is allowed")),
         TrialPublish::Forbidden => Finding::fail(
             NAME,
-            format!("the user of [nats] may not publish to {subject}; events wait meanwhile"),
+            format!("the NATS user is not permitted to publish to {subject}; events stay pending"),
             RIGHTS,
         ),
-        TrialPublish::Untried(why) => Finding::ok(NAME, format!("not tried: {why}")),
+        TrialPublish::Untried(reason) => Finding::ok(NAME, format!("not tested: {reason}")),
     }
 }
 
-/// Looks among the newest messages of the stream for events under our source that our outbox does not know: a cloned machine,
-/// or a file from a backup.
+/// Checks the newest stream messages for events that have this database's source but are not in its outbox. They
+/// indicate a cloned machine or a restored backup.
 fn same_source(database: &Path, source: &str, newest: Vec<(u64, String)>) -> Finding {
     const NAME: &str = "source";
     let own = |(seq, id): (u64, String)| Some((seq, id.strip_prefix(source)?.strip_prefix(':')?.to_owned()));
     let own: Vec<(u64, String)> = newest.into_iter().filter_map(own).collect();
     match direct::read(database, |conn| exam::strangers(conn, &own)) {
-        Ok(strange) if strange.is_empty() => Finding::ok(NAME, source),
-        Ok(strange) => Finding::warn(
+        Ok(unknown) if unknown.is_empty() => Finding::ok(NAME, source),
+        Ok(unknown) => Finding::warn(
             NAME,
             format!(
-                "{} of the newest {} events of source {source} in the stream are not from this database, {} for one",
-                strange.len(),
+                "{} of the newest {} events of source {source} in the stream are not from this database, for example \
+                 {}",
+                unknown.len(),
                 own.len(),
-                strange[0]
+                unknown[0]
             ),
-            "a cloned machine needs a source of its own: source = \"NAME\" in its config.toml; after a restore from a \
-             backup this is expected",
+            "give a cloned machine its own source with source = \"NAME\" in its config.toml; this is expected after \
+             restoring a backup",
         ),
         Err(error) => Finding::fail(NAME, chain(&error), "outboxd db check"),
     }
 }
 
-/// The identity in force.
+/// Returns the configured source, or the one stored in the database if none is configured.
 fn source_of<'a>(config: &'a Config, exam: &'a Exam) -> &'a str {
     if config.source.is_empty() { &exam.counts.source } else { &config.source }
 }
 
-/// Why the running daemon does not pull from this durable, unless it is starting or standing by.
+/// Reports why the running daemon is not pulling from this durable, unless it is starting or on standby.
 fn stalled(status: &Status, durable: &str) -> Option<Finding> {
     let reason = &status.inbox.durables.iter().find(|d| d.counts.durable == durable)?.facts.reason;
     let is_normal = reason.is_empty() || reason == NOT_CONNECTED_YET || reason.contains(STANDING_BY);
-    let fix = "remove the cause on the server; the daemon retries at least every 30 s";
-    (!is_normal).then(|| Finding::warn("inbox", format!("durable {durable}: the daemon does not pull: {reason}"), fix))
+    let fix = "fix the cause on the server; the daemon retries at least every 30 s";
+    (!is_normal).then(|| Finding::warn("inbox", format!("durable {durable}: the daemon is not pulling: {reason}"), fix))
 }
 
 async fn consuming(settings: PullSettings, position: Option<&Position>, inspector: &Inspector) -> Finding {
@@ -297,15 +307,19 @@ async fn consuming(settings: PullSettings, position: Option<&Position>, inspecto
         Err(error) if inspector.is_denied() => Finding::fail(NAME, error.to_string(), RIGHTS),
         Err(error) => Finding::fail(NAME, error.to_string(), "correct inbox.stream or inbox.domain"),
         Ok(DurableExam::NoStream) => {
-            let fix = "correct inbox.stream, or let the publishing side make it; the inbox waits for it";
-            Finding::warn(NAME, format!("there is no stream {}", inbox.stream), fix)
+            let fix = "correct inbox.stream, or let the publisher create the stream; the inbox waits until it exists";
+            Finding::warn(NAME, format!("stream {} does not exist", inbox.stream), fix)
         }
-        Ok(DurableExam::Refused(why)) => Finding::fail(NAME, why, "restore the value, or take another inbox.durable"),
-        Ok(DurableExam::Missing) => Finding::ok(NAME, format!("{durable}: not there yet; the daemon makes it")),
+        Ok(DurableExam::Refused(reason)) => {
+            Finding::fail(NAME, reason, "restore the previous value, or use a new inbox.durable")
+        }
+        Ok(DurableExam::Missing) => {
+            Finding::ok(NAME, format!("{durable} does not exist yet; the daemon will create it"))
+        }
         Ok(DurableExam::NoRoom { max_consumers }) => Finding::fail(
             NAME,
             format!("{durable} cannot be created: the stream has reached its max_consumers of {max_consumers}"),
-            format!("remove a consumer that is not needed: nats consumer ls {}", inbox.stream),
+            format!("remove an unused consumer; list them with `nats consumer ls {}`", inbox.stream),
         ),
         Ok(DurableExam::Paused { until, advice }) => {
             Finding::warn(NAME, format!("{durable} is paused until {until}"), advice)
@@ -313,39 +327,39 @@ async fn consuming(settings: PullSettings, position: Option<&Position>, inspecto
         Ok(DurableExam::Usable { update, behind, unacked, note, limits, loses_messages_after }) => {
             let note = note.map_or(String::new(), |note| format!("; {note}"));
             let limits = if limits.is_empty() { String::new() } else { format!("; limits: {}", limits.join(", ")) };
-            let what = format!("{durable}: {behind} messages behind, {unacked} unacknowledged{note}{limits}");
+            let detail = format!("{durable}: {behind} messages behind, {unacked} unacknowledged{note}{limits}");
             if let Some(threshold) = loses_messages_after.map(humantime::format_duration) {
-                let what =
-                    format!("{what}; retention is interest, so events are lost if the inbox is down for {threshold}");
+                let detail =
+                    format!("{detail}; retention is interest, so events are lost if the inbox is down for {threshold}");
                 let fix = "remove inactive_threshold from the consumer and from the stream's consumer_limits";
-                return Finding::warn(NAME, what, fix);
+                return Finding::warn(NAME, detail, fix);
             }
             if update.is_empty() {
-                return Finding::ok(NAME, what);
+                return Finding::ok(NAME, detail);
             }
-            let what = format!("{what}; {} differ from the configuration", update.join(", "));
-            Finding::warn(NAME, what, "start the daemon again: it corrects them when it connects")
+            let detail = format!("{detail}; {} differ from the configuration", update.join(", "));
+            Finding::warn(NAME, detail, "restart the daemon; it updates these settings when it connects")
         }
     }
 }
 
-/// The dedupe record of the inbox must outlive whatever can send an event again.
+/// Checks that the inbox keeps its deduplication records for as long as an event can be republished.
 pub(super) fn horizon(config: &Config) -> Option<Finding> {
     const NAME: &str = "dedupe horizon";
-    let kept = &config.retention;
-    if !config.inboxes().any(|inbox| inbox.enabled) || kept.processed.is_zero() {
+    let retention = &config.retention;
+    if !config.inboxes().any(|inbox| inbox.enabled) || retention.processed.is_zero() {
         return None;
     }
     let show = humantime::format_duration;
-    let needed = kept.published.max(config.stream.duplicate_window);
-    let what = format!("retention.processed = {}", show(kept.processed));
-    let repeats = if kept.published.is_zero() {
-        "published events are kept for ever, so a replay can send any of them again".to_owned()
-    } else if kept.processed < needed {
-        format!("events can be sent again for {}", show(needed))
+    let needed = retention.published.max(config.stream.duplicate_window);
+    let detail = format!("retention.processed = {}", show(retention.processed));
+    let repeats = if retention.published.is_zero() {
+        "published events are kept forever, so any of them can be replayed".to_owned()
+    } else if retention.processed < needed {
+        format!("events can be republished for {}", show(needed))
     } else {
-        return Some(Finding::ok(NAME, what));
+        return Some(Finding::ok(NAME, detail));
     };
-    let fix = "retention.processed = \"0s\" keeps the record for ever; or a time above retention.published";
-    Some(Finding::warn(NAME, format!("{what}, but {repeats}: then they are applied twice"), fix))
+    let fix = "set retention.processed above retention.published, or to \"0s\" to keep the records forever";
+    Some(Finding::warn(NAME, format!("{detail}, but {repeats}; late duplicates are applied twice"), fix))
 }

@@ -19,7 +19,7 @@ const ECHO: Duration = Duration::from_millis(500);
 
 /// Runs a program with inherited standard streams. Returns its exit code, or 128 plus the signal that ended it.
 ///
-/// The signals stay handled afterwards. One that asks this process to end then sets `is_interrupted`.
+/// The handlers stay installed afterwards, and a later termination signal sets `is_interrupted`.
 pub(super) fn run(program: &OsStr, arguments: &[OsString], is_interrupted: Arc<AtomicBool>) -> io::Result<i32> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (status, mut signals) = runtime.block_on(async {
@@ -38,7 +38,7 @@ pub(super) fn run(program: &OsStr, arguments: &[OsString], is_interrupted: Arc<A
         }
     })?;
     let exited = Instant::now();
-    // Without this thread the work that follows merely cannot be interrupted.
+    // If the thread cannot be spawned, the remaining work still runs but cannot be interrupted.
     let _ = std::thread::Builder::new().spawn(move || {
         runtime.block_on(async {
             while [Signal::USR1, Signal::USR2].contains(&signals.next().await) || exited.elapsed() < ECHO {}
@@ -72,8 +72,8 @@ fn is_ignored(signal: Signal) -> bool {
     mask.is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
 }
 
-/// A terminal sends its keys to the whole foreground group, so the child has the signal already. Many programs take a second
-/// Ctrl-C as the order to stop without cleaning up.
+/// Returns whether the signal probably came from the terminal, which signals the whole foreground group, including the
+/// child. Forwarding it would look like a second Ctrl-C, on which many programs exit without cleaning up.
 fn is_from_terminal(signal: Signal) -> bool {
     let foreground = [tcgetpgrp(io::stdin()), tcgetpgrp(io::stdout()), tcgetpgrp(io::stderr())];
     [Signal::INT, Signal::QUIT].contains(&signal) && foreground.contains(&Ok(getpgrp()))
