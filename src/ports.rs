@@ -1,7 +1,7 @@
-//! What the actors need from the world: a broker, a source of inbound messages, a clock, a die.
+//! The interfaces between the actors and the outside world: the broker, inbound messages, time and randomness.
 //!
-//! The broker is reached only through [`Broker`]; `nats/` implements it for NATS and the tests with a fake.
-//! Nothing in here knows NATS, SQLite or an actor.
+//! The relay reaches the broker only through [`Broker`]. The `nats` module implements it for NATS, and the tests use a
+//! fake. Nothing here depends on NATS, SQLite or the actors.
 
 use std::sync::Arc;
 
@@ -13,70 +13,75 @@ use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::inbox::progress::{Fate, Position};
 use outboxd_core::outbox::lease::Epoch;
 
-/// One message, ready for the wire.
+/// An encoded message.
 pub use outboxd_core::message::WireMessage as Message;
 
 pub use outboxd_core::relay::stream::{
     Found, Link, Outage, Report, Shipment, Sought, Topology, Unreadable, Whereabouts,
 };
 
-/// Hears the reports of one outlet; grouped, in the order in which they became known. It must not block.
+/// Receives the completions of one [`PublishSender`], in groups and in the order they occurred. It must not block.
 pub type ReportSink = Arc<dyn Fn(Vec<Report>) + Send + Sync>;
 
-/// The broker as the relay sees it.
+/// The broker that the relay publishes to.
 pub trait Broker: Send + Sync + 'static {
-    /// The state of the link, as a level.
+    /// Returns a receiver for the current connection state.
     fn link(&self) -> watch::Receiver<Link>;
 
-    /// A way to send for one publisher, whose reports go to `reports`.
-    fn outlet(&self, reports: ReportSink) -> Box<dyn Outlet>;
+    /// Creates a sender for one publisher, whose results go to `completions`.
+    fn outlet(&self, completions: ReportSink) -> Box<dyn Outlet>;
 
-    /// Looks for messages in the stream.
-    fn look_up(&self, sought: Vec<Sought>) -> BoxFuture<'static, Result<Found, Unreadable>>;
+    /// Looks up in-doubt messages in the stream.
+    fn look_up(&self, lookups: Vec<Sought>) -> BoxFuture<'static, Result<Found, Unreadable>>;
 
-    /// The publisher saw something (time-outs, refusals) that only the stream's own state can explain: look now.
+    /// Checks the stream's state now, because a publisher saw timeouts or rejections that it may explain.
     fn suspect(&self);
 
-    /// This daemon owns the database under `epoch`, which may be older than the stream: a broker that compares the two shows no
-    /// link that is up before it has done so.
+    /// Called when this daemon becomes the leader in `epoch`.
+    ///
+    /// The database may have been restored and be older than the stream. A broker that checks for this must not report
+    /// the connection as up until it has compared the two.
     fn taken_over(&self, _epoch: Epoch) {}
 }
 
-/// One publisher's way to send. Bounded by the caller: it never has more than its window in flight.
+/// Sends the requests of one publisher. The caller bounds the queue by never exceeding its send window.
 pub trait Outlet: Send + 'static {
-    /// Queues shipments in this order and returns at once. Each ticket is reported exactly once, at the latest
-    /// `ack_wait` after it was sent, or after the last answer where it may be in a queue behind others; with the link down, or
-    /// up over another connection than `over`, at once as `NotSent`.
-    fn ship(&mut self, over: u64, shipments: Vec<Shipment>);
+    /// Queues requests in order and returns immediately.
+    ///
+    /// Each request completes exactly once. It times out `ack_wait` after it was sent, or after the latest reply if it
+    /// may still be queued behind other requests. If the connection is down or is not the given `generation`, it
+    /// completes immediately as `NotSent`.
+    fn ship(&mut self, generation: u64, requests: Vec<Shipment>);
 }
 
-/// Wall clock in milliseconds. Monotonic time is tokio's, so that tests can pause it.
+/// The system clock, in milliseconds. Timers use Tokio's clock, so that tests can pause it.
 pub trait Clock: Send + Sync + 'static {
     fn now(&self) -> Millis;
 }
 
-/// A source of chance, uniform in `[0, 1)`.
+/// A source of random numbers, uniform in `[0, 1)`.
 pub type Dice = fn() -> f64;
 
-/// Messages of a durable on their way from the stream to the inbox.
+/// A group of messages from a durable consumer, to be applied by the inbox.
 #[derive(Debug)]
 pub struct Delivery {
     pub stream: Arc<str>,
-    /// Creation time of the stream, as in [`Topology::created`].
+    /// The creation time of the stream, as in [`StreamCapabilities::created`].
     pub stream_created: Arc<str>,
-    /// The message that was delivered before these. Nothing that the durable takes is left out in between.
+    /// The sequence of the previously delivered message. No message that matches the consumer was skipped in between.
     pub after: u64,
-    /// The durable takes every message of the stream: where a sequence is missing, the stream has dropped a message.
+    /// Whether the consumer receives every message of the stream. If so, a gap means that the stream dropped a message.
     pub whole: bool,
     pub messages: Vec<Inbound>,
     pub receipt: Receipt,
 }
 
-/// Ticket of a delivery, and the fate of each of its messages; `None`: they are lost to the session.
+/// A delivery ID with the disposition of each message, or `None` if the delivery was abandoned.
 pub type Answer = (u64, Option<Vec<Fate>>);
 
-/// The answer to a [`Delivery`], owed exactly once: what to tell the broker about each message, in order. Dropped
-/// without an answer it says that the messages are lost to this session, and they come again.
+/// Responds to a [`Delivery`] exactly once, with the disposition of each message in order.
+///
+/// Dropping the receipt without completing it abandons the messages, and they are redelivered.
 #[derive(Debug)]
 pub struct Receipt {
     ticket: u64,
@@ -85,52 +90,53 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    pub fn new(ticket: u64, answers: mpsc::UnboundedSender<Answer>) -> Self {
-        Self { ticket, answers, fates: None }
+    pub fn new(delivery_id: u64, responses: mpsc::UnboundedSender<Answer>) -> Self {
+        Self { ticket: delivery_id, answers: responses, fates: None }
     }
 
-    /// Answers, after the commit.
-    pub fn settle(mut self, fates: Vec<Fate>) {
-        self.fates = Some(fates);
+    /// Sends the dispositions. Call this only after the transaction has committed.
+    pub fn settle(mut self, dispositions: Vec<Fate>) {
+        self.fates = Some(dispositions);
     }
 }
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        // the session may be gone: then the messages come again and are duplicates
+        // If the session has ended, the messages are redelivered and recognized as duplicates.
         let _ = self.answers.send((self.ticket, self.fates.take()));
     }
 }
 
-/// The inbox as the pulling side sees it.
+/// The inbox, as seen by a [`MessageSource`].
 pub trait Inlet: Send + Sync + 'static {
-    /// The recorded position of the durable. The error is for people; ask again.
+    /// Returns the recorded position of the consumer. On error, report the message and try again.
     fn position(&self) -> BoxFuture<'static, Result<Option<Position>, String>>;
 
-    /// Records a position: of a new durable, or of a stream that was re-created or went back.
+    /// Records the position for a new consumer, or for a stream that was re-created or restored.
     fn establish(&self, position: Position) -> BoxFuture<'static, Result<(), String>>;
 
-    /// Hands messages over and returns at once; the answer comes by the receipt.
+    /// Hands over messages and returns immediately. The response arrives through the receipt.
     fn deliver(&self, delivery: Delivery);
 }
 
-/// The reason that an inbox shows before its first connection.
+/// The reason that an inbox reports before its first connection.
 pub const NOT_CONNECTED_YET: &str = "not connected yet";
 
-/// Part of the reason that an inbox shows while another daemon consumes in its place.
+/// Part of the reason that an inbox reports while another daemon is the leader.
 pub const STANDING_BY: &str = "standing by";
 
-/// Where inbound messages come from.
+/// A source of inbound messages.
 pub trait Source: Send + Sync + 'static {
-    /// Starts to pull for `inlet` and never gives up. Ends at once when the tap is dropped.
-    fn open(&self, inlet: Arc<dyn Inlet>) -> Box<dyn Tap>;
+    /// Starts pulling messages into `sink`, retrying indefinitely. Dropping the subscription stops it immediately.
+    fn open(&self, sink: Arc<dyn Inlet>) -> Box<dyn Tap>;
 }
 
-/// A source that flows.
+/// A running subscription to a [`MessageSource`].
 pub trait Tap: Send + Sync + 'static {
-    /// Pulls nothing more; what is on its way is still answered for.
+    /// Stops pulling. Messages that were already pulled are still processed.
     fn stop_pulling(&self);
 
-    /// Resolves when everything on its way was answered and told to the broker, after [`Tap::stop_pulling`].
+    /// Resolves after [`InboxSubscription::stop_pulling`], once the broker has received the dispositions of all pulled
+    /// messages.
     fn closed(&self) -> BoxFuture<'static, ()>;
 }

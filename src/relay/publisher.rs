@@ -1,8 +1,8 @@
-//! A publisher: one share of the aggregates, from the outbox to the stream.
+//! The publisher actor, which moves one partition of the aggregates from the outbox to the stream.
 //!
-//! [`Machine`] decides. This actor only performs: it tells the machine what has happened and how the world is, and does what
-//! the machine asks for. No handler waits for anything, so a lost ack delays nobody: whatever takes time runs in a task of its
-//! own, and its answer is the next message. This is the only place of a publisher with a clock.
+//! [`PublisherStateMachine`] makes all decisions. This actor feeds it inputs and the current time, and performs its
+//! effects. Handlers never wait, so a lost ack does not delay other events. Slow operations run in their own tasks and
+//! send their results back as messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -28,20 +28,20 @@ use outboxd_core::relay::machine::{Effect, Facts, Input, Machine};
 use outboxd_core::relay::owner::OwnerInput;
 use outboxd_core::sqlite::error::Result;
 
-/// Messages of a publisher.
+/// A message to a publisher.
 #[derive(Debug)]
 pub enum PublisherMsg {
-    /// Something has happened.
+    /// An input for the state machine.
     Hear(Input),
-    /// Give everything back and answer when nothing of it is under way.
+    /// Finishes the requests in flight, releases all leases and then replies.
     Quiesce(RpcReplyPort<()>),
 }
 
-/// When any publisher of this daemon last got an ack, in wall-clock milliseconds.
+/// When any publisher of the relay last received an ack, in milliseconds on the system clock.
 #[derive(Debug, Default)]
 pub struct Pulse(AtomicI64);
 
-/// The parts of a publisher.
+/// The dependencies of a publisher.
 pub struct PublisherArgs {
     pub machine: Machine,
     pub epoch: Epoch,
@@ -49,29 +49,29 @@ pub struct PublisherArgs {
     pub reporter: Reporter,
     pub heart: Heart,
     pub relay: ActorRef<RelayMsg>,
-    /// Those of the relay.
+    /// The dependencies shared with the supervisor.
     pub parts: RelayArgs,
 }
 
-/// The actor; see the module.
+/// The actor that drives one [`PublisherStateMachine`].
 pub struct Publisher;
 
-/// State of a publisher.
+/// The state of a [`Publisher`].
 pub struct PublisherState {
     args: PublisherArgs,
     began: Instant,
     myself: ActorRef<PublisherMsg>,
     link: watch::Receiver<Link>,
     outlet: Box<dyn Outlet>,
-    /// Empty between two messages; kept for its room.
+    /// Empty between messages, and kept to reuse its allocation.
     effects: Vec<Effect>,
-    /// The instant of the next [`Input::Tick`], and the task that waits for it.
+    /// The time of the next [`PublisherInput::Tick`] and the task that sends it.
     alarm: Option<(Millis, AbortHandle)>,
-    /// These wait for the end of the drain.
+    /// The callers that wait for the drain to finish.
     draining: Vec<RpcReplyPort<()>>,
 }
 
-/// Beyond `ack_wait`: something of what is in flight is acked, or given up, within this time.
+/// How much longer than twice `ack_wait` a publisher may wait for the broker before it counts as stuck.
 const ANSWER: Duration = Duration::from_secs(20);
 
 impl Actor for Publisher {
@@ -80,15 +80,24 @@ impl Actor for Publisher {
     type Arguments = PublisherArgs;
 
     async fn pre_start(&self, myself: ActorRef<PublisherMsg>, args: PublisherArgs) -> ActorResult<PublisherState> {
-        let to = myself.clone();
-        let outlet = args.parts.broker.outlet(Arc::new(move |group| {
-            // a publisher that is gone needs none: its leases are rescued
-            let _ = to.cast(PublisherMsg::Hear(Input::Reports(group)));
+        let actor = myself.clone();
+        let sender = args.parts.broker.outlet(Arc::new(move |completions| {
+            // If the publisher has stopped, its leases are recovered and these results are not needed.
+            let _ = actor.cast(PublisherMsg::Hear(Input::Reports(completions)));
         }));
-        let link = args.parts.broker.link();
-        tokio::spawn(follow(link.clone(), myself.clone(), |_| PublisherMsg::Hear(Input::Wake)));
-        let (began, effects, draining) = (Instant::now(), Vec::new(), Vec::new());
-        Ok(PublisherState { args, began, myself, link, outlet, effects, alarm: None, draining })
+        let connection = args.parts.broker.link();
+        tokio::spawn(follow(connection.clone(), myself.clone(), |_| PublisherMsg::Hear(Input::Wake)));
+        let (started_at, effects, drain_replies) = (Instant::now(), Vec::new(), Vec::new());
+        Ok(PublisherState {
+            args,
+            began: started_at,
+            myself,
+            link: connection,
+            outlet: sender,
+            effects,
+            alarm: None,
+            draining: drain_replies,
+        })
     }
 
     async fn handle(
@@ -109,17 +118,17 @@ impl Actor for Publisher {
             state.alarm = None;
         }
         state.step(input);
-        let PublisherArgs { machine, heart, .. } = &state.args;
+        let PublisherArgs { machine, heart: heartbeat, .. } = &state.args;
         if machine.awaits_stream() {
-            heart.wait(ANSWER + machine.rules().ack_wait * 2);
+            heartbeat.wait(ANSWER + machine.rules().ack_wait * 2);
         } else {
-            heart.rest();
+            heartbeat.rest();
         }
         Ok(())
     }
 
     async fn post_stop(&self, _: ActorRef<PublisherMsg>, state: &mut PublisherState) -> ActorResult {
-        // dismissed: the next one may wait for the lock of the database, or belong to another daemon
+        // Stop the liveness check. A successor may be waiting for the write lock or run in another daemon.
         state.args.heart.retire();
         Ok(())
     }
@@ -128,22 +137,22 @@ impl Actor for Publisher {
 impl PublisherState {
     fn step(&mut self, input: Input) {
         let args = &mut self.args;
-        let link = self.link.borrow().clone();
-        let facts = Facts {
+        let connection = self.link.borrow().clone();
+        let env = Facts {
             now: args.parts.tools.clock.now(),
             steady: self.began.elapsed().as_millis().try_into().unwrap_or(Millis::MAX / 4),
-            link: &link,
+            link: &connection,
             last_ack: args.pulse.0.load(Ordering::Relaxed),
             brief: args.parts.tools.store.writes().brief(),
             traced: trace::is_on(),
         };
-        args.machine.step(input, &facts, &mut args.parts.dice, &mut self.effects);
+        args.machine.step(input, &env, &mut args.parts.dice, &mut self.effects);
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
-            self.perform(effect, facts.now);
+            self.perform(effect, env.now);
         }
         self.effects = effects;
-        self.args.reporter.end_span(self.args.machine.rules().template.as_str(), facts.now);
+        self.args.reporter.end_span(self.args.machine.rules().template.as_str(), env.now);
     }
 
     fn perform(&mut self, effect: Effect, now: Millis) {
@@ -168,13 +177,13 @@ impl PublisherState {
                 let barrier = args.machine.rules().barrier;
                 let join = move |store: &Store, conn: &Connection| -> Result<_> {
                     store.writes().read_begins();
-                    let joined = job.run(conn)?;
-                    let grant = if let Fenced::Applied(taken) = &joined { taken.grant.as_ref() } else { None };
+                    let output = job.run(conn)?;
+                    let grant = if let Fenced::Applied(read) = &output { read.grant.as_ref() } else { None };
                     let is_empty = grant.is_some_and(|grant| grant.seqs.is_empty());
                     if barrier && !is_empty {
                         store.sync_log()?;
                     }
-                    Ok(joined)
+                    Ok(output)
                 };
                 self.read(join, Input::Taken);
             }
@@ -183,10 +192,10 @@ impl PublisherState {
             Effect::Settle(job) => self.write(Kind::Settle(job.follows), move |tx| job.run(tx), Input::Settled),
             Effect::Identify(seq) => self.read(move |_, conn| rows::read_key(conn, seq), Input::Identified),
             Effect::Release(job) => self.write(Kind::Release, move |tx| job.run(tx), Input::Released),
-            Effect::Ship { over, shipments } => self.outlet.ship(over, shipments),
-            Effect::LookUp { asked, sought } => {
+            Effect::Ship { over: generation, shipments: requests } => self.outlet.ship(generation, requests),
+            Effect::LookUp { asked: groups, sought: lookups } => {
                 let broker = args.parts.broker.clone();
-                self.then(async move { Input::Found(asked, broker.look_up(sought).await) });
+                self.then(async move { Input::Found(groups, broker.look_up(lookups).await) });
             }
             Effect::LookAtStream => args.parts.broker.suspect(),
             Effect::Acked(at) => {
@@ -196,7 +205,7 @@ impl PublisherState {
                 args.pulse.0.fetch_min(at, Ordering::Relaxed);
             }
             Effect::WakeAt(at) => self.wake_at(at, now),
-            Effect::Tell(happening) => args.reporter.tell(happening, now),
+            Effect::Tell(event) => args.reporter.tell(event, now),
             Effect::Drained => self.draining.drain(..).for_each(|reply| {
                 let _ = reply.send(());
             }),
@@ -206,44 +215,44 @@ impl PublisherState {
         }
     }
 
-    /// Does something that takes time; its end is the next input.
+    /// Runs `work` in a task and sends its output to this actor.
     fn then(&self, work: impl Future<Output = Input> + Send + 'static) {
-        let to = self.myself.clone();
+        let actor = self.myself.clone();
         tokio::spawn(async move {
-            let _ = to.cast(PublisherMsg::Hear(work.await));
+            let _ = actor.cast(PublisherMsg::Hear(work.await));
         });
     }
 
     fn read<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Store, &Connection) -> Result<T> + Send + 'static,
-        answer: fn(Result<T>) -> Input,
+        into_input: fn(Result<T>) -> Input,
     ) {
         let store = self.args.parts.tools.store.clone();
-        let theirs = store.clone();
-        self.then(async move { answer(store.read(move |conn| job(&theirs, conn)).await) });
+        let job_store = store.clone();
+        self.then(async move { into_input(store.read(move |conn| job(&job_store, conn)).await) });
     }
 
     fn write<T: Send + 'static>(
         &self,
         kind: Kind,
         job: impl FnMut(&Transaction<'_>) -> Result<T> + Send + 'static,
-        answer: fn(Result<T>) -> Input,
+        into_input: fn(Result<T>) -> Input,
     ) {
         let writer = self.args.parts.tools.writer.clone();
-        self.then(async move { answer(writer.write(kind, job).await) });
+        self.then(async move { into_input(writer.write(kind, job).await) });
     }
 
-    /// An alarm that rings before is as good: the machine looks, and asks for another one.
+    /// Arms the timer, unless it will already fire earlier. After an early tick the state machine requests another.
     fn wake_at(&mut self, at: Millis, now: Millis) {
         if self.alarm.as_ref().is_some_and(|(armed, _)| *armed <= at && *armed > now) {
             return;
         }
-        if let Some((_, alarm)) = self.alarm.take() {
-            alarm.abort();
+        if let Some((_, timer)) = self.alarm.take() {
+            timer.abort();
         }
         let wait = Duration::from_millis((at - now).max(1).unsigned_abs());
-        let alarm = self.myself.send_after(wait, || PublisherMsg::Hear(Input::Tick));
-        self.alarm = Some((at, alarm.abort_handle()));
+        let timer = self.myself.send_after(wait, || PublisherMsg::Hear(Input::Tick));
+        self.alarm = Some((at, timer.abort_handle()));
     }
 }

@@ -1,43 +1,42 @@
-//! Which acks can be true: a foreign responder on the subject may answer anything.
+//! Plausibility checks for acks, which any subscriber of a subject could send.
 //!
-//! What the stream can hold is known: its last sequence at the latest look, plus what we have sent since, plus what
-//! others have been seen to store in the same time; and the acks of one connection name growing sequences. An ack that
-//! does not fit is believed only after the message was read back at its sequence. On a stream of our own the bound is
-//! exact, so that this costs nothing.
-//!
-//! Time is an argument.
+//! The stream's last sequence has an upper bound: its value in the latest `STREAM.INFO`, plus the messages we have sent
+//! since, plus an estimate for other publishers based on their observed rate. In addition, the acks on one connection
+//! have increasing sequences. An ack that violates either rule is accepted only after the message at its sequence has
+//! been read back. If we are the only publisher, the bound is exact and valid acks need no extra reads.
 
 use std::time::Instant;
 
 use crate::relay::decide::Duplicate;
 
-/// Room above the seen rate of other publishers, as a factor: bursts cost one more look, never a wrong belief.
+/// Headroom factor on the observed rate of other publishers. A larger burst costs an extra read but never causes a
+/// wrong ack to be accepted.
 const BURST: f64 = 4.0;
 
-/// What is known of the stream's sequences.
+/// Tracks which stream sequences an ack can plausibly report.
 #[derive(Debug)]
 pub struct Belief {
-    /// Domain of the stream, empty where it has none; `None` while that is not known.
+    /// The stream's JetStream domain. Empty if it has none, `None` if unknown.
     domain: Option<String>,
     created: String,
-    /// Last sequence at the first look: what this session stores stands above it.
+    /// The last sequence at the first observation. Everything this session stores is above it.
     floor: u64,
-    /// Last sequence at the latest look, and when that was.
+    /// The last sequence at the latest observation.
     base: u64,
     base_at: Instant,
-    /// Highest sequence that an ack was believed for.
+    /// The highest sequence of an accepted ack.
     top: u64,
-    /// Messages of ours that an ack was believed for, ever and at the latest look.
+    /// The total number of our messages with an accepted ack.
     stored: u64,
     stored_at_base: u64,
-    /// Messages of ours whose fate was reported when the latest look began.
+    /// The number of our messages that had completed when the latest observation began.
     settled_at_base: u64,
-    /// Messages a millisecond that others stored between the last two looks.
+    /// Messages per millisecond stored by other publishers between the last two observations.
     others: f64,
 }
 
 impl Belief {
-    /// Nothing is known yet. `domain` is that of the stream; empty: perhaps it has none.
+    /// Creates a validator that has not observed the stream yet. An empty `domain` is treated as unknown.
     pub fn new(domain: String, now: Instant) -> Self {
         Self {
             domain: Some(domain).filter(|domain| !domain.is_empty()),
@@ -53,16 +52,18 @@ impl Belief {
         }
     }
 
-    /// A look at the stream has shown its domain. `None`: it has not, and what was known stays.
+    /// Records the stream's domain. `None` keeps the previous value.
     pub fn learn_domain(&mut self, domain: Option<String>) {
         self.domain = domain.or(self.domain.take());
     }
 
-    /// Takes what `STREAM.INFO` said. `settled` is the number of our messages whose fate was reported before that look
-    /// began: whatever of them is stored is counted in `last_seq`.
-    pub fn learn(&mut self, created: &str, last_seq: u64, settled: u64, now: Instant) {
+    /// Records a `STREAM.INFO` response.
+    ///
+    /// `completed` is the number of our messages that had completed before the request was sent. Those that were stored
+    /// are included in `last_seq`.
+    pub fn learn(&mut self, created: &str, last_seq: u64, completed: u64, now: Instant) {
         if self.created != created {
-            // the first look, or another stream of that name, whose sequences begin again
+            // This is the first observation, or the stream was re-created and its sequences restart.
             self.floor = if self.created.is_empty() { last_seq } else { 0 };
             self.created = created.to_owned();
             (self.others, self.top) = (0.0, 0);
@@ -73,46 +74,50 @@ impl Belief {
             self.others = theirs as f64 / millis.max(1.0);
         }
         (self.base, self.base_at) = (last_seq, now);
-        (self.stored_at_base, self.settled_at_base) = (self.stored, settled);
+        (self.stored_at_base, self.settled_at_base) = (self.stored, completed);
     }
 
-    /// An ack for `count` messages of ours was believed, the last of them at `seq`.
+    /// Records an accepted ack for `count` messages, the last of which is at `seq`.
     pub fn stored(&mut self, count: usize, seq: u64) {
         self.stored += count as u64;
         self.top = self.top.max(seq);
     }
 
-    /// Whether an ack from this domain, which is empty for a JetStream without one, is not our stream's.
+    /// Returns whether an ack from `domain` cannot be from our stream. An empty string means no domain.
     pub fn is_elsewhere(&self, domain: &str) -> bool {
         self.domain.as_deref().is_some_and(|ours| ours != domain)
     }
 
-    /// Whether a message can have been stored at `seq`; `sent` is the number of messages that we ever sent.
+    /// Returns whether a new message could have been stored at `seq`. `sent` is the total number of messages sent.
     pub fn accepts(&self, seq: u64, sent: u64, now: Instant) -> bool {
         let ours = sent.saturating_sub(self.settled_at_base);
         let theirs = self.others * BURST * now.duration_since(self.base_at).as_secs_f64() * 1_000.0;
         seq > self.floor && seq > self.top && seq <= self.base.saturating_add(ours).saturating_add(theirs as u64)
     }
 
-    /// Whether a proof that was left open holds, now that the stream was seen to end at `last_seq`. What this session stored
-    /// stands above the floor; a duplicate may stand below it.
+    /// Returns whether an unconfirmed ack is valid, given that the stream ends at `last_seq`.
+    ///
+    /// A new message must be above the session's initial sequence. A duplicate may be below it.
     pub fn confirms(&self, seq: u64, duplicate: Duplicate, last_seq: u64) -> bool {
         seq <= last_seq && (seq > self.floor || duplicate != Duplicate::No)
     }
 
-    /// The last sequence that is known to exist.
+    /// Returns the highest sequence known to exist.
     pub fn known(&self) -> u64 {
         self.base.max(self.top)
     }
 
-    /// Whether this stream has lost its end: a look that began when `known` existed saw it end at `last_seq`. A leader that
-    /// had not written everything down does that, and a stream that was restored from a copy.
-    pub fn is_cut(&self, created: &str, last_seq: u64, known: u64) -> bool {
-        self.created == created && last_seq < known
+    /// Returns whether the stream has lost its newest messages.
+    ///
+    /// `known_seq` was known to exist before the request that returned `last_seq` was sent. Messages are lost when a
+    /// stream leader fails before persisting them, or when the stream is restored from a backup.
+    pub fn is_cut(&self, created: &str, last_seq: u64, known_seq: u64) -> bool {
+        self.created == created && last_seq < known_seq
     }
 }
 
-/// Whether an answer from domain `theirs` is another JetStream's. A server tells its domain with each answer, if it has one.
+/// Returns whether a reply from domain `theirs` comes from another JetStream. A server that has a domain includes it in
+/// every reply.
 pub fn is_elsewhere(ours: &str, theirs: &str) -> bool {
     !ours.is_empty() && theirs != ours
 }
@@ -127,79 +132,79 @@ mod tests {
 
     fn belief(last_seq: u64) -> (Belief, Instant) {
         let now = Instant::now();
-        let mut belief = Belief::new(String::new(), now);
-        belief.learn("2026", last_seq, 0, now);
-        (belief, now)
+        let mut validator = Belief::new(String::new(), now);
+        validator.learn("2026", last_seq, 0, now);
+        (validator, now)
     }
 
     #[test]
-    fn alone_on_a_stream_the_bound_is_exact() {
-        let (belief, now) = belief(100);
-        assert!(!belief.accepts(100, 5, now), "it stood there before we came");
-        assert!(belief.accepts(101, 5, now));
-        assert!(belief.accepts(105, 5, now));
-        assert!(!belief.accepts(106, 5, now + 1_000 * MS), "time alone stores nothing");
-        assert!(!belief.accepts(0, 5, now));
-        assert!(!belief.accepts(u64::MAX, 5, now));
+    fn bound_is_exact_without_other_publishers() {
+        let (validator, now) = belief(100);
+        assert!(!validator.accepts(100, 5, now), "the sequence predates this session");
+        assert!(validator.accepts(101, 5, now));
+        assert!(validator.accepts(105, 5, now));
+        assert!(!validator.accepts(106, 5, now + 1_000 * MS), "the bound does not grow with time alone");
+        assert!(!validator.accepts(0, 5, now));
+        assert!(!validator.accepts(u64::MAX, 5, now));
     }
 
     #[test]
-    fn what_was_settled_before_a_look_is_not_counted_twice() {
-        let (mut belief, now) = belief(100);
-        belief.stored(5, 105);
-        belief.learn("2026", 105, 5, now + MS);
-        assert!(belief.accepts(107, 7, now));
-        assert!(!belief.accepts(108, 7, now));
+    fn completed_messages_are_not_counted_twice() {
+        let (mut validator, now) = belief(100);
+        validator.stored(5, 105);
+        validator.learn("2026", 105, 5, now + MS);
+        assert!(validator.accepts(107, 7, now));
+        assert!(!validator.accepts(108, 7, now));
     }
 
     #[test]
-    fn other_publishers_widen_the_bound_by_their_own_rate() {
-        let (mut belief, now) = belief(0);
-        belief.learn("2026", 1_000, 0, now + 100 * MS);
+    fn other_publishers_widen_the_bound() {
+        let (mut validator, now) = belief(0);
+        validator.learn("2026", 1_000, 0, now + 100 * MS);
         let later = now + 200 * MS;
-        assert!(belief.accepts(1_000 + 4 * 1_000, 0, later));
-        assert!(!belief.accepts(1_002 + 4 * 1_000, 0, later));
-        belief.learn("2026", 1_000, 0, later);
-        assert!(!belief.accepts(1_001, 0, later + 100 * MS), "they stopped");
+        assert!(validator.accepts(1_000 + 4 * 1_000, 0, later));
+        assert!(!validator.accepts(1_002 + 4 * 1_000, 0, later));
+        validator.learn("2026", 1_000, 0, later);
+        assert!(!validator.accepts(1_001, 0, later + 100 * MS), "the other publishers have stopped");
     }
 
     #[test]
-    fn acks_of_one_connection_grow() {
-        let (mut belief, now) = belief(100);
-        belief.stored(1, 103);
-        assert!(!belief.accepts(103, 9, now), "that one was given to another message");
-        assert!(!belief.accepts(102, 9, now));
-        assert!(belief.accepts(104, 9, now));
+    fn ack_sequences_must_increase() {
+        let (mut validator, now) = belief(100);
+        validator.stored(1, 103);
+        assert!(!validator.accepts(103, 9, now), "the sequence belongs to another message");
+        assert!(!validator.accepts(102, 9, now));
+        assert!(validator.accepts(104, 9, now));
     }
 
     #[test]
-    fn another_stream_of_that_name_begins_again() {
-        let (mut belief, now) = belief(100);
-        belief.stored(1, 101);
-        assert!(!belief.accepts(1, 1, now));
-        belief.learn("2027", 1, 0, now + MS);
-        assert!(belief.confirms(1, Duplicate::No, 1));
-        assert!(belief.accepts(2, 1, now + MS));
+    fn recreated_stream_restarts_its_sequences() {
+        let (mut validator, now) = belief(100);
+        validator.stored(1, 101);
+        assert!(!validator.accepts(1, 1, now));
+        validator.learn("2027", 1, 0, now + MS);
+        assert!(validator.confirms(1, Duplicate::No, 1));
+        assert!(validator.accepts(2, 1, now + MS));
     }
 
     #[test]
-    fn a_stream_that_ends_before_what_it_has_acked_is_cut() {
-        let (mut belief, _) = belief(100);
-        belief.stored(1, 105);
-        let known = belief.known();
-        assert!(belief.is_cut("2026", 104, known) && belief.is_cut("2026", 99, known));
-        assert!(!belief.is_cut("2026", 105, known) && !belief.is_cut("2027", 1, known));
-        belief.stored(1, 106);
-        assert!(!belief.is_cut("2026", 105, known), "acked while the look was on its way");
+    fn stream_ending_below_an_acked_sequence_is_truncated() {
+        let (mut validator, _) = belief(100);
+        validator.stored(1, 105);
+        let known_seq = validator.known();
+        assert!(validator.is_cut("2026", 104, known_seq) && validator.is_cut("2026", 99, known_seq));
+        assert!(!validator.is_cut("2026", 105, known_seq) && !validator.is_cut("2027", 1, known_seq));
+        validator.stored(1, 106);
+        assert!(!validator.is_cut("2026", 105, known_seq), "acked while the info request was in flight");
     }
 
     #[test]
-    fn a_domain_is_foreign_only_where_ours_is_known() {
+    fn domain_is_foreign_only_if_ours_is_known() {
         assert!(is_elsewhere("hub", "leaf") && is_elsewhere("hub", ""));
         assert!(!is_elsewhere("hub", "hub") && !is_elsewhere("", "leaf"));
-        let (mut belief, _) = belief(0);
-        assert!(!belief.is_elsewhere("leaf"));
-        belief.domain = Some(String::new());
-        assert!(belief.is_elsewhere("leaf") && !belief.is_elsewhere(""), "it is known to have none");
+        let (mut validator, _) = belief(0);
+        assert!(!validator.is_elsewhere("leaf"));
+        validator.domain = Some(String::new());
+        assert!(validator.is_elsewhere("leaf") && !validator.is_elsewhere(""), "the stream is known to have no domain");
     }
 }

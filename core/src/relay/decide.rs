@@ -1,8 +1,11 @@
-//! From the outcome of a publish to the verdict on the row.
+//! The retry policy: maps the result of a publish to the next action for its row.
 //!
-//! What an error costs: an outage costs no event anything · a refused subject parks its aggregate, and is not counted · a fault
-//! of the row's own fails it at once · any other refusal counts, and fails the row when `max_attempts` AND `min_failing_for`
-//! are both exceeded.
+//! | Error | Consequence | Counts as an attempt |
+//! |---|---|---|
+//! | outage or timeout | wait for the connection | no |
+//! | rejected subject | park the aggregate | no |
+//! | invalid event, ID collision | fail the event immediately | yes |
+//! | any other rejection | retry until both `max_attempts` and `min_failing_for` are reached | yes |
 
 use std::time::Duration;
 
@@ -10,85 +13,86 @@ use crate::backoff::Backoff;
 use crate::event::Millis;
 use crate::relay::rules::millis;
 
-/// What a refusal or a missing answer says about its cause. `codes.rs` maps every error to one of these.
+/// The scope of a publish error. The `error_codes` module assigns one to every JetStream error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
-    /// The broker as a whole: no connection, JetStream off, stream missing, full or sealed, storage, account limits.
+    /// The broker as a whole: no connection, JetStream disabled, storage or account limits, or a stream that is
+    /// missing, full or sealed.
     Outage,
-    /// Perhaps this subject only. `codes.rs` lists the error codes.
+    /// Possibly only this subject.
     Subject,
-    /// This subject, by an error that does not say which of several messages it means: the others may be stored.
+    /// A permission error for this subject. It does not identify the message, so this one may have been stored.
     Forbidden,
-    /// The row's own: too large, illegal header or subject.
+    /// The event itself: it is too large or has an invalid header or subject.
     Row,
-    /// Any other: counted.
+    /// Any other rejection. It counts as an attempt.
     Counted,
 }
 
-/// What a duplicate PubAck turned out to be after the message at its sequence was read.
+/// Whether a stored message was a duplicate, as verified by reading the message at the ack's sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Duplicate {
-    /// Stored now, by this publish.
+    /// This publish stored the message.
     No,
-    /// It stood there already, and it is this event.
+    /// The stream already had the message, and it is the same event.
     Same,
-    /// It was acked as a duplicate, but the message is gone from the stream meanwhile.
+    /// The ack reported a duplicate, but the original is no longer in the stream.
     Gone,
 }
 
 impl Duplicate {
-    /// What `last_error` keeps of an ack for this sequence.
+    /// Returns the note to store in `last_error` for an ack with this sequence, if any.
     pub(super) fn note(self, stream_seq: u64) -> Option<String> {
         let gone = self == Duplicate::Gone;
         gone.then(|| format!("note: acked as a duplicate of sequence {stream_seq}, which is no longer in the stream"))
     }
 }
 
-/// The fate of one shipment.
+/// The result of one publish request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Stored. For a run `stream_seq` is that of its last message; the others precede it without a gap.
+    /// The request was stored. For a batch, `stream_seq` belongs to the last message, and the others directly precede
+    /// it.
     Stored { stream_seq: u64, duplicate: Duplicate },
-    /// The broker holds another message under this id.
+    /// The stream has a different message with the same ID.
     Collision { stream_seq: u64, detail: String },
-    /// Not one byte of it was queued: it can be sent again at any time.
+    /// No part of the request was queued for sending, so it is safe to resend.
     NotSent,
-    /// It may be stored or not: no answer within `ack_wait`, or the connection was lost.
+    /// The request may or may not be stored: `ack_wait` expired or the connection was lost.
     Unknown { detail: String },
-    /// A run was not taken, because of one of its messages (its id may be known to the stream) or because too many are under
-    /// way. Nothing of it was stored by this try.
+    /// An atomic batch was rejected because of one of its messages, such as a duplicate ID, or because too many batches
+    /// are in flight. This attempt stored nothing.
     RunRefused,
-    /// Refused; nothing was stored.
+    /// The request was rejected, and nothing was stored.
     Refused { class: Class, code: u32, detail: String },
 }
 
-/// The verdict on one row, to be written by a settle that is fenced with the lease token.
+/// The new state of an outbox row. The write that records it is fenced by the lease token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Stored at this sequence. `note` is kept in `last_error` (a duplicate whose message is gone).
+    /// The event is stored at this sequence. `note` goes to `last_error`, for a duplicate whose original is gone.
     Published { stream_seq: u64, note: Option<String> },
-    /// Refused for a reason that is not clearly the row's own ([`Class::Counted`]): tried again, not before `available_at`.
-    /// Counted.
+    /// The event was rejected with [`ErrorClass::Other`] and is retried no earlier than `available_at`. Counts as an
+    /// attempt.
     RetryAt { available_at: Millis, reason: String },
-    /// A dead letter, with its reason. Counted.
+    /// The event becomes a dead letter. Counts as an attempt.
     Failed { reason: String },
 }
 
-/// What a relay does with a row next, and with its aggregate.
+/// What the publisher does next with a row and its aggregate. Only `Record` can count as an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Write this verdict.
+    /// Write this update to the row.
     Settle(Verdict),
-    /// Not counted: the aggregate waits for `delay`, then its head is sent again, after a look where it may be stored.
+    /// Park the aggregate for `delay`, then resend its oldest event.
     Park { delay: Duration, reason: String, unknown: bool },
-    /// Not counted: there was no link, or no answer. Sent again when the link is up, after a look where the outcome is unknown.
-    /// If it is up already, the aggregate is parked (`outcomes.rs`).
+    /// Resend when the connection is up. If it is up and only the reply is missing, the aggregate is parked instead.
     AwaitLink { unknown: bool, reason: String },
-    /// The run is sent again message by message.
+    /// Resend the messages of the batch individually.
     Unbundle,
 }
 
-/// When a row fails for good, and how long rows and aggregates wait before the next try.
+/// When an event fails permanently, and how long events and aggregates wait between attempts.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RetryRules {
     pub backoff: Backoff,
@@ -98,35 +102,37 @@ pub struct RetryRules {
 }
 
 impl RetryRules {
-    /// How long an aggregate waits before its next try: after a refused subject ([`decide`]) and after no answer (`outcomes.rs`).
-    /// If nothing at all is acked for a second after a refusal, `health.rs` schedules the tries instead.
-    pub fn wait_when_parked(&self, parked_before: u32, draw: f64) -> Duration {
-        self.backoff.delay(parked_before.saturating_add(1), draw)
+    /// Returns how long to park an aggregate whose subject was rejected or not answered.
+    ///
+    /// If no ack at all arrives within a second of a rejection, the `broker_health` module schedules the retries
+    /// instead.
+    pub fn wait_when_parked(&self, times_parked: u32, random: f64) -> Duration {
+        self.backoff.delay(times_parked.saturating_add(1), random)
     }
 }
 
-/// What is known of a row when its outcome arrives.
+/// The earlier attempts of a row and its aggregate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// `attempt_count` of the row before this publish.
+    /// The row's `attempt_count` before this publish.
     pub attempts_before: u32,
-    /// First counted failure of the current series.
+    /// The time of the first counted failure in the current series.
     pub failing_since: Option<Millis>,
-    /// How many times its aggregate was refused, or not answered, since its last ack or counted retry.
+    /// How often the aggregate was parked since its last ack or counted retry.
     pub parked_before: u32,
 }
 
-/// Longest `last_error`, in characters.
+/// The maximum length of `last_error`.
 pub const MAX_REASON: usize = 500;
 
-/// Cuts a reason at [`MAX_REASON`] characters and takes control characters out.
+/// Truncates a reason to [`MAX_REASON_CHARS`] and replaces control characters with spaces.
 pub fn reason(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_REASON).collect()
 }
 
-/// Decides what an outcome means for its row. `draw` is uniform in `[0, 1)`.
-pub fn decide(outcome: &Outcome, attempt: Attempt, rules: &RetryRules, now: Millis, draw: f64) -> Decision {
-    match outcome {
+/// Returns the next action for a row with this publish result. `random` is uniform in `[0, 1)`.
+pub fn decide(result: &Outcome, history: Attempt, policy: &RetryRules, now: Millis, random: f64) -> Decision {
+    match result {
         Outcome::Stored { stream_seq, duplicate } => {
             Decision::Settle(Verdict::Published { stream_seq: *stream_seq, note: duplicate.note(*stream_seq) })
         }
@@ -141,24 +147,24 @@ pub fn decide(outcome: &Outcome, attempt: Attempt, rules: &RetryRules, now: Mill
             match class {
                 Class::Outage => Decision::AwaitLink { unknown: false, reason: reason(&text) },
                 Class::Subject | Class::Forbidden => Decision::Park {
-                    delay: rules.wait_when_parked(attempt.parked_before, draw),
+                    delay: policy.wait_when_parked(history.parked_before, random),
                     reason: reason(&text),
                     unknown: *class == Class::Forbidden,
                 },
                 Class::Row => Decision::Settle(Verdict::Failed { reason: reason(&text) }),
-                Class::Counted => Decision::Settle(counted(&text, attempt, rules, now, draw)),
+                Class::Counted => Decision::Settle(counted(&text, history, policy, now, random)),
             }
         }
     }
 }
 
-fn counted(text: &str, attempt: Attempt, rules: &RetryRules, now: Millis, draw: f64) -> Verdict {
-    let attempts = attempt.attempts_before.saturating_add(1);
-    let failing_for = attempt.failing_since.map_or(0, |since| now.saturating_sub(since).max(0));
-    if attempts >= rules.max_attempts && failing_for >= millis(rules.min_failing_for) {
+fn counted(text: &str, history: Attempt, policy: &RetryRules, now: Millis, random: f64) -> Verdict {
+    let attempts = history.attempts_before.saturating_add(1);
+    let failing_for = history.failing_since.map_or(0, |since| now.saturating_sub(since).max(0));
+    if attempts >= policy.max_attempts && failing_for >= millis(policy.min_failing_for) {
         return Verdict::Failed { reason: reason(&format!("{text}; gave up after {attempts} attempts")) };
     }
-    let available_at = now.saturating_add(millis(rules.backoff.delay(attempts, draw)));
+    let available_at = now.saturating_add(millis(policy.backoff.delay(attempts, random)));
     Verdict::RetryAt { available_at, reason: reason(text) }
 }
 
@@ -169,7 +175,7 @@ mod tests {
 
     const NOW: Millis = 1_800_000_000_000;
 
-    fn rules() -> RetryRules {
+    fn policy() -> RetryRules {
         let s = Duration::from_secs;
         RetryRules {
             backoff: Backoff::new(s(1), 2.0, s(60), Jitter::None).unwrap(),
@@ -178,61 +184,61 @@ mod tests {
         }
     }
 
-    fn attempt(before: u32, since: Option<Millis>) -> Attempt {
+    fn history(before: u32, since: Option<Millis>) -> Attempt {
         Attempt { attempts_before: before, failing_since: since, parked_before: 0 }
     }
 
-    fn refused(class: Class) -> Outcome {
+    fn rejected(class: Class) -> Outcome {
         Outcome::Refused { class, code: 10_000, detail: "why".into() }
     }
 
     #[test]
-    fn stored_is_published() {
+    fn stored_event_is_published() {
         let stored = Outcome::Stored { stream_seq: 7, duplicate: Duplicate::Same };
-        let got = decide(&stored, attempt(0, None), &rules(), NOW, 0.5);
-        assert_eq!(got, Decision::Settle(Verdict::Published { stream_seq: 7, note: None }));
+        let action = decide(&stored, history(0, None), &policy(), NOW, 0.5);
+        assert_eq!(action, Decision::Settle(Verdict::Published { stream_seq: 7, note: None }));
     }
 
     #[test]
-    fn a_duplicate_that_is_gone_is_published_with_a_note() {
+    fn vanished_duplicate_is_published_with_a_note() {
         let stored = Outcome::Stored { stream_seq: 7, duplicate: Duplicate::Gone };
-        let got = decide(&stored, attempt(0, None), &rules(), NOW, 0.5);
-        let Decision::Settle(Verdict::Published { note: Some(note), .. }) = got else { panic!("{got:?}") };
+        let action = decide(&stored, history(0, None), &policy(), NOW, 0.5);
+        let Decision::Settle(Verdict::Published { note: Some(note), .. }) = action else { panic!("{action:?}") };
         assert!(note.contains("sequence 7"), "{note}");
     }
 
     #[test]
-    fn an_outage_costs_the_row_nothing() {
-        for outcome in [refused(Class::Outage), Outcome::NotSent, Outcome::Unknown { detail: "no ack".into() }] {
-            let got = decide(&outcome, attempt(99, Some(0)), &rules(), NOW, 0.5);
-            assert!(matches!(got, Decision::AwaitLink { .. }), "{outcome:?} gave {got:?}");
+    fn outage_does_not_count_as_an_attempt() {
+        for result in [rejected(Class::Outage), Outcome::NotSent, Outcome::Unknown { detail: "no ack".into() }] {
+            let action = decide(&result, history(99, Some(0)), &policy(), NOW, 0.5);
+            assert!(matches!(action, Decision::AwaitLink { .. }), "{result:?} gave {action:?}");
         }
     }
 
     #[test]
-    fn a_refused_subject_parks_its_aggregate_and_is_not_counted() {
+    fn rejected_subject_parks_without_counting_an_attempt() {
         for (class, may_be_stored) in [(Class::Subject, false), (Class::Forbidden, true)] {
-            let Decision::Park { delay, unknown, .. } =
-                decide(&refused(class), attempt(99, Some(0)), &rules(), NOW, 0.5)
+            let Decision::Park { delay, unknown: in_doubt, .. } =
+                decide(&rejected(class), history(99, Some(0)), &policy(), NOW, 0.5)
             else {
                 panic!("{class:?} does not park")
             };
-            assert_eq!((delay, unknown), (Duration::from_secs(1), may_be_stored), "{class:?}");
+            assert_eq!((delay, in_doubt), (Duration::from_secs(1), may_be_stored), "{class:?}");
         }
     }
 
     #[test]
-    fn the_rows_own_fault_fails_at_once() {
-        let got = decide(&refused(Class::Row), attempt(0, None), &rules(), NOW, 0.5);
-        assert_eq!(got, Decision::Settle(Verdict::Failed { reason: "why (JetStream 10000)".into() }));
+    fn invalid_event_fails_immediately() {
+        let action = decide(&rejected(Class::Row), history(0, None), &policy(), NOW, 0.5);
+        assert_eq!(action, Decision::Settle(Verdict::Failed { reason: "why (JetStream 10000)".into() }));
     }
 
     #[test]
-    fn it_fails_only_when_attempts_and_time_are_both_exceeded() {
+    fn event_fails_only_after_both_retry_limits() {
         let (old, young) = (Some(NOW - 300_000), Some(NOW - 299_999));
         let failed = |before, since| {
             matches!(
-                decide(&refused(Class::Counted), attempt(before, since), &rules(), NOW, 0.5),
+                decide(&rejected(Class::Counted), history(before, since), &policy(), NOW, 0.5),
                 Decision::Settle(Verdict::Failed { .. })
             )
         };
@@ -244,16 +250,16 @@ mod tests {
     }
 
     #[test]
-    fn a_counted_failure_waits_by_its_attempt() {
-        let got = decide(&refused(Class::Counted), attempt(3, Some(NOW)), &rules(), NOW, 0.5);
+    fn retry_delay_grows_with_the_attempt_count() {
+        let action = decide(&rejected(Class::Counted), history(3, Some(NOW)), &policy(), NOW, 0.5);
         assert_eq!(
-            got,
+            action,
             Decision::Settle(Verdict::RetryAt { available_at: NOW + 8_000, reason: "why (JetStream 10000)".into() })
         );
     }
 
     #[test]
-    fn a_reason_is_cut_and_has_no_control_characters() {
+    fn reason_is_truncated_and_sanitized() {
         let text = reason(&format!("a\nb{}", "ü".repeat(600)));
         assert_eq!(text.chars().count(), MAX_REASON);
         assert!(text.starts_with("a b"));

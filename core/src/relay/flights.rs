@@ -1,11 +1,16 @@
-//! From the lanes to the stream: filling the window.
+//! Fills the send window with requests from the aggregate queues.
 //!
-//! A flight is made of the next events of one aggregate. Most have one event; a run has many, as an atomic batch. Where the
-//! broker takes batches faster than messages ([`Pace`]), flights of different aggregates go together too. A batch is stored
-//! whole and in order or not at all, so it may hold flights of any number of aggregates; each keeps its own ticket, and the
-//! fate of the batch is told to each.
+//! A request holds the next events of one aggregate, usually just one. Atomic batches are used in two cases:
 //!
-//! [`Pace`]: crate::relay::pace::Pace
+//! - An *aggregate batch* is a single request with many events. It is used when too few aggregates are active for
+//!   pipelining to keep the broker busy.
+//! - A *shared batch* merges the requests of several aggregates. It is used when the [`BatchTuner`] finds that the
+//!   broker stores batches faster than individual messages.
+//!
+//! Both preserve ordering, because a batch is stored completely and in order or not at all. The members of a shared
+//! batch keep their own request IDs, and each receives its part of the batch's result.
+//!
+//! [`BatchTuner`]: crate::publisher::batch_tuner::BatchTuner
 
 use foldhash::HashMap;
 
@@ -20,196 +25,212 @@ use crate::relay::machine::{Effect, Machine, Moment};
 use crate::relay::rules::millis;
 use crate::relay::stream::{Messages, Shipment, Sought, Topology};
 
-/// Runs of one publisher that may be in flight at once: a stream takes 50 batches at a time.
+/// The maximum number of aggregate batches that a publisher starts at once. A stream accepts 50 concurrent batches.
 const RUNS: usize = 16;
-/// With so many lanes their heads alone keep the broker busy (docs/adr/0005): no runs. They are for few aggregates with
-/// many events each, and leave three `Nats-Batch-*` headers on each message.
+/// The number of active aggregates from which pipelining alone keeps the broker busy (docs/adr/0005). Aggregate batches
+/// are used only below it, since they add three `Nats-Batch-*` headers to every message.
 const NARROW: usize = 24;
-/// A run shorter than this goes out message by message: an atomic batch of 50 took 18 ms and one of 200 took 19, where a
-/// message alone takes 0.11 (docs/adr/0005).
+/// The minimum length of an aggregate batch. A batch has a high fixed cost: about 18 ms for 50 messages and 19 ms for
+/// 200, against 0.11 ms for an individual message (docs/adr/0005).
 pub(super) const SHORTEST_RUN: usize = 128;
-/// A batch of several aggregates with fewer messages goes one by one: the server makes files for each batch.
+/// The minimum length of a shared batch. The server creates files for every batch, so shorter ones do not pay off.
 const LEAST: usize = 32;
 
-/// Too short to be a run by itself. Unless it shares a batch with other flights, only its first message is sent now.
+/// Returns whether a request has several messages but too few for an aggregate batch. Unless it joins a shared batch,
+/// only its first message is sent.
 fn is_short_run(messages: usize) -> bool {
     (2..SHORTEST_RUN).contains(&messages)
 }
 
-/// Batches of several flights that are under way.
+/// The shared batches in flight.
 #[derive(Debug, Default)]
 pub(super) struct Batches {
-    /// By the ticket under which they were shipped, which is that of the first flight: each flight with its number of
-    /// messages, in order.
+    /// The ID and message count of each member, in order. A batch is sent under the ID of its first member.
     members: HashMap<Ticket, Vec<(Ticket, usize)>>,
 }
 
 impl Batches {
-    /// Joins shipments to batches of at most `most` messages. What must stay apart does.
-    fn join(&mut self, shipments: Vec<Shipment>, most: usize, lanes: &mut Lanes) -> Vec<Shipment> {
-        let (mut joined, mut open, mut length) = (Vec::new(), Vec::new(), 0);
-        for shipment in shipments {
-            if lanes.flight(shipment.ticket).is_none_or(|flight| flight.trip != Trip::Batchable) {
-                joined.push(shipment);
+    /// Merges batchable requests into batches of at most `max_len` messages. Other requests are returned unchanged.
+    fn join(&mut self, requests: Vec<Shipment>, max_len: usize, queues: &mut Lanes) -> Vec<Shipment> {
+        let (mut merged, mut current, mut length) = (Vec::new(), Vec::new(), 0);
+        for request in requests {
+            if queues.flight(request.ticket).is_none_or(|in_flight| in_flight.trip != Trip::Batchable) {
+                merged.push(request);
                 continue;
             }
-            if length + shipment.messages.len() > most {
-                joined.extend(self.close(std::mem::take(&mut open), length, lanes));
+            if length + request.messages.len() > max_len {
+                merged.extend(self.close(std::mem::take(&mut current), length, queues));
                 length = 0;
             }
-            length += shipment.messages.len();
-            open.push(shipment);
+            length += request.messages.len();
+            current.push(request);
         }
-        joined.extend(self.close(open, length, lanes));
-        joined
+        merged.extend(self.close(current, length, queues));
+        merged
     }
 
-    fn close(&mut self, mut shipments: Vec<Shipment>, length: usize, lanes: &mut Lanes) -> Vec<Shipment> {
+    /// Turns `requests`, with `length` messages in total, into one batch, or into single messages if there are too few.
+    fn close(&mut self, mut requests: Vec<Shipment>, length: usize, queues: &mut Lanes) -> Vec<Shipment> {
         if length < LEAST {
-            for shipment in shipments.iter_mut().filter(|shipment| is_short_run(shipment.messages.len())) {
-                lanes.shorten(shipment.ticket, 1);
-                shipment.messages.truncate(1);
+            for request in requests.iter_mut().filter(|request| is_short_run(request.messages.len())) {
+                queues.shorten(request.ticket, 1);
+                request.messages.truncate(1);
             }
-            return shipments;
+            return requests;
         }
-        let members: Vec<_> = shipments.iter().map(|shipment| (shipment.ticket, shipment.messages.len())).collect();
-        let Some((ticket, _)) = members.first().copied() else { return shipments };
-        self.members.insert(ticket, members);
-        vec![Shipment { ticket, messages: shipments.into_iter().flat_map(|shipment| shipment.messages).collect() }]
+        let members: Vec<_> = requests.iter().map(|request| (request.ticket, request.messages.len())).collect();
+        let Some((request_id, _)) = members.first().copied() else { return requests };
+        self.members.insert(request_id, members);
+        vec![Shipment {
+            ticket: request_id,
+            messages: requests.into_iter().flat_map(|request| request.messages).collect(),
+        }]
     }
 
-    /// The flights that were shipped under this ticket, if they are several.
-    pub(super) fn land(&mut self, ticket: Ticket) -> Option<Vec<(Ticket, usize)>> {
-        self.members.remove(&ticket)
+    /// Removes and returns the members of a shared batch. Returns `None` for an ordinary request.
+    pub(super) fn land(&mut self, request_id: Ticket) -> Option<Vec<(Ticket, usize)>> {
+        self.members.remove(&request_id)
     }
 }
 
-/// The fate of each flight, from the fate of their batch.
-pub(super) fn fates(members: &[(Ticket, usize)], outcome: &Outcome) -> Vec<(Ticket, Outcome)> {
-    let mut behind: usize = members.iter().map(|(_, length)| length).sum();
-    let fate = |(ticket, length): &(Ticket, usize)| {
-        behind -= length;
-        let outcome = match outcome {
+/// Derives the result of each member from the result of its shared batch.
+pub(super) fn fates(members: &[(Ticket, usize)], result: &Outcome) -> Vec<(Ticket, Outcome)> {
+    let mut remaining: usize = members.iter().map(|(_, length)| length).sum();
+    let member_result = |(request_id, length): &(Ticket, usize)| {
+        remaining -= length;
+        let result = match result {
             Outcome::Stored { stream_seq, duplicate } => {
-                Outcome::Stored { stream_seq: stream_seq.saturating_sub(behind as u64), duplicate: *duplicate }
+                Outcome::Stored { stream_seq: stream_seq.saturating_sub(remaining as u64), duplicate: *duplicate }
             }
-            // the broker does not say which message it meant: it shows when they go one by one
+            // The broker does not identify the offending message. Sending them individually will.
             Outcome::Collision { .. }
             | Outcome::Refused { class: Class::Subject | Class::Row | Class::Counted, .. }
             | Outcome::RunRefused => Outcome::RunRefused,
             Outcome::NotSent
             | Outcome::Unknown { .. }
-            | Outcome::Refused { class: Class::Outage | Class::Forbidden, .. } => outcome.clone(),
+            | Outcome::Refused { class: Class::Outage | Class::Forbidden, .. } => result.clone(),
         };
-        (*ticket, outcome)
+        (*request_id, result)
     };
-    members.iter().map(fate).collect()
+    members.iter().map(member_result).collect()
 }
 
 impl Machine {
-    /// Ships flights while there is room in the window.
-    pub(super) fn fill_window(&mut self, topology: &Topology, at: &mut Moment<'_>) {
-        // a stalled publisher sends one event as a probe, whose ack ends the stall, and looks for everything that is due:
-        // reading costs nobody anything
+    /// Sends requests and lookups while the window has room.
+    pub(super) fn fill_window(&mut self, capabilities: &Topology, cx: &mut Moment<'_>) {
+        // A stalled publisher sends a single event as a probe, whose ack ends the stall. Lookups are harmless, so they
+        // continue.
         let stalled = self.health.is_stalled();
         let window = (limits::WINDOW / self.crew.publishers.max(1)).max(1);
-        let look_after = Millis::try_from(topology.duplicate_window.as_millis() / 2).unwrap_or(Millis::MAX);
-        let narrow = self.lanes.breadth() < NARROW;
-        let most = if self.pace.is_unknown() && !narrow { window.min(SHORTEST_RUN) } else { window };
+        let lookup_after = Millis::try_from(capabilities.duplicate_window.as_millis() / 2).unwrap_or(Millis::MAX);
+        let few_aggregates = self.lanes.breadth() < NARROW;
+        let max_in_flight = if self.pace.is_unknown() && !few_aggregates { window.min(SHORTEST_RUN) } else { window };
         let rate = self.rules.max_rate;
-        let (events_at_once, bytes_at_once) = rate.at_once(self.crew);
-        let together = self.pace.together() && topology.atomic && !stalled && rate.is_none();
-        let longest = self.pace.longest(millis(self.rules.ack_wait) / 2, at.now).max(LEAST);
-        // what is under way beside a batch delays its answer: the next one would be shorter still
-        let most = if together || narrow { most.min(longest) } else { most };
-        let (mut shipments, mut runs) = (Vec::new(), 0);
-        let (mut asked, mut sought) = (Vec::new(), Vec::new());
+        let (burst_events, burst_bytes) = rate.at_once(self.crew);
+        let share_batches = self.pace.together() && capabilities.atomic && !stalled && rate.is_none();
+        let max_batch_len = self.pace.longest(millis(self.rules.ack_wait) / 2, cx.now).max(LEAST);
+        // Other requests in flight delay a batch's ack, which would make the tuner shorten the next batch further.
+        let max_in_flight =
+            if share_batches || few_aggregates { max_in_flight.min(max_batch_len) } else { max_in_flight };
+        let (mut requests, mut aggregate_batches) = (Vec::new(), 0);
+        let (mut groups, mut lookups) = (Vec::new(), Vec::new());
         loop {
-            let room = most.saturating_sub(self.lanes.in_flight());
-            let run = narrow && topology.atomic && runs < RUNS && room.min(longest) >= SHORTEST_RUN && !stalled;
-            let rule = FlightRule {
-                max_messages: if run || together { longest.min(topology.max_batch).min(events_at_once) } else { 1 },
-                max_bytes: self.rules.batch_bytes.min(bytes_at_once),
-                look_after,
+            let room = max_in_flight.saturating_sub(self.lanes.in_flight());
+            let batch_aggregate = few_aggregates
+                && capabilities.atomic
+                && aggregate_batches < RUNS
+                && room.min(max_batch_len) >= SHORTEST_RUN
+                && !stalled;
+            let options = FlightRule {
+                max_messages: if batch_aggregate || share_batches {
+                    max_batch_len.min(capabilities.max_batch).min(burst_events)
+                } else {
+                    1
+                },
+                max_bytes: self.rules.batch_bytes.min(burst_bytes),
+                look_after: lookup_after,
                 connection: self.stream.generation(),
             };
-            let may_send = (!stalled || shipments.is_empty()) && self.throttle.opens_at(at.now).is_none();
+            let may_send = (!stalled || requests.is_empty()) && self.throttle.opens_at(cx.now).is_none();
             let next = if may_send {
-                self.lanes.next_flight(at.now, room, rule)
+                self.lanes.next_flight(cx.now, room, options)
             } else {
-                self.lanes.next_look(at.now, room, rule)
+                self.lanes.next_look(cx.now, room, options)
             };
-            let Some((ticket, flight)) = next else { break };
-            if flight.trip == Trip::Look {
-                asked.push((ticket, flight.rows.len()));
-                self.seek(ticket, &mut sought);
+            let Some((request_id, in_flight)) = next else { break };
+            if in_flight.trip == Trip::Look {
+                groups.push((request_id, in_flight.rows.len()));
+                self.seek(request_id, &mut lookups);
                 continue;
             }
-            let is_alone = flight.trip == Trip::Alone;
-            if is_alone && let Some(Row { event, .. }) = flight.rows.first() {
+            let is_alone = in_flight.trip == Trip::Alone;
+            if is_alone && let Some(Row { event, .. }) = in_flight.rows.first() {
                 let (seq, event_id, crashes) = (event.seq, event.event_id.clone(), event.crashes);
-                at.tell(Happening::SentAlone { seq, event_id, crashes });
+                cx.tell(Happening::SentAlone { seq, event_id, crashes });
             }
-            if !together && is_short_run(flight.rows.len()) {
-                self.lanes.shorten(ticket, 1);
+            if !share_batches && is_short_run(in_flight.rows.len()) {
+                self.lanes.shorten(request_id, 1);
             }
-            if let Some(shipment) = self.shipment(ticket, at) {
-                runs += usize::from(shipment.messages.len() > 1);
-                self.throttle.pay(&shipment.messages, rate, self.crew, at.now);
-                shipments.push(shipment);
+            if let Some(request) = self.shipment(request_id, cx) {
+                aggregate_batches += usize::from(request.messages.len() > 1);
+                self.throttle.pay(&request.messages, rate, self.crew, cx.now);
+                requests.push(request);
             }
         }
-        if together {
-            shipments = self.batches.join(shipments, topology.max_batch, &mut self.lanes);
+        if share_batches {
+            requests = self.batches.join(requests, capabilities.max_batch, &mut self.lanes);
         }
-        if !shipments.is_empty() {
-            at.push(Effect::Ship { over: self.stream.generation(), shipments });
+        if !requests.is_empty() {
+            cx.push(Effect::Ship { over: self.stream.generation(), shipments: requests });
         }
-        if !sought.is_empty() {
-            at.push(Effect::LookUp { asked, sought });
+        if !lookups.is_empty() {
+            cx.push(Effect::LookUp { asked: groups, sought: lookups });
         }
     }
 
-    /// The messages of a flight. Rows that can never be sent are failed here; the rest of such a flight goes back.
-    fn shipment(&mut self, ticket: Ticket, at: &mut Moment<'_>) -> Option<Shipment> {
-        let flight = self.lanes.flight(ticket)?;
-        let mut messages = Messages::with_capacity(flight.rows.len());
-        for row in &flight.rows {
+    /// Encodes the messages of a request.
+    ///
+    /// If the first event can never be sent, it fails here. If a later one cannot, the request ends before it.
+    fn shipment(&mut self, request_id: Ticket, cx: &mut Moment<'_>) -> Option<Shipment> {
+        let in_flight = self.lanes.flight(request_id)?;
+        let mut messages = Messages::with_capacity(in_flight.rows.len());
+        for row in &in_flight.rows {
             match message::message(&row.event, &self.rules.source, &self.rules.template, self.rules.format) {
                 Ok(message) => messages.push(message),
-                Err(illegal) if messages.is_empty() => {
-                    self.lanes.shorten(ticket, 1);
-                    self.fail_head(ticket, &illegal.to_string(), at);
+                Err(error) if messages.is_empty() => {
+                    self.lanes.shorten(request_id, 1);
+                    self.fail_head(request_id, &error.to_string(), cx);
                     return None;
                 }
                 Err(_) => {
-                    self.lanes.shorten(ticket, messages.len());
+                    self.lanes.shorten(request_id, messages.len());
                     break;
                 }
             }
         }
-        Some(Shipment { ticket, messages })
+        Some(Shipment { ticket: request_id, messages })
     }
 
-    /// Withdraws the only row of a flight that was never sent.
-    fn fail_head(&mut self, ticket: Ticket, why: &str, at: &mut Moment<'_>) {
-        let Some(flight) = self.lanes.land(ticket) else { return };
-        let Some(row) = flight.rows.first() else { return };
+    /// Fails the only event of a request that was never sent.
+    fn fail_head(&mut self, request_id: Ticket, error: &str, cx: &mut Moment<'_>) {
+        let Some(in_flight) = self.lanes.land(request_id) else { return };
+        let Some(row) = in_flight.rows.first() else { return };
         let (seq, event_id) = (row.event.seq, row.event.event_id.clone());
-        at.tell(Happening::Withdrawn { seq, event_id, reason: why.to_owned(), because: Because::Row });
-        let verdict = Verdict::Failed { reason: reason(why) };
-        at.tell(Happening::Decided { seq, decision: Decision::Settle(verdict.clone()) });
-        self.settle_head(&flight.lane, row, verdict, at.now);
-        self.send_settlements(at);
+        cx.tell(Happening::Withdrawn { seq, event_id, reason: error.to_owned(), because: Because::Row });
+        let update = Verdict::Failed { reason: reason(error) };
+        cx.tell(Happening::Decided { seq, decision: Decision::Settle(update.clone()) });
+        self.settle_head(&in_flight.lane, row, update, cx.now);
+        self.send_settlements(cx);
     }
 
-    fn seek(&self, ticket: Ticket, sought: &mut Vec<Sought>) {
-        let Some(flight) = self.lanes.flight(ticket) else { return };
-        for row in &flight.rows {
-            let Unknown { floor, stream_created, .. } = self.leases.unknown(row, &self.stream);
-            let (rules, event) = (&self.rules, row.event.payload.clone());
-            let (subjects, msg_id) = (rules.subjects(&row.event), message::msg_id_of(&row.event, &rules.source));
-            sought.push(Sought { subjects, msg_id, event, floor, stream_created });
+    /// Appends a lookup for each event of a request.
+    fn seek(&self, request_id: Ticket, lookups: &mut Vec<Sought>) {
+        let Some(in_flight) = self.lanes.flight(request_id) else { return };
+        for row in &in_flight.rows {
+            let Unknown { floor: lower_bound, stream_created, .. } = self.leases.unknown(row, &self.stream);
+            let (settings, event) = (&self.rules, row.event.payload.clone());
+            let (subjects, msg_id) = (settings.subjects(&row.event), message::msg_id_of(&row.event, &settings.source));
+            lookups.push(Sought { subjects, msg_id, event, floor: lower_bound, stream_created });
         }
     }
 }
@@ -220,23 +241,23 @@ mod tests {
     use crate::relay::decide::Duplicate;
 
     #[test]
-    fn each_flight_of_a_stored_batch_ends_at_its_own_last_message() {
+    fn batch_members_get_their_own_last_sequence() {
         let stored = |stream_seq| Outcome::Stored { stream_seq, duplicate: Duplicate::No };
-        let fates = fates(&[(7, 1), (9, 3), (8, 2)], &stored(106));
-        assert_eq!(fates, [(7, stored(101)), (9, stored(104)), (8, stored(106))]);
+        let results = fates(&[(7, 1), (9, 3), (8, 2)], &stored(106));
+        assert_eq!(results, [(7, stored(101)), (9, stored(104)), (8, stored(106))]);
     }
 
     #[test]
-    fn a_fault_of_one_message_is_nobody_elses() {
-        let refused = |class| Outcome::Refused { class, code: 1, detail: String::new() };
-        for outcome in [
-            refused(Class::Row),
-            refused(Class::Counted),
-            refused(Class::Subject),
+    fn error_of_one_message_does_not_affect_other_members() {
+        let rejected = |class| Outcome::Refused { class, code: 1, detail: String::new() };
+        for result in [
+            rejected(Class::Row),
+            rejected(Class::Counted),
+            rejected(Class::Subject),
             Outcome::Collision { stream_seq: 1, detail: String::new() },
         ] {
-            assert_eq!(fates(&[(1, 1), (2, 1)], &outcome)[1], (2, Outcome::RunRefused), "{outcome:?}");
+            assert_eq!(fates(&[(1, 1), (2, 1)], &result)[1], (2, Outcome::RunRefused), "{result:?}");
         }
-        assert_eq!(fates(&[(1, 1), (2, 1)], &refused(Class::Outage))[0], (1, refused(Class::Outage)));
+        assert_eq!(fates(&[(1, 1), (2, 1)], &rejected(Class::Outage))[0], (1, rejected(Class::Outage)));
     }
 }

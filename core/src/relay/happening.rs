@@ -1,7 +1,7 @@
-//! Happenings that a publisher tells people about, by log lines, counters and the status.
+//! Events that a publisher emits for logs, metrics and status.
 //!
-//! Each has one place that tells of it, so that its log line and its counter cannot disagree. Nothing here changes what the
-//! relay does: whoever performs the effects may leave all of it out.
+//! Each event is handled in one place, so that its log line and its metric cannot disagree. Telemetry never affects
+//! publishing, and the caller may ignore it.
 
 use std::time::Duration;
 
@@ -10,59 +10,61 @@ use crate::relay::decide::{Decision, Outcome};
 use crate::relay::lanes::Rows;
 use crate::sqlite::error::StoreError;
 
-/// Something that a person or a dashboard may want to know. See the module.
+/// An observable event in a publisher.
 #[derive(Debug)]
 pub enum Happening {
-    /// A flight came to its end.
+    /// A publish request completed.
     Landed {
         outcome: Outcome,
-        /// Number of events that went out together.
+        /// The number of events in the request.
         events: usize,
         sent_at: Millis,
-        /// These events, where they were stored; in other cases only where [`Facts::traced`] asks for them.
+        /// The events themselves. For a request that was not stored, this is empty unless
+        /// [`PublisherEnv::tracing_enabled`] is set.
         ///
-        /// [`Facts::traced`]: crate::relay::machine::Facts::traced
+        /// [`PublisherEnv::tracing_enabled`]: crate::publisher::state_machine::PublisherEnv::tracing_enabled
         rows: Rows,
     },
-    /// An event of unknown fate was looked for and stands in the stream.
+    /// A lookup found an in-doubt event in the stream.
     FoundStored { created: Option<Millis>, stream_seq: u64 },
-    /// An event was not stored, and this follows.
+    /// An event was not acked, and the publisher chose this action.
     Decided { seq: Seq, decision: Decision },
-    /// An event has failed: it is a dead letter now.
+    /// An event became a dead letter.
     Withdrawn { seq: Seq, event_id: String, reason: String, because: Because },
-    /// Verdicts are committed; so many of them say that an event was published.
+    /// Row updates were committed, `published` of which marked an event as published.
     Settled { published: usize },
-    /// An event was in flight in several crashes and is sent now, alone. Perhaps these are the last words of this process.
+    /// An event that may have been in flight during several crashes is being sent alone. If it caused them, this may be
+    /// the last log line of the process.
     SentAlone { seq: Seq, event_id: String, crashes: u32 },
-    /// No publish is acked; only probes are sent until one is.
+    /// The broker stopped acking publishes, and the publisher is probing it.
     NothingAcked { reason: String },
-    /// Publishes are acked again, after [`Happening::NothingAcked`] was told.
+    /// The broker is acking again after [`TelemetryEvent::AcksStopped`].
     AckedAgain,
-    /// Events go out another way, in the words of [`pace::path`].
+    /// The [`publish_mode`] changed.
     ///
-    /// [`pace::path`]: crate::relay::pace::path
+    /// [`publish_mode`]: crate::publisher::batch_tuner::publish_mode
     PathChanged { path: &'static str },
-    /// Another number of aggregates waits for its subject. `first`: a hundred of them, with the begin and the reason.
+    /// The number of parked aggregates changed. `sample` lists up to 100 of them, with the start time and reason.
     ParkedChanged { count: usize, first: Vec<(AggregateKey, Millis, String)> },
-    /// The stream could not be searched for events of unknown fate.
+    /// A lookup of in-doubt events failed because the stream could not be read.
     StreamUnreadable { reason: String },
-    /// The wall clock went back.
+    /// The system clock jumped backwards.
     ClockSetBack { by: Millis },
-    /// The database could not be read or written; it is tried again. `what`: the words of the log.
+    /// A database read or write failed and will be retried. `message` is the log message.
     StoreTrouble { what: &'static str, error: StoreError },
-    /// The database refuses to write what became of a row: a trigger or a constraint of the application.
+    /// A trigger or constraint of the application rejected the update of a row.
     RowRefused { seq: Seq, aggregate: AggregateKey, error: StoreError, again_in: Duration },
-    /// The leases could not be given back at the end: whoever relays next takes them over.
+    /// Leases could not be released at the end of a drain. The next leader recovers them.
     NotReleased { error: StoreError },
 }
 
-/// Why an event was withdrawn, as a class.
+/// The reason why an event became a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Because {
-    /// The event's own fault: too large, illegal header or subject.
+    /// The event is too large or has an invalid header or subject.
     Row,
-    /// The stream holds another message under its id.
+    /// The stream has a different message with the same ID.
     Collision,
-    /// Attempts and time were both exceeded.
+    /// Both `max_attempts` and `min_failing_for` were reached.
     Exhausted,
 }

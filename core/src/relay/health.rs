@@ -1,105 +1,115 @@
-//! The health of the broker as one publisher sees it: does it take anything? While it does not, this says what is tried.
+//! Tracks whether the broker acks anything, and schedules probes while it does not.
 //!
-//! A refusal is an answer: its aggregate waits by itself and all others go on. But where nothing is acked after one, perhaps
-//! everything is refused: then parked aggregates are tried in turn and not by their own wait, and all of them when an ack
-//! tells that it is over. If no further aggregate is refused, the fault probably lies with these subjects. So they are tried ever
-//! more rarely, in the end each once in the longest backoff.
+//! There are two kinds of incident:
 //!
-//! Where publishes are not answered, nothing else is sent but one probe at a time
-//! ([`Health::is_stalled`]). The next ack of any publisher ends both. Time is an argument.
+//! - **Rejections without acks.** Normally a rejected aggregate waits for its own backoff while the others continue. If
+//!   no ack follows a rejection, the broker may be rejecting everything. Parked aggregates are then retried one at a
+//!   time, and all of them as soon as an ack arrives. If no further aggregate is rejected, the fault probably lies with
+//!   these subjects, so the interval grows until each is retried once per maximum backoff.
+//! - **A stall.** If publishes get no reply at all, the publisher sends nothing but one probe at a time. See
+//!   [`BrokerHealth::is_stalled`].
+//!
+//! An ack received by any publisher ends either kind.
 
 use crate::event::Millis;
 use crate::limits;
 
-/// So long after a refusal an ack may still come; from then on parked aggregates are tried one by one, at least this far
-/// apart.
+/// How long after a rejection to wait for an ack before probing. Also the minimum interval between those probes.
 const QUIET: Millis = 1_000;
 
-/// Time between two probes of a stalled publisher.
+/// The interval between the probes of a stalled publisher.
 const PROBE: Millis = limits::PROBE.as_millis() as Millis;
 
-/// See the module.
+/// The health of the broker as seen by one publisher.
 #[derive(Debug, Default)]
 pub(super) struct Health(Option<Trouble>);
 
+/// A period without acks.
 #[derive(Debug)]
 struct Trouble {
-    /// Nothing was acked since.
+    /// When the incident began.
     since: Millis,
-    /// The last news: an aggregate was refused that had not been, or something may have changed.
+    /// When a new aggregate was last rejected, or conditions may have changed.
     news_at: Millis,
     probe_at: Millis,
-    /// Publishes are not answered, or cannot be sent.
+    /// Whether publishes get no reply or cannot be sent.
     stalled: bool,
-    /// For the log, until it is told there; empty where the link has told it.
+    /// The reason to log. Empty once it is logged, or if the connection has already reported it.
     reason: String,
     told: bool,
 }
 
-/// The answer to parked aggregates that ask whether they may go.
+/// Which parked aggregates may be retried now.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// They go when their wait is over.
+    /// Those whose delay has expired.
     Free,
-    /// Publishes are acked again: all of them go. `told`: the log says that nothing was acked.
+    /// All of them, because acks have resumed. `reported` says whether the incident was logged.
     Over { told: bool },
-    /// The one that has waited longest goes. The reason is there once, for the log.
+    /// The one that is due first. The first probe of an incident carries the reason to log.
     Probe(Option<String>),
-    /// None.
+    /// None of them.
     Rest,
 }
 
 impl Health {
-    /// An aggregate was refused that had not been refused before.
+    /// Records the first rejection of an aggregate.
     pub(super) fn refused(&mut self, reason: &str, now: Millis) {
-        let trouble = self.0.get_or_insert_with(|| Trouble::new(now, now + QUIET, false, reason));
-        (trouble.news_at, trouble.probe_at) = (now, trouble.probe_at.min(now + QUIET));
+        let incident = self.0.get_or_insert_with(|| Trouble::new(now, now + QUIET, false, reason));
+        (incident.news_at, incident.probe_at) = (now, incident.probe_at.min(now + QUIET));
     }
 
-    /// Nothing is answered, or nothing can be sent.
+    /// Records that a publish got no reply or could not be sent.
     pub(super) fn stall(&mut self, reason: &str, now: Millis) {
         if !self.is_stalled() {
-            let since = self.0.as_ref().map_or(now, |trouble| trouble.since);
+            let since = self.0.as_ref().map_or(now, |incident| incident.since);
             self.0 = Some(Trouble::new(since, now + PROBE, true, reason));
         }
     }
 
-    /// Nothing is sent but probes.
+    /// Returns whether only probes may be sent.
     pub(super) fn is_stalled(&self) -> bool {
-        self.0.as_ref().is_some_and(|trouble| trouble.stalled)
+        self.0.as_ref().is_some_and(|incident| incident.stalled)
     }
 
-    /// There is a sign of life, the link was away, or the clock was set back: the next probe goes at once.
+    /// Makes the next probe due immediately. Called when the broker responds, the connection is down or the clock jumps
+    /// backwards.
     pub(super) fn hurry(&mut self, now: Millis) {
-        if let Some(trouble) = &mut self.0 {
-            trouble.news_at = now;
-            (trouble.since, trouble.probe_at) = (trouble.since.min(now), trouble.probe_at.min(now));
+        if let Some(incident) = &mut self.0 {
+            incident.news_at = now;
+            (incident.since, incident.probe_at) = (incident.since.min(now), incident.probe_at.min(now));
         }
     }
 
-    /// To be asked before anything is sent. `acked`: when any publisher got its last ack; `rarest`: the longest time from one
-    /// refused aggregate to the next.
-    pub(super) fn turn(&mut self, acked: Millis, rarest: Millis, now: Millis) -> Turn {
-        if let Some(Trouble { since, stalled, told, .. }) = self.0.take_if(|trouble| acked > trouble.since) {
-            return if stalled || acked - since >= QUIET { Turn::Over { told } } else { Turn::Free };
+    /// Returns which parked aggregates may be retried. Must be called before sending.
+    ///
+    /// `last_ack` is the time of the latest ack of any publisher. `max_interval` caps the time between probes of
+    /// rejected aggregates.
+    pub(super) fn turn(&mut self, last_ack: Millis, max_interval: Millis, now: Millis) -> Turn {
+        if let Some(Trouble { since, stalled, told: reported, .. }) =
+            self.0.take_if(|incident| last_ack > incident.since)
+        {
+            return if stalled || last_ack - since >= QUIET { Turn::Over { told: reported } } else { Turn::Free };
         }
-        let Some(trouble) = &mut self.0 else { return Turn::Free };
-        if trouble.probe_at > now {
-            return if trouble.is_young(now) { Turn::Free } else { Turn::Rest };
+        let Some(incident) = &mut self.0 else { return Turn::Free };
+        if incident.probe_at > now {
+            return if incident.is_young(now) { Turn::Free } else { Turn::Rest };
         }
-        // as long again as there was no news: twice as far each time
-        trouble.probe_at = now + if trouble.stalled { PROBE } else { (now - trouble.news_at).min(rarest).max(QUIET) };
-        let fresh = !trouble.reason.is_empty();
-        trouble.told |= fresh;
-        Turn::Probe(fresh.then(|| std::mem::take(&mut trouble.reason)))
+        // Waiting as long as nothing has changed doubles the interval with each probe.
+        incident.probe_at =
+            now + if incident.stalled { PROBE } else { (now - incident.news_at).min(max_interval).max(QUIET) };
+        let is_unreported = !incident.reason.is_empty();
+        incident.told |= is_unreported;
+        Turn::Probe(is_unreported.then(|| std::mem::take(&mut incident.reason)))
     }
 
-    /// When [`Health::turn`] has something new to say, if the wait of the first parked aggregate ends at `parked`.
-    pub(super) fn next(&self, parked: Option<Millis>, now: Millis) -> Option<Millis> {
+    /// Returns when [`BrokerHealth::poll`] should be called next. `next_unpark` is when the first parked aggregate is
+    /// due.
+    pub(super) fn next(&self, next_unpark: Option<Millis>, now: Millis) -> Option<Millis> {
         match &self.0 {
-            None => parked,
-            Some(trouble) if trouble.is_young(now) => parked.into_iter().chain([trouble.probe_at]).min(),
-            Some(trouble) => Some(trouble.probe_at),
+            None => next_unpark,
+            Some(incident) if incident.is_young(now) => next_unpark.into_iter().chain([incident.probe_at]).min(),
+            Some(incident) => Some(incident.probe_at),
         }
     }
 }
@@ -109,7 +119,7 @@ impl Trouble {
         Self { since, news_at: since, probe_at, stalled, reason: reason.to_owned(), told: false }
     }
 
-    /// Perhaps it is only this aggregate.
+    /// Returns whether the rejection may still turn out to affect only one aggregate.
     fn is_young(&self, now: Millis) -> bool {
         !self.stalled && now < self.since + QUIET
     }
@@ -123,17 +133,17 @@ mod tests {
     const MINUTE: Millis = 60_000;
 
     #[test]
-    fn a_refusal_among_acks_is_its_own_affair() {
+    fn rejection_followed_by_an_ack_is_no_incident() {
         let mut health = Health::default();
         health.refused("forbidden", T);
         assert_eq!(health.turn(T - 5, MINUTE, T + 10), Turn::Free);
         assert_eq!(health.next(Some(T + 200), T + 10), Some(T + 200));
         assert_eq!(health.turn(T + 20, MINUTE, T + 30), Turn::Free);
-        assert_eq!(health.turn(T + 20, MINUTE, T + 5_000), Turn::Free, "and forgotten");
+        assert_eq!(health.turn(T + 20, MINUTE, T + 5_000), Turn::Free, "the rejection is forgotten");
     }
 
     #[test]
-    fn refusals_without_an_ack_are_tried_in_turn_until_one_comes_and_others_may_be_sent() {
+    fn rejections_without_acks_are_probed_without_stalling() {
         let mut health = Health::default();
         health.refused("forbidden", T);
         health.refused("another", T + 300);
@@ -141,13 +151,13 @@ mod tests {
         assert!(!health.is_stalled());
         assert_eq!(health.turn(T - 5, MINUTE, T + QUIET + 1), Turn::Rest);
         assert_eq!(health.next(Some(T), T + QUIET + 1), Some(T + 2 * QUIET));
-        assert_eq!(health.turn(T - 5, MINUTE, T + 2 * QUIET), Turn::Probe(None), "told once");
+        assert_eq!(health.turn(T - 5, MINUTE, T + 2 * QUIET), Turn::Probe(None), "the reason is reported once");
         assert_eq!(health.turn(T + 2 * QUIET, MINUTE, T + 2 * QUIET), Turn::Over { told: true });
         assert_eq!(health.turn(T + 2 * QUIET, MINUTE, T + 2 * QUIET), Turn::Free);
     }
 
     #[test]
-    fn while_nothing_is_acked_tries_get_rarer_until_there_is_news() {
+    fn probe_interval_grows_until_something_changes() {
         let mut health = Health::default();
         let probes = |health: &mut Health, from: Millis, count: usize| -> Vec<Millis> {
             let at = std::iter::successors(health.next(None, from), |at| {
@@ -166,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn without_answers_only_probes_are_sent_until_somebody_gets_an_ack() {
+    fn stall_lasts_until_any_publisher_gets_an_ack() {
         let mut health = Health::default();
         health.stall("no ack", T);
         assert!(health.is_stalled());

@@ -1,8 +1,10 @@
-//! The work that the machines have for the database, as values that run by themselves.
+//! The database transactions of the state machines, as values.
 //!
-//! A job is made by a machine, run by whoever performs its effects (the writer's thread, a reader's, a simulation), and its
-//! answer goes back in. Each runs in one transaction. Those of a publisher ask there whether the outbox is still the one that
-//! was read ([`Mark`]) and whether the relay is still ours: [`Fenced::Lost`] where not, and then nothing was written.
+//! A state machine returns a job in an effect. The caller runs it in one transaction, on the writer, on a reader or in
+//! a simulation, and passes the result back as an input.
+//!
+//! Publisher jobs are fenced: they check that the outbox generation is unchanged, that the epoch is current, or both.
+//! If a check fails, the job writes nothing and returns [`Fenced::Lost`].
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,25 +24,25 @@ use crate::relay::rules::RelayRules;
 use crate::schema::meta_set;
 use crate::sqlite::error::Result;
 
-/// Reads rows, on a connection that need not write.
+/// Reads rows without leasing them. Runs on a read-only connection.
 #[derive(Clone, Debug)]
 pub struct ReadJob {
     pub known: Mark,
-    /// Aggregates whose pending rows are read again, by number.
+    /// Aggregates whose list of pending rows is reloaded.
     pub stale: Vec<AggregateKey>,
-    /// Rows that are read by their number.
+    /// Rows to read by `seq`.
     pub numbers: Vec<Seq>,
-    /// New rows are read behind this one; `None`: none are.
+    /// If set, new rows after this `seq` are read as well.
     pub after: Option<Seq>,
     pub share: Share,
 }
 
-/// The answer to a [`ReadJob`].
+/// The result of a [`ReadJob`].
 #[derive(Debug)]
 pub struct ReadSet {
     pub end: Mark,
     pub again: Vec<Again>,
-    /// One answer for each of [`ReadJob::numbers`].
+    /// One entry for each of [`ReadJob::seqs`].
     pub rows: Vec<Numbered>,
     pub ahead: Option<Ahead>,
 }
@@ -48,34 +50,34 @@ pub struct ReadSet {
 impl ReadJob {
     pub fn run(&self, conn: &Connection) -> Result<Fenced<ReadSet>> {
         self.known.fence(conn, || {
-            let again = rows::read_again(conn, &self.stale, limits::LANE_MEMORY)?;
+            let reloaded = rows::read_again(conn, &self.stale, limits::LANE_MEMORY)?;
             let rows = rows::read_rows(conn, &self.numbers, self.share.bytes)?;
             let ahead = self.after.map(|after| rows::read_ahead(conn, self.share, after)).transpose()?;
-            Ok(Fenced::Applied(ReadSet { end: Mark::of(conn)?, again, rows, ahead }))
+            Ok(Fenced::Applied(ReadSet { end: Mark::of(conn)?, again: reloaded, rows, ahead }))
         })
     }
 }
 
-/// Reads the next few rows and leases them in the same transaction.
+/// Reads the next few rows and leases them in the same write transaction.
 #[derive(Clone, Debug)]
 pub struct TakeJob {
     pub known: Mark,
     pub after: Seq,
     pub share: Share,
-    /// Its rows are those that the job finds due.
+    /// The lease to write. The job fills in the rows that it finds ready to send.
     pub lease: LeaseRequest,
-    /// So many rows that are inserted later belong to the lease too.
+    /// How many future rows the lease also covers.
     pub to_come: Seq,
-    /// They are to be expected, so the lease is wanted although there may be no row yet.
+    /// Whether more rows are expected. If so, the lease is written even if there is no row yet.
     pub is_expecting: bool,
 }
 
-/// The answer to a [`TakeJob`] or a [`JoinJob`].
+/// The result of a [`ReadAndLeaseJob`] or a [`ReadUnderOpenLeaseJob`].
 #[derive(Debug)]
 pub struct TakenSet {
     pub end: Mark,
     pub ahead: Ahead,
-    /// `None`: publishing is paused.
+    /// `None` if publishing is paused.
     pub grant: Option<Grant>,
     pub to_come: ToCome,
 }
@@ -83,20 +85,23 @@ pub struct TakenSet {
 impl TakeJob {
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Fenced<TakenSet>> {
         self.known.fence(tx, || {
-            let (end, ahead) = (Mark::of(tx)?, rows::read_ahead(tx, self.share, self.after)?);
+            let (outbox_generation, ahead) = (Mark::of(tx)?, rows::read_ahead(tx, self.share, self.after)?);
             let seqs: Vec<Seq> = due(&ahead, self.lease.now).map(|event| event.seq).collect();
-            let next = if seqs.is_empty() && !self.is_expecting { 0..0 } else { end.next_rows(self.to_come) };
-            let to_come = ToCome { seqs: next.clone(), leased_at: self.lease.now };
-            let request = LeaseRequest { seqs, to_come: next, ..self.lease.clone() };
+            let future_seqs =
+                if seqs.is_empty() && !self.is_expecting { 0..0 } else { outbox_generation.next_rows(self.to_come) };
+            let open_range = ToCome { seqs: future_seqs.clone(), leased_at: self.lease.now };
+            let request = LeaseRequest { seqs, to_come: future_seqs, ..self.lease.clone() };
             let Fenced::Applied(grants) = lease::lease_all(tx, &[request])? else { return Ok(Fenced::Lost) };
             let grant = grants.and_then(|mut grants| grants.pop());
-            Ok(Fenced::Applied(TakenSet { end, ahead, grant, to_come }))
+            Ok(Fenced::Applied(TakenSet { end: outbox_generation, ahead, grant, to_come: open_range }))
         })
     }
 }
 
-/// Reads the next few rows, which belong to an open lease. This needs no write. The rows may be sent once the log is synced:
-/// like a lease, that is the barrier against events that a power cut takes back.
+/// Reads the next few rows, which an open lease already covers. Runs on a read-only connection.
+///
+/// The caller must sync the WAL before the rows are sent. Like the commit of a lease, this ensures that a power failure
+/// cannot roll back an event that has been published.
 #[derive(Clone, Debug)]
 pub struct JoinJob {
     pub known: Mark,
@@ -115,22 +120,22 @@ impl JoinJob {
                 return Ok(Fenced::Lost);
             }
             let ahead = rows::read_ahead(conn, self.share, self.after)?;
-            let joining = due(&ahead, self.now).filter(|event| self.to_come.has(event.seq, event.created));
-            let seqs = joining.map(|event| event.seq).collect();
+            let covered = due(&ahead, self.now).filter(|event| self.to_come.has(event.seq, event.created));
+            let seqs = covered.map(|event| event.seq).collect();
             let grant = (!pause::stands(conn)?).then_some(Grant { token: self.token, seqs });
-            // the mark of the lease is as good, and the next lease is soon
+            // The outbox generation from the lease is still valid, and the next lease will refresh it soon.
             Ok(Fenced::Applied(TakenSet { end: self.known, ahead, grant, to_come: self.to_come.clone() }))
         })
     }
 }
 
-/// The events that can be sent at once.
+/// Returns the events that can be sent immediately.
 fn due(ahead: &Ahead, now: Millis) -> impl Iterator<Item = &PendingEvent> {
-    let free = ahead.rows.iter().filter(|found| !found.held && found.touched == 0);
-    free.map(|found| &*found.event).filter(move |event| event.due_at.is_none_or(|due| due <= now))
+    let unblocked = ahead.rows.iter().filter(|found| !found.held && found.touched == 0);
+    unblocked.map(|found| &*found.event).filter(move |event| event.due_at.is_none_or(|due| due <= now))
 }
 
-/// Leases rows that were read, a lease for each request.
+/// Leases rows that a [`ReadJob`] returned, with one lease per request.
 #[derive(Clone, Debug)]
 pub struct LeaseJob {
     pub known: Mark,
@@ -138,7 +143,7 @@ pub struct LeaseJob {
 }
 
 impl LeaseJob {
-    /// `None`: publishing is paused.
+    /// Returns `None` inside the fence if publishing is paused.
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Fenced<Option<Vec<Grant>>>> {
         self.known.fence(tx, || lease::lease_all(tx, &self.requests))
     }
@@ -150,7 +155,7 @@ pub struct RenewJob {
     pub epoch: Epoch,
     pub tokens: Vec<Token>,
     pub expires_at: Millis,
-    /// Last sequence of the stream: the floors of the leases are lowered to it.
+    /// The last sequence of the stream. Lower bounds above it are reduced to it.
     pub end: u64,
 }
 
@@ -160,7 +165,7 @@ impl RenewJob {
     }
 }
 
-/// Writes verdicts.
+/// Records publish results in the outbox rows.
 #[derive(Clone, Debug)]
 pub struct SettleJob {
     pub known: Mark,
@@ -168,30 +173,30 @@ pub struct SettleJob {
     pub follows: Follows,
 }
 
-/// The write that comes after a settlement.
+/// The write that is expected after a [`RecordResultsJob`]. The writer uses it to decide whether to delay the commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Follows {
-    /// Its next part, at once. The sync of the last part is one for all.
+    /// The next chunk of the same results follows immediately. The sync of the last chunk covers all of them.
     Part,
-    /// Probably a lease. The settlement may wait for it, so that both need one commit.
+    /// A lease probably follows. The job may wait for it, so that both share a commit.
     Lease,
-    /// The last rows of a backlog are leased, so there is nothing to wait for.
+    /// The last rows of a backlog are already leased, so there is nothing to wait for.
     Nothing,
 }
 
 impl SettleJob {
-    /// Answers the number of rows that changed.
+    /// Returns the number of rows changed.
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Fenced<usize>> {
         self.known.fence(tx, || lease::settle(tx, &self.request))
     }
 }
 
-/// Gives leases back at the end.
+/// Releases leases at the end of a drain.
 #[derive(Clone, Debug)]
 pub struct ReleaseJob {
     pub epoch: Epoch,
     pub tokens: Vec<Token>,
-    /// Rows that may be stored.
+    /// Rows that may be stored in the stream.
     pub unknown: Vec<Unknown>,
 }
 
@@ -201,36 +206,39 @@ impl ReleaseJob {
     }
 }
 
-/// What the owner's machine has for the writer.
+/// A write transaction of the leader election.
 #[derive(Clone, Debug)]
 pub enum OwnerJob {
-    /// Write that somebody stands by.
+    /// Writes the standby's heartbeat.
     Announce,
-    /// Write that the owner lives.
+    /// Writes the leader's heartbeat.
     ShowLife,
+    /// Starts a new epoch, if the claim is still valid.
     TakeOver(Claim, Arc<RelayRules>),
-    /// The publisher of this number has crashed.
+    /// Recovers the leases of the crashed publisher with this index.
     Rescue(Epoch, usize),
-    /// Read what was touched. The publishers were told of it up to this entry.
+    /// Reads the next modified aggregates. The publishers have been notified of all entries up to this ID.
     ReadTouched(Epoch, i64),
 }
 
 impl OwnerJob {
-    /// Answers with the next input. `now` and `wall` are the time of the transaction, by the steady clock and by the one on the
-    /// wall. `random` is drawn anew for each job.
-    pub fn run(&self, tx: &Transaction<'_>, now: Instant, wall: Millis, random: u32) -> Result<OwnerInput> {
+    /// Runs the job and returns the election's next input.
+    ///
+    /// `now` and `system_time` are the time of the transaction on the monotonic and the system clock. `random` must be
+    /// drawn anew for each job.
+    pub fn run(&self, tx: &Transaction<'_>, now: Instant, system_time: Millis, random: u32) -> Result<OwnerInput> {
         Ok(match *self {
-            OwnerJob::Announce => meta_set(tx, owner::STANDBY, wall).map(|()| OwnerInput::Announced)?,
-            OwnerJob::ShowLife => meta_set(tx, owner::OWNER, wall).map(|()| OwnerInput::Shown)?,
-            OwnerJob::TakeOver(claim, ref rules) => {
-                OwnerInput::Taken(owner::take_over(tx, claim, rules, now, wall, random)?)
+            OwnerJob::Announce => meta_set(tx, owner::STANDBY, system_time).map(|()| OwnerInput::Announced)?,
+            OwnerJob::ShowLife => meta_set(tx, owner::OWNER, system_time).map(|()| OwnerInput::Shown)?,
+            OwnerJob::TakeOver(claim, ref settings) => {
+                OwnerInput::Taken(owner::take_over(tx, claim, settings, now, system_time, random)?)
             }
             OwnerJob::Rescue(epoch, publisher) => match lease::rescue_publisher(tx, epoch, publisher)? {
                 Fenced::Applied(rows) => OwnerInput::Rescued { epoch, publisher, rows },
                 Fenced::Lost => OwnerInput::Lost(epoch),
             },
-            OwnerJob::ReadTouched(epoch, told) => match owner::next_touched(tx, epoch, told)? {
-                Fenced::Applied(touched) => OwnerInput::Touched { epoch, touched },
+            OwnerJob::ReadTouched(epoch, notified_up_to) => match owner::next_touched(tx, epoch, notified_up_to)? {
+                Fenced::Applied(modified) => OwnerInput::Touched { epoch, touched: modified },
                 Fenced::Lost => OwnerInput::Lost(epoch),
             },
         })

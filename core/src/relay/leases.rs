@@ -1,11 +1,14 @@
-//! The leases of a publisher: how many rows of each are not settled yet, and until when they are ours.
+//! Tracks a publisher's leases: their unfinished rows and their expiry.
 //!
-//! Where events come one by one, a lease is open until none has come for [`QUIET`], half a second at most. Rows that are inserted
-//! meanwhile belong to it, so they can be sent without a write. At the end one transaction settles them, and leases the next ones
-//! where events still come.
+//! A lease is renewed when half of its duration has passed. If one expires first, because the process was frozen, or if
+//! its lower bound in the database is too high, nothing is sent until a renewal commits.
 //!
-//! A lease is renewed when half of it is over. Where one has run out before (the process was frozen), or where its floor in the
-//! database is too high, nothing is sent until the renewal is committed.
+//! # Open leases
+//!
+//! At low traffic a lease also reserves the next rows, which do not exist yet. Rows inserted while it is *open* belong
+//! to it and can be sent without a write. It closes after [`OPEN_LEASE_IDLE_TIMEOUT`] without a new event, and after
+//! half a second at the latest. One transaction then records the results and, if events are still arriving, takes the
+//! next lease.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,22 +21,22 @@ use crate::relay::machine::{Effect, Machine, Moment};
 use crate::relay::stream_end::StreamEnd;
 use crate::sqlite::error::Result;
 
-/// Time without a new event after which a lease is closed and its events are settled.
+/// How long an open lease waits for another event before it closes.
 const QUIET: Millis = 150;
 
-/// See the module.
+/// The leases that a publisher holds.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     held: BTreeMap<Token, Lease>,
-    /// One has run out, or its floor is too high: nothing is sent until a renewal is committed.
+    /// Whether a lease has expired or has too high a lower bound. Nothing is sent until a renewal commits.
     ran_out: bool,
-    /// A renewal is at the writer. Until it is committed, the first lease ends at this instant as before.
+    /// While a renewal is being written, the earliest previous expiry, which applies until the commit.
     renewal: Option<Millis>,
-    /// The open lease. It counts one row more, so that it does not end before it is closed.
+    /// The open lease. It counts one extra row, so that it cannot finish before it is closed.
     open: Option<Open>,
 }
 
-/// A lease that rows still join.
+/// A lease that still accepts new rows.
 #[derive(Debug)]
 struct Open {
     token: Token,
@@ -42,54 +45,63 @@ struct Open {
     has_joined: bool,
 }
 
-/// A lease with rows that are not settled yet.
+/// A lease with unfinished rows.
 #[derive(Debug)]
 struct Lease {
     outstanding: usize,
     expires_at: Millis,
-    /// Events that are sent under it stand above this sequence, in the stream that was made at `stream_created`.
+    /// Events sent under the lease are stored above this sequence, in the stream created at `stream_created`.
     floor: u64,
     stream_created: String,
 }
 
 impl Leases {
-    /// Events may be sent under them.
+    /// Returns whether events may be sent under these leases.
     pub(super) fn are_ours(&self) -> bool {
         !self.ran_out
     }
 
-    /// A renewal is at the writer.
+    /// Returns whether a renewal is being written.
     pub(super) fn are_at_writer(&self) -> bool {
         self.renewal.is_some()
     }
 
-    /// A new lease of so many rows, or more rows of the open one.
-    pub(super) fn grant(&mut self, token: Token, rows: usize, expires_at: Millis, end: &StreamEnd) {
+    /// Adds a new lease with `rows` rows, or adds them to the open lease.
+    pub(super) fn grant(&mut self, token: Token, rows: usize, expires_at: Millis, stream: &StreamEnd) {
         let lease = self.held.entry(token).or_insert_with(|| Lease {
             outstanding: 0,
             expires_at,
-            floor: end.last_seq(),
-            stream_created: end.created().to_owned(),
+            floor: stream.last_seq(),
+            stream_created: stream.created().to_owned(),
         });
         lease.outstanding += rows;
         lease.expires_at = lease.expires_at.min(expires_at);
     }
 
-    /// A lease has just been granted that rows can join.
-    pub(super) fn open(&mut self, token: Token, to_come: ToCome, expires_at: Millis, end: &StreamEnd, now: Millis) {
-        self.grant(token, 1, expires_at, end);
-        let until = (now + QUIET).min(to_come.until());
-        self.open = Some(Open { token, to_come, until, has_joined: false });
+    /// Adds a newly granted lease as the open lease.
+    pub(super) fn open(
+        &mut self,
+        token: Token,
+        open_range: ToCome,
+        expires_at: Millis,
+        stream: &StreamEnd,
+        now: Millis,
+    ) {
+        self.grant(token, 1, expires_at, stream);
+        let until = (now + QUIET).min(open_range.until());
+        self.open = Some(Open { token, to_come: open_range, until, has_joined: false });
     }
 
-    /// Events have just joined the open lease.
+    /// Restarts the idle timeout after events were added to the open lease.
     pub(super) fn keep_open(&mut self, now: Millis) {
         if let Some(open) = &mut self.open {
             (open.until, open.has_joined) = ((now + QUIET).min(open.to_come.until()), true);
         }
     }
 
-    /// Closes the open lease where its time is over at `now`; `Millis::MAX`: in any case. True: events have come until then.
+    /// Closes the open lease if it is due at `now`. Pass `Millis::MAX` to close it unconditionally.
+    ///
+    /// Returns its token and whether events kept arriving until the end.
     pub(super) fn close(&mut self, now: Millis) -> Option<(Token, bool)> {
         let open = self.open.take_if(|open| open.until <= now)?;
         Some((open.token, open.has_joined && open.until == open.to_come.until()))
@@ -99,18 +111,19 @@ impl Leases {
         self.open.is_some()
     }
 
-    /// The open lease, where these rows can join it.
+    /// Returns the open lease if it covers all of these rows.
     pub(super) fn open_for(&self, rows: &Range<Seq>) -> Option<(Token, ToCome)> {
-        let Open { token, to_come, .. } = self.open.as_ref()?;
-        let covers = to_come.seqs.start <= rows.start && rows.end <= to_come.seqs.end;
-        covers.then(|| (*token, to_come.clone()))
+        let Open { token, to_come: open_range, .. } = self.open.as_ref()?;
+        let covers = open_range.seqs.start <= rows.start && rows.end <= open_range.seqs.end;
+        covers.then(|| (*token, open_range.clone()))
     }
 
     pub(super) fn closes_at(&self) -> Option<Millis> {
         self.open.as_ref().map(|open| open.until)
     }
 
-    /// A row of this lease is settled or given back. True where it was the last one: the lease has ended.
+    /// Records that a row of this lease is finished or released. Returns `true` if it was the last, which ends the
+    /// lease.
     pub(super) fn done_with(&mut self, token: Token) -> bool {
         let Some(lease) = self.held.get_mut(&token) else { return false };
         lease.outstanding = lease.outstanding.saturating_sub(1);
@@ -121,32 +134,34 @@ impl Leases {
         is_over
     }
 
-    /// Where a row is to be looked for that may be stored.
-    pub(super) fn unknown(&self, row: &Row, end: &StreamEnd) -> Unknown {
+    /// Returns where in the stream to look for a row that may be stored.
+    pub(super) fn unknown(&self, row: &Row, stream: &StreamEnd) -> Unknown {
         let lease = self.held.get(&row.token);
-        let floor = lease.map(|lease| lease.floor);
-        let (floor, stream_created) = match &row.event.suspect {
-            // it was sent before; the floor of its lease is lower only where the stream has lost messages since
-            Some(suspect) => (floor.unwrap_or(u64::MAX).min(suspect.floor), suspect.stream_created.as_str()),
-            None => (floor.unwrap_or(0), lease.map_or(end.created(), |lease| &lease.stream_created)),
+        let lower_bound = lease.map(|lease| lease.floor);
+        let (lower_bound, stream_created) = match &row.event.suspect {
+            // The event was sent under an earlier lease. The current bound is lower only if the stream lost messages.
+            Some(suspect) => (lower_bound.unwrap_or(u64::MAX).min(suspect.floor), suspect.stream_created.as_str()),
+            None => (lower_bound.unwrap_or(0), lease.map_or(stream.created(), |lease| &lease.stream_created)),
         };
-        Unknown { seq: row.event.seq, floor, stream_created: stream_created.to_owned() }
+        Unknown { seq: row.event.seq, floor: lower_bound, stream_created: stream_created.to_owned() }
     }
 
-    /// The stream has lost messages and ends here now. What is sent again will stand below the floors of the leases at hand:
-    /// nothing is sent until these are lowered, in the database too.
-    pub(super) fn lower_floors(&mut self, end: u64) {
+    /// Handles a stream that lost messages and now ends at `last_seq`.
+    ///
+    /// Resent events could be stored below the current lower bounds, so nothing is sent until a renewal has reduced the
+    /// bounds in the database too.
+    pub(super) fn lower_floors(&mut self, last_seq: u64) {
         for lease in self.held.values_mut() {
-            (lease.floor, lease.expires_at) = (lease.floor.min(end), 0);
+            (lease.floor, lease.expires_at) = (lease.floor.min(last_seq), 0);
         }
         self.ran_out |= !self.held.is_empty();
     }
 
-    /// Has one run out? Where its renewal is at the writer, only the time before that counts.
+    /// Checks whether a lease has expired. While a renewal is being written, the previous expiry applies.
     fn look(&mut self, now: Millis) {
         match self.renewal.or_else(|| self.first_end()) {
             Some(until) => self.ran_out |= until <= now,
-            // none is left to renew
+            // No lease is left to renew.
             None => self.ran_out = false,
         }
     }
@@ -155,88 +170,88 @@ impl Leases {
         self.held.values().map(|lease| lease.expires_at).min()
     }
 
-    /// The leases to extend by `length` from now on, where half of one is over.
-    pub(super) fn renew(&mut self, now: Millis, length: Millis) -> Option<Vec<Token>> {
-        if self.next_renewal(length).is_none_or(|due| due > now) {
+    /// Starts extending all leases to `duration` from now, if any is half expired. Returns their tokens.
+    pub(super) fn renew(&mut self, now: Millis, duration: Millis) -> Option<Vec<Token>> {
+        if self.next_renewal(duration).is_none_or(|due| due > now) {
             return None;
         }
         self.renewal = self.first_end();
         for lease in self.held.values_mut() {
-            lease.expires_at = now.saturating_add(length);
+            lease.expires_at = now.saturating_add(duration);
         }
         Some(self.tokens())
     }
 
-    /// When half of the first lease is over, if leases have this length; `None` while a renewal is at the writer.
-    pub(super) fn next_renewal(&self, length: Millis) -> Option<Millis> {
-        self.first_end().filter(|_| !self.are_at_writer()).map(|end| end - length / 2)
+    /// Returns when the first lease is half expired, or `None` while a renewal is being written.
+    pub(super) fn next_renewal(&self, duration: Millis) -> Option<Millis> {
+        self.first_end().filter(|_| !self.are_at_writer()).map(|expiry| expiry - duration / 2)
     }
 
     pub(super) fn renewed(&mut self) {
         (self.ran_out, self.renewal) = (false, None);
     }
 
-    /// The renewal failed: the leases run out as before.
+    /// Restores the previous expiry after a failed renewal.
     pub(super) fn not_renewed(&mut self) {
         let until = self.renewal.take().unwrap_or(0);
-        // where one has run out, all are renewed at once
+        // If a lease has expired, make the next renewal due immediately.
         self.set_back(0, if self.ran_out { 0 } else { until });
     }
 
-    /// The clock was set back by this much, and so is the end of each lease. None is taken to last longer than `until`.
+    /// Moves all deadlines back by `by` and caps them at `until`, after the clock jumped backwards.
     pub(super) fn set_back(&mut self, by: Millis, until: Millis) {
-        let ends = self.held.values_mut().map(|lease| &mut lease.expires_at);
+        let deadlines = self.held.values_mut().map(|lease| &mut lease.expires_at);
         let open = self.open.as_mut().map(|open| &mut open.until);
-        ends.chain(&mut self.renewal).chain(open).for_each(|end| *end = (*end - by).min(until));
+        deadlines.chain(&mut self.renewal).chain(open).for_each(|expiry| *expiry = (*expiry - by).min(until));
     }
 
-    /// In ascending order.
+    /// Returns the tokens of all leases in ascending order.
     pub(super) fn tokens(&self) -> Vec<Token> {
         self.held.keys().copied().collect()
     }
 }
 
 impl Machine {
-    /// Extends leases of which half is over, unless the database has failed just now.
-    pub(super) fn renew(&mut self, at: &mut Moment<'_>) {
-        self.leases.look(at.now);
-        if self.intake.backs_off_until(at.now).is_some() {
+    /// Renews the leases when they are half expired, unless the publisher is backing off after a database error.
+    pub(super) fn renew(&mut self, cx: &mut Moment<'_>) {
+        self.leases.look(cx.now);
+        if self.intake.backs_off_until(cx.now).is_some() {
             return;
         }
-        if let Some(tokens) = self.leases.renew(at.now, self.rules.lease_millis()) {
-            let (expires_at, end) = (at.now.saturating_add(self.rules.lease_millis()), self.stream.last_seq());
-            at.push(Effect::Renew(RenewJob { epoch: self.epoch, tokens, expires_at, end }));
+        if let Some(tokens) = self.leases.renew(cx.now, self.rules.lease_millis()) {
+            let (expires_at, last_stream_seq) =
+                (cx.now.saturating_add(self.rules.lease_millis()), self.stream.last_seq());
+            cx.push(Effect::Renew(RenewJob { epoch: self.epoch, tokens, expires_at, end: last_stream_seq }));
         }
     }
 
-    pub(super) fn on_renewed(&mut self, result: Result<Fenced<()>>, at: &mut Moment<'_>) {
+    pub(super) fn on_renewed(&mut self, result: Result<Fenced<()>>, cx: &mut Moment<'_>) {
         match result {
             Ok(Fenced::Applied(())) => self.leases.renewed(),
-            Ok(Fenced::Lost) => self.lose(at),
+            Ok(Fenced::Lost) => self.lose(cx),
             Err(error) => {
-                at.store_trouble("cannot renew leases; trying again", error);
-                self.intake.back_off(at.now);
+                cx.store_trouble("cannot renew leases; retrying", error);
+                self.intake.back_off(cx.now);
                 self.leases.not_renewed();
             }
         }
     }
 
-    /// Gives back all rows that are not in flight. A flight ends by itself, and its rows come here later if they are to be
-    /// sent again.
+    /// Releases all rows that are not in flight. In-flight rows are released later if they need to be resent.
     ///
-    /// Rows in memory could go out long after an operator has paused publishing or discarded them. So in a pause and in an
-    /// outage only the database knows them; they are read and leased again afterwards.
+    /// Rows kept in memory could be sent long after an operator paused publishing or discarded them. During a pause or
+    /// an outage they therefore exist only in the database, and are read and leased again afterwards.
     pub(super) fn let_go(&mut self) {
         if self.lanes.ready_rows() > 0 {
-            let (unknown, unsent) = self.lanes.release_all();
-            for row in unknown.iter().filter(|row| row.unknown_since.is_some()) {
+            let (in_doubt, unsent) = self.lanes.release_all();
+            for row in in_doubt.iter().filter(|row| row.unknown_since.is_some()) {
                 self.settler.expect(self.lanes.lane_key(&row.event), 1);
             }
-            self.give_back(unknown.into_iter().chain(unsent));
+            self.give_back(in_doubt.into_iter().chain(unsent));
         }
     }
 
-    /// Leased rows leave the memory; those of unknown fate are remembered in the database.
+    /// Drops leased rows from memory, and marks those that are in doubt in the database.
     pub(super) fn give_back(&mut self, rows: impl IntoIterator<Item = Row>) {
         for row in rows {
             if row.unknown_since.is_some() {
@@ -258,28 +273,28 @@ mod tests {
     use super::*;
 
     const T: Millis = 1_000_000;
-    const LENGTH: Millis = 30_000;
+    const DURATION: Millis = 30_000;
 
-    fn held() -> Leases {
+    fn two_leases() -> Leases {
         let mut leases = Leases::default();
-        leases.grant(4, 2, T + LENGTH, &StreamEnd::default());
-        leases.grant(3, 1, T + LENGTH + 5, &StreamEnd::default());
+        leases.grant(4, 2, T + DURATION, &StreamEnd::default());
+        leases.grant(3, 1, T + DURATION + 5, &StreamEnd::default());
         leases
     }
 
     #[test]
-    fn a_lease_ends_with_its_last_row() {
-        let mut leases = held();
+    fn lease_ends_with_its_last_row() {
+        let mut leases = two_leases();
         assert_eq!([4, 4, 4, 9].map(|token| leases.done_with(token)), [false, true, false, false]);
         assert_eq!(leases.tokens(), [3]);
     }
 
     #[test]
-    fn a_lease_is_open_while_events_come_and_half_a_second_at_most() {
+    fn open_lease_closes_when_idle_or_after_half_a_second() {
         let open = |leased_at, joined: &[Millis]| {
-            let mut leases = held();
-            let to_come = ToCome { seqs: 4..9, leased_at };
-            leases.open(4, to_come, T + LENGTH, &StreamEnd::default(), T);
+            let mut leases = two_leases();
+            let open_range = ToCome { seqs: 4..9, leased_at };
+            leases.open(4, open_range, T + DURATION, &StreamEnd::default(), T);
             joined.iter().for_each(|at| leases.keep_open(*at));
             let closes_at = leases.closes_at().unwrap();
             assert_eq!(leases.close(closes_at - 1), None);
@@ -287,65 +302,65 @@ mod tests {
         };
         assert_eq!(open(T, &[]), (150, Some((4, false))));
         assert_eq!(open(T, &[T + 100]), (250, Some((4, false))));
-        assert_eq!(open(T, &[T + 100, T + 400]), (500, Some((4, true))), "there are more to come");
-        // else an idle node would lease for ever where a write is slow
+        assert_eq!(open(T, &[T + 100, T + 400]), (500, Some((4, true))), "events are still arriving");
+        // Otherwise an idle daemon with slow writes would keep taking new leases forever.
         assert_eq!(open(T - 600, &[]), (-100, Some((4, false))));
     }
 
     #[test]
-    fn all_are_renewed_when_half_of_the_first_is_over_and_events_go_on() {
-        let mut leases = held();
-        assert_eq!(leases.renew(T + LENGTH / 2 - 1, LENGTH), None);
-        assert_eq!(leases.renew(T + LENGTH / 2, LENGTH), Some(vec![3, 4]));
+    fn leases_are_renewed_at_half_time_and_stay_valid() {
+        let mut leases = two_leases();
+        assert_eq!(leases.renew(T + DURATION / 2 - 1, DURATION), None);
+        assert_eq!(leases.renew(T + DURATION / 2, DURATION), Some(vec![3, 4]));
         assert!(leases.are_ours() && leases.are_at_writer());
-        assert_eq!(leases.renew(T + 10 * LENGTH, LENGTH), None, "one renewal at a time");
+        assert_eq!(leases.renew(T + 10 * DURATION, DURATION), None, "one renewal at a time");
         leases.renewed();
         assert!(leases.are_ours() && !leases.are_at_writer());
     }
 
     #[test]
-    fn after_a_lease_ran_out_nothing_is_sent_until_its_renewal_is_committed() {
-        let mut leases = held();
-        leases.look(T + LENGTH);
-        assert!(leases.renew(T + LENGTH, LENGTH).is_some());
+    fn expired_lease_is_invalid_until_its_renewal_commits() {
+        let mut leases = two_leases();
+        leases.look(T + DURATION);
+        assert!(leases.renew(T + DURATION, DURATION).is_some());
         assert!(!leases.are_ours());
         leases.not_renewed();
         assert!(!leases.are_ours() && !leases.are_at_writer());
-        assert!(leases.renew(T + LENGTH + 1, LENGTH).is_some(), "tried again, before it runs out once more");
+        assert!(leases.renew(T + DURATION + 1, DURATION).is_some(), "the renewal is retried immediately");
         assert!(!leases.are_ours());
         leases.renewed();
         assert!(leases.are_ours());
     }
 
     #[test]
-    fn a_lease_that_runs_out_before_the_answer_to_its_renewal_counts_for_nothing() {
+    fn lease_that_expires_during_a_renewal_is_invalid() {
         for is_renewed in [true, false] {
-            let mut leases = held();
-            assert!(leases.renew(T + LENGTH / 2, LENGTH).is_some());
-            leases.look(T + LENGTH - 1);
+            let mut leases = two_leases();
+            assert!(leases.renew(T + DURATION / 2, DURATION).is_some());
+            leases.look(T + DURATION - 1);
             assert!(leases.are_ours());
             if is_renewed {
-                leases.look(T + LENGTH);
+                leases.look(T + DURATION);
                 assert!(!leases.are_ours() && leases.are_at_writer());
                 leases.renewed();
             } else {
                 leases.not_renewed();
-                leases.look(T + LENGTH);
+                leases.look(T + DURATION);
             }
             assert_eq!(leases.are_ours(), is_renewed);
         }
     }
 
     #[test]
-    fn floors_that_fall_during_a_renewal_ask_for_another_one() {
-        let mut leases = held();
-        assert!(leases.renew(T + LENGTH / 2, LENGTH).is_some());
+    fn reducing_lower_bounds_during_a_renewal_requires_another() {
+        let mut leases = two_leases();
+        assert!(leases.renew(T + DURATION / 2, DURATION).is_some());
         leases.lower_floors(0);
         assert!(!leases.are_ours() && leases.are_at_writer());
-        // this renewal had the old end of the stream
+        // This renewal still used the old last sequence.
         leases.renewed();
-        leases.look(T + LENGTH / 2);
-        assert!(leases.renew(T + LENGTH / 2, LENGTH).is_some());
+        leases.look(T + DURATION / 2);
+        assert!(leases.renew(T + DURATION / 2, DURATION).is_some());
         assert!(!leases.are_ours());
     }
 }

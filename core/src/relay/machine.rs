@@ -1,12 +1,14 @@
-//! The publisher's machine: everything that one publisher decides, without input or output.
+//! The publisher's inputs, effects and main loop.
 //!
-//! [`Machine::step`] is the only way in. An [`Input`] says what has happened, [`Facts`] say how the world is, and
-//! [`Effect`]s come out, for the caller to perform in their order. The caller decides nothing. The same inputs, facts and
-//! chance give the same effects, so that a simulation can play the machine a million times.
+//! The caller passes each [`PublisherInput`] to [`PublisherStateMachine::step`], along with the current
+//! [`PublisherEnv`], and performs the resulting [`PublisherEffect`]s in order. The caller makes no decisions. The same
+//! inputs, environment and random numbers always produce the same effects, which allows deterministic simulation.
 //!
-//! The caller owes exactly one answer to each effect that names one; an error is an answer too. At most one read or lease and
-//! one settlement are under way at a time. What the machine holds in memory can be lost at any time: the leases are rescued,
-//! and their rows are looked for in the stream before they are sent again.
+//! Every effect that names a reply must get exactly one, even if the operation fails. At most one read or lease and one
+//! write of results are in progress at a time.
+//!
+//! The state can be lost at any time. Its leases are then recovered, and their rows are looked up in the stream before
+//! they are resent.
 
 use std::sync::Arc;
 
@@ -28,134 +30,137 @@ use crate::relay::stream_end::{Sight, StreamEnd};
 use crate::relay::throttle::Throttle;
 use crate::sqlite::error::{Result, StoreError};
 
-/// Something that has happened, or that somebody wants.
+/// An event or command for a publisher.
 #[derive(Debug)]
 pub enum Input {
-    /// There may be new rows, or the link has changed. The first input of a machine.
+    /// There may be new rows, or the connection state has changed. This is also the first input.
     Wake,
-    /// The instant of [`Effect::WakeAt`] has come.
+    /// The time requested by [`PublisherEffect::WakeAt`] has come.
     Tick,
-    /// The answer to [`Effect::Read`].
+    /// The reply to [`PublisherEffect::Read`].
     Read(Result<Fenced<ReadSet>>),
-    /// The answer to [`Effect::Take`] or [`Effect::Join`].
+    /// The reply to [`PublisherEffect::ReadAndLease`] or [`PublisherEffect::ReadUnderOpenLease`].
     Taken(Result<Fenced<TakenSet>>),
-    /// The answer to [`Effect::Lease`]; `None`: publishing is paused.
+    /// The reply to [`PublisherEffect::Lease`]. It is `None` if publishing is paused.
     Leased(Result<Fenced<Option<Vec<Grant>>>>),
-    /// The answer to [`Effect::Renew`].
+    /// The reply to [`PublisherEffect::Renew`].
     Renewed(Result<Fenced<()>>),
-    /// The answer to [`Effect::Settle`]: how many rows changed.
+    /// The reply to [`PublisherEffect::RecordResults`], with the number of rows changed.
     Settled(Result<Fenced<usize>>),
-    /// The answer to [`Effect::Identify`]; `None`: there is no such row.
+    /// The reply to [`PublisherEffect::ReadAggregateKey`]. It is `None` if the row no longer exists.
     Identified(Result<Option<AggregateKey>>),
-    /// The answer to [`Effect::Release`].
+    /// The reply to [`PublisherEffect::Release`].
     Released(Result<Fenced<()>>),
-    /// Fates of shipments: each ticket of [`Effect::Ship`] has one, sooner or later.
+    /// Replies to [`PublisherEffect::Publish`]. Every request eventually gets one.
     Reports(Vec<Report>),
-    /// The answer to [`Effect::LookUp`], with its `asked`.
+    /// The reply to [`PublisherEffect::LookUp`], together with its `groups`.
     Found(Vec<(Ticket, usize)>, std::result::Result<Found, Unreadable>),
-    /// Somebody changed rows of these aggregates that may have been read before. Those of other publishers are ignored.
+    /// Rows of these aggregates were modified, possibly after being read. Aggregates of other publishers are ignored.
     Touched(Vec<AggregateKey>),
-    /// New rules; what is in flight ends by the old ones.
+    /// Applies new settings. Requests in flight are not affected.
     Adopt(Arc<RelayRules>),
-    /// Nothing new is sent until further notice, or it is again.
+    /// Pauses or resumes publishing.
     Pause(bool),
-    /// Send nothing more, give everything back, and say [`Effect::Drained`] when nothing is under way.
+    /// Stops sending and releases all leases. [`PublisherEffect::Drained`] follows when nothing is in progress.
     Drain,
 }
 
-/// Something that the caller has to do. It must not keep the machine waiting: the answer comes back as an input.
+/// An operation for the caller to perform. It must not block, and its reply comes back as an input.
 #[derive(Debug)]
 pub enum Effect {
-    /// Run it on a reader's connection. Answer: [`Input::Read`].
+    /// Run the job on a reader. Reply with [`PublisherInput::RowsRead`].
     Read(ReadJob),
-    /// Run it in a write transaction. Answer: [`Input::Taken`].
+    /// Run the job in a write transaction. Reply with [`PublisherInput::RowsReadAndLeased`].
     Take(TakeJob),
-    /// Run it on a reader's connection, and then sync the log ([`RelayRules::barrier`]). Answer: [`Input::Taken`].
+    /// Run the job on a reader, then sync the WAL if [`RelaySettings::barrier`] is set. Reply with
+    /// [`PublisherInput::RowsReadAndLeased`].
     Join(JoinJob),
-    /// Run it in a write transaction. Answer: [`Input::Leased`].
+    /// Run the job in a write transaction. Reply with [`PublisherInput::Leased`].
     Lease(LeaseJob),
-    /// Run it in a write transaction. Answer: [`Input::Renewed`].
+    /// Run the job in a write transaction. Reply with [`PublisherInput::Renewed`].
     Renew(RenewJob),
-    /// Run it in a write transaction. Answer: [`Input::Settled`].
+    /// Run the job in a write transaction. Reply with [`PublisherInput::ResultsRecorded`].
     Settle(SettleJob),
-    /// Read the aggregate of this row ([`read_key`]). Answer: [`Input::Identified`].
+    /// Read this row's aggregate with [`read_key`]. Reply with [`PublisherInput::AggregateKeyRead`].
     ///
     /// [`read_key`]: crate::outbox::rows::read_key
     Identify(Seq),
-    /// Run it in a write transaction. Answer: [`Input::Released`].
+    /// Run the job in a write transaction. Reply with [`PublisherInput::Released`].
     Release(ReleaseJob),
-    /// Hand these to the stream, in this order. Answer: one [`Report`] for each ticket.
+    /// Publish these requests in order. Reply with one [`PublishCompletion`] for each.
     Ship {
-        /// The connection that they are for, by its generation. Where there is another one by now they are not sent: it may lead
-        /// to a stream that has them.
+        /// The connection generation that the requests are meant for. They must not be sent on a later connection,
+        /// which may reach a stream that already has them.
         over: u64,
         shipments: Vec<Shipment>,
     },
-    /// Look for these in the stream. Answer: [`Input::Found`].
+    /// Look up events in the stream. Reply with [`PublisherInput::LookupCompleted`].
     LookUp {
-        /// Tickets, each with its number of questions in `sought`. They go back with the answer.
+        /// Request IDs, each with its number of entries in `lookups`. Pass them back with the reply.
         asked: Vec<(Ticket, usize)>,
         sought: Vec<Sought>,
     },
-    /// Time-outs or refusals that only the stream's own state can explain: read that state now. No answer; the link changes
-    /// where it finds something.
+    /// Check the stream's state now, because it may explain timeouts or rejections. There is no reply, but the
+    /// connection state changes if a problem is found.
     LookAtStream,
-    /// The stream took an event now. [`Facts::last_ack`] is not before this instant, for all publishers of the daemon.
+    /// An ack arrived. Raise [`PublisherEnv::last_ack`] to at least this time for all publishers of the relay.
     Acked(Millis),
-    /// The wall clock was set back to this instant. [`Facts::last_ack`] is not after it, for all publishers of the daemon.
+    /// The system clock jumped backwards. Lower [`PublisherEnv::last_ack`] to at most this time for all publishers of
+    /// the relay.
     SetBack(Millis),
-    /// Answer with [`Input::Tick`] at this instant. Only the earliest one that is still to come counts.
+    /// Send [`PublisherInput::Tick`] at this time. Only the earliest pending time matters.
     WakeAt(Millis),
-    /// For people. Everything works without it.
+    /// Report an event in logs, metrics and status. Publishing does not depend on it.
     Tell(Happening),
-    /// The answer to [`Input::Drain`]. The machine has ended.
+    /// The drain is complete, and the state machine has stopped.
     Drained,
-    /// Another owner has the relay, or the outbox may be another one: everything that the machine knew is void, and it has
-    /// ended. The caller finds out which of the two it was.
+    /// Another daemon has taken over, or the outbox may have been replaced. The state machine has stopped because its
+    /// state is no longer valid. The caller must find out which of the two happened.
     Lost,
 }
 
-/// The state of the world at this moment. These are levels: the caller reads them again for each step.
+/// The publisher's environment, which the caller samples for every step.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
-    /// The wall clock. It may go back.
+    /// The system clock, which can jump backwards.
     pub now: Millis,
-    /// A clock that nobody sets, and that goes on while the process is frozen. It may count from anywhere.
+    /// A monotonic clock with an arbitrary origin. It must keep running while the process is frozen.
     pub steady: Millis,
     pub link: &'a Link,
-    /// When any publisher of this daemon last got an ack; see [`Effect::Acked`] and [`Effect::SetBack`]. 0 at the start.
+    /// When any publisher of the relay last received an ack, initially 0. See [`PublisherEffect::AdvanceLastAck`] and
+    /// [`PublisherEffect::RewindLastAck`].
     pub last_ack: Millis,
-    /// Another process has written to the database within the last second: the write lock is held for as long as so many rows
-    /// take, which is brief.
+    /// The most rows to update per transaction, to keep the write lock brief. Set if another process has written to the
+    /// database within the last second.
     pub brief: Option<usize>,
-    /// Spans are exported: tell of every event that was sent, stored or not.
+    /// Whether spans are exported, in which case telemetry includes the events of failed requests too.
     pub traced: bool,
 }
 
-/// A source of chance, uniform in `[0, 1)`.
+/// A source of random numbers, uniform in `[0, 1)`.
 pub type Dice<'a> = &'a mut dyn FnMut() -> f64;
 
-/// Wait after a read, a lease or a settlement that failed.
+/// The delay before retrying a failed database operation.
 pub(super) const STORE_PAUSE: Millis = 250;
-/// A clock that is set back by less is waited for.
+/// Backward clock jumps up to this size are ignored and only delay timers.
 const CLOCK_STEP: Millis = 1_000;
-/// Longest time without a look at the clock: it may jump.
+/// The longest timer, so that clock jumps are noticed.
 const LONGEST_WAIT: Millis = 10_000;
-/// Parked aggregates that are told by name.
+/// The most parked aggregates that telemetry lists individually.
 const PARKED_SHOWN: usize = 100;
 
-/// A publisher. See the module.
+/// The state of one publisher, which handles one partition of the aggregates.
 #[derive(Debug)]
 pub struct Machine {
-    /// 0-based, below the publishers of the crew.
+    /// The index of this publisher's partition, starting at 0.
     pub(super) index: usize,
     pub(super) crew: Crew,
     pub(super) epoch: Epoch,
     pub(super) rules: Arc<RelayRules>,
     phase: Phase,
-    /// An operator has paused publishing: nothing is sent, and nothing is in hand.
+    /// Whether an operator has paused publishing. A paused publisher sends nothing and releases its rows.
     is_paused: bool,
-    /// The end of the outbox when it was last read. Where that is another one now, everything here is void.
+    /// The outbox generation as of the last read. If the database no longer matches it, all state here is invalid.
     pub(super) known: Mark,
     pub(super) intake: Intake,
     pub(super) leases: Leases,
@@ -166,30 +171,30 @@ pub struct Machine {
     pub(super) health: Health,
     pub(super) settler: Settler,
     pub(super) throttle: Throttle,
-    /// How far the wall clock is ahead of the steady one. Where it is less than before, the wall clock was set back.
+    /// The system clock minus the monotonic clock. A decrease means that the system clock jumped backwards.
     ahead: Millis,
-    /// Number of parked aggregates that was told last.
+    /// The number of parked aggregates last reported.
     parked_shown: usize,
 }
 
-/// The phases in the life of a publisher, in their order.
+/// The lifecycle of a publisher, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Running,
-    /// Nothing is read or sent any more; everything that is under way ends.
+    /// No new reads or requests start, and those in progress finish.
     Draining,
-    /// The leases are being given back.
+    /// The leases are being released.
     Releasing,
-    /// Everything is given back, or was lost to another owner.
+    /// The publisher has drained or was fenced.
     Over,
 }
 
-/// One step: the facts, the dice, and the effects so far.
+/// The environment, random source and effect list of one step.
 pub(super) struct Moment<'a> {
     pub now: Millis,
     steady: Millis,
     pub link: &'a Link,
-    /// The last ack of any publisher, with those that this step has learned of.
+    /// The latest ack of any publisher, including acks handled in this step.
     pub last_ack: Millis,
     pub brief: Option<usize>,
     pub traced: bool,
@@ -202,16 +207,16 @@ impl Moment<'_> {
         self.effects.push(effect);
     }
 
-    pub(super) fn tell(&mut self, happening: Happening) {
-        self.effects.push(Effect::Tell(happening));
+    pub(super) fn tell(&mut self, event: Happening) {
+        self.effects.push(Effect::Tell(event));
     }
 
-    /// Uniform in `[0, 1)`.
+    /// Returns a random number, uniform in `[0, 1)`.
     pub(super) fn draw(&mut self) -> f64 {
         (self.dice)()
     }
 
-    /// The stream took something.
+    /// Records that the stream accepted a message.
     pub(super) fn acked(&mut self) {
         if self.last_ack < self.now {
             self.last_ack = self.now;
@@ -219,28 +224,34 @@ impl Moment<'_> {
         }
     }
 
-    /// The database could not be read or written. One that cannot be trusted any more ends the daemon, which says so itself.
-    pub(super) fn store_trouble(&mut self, what: &'static str, error: StoreError) {
+    /// Reports a failed database operation. Fatal errors are skipped, because the daemon reports them as it stops.
+    pub(super) fn store_trouble(&mut self, message: &'static str, error: StoreError) {
         if !error.is_fatal() {
-            self.tell(Happening::StoreTrouble { what, error });
+            self.tell(Happening::StoreTrouble { what: message, error });
         }
     }
 }
 
 impl Machine {
-    /// A publisher with nothing in memory, for the outbox that was taken over under this epoch. `index` is 0-based, below the
-    /// publishers of the crew.
-    pub fn new(index: usize, crew: Crew, epoch: Epoch, outbox: Mark, rules: Arc<RelayRules>, paused: bool) -> Self {
+    /// Creates the publisher of partition `index`, for an outbox that was taken over in `epoch`.
+    pub fn new(
+        index: usize,
+        partitioning: Crew,
+        epoch: Epoch,
+        outbox_generation: Mark,
+        settings: Arc<RelayRules>,
+        paused: bool,
+    ) -> Self {
         Self {
             index,
-            crew,
+            crew: partitioning,
             epoch,
             phase: Phase::Running,
             is_paused: paused,
-            known: outbox,
+            known: outbox_generation,
             intake: Intake::default(),
             leases: Leases::default(),
-            lanes: Lanes::new(rules.ordered, rules.hold),
+            lanes: Lanes::new(settings.ordered, settings.hold),
             batches: Batches::default(),
             pace: Pace::default(),
             stream: StreamEnd::default(),
@@ -249,122 +260,140 @@ impl Machine {
             throttle: Throttle::default(),
             ahead: Millis::MIN,
             parked_shown: 0,
-            rules,
+            rules: settings,
         }
     }
 
-    /// Hears of one input and says what is to be done. The effects are added to `effects`.
-    pub fn step(&mut self, input: Input, facts: &Facts<'_>, dice: Dice<'_>, effects: &mut Vec<Effect>) {
-        let Facts { now, steady, link, last_ack, brief, traced } = *facts;
-        let at = &mut Moment { now, steady, link, last_ack, brief, traced, dice, effects };
+    /// Handles one input and appends the resulting effects to `effects`.
+    pub fn step(&mut self, input: Input, env: &Facts<'_>, rng: Dice<'_>, effects: &mut Vec<Effect>) {
+        let Facts {
+            now,
+            steady: monotonic,
+            link: connection,
+            last_ack,
+            brief: max_rows_per_write,
+            traced: tracing_enabled,
+        } = *env;
+        let cx = &mut Moment {
+            now,
+            steady: monotonic,
+            link: connection,
+            last_ack,
+            brief: max_rows_per_write,
+            traced: tracing_enabled,
+            dice: rng,
+            effects,
+        };
         match input {
-            Input::Drain if self.phase == Phase::Over => at.push(Effect::Drained),
+            Input::Drain if self.phase == Phase::Over => cx.push(Effect::Drained),
             _ if self.phase == Phase::Over => {}
-            Input::Wake => self.wake(at.now),
-            Input::Read(result) => self.on_read(result, at),
-            Input::Taken(result) => self.on_taken(result, at),
-            Input::Leased(result) => self.on_leased(result, at),
-            Input::Renewed(result) => self.on_renewed(result, at),
-            Input::Settled(result) => self.on_settled(result, at),
-            Input::Identified(result) => self.on_identified(result, at),
-            Input::Released(result) => self.on_released(result, at),
-            Input::Reports(reports) => self.on_reports(reports, at),
-            Input::Found(asked, found) => self.on_found(asked, found, at),
-            Input::Touched(keys) => self.on_touched(&keys, at.now),
-            Input::Adopt(rules) => self.on_adopt(rules, at.now),
+            Input::Wake => self.wake(cx.now),
+            Input::Read(result) => self.on_read(result, cx),
+            Input::Taken(result) => self.on_taken(result, cx),
+            Input::Leased(result) => self.on_leased(result, cx),
+            Input::Renewed(result) => self.on_renewed(result, cx),
+            Input::Settled(result) => self.on_settled(result, cx),
+            Input::Identified(result) => self.on_identified(result, cx),
+            Input::Released(result) => self.on_released(result, cx),
+            Input::Reports(completions) => self.on_reports(completions, cx),
+            Input::Found(groups, response) => self.on_found(groups, response, cx),
+            Input::Touched(keys) => self.on_touched(&keys, cx.now),
+            Input::Adopt(settings) => self.on_adopt(settings, cx.now),
             Input::Pause(paused) => self.is_paused = paused,
             Input::Drain if self.phase == Phase::Running => self.phase = Phase::Draining,
             Input::Drain | Input::Tick => {}
         }
         if self.phase != Phase::Over {
-            self.go_on(at);
+            self.go_on(cx);
         }
     }
 
-    /// The rules of now.
+    /// Returns the current settings.
     pub fn rules(&self) -> &RelayRules {
         &self.rules
     }
 
-    /// Events may be read and sent.
+    /// Returns whether events may be read and sent.
     pub(super) fn is_running(&self) -> bool {
         self.phase == Phase::Running && !self.is_paused
     }
 
-    /// Events are under way to the stream and nothing else is waited for: some answer comes within `ack_wait`. The writer may wait
-    /// for a foreign lock for as long as it takes.
+    /// Returns whether the publisher is waiting only for the broker, so that a reply is due within `ack_wait`.
+    ///
+    /// Writes have no such deadline, because another process can hold the write lock indefinitely.
     pub fn awaits_stream(&self) -> bool {
         let at_writer = self.intake.is_at_writer() || self.settler.is_at_writer() || self.leases.are_at_writer();
         self.phase != Phase::Over && self.lanes.in_flight() > 0 && !at_writer
     }
 
-    /// Does what can be done now, after whatever has happened.
-    fn go_on(&mut self, at: &mut Moment<'_>) {
-        self.mind_the_clock(at);
-        self.lanes.expire(at.now);
-        self.hear_of_refused_rows(at.now);
-        let topology = self.mind_the_link(at);
-        if self.is_paused || topology.is_none() {
+    /// Starts all work that is possible in the current state. Runs after every input.
+    fn go_on(&mut self, cx: &mut Moment<'_>) {
+        self.mind_the_clock(cx);
+        self.lanes.expire(cx.now);
+        self.hear_of_refused_rows(cx.now);
+        let capabilities = self.mind_the_link(cx);
+        if self.is_paused || capabilities.is_none() {
             self.let_go();
         }
-        self.mind_open_lease(topology.is_some(), at.now);
-        self.send_settlements(at);
-        if let Some(topology) = topology {
-            self.renew(at);
-            let probing = self.unpark(at);
+        self.mind_open_lease(capabilities.is_some(), cx.now);
+        self.send_settlements(cx);
+        if let Some(capabilities) = capabilities {
+            self.renew(cx);
+            let probing = self.unpark(cx);
             let may_send = self.is_running() && !self.settler.is_failing() && self.leases.are_ours();
             if may_send && (probing || !self.health.is_stalled()) {
-                self.fill_window(topology, at);
+                self.fill_window(capabilities, cx);
             }
-            self.read(at);
+            self.read(cx);
         } else {
-            self.health.hurry(at.now);
+            self.health.hurry(cx.now);
         }
-        self.end_drain(at);
+        self.end_drain(cx);
         if self.phase != Phase::Over {
-            self.set_alarm(topology.is_some(), at);
-            self.show_parked(at);
+            self.set_alarm(capabilities.is_some(), cx);
+            self.show_parked(cx);
         }
     }
 
-    /// The wall clock may be set back. Everything that waits for an instant of the old time would wait too long, so it is due
-    /// now. Only instants in the database stay (of a retry, of a scheduled event). A clock that is set forward does no harm:
-    /// waits end earlier, and leases are renewed.
-    fn mind_the_clock(&mut self, at: &mut Moment<'_>) {
-        let ahead = at.now - at.steady;
-        if ahead + CLOCK_STEP >= self.ahead {
-            self.ahead = self.ahead.max(ahead);
+    /// Makes all in-memory timers due if the system clock jumped backwards, since they would otherwise fire late.
+    ///
+    /// Times stored in the database, for retries and scheduled events, are unaffected. A forward jump is harmless: it
+    /// only ends delays and renews leases early.
+    fn mind_the_clock(&mut self, cx: &mut Moment<'_>) {
+        let offset = cx.now - cx.steady;
+        if offset + CLOCK_STEP >= self.ahead {
+            self.ahead = self.ahead.max(offset);
             return;
         }
-        let by = std::mem::replace(&mut self.ahead, ahead) - ahead;
-        at.tell(Happening::ClockSetBack { by });
-        at.last_ack = at.last_ack.min(at.now);
-        at.push(Effect::SetBack(at.now));
-        self.intake.hurry(at.now);
-        self.health.hurry(at.now);
-        self.settler.hurry(at.now);
-        self.throttle.hurry(at.now);
-        // they run out as early as they would have, also where the process was frozen meanwhile
-        self.leases.set_back(by, at.now.saturating_add(self.rules.lease_millis() / 2));
+        let by = std::mem::replace(&mut self.ahead, offset) - offset;
+        cx.tell(Happening::ClockSetBack { by });
+        cx.last_ack = cx.last_ack.min(cx.now);
+        cx.push(Effect::SetBack(cx.now));
+        self.intake.hurry(cx.now);
+        self.health.hurry(cx.now);
+        self.settler.hurry(cx.now);
+        self.throttle.hurry(cx.now);
+        // Leases must expire no later than they would have, even if the process was frozen during the jump.
+        self.leases.set_back(by, cx.now.saturating_add(self.rules.lease_millis() / 2));
         self.intake.doubt_lease();
         self.lanes.expire(Millis::MAX);
         self.lanes.unpark_all();
     }
 
-    /// The topology of the stream, while publishing can work. What was learned over another connection is forgotten.
-    fn mind_the_link<'a>(&mut self, at: &Moment<'a>) -> Option<&'a Topology> {
-        let Link::Up { generation, topology, .. } = at.link else { return None };
-        if let Sight::Connected { went_back } = self.stream.see(*generation, topology) {
-            // a new connection: what was refused or unanswered before says nothing about this one
+    /// Returns the stream's capabilities if publishing is possible. Resets per-connection state after a reconnect.
+    fn mind_the_link<'a>(&mut self, cx: &Moment<'a>) -> Option<&'a Topology> {
+        let Link::Up { generation, topology: capabilities, .. } = cx.link else { return None };
+        if let Sight::Connected { went_back: lost_messages } = self.stream.see(*generation, capabilities) {
+            // Earlier rejections and timeouts say nothing about the new connection.
             self.pace = Pace::default();
             self.health = Health::default();
             self.lanes.unpark_all();
-            if went_back {
-                self.leases.lower_floors(topology.last_seq);
+            if lost_messages {
+                self.leases.lower_floors(capabilities.last_seq);
                 self.intake.doubt_lease();
             }
         }
-        Some(topology)
+        Some(capabilities)
     }
 
     fn on_touched(&mut self, keys: &[AggregateKey], now: Millis) {
@@ -374,65 +403,65 @@ impl Machine {
         self.wake(now);
     }
 
-    fn on_adopt(&mut self, rules: Arc<RelayRules>, now: Millis) {
-        self.lanes.set_hold(rules.hold);
-        if rules.max_rate != self.rules.max_rate {
+    fn on_adopt(&mut self, settings: Arc<RelayRules>, now: Millis) {
+        self.lanes.set_hold(settings.hold);
+        if settings.max_rate != self.rules.max_rate {
             self.throttle = Throttle::default();
         }
-        self.rules = rules;
+        self.rules = settings;
         self.intake.adopt(self.rules.linger_millis(), now);
         self.wake(now);
     }
 
-    /// There may be new rows.
+    /// Records that there may be new rows.
     fn wake(&mut self, now: Millis) {
         self.intake.wake(self.rules.linger_millis(), now);
     }
 
-    /// Everything in memory is void: another owner has the relay, or the outbox may be another one.
-    pub(super) fn lose(&mut self, at: &mut Moment<'_>) {
+    /// Stops the publisher because another daemon has taken over or the outbox may have been replaced.
+    pub(super) fn lose(&mut self, cx: &mut Moment<'_>) {
         if matches!(self.phase, Phase::Draining | Phase::Releasing) {
-            at.push(Effect::Drained);
+            cx.push(Effect::Drained);
         }
         self.phase = Phase::Over;
-        at.push(Effect::Lost);
+        cx.push(Effect::Lost);
     }
 
-    /// Ends a drain once nothing is in flight, read, leased or settled.
-    fn end_drain(&mut self, at: &mut Moment<'_>) {
-        let at_rest = self.intake.is_resting() && self.settler.is_done() && !self.leases.are_at_writer();
-        // also with the link down: every ticket is reported, and only then its rows are known to be in doubt
-        if self.phase != Phase::Draining || !at_rest || self.lanes.in_flight() > 0 {
+    /// Releases the leases once a draining publisher has no request or database operation in progress.
+    fn end_drain(&mut self, cx: &mut Moment<'_>) {
+        let is_idle = self.intake.is_resting() && self.settler.is_done() && !self.leases.are_at_writer();
+        // Wait for requests even if the connection is down. Only their completions show which rows are in doubt.
+        if self.phase != Phase::Draining || !is_idle || self.lanes.in_flight() > 0 {
             return;
         }
         self.phase = Phase::Releasing;
-        let (unknown, _unsent) = self.lanes.release_all();
-        let unknown: Vec<_> = unknown.iter().map(|row| self.leases.unknown(row, &self.stream)).collect();
+        let (in_doubt, _unsent) = self.lanes.release_all();
+        let in_doubt: Vec<_> = in_doubt.iter().map(|row| self.leases.unknown(row, &self.stream)).collect();
         let tokens = self.leases.tokens();
-        if tokens.is_empty() && unknown.is_empty() {
-            // no write, which could have to wait for a lock
-            return self.end(at);
+        if tokens.is_empty() && in_doubt.is_empty() {
+            // Skip the write, which might have to wait for the lock.
+            return self.end(cx);
         }
-        at.push(Effect::Release(ReleaseJob { epoch: self.epoch, tokens, unknown }));
+        cx.push(Effect::Release(ReleaseJob { epoch: self.epoch, tokens, unknown: in_doubt }));
     }
 
-    fn on_released(&mut self, result: Result<Fenced<()>>, at: &mut Moment<'_>) {
+    fn on_released(&mut self, result: Result<Fenced<()>>, cx: &mut Moment<'_>) {
         if let Err(error) = result {
-            // the leases stay: whoever relays next takes them over
-            at.tell(Happening::NotReleased { error });
+            // The leases remain in the database for the next leader to recover.
+            cx.tell(Happening::NotReleased { error });
         }
-        self.end(at);
+        self.end(cx);
     }
 
-    fn end(&mut self, at: &mut Moment<'_>) {
+    fn end(&mut self, cx: &mut Moment<'_>) {
         self.phase = Phase::Over;
-        at.push(Effect::Drained);
+        cx.push(Effect::Drained);
     }
 
-    /// One alarm for the next thing that is due.
-    fn set_alarm(&self, is_up: bool, at: &mut Moment<'_>) {
-        let now = at.now;
-        // only what can be acted on when it is due: everything else is an input away
+    /// Requests a tick for the earliest deadline.
+    fn set_alarm(&self, is_up: bool, cx: &mut Moment<'_>) {
+        let now = cx.now;
+        // Include only deadlines that can be acted on when they expire. The others are rechecked after the next input.
         let idle = is_up && self.is_running() && self.intake.is_resting();
         let back_off = self.intake.backs_off_until(now);
         let candidates = [
@@ -446,16 +475,16 @@ impl Machine {
             self.throttle.opens_at(now).filter(|_| is_up && self.lanes.ready_rows() > 0),
         ];
         if let Some(due) = candidates.into_iter().flatten().min() {
-            at.push(Effect::WakeAt(now + (due - now).clamp(1, LONGEST_WAIT)));
+            cx.push(Effect::WakeAt(now + (due - now).clamp(1, LONGEST_WAIT)));
         }
     }
 
-    fn show_parked(&mut self, at: &mut Moment<'_>) {
-        // without any answer it is not their subjects
+    fn show_parked(&mut self, cx: &mut Moment<'_>) {
+        // During a stall the broker is at fault, not the subjects of these aggregates.
         let count = if self.health.is_stalled() { 0 } else { self.lanes.parked() };
         if std::mem::replace(&mut self.parked_shown, count) != count {
-            let first = self.lanes.parked_list(count.min(PARKED_SHOWN));
-            at.tell(Happening::ParkedChanged { count, first });
+            let sample = self.lanes.parked_list(count.min(PARKED_SHOWN));
+            cx.tell(Happening::ParkedChanged { count, first: sample });
         }
     }
 }

@@ -1,44 +1,60 @@
-//! The relay's heart: what becomes of an event between the outbox and the stream. No runtime, no network, no clock.
+//! The publisher state machine, which moves events from the outbox to the stream.
 //!
-//! # The way of an event
+//! This module makes decisions and performs no I/O. It has no runtime, network or clock, so the daemon and the
+//! simulation tests drive the same code. Start reading at [`state_machine::PublisherStateMachine`].
+//!
+//! # The path of an event
 //!
 //! ```text
-//!                what it is called         who decides what follows
 //! outbox_events
 //!      |  ReadJob
 //!      v
-//!  PendingEvent   a row as it was read     intake    is there room for more?
-//!      |                                   lanes     may it go, or does it wait for an earlier one of its aggregate?
+//! PendingEvent        fetch           reads rows while there is room in memory
+//!      |              queues          admits a row or defers it behind earlier rows of its aggregate
 //!      |  LeaseJob
 //!      v
-//!  Row            an event under a lease   leases    is it still ours?
+//! LeasedEvent         leases          tracks and renews the lease
 //!      |
 //!      v
-//!  Flight         rows of one aggregate    lanes     which go out together?
-//!      |                                   flights   is there room in the window, and is a batch worth it?
-//!      |
+//! InFlightRequest     queues          picks the next events of an aggregate
+//!      |              send            fills the send window and forms atomic batches
 //!      v
-//!  Shipment       messages for the stream  - - - - > the stream stores them, or not
-//!      |
+//! PublishRequest
+//!      |  JetStream
 //!      v
-//!  Report         its Outcome              decide    from the Outcome to a Decision
-//!      |                                   outcomes  carries it out: settle, park, look, send again
-//!      |                                   health    does the stream take anything at all?
+//! PublishCompletion   next_action     maps the PublishResult to a NextAction
+//!      |              completion      applies it: record, park, look up or resend
+//!      |              broker_health   decides what to probe while no acks arrive
 //!      v
-//!  Settlement     a Verdict on one row     settler   what does the writer write next?
-//!      |  SettleJob
+//! LeasedUpdate        result_buffer   groups row updates into transactions
+//!      |  RecordResultsJob
 //!      v
 //! outbox_events
 //! ```
 //!
-//! [`machine::Machine`] holds these parts and has the only way in. Each part is one file and keeps its state to itself. `pace`
-//! measures whether batches are faster, `throttle` keeps to a rate, `stream_end` knows where the stream ends, `rules` are the
-//! configuration, `jobs` the transactions, and `happening` is what people are told.
+//! The other modules support this path:
 //!
-//! The client of NATS asks here what an answer means (`answers`, `codes`, `belief`), which sizes the server rejects
-//! (`protocol_limits`), and how events are found in the stream (`search`, `recalled`). Both keep their flights in an `under_way`.
+//! - `batch_tuner` measures whether atomic batches are faster than pipelined messages.
+//! - `rate_limiter` enforces `relay.max_rate`.
+//! - `stream_position` tracks the last sequence of the stream.
+//! - `jobs` defines the database transactions.
+//! - `settings` holds the validated configuration.
+//! - `telemetry` defines the events behind logs, metrics and status.
 //!
-//! [`owner::Owner`] stands above the publishers: it decides which daemon relays, and starts and ends them.
+//! # Terms
+//!
+//! - A **lease** is a database record, committed before events are sent, that says they may be in flight. It has a
+//!   **lower bound**: the last known stream sequence, above which those events will be stored.
+//! - An event is **in doubt** if it may have been stored without an ack, for example after a timeout or a crash. It is
+//!   **looked up** in the stream, above the lower bound, before it is sent again.
+//! - An aggregate is **parked** while it waits to retry a subject that was rejected or not answered. This does not
+//!   count as an attempt.
+//! - An aggregate is **blocked** if its oldest event has failed and `relay.on_failed` is `"hold"`.
+//! - A publisher is **stalled** while the broker answers nothing. It then sends one probe at a time.
+//! - A publisher is **fenced** when the database rejects its epoch or outbox generation, because another daemon has
+//!   taken over or the outbox may have been replaced. It then stops.
+//!
+//! The `leader` module decides which daemon runs publishers, and starts and stops them.
 
 pub mod answers;
 pub mod belief;

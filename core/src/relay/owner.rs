@@ -1,20 +1,23 @@
-//! The owner's machine: who relays a database, and when. It works without input or output, like the publisher's machine.
+//! The leader election state machine, which also decides when publishers start and stop.
 //!
-//! | role | how it ends |
+//! | Role | Transitions |
 //! |---|---|
-//! | Starting | the owner's lock is free: Taking. Another daemon has it: Standby |
-//! | Standby | the owner has ended, or is silent: the configuration is read again, then Taking |
-//! | Taking | the take-over is written: Active. The claim was void: Standby |
-//! | Active | the database refuses what we know: Taking, which shows whether we still relay |
-//! | Quiescing | with the process |
+//! | `Starting` | To `TakingOver` if the lock file is free, otherwise to `Standby`. |
+//! | `Standby` | To `TakingOver` if the leader exits or falls silent. The configuration is reloaded first. |
+//! | `TakingOver` | To `Leader` when the takeover commits, or to `Standby` if the claim is no longer valid. |
+//! | `Leader` | To `TakingOver` when fenced. That attempt shows whether this daemon is still the leader. |
+//! | `Draining` | None. The process is about to exit. |
 //!
-//! An owner holds a lock file, which is free as soon as it ends. A frozen owner keeps it. So a stand-by announces itself in the
-//! database, the owner then shows signs of life there, and the stand-by takes over where these stay away for longer than a
-//! lease. A sign is a write, and while another program holds the lock of the database nobody can write. So the silence counts
-//! only while our own announcements get through, and the sign is looked at again in the transaction that takes over.
+//! The leader holds a lock file, which is released as soon as its process exits. A frozen leader keeps the lock, so
+//! there is a second mechanism. A standby writes heartbeats to the database, the leader responds with its own, and the
+//! standby takes over if those stop for longer than the lease duration.
 //!
-//! [`Owner::step`] is the only way in. The caller performs the effects in their order, and answers each that names an answer
-//! once. A tick leads to one question, and its answer to the next tick: so questions never pile up behind a lock.
+//! No heartbeat can be written while another process holds the write lock. The leader's silence therefore counts only
+//! while the standby's own heartbeats succeed, and the takeover transaction checks the leader's heartbeat again.
+//!
+//! The caller passes each input to [`LeaderElection::step`], performs the effects in order, and replies once to each
+//! effect that names a reply. A tick starts one operation, whose reply schedules the next tick, so operations never
+//! pile up behind a lock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,161 +34,169 @@ use crate::relay::rules::{Crew, RelayRules};
 use crate::sqlite::error::{Result, StoreError};
 use crate::subject::Template;
 
-/// Something that has happened, or that somebody wants.
+/// An event or command for the leader election.
 #[derive(Debug)]
 pub enum OwnerInput {
-    /// The first input, and the answer to [`OwnerEffect::Wait`] and [`OwnerEffect::Refresh`].
+    /// The first input, and the reply to [`LeaderEffect::TickAfter`] and [`LeaderEffect::ReloadConfig`].
     Tick,
-    /// The answer to [`OwnerEffect::Look`]. `lock`: where the owner's lock is ours, whether the owner before has crashed.
+    /// The reply to [`LeaderEffect::Poll`]. `lock` is `Some` if this daemon holds the lock file, and then says whether
+    /// the previous holder crashed.
     Seen { lock: Result<Option<bool>>, signs: Result<Signs> },
-    /// The answer to [`OwnerJob::Announce`].
+    /// The reply to [`LeaderJob::StandbyHeartbeat`].
     Announced,
-    /// The answer to [`OwnerJob::ShowLife`].
+    /// The reply to [`LeaderJob::LeaderHeartbeat`].
     Shown,
-    /// The answer to [`OwnerJob::TakeOver`]. `None`: the claim was void.
+    /// The reply to [`LeaderJob::TakeOver`]. It is `None` if the claim was no longer valid.
     Taken(Option<Handover>),
-    /// The answer to [`OwnerJob::Rescue`]: how many rows the publisher of this number had.
+    /// The reply to [`LeaderJob::RecoverLeases`], with the number of rows that the publisher had leased.
     Rescued { epoch: Epoch, publisher: usize, rows: usize },
-    /// The answer to [`OwnerJob::ReadTouched`].
+    /// The reply to [`LeaderJob::ReadModified`].
     Touched { epoch: Epoch, touched: Vec<Touched> },
-    /// The database refuses what we knew under this epoch: the answer to a job, or word of a publisher.
+    /// A job or a publisher of this epoch was fenced.
     Lost(Epoch),
-    /// The answer to a job that failed.
+    /// The reply to any job that failed.
     Failed(OwnerJob, StoreError),
-    /// A publisher has crashed.
+    /// A publisher crashed.
     Crashed { publisher: usize, why: String },
-    /// Somebody has committed: new rows, or (`touched`) changes behind the read position.
+    /// Another process committed. `modified` is set if rows that may already have been read were changed.
     Wake { touched: bool },
-    /// The outbox ends here now. If that shows a restore, the publishers end at once: each would go on sending what it has in
-    /// hand until it next asks the database.
+    /// The current outbox generation. If it shows a restore, the publishers are stopped immediately, because they would
+    /// otherwise keep sending buffered events until their next database operation.
     Marked(Mark),
-    /// New rules.
+    /// Applies new settings.
     Adopt(Arc<RelayRules>),
-    /// Nothing is sent until further notice, or it is again.
+    /// Pauses or resumes publishing.
     Pause(bool),
-    /// The process ends: whoever ends from now on is meant to.
+    /// The process is shutting down. Publishers that stop from now on are not restarted.
     Quiesce,
 }
 
-/// Something that the caller has to do.
+/// An operation for the caller to perform.
 #[derive(Debug)]
 pub enum OwnerEffect {
-    /// Answer with [`OwnerInput::Tick`] after this time.
+    /// Reply with [`LeaderInput::Tick`] after this delay.
     Wait(Duration),
-    /// Take the owner's lock, unless it is ours already, and read the signs of life; no lease is longer than `longest`.
-    /// Answer: [`OwnerInput::Seen`].
+    /// Try to acquire the lock file unless it is already held, and read the heartbeats. No lease lasts longer than
+    /// `max_lease`. Reply with [`LeaderInput::Polled`].
     Look { longest: Millis },
-    /// After this time run the job in a write transaction.
+    /// Run the job in a write transaction after this delay. Reply with its result or [`LeaderInput::JobFailed`].
     Write(OwnerJob, Duration),
-    /// Read the configuration again, as a reload does. Answer: [`OwnerInput::Tick`], whatever comes of it.
+    /// Reload the configuration. Reply with [`LeaderInput::Tick`], whether or not that succeeds.
     Refresh,
-    /// Another daemon relays. `lost`: it has taken over from us, so let go of the lock.
+    /// Another daemon is the leader. `lost_epoch` is set if it took over from this one, which must then release the
+    /// lock file.
     StandBy { lost: Option<Epoch> },
-    /// This daemon relays from now on. Its publishers follow, and send nothing before the database was compared with the stream:
-    /// it may have been restored at any time up to now. A restore after this is noticed by [`Mark`].
+    /// This daemon is the leader, and its publishers are about to start.
+    ///
+    /// They must not send until the database has been compared with the stream, because it may have been restored at
+    /// any time up to now. The outbox generation detects later restores.
     Relay { epoch: Epoch, claim: Claim },
-    /// Start a publisher. `rescued`: the one before it has crashed, and had so many rows.
+    /// Start a publisher. If it replaces one that crashed, `recovered_rows` is the number of rows that one had leased.
     Start { publisher: usize, epoch: Epoch, machine: Box<Machine>, rescued: Option<usize> },
-    /// Tell the publisher of this number, if it lives.
+    /// Forward an input to the publisher with this index, if it is running.
     Tell(usize, Input),
-    /// End all publishers: what they know is void.
+    /// Stop all publishers, because their state is no longer valid.
     Dismiss,
-    /// For people: a publisher has crashed, the last of so many within [`limits::RESTART_WINDOW`].
+    /// Report that a publisher crashed. `crashes` is the count within [`limits::RESTART_WINDOW`].
     Crashed { publisher: usize, why: String, crashes: usize },
-    /// Publishers crash again and again: end with this reason.
+    /// Publishers keep crashing. Exit with this reason.
     GiveUp(String),
-    /// Note in the database where events go from now on, before anything else is done.
+    /// Record the new subject template and stream name in the database before performing any further effect.
     Note(Arc<RelayRules>),
-    /// For people: this cannot be done now, and is tried again.
+    /// Report a failed operation that will be retried.
     Trouble(&'static str, StoreError),
 }
 
-/// How often a stand-by asks for the lock.
+/// How often a daemon without the lock file tries to acquire it.
 const LOCK_POLL: Duration = Duration::from_millis(100);
-/// Whoever has lost the relay to another daemon leaves the lock alone for this long: that one takes it first.
+/// How long a replaced leader leaves the lock file alone, so that the new leader can acquire it.
 const COURTESY: Duration = Duration::from_secs(1);
 
-/// Whether this daemon relays. See the module.
+/// One daemon's part in the leader election for a database.
 #[derive(Debug)]
 pub struct Owner {
     crew: Crew,
     rules: Arc<RelayRules>,
     paused: bool,
     role: Role,
-    /// Crashes of publishers within [`limits::RESTART_WINDOW`].
+    /// The times of publisher crashes within [`limits::RESTART_WINDOW`].
     crashes: Vec<Instant>,
-    /// Of this step.
+    /// The effects of the current step.
     effects: Vec<OwnerEffect>,
 }
 
 #[derive(Debug)]
 enum Role {
-    /// Nobody has asked for the lock yet.
+    /// The lock file has not been tried yet.
     Starting,
-    /// Another daemon relays.
+    /// Another daemon is the leader.
     Standby(Standby),
-    /// The take-over is being written.
+    /// The takeover is being written.
     Taking(Claim),
-    /// This daemon relays.
+    /// This daemon is the leader.
     Active(Active),
-    /// The process ends.
+    /// The process is shutting down.
     Quiescing,
 }
 
 #[derive(Debug)]
 struct Standby {
-    /// Nothing is done before this instant, and the owner's silence counts from it.
+    /// The time from which the leader's silence is measured. The standby does nothing before it.
     from: Instant,
-    /// Our last announcement that got through.
+    /// When this daemon last wrote a heartbeat successfully.
     announced: Option<Instant>,
-    /// The owner's last sign of life.
+    /// The leader's last heartbeat.
     sign: Option<Millis>,
-    /// The configuration may have changed since it was read, and the next answer may be to a question from before.
+    /// Whether to reload before taking over. The configuration may have changed, and the next poll result may be from
+    /// before this daemon became a standby.
     is_stale: bool,
 }
 
 impl Standby {
-    fn new(from: Instant) -> Self {
-        Self { from, announced: None, sign: None, is_stale: true }
+    fn new(silent_since: Instant) -> Self {
+        Self { from: silent_since, announced: None, sign: None, is_stale: true }
     }
 
-    /// An announcement got through. Where the one before is too long ago, nobody could write, or this process was frozen: so
-    /// the owner's silence said nothing.
+    /// Records a successful heartbeat of this standby.
+    ///
+    /// A long gap since the previous one means that writes were blocked or this process was frozen. The leader's
+    /// silence then proves nothing, so the measurement restarts.
     fn announce(&mut self, lease: Duration, now: Instant) {
-        if self.announced.replace(now).is_none_or(|before| now - before > lease / 2) {
+        if self.announced.replace(now).is_none_or(|previous| now - previous > lease / 2) {
             self.from = now;
         }
     }
 
-    /// The right to take over from an owner that has its lock.
-    fn claim(&mut self, signs: Signs, lease: Duration, now: Instant) -> Option<Claim> {
-        if std::mem::replace(&mut self.sign, signs.owner) != signs.owner {
+    /// Returns a claim if the leader, which still holds the lock file, has been silent for long enough.
+    fn claim(&mut self, heartbeats: Signs, lease: Duration, now: Instant) -> Option<Claim> {
+        if std::mem::replace(&mut self.sign, heartbeats.owner) != heartbeats.owner {
             (self.from, self.is_stale) = (self.from.max(now), true);
         }
         let silence = now - self.from;
-        // an owner that wakes sends what it has in memory until its leases have run out
-        let is_over = silence > lease && !signs.is_leased;
-        is_over.then(|| Claim::Silence { sign: signs.owner, silence, until: now + lease / 4 })
+        // A frozen leader that resumes keeps sending buffered events until its leases expire.
+        let has_timed_out = silence > lease && !heartbeats.is_leased;
+        has_timed_out.then(|| Claim::Silence { sign: heartbeats.owner, silence, until: now + lease / 4 })
     }
 }
 
 #[derive(Debug)]
 struct Active {
     epoch: Epoch,
-    /// The outbox as it was taken over.
+    /// The outbox generation at the time of the takeover.
     outbox: Mark,
-    /// The owner's lock is ours. A frozen owner that we have replaced keeps it until it wakes.
+    /// Whether this daemon holds the lock file. A frozen predecessor keeps it until it resumes.
     has_lock: bool,
-    /// The last sign of a stand-by; `None` before the first look.
+    /// The last standby heartbeat read. The outer `Option` is `None` before the first poll.
     sign: Option<Option<Millis>>,
-    /// Somebody stands by, at least until then.
+    /// A standby is assumed to be present until this time.
     watched_until: Instant,
 }
 
 impl Active {
-    /// Whether somebody waits for a sign of life. A sign that was there before the first look may be an old one.
-    fn is_watched(&mut self, sign: Option<Millis>, lease: Duration, now: Instant) -> bool {
-        if self.sign.replace(sign).is_some_and(|last| last != sign) {
+    /// Returns whether a standby is waiting for heartbeats. A value that predates the first poll may be from a standby
+    /// that is gone, so only changes count.
+    fn is_watched(&mut self, heartbeat: Option<Millis>, lease: Duration, now: Instant) -> bool {
+        if self.sign.replace(heartbeat).is_some_and(|last| last != heartbeat) {
             self.watched_until = now + lease * 2;
         }
         now < self.watched_until
@@ -193,16 +204,23 @@ impl Active {
 }
 
 impl Owner {
-    pub fn new(crew: Crew, rules: Arc<RelayRules>, paused: bool) -> Self {
-        Self { crew, rules, paused, role: Role::Starting, crashes: Vec::new(), effects: Vec::new() }
+    pub fn new(partitioning: Crew, settings: Arc<RelayRules>, paused: bool) -> Self {
+        Self {
+            crew: partitioning,
+            rules: settings,
+            paused,
+            role: Role::Starting,
+            crashes: Vec::new(),
+            effects: Vec::new(),
+        }
     }
 
-    /// Hears of one input and says what is to be done. `now` is the steady clock.
+    /// Handles one input and returns the resulting effects. `now` is monotonic time.
     pub fn step(&mut self, input: OwnerInput, now: Instant) -> Vec<OwnerEffect> {
         let current = if let Role::Active(active) = &self.role { Some(active.epoch) } else { None };
         match input {
             OwnerInput::Tick => self.tick(now),
-            OwnerInput::Seen { lock, signs } => self.on_seen(lock, signs, now),
+            OwnerInput::Seen { lock, signs: heartbeats } => self.on_seen(lock, heartbeats, now),
             OwnerInput::Announced => {
                 if let Role::Standby(standby) = &mut self.role {
                     standby.announce(self.rules.lease, now);
@@ -210,28 +228,30 @@ impl Owner {
                 self.wait();
             }
             OwnerInput::Shown => self.wait(),
-            OwnerInput::Taken(taken) => self.on_taken(taken, now),
-            // the relay was taken over again meanwhile, or by another daemon
+            OwnerInput::Taken(handover) => self.on_taken(handover, now),
+            // Ignore replies from an earlier epoch.
             OwnerInput::Rescued { epoch, .. } | OwnerInput::Touched { epoch, .. } | OwnerInput::Lost(epoch)
                 if current != Some(epoch) => {}
             OwnerInput::Rescued { publisher, rows, .. } => self.start(publisher, Some(rows)),
-            OwnerInput::Touched { epoch, touched } => self.on_touched(epoch, touched),
+            OwnerInput::Touched { epoch, touched: modified } => self.on_touched(epoch, modified),
             OwnerInput::Lost(epoch) => self.take(Claim::Back(epoch)),
             OwnerInput::Failed(job, error) => self.on_failed(job, error),
-            OwnerInput::Crashed { publisher, why } => self.on_crashed(publisher, why, now),
-            OwnerInput::Wake { touched } => {
+            OwnerInput::Crashed { publisher, why: reason } => self.on_crashed(publisher, reason, now),
+            OwnerInput::Wake { touched: modified } => {
                 self.tell_all(|| Input::Wake);
-                if touched && let Some(epoch) = current {
+                if modified && let Some(epoch) = current {
                     self.write(OwnerJob::ReadTouched(epoch, 0));
                 }
             }
-            OwnerInput::Marked(end) => match self.role {
-                Role::Active(Active { epoch, outbox, .. }) if outbox.is_outdated_by(end) => {
+            OwnerInput::Marked(observed) => match self.role {
+                Role::Active(Active { epoch, outbox: outbox_generation, .. })
+                    if outbox_generation.is_outdated_by(observed) =>
+                {
                     self.take(Claim::Back(epoch))
                 }
                 _ => {}
             },
-            OwnerInput::Adopt(rules) => self.adopt(rules),
+            OwnerInput::Adopt(settings) => self.adopt(settings),
             OwnerInput::Pause(paused) => {
                 self.paused = paused;
                 self.tell_all(|| Input::Pause(paused));
@@ -241,43 +261,43 @@ impl Owner {
         std::mem::take(&mut self.effects)
     }
 
-    /// Asks the next question.
+    /// Starts the next heartbeat or poll.
     fn tick(&mut self, now: Instant) {
-        let (lease, longest) = (self.rules.lease, self.rules.lease_millis());
+        let (lease, max_lease) = (self.rules.lease, self.rules.lease_millis());
         match &self.role {
             Role::Standby(standby) if now < standby.from => self.wait(),
             Role::Standby(standby) if standby.announced.is_none_or(|at| now - at > lease / 4) => {
                 self.write(OwnerJob::Announce);
             }
-            Role::Starting | Role::Standby(_) | Role::Active(_) => self.push(OwnerEffect::Look { longest }),
+            Role::Starting | Role::Standby(_) | Role::Active(_) => self.push(OwnerEffect::Look { longest: max_lease }),
             Role::Taking(_) | Role::Quiescing => self.wait(),
         }
     }
 
-    /// Decides who relays.
-    fn on_seen(&mut self, lock: Result<Option<bool>>, signs: Result<Signs>, now: Instant) {
+    /// Decides whether to take over, stand by or send a heartbeat.
+    fn on_seen(&mut self, lock: Result<Option<bool>>, heartbeats: Result<Signs>, now: Instant) {
         let lease = self.rules.lease;
         let mut claim = None;
         match (&mut self.role, lock) {
             (Role::Active(active), lock) => {
                 active.has_lock = matches!(lock, Ok(Some(_)));
-                if signs.is_ok_and(|signs| active.is_watched(signs.standby, lease, now)) {
+                if heartbeats.is_ok_and(|heartbeats| active.is_watched(heartbeats.standby, lease, now)) {
                     return self.write(OwnerJob::ShowLife);
                 }
             }
             (Role::Taking(_) | Role::Quiescing, _) => {}
-            (_, Err(error)) => self.push(OwnerEffect::Trouble("cannot take the owner's lock", error)),
+            (_, Err(error)) => self.push(OwnerEffect::Trouble("cannot acquire the leader lock file", error)),
             (_, Ok(Some(crashed))) => claim = Some(Claim::Lock { crashed }),
             (Role::Starting, Ok(None)) => self.stand_by(now, None),
             (Role::Standby(standby), Ok(None)) => {
-                claim = signs.ok().and_then(|signs| standby.claim(signs, lease, now));
+                claim = heartbeats.ok().and_then(|heartbeats| standby.claim(heartbeats, lease, now));
             }
         }
         if let Some(claim) = claim {
             if let Role::Standby(standby) = &mut self.role
                 && std::mem::take(&mut standby.is_stale)
             {
-                // this may take longer than a look is good for: the next one decides
+                // The reload may outlast the validity of this poll, so the next poll decides.
                 return self.push(OwnerEffect::Refresh);
             }
             self.take(claim);
@@ -285,11 +305,11 @@ impl Owner {
         self.wait();
     }
 
-    /// Until the next question.
+    /// Schedules the next tick. A leader that holds the lock file polls less often.
     fn wait(&mut self) {
-        let is_settled = matches!(self.role, Role::Active(Active { has_lock: true, .. }));
-        let calm = (self.rules.lease / 3).clamp(LOCK_POLL, Duration::from_secs(10));
-        self.push(OwnerEffect::Wait(if is_settled { calm } else { LOCK_POLL }));
+        let is_stable_leader = matches!(self.role, Role::Active(Active { has_lock: true, .. }));
+        let leader_interval = (self.rules.lease / 3).clamp(LOCK_POLL, Duration::from_secs(10));
+        self.push(OwnerEffect::Wait(if is_stable_leader { leader_interval } else { LOCK_POLL }));
     }
 
     fn take(&mut self, claim: Claim) {
@@ -300,77 +320,87 @@ impl Owner {
         self.write(OwnerJob::TakeOver(claim, self.rules.clone()));
     }
 
-    fn stand_by(&mut self, from: Instant, lost: Option<Epoch>) {
-        self.role = Role::Standby(Standby::new(from));
-        self.push(OwnerEffect::StandBy { lost });
+    fn stand_by(&mut self, silent_since: Instant, lost_epoch: Option<Epoch>) {
+        self.role = Role::Standby(Standby::new(silent_since));
+        self.push(OwnerEffect::StandBy { lost: lost_epoch });
     }
 
-    fn on_taken(&mut self, taken: Option<Handover>, now: Instant) {
-        match (&self.role, taken) {
-            (&Role::Taking(claim), Some(Handover { epoch, outbox, templates })) => {
+    fn on_taken(&mut self, handover: Option<Handover>, now: Instant) {
+        match (&self.role, handover) {
+            (&Role::Taking(claim), Some(Handover { epoch, outbox: outbox_generation, templates })) => {
                 let used = templates.iter().filter_map(|template| Template::parse(template).ok());
                 Arc::make_mut(&mut self.rules).remember(used);
-                self.role = Role::Active(Active { epoch, outbox, has_lock: false, sign: None, watched_until: now });
+                self.role = Role::Active(Active {
+                    epoch,
+                    outbox: outbox_generation,
+                    has_lock: false,
+                    sign: None,
+                    watched_until: now,
+                });
                 self.push(OwnerEffect::Relay { epoch, claim });
                 (0..self.crew.publishers).for_each(|publisher| self.start(publisher, None));
             }
-            (Role::Taking(Claim::Back(lost)), None) => self.stand_by(now + COURTESY, Some(*lost)),
+            (Role::Taking(Claim::Back(lost_epoch)), None) => self.stand_by(now + COURTESY, Some(*lost_epoch)),
             (Role::Taking(_), None) => self.role = Role::Standby(Standby::new(now)),
             _ => {}
         }
     }
 
-    fn start(&mut self, publisher: usize, rescued: Option<usize>) {
-        let Role::Active(Active { epoch, outbox, .. }) = self.role else { return };
-        let machine = Box::new(Machine::new(publisher, self.crew, epoch, outbox, self.rules.clone(), self.paused));
-        self.push(OwnerEffect::Start { publisher, epoch, machine, rescued });
+    fn start(&mut self, publisher: usize, recovered_rows: Option<usize>) {
+        let Role::Active(Active { epoch, outbox: outbox_generation, .. }) = self.role else { return };
+        let machine =
+            Box::new(Machine::new(publisher, self.crew, epoch, outbox_generation, self.rules.clone(), self.paused));
+        self.push(OwnerEffect::Start { publisher, epoch, machine, rescued: recovered_rows });
     }
 
-    fn on_crashed(&mut self, publisher: usize, why: String, now: Instant) {
+    fn on_crashed(&mut self, publisher: usize, reason: String, now: Instant) {
         let Role::Active(Active { epoch, .. }) = self.role else { return };
         self.crashes.retain(|at| now - *at <= limits::RESTART_WINDOW);
         self.crashes.push(now);
         let crashes = self.crashes.len();
-        let last_words = format!("{crashes} crashes of publishers in a minute, the last: {why}");
-        self.push(OwnerEffect::Crashed { publisher, why, crashes });
+        let message = format!("publishers crashed {crashes} times within a minute, most recently with: {reason}");
+        self.push(OwnerEffect::Crashed { publisher, why: reason, crashes });
         self.push(if crashes > limits::RESTARTS {
-            OwnerEffect::GiveUp(last_words)
+            OwnerEffect::GiveUp(message)
         } else {
             OwnerEffect::Write(OwnerJob::Rescue(epoch, publisher), Duration::from_millis(50 << crashes))
         });
     }
 
-    /// The publishers are told first, and only then it is forgotten: a row that is read meanwhile shows what they do not know.
-    fn on_touched(&mut self, epoch: Epoch, touched: Vec<Touched>) {
-        let Some(told) = touched.last().map(|last| last.id) else { return };
-        let keys: Vec<_> = touched.into_iter().map(|touched| touched.key).collect();
+    /// Notifies the publishers of modified aggregates.
+    ///
+    /// The entries are deleted only afterwards, so that a read in between still reveals the modification.
+    fn on_touched(&mut self, epoch: Epoch, modified: Vec<Touched>) {
+        let Some(last_id) = modified.last().map(|last| last.id) else { return };
+        let keys: Vec<_> = modified.into_iter().map(|modified| modified.key).collect();
         self.tell_all(|| Input::Touched(keys.clone()));
-        self.write(OwnerJob::ReadTouched(epoch, told));
+        self.write(OwnerJob::ReadTouched(epoch, last_id));
     }
 
-    /// Every job is tried again until it is written. An announcement may be so late then that the owner's silence said nothing.
+    /// Retries a failed job until it succeeds. A standby heartbeat that is delayed too long restarts the silence
+    /// measurement.
     fn on_failed(&mut self, job: OwnerJob, error: StoreError) {
         if error.is_fatal() || matches!(self.role, Role::Quiescing) {
-            // the daemon ends, and the next owner does it
+            // The daemon is stopping, and the next leader will do the work.
             return;
         }
-        // a file that cannot be written is told by the writer
+        // The writer itself reports a database that cannot be written.
         if !error.is_outage() {
-            self.push(OwnerEffect::Trouble("the relay cannot write; trying again", error));
+            self.push(OwnerEffect::Trouble("the relay cannot write to the database; retrying", error));
         }
         self.push(OwnerEffect::Write(job, limits::PROBE));
     }
 
-    fn adopt(&mut self, rules: Arc<RelayRules>) {
-        let before = std::mem::replace(&mut self.rules, rules);
-        let used = std::iter::once(&before.template).chain(&before.formerly);
+    fn adopt(&mut self, settings: Arc<RelayRules>) {
+        let previous = std::mem::replace(&mut self.rules, settings);
+        let used = std::iter::once(&previous.template).chain(&previous.formerly);
         Arc::make_mut(&mut self.rules).remember(used.cloned());
-        let relays = matches!(self.role, Role::Taking(_) | Role::Active(_));
-        let rules = self.rules.clone();
-        if relays && (&before.template, &before.stream) != (&rules.template, &rules.stream) {
-            self.push(OwnerEffect::Note(rules.clone()));
+        let is_leader = matches!(self.role, Role::Taking(_) | Role::Active(_));
+        let settings = self.rules.clone();
+        if is_leader && (&previous.template, &previous.stream) != (&settings.template, &settings.stream) {
+            self.push(OwnerEffect::Note(settings.clone()));
         }
-        self.tell_all(|| Input::Adopt(rules.clone()));
+        self.tell_all(|| Input::Adopt(settings.clone()));
     }
 
     fn push(&mut self, effect: OwnerEffect) {
@@ -392,57 +422,57 @@ mod tests {
     use crate::relay::rules::tests::rules;
 
     const LEASE: Duration = Duration::from_secs(30);
-    const S: Duration = Duration::from_secs(1);
+    const SECOND: Duration = Duration::from_secs(1);
 
-    /// The world around one daemon. Whatever it asks is answered at once.
-    struct Stage {
+    /// Simulates the environment of one daemon and replies to its effects immediately.
+    struct Harness {
         owner: Owner,
-        begun: Instant,
+        started_at: Instant,
         now: Instant,
-        /// The next tick.
+        /// The delay until the next tick.
         due: Option<Duration>,
-        /// The answer to who asks for the owner's lock.
+        /// The result of trying the lock file.
         lock: Option<bool>,
         signs: Signs,
-        /// The other daemons show life, each second.
-        others_live: bool,
-        /// Another program has the lock of the database: these jobs wait for it.
+        /// Whether other daemons write a heartbeat every second.
+        others_alive: bool,
+        /// `Some` while another process holds the write lock, with the jobs that wait for it.
         waiting: Option<Vec<OwnerJob>>,
-        /// The epoch of the next take-over; `None`: its claim is void.
+        /// The epoch of the next takeover, or `None` to reject its claim.
         epoch: Option<Epoch>,
-        told: Vec<String>,
+        log: Vec<String>,
     }
 
-    impl Stage {
+    impl Harness {
         fn new(lock: Option<bool>) -> Self {
-            let begun = Instant::now();
-            let mut stage = Self {
+            let started_at = Instant::now();
+            let mut harness = Self {
                 owner: Owner::new(Crew { publishers: 1, batches: 1 }, Arc::new(rules("events.{event}")), false),
-                begun,
-                now: begun,
+                started_at,
+                now: started_at,
                 due: Some(Duration::ZERO),
                 lock,
                 signs: Signs::default(),
-                others_live: false,
+                others_alive: false,
                 waiting: None,
                 epoch: Some(1),
-                told: Vec::new(),
+                log: Vec::new(),
             };
-            let told = stage.pass(Duration::ZERO);
-            let wanted = if lock.is_some() { "take by lock, relay 1, start 0" } else { "stand by" };
-            assert_eq!(told, wanted);
-            stage
+            let log = harness.advance(Duration::ZERO);
+            let expected = if lock.is_some() { "take by lock, relay 1, start 0" } else { "stand by" };
+            assert_eq!(log, expected);
+            harness
         }
 
-        fn hear(&mut self, input: OwnerInput) {
+        fn step(&mut self, input: OwnerInput) {
             for effect in self.owner.step(input, self.now) {
                 let text = match effect {
                     OwnerEffect::Wait(delay) => {
-                        assert_eq!(self.due.replace(delay), None, "one question at a time");
+                        assert_eq!(self.due.replace(delay), None, "only one tick is pending at a time");
                         continue;
                     }
                     OwnerEffect::Look { .. } => {
-                        self.hear(OwnerInput::Seen { lock: Ok(self.lock), signs: Ok(self.signs) });
+                        self.step(OwnerInput::Seen { lock: Ok(self.lock), signs: Ok(self.signs) });
                         continue;
                     }
                     OwnerEffect::Write(job, _) => {
@@ -453,8 +483,8 @@ mod tests {
                         continue;
                     }
                     OwnerEffect::Refresh => {
-                        self.told.push("refresh".into());
-                        self.hear(OwnerInput::Tick);
+                        self.log.push("refresh".into());
+                        self.step(OwnerInput::Tick);
                         continue;
                     }
                     OwnerEffect::StandBy { lost: None } => "stand by".into(),
@@ -462,19 +492,20 @@ mod tests {
                     OwnerEffect::Relay { epoch, .. } => format!("relay {epoch}"),
                     OwnerEffect::Start { publisher, .. } => format!("start {publisher}"),
                     OwnerEffect::Dismiss => "dismiss".into(),
-                    OwnerEffect::Tell(_, input) => format!("tell {input:?}").chars().take(10).collect(),
+                    OwnerEffect::Tell(_, Input::Adopt(_)) => "reconfigure".into(),
+                    OwnerEffect::Tell(_, input) => format!("send {input:?}"),
                     OwnerEffect::Crashed { crashes, .. } => format!("crash {crashes}"),
                     OwnerEffect::GiveUp(_) => "give up".into(),
-                    OwnerEffect::Note(rules) => format!("note {}", rules.template),
+                    OwnerEffect::Note(settings) => format!("note {}", settings.template),
                     OwnerEffect::Trouble(_, error) => panic!("{error}"),
                 };
-                self.told.push(text);
+                self.log.push(text);
             }
         }
 
         fn write(&mut self, job: &OwnerJob) {
-            let (text, answer) = match *job {
-                OwnerJob::Announce => return self.hear(OwnerInput::Announced),
+            let (text, reply) = match *job {
+                OwnerJob::Announce => return self.step(OwnerInput::Announced),
                 OwnerJob::ShowLife => ("show life", OwnerInput::Shown),
                 OwnerJob::TakeOver(claim, _) => {
                     let text = match claim {
@@ -488,188 +519,188 @@ mod tests {
                 OwnerJob::Rescue(epoch, publisher) => ("rescue", OwnerInput::Rescued { epoch, publisher, rows: 1 }),
                 OwnerJob::ReadTouched(epoch, _) => ("read", OwnerInput::Touched { epoch, touched: Vec::new() }),
             };
-            self.told.push(text.into());
-            self.hear(answer);
+            self.log.push(text.into());
+            self.step(reply);
         }
 
-        /// What happens within this time.
-        fn pass(&mut self, time: Duration) -> String {
+        /// Advances the clock and returns the effects that occurred.
+        fn advance(&mut self, time: Duration) -> String {
             let end = self.now + time;
             while let Some(due) = self.due.take_if(|due| self.now + *due <= end) {
                 self.now += due;
-                if self.others_live {
-                    let sign = Some((self.now - self.begun).as_secs().cast_signed());
-                    (self.signs.owner, self.signs.standby) = (sign, sign);
+                if self.others_alive {
+                    let heartbeat = Some((self.now - self.started_at).as_secs().cast_signed());
+                    (self.signs.owner, self.signs.standby) = (heartbeat, heartbeat);
                 }
-                self.hear(OwnerInput::Tick);
+                self.step(OwnerInput::Tick);
             }
-            // what was due in part is due that much earlier
+            // Subtract the elapsed time from the pending tick.
             self.due = self.due.map(|due| due - (end - self.now));
             self.now = end;
-            std::mem::take(&mut self.told).join(", ")
+            std::mem::take(&mut self.log).join(", ")
         }
 
         fn after(&mut self, input: OwnerInput) -> String {
-            self.hear(input);
-            std::mem::take(&mut self.told).join(", ")
+            self.step(input);
+            std::mem::take(&mut self.log).join(", ")
         }
 
-        /// The other program lets go of the database.
+        /// Releases the write lock and runs the jobs that were waiting for it.
         fn unlock(&mut self) -> String {
             self.waiting.take().into_iter().flatten().for_each(|job| self.write(&job));
-            std::mem::take(&mut self.told).join(", ")
+            std::mem::take(&mut self.log).join(", ")
         }
     }
 
     #[test]
-    fn a_lock_that_frees_is_taken_at_once_and_by_the_configuration_of_now() {
-        let mut stage = Stage::new(None);
-        stage.others_live = true;
-        assert_eq!(stage.pass(LEASE * 3), "");
-        stage.lock = Some(true);
-        assert_eq!(stage.pass(LOCK_POLL), "refresh, dismiss, take by lock, relay 1, start 0");
+    fn standby_reloads_and_takes_over_when_the_lock_is_free() {
+        let mut harness = Harness::new(None);
+        harness.others_alive = true;
+        assert_eq!(harness.advance(LEASE * 3), "");
+        harness.lock = Some(true);
+        assert_eq!(harness.advance(LOCK_POLL), "refresh, dismiss, take by lock, relay 1, start 0");
     }
 
     #[test]
-    fn publishers_end_as_soon_as_a_restore_is_seen() {
+    fn restore_stops_publishers_immediately() {
         let [older, taken, newer] = crate::outbox::mark::tests::of_three_schemas();
-        let mut stage = Stage::new(Some(false));
-        let Role::Active(active) = &mut stage.owner.role else { panic!("it has the lock") };
-        (active.outbox, stage.epoch) = (taken, Some(2));
-        assert_eq!(stage.after(OwnerInput::Marked(older)), "", "word from before the take-over");
-        assert_eq!(stage.after(OwnerInput::Marked(taken)), "");
-        assert_eq!(stage.after(OwnerInput::Marked(newer)), "dismiss, take back, relay 2, start 0");
-        assert_eq!(Stage::new(None).after(OwnerInput::Marked(newer)), "", "a stand-by has nothing in hand");
+        let mut harness = Harness::new(Some(false));
+        let Role::Active(active) = &mut harness.owner.role else { panic!("expected to be the leader") };
+        (active.outbox, harness.epoch) = (taken, Some(2));
+        assert_eq!(harness.after(OwnerInput::Marked(older)), "", "the generation predates the takeover");
+        assert_eq!(harness.after(OwnerInput::Marked(taken)), "");
+        assert_eq!(harness.after(OwnerInput::Marked(newer)), "dismiss, take back, relay 2, start 0");
+        assert_eq!(Harness::new(None).after(OwnerInput::Marked(newer)), "", "a standby has no publishers to stop");
     }
 
     #[test]
-    fn a_frozen_owner_is_relieved_after_a_silent_lease_and_its_last_lease() {
-        let mut stage = Stage::new(None);
-        stage.others_live = true;
-        assert_eq!(stage.pass(LEASE * 3), "");
-        (stage.others_live, stage.signs.is_leased) = (false, true);
-        assert_eq!(stage.pass(LEASE * 3), "");
-        stage.signs.is_leased = false;
-        assert_eq!(stage.pass(LOCK_POLL), "refresh, dismiss, take by silence, relay 1, start 0");
-        // it keeps its lock until it wakes
-        stage.pass(LEASE);
-        assert!(stage.due <= Some(LOCK_POLL));
-        stage.lock = Some(true);
-        stage.pass(LOCK_POLL);
-        assert!(stage.due > Some(LOCK_POLL), "{:?}", stage.due);
+    fn frozen_leader_is_replaced_after_its_leases_expire() {
+        let mut harness = Harness::new(None);
+        harness.others_alive = true;
+        assert_eq!(harness.advance(LEASE * 3), "");
+        (harness.others_alive, harness.signs.is_leased) = (false, true);
+        assert_eq!(harness.advance(LEASE * 3), "");
+        harness.signs.is_leased = false;
+        assert_eq!(harness.advance(LOCK_POLL), "refresh, dismiss, take by silence, relay 1, start 0");
+        // The frozen leader keeps the lock file until it resumes.
+        harness.advance(LEASE);
+        assert!(harness.due <= Some(LOCK_POLL));
+        harness.lock = Some(true);
+        harness.advance(LOCK_POLL);
+        assert!(harness.due > Some(LOCK_POLL), "{:?}", harness.due);
     }
 
     #[test]
-    fn silence_counts_only_while_our_announcements_get_through() {
-        let mut stage = Stage::new(None);
-        stage.others_live = true;
-        assert_eq!(stage.pass(LEASE), "");
-        stage.others_live = false;
-        stage.waiting = Some(Vec::new());
-        assert_eq!(stage.pass(LEASE * 2), "");
-        assert_eq!(stage.unlock(), "");
-        assert_eq!(stage.pass(LEASE), "");
-        assert_eq!(stage.pass(LOCK_POLL * 2), "refresh, dismiss, take by silence, relay 1, start 0");
+    fn silence_counts_only_while_standby_heartbeats_succeed() {
+        let mut harness = Harness::new(None);
+        harness.others_alive = true;
+        assert_eq!(harness.advance(LEASE), "");
+        harness.others_alive = false;
+        harness.waiting = Some(Vec::new());
+        assert_eq!(harness.advance(LEASE * 2), "");
+        assert_eq!(harness.unlock(), "");
+        assert_eq!(harness.advance(LEASE), "");
+        assert_eq!(harness.advance(LOCK_POLL * 2), "refresh, dismiss, take by silence, relay 1, start 0");
     }
 
     #[test]
-    fn silence_is_measured_by_changes_and_not_by_what_the_signs_say() {
+    fn silence_is_measured_by_heartbeat_changes_not_values() {
         let start = Instant::now();
         let mut standby = Standby::new(start);
-        let mut claim = |sign, after| {
-            let signs = Signs { owner: Some(sign), ..Signs::default() };
-            standby.claim(signs, LEASE, start + S * after).is_some()
+        let mut claim = |heartbeat, after| {
+            let heartbeats = Signs { owner: Some(heartbeat), ..Signs::default() };
+            standby.claim(heartbeats, LEASE, start + SECOND * after).is_some()
         };
-        // the wall clock of the owner is an hour ahead, then is set back by two
-        for (sign, after) in [(3_600_000, 25), (3_601_000, 50), (-3_600_000, 75), (-3_599_000, 100)] {
-            assert!(!claim(sign, after), "{sign}");
+        // The leader's clock is an hour ahead and then jumps back by two hours.
+        for (heartbeat, after) in [(3_600_000, 25), (3_601_000, 50), (-3_600_000, 75), (-3_599_000, 100)] {
+            assert!(!claim(heartbeat, after), "{heartbeat}");
         }
         assert_eq!([130, 131].map(|after| claim(-3_599_000, after)), [false, true]);
     }
 
     #[test]
-    fn an_owner_shows_life_only_where_somebody_stands_by() {
-        let mut stage = Stage::new(Some(false));
-        // who left this sign may be gone
-        stage.signs.standby = Some(7);
-        assert_eq!(stage.pass(LEASE), "");
-        stage.others_live = true;
-        assert_eq!(stage.pass(LEASE), "show life, show life, show life");
-        stage.others_live = false;
-        stage.pass(LEASE * 2);
-        assert_eq!(stage.pass(LEASE), "");
+    fn leader_sends_heartbeats_only_while_there_is_a_standby() {
+        let mut harness = Harness::new(Some(false));
+        // The standby that wrote this heartbeat may be gone.
+        harness.signs.standby = Some(7);
+        assert_eq!(harness.advance(LEASE), "");
+        harness.others_alive = true;
+        assert_eq!(harness.advance(LEASE), "show life, show life, show life");
+        harness.others_alive = false;
+        harness.advance(LEASE * 2);
+        assert_eq!(harness.advance(LEASE), "");
     }
 
     #[test]
-    fn a_displaced_owner_leaves_the_lock_to_the_other_one() {
-        let mut stage = Stage::new(Some(false));
-        stage.epoch = None;
-        assert_eq!(stage.after(OwnerInput::Lost(1)), "dismiss, take back, displaced from 1");
-        stage.epoch = Some(3);
-        // a look from before still says that the lock is ours
-        stage.due = None;
+    fn replaced_leader_leaves_the_lock_to_its_successor() {
+        let mut harness = Harness::new(Some(false));
+        harness.epoch = None;
+        assert_eq!(harness.after(OwnerInput::Lost(1)), "dismiss, take back, displaced from 1");
+        harness.epoch = Some(3);
+        // An earlier poll still reports that this daemon holds the lock.
+        harness.due = None;
         let seen = OwnerInput::Seen { lock: Ok(Some(false)), signs: Ok(Signs::default()) };
-        assert_eq!(stage.after(seen), "refresh");
-        assert_eq!(stage.pass(COURTESY - LOCK_POLL), "");
-        stage.lock = None;
-        stage.others_live = true;
-        assert_eq!(stage.pass(LEASE * 3), "");
+        assert_eq!(harness.after(seen), "refresh");
+        assert_eq!(harness.advance(COURTESY - LOCK_POLL), "");
+        harness.lock = None;
+        harness.others_alive = true;
+        assert_eq!(harness.advance(LEASE * 3), "");
     }
 
     #[test]
-    fn an_outbox_that_was_restored_is_taken_back_once() {
-        let mut stage = Stage::new(Some(false));
-        stage.epoch = Some(2);
-        // a publisher has crashed, and its leases are not rescued yet
-        stage.waiting = Some(Vec::new());
-        assert_eq!(stage.after(OwnerInput::Crashed { publisher: 0, why: String::new() }), "crash 1");
-        assert_eq!(stage.after(OwnerInput::Lost(1)), "dismiss");
-        assert_eq!(stage.after(OwnerInput::Lost(1)), "", "another publisher");
-        assert_eq!(stage.unlock(), "rescue, take back, relay 2, start 0");
-        assert_eq!(stage.after(OwnerInput::Lost(1)), "");
+    fn restored_outbox_is_taken_over_once() {
+        let mut harness = Harness::new(Some(false));
+        harness.epoch = Some(2);
+        // A publisher has crashed, and its leases are not recovered yet.
+        harness.waiting = Some(Vec::new());
+        assert_eq!(harness.after(OwnerInput::Crashed { publisher: 0, why: String::new() }), "crash 1");
+        assert_eq!(harness.after(OwnerInput::Lost(1)), "dismiss");
+        assert_eq!(harness.after(OwnerInput::Lost(1)), "", "a second publisher was fenced");
+        assert_eq!(harness.unlock(), "rescue, take back, relay 2, start 0");
+        assert_eq!(harness.after(OwnerInput::Lost(1)), "");
     }
 
     #[test]
-    fn whoever_quiesces_while_taking_over_does_not_relay() {
-        let mut stage = Stage::new(None);
-        stage.pass(S);
-        (stage.lock, stage.waiting) = (Some(true), Some(Vec::new()));
-        assert_eq!(stage.pass(S), "refresh, dismiss");
-        assert_eq!(stage.after(OwnerInput::Quiesce), "");
-        assert_eq!(stage.unlock(), "take by lock");
-        assert_eq!(stage.pass(LEASE), "");
+    fn drain_during_takeover_starts_no_publishers() {
+        let mut harness = Harness::new(None);
+        harness.advance(SECOND);
+        (harness.lock, harness.waiting) = (Some(true), Some(Vec::new()));
+        assert_eq!(harness.advance(SECOND), "refresh, dismiss");
+        assert_eq!(harness.after(OwnerInput::Quiesce), "");
+        assert_eq!(harness.unlock(), "take by lock");
+        assert_eq!(harness.advance(LEASE), "");
     }
 
     #[test]
-    fn a_writer_that_ends_first_is_no_trouble_at_a_stop() {
-        let mut stage = Stage::new(Some(false));
-        assert_eq!(stage.after(OwnerInput::Quiesce), "");
+    fn stopped_writer_is_not_reported_during_a_drain() {
+        let mut harness = Harness::new(Some(false));
+        assert_eq!(harness.after(OwnerInput::Quiesce), "");
         let gone = StoreError::Crashed("the writer has stopped".into());
-        assert_eq!(stage.after(OwnerInput::Failed(OwnerJob::ShowLife, gone)), "");
+        assert_eq!(harness.after(OwnerInput::Failed(OwnerJob::ShowLife, gone)), "");
     }
 
     #[test]
-    fn a_publisher_that_crashes_again_and_again_ends_the_relay() {
-        let mut stage = Stage::new(Some(false));
+    fn repeated_publisher_crashes_stop_the_relay() {
+        let mut harness = Harness::new(Some(false));
         let mut crash = |after: Duration| {
-            stage.pass(after);
-            stage.after(OwnerInput::Crashed { publisher: 0, why: String::new() })
+            harness.advance(after);
+            harness.after(OwnerInput::Crashed { publisher: 0, why: String::new() })
         };
-        assert_eq!(crash(S), "crash 1, rescue, start 0");
-        // that one is forgotten
+        assert_eq!(crash(SECOND), "crash 1, rescue, start 0");
+        // The first crash has left the restart window.
         assert_eq!(crash(limits::RESTART_WINDOW * 2), "crash 1, rescue, start 0");
         for crashes in 2..=limits::RESTARTS {
-            assert_eq!(crash(S), format!("crash {crashes}, rescue, start 0"));
+            assert_eq!(crash(SECOND), format!("crash {crashes}, rescue, start 0"));
         }
-        assert_eq!(crash(S), format!("crash {}, give up", limits::RESTARTS + 1));
+        assert_eq!(crash(SECOND), format!("crash {}, give up", limits::RESTARTS + 1));
     }
 
     #[test]
-    fn a_subject_is_noted_before_any_event_goes_out_under_it() {
-        let mut stage = Stage::new(Some(false));
-        let adopt = || OwnerInput::Adopt(Arc::new(rules("events.v2.{event}")));
-        assert_eq!(stage.after(adopt()), "note events.v2.{event}, tell Adopt");
-        assert_eq!(stage.after(adopt()), "tell Adopt");
-        assert_eq!(Stage::new(None).after(adopt()), "tell Adopt", "a stand-by sends nothing");
+    fn new_subject_is_recorded_before_publishers_use_it() {
+        let mut harness = Harness::new(Some(false));
+        let reconfigure = || OwnerInput::Adopt(Arc::new(rules("events.v2.{event}")));
+        assert_eq!(harness.after(reconfigure()), "note events.v2.{event}, reconfigure");
+        assert_eq!(harness.after(reconfigure()), "reconfigure");
+        assert_eq!(Harness::new(None).after(reconfigure()), "reconfigure", "a standby records nothing");
     }
 }

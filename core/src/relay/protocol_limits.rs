@@ -1,21 +1,22 @@
-//! Size limits that a server enforces by closing the connection, and that the client does not know.
+//! Discovers size limits that a server enforces by closing the connection.
 //!
-//! The client checks messages against the `max_payload` in the server's greeting. It does not know the `max_payload` of the
-//! account or user, `max_control_line`, or a limit that a reload has lowered. A message above one of these ends the connection
-//! for every message in flight, and would do so again after each reconnect.
+//! The client checks messages against the `max_payload` in the server's `INFO`. It does not know the `max_payload` of
+//! the account or user, `max_control_line`, or a limit that a reload has lowered. A message above one of these closes
+//! the connection for every message in flight, and would do so again after each reconnect.
 //!
-//! After such a loss the sizes of the unanswered messages are suspects. Each following connection tests one size with a
-//! [`Probe`], until the smallest size that the server rejects is known. From then on, messages of at least that size are not sent.
+//! After such a loss, the sizes of the unanswered messages are suspects. Each following connection tests one size with
+//! a [`SizeProbe`], until the smallest size that the server rejects is known. From then on, messages of at least that
+//! size are not sent.
 //!
-//! Invariant: a size counts as rejected only after the server has named the limit in its answer to a probe of that size. An
-//! outage therefore never fails an event.
+//! A size counts as rejected only after the server has named the limit in its reply to a probe of that size. An outage
+//! therefore never fails an event.
 
 use std::time::{Duration, Instant};
 
 /// The sustained interval between two checks of whether a known limit still applies. The server logs each as an error.
 const RECHECK: Duration = Duration::from_secs(1);
 
-/// Checks that may follow each other faster than that.
+/// The number of checks that may follow each other faster than that.
 const RECHECK_BURST: u32 = 3;
 
 /// A limit of the NATS protocol.
@@ -28,7 +29,7 @@ pub enum Limit {
 }
 
 impl Limit {
-    /// The limit that an `-ERR` line of the server names.
+    /// Returns the limit that an `-ERR` line from the server names, if any.
     pub fn named_by(error: &str) -> Option<Self> {
         let error = error.to_ascii_lowercase();
         let names = [("maximum payload", Self::Payload), ("maximum control line", Self::ControlLine)];
@@ -46,7 +47,7 @@ pub struct WireSize {
 }
 
 impl WireSize {
-    /// `headers` is the length of the whole header block.
+    /// Computes the sizes of a message. `headers` is the length of the whole header block.
     pub fn new(subject: &str, reply: Option<&str>, headers: usize, body: usize) -> Self {
         let payload = headers + body;
         let number = |n: usize| " 0".len() + n.checked_ilog10().unwrap_or(0) as usize;
@@ -54,7 +55,7 @@ impl WireSize {
         Self { payload, control_line: subject.len() + reply + number(headers) + number(payload) }
     }
 
-    /// The larger of each size.
+    /// Returns the larger of each size.
     pub fn max(self, other: Self) -> Self {
         Self { payload: self.payload.max(other.payload), control_line: self.control_line.max(other.control_line) }
     }
@@ -74,7 +75,7 @@ pub struct Probe {
     pub size: usize,
 }
 
-/// The result of a [`Probe`].
+/// The result of a [`SizeProbe`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
     Accepted,
@@ -92,29 +93,30 @@ struct Bound {
     rejected: Option<usize>,
     /// Sizes that remain to be decided, ascending and distinct.
     suspects: Vec<usize>,
-    /// Whether the largest suspect was rejected. It is tested first, because after an ordinary outage it clears all others.
+    /// Whether the largest suspect was rejected. It is tested first, because after an ordinary outage it clears all
+    /// others.
     is_bisecting: bool,
 }
 
-/// What a link has learned about the limits of its server. It outlives connections.
+/// What the client has learned about the limits of its server. It outlives connections.
 #[derive(Debug)]
 pub struct ProtocolLimits {
     bounds: [Bound; 2],
     /// Whether the previous connection was lost with suspects too.
     had_suspects: bool,
-    /// When the checks so far are paid off, at one per [`RECHECK`].
+    /// The end of the time used up by earlier checks, at one [`RECHECK_INTERVAL`] each.
     rechecked_until: Option<Instant>,
 }
 
 impl Default for ProtocolLimits {
     fn default() -> Self {
-        let bound = |limit| Bound { limit, rejected: None, suspects: Vec::new(), is_bisecting: false };
-        Self { bounds: [Limit::Payload, Limit::ControlLine].map(bound), had_suspects: false, rechecked_until: None }
+        let state = |limit| Bound { limit, rejected: None, suspects: Vec::new(), is_bisecting: false };
+        Self { bounds: [Limit::Payload, Limit::ControlLine].map(state), had_suspects: false, rechecked_until: None }
     }
 }
 
 impl ProtocolLimits {
-    /// Why a message of this size must not be sent, if the server is known to reject it.
+    /// Returns why a message of this size must not be sent, if the server is known to reject it.
     pub fn violation(&self, size: WireSize) -> Option<String> {
         self.bounds.iter().find_map(|&Bound { limit, rejected, .. }| {
             let size = size.get(limit);
@@ -132,24 +134,25 @@ impl ProtocolLimits {
         })
     }
 
-    /// A connection was lost with `unanswered` messages. `stored` has the largest sizes that were stored over it, and `named`
-    /// is the limit in the server's last error.
+    /// Records that a connection was lost with `unanswered` messages. `stored` has the largest sizes that were stored
+    /// over it, and `named` is the limit in the server's last error.
     ///
-    /// That error is often lost, because the server resets the connection while the client is still writing. Without it, the
-    /// search begins at the second loss in a row with a message larger than any stored one, so a single outage costs no probe.
+    /// That error is often lost, because the server resets the connection while the client is still writing. Without
+    /// it, the search begins at the second loss in a row with a message larger than any stored one, so a single outage
+    /// costs no probe.
     pub fn on_connection_lost(&mut self, named: Option<Limit>, stored: WireSize, unanswered: &[WireSize]) {
-        for bound in &mut self.bounds {
+        for state in &mut self.bounds {
             let cleared = match named {
-                // a reload may have lowered the limit below what was stored
-                Some(limit) if limit == bound.limit => 0,
+                // A reload may have lowered the limit below sizes that were stored earlier.
+                Some(limit) if limit == state.limit => 0,
                 Some(_) => usize::MAX,
-                None => stored.get(bound.limit),
+                None => stored.get(state.limit),
             };
-            bound.suspects =
-                unanswered.iter().map(|size| size.get(bound.limit)).filter(|size| *size > cleared).collect();
-            bound.suspects.sort_unstable();
-            bound.suspects.dedup();
-            bound.is_bisecting = false;
+            state.suspects =
+                unanswered.iter().map(|size| size.get(state.limit)).filter(|size| *size > cleared).collect();
+            state.suspects.sort_unstable();
+            state.suspects.dedup();
+            state.is_bisecting = false;
         }
         let has_suspects = self.next_probe().is_some();
         if !std::mem::replace(&mut self.had_suspects, has_suspects) && named.is_none() {
@@ -157,37 +160,38 @@ impl ProtocolLimits {
         }
     }
 
-    /// The probe that the next connection must run before publishing resumes.
+    /// Returns the probe that the next connection must run before publishing resumes.
     pub fn next_probe(&self) -> Option<Probe> {
         let Bound { limit, suspects, is_bisecting, .. } =
-            self.bounds.iter().find(|bound| !bound.suspects.is_empty())?;
+            self.bounds.iter().find(|state| !state.suspects.is_empty())?;
         let last = suspects.len() - 1;
         Some(Probe { limit: *limit, size: suspects[if *is_bisecting { last / 2 } else { last }] })
     }
 
     /// Records the result of a probe. Returns whether it lifts a known limit.
     pub fn record(&mut self, Probe { limit, size }: Probe, result: ProbeResult) -> bool {
-        let bound = &mut self.bounds[limit as usize];
+        let state = &mut self.bounds[limit as usize];
         match result {
             ProbeResult::Accepted => {
-                bound.suspects.retain(|suspect| *suspect > size);
-                return bound.rejected.take_if(|rejected| *rejected <= size).is_some();
+                state.suspects.retain(|suspect| *suspect > size);
+                return state.rejected.take_if(|rejected| *rejected <= size).is_some();
             }
             ProbeResult::Rejected => {
-                bound.suspects.retain(|suspect| *suspect < size);
-                bound.rejected = Some(bound.rejected.map_or(size, |rejected| rejected.min(size)));
-                bound.is_bisecting = true;
+                state.suspects.retain(|suspect| *suspect < size);
+                state.rejected = Some(state.rejected.map_or(size, |rejected| rejected.min(size)));
+                state.is_bisecting = true;
             }
-            // publishing resumes; if a limit is the cause, the next loss starts another search
+            // Resume publishing. If a limit is the cause, the next lost connection starts another search.
             ProbeResult::Inconclusive => self.end_search(),
         }
         false
     }
 
-    /// The probes to run before oversized events fail, because an operator may have raised a limit. `None` if the limits
-    /// were confirmed within the last second, several times in a row.
+    /// Returns the probes to run before oversized events fail, because an operator may have raised a limit.
+    ///
+    /// Returns `None` if the limits were confirmed within the last second, several times in a row.
     pub fn recheck(&mut self, now: Instant) -> Option<Vec<Probe>> {
-        let known = self.bounds.iter().filter_map(|bound| Some(Probe { limit: bound.limit, size: bound.rejected? }));
+        let known = self.bounds.iter().filter_map(|state| Some(Probe { limit: state.limit, size: state.rejected? }));
         let probes: Vec<Probe> = known.collect();
         if !probes.is_empty() {
             let until = self.rechecked_until.map_or(now, |until| until.max(now)) + RECHECK;
@@ -200,7 +204,7 @@ impl ProtocolLimits {
     }
 
     fn end_search(&mut self) {
-        self.bounds.iter_mut().for_each(|bound| bound.suspects.clear());
+        self.bounds.iter_mut().for_each(|state| state.suspects.clear());
     }
 }
 
@@ -233,7 +237,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_search_rejects_exactly_the_messages_above_a_limit(
+        fn search_rejects_exactly_the_messages_above_a_limit(
             sizes in prop::collection::vec((1..2_000_usize, 1..2_000_usize), 1..1_024),
             server in (0..2_500_usize, 0..2_500_usize),
         ) {
@@ -251,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_those_of_the_protocol() {
+    fn sizes_match_the_wire_format() {
         let size = WireSize::new("events.a", Some("_INBOX.x.7"), 99, 901);
         assert_eq!(size, WireSize { payload: 1_000, control_line: "events.a _INBOX.x.7 99 1000".len() });
         assert_eq!(WireSize::new("events.a", None, 100, 0).control_line, "events.a 100 100".len());
@@ -265,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_costs_no_probe_and_repeated_ones_reject_nothing() {
+    fn outages_never_reject_a_size() {
         let (mut limits, unanswered) = (ProtocolLimits::default(), [payload(500), payload(700), payload(900)]);
         limits.on_connection_lost(None, payload(400), &unanswered);
         assert_eq!(limits.next_probe(), None);
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_limit_is_searched_at_once_even_below_what_was_stored() {
+    fn named_limit_is_searched_immediately() {
         let mut limits = ProtocolLimits::default();
         limits.on_connection_lost(Some(Limit::Payload), payload(5_000), &[payload(500), payload(2_000)]);
         assert_eq!(search(&mut limits, payload(1_000)), 2);
@@ -299,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_oversized_events_causes_one_probe_a_second() {
+    fn rechecks_are_limited_to_one_per_second() {
         let (mut limits, start) = (rejecting(2_000), Instant::now());
         let allowed = (0..50).filter(|tenth| limits.recheck(start + RECHECK / 10 * *tenth).is_some());
         assert_eq!(allowed.collect::<Vec<u32>>(), [0, 1, 2, 10, 20, 30, 40]);

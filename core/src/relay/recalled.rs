@@ -1,11 +1,11 @@
-//! An event as a stream tells it back to the outbox that published it.
+//! Events read back from the stream, for comparison with the outbox that published them.
 
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::head::has_control;
 use crate::inbox::identity::Inbound;
 use crate::message::percent_decode;
 
-/// An event of ours in the stream.
+/// An event in the stream that this outbox published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recalled {
     pub stream_seq: u64,
@@ -15,26 +15,26 @@ pub struct Recalled {
     pub event_id: String,
     pub key: AggregateKey,
     pub aggregate_version: i64,
-    /// Its number in the outbox.
+    /// The event's `seq` in the outbox.
     pub seq: Seq,
 }
 
-/// A part of the stream.
+/// One page of a reverse scan of the stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// Creation time of the stream.
+    /// The creation time of the stream.
     pub created: String,
     pub events: Vec<Recalled>,
-    /// The stream begins here.
+    /// Whether the scan has reached the start of the stream.
     pub is_last: bool,
 }
 
-/// Largest version or number that is believed. Anybody who may publish can send a message in our name, and counters go on
-/// above what is read here: they must never come near their end.
+/// The largest version or `seq` accepted. Any client with publish permission can forge our headers, and counters are
+/// raised above the values read here, so those values must stay far from overflow.
 const BELIEVED: i64 = 1 << 53;
 
 impl Recalled {
-    /// Reads a message; `None` where it is not an event that the outbox of `source` has published.
+    /// Parses a message. Returns `None` if it is not an event published by the outbox of `source`.
     pub fn of(message: &Inbound, source: &str) -> Option<Self> {
         let header = |name: &str| message.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| v);
         let text = |name: &str| percent_decode(header(name)?);
@@ -71,10 +71,10 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_outbox_itself_published_is_recalled() {
-        let recalled = Recalled::of(&message("plant-a", "12"), "plant-a").expect("ours");
-        assert_eq!((recalled.event_id.as_str(), recalled.seq, recalled.aggregate_version), ("e 1", 12, 4));
-        assert_eq!((recalled.stream_seq, recalled.stored_at), (7, 1));
+    fn only_events_of_the_same_source_are_parsed() {
+        let event = Recalled::of(&message("plant-a", "12"), "plant-a").expect("an event of this source");
+        assert_eq!((event.event_id.as_str(), event.seq, event.aggregate_version), ("e 1", 12, 4));
+        assert_eq!((event.stream_seq, event.stored_at), (7, 1));
         assert_eq!(Recalled::of(&message("plant-b", "12"), "plant-a"), None);
         assert_eq!(Recalled::of(&Inbound::default(), "plant-a"), None);
         for forged in ["9223372036854775807", "0", "-1", "x", ""] {

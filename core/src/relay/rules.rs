@@ -1,4 +1,4 @@
-//! The rules of the relay as values: what the configuration says, checked, and free of its shapes.
+//! The relay's validated settings, independent of the configuration file format.
 
 use std::time::Duration;
 
@@ -8,55 +8,57 @@ use crate::message::Format;
 use crate::relay::decide::RetryRules;
 use crate::subject::{Fields, Template};
 
-/// The publishers of a relay. Two of them read every page of the outbox twice and write it twice, which costs a third
-/// more CPU an event (docs/adr/0005), so the default is one.
+/// How the aggregates are divided among publishers.
+///
+/// The default is one publisher. With two, every page of the outbox is read and written twice, which costs a third more
+/// CPU per event (docs/adr/0005).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Crew {
-    /// How many work; an aggregate belongs to one of them.
+    /// The number of publishers. Each aggregate belongs to exactly one.
     pub publishers: usize,
-    /// Batches that each leases at a time, so that fewer of them have as much in hand.
+    /// The number of batches that each publisher leases at a time.
     pub batches: usize,
 }
 
 impl Crew {
-    /// Exactly `publishers` (`relay.publishers`), on any machine. A single publisher leases two batches at a time, so that
-    /// the default batch size fills [`limits::WINDOW`].
+    /// Uses exactly `publishers` publishers (`relay.publishers`), regardless of the CPU count. A single publisher
+    /// leases two batches at a time, so that the default batch size fills [`limits::WINDOW`].
     pub fn new(publishers: usize) -> Self {
         Self { publishers, batches: if publishers == 1 { 2 } else { 1 } }
     }
 }
 
-/// What all publishers together may send in a second (`relay.max_rate`); zero: no limit.
+/// The limit per second for all publishers together (`relay.max_rate`). Zero means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MaxRate {
     pub events: u64,
-    /// Of subjects, headers and payloads.
+    /// Counts subjects, headers and payloads.
     pub bytes: u64,
 }
 
-/// Everything that a publisher needs to know to decide.
+/// The settings of the publishers and the leader election.
 #[derive(Clone, Debug)]
 pub struct RelayRules {
-    /// Identity in `ce-source` and `Nats-Msg-Id`.
+    /// The identity used in `ce-source` and `Nats-Msg-Id`.
     pub source: String,
-    /// Name of the stream (`stream.name`).
+    /// The name of the stream (`stream.name`).
     pub stream: String,
     pub template: Template,
-    /// Templates of before, the latest first: an event whose fate nobody has seen may have gone out under one of them.
+    /// Earlier subject templates, newest first. An in-doubt event may have been published with one of them.
     pub formerly: Vec<Template>,
     pub format: Format,
-    /// Order per aggregate is kept (`relay.ordering`).
+    /// Whether order within an aggregate is preserved (`relay.ordering`).
     pub ordered: bool,
-    /// A failed event holds its successors (`relay.on_failed`).
+    /// Whether a failed event blocks its successors (`relay.on_failed`).
     pub hold: bool,
-    /// Most rows of one lease.
+    /// The most rows per lease.
     pub batch: usize,
-    /// Most bytes of one lease.
+    /// The most bytes per lease.
     pub batch_bytes: usize,
-    /// How long new events wait for company before they are read (`relay.linger`).
+    /// How long to wait for more events before reading new ones (`relay.linger`).
     pub linger: Duration,
     pub max_rate: MaxRate,
-    /// An event is on disk here before it is sent (`relay.barrier`).
+    /// Whether events are synced to disk before they are sent (`relay.barrier`).
     pub barrier: bool,
     pub lease: Duration,
     pub ack_wait: Duration,
@@ -72,7 +74,7 @@ impl RelayRules {
         millis(self.linger)
     }
 
-    /// Other templates that events went out under, the latest first.
+    /// Adds templates that events were published with, newest first.
     pub fn remember(&mut self, used: impl IntoIterator<Item = Template>) {
         for template in used {
             if template != self.template && !self.formerly.contains(&template) {
@@ -82,13 +84,14 @@ impl RelayRules {
         self.formerly.truncate(limits::SUBJECTS);
     }
 
-    /// Every subject under which an event may stand in the stream.
+    /// Returns every subject that an event may have been published to.
     pub fn subjects(&self, event: &PendingEvent) -> Vec<String> {
         let fields = Fields::of(event, &self.source);
         let templates = std::iter::once(&self.template).chain(&self.formerly);
-        let met = event.suspect.iter().flat_map(|suspect| suspect.subjects.split(' ')).filter(|one| !one.is_empty());
-        // a subject that is too long was never sent
-        templates.filter_map(|template| template.render(&fields).ok()).chain(met.map(str::to_owned)).collect()
+        let recorded =
+            event.suspect.iter().flat_map(|suspect| suspect.subjects.split(' ')).filter(|subject| !subject.is_empty());
+        // Rendering fails for a subject that is too long, but such a subject was never sent.
+        templates.filter_map(|template| template.render(&fields).ok()).chain(recorded.map(str::to_owned)).collect()
     }
 }
 
@@ -104,7 +107,7 @@ pub(crate) mod tests {
     use crate::backoff::{Backoff, Jitter};
     use crate::event::AggregateKey;
 
-    /// Rules for a test that needs some.
+    /// Returns minimal settings for tests.
     pub(crate) fn rules(template: &str) -> RelayRules {
         let s = Duration::from_secs;
         RelayRules {
@@ -131,12 +134,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_event_is_looked_for_under_every_subject_that_it_may_have_gone_out_under() {
+    fn possible_subjects_include_previous_templates() {
         let template = |text: &str| Template::parse(text).unwrap();
-        let mut rules = rules("events.v3.{aggregate_id}");
+        let mut settings = rules("events.v3.{aggregate_id}");
         for used in [["events.v2.{event}", "events.v3.{aggregate_id}"], ["events.{aggregate_id}", "events.v2.{event}"]]
         {
-            rules.remember(used.map(template));
+            settings.remember(used.map(template));
         }
         let event = PendingEvent {
             seq: 1,
@@ -158,14 +161,14 @@ pub(crate) mod tests {
             suspect: None,
             replay: 0,
         };
-        assert_eq!(rules.subjects(&event), ["events.v3.7", "events.v2.new", "events.7"]);
-        rules.remember((0..20).map(|n| template(&format!("events.{n}"))));
-        assert_eq!(rules.formerly.len(), limits::SUBJECTS);
+        assert_eq!(settings.subjects(&event), ["events.v3.7", "events.v2.new", "events.7"]);
+        settings.remember((0..20).map(|n| template(&format!("events.{n}"))));
+        assert_eq!(settings.formerly.len(), limits::SUBJECTS);
     }
 
     #[test]
-    fn the_number_of_publishers_is_the_configured_one_and_a_single_one_leases_two_batches() {
-        let crews = [1, 2, 5, 64].map(Crew::new).map(|crew| (crew.publishers, crew.batches));
-        assert_eq!(crews, [(1, 2), (2, 1), (5, 1), (64, 1)]);
+    fn single_publisher_leases_two_batches() {
+        let actual = [1, 2, 5, 64].map(Crew::new).map(|partitioning| (partitioning.publishers, partitioning.batches));
+        assert_eq!(actual, [(1, 2), (2, 1), (5, 1), (64, 1)]);
     }
 }

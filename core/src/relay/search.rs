@@ -1,11 +1,12 @@
-//! The search of a stream for messages whose outcome is unknown.
+//! Searches a stream for in-doubt messages.
 //!
-//! A message is identified by its id and payload, never by its subject: a subject mapping or a stream's subject transform
-//! can store it under any subject, and a client cannot see the server's mappings. So a message is missing only if it is
-//! nowhere between its floor and the end of the stream.
+//! A message is identified by its ID and payload, never by its subject. A subject mapping or a stream's subject
+//! transform can store it under any subject, and a client cannot see the server's mappings. A message is therefore
+//! missing only if it is nowhere between its lower bound and the end of the stream.
 //!
-//! The caller reads the stream from [`Search::next`] on, passes the messages to [`Search::compare`] and reports its progress
-//! with [`Search::advance`]. An [`Index`] lets several searches share one pass over the stream.
+//! The caller reads the stream from [`StreamSearch::next`] on, passes the messages to [`StreamSearch::compare`] and
+//! reports its progress with [`StreamSearch::advance`]. A [`SearchIndex`] lets several searches share one pass over the
+//! stream.
 
 mod index;
 #[cfg(test)]
@@ -25,23 +26,23 @@ pub struct Search<'a> {
     sought: &'a [Sought],
     /// The last sequence of the stream when the search began.
     last: u64,
-    /// For each sought message, the sequence after its floor.
+    /// For each request, the sequence after its lower bound.
     floors: Vec<u64>,
-    /// For each sought message, the lowest sequence that no earlier search has ruled out.
+    /// For each request, the lowest sequence that no earlier search has ruled out.
     starts: Vec<u64>,
-    /// Positions in `sought` of the messages that are not found yet, by message id.
+    /// Positions in `requests` of the messages that are not found yet, by message ID.
     open: HashMap<&'a str, Vec<usize>>,
     /// Nothing below this sequence remains to be read.
     cursor: u64,
-    /// Sequences with a sought id that need not be read again.
+    /// Sequences with a requested ID that need not be read again.
     compared: HashSet<u64>,
     places: Vec<Whereabouts>,
 }
 
-/// What a search with an [`Index`] needs next.
+/// What a search with a [`SearchIndex`] needs next.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Read these messages, and pass each to [`Search::compare`] or [`Search::dismiss`].
+    /// Read these messages, and pass each to [`StreamSearch::compare`] or [`StreamSearch::dismiss`].
     Fetch(Vec<Location>),
     /// Read the start of this range, and record it in the index.
     Scan(RangeInclusive<u64>),
@@ -50,44 +51,56 @@ pub enum Step {
 }
 
 impl<'a> Search<'a> {
-    /// Starts a search of the stream that was created at `created` and ends at `last`.
-    pub fn new(created: &str, last: u64, sought: &'a [Sought]) -> Self {
-        // A floor is void if the stream was re-created or has lost its last messages.
-        let start = |one: &Sought| if one.stream_created == created && one.floor <= last { one.floor + 1 } else { 1 };
-        let floors: Vec<u64> = sought.iter().map(start).collect();
-        let mut open: HashMap<&str, Vec<usize>> = HashMap::new();
-        for (position, one) in sought.iter().enumerate() {
-            open.entry(&one.msg_id).or_default().push(position);
+    /// Starts a search of the stream that was created at `created` and ends at `last_seq`.
+    pub fn new(created: &str, last_seq: u64, requests: &'a [Sought]) -> Self {
+        // A lower bound is invalid if the stream was re-created or has lost its last messages.
+        let start = |request: &Sought| {
+            if request.stream_created == created && request.floor <= last_seq { request.floor + 1 } else { 1 }
+        };
+        let first_seqs: Vec<u64> = requests.iter().map(start).collect();
+        let mut remaining: HashMap<&str, Vec<usize>> = HashMap::new();
+        for (position, request) in requests.iter().enumerate() {
+            remaining.entry(&request.msg_id).or_default().push(position);
         }
-        let places = vec![Whereabouts::Missing; sought.len()];
-        Self { sought, last, starts: floors.clone(), floors, open, cursor: 1, compared: HashSet::new(), places }
+        let results = vec![Whereabouts::Missing; requests.len()];
+        Self {
+            sought: requests,
+            last: last_seq,
+            starts: first_seqs.clone(),
+            floors: first_seqs,
+            open: remaining,
+            cursor: 1,
+            compared: HashSet::new(),
+            places: results,
+        }
     }
 
-    /// The next sequence to read, or `None` if the result is complete.
+    /// Returns the next sequence to read, or `None` if the result is complete.
     pub fn next(&self) -> Option<u64> {
         let lowest = self.unfound().map(|position| self.starts[position]).min()?;
         Some(lowest.max(self.cursor)).filter(|next| *next <= self.last)
     }
 
-    /// Records that every message from [`Search::next`] up to, but not including, `next` was compared.
+    /// Records that every message from [`StreamSearch::next`] up to, but not including, `next` was compared.
     pub fn advance(&mut self, next: u64) {
         self.cursor = self.cursor.max(next);
     }
 
-    /// Compares a stored message with the sought ones.
+    /// Compares a stored message with the requested ones.
     ///
-    /// Another payload under a sought id does not end the search: the right one may follow after the duplicate window.
+    /// A different payload under a requested ID does not end the search, because the right one may follow after the
+    /// duplicate window.
     pub fn compare(&mut self, stream_seq: u64, msg_id: &str, body: &[u8]) {
         let Some(positions) = self.open.get_mut(msg_id) else { return };
         self.compared.insert(stream_seq);
         positions.retain(|&position| {
-            let place = &mut self.places[position];
+            let result = &mut self.places[position];
             let Some(detail) = difference(body, &self.sought[position].event) else {
-                *place = Whereabouts::Stored { stream_seq };
+                *result = Whereabouts::Stored { stream_seq };
                 return false;
             };
-            if *place == Whereabouts::Missing {
-                *place = Whereabouts::Differs { stream_seq, detail };
+            if *result == Whereabouts::Missing {
+                *result = Whereabouts::Differs { stream_seq, detail };
             }
             true
         });
@@ -96,13 +109,13 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Records that a message from [`Step::Fetch`] needs no further attention, for instance because it no longer exists.
+    /// Records that a message from [`SearchStep::Fetch`] can be skipped, for instance because it no longer exists.
     pub fn dismiss(&mut self, stream_seq: u64) {
         self.compared.insert(stream_seq);
     }
 
-    /// The subjects that the remaining messages were published to, each with the lowest sequence to read. They are a
-    /// shortcut to a stored message, and prove nothing about a missing one.
+    /// Returns the subjects that the remaining messages were published to, each with the lowest sequence to read. They
+    /// are a shortcut to a stored message, and prove nothing about a missing one.
     pub fn subjects(&self) -> BTreeMap<String, u64> {
         let mut subjects = BTreeMap::new();
         for position in self.unfound() {
@@ -146,7 +159,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The result for each sought message, in order.
+    /// Returns the result of each request, in order.
     pub fn into_places(self) -> Vec<Whereabouts> {
         self.places
     }

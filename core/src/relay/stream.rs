@@ -1,6 +1,6 @@
-//! The values that pass between the relay and the stream.
+//! The types exchanged between a publisher and the broker.
 //!
-//! The daemon's client of NATS, the fake broker of the tests and the model of the simulation all speak in these.
+//! The NATS client, the fake broker of the tests and the simulation all use them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,62 +12,62 @@ use crate::message::WireMessage;
 use crate::relay::decide::Outcome;
 use crate::relay::lanes::Ticket;
 
-/// Messages that are handed to the stream at once: a single one, or an atomic batch, which is stored whole and in order or
-/// not at all. Exactly one [`Report`] comes back for each ticket, whatever happens.
+/// A single message, or an atomic batch that is stored completely and in order or not at all.
+///
+/// Every request gets exactly one [`PublishCompletion`], even if it fails.
 #[derive(Debug)]
 pub struct Shipment {
     pub ticket: Ticket,
-    /// Never empty; more than one only where [`Topology::atomic`] says so, at most [`Topology::max_batch`].
+    /// Never empty. More than one message requires [`StreamCapabilities::atomic_batches`], and the limit is
+    /// [`StreamCapabilities::max_batch`].
     pub messages: Messages,
 }
 
-/// Nearly always one, which needs no allocation.
+/// The messages of a request. There is nearly always just one, which is stored inline.
 pub type Messages = smallvec::SmallVec<[WireMessage; 1]>;
 
-/// The fate of a shipment.
+/// The result of a [`PublishRequest`], with its ID.
 #[derive(Debug)]
 pub struct Report {
     pub ticket: Ticket,
     pub outcome: Outcome,
-    /// The stream that answered. While the configuration changes it may not be the configured one any more. Empty where
-    /// nothing was sent.
+    /// The stream that replied, or empty if nothing was sent. During a reload it may differ from the configured stream.
     pub stream: Arc<str>,
 }
 
-/// The abilities of the configured stream and its server, read from `STREAM.INFO` before the first publish and after every
-/// reconnect.
+/// The properties of the configured stream and its server, read from `STREAM.INFO` before the first publish and after
+/// every reconnect.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Topology {
     pub stream: Arc<str>,
-    /// Creation time of the stream as the server gives it (RFC 3339): another one means another stream.
+    /// The stream's creation time as reported by the server (RFC 3339). It changes if the stream is re-created.
     pub created: String,
-    /// Last sequence of the stream when it was read: whatever is published later has a greater one.
+    /// The stream's last sequence at the time of the request. Later messages get higher sequences.
     pub last_seq: u64,
-    /// The server and the stream take atomic batches.
+    /// Whether both the server and the stream support atomic batches.
     pub atomic: bool,
-    /// Most messages of one atomic batch; 1 where `atomic` is false.
+    /// The most messages per atomic batch, or 1 if batches are not supported.
     pub max_batch: usize,
-    /// Largest message in bytes, headers included (`max_payload` of the server, `max_msg_size` of the stream).
+    /// The largest message including headers, given the server's `max_payload` and the stream's `max_msg_size`.
     pub max_message: usize,
     pub duplicate_window: Duration,
     pub server_version: String,
     pub replicas: usize,
 }
 
-/// State of the connection to the broker, as a level: watch it, don't count it.
+/// The current state of the broker connection. Observers may miss intermediate states.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Link {
-    /// Not connected yet, or no more; the reason is for people. `since` is the begin of the outage, which may have had other
-    /// reasons before this one.
+    /// Not connected. `since` is the start of the outage, whose `reason` may have changed since.
     Down { since: Millis, reason: String },
-    /// Connected, but publishing cannot work now: JetStream off, stream missing, full or sealed. Probed every second.
+    /// Connected, but JetStream is disabled or the stream is missing, full or sealed. Checked again every second.
     Unusable { since: Millis, reason: String },
-    /// Publishing can work. `generation` grows with each new connection. `on_trial`: what was wrong until now; only an ack
-    /// can tell that it is over.
+    /// Ready to publish. `generation` increases with every new connection. `unconfirmed_outage` is a previous outage
+    /// whose end only an ack can confirm.
     Up { generation: u64, topology: Arc<Topology>, on_trial: Option<Outage> },
 }
 
-/// What people are told of an outage.
+/// A period in which publishing does not work, as shown to users.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outage {
     pub since: Millis,
@@ -75,52 +75,52 @@ pub struct Outage {
 }
 
 impl Link {
-    /// The topology while publishing can work.
+    /// Returns the stream's capabilities if the connection is up.
     pub fn topology(&self) -> Option<&Arc<Topology>> {
-        if let Link::Up { topology, .. } = self { Some(topology) } else { None }
+        if let Link::Up { topology: capabilities, .. } = self { Some(capabilities) } else { None }
     }
 
-    /// Why publishing does not work, or did not until now and is only tried again.
+    /// Returns the current outage, including one whose end is not confirmed yet.
     pub fn outage(&self) -> Option<Outage> {
         match self {
             Link::Down { since, reason } | Link::Unusable { since, reason } => {
                 Some(Outage { since: *since, reason: reason.clone() })
             }
-            Link::Up { on_trial, .. } => on_trial.clone(),
+            Link::Up { on_trial: unconfirmed_outage, .. } => unconfirmed_outage.clone(),
         }
     }
 
-    /// There is a connection, even if publishing cannot work.
+    /// Returns whether there is a connection, even if publishing is not possible.
     pub fn is_connected(&self) -> bool {
         matches!(self, Link::Up { .. } | Link::Unusable { .. })
     }
 }
 
-/// A message whose fate is unknown, to be looked for in the stream.
+/// An in-doubt message to look up in the stream.
 #[derive(Clone, Debug)]
 pub struct Sought {
     /// The subjects that it may have been published to. Only a hint: the server may have stored it under another one.
     pub subjects: Vec<String>,
     pub msg_id: String,
-    /// Its `payload_json`, in whatever format it was sent.
+    /// The event's `payload_json`, regardless of the format it was sent in.
     pub event: Bytes,
-    /// It cannot stand at or below this sequence, in the stream that was made at `stream_created`.
+    /// The message can only be stored above this sequence, in the stream created at `stream_created`.
     pub floor: u64,
     pub stream_created: String,
 }
 
-/// Where a sought message was found.
+/// The result of a [`LookupRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Whereabouts {
-    /// It stands at this sequence.
+    /// The message is stored at this sequence.
     Stored { stream_seq: u64 },
-    /// Another event under the same id.
+    /// The stream has a different event with the same ID.
     Differs { stream_seq: u64, detail: String },
-    /// The stream does not have it.
+    /// The stream does not have the message.
     Missing,
 }
 
-/// The answers to one look, in the order of its questions.
+/// The results of a group of lookups, in request order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     /// The stream that was read.
@@ -128,7 +128,7 @@ pub struct Found {
     pub places: Vec<Whereabouts>,
 }
 
-/// The stream could not be read now; nothing is known. Ask again when the link is up.
+/// A lookup failed because the stream could not be read. Retry it when the connection is up.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot read the stream: {0}")]
 pub struct Unreadable(pub String);

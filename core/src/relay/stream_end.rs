@@ -1,49 +1,49 @@
-//! The stream that events go to, and where it ends.
+//! Tracks the identity and last sequence of the destination stream.
 //!
-//! Events that are published under a lease stand above the end that the stream had when the lease was granted: the floor of
-//! the lease. So an event of unknown fate is looked for above the floor only.
+//! The last known sequence becomes the lower bound of each new lease. Events published under the lease are stored above
+//! it, which limits the range that a lookup has to scan.
 
 use std::sync::Arc;
 
 use crate::relay::stream::Topology;
 
-/// See the module.
+/// The last known end of the stream.
 #[derive(Debug, Default)]
 pub(super) struct StreamEnd {
-    /// Of the connection over which it was seen; 0: none yet.
+    /// The generation of the connection on which the stream was observed, or 0 before the first.
     generation: u64,
     name: Arc<str>,
     created: String,
-    /// The highest sequence that was seen.
+    /// The highest sequence seen.
     last_seq: u64,
 }
 
-/// The answer of [`StreamEnd::see`].
+/// The change detected by [`StreamPosition::observe`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sight {
-    /// The stream as it was known.
+    /// The connection and the stream are the same.
     Known,
-    /// Another stream over the same connection: it was re-created.
+    /// The connection is the same, but the stream was re-created.
     Anew,
-    /// A new connection. `went_back`: the stream is the one of before, but it ended later then: its server has lost messages.
+    /// The connection is new. `lost_messages` is set if the stream is the same but ends earlier than before.
     Connected { went_back: bool },
 }
 
 impl StreamEnd {
-    /// With a new connection, or a stream that was re-created, sequences count from where the stream ends now.
-    pub(super) fn see(&mut self, generation: u64, topology: &Topology) -> Sight {
-        let Topology { stream, created, last_seq, .. } = topology;
-        let (is_new, is_same) = (generation != self.generation, *created == self.created);
-        if is_same && !is_new {
+    /// Updates the position. After a reconnect or a re-created stream, it is reset to the reported last sequence.
+    pub(super) fn see(&mut self, generation: u64, capabilities: &Topology) -> Sight {
+        let Topology { stream, created, last_seq, .. } = capabilities;
+        let (is_new_connection, is_same_stream) = (generation != self.generation, *created == self.created);
+        if is_same_stream && !is_new_connection {
             self.last_seq = self.last_seq.max(*last_seq);
             return Sight::Known;
         }
-        let went_back = is_same && *last_seq < self.last_seq;
+        let lost_messages = is_same_stream && *last_seq < self.last_seq;
         *self = Self { generation, name: stream.clone(), created: created.clone(), last_seq: *last_seq };
-        if is_new { Sight::Connected { went_back } } else { Sight::Anew }
+        if is_new_connection { Sight::Connected { went_back: lost_messages } } else { Sight::Anew }
     }
 
-    /// An event was stored at this sequence of the stream of this name.
+    /// Records that an event was stored at `seq`. Acks from other streams are ignored.
     pub(super) fn stored(&mut self, stream: &str, seq: u64) {
         if *stream == *self.name {
             self.last_seq = self.last_seq.max(seq);
@@ -84,16 +84,19 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_lost_messages_is_told_from_a_new_one() {
-        let mut end = StreamEnd::default();
-        assert_eq!(end.see(1, &topology("monday", 10)), Sight::Connected { went_back: false });
-        end.stored("EVENTS", 12);
-        end.stored("OTHER", 99);
-        assert_eq!((end.see(1, &topology("monday", 10)), end.last_seq()), (Sight::Known, 12));
-        assert_eq!((end.see(2, &topology("monday", 11)), end.last_seq()), (Sight::Connected { went_back: true }, 11));
-        assert_eq!((end.see(2, &topology("friday", 3)), end.last_seq()), (Sight::Anew, 3));
+    fn lost_messages_are_distinguished_from_a_recreated_stream() {
+        let mut position = StreamEnd::default();
+        assert_eq!(position.see(1, &topology("monday", 10)), Sight::Connected { went_back: false });
+        position.stored("EVENTS", 12);
+        position.stored("OTHER", 99);
+        assert_eq!((position.see(1, &topology("monday", 10)), position.last_seq()), (Sight::Known, 12));
         assert_eq!(
-            (end.see(3, &topology("sunday", 1)), end.created()),
+            (position.see(2, &topology("monday", 11)), position.last_seq()),
+            (Sight::Connected { went_back: true }, 11)
+        );
+        assert_eq!((position.see(2, &topology("friday", 3)), position.last_seq()), (Sight::Anew, 3));
+        assert_eq!(
+            (position.see(3, &topology("sunday", 1)), position.created()),
             (Sight::Connected { went_back: false }, "sunday")
         );
     }

@@ -1,11 +1,11 @@
-//! What is under way, by its number.
+//! A map for in-flight requests, keyed by increasing IDs.
 //!
-//! Numbers rise, and answers nearly always come in the order of sending. So this is a queue, whose two ends stay in the
-//! processor's cache. A hash map missed it for each flight (docs/adr/0005).
+//! Replies nearly always arrive in the order of the requests, so the map is a queue whose two ends stay in the CPU
+//! cache. A hash map has a cache miss for every request (docs/adr/0005).
 
 use std::collections::VecDeque;
 
-/// Values in the order in which they were added. No number is given twice; the first is 1.
+/// Values in insertion order, each with a generated ID. IDs start at 1 and are never reused.
 #[derive(Debug)]
 pub struct UnderWay<T> {
     queue: VecDeque<(u64, T)>,
@@ -19,32 +19,33 @@ impl<T> Default for UnderWay<T> {
 }
 
 impl<T> UnderWay<T> {
-    /// The number that [`UnderWay::add`] gives next.
+    /// Returns the ID that the next [`InFlightMap::insert`] will assign.
     pub fn next_number(&self) -> u64 {
         self.last + 1
     }
 
+    /// Adds a value and returns its ID.
     pub fn add(&mut self, value: T) -> u64 {
         self.last += 1;
         self.queue.push_back((self.last, value));
         self.last
     }
 
-    pub fn get(&self, number: u64) -> Option<&T> {
-        self.place(number).map(|at| &self.queue[at].1)
+    pub fn get(&self, id: u64) -> Option<&T> {
+        self.place(id).map(|index| &self.queue[index].1)
     }
 
-    pub fn get_mut(&mut self, number: u64) -> Option<&mut T> {
-        self.place(number).map(|at| &mut self.queue[at].1)
+    pub fn get_mut(&mut self, id: u64) -> Option<&mut T> {
+        self.place(id).map(|index| &mut self.queue[index].1)
     }
 
-    pub fn remove(&mut self, number: u64) -> Option<T> {
-        self.queue.remove(self.place(number)?).map(|(_, value)| value)
+    pub fn remove(&mut self, id: u64) -> Option<T> {
+        self.queue.remove(self.place(id)?).map(|(_, value)| value)
     }
 
-    /// The oldest first.
+    /// Iterates from the oldest value to the newest.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
-        self.queue.iter().map(|(number, value)| (*number, value))
+        self.queue.iter().map(|(id, value)| (*id, value))
     }
 
     pub fn drain(&mut self) -> impl Iterator<Item = T> {
@@ -59,10 +60,10 @@ impl<T> UnderWay<T> {
         self.queue.is_empty()
     }
 
-    fn place(&self, number: u64) -> Option<usize> {
+    fn place(&self, id: u64) -> Option<usize> {
         let mut ends = [0, self.queue.len().checked_sub(1)?].into_iter();
-        let search = || self.queue.binary_search_by_key(&number, |(number, _)| *number).ok();
-        ends.find(|at| self.queue[*at].0 == number).or_else(search)
+        let search = || self.queue.binary_search_by_key(&id, |(id, _)| *id).ok();
+        ends.find(|index| self.queue[*index].0 == id).or_else(search)
     }
 }
 
@@ -76,27 +77,27 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map_in_whatever_order_answers_come(answers in prop::collection::vec(prop::option::of(0..30_u64), 0..80)) {
-            let (mut ours, mut map) = (UnderWay::default(), BTreeMap::new());
-            for (value, answer) in answers.into_iter().enumerate() {
-                match answer {
-                    Some(number) => {
-                        prop_assert_eq!(ours.get(number), map.get(&number));
-                        prop_assert_eq!(ours.remove(number), map.remove(&number));
+        fn behaves_like_a_map(removals in prop::collection::vec(prop::option::of(0..30_u64), 0..80)) {
+            let (mut in_flight, mut model) = (UnderWay::default(), BTreeMap::new());
+            for (value, removal) in removals.into_iter().enumerate() {
+                match removal {
+                    Some(id) => {
+                        prop_assert_eq!(in_flight.get(id), model.get(&id));
+                        prop_assert_eq!(in_flight.remove(id), model.remove(&id));
                     }
-                    None => prop_assert_eq!(map.insert(ours.add(value), value), None),
+                    None => prop_assert_eq!(model.insert(in_flight.add(value), value), None),
                 }
-                prop_assert!(ours.iter().eq(map.iter().map(|(number, value)| (*number, value))));
+                prop_assert!(in_flight.iter().eq(model.iter().map(|(id, value)| (*id, value))));
             }
         }
     }
 
     #[test]
-    fn a_late_answer_finds_nothing() {
-        let mut ours = UnderWay::default();
-        let lost = ours.add("lost");
-        assert!(ours.drain().eq(["lost"]));
-        assert_eq!(ours.next_number(), ours.add("new"));
-        assert_eq!(ours.get(lost), None);
+    fn ids_are_not_reused_after_a_drain() {
+        let mut in_flight = UnderWay::default();
+        let lost = in_flight.add("lost");
+        assert!(in_flight.drain().eq(["lost"]));
+        assert_eq!(in_flight.next_number(), in_flight.add("new"));
+        assert_eq!(in_flight.get(lost), None);
     }
 }

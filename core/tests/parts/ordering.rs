@@ -1,7 +1,8 @@
-//! Order within an aggregate, against a model: whatever happens between reading and settling, the stream never shows a
-//! later event of an aggregate before an earlier one that is still to come, shows none twice, and nothing is forgotten.
+//! Model-based tests of ordering within an aggregate.
 //!
-//! Reads, leases and settlements take effect steps after they were asked for, as with a real database.
+//! Whatever happens between reading a row and recording its result, no event overtakes an earlier pending event of its
+//! aggregate, none is stored twice, and none is lost. As with a real database, reads, leases and row updates take
+//! effect several steps after they are requested.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -10,49 +11,49 @@ use outboxd_core::event::{AggregateKey, Millis, PendingEvent, Seq, Suspect};
 use outboxd_core::relay::lanes::{Admission, Asked, Doubt, FlightRule, Lanes, Row, Rows, Trip};
 use proptest::prelude::*;
 
-/// The database and the stream, as simple as can be.
-struct World {
-    lanes: Lanes,
+/// The queues under test, with a minimal model of the database and the stream.
+struct Model {
+    queues: Lanes,
     now: Millis,
-    /// Pending rows: aggregate, attempts, due.
+    /// Pending rows, each with its aggregate, attempt count and due time.
     pending: BTreeMap<Seq, (u8, u32, Option<Millis>)>,
     failed: BTreeSet<(u8, Seq)>,
-    /// What was stored, in order, by aggregate.
+    /// The stored rows of each aggregate, in stream order.
     stream: HashMap<u8, Vec<Seq>>,
-    /// When it was stored: the row may still be pending.
+    /// When each row was stored. It may still be pending in the database.
     stored: HashMap<Seq, Millis>,
     leased: BTreeSet<Seq>,
-    /// Rows that are looked for in the stream before they are sent.
-    suspects: BTreeSet<Seq>,
-    /// Verdicts on their way to the database.
-    verdicts: Vec<(u8, Seq, Verdict)>,
+    /// Rows that must be looked up in the stream before they are sent.
+    in_doubt: BTreeSet<Seq>,
+    /// Row updates that are not committed yet.
+    updates: Vec<(u8, Seq, Update)>,
     snapshot: Option<Snapshot>,
-    /// Taken rows whose lease is being written.
+    /// Admitted rows whose lease is being written.
     leasing: Vec<PendingEvent>,
     next_seq: Seq,
-    hold: bool,
-    max_run: usize,
-    /// Rows that passed a failed head under `skip`, or were scheduled: out of order by the rule.
-    excused: BTreeSet<Seq>,
+    block_on_failure: bool,
+    max_batch: usize,
+    /// Rows that may be out of order because they were scheduled, or were retried after being skipped.
+    unordered: BTreeSet<Seq>,
 }
 
-/// Milliseconds in which the broker knows an id again, and doubt after which a row is looked for.
-const WINDOW: Millis = 600;
-const LOOK_AFTER: Millis = WINDOW / 2;
+/// The broker's duplicate window.
+const DUPLICATE_WINDOW: Millis = 600;
+const LOOKUP_AFTER: Millis = DUPLICATE_WINDOW / 2;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Verdict {
+enum Update {
     Published,
     Retry(Millis),
     Failed,
-    /// It is given back, and perhaps stored.
+    /// The row is released and may be stored.
     Doubt,
 }
 
-/// What a read found, on its way back.
+/// The result of a read that has not been delivered to the queues yet.
 struct Snapshot {
-    again: Vec<(AggregateKey, bool, Vec<Seq>)>,
-    numbered: Vec<(Asked, Option<(PendingEvent, bool)>)>,
+    reloaded: Vec<(AggregateKey, bool, Vec<Seq>)>,
+    requested: Vec<(Asked, Option<(PendingEvent, bool)>)>,
     ahead: Vec<(PendingEvent, bool)>,
     rewinds: u64,
 }
@@ -63,76 +64,76 @@ enum Step {
     Schedule(u8, u16),
     Read(usize),
     Deliver,
-    /// The lease of what was taken is written.
+    /// The lease of the admitted rows commits.
     Grant,
-    /// The verdicts are committed.
-    Settle,
-    /// An operator's pause: what is not in flight is given back.
+    /// The row updates commit.
+    Record,
+    /// An operator pauses publishing, which releases all rows that are not in flight.
     Pause,
-    Ship(usize),
-    Outcome(usize, Fate),
-    Pass(u16),
-    /// An operator puts the failed events of an aggregate back.
+    Send(usize),
+    Complete(usize, Reply),
+    Advance(u16),
+    /// An operator retries the failed events of an aggregate.
     Requeue(u8),
     Discard(u8),
-    /// A classic relay tried the first pending event of an aggregate, failed, and put it off.
+    /// A classic relay fails to publish the first pending event of an aggregate and postpones it.
     Postpone(u8, u16),
-    /// Everything is to be read again.
+    /// The cursor is reset, so that everything is read again.
     Rewind,
-    /// From now on a failed event holds nobody.
+    /// Failed events stop blocking their successors.
     Skip,
-    Forget,
+    Crash,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Fate {
+enum Reply {
     Stored,
-    /// Stored, and the ack is lost.
-    Mute,
-    /// Not answered, while others are: the aggregate is parked. Perhaps stored.
-    Silent(u16, bool),
+    /// The request is stored, but the ack is lost.
+    AckLost,
+    /// The request times out while others are acked, so the aggregate is parked. The flag says whether it is stored.
+    Timeout(u16, bool),
     Retry(u16),
     Fail,
     Park(u16),
     Doubt,
-    Unbundle,
+    SplitBatch,
 }
 
 fn key(aggregate: u8) -> AggregateKey {
     AggregateKey::new("a", &aggregate.to_string())
 }
 
-/// Nobody knows the fate of these rows since `sent_at`, or longer.
+/// Marks rows as in doubt since `sent_at`, unless they already were.
 fn doubt(rows: &mut [Row], sent_at: Millis) {
     for row in rows {
         row.unknown_since.get_or_insert(sent_at);
     }
 }
 
-impl World {
-    fn new(hold: bool, max_run: usize) -> Self {
+impl Model {
+    fn new(block_on_failure: bool, max_batch: usize) -> Self {
         Self {
-            lanes: Lanes::new(true, hold),
+            queues: Lanes::new(true, block_on_failure),
             now: 1_000_000,
             pending: BTreeMap::new(),
             failed: BTreeSet::new(),
             stream: HashMap::new(),
             stored: HashMap::new(),
             leased: BTreeSet::new(),
-            suspects: BTreeSet::new(),
-            verdicts: Vec::new(),
+            in_doubt: BTreeSet::new(),
+            updates: Vec::new(),
             snapshot: None,
             leasing: Vec::new(),
             next_seq: 1,
-            hold,
-            max_run,
-            excused: BTreeSet::new(),
+            block_on_failure,
+            max_batch,
+            unordered: BTreeSet::new(),
         }
     }
 
     fn event(&self, seq: Seq) -> Option<(PendingEvent, bool)> {
         let (aggregate, attempt_count, due_at) = *self.pending.get(&seq)?;
-        let held = self.hold && self.failed.iter().any(|(a, s)| *a == aggregate && *s < seq);
+        let blocked = self.block_on_failure && self.failed.iter().any(|(a, s)| *a == aggregate && *s < seq);
         let event = PendingEvent {
             seq,
             key: key(aggregate),
@@ -151,71 +152,72 @@ impl World {
             failing_since: None,
             crashes: 0,
             suspect: self
-                .suspects
+                .in_doubt
                 .contains(&seq)
                 .then(|| Box::new(Suspect { floor: 0, stream_created: String::new(), subjects: String::new() })),
             replay: 0,
         };
-        Some((event, held))
+        Some((event, blocked))
     }
 
     /// Leases a row, if it is still pending.
     fn take(&mut self, event: PendingEvent) {
         if !self.pending.contains_key(&event.seq) {
-            return self.lanes.not_leased(&event);
+            return self.queues.not_leased(&event);
         }
         assert!(self.leased.insert(event.seq), "row {} leased twice", event.seq);
         let doubt = if event.suspect.is_some() { Doubt::Yes } else { Doubt::No };
-        if let Some(back) = self.lanes.leased(Row { event: event.into(), token: 1, unknown_since: None, doubt }) {
-            self.release(vec![back]);
+        if let Some(to_release) = self.queues.leased(Row { event: event.into(), token: 1, unknown_since: None, doubt })
+        {
+            self.release(vec![to_release]);
         }
     }
 
-    /// Takes a snapshot as a read does; what it found is delivered later.
+    /// Takes a snapshot as a read would. The result is delivered in a later step.
     fn read(&mut self, rows: usize) {
         if self.snapshot.is_some() || !self.leasing.is_empty() {
             return;
         }
-        self.lanes.read_begins();
-        let stale = self.lanes.take_stale(rows);
-        let again = stale.into_iter().map(|aggregate| {
+        self.queues.read_begins();
+        let stale = self.queues.take_stale(rows);
+        let reloaded = stale.into_iter().map(|aggregate| {
             let number: u8 = aggregate.id.parse().unwrap();
             let seqs: Vec<Seq> = self.pending.iter().filter(|(_, row)| row.0 == number).map(|(s, _)| *s).collect();
-            let holder = self.failed.iter().filter(|(a, _)| *a == number).map(|(_, s)| *s).min();
-            let held = holder.is_some_and(|h| seqs.first().is_none_or(|first| *first > h));
-            (aggregate, held, seqs)
+            let blocker = self.failed.iter().filter(|(a, _)| *a == number).map(|(_, s)| *s).min();
+            let blocked = blocker.is_some_and(|h| seqs.first().is_none_or(|first| *first > h));
+            (aggregate, blocked, seqs)
         });
-        let again = again.collect();
-        let asked = self.lanes.ask(rows, self.now);
-        let numbered = asked
+        let reloaded = reloaded.collect();
+        let requested = self.queues.ask(rows, self.now);
+        let requested = requested
             .into_iter()
-            .map(|asked| {
-                let found = self.event(asked.seq);
-                (asked, found)
+            .map(|row| {
+                let found = self.event(row.seq);
+                (row, found)
             })
             .collect();
-        let ahead = self.pending.range(self.lanes.cursor() + 1..).map(|(s, _)| *s).take(rows);
+        let ahead = self.pending.range(self.queues.cursor() + 1..).map(|(s, _)| *s).take(rows);
         let ahead = ahead.filter_map(|seq| self.event(seq)).collect();
-        self.snapshot = Some(Snapshot { again, numbered, ahead, rewinds: self.lanes.rewinds() });
+        self.snapshot = Some(Snapshot { reloaded, requested, ahead, rewinds: self.queues.rewinds() });
     }
 
     fn deliver(&mut self) {
-        let Some(Snapshot { again, numbered, ahead, rewinds }) = self.snapshot.take() else { return };
-        for (aggregate, held, seqs) in again {
-            self.lanes.reread(&aggregate, held, &seqs, false);
+        let Some(Snapshot { reloaded, requested, ahead, rewinds }) = self.snapshot.take() else { return };
+        for (aggregate, blocked, seqs) in reloaded {
+            self.queues.reread(&aggregate, blocked, &seqs, false);
         }
         let mut taken = Vec::new();
-        for (asked, found) in numbered {
-            let admission = self.lanes.answer(&asked, found.as_ref().map(|(e, held)| (e, *held)), self.now);
+        for (row, found) in requested {
+            let admission = self.queues.answer(&row, found.as_ref().map(|(e, blocked)| (e, *blocked)), self.now);
             if admission == Admission::Take {
                 taken.push(found.unwrap().0);
             }
         }
-        // rows of a read that the rules have changed under are not offered, as in the machine
+        // As in the state machine, rows are not offered if the cursor was rewound during the read.
         let cursor = ahead.last().map(|(event, _)| event.seq);
-        if cursor.is_some_and(|cursor| self.lanes.read_up_to(cursor, rewinds)) {
-            for (event, held) in ahead {
-                if self.lanes.admit(&event, held, self.now) == Admission::Take {
+        if cursor.is_some_and(|cursor| self.queues.read_up_to(cursor, rewinds)) {
+            for (event, blocked) in ahead {
+                if self.queues.admit(&event, blocked, self.now) == Admission::Take {
                     taken.push(event);
                 }
             }
@@ -230,123 +232,124 @@ impl World {
         }
     }
 
-    /// Ships everything that the window takes; the tickets that are under way.
-    fn ship(&mut self, window: usize, tickets: &mut Vec<u64>) {
-        self.lanes.expire(self.now);
-        self.lanes.unpark(self.now, usize::MAX);
-        let rule = FlightRule { max_messages: self.max_run, max_bytes: 1 << 20, look_after: LOOK_AFTER, connection: 1 };
+    /// Starts as many requests as fit in the window and appends their IDs to `request_ids`.
+    fn send(&mut self, window: usize, request_ids: &mut Vec<u64>) {
+        self.queues.expire(self.now);
+        self.queues.unpark(self.now, usize::MAX);
+        let options =
+            FlightRule { max_messages: self.max_batch, max_bytes: 1 << 20, look_after: LOOKUP_AFTER, connection: 1 };
         loop {
-            let room = window.saturating_sub(self.lanes.in_flight());
-            let Some((ticket, flight)) = self.lanes.next_flight(self.now, room, rule) else { break };
+            let room = window.saturating_sub(self.queues.in_flight());
+            let Some((request_id, request)) = self.queues.next_flight(self.now, room, options) else { break };
             let numbers: Vec<Seq> =
-                flight.rows.iter().map(|r| r.event.seq).filter(|seq| !self.excused.contains(seq)).collect();
-            assert!(numbers.windows(2).all(|w| w[0] < w[1]), "a run out of order: {numbers:?}");
-            for row in flight.rows.iter().filter(|_| flight.trip != Trip::Look) {
-                let forgotten = self.stored.get(&row.event.seq).is_some_and(|at| self.now - at > WINDOW);
-                assert!(!forgotten, "{} is sent again and the broker has forgotten it", row.event.seq);
+                request.rows.iter().map(|r| r.event.seq).filter(|seq| !self.unordered.contains(seq)).collect();
+            assert!(numbers.windows(2).all(|w| w[0] < w[1]), "a batch is out of order: {numbers:?}");
+            for row in request.rows.iter().filter(|_| request.trip != Trip::Look) {
+                let forgotten = self.stored.get(&row.event.seq).is_some_and(|at| self.now - at > DUPLICATE_WINDOW);
+                assert!(!forgotten, "{} is resent after the duplicate window", row.event.seq);
             }
-            tickets.push(ticket);
+            request_ids.push(request_id);
         }
     }
 
-    fn outcome(&mut self, ticket: u64, fate: Fate) {
-        let Some(flight) = self.lanes.land(ticket) else { return };
-        let aggregate: u8 = flight.lane.id.parse().unwrap();
-        let head = flight.rows[0].event.seq;
-        let lane = flight.lane.clone();
-        if flight.trip == Trip::Look {
-            let (there, mut missing): (Vec<Row>, Vec<Row>) =
-                flight.rows.into_iter().partition(|row| self.stored.contains_key(&row.event.seq));
-            self.publish(aggregate, &there);
+    fn complete(&mut self, request_id: u64, reply: Reply) {
+        let Some(request) = self.queues.land(request_id) else { return };
+        let aggregate: u8 = request.lane.id.parse().unwrap();
+        let head = request.rows[0].event.seq;
+        let queue_key = request.lane.clone();
+        if request.trip == Trip::Look {
+            let (found, mut missing): (Vec<Row>, Vec<Row>) =
+                request.rows.into_iter().partition(|row| self.stored.contains_key(&row.event.seq));
+            self.publish(aggregate, &found);
             missing
                 .iter_mut()
-                .for_each(|row| (row.doubt, row.unknown_since) = (Doubt::DispelledOver(flight.over), None));
-            return self.lanes.put_back(&lane, missing.into());
+                .for_each(|row| (row.doubt, row.unknown_since) = (Doubt::DispelledOver(request.over), None));
+            return self.queues.put_back(&queue_key, missing.into());
         }
-        let single = flight.rows.len() == 1;
-        let known = flight.rows.iter().any(|row| self.stored.contains_key(&row.event.seq));
-        let stores = matches!(fate, Fate::Stored | Fate::Mute | Fate::Silent(_, true));
+        let single = request.rows.len() == 1;
+        let known = request.rows.iter().any(|row| self.stored.contains_key(&row.event.seq));
+        let stores = matches!(reply, Reply::Stored | Reply::AckLost | Reply::Timeout(_, true));
         if stores && !known {
-            flight.rows.iter().for_each(|row| self.store(aggregate, row.event.seq));
+            request.rows.iter().for_each(|row| self.store(aggregate, row.event.seq));
         }
-        match fate {
-            // a run with an id that the broker knows is refused whole
-            Fate::Stored if known && !single => self.unbundle(&lane, flight.rows),
-            Fate::Stored => self.publish(aggregate, &flight.rows),
-            // a duplicate is acked as such
-            Fate::Retry(_) | Fate::Fail if known && single => self.publish(aggregate, &flight.rows),
-            Fate::Retry(wait) if single => {
+        match reply {
+            // A batch that contains a duplicate ID is rejected as a whole.
+            Reply::Stored if known && !single => self.split_batch(&queue_key, request.rows),
+            Reply::Stored => self.publish(aggregate, &request.rows),
+            // A duplicate is acked.
+            Reply::Retry(_) | Reply::Fail if known && single => self.publish(aggregate, &request.rows),
+            Reply::Retry(wait) if single => {
                 let due = self.now + Millis::from(wait) + 1;
-                let back = self.lanes.retry(&lane, head, due);
-                self.release(back);
-                self.verdicts.push((aggregate, head, Verdict::Retry(due)));
+                let to_release = self.queues.retry(&queue_key, head, due);
+                self.release(to_release);
+                self.updates.push((aggregate, head, Update::Retry(due)));
             }
-            Fate::Fail if single => {
-                let back = self.lanes.failed(&lane, head, self.now);
-                self.release(back);
-                self.verdicts.push((aggregate, head, Verdict::Failed));
+            Reply::Fail if single => {
+                let to_release = self.queues.failed(&queue_key, head, self.now);
+                self.release(to_release);
+                self.updates.push((aggregate, head, Update::Failed));
             }
-            Fate::Park(wait) | Fate::Silent(wait, _) => {
+            Reply::Park(wait) | Reply::Timeout(wait, _) => {
                 let due = self.now + Millis::from(wait) + 1;
-                let mut rows = flight.rows;
-                if matches!(fate, Fate::Silent(..)) {
-                    doubt(&mut rows, flight.sent_at);
+                let mut rows = request.rows;
+                if matches!(reply, Reply::Timeout(..)) {
+                    doubt(&mut rows, request.sent_at);
                 }
-                let back = self.lanes.park(&lane, rows, due, self.now, "refused");
-                self.give_back(back);
+                let to_release = self.queues.park(&queue_key, rows, due, self.now, "refused");
+                self.release_with_doubt(to_release);
             }
-            Fate::Mute | Fate::Doubt => {
-                let mut rows = flight.rows;
-                doubt(&mut rows, flight.sent_at);
-                self.lanes.put_back(&lane, rows);
+            Reply::AckLost | Reply::Doubt => {
+                let mut rows = request.rows;
+                doubt(&mut rows, request.sent_at);
+                self.queues.put_back(&queue_key, rows);
             }
-            Fate::Retry(_) | Fate::Fail | Fate::Unbundle => self.unbundle(&lane, flight.rows),
+            Reply::Retry(_) | Reply::Fail | Reply::SplitBatch => self.split_batch(&queue_key, request.rows),
         }
     }
 
-    fn unbundle(&mut self, lane: &AggregateKey, rows: Rows) {
-        self.lanes.one_by_one(lane, rows.last().unwrap().event.seq);
-        self.lanes.put_back(lane, rows);
+    fn split_batch(&mut self, queue_key: &AggregateKey, rows: Rows) {
+        self.queues.one_by_one(queue_key, rows.last().unwrap().event.seq);
+        self.queues.put_back(queue_key, rows);
     }
 
     fn publish(&mut self, aggregate: u8, rows: &[Row]) {
-        self.verdicts.extend(rows.iter().map(|row| (aggregate, row.event.seq, Verdict::Published)));
+        self.updates.extend(rows.iter().map(|row| (aggregate, row.event.seq, Update::Published)));
         if !rows.is_empty() {
-            self.lanes.published(&key(aggregate), rows.len());
+            self.queues.published(&key(aggregate), rows.len());
         }
     }
 
-    /// Commits the verdicts, and then tells the lanes.
-    fn settle(&mut self) {
-        let verdicts = std::mem::take(&mut self.verdicts);
-        for (aggregate, seq, verdict) in &verdicts {
-            assert!(self.leased.remove(seq), "{seq} is settled without a lease");
-            self.suspects.remove(seq);
-            match verdict {
-                Verdict::Retry(due) => {
+    /// Commits the row updates and then notifies the queues.
+    fn record(&mut self) {
+        let updates = std::mem::take(&mut self.updates);
+        for (aggregate, seq, update) in &updates {
+            assert!(self.leased.remove(seq), "{seq} is recorded without a lease");
+            self.in_doubt.remove(seq);
+            match update {
+                Update::Retry(due) => {
                     let row = self.pending.get_mut(seq).unwrap();
                     (row.1, row.2) = (row.1 + 1, Some(*due));
                 }
-                Verdict::Published => assert!(self.pending.remove(seq).is_some(), "{seq} published twice"),
-                Verdict::Doubt => {
-                    self.suspects.insert(*seq);
+                Update::Published => assert!(self.pending.remove(seq).is_some(), "{seq} published twice"),
+                Update::Doubt => {
+                    self.in_doubt.insert(*seq);
                 }
-                Verdict::Failed => {
+                Update::Failed => {
                     self.pending.remove(seq);
                     self.failed.insert((*aggregate, *seq));
                 }
             }
         }
-        for (aggregate, ..) in verdicts {
-            self.lanes.settled(&key(aggregate), 1);
+        for (aggregate, ..) in updates {
+            self.queues.settled(&key(aggregate), 1);
         }
     }
 
-    /// What is in doubt is known as such when the next verdicts are committed.
-    fn give_back(&mut self, rows: Vec<Row>) {
+    /// Releases rows. Those in doubt are marked as such by the next commit.
+    fn release_with_doubt(&mut self, rows: Vec<Row>) {
         let (doubts, others): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(|row| row.unknown_since.is_some());
-        let doubt = |row: &Row| (row.event.key.id.parse().unwrap(), row.event.seq, Verdict::Doubt);
-        self.verdicts.extend(doubts.iter().map(doubt));
+        let doubt = |row: &Row| (row.event.key.id.parse().unwrap(), row.event.seq, Update::Doubt);
+        self.updates.extend(doubts.iter().map(doubt));
         self.release(others);
     }
 
@@ -354,30 +357,34 @@ impl World {
         for row in rows {
             assert!(self.leased.remove(&row.event.seq), "row {} released twice", row.event.seq);
             if row.unknown_since.is_some() || row.doubt == Doubt::Yes {
-                self.suspects.insert(row.event.seq);
+                self.in_doubt.insert(row.event.seq);
             }
         }
     }
 
-    /// The broker stores an event: nothing earlier of its aggregate may still be to come.
+    /// Stores an event and asserts that it overtakes no earlier event of its aggregate.
     fn store(&mut self, aggregate: u8, seq: Seq) {
         let earlier = self.pending.iter().find(|(s, row)| {
-            let is_to_come =
-                !self.stored.contains_key(s) && !self.verdicts.contains(&(aggregate, **s, Verdict::Failed));
-            **s < seq && row.0 == aggregate && is_to_come && !self.excused.contains(s) && !self.excused.contains(&seq)
+            let is_outstanding =
+                !self.stored.contains_key(s) && !self.updates.contains(&(aggregate, **s, Update::Failed));
+            **s < seq
+                && row.0 == aggregate
+                && is_outstanding
+                && !self.unordered.contains(s)
+                && !self.unordered.contains(&seq)
         });
         assert!(earlier.is_none(), "{seq} of aggregate {aggregate} passed {earlier:?}");
-        if self.hold && !self.excused.contains(&seq) {
-            let failing = self.verdicts.iter().filter(|(.., verdict)| *verdict == Verdict::Failed);
+        if self.block_on_failure && !self.unordered.contains(&seq) {
+            let failing = self.updates.iter().filter(|(.., update)| *update == Update::Failed);
             let failing = failing.map(|(a, s, _)| (*a, *s));
-            let holder = self.failed.iter().copied().chain(failing).find(|(a, s)| *a == aggregate && *s < seq);
-            assert!(holder.is_none(), "{seq} of aggregate {aggregate} passed the failed {holder:?}");
+            let blocker = self.failed.iter().copied().chain(failing).find(|(a, s)| *a == aggregate && *s < seq);
+            assert!(blocker.is_none(), "{seq} of aggregate {aggregate} passed the failed {blocker:?}");
         }
         assert!(self.stored.insert(seq, self.now).is_none(), "{seq} stored twice");
         self.stream.entry(aggregate).or_default().push(seq);
     }
 
-    fn step(&mut self, step: &Step, tickets: &mut Vec<u64>) {
+    fn step(&mut self, step: &Step, request_ids: &mut Vec<u64>) {
         match *step {
             Step::Insert(aggregate) => {
                 self.pending.insert(self.next_seq, (aggregate, 0, None));
@@ -385,106 +392,106 @@ impl World {
             }
             Step::Schedule(aggregate, wait) => {
                 self.pending.insert(self.next_seq, (aggregate, 0, Some(self.now + Millis::from(wait) + 1)));
-                self.excused.insert(self.next_seq);
+                self.unordered.insert(self.next_seq);
                 self.next_seq += 1;
             }
             Step::Read(rows) => self.read(rows),
             Step::Deliver => self.deliver(),
             Step::Grant => self.grant(),
-            Step::Settle => self.settle(),
+            Step::Record => self.record(),
             Step::Pause => {
-                let (unknown, unsent) = self.lanes.release_all();
-                self.give_back(unknown);
+                let (unknown, unsent) = self.queues.release_all();
+                self.release_with_doubt(unknown);
                 self.release(unsent);
             }
-            Step::Ship(window) => self.ship(window, tickets),
-            Step::Outcome(which, fate) => {
-                if !tickets.is_empty() {
-                    let ticket = tickets.swap_remove(which % tickets.len());
-                    self.outcome(ticket, fate);
+            Step::Send(window) => self.send(window, request_ids),
+            Step::Complete(which, reply) => {
+                if !request_ids.is_empty() {
+                    let request_id = request_ids.swap_remove(which % request_ids.len());
+                    self.complete(request_id, reply);
                 }
             }
-            Step::Pass(millis) => self.now += Millis::from(millis),
+            Step::Advance(millis) => self.now += Millis::from(millis),
             Step::Requeue(aggregate) => {
-                let mine: Vec<(u8, Seq)> = self.failed.iter().filter(|(a, _)| *a == aggregate).copied().collect();
-                for one in mine {
-                    self.failed.remove(&one);
-                    self.pending.insert(one.1, (aggregate, 0, None));
-                    if !self.hold {
-                        // its successors have passed it already: an operator's order
-                        self.excused.insert(one.1);
+                let failed: Vec<(u8, Seq)> = self.failed.iter().filter(|(a, _)| *a == aggregate).copied().collect();
+                for row in failed {
+                    self.failed.remove(&row);
+                    self.pending.insert(row.1, (aggregate, 0, None));
+                    if !self.block_on_failure {
+                        // Its successors have already been published, so an operator's retry breaks the order.
+                        self.unordered.insert(row.1);
                     }
                 }
-                self.lanes.touch(&key(aggregate));
+                self.queues.touch(&key(aggregate));
             }
             Step::Discard(aggregate) => {
                 self.failed.retain(|(a, _)| *a != aggregate);
-                self.lanes.touch(&key(aggregate));
+                self.queues.touch(&key(aggregate));
             }
             Step::Postpone(aggregate, wait) => {
                 let due = self.now + Millis::from(wait) + 1;
                 if let Some(row) = self.pending.values_mut().find(|row| row.0 == aggregate) {
                     (row.1, row.2) = (row.1 + 1, Some(due));
                 }
-                self.lanes.touch(&key(aggregate));
+                self.queues.touch(&key(aggregate));
             }
             Step::Rewind => {
-                self.lanes.set_hold(!self.hold);
-                self.lanes.set_hold(self.hold);
+                self.queues.set_hold(!self.block_on_failure);
+                self.queues.set_hold(self.block_on_failure);
             }
             Step::Skip => {
-                self.hold = false;
-                self.lanes.set_hold(false);
+                self.block_on_failure = false;
+                self.queues.set_hold(false);
             }
-            Step::Forget => {
-                // a crash: memory is lost, the leases are rescued
-                self.lanes = Lanes::new(true, self.hold);
-                self.suspects.extend(std::mem::take(&mut self.leased));
+            Step::Crash => {
+                // Memory is lost, and the leases are recovered.
+                self.queues = Lanes::new(true, self.block_on_failure);
+                self.in_doubt.extend(std::mem::take(&mut self.leased));
                 self.snapshot = None;
                 self.leasing.clear();
-                self.verdicts.clear();
-                tickets.clear();
+                self.updates.clear();
+                request_ids.clear();
             }
         }
     }
 
-    /// With a broker that stores everything, all that is not held ends in the stream.
-    fn finish(&mut self, tickets: &mut Vec<u64>) {
+    /// Runs against a healthy broker until every event that is not blocked is in the stream.
+    fn finish(&mut self, request_ids: &mut Vec<u64>) {
         for _ in 0..10_000 {
             self.now += 100_000;
             self.read(64);
             self.deliver();
             self.grant();
-            self.ship(64, tickets);
-            for ticket in std::mem::take(tickets) {
-                self.outcome(ticket, Fate::Stored);
+            self.send(64, request_ids);
+            for request_id in std::mem::take(request_ids) {
+                self.complete(request_id, Reply::Stored);
             }
-            self.settle();
+            self.record();
             let free = self
                 .pending
                 .iter()
-                .any(|(seq, row)| !self.hold || !self.failed.iter().any(|(a, s)| *a == row.0 && s < seq));
-            if !free && self.lanes.is_quiet() {
+                .any(|(seq, row)| !self.block_on_failure || !self.failed.iter().any(|(a, s)| *a == row.0 && s < seq));
+            if !free && self.queues.is_quiet() {
                 assert!(self.leased.is_empty(), "leases left over: {:?}", self.leased);
                 return;
             }
         }
-        panic!("rows are stuck: {:?}, failed {:?}, lanes {:#?}", self.pending, self.failed, self.lanes);
+        panic!("rows are stuck: {:?}, failed {:?}, queues {:#?}", self.pending, self.failed, self.queues);
     }
 }
 
-fn fate() -> impl Strategy<Value = Fate> {
+fn reply() -> impl Strategy<Value = Reply> {
     prop_oneof![
-        6 => Just(Fate::Stored),
-        1 => (0..500u16).prop_map(Fate::Retry),
-        1 => Just(Fate::Fail),
-        1 => (0..500u16).prop_map(Fate::Park),
-        // a wait that is over before the next lease is written
-        1 => (0..3u16).prop_map(Fate::Park),
-        1 => Just(Fate::Doubt),
-        1 => Just(Fate::Mute),
-        1 => (0..500u16, any::<bool>()).prop_map(|(w, stored)| Fate::Silent(w, stored)),
-        1 => Just(Fate::Unbundle),
+        6 => Just(Reply::Stored),
+        1 => (0..500u16).prop_map(Reply::Retry),
+        1 => Just(Reply::Fail),
+        1 => (0..500u16).prop_map(Reply::Park),
+        // This delay expires before the next lease is written.
+        1 => (0..3u16).prop_map(Reply::Park),
+        1 => Just(Reply::Doubt),
+        1 => Just(Reply::AckLost),
+        1 => (0..500u16, any::<bool>()).prop_map(|(w, stored)| Reply::Timeout(w, stored)),
+        1 => Just(Reply::SplitBatch),
     ]
 }
 
@@ -495,102 +502,102 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (1..8usize).prop_map(Step::Read),
         4 => Just(Step::Deliver),
         4 => Just(Step::Grant),
-        4 => Just(Step::Settle),
+        4 => Just(Step::Record),
         1 => Just(Step::Pause),
-        4 => (1..8usize).prop_map(Step::Ship),
-        6 => (0..8usize, fate()).prop_map(|(n, f)| Step::Outcome(n, f)),
-        2 => (0..400u16).prop_map(Step::Pass),
+        4 => (1..8usize).prop_map(Step::Send),
+        6 => (0..8usize, reply()).prop_map(|(n, f)| Step::Complete(n, f)),
+        2 => (0..400u16).prop_map(Step::Advance),
         1 => (0..4u8).prop_map(Step::Requeue),
         1 => (0..4u8).prop_map(Step::Discard),
         1 => (0..4u8, 0..500u16).prop_map(|(a, w)| Step::Postpone(a, w)),
         1 => Just(Step::Rewind),
         1 => Just(Step::Skip),
-        1 => Just(Step::Forget),
+        1 => Just(Step::Crash),
     ]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1_500, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// I5: per aggregate nothing overtakes an unsettled head; I8: nothing is lost.
+    /// Checks invariants I5 (no event overtakes an unfinished head) and I8 (no event is lost).
     #[test]
     fn nothing_overtakes_and_nothing_is_lost(
-        hold in any::<bool>(),
-        max_run in 1..6usize,
+        block_on_failure in any::<bool>(),
+        max_batch in 1..6usize,
         steps in prop::collection::vec(step(), 1..120),
     ) {
-        let mut world = World::new(hold, max_run);
-        let mut tickets = Vec::new();
+        let mut model = Model::new(block_on_failure, max_batch);
+        let mut request_ids = Vec::new();
         for step in &steps {
-            world.step(step, &mut tickets);
+            model.step(step, &mut request_ids);
         }
-        world.finish(&mut tickets);
+        model.finish(&mut request_ids);
     }
 }
 
 #[test]
-fn a_row_that_waits_for_its_retry_holds_what_is_behind_it_and_nothing_before() {
-    let mut world = World::new(true, 1);
-    let mut tickets = Vec::new();
-    for step in [Step::Insert(0), Step::Insert(0), Step::Read(1), Step::Deliver, Step::Grant, Step::Ship(1)] {
-        world.step(&step, &mut tickets);
+fn row_in_backoff_blocks_only_later_rows() {
+    let mut model = Model::new(true, 1);
+    let mut request_ids = Vec::new();
+    for step in [Step::Insert(0), Step::Insert(0), Step::Read(1), Step::Deliver, Step::Grant, Step::Send(1)] {
+        model.step(&step, &mut request_ids);
     }
-    // the second one was tried by another relay, while the first is in flight
-    world.pending.insert(2, (0, 1, Some(world.now + 60_000)));
-    for step in [Step::Read(8), Step::Deliver, Step::Grant, Step::Outcome(0, Fate::Doubt), Step::Ship(1)] {
-        world.step(&step, &mut tickets);
+    // Another relay attempts the second row while the first is in flight.
+    model.pending.insert(2, (0, 1, Some(model.now + 60_000)));
+    for step in [Step::Read(8), Step::Deliver, Step::Grant, Step::Complete(0, Reply::Doubt), Step::Send(1)] {
+        model.step(&step, &mut request_ids);
     }
-    assert_eq!(tickets.len(), 1, "the first goes again at once");
-    for step in [Step::Outcome(0, Fate::Stored), Step::Read(8), Step::Deliver, Step::Grant, Step::Ship(1)] {
-        world.step(&step, &mut tickets);
+    assert_eq!(request_ids.len(), 1, "the first row is resent immediately");
+    for step in [Step::Complete(0, Reply::Stored), Step::Read(8), Step::Deliver, Step::Grant, Step::Send(1)] {
+        model.step(&step, &mut request_ids);
     }
-    assert!(tickets.is_empty(), "the second waits");
-    world.step(&Step::Pass(60_001), &mut tickets);
+    assert!(request_ids.is_empty(), "the second row waits");
+    model.step(&Step::Advance(60_001), &mut request_ids);
     for step in
-        [Step::Ship(1), Step::Read(8), Step::Deliver, Step::Grant, Step::Ship(1), Step::Outcome(0, Fate::Stored)]
+        [Step::Send(1), Step::Read(8), Step::Deliver, Step::Grant, Step::Send(1), Step::Complete(0, Reply::Stored)]
     {
-        world.step(&step, &mut tickets);
+        model.step(&step, &mut request_ids);
     }
-    assert_eq!(world.stream[&0], [1, 2]);
+    assert_eq!(model.stream[&0], [1, 2]);
 }
 
 #[test]
-fn who_was_held_passes_when_holding_ends_while_the_failure_is_being_settled() {
-    let mut world = World::new(true, 1);
-    let mut tickets = Vec::new();
-    let failing = [Step::Insert(0), Step::Insert(0), Step::Read(8), Step::Deliver, Step::Grant, Step::Ship(1)];
-    // everything is read again before the verdict is committed
-    let settled = [Step::Outcome(0, Fate::Fail), Step::Skip, Step::Read(8), Step::Deliver, Step::Grant, Step::Settle];
+fn blocked_row_is_sent_if_blocking_ends_while_the_failure_is_recorded() {
+    let mut model = Model::new(true, 1);
+    let mut request_ids = Vec::new();
+    let failing = [Step::Insert(0), Step::Insert(0), Step::Read(8), Step::Deliver, Step::Grant, Step::Send(1)];
+    // Everything is read again before the failure is committed.
+    let settled = [Step::Complete(0, Reply::Fail), Step::Skip, Step::Read(8), Step::Deliver, Step::Grant, Step::Record];
     for step in failing.iter().chain(&settled) {
-        world.step(step, &mut tickets);
+        model.step(step, &mut request_ids);
     }
-    world.finish(&mut tickets);
-    assert_eq!(world.stream[&0], [2]);
+    model.finish(&mut request_ids);
+    assert_eq!(model.stream[&0], [2]);
 }
 
 #[test]
-fn a_read_that_was_asked_for_before_a_rewind_does_not_undo_it() {
-    let mut lanes = Lanes::new(true, true);
-    let before = lanes.rewinds();
-    assert!(lanes.read_up_to(7, before));
-    lanes.set_hold(false);
-    assert!(!lanes.read_up_to(9, before));
-    assert_eq!(lanes.cursor(), 0);
-    assert!(lanes.read_up_to(3, lanes.rewinds()));
-    assert_eq!(lanes.cursor(), 3);
+fn read_started_before_a_rewind_does_not_move_the_cursor() {
+    let mut queues = Lanes::new(true, true);
+    let before = queues.rewinds();
+    assert!(queues.read_up_to(7, before));
+    queues.set_hold(false);
+    assert!(!queues.read_up_to(9, before));
+    assert_eq!(queues.cursor(), 0);
+    assert!(queues.read_up_to(3, queues.rewinds()));
+    assert_eq!(queues.cursor(), 3);
 }
 
 #[test]
-fn a_lease_that_comes_after_a_short_wait_of_the_head_does_not_overtake_it() {
-    let mut world = World::new(true, 1);
-    let mut tickets = Vec::new();
-    let head = [Step::Insert(0), Step::Read(1), Step::Deliver, Step::Grant, Step::Ship(1), Step::Insert(0)];
-    // the second one is read, and while its lease is written the first is refused and its wait is over
-    let refused = [Step::Read(8), Step::Deliver, Step::Outcome(0, Fate::Park(1)), Step::Pass(5), Step::Ship(1)];
-    for step in head.iter().chain(&refused).chain(&[Step::Grant, Step::Ship(8)]) {
-        world.step(step, &mut tickets);
+fn late_lease_does_not_overtake_a_briefly_parked_head() {
+    let mut model = Model::new(true, 1);
+    let mut request_ids = Vec::new();
+    let head = [Step::Insert(0), Step::Read(1), Step::Deliver, Step::Grant, Step::Send(1), Step::Insert(0)];
+    // While the second row's lease is written, the first row is rejected and its delay expires.
+    let rejected = [Step::Read(8), Step::Deliver, Step::Complete(0, Reply::Park(1)), Step::Advance(5), Step::Send(1)];
+    for step in head.iter().chain(&rejected).chain(&[Step::Grant, Step::Send(8)]) {
+        model.step(step, &mut request_ids);
     }
-    assert!(tickets.is_empty(), "the second one goes before the first");
-    world.finish(&mut tickets);
-    assert_eq!(world.stream[&0], [1, 2]);
+    assert!(request_ids.is_empty(), "the second row overtook the first");
+    model.finish(&mut request_ids);
+    assert_eq!(model.stream[&0], [1, 2]);
 }

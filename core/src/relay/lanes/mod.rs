@@ -1,14 +1,21 @@
-//! Order within an aggregate: which event may be sent next, which waits and for what.
+//! Per-aggregate queues, which preserve the order of events within an aggregate.
 //!
-//! One [`Lanes`] belongs to one publisher and holds its part of the aggregates in memory. It is a cache of the database
-//! that can be lost at any time: a new one that reads from the first pending row decides the same.
+//! Each publisher has one [`AggregateQueues`] for its partition, with a queue for every aggregate that has unfinished
+//! events. This is only a cache of the database. A new instance that reads from the first pending row makes the same
+//! decisions.
 //!
-//! A lane is one aggregate with something unsettled. Invariant I5: a lane has at most one flight, always made of its
-//! earliest unsettled events, and an event that waits for its retry or its subject holds all its successors. Events
-//! that the application scheduled and that were never tried stand outside of the lanes until they are due.
+//! A queue has at most one request in flight, and that request always holds its earliest unfinished events (invariant
+//! I5). An event that waits for a retry or is parked blocks its successors. Events that the application scheduled for
+//! later stay outside the queues until they are due.
 //!
-//! A row passes: `admit` (read) -> `leased` -> `next_flight` -> `land` -> one of `published`, `retry`, `failed`, `park`,
-//! `put_back` -> `settled`. Whatever a lane does next is decided in one place, `tidy`.
+//! A row goes through these calls:
+//!
+//! 1. `admit` when it is read, then `lease_granted`.
+//! 2. `next_request` when it is sent, then `finish_request`.
+//! 3. One of `mark_published`, `mark_for_retry`, `mark_failed`, `park` and `requeue`.
+//! 4. `mark_recorded` when its update is committed.
+//!
+//! After a change, `reschedule` determines what the queue does next.
 
 mod reading;
 mod sending;
@@ -23,75 +30,75 @@ use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
 use crate::limits;
 use crate::relay::under_way::UnderWay;
 
-/// Number of a flight, unique within a publisher.
+/// Identifies a publish request or lookup. Unique within a publisher.
 pub type Ticket = u64;
-/// Number of a lease (`outboxd_leases.token`).
+/// Identifies a lease (`outboxd_leases.token`).
 pub type Token = i64;
 
-/// A leased row in memory.
+/// An event that is held in memory under a lease.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// In a box, because rows pass through many hands.
+    /// Boxed, because rows are moved often.
     pub event: Box<PendingEvent>,
     pub token: Token,
-    /// Since when it may be on its way, or stored, and nobody knows.
+    /// The time since which the event may be in transit or stored without an ack.
     pub unknown_since: Option<Millis>,
-    /// May it stand in the stream already? Then it is looked for before it is sent.
+    /// Whether the event must be looked up in the stream before it is sent.
     pub doubt: Doubt,
 }
 
-/// See [`Row::doubt`].
+/// Whether an event must be looked up because the stream may already have it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
     No,
     Yes,
-    /// It was missing, as seen over this connection. The next one may lead to a stream that has it.
+    /// A lookup on this connection generation did not find it. The next connection may reach a stream that has it.
     DispelledOver(u64),
 }
 
-/// Those of a flight: nearly always one, which needs no allocation.
+/// The events of a request. There is nearly always just one, which is stored inline.
 pub type Rows = smallvec::SmallVec<[Row; 1]>;
 
-/// Rows of one aggregate on their way to the broker, or being looked for in the stream.
+/// Events of one aggregate that are being published or looked up.
 #[derive(Debug)]
 pub struct Flight {
     pub lane: AggregateKey,
     pub rows: Rows,
     pub sent_at: Millis,
-    /// The connection that it goes over.
+    /// The generation of the connection that carries the request.
     pub over: u64,
     pub trip: Trip,
 }
 
-/// What a flight does, and what may go out beside it.
+/// What a request does, and what may be sent along with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trip {
-    /// Its rows are looked for in the stream, and not sent.
+    /// The events are looked up in the stream and not sent.
     Look,
-    /// It may be an atomic batch, or share one with other lanes.
+    /// The request may be an atomic batch or share one with other aggregates.
     Batchable,
-    /// One message by itself. Other lanes may be in flight meanwhile.
+    /// A single message outside any batch. Other requests may be in flight.
     Unbatched,
-    /// Nothing else is in flight.
+    /// A single message with no other request in flight.
     Alone,
 }
 
-/// What happens to a row that was read.
+/// What to do with a row that was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Lease it, then call [`Lanes::leased`] or [`Lanes::not_leased`].
+    /// Lease it, then call [`AggregateQueues::lease_granted`] or [`AggregateQueues::lease_skipped`].
     Take,
-    /// Its aggregate is busy with an earlier one: only its number is kept.
+    /// It must wait for an earlier event or a retry delay. Only its `seq` is kept.
     Wait,
-    /// Not due: only its number is kept.
+    /// It is not due yet. Only its `seq` is kept.
     Scheduled,
-    /// Behind a failed event: forgotten until the aggregate is touched.
+    /// It follows a failed event. It is dropped from memory until the aggregate is modified.
     Held,
-    /// In memory already.
+    /// It is already tracked or no longer pending.
     Known,
 }
 
-/// A row that memory knows by number only and that should be read now.
+/// A row that is known only by its `seq` and should be read now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
     pub seq: Seq,
@@ -99,52 +106,52 @@ pub struct Asked {
     pub lane: Option<AggregateKey>,
 }
 
+/// What keeps a queue from sending.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum Block {
-    /// All rows pass.
     #[default]
     Free,
-    /// Nothing from the row `from` on is sent before `due`: that one waits for its retry, or (`parked`) the subject is
-    /// refused. Earlier rows pass.
+    /// Rows with a `seq` of `from` or higher wait until `due`, for a retry or because the aggregate is `parked`.
+    /// Earlier rows may be sent.
     Until { from: Seq, due: Millis, parked: bool },
-    /// The head has failed and holds its successors.
+    /// The head has failed and blocks its successors.
     Held,
 }
 
-/// Whether a lane's rows in the database are other than memory knows.
+/// Whether a queue still matches its rows in the database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Stale {
     #[default]
     No,
-    /// To be read again when nothing of it is under way.
+    /// The queue must be reloaded once it is idle.
     Yes,
-    /// Being read again; a further change makes it [`Stale::Yes`] again, and that answer void.
+    /// A reload is running. Another modification makes the queue stale again and discards the result.
     Reading,
 }
 
+/// The unfinished events of one aggregate.
 #[derive(Debug, Default)]
 struct Lane {
-    /// Leased rows, in order.
+    /// Leased rows that wait to be sent, in order.
     ready: VecDeque<Row>,
     flight: bool,
-    /// Rows between [`Admission::Take`] and [`Lanes::leased`].
+    /// The number of admitted rows whose lease is being written.
     leasing: usize,
-    /// Rows whose verdict is not committed yet.
+    /// The number of rows whose update is not committed yet.
     unsettled: usize,
-    /// Known by number only; later than everything in memory, except while a head waits for its retry.
+    /// Rows known only by `seq`. They follow all rows in memory, except while the head waits for a retry.
     waiting: BTreeSet<Seq>,
-    /// Numbers of `waiting` that are being read.
+    /// The number of `deferred` rows that are being read.
     asked: usize,
-    /// `waiting` has no room for all: read the aggregate again when it is empty.
+    /// Whether rows were dropped because `deferred` was full. The queue is then reloaded once it is empty.
     overflow: bool,
-    /// It changed behind our back: read it again when nothing of it is under way.
     stale: Stale,
-    /// The last such change that a read has shown, by its number in `outboxd_touched`.
+    /// The ID in `outboxd_touched` of the latest modification that a read has shown.
     touched: i64,
-    /// Highest number seen.
+    /// The highest `seq` seen.
     tail: Seq,
     block: Block,
-    /// One at a time up to this number: a run of it was refused whole.
+    /// Rows up to this `seq` are sent individually, because a batch of them was rejected.
     one_by_one_until: Seq,
     queued: bool,
 }
@@ -154,7 +161,7 @@ impl Lane {
         !self.flight && self.leasing == 0 && self.unsettled == 0 && self.ready.is_empty() && self.asked == 0
     }
 
-    /// Whether the block of the lane, if there is one, lets this row pass.
+    /// Returns whether the queue's block, if any, lets this row through.
     fn lets_pass(&self, seq: Seq) -> bool {
         match &self.block {
             Block::Free => true,
@@ -163,11 +170,12 @@ impl Lane {
         }
     }
 
-    /// Its next row can be sent now.
+    /// Returns whether the next row can be sent now.
     fn may_send(&self) -> bool {
         !self.flight && self.ready.front().is_some_and(|row| self.lets_pass(row.event.seq))
     }
 
+    /// Remembers a row by `seq`, to be read again later.
     fn remember(&mut self, seq: Seq) {
         self.tail = self.tail.max(seq);
         if self.overflow && self.waiting.last().is_none_or(|last| seq > *last) {
@@ -181,24 +189,26 @@ impl Lane {
     }
 }
 
+/// The consecutive times that an aggregate was parked.
 #[derive(Debug)]
 struct Refusal {
-    /// Since the first of them in a row.
+    /// When it was first parked.
     since: Millis,
     times: u32,
     reason: String,
 }
 
-/// How flights are put together.
+/// Limits and context for building a request.
 #[derive(Clone, Copy, Debug)]
 pub struct FlightRule {
-    /// Most messages of one flight; with more than one it is a run. A flight of one may still share a batch, see [`Trip`].
+    /// The most messages per request. More than one makes it an atomic batch. A single message may still join a shared
+    /// batch; see [`RequestKind`].
     pub max_messages: usize,
-    /// Most bytes of one run, by [`PendingEvent::weight`].
+    /// The most bytes per batch, as counted by [`PendingEvent::weight`].
     pub max_bytes: usize,
-    /// Milliseconds of doubt after which a row is looked for in the stream before it is sent again.
+    /// How long a row can be in doubt and still be resent without a lookup, relying on the duplicate window.
     pub look_after: Millis,
-    /// The connection that it goes over.
+    /// The generation of the current connection.
     pub connection: u64,
 }
 
@@ -209,36 +219,36 @@ impl FlightRule {
             Doubt::Yes => true,
             Doubt::DispelledOver(connection) => connection != self.connection,
         };
-        // a doubt from the future: the clock was set back, and nobody knows how old it is
+        // A time in the future means that the clock jumped backwards, so the real age is unknown.
         is_in_doubt || row.unknown_since.is_some_and(|since| since > now || now - since >= self.look_after)
     }
 }
 
-/// The aggregates of one publisher. See the module.
+/// The queues of all aggregates in one publisher's partition.
 #[derive(Debug, Default)]
 pub struct Lanes {
     ordered: bool,
     hold: bool,
     lanes: HashMap<AggregateKey, Lane>,
-    /// Lanes with a row to send, in the order in which they got it.
+    /// Queues with a row to send, in the order in which they became ready.
     queue: VecDeque<AggregateKey>,
-    /// Lanes that wait for a retry, by the instant at which they are free.
+    /// Queues that wait for a retry, by deadline.
     due: BTreeSet<(Millis, AggregateKey)>,
-    /// The same for parked lanes: when their wait is over they ask the caller, see [`Lanes::unpark`].
+    /// Parked queues, by deadline. The caller decides when to release them; see [`AggregateQueues::unpark`].
     parked: BTreeSet<(Millis, AggregateKey)>,
-    /// Why they are parked. It stays while one of them is tried again, until an event of it is stored.
+    /// Why each aggregate is parked. An entry remains during retries, until an event of the aggregate is stored.
     refused: BTreeMap<AggregateKey, Refusal>,
-    /// Lanes whose waiting rows can be read now.
+    /// Queues whose deferred rows can be read now.
     loadable: BTreeSet<AggregateKey>,
-    /// The last of them that was.
+    /// The queue that was last taken from `loadable`.
     last_asked: Option<AggregateKey>,
-    /// Lanes behind a failed head with nothing under way, which go when the next read begins.
+    /// Idle queues behind a failed head. They are removed when the next read begins.
     held: Vec<AggregateKey>,
-    /// Aggregates to be read again.
+    /// Queues to reload.
     stale: BTreeSet<AggregateKey>,
     scheduled: BTreeMap<Seq, Millis>,
     scheduled_due: BTreeSet<(Millis, Seq)>,
-    /// There was no room for scheduled rows that are due at this instant or later. All that are kept are due before.
+    /// Scheduled rows due at or after this time were dropped for lack of room. All retained rows are due earlier.
     scheduled_beyond: Option<Millis>,
     flights: UnderWay<Flight>,
     cursor: Seq,
@@ -246,61 +256,62 @@ pub struct Lanes {
     ready_rows: usize,
     bytes: usize,
     in_flight: usize,
-    /// A flight is under way that goes alone.
     alone: bool,
-    /// The first time that a row was read which may have crashed the daemon: soon after its start.
+    /// When the first quarantined row was read, which is soon after startup.
     began: Option<Millis>,
 }
 
-/// Times that an event may have been in flight when the daemon crashed before it is published alone.
+/// The number of crashes with an event in flight after which the event is quarantined: delayed and sent alone.
 pub const CRASHES_BEFORE_ALONE: u32 = 3;
-/// Wait of such an event after the start, in milliseconds.
 const SHORTEST_SUSPICION: f64 = 1_000.0;
 const LONGEST_SUSPICION: f64 = 60_000.0;
 
-/// How long after the start a row waits that may have crashed the daemon.
+/// Returns how long after startup to delay an event that may have crashed the daemon.
 ///
-/// Nobody knows which of the events in flight it was. So each of them has an instant of its own: those before the guilty
-/// one go out, those after it are not even leased when it strikes and are not suspected of that crash. Whoever has more crashes
-/// waits longer, a minute at most: after the next start the guilty one comes behind all others.
+/// It is unknown which of the events in flight caused a crash, so each gets a different delay. Events before the
+/// culprit are published. Events after it are not yet leased when it crashes the daemon, so that crash does not count
+/// against them. The delay grows with the number of crashes, up to a minute, which puts the culprit behind all others
+/// after the next start.
 fn suspicion(crashes: u32, seq: Seq) -> Millis {
-    let Some(more) = crashes.checked_sub(CRASHES_BEFORE_ALONE) else { return 0 };
-    // neighbours far apart: the golden ratio of 2^64, of which the first ten bits are left. Its powers, because two that are close
-    // after one crash must not be after all: both would be suspected of each
-    let step = 0x9e37_79b9_7f4a_7c15_u64.wrapping_pow(more.saturating_add(1));
-    let place = (seq.cast_unsigned().wrapping_mul(step) >> 54) as f64 / 1_024.0;
-    let square = (1.0 + f64::from(more) + place).powi(2);
+    let Some(extra_crashes) = crashes.checked_sub(CRASHES_BEFORE_ALONE) else { return 0 };
+    // Fibonacci hashing spreads neighboring rows apart: multiply by 2^64 divided by the golden ratio, and keep the top
+    // ten bits. Each crash uses another power of the multiplier, so that two rows that are close once do not stay close
+    // and keep getting blamed together.
+    let multiplier = 0x9e37_79b9_7f4a_7c15_u64.wrapping_pow(extra_crashes.saturating_add(1));
+    let offset = (seq.cast_unsigned().wrapping_mul(multiplier) >> 54) as f64 / 1_024.0;
+    let square = (1.0 + f64::from(extra_crashes) + offset).powi(2);
     (LONGEST_SUSPICION * square / (square + LONGEST_SUSPICION / SHORTEST_SUSPICION - 1.0)) as Millis
 }
 
-/// Takes out the first one, where its instant is `until` or before.
-fn pop_due<T: Ord>(waits: &mut BTreeSet<(Millis, T)>, until: Millis) -> Option<T> {
-    let is_due = waits.first().is_some_and(|(due, _)| *due <= until);
-    if is_due { waits.pop_first().map(|(_, first)| first) } else { None }
+/// Removes and returns the first entry if it is due at or before `until`.
+fn pop_due<T: Ord>(deadlines: &mut BTreeSet<(Millis, T)>, until: Millis) -> Option<T> {
+    let is_due = deadlines.first().is_some_and(|(due, _)| *due <= until);
+    if is_due { deadlines.pop_first().map(|(_, first)| first) } else { None }
 }
 
 impl Lanes {
-    /// `ordered`: order per aggregate is kept; `hold`: a failed event holds its successors.
-    pub fn new(ordered: bool, hold: bool) -> Self {
-        Self { ordered, hold, ..Self::default() }
+    /// Creates empty queues. `ordered` preserves order within an aggregate, and `block_on_failure` makes a failed event
+    /// block its successors.
+    pub fn new(ordered: bool, block_on_failure: bool) -> Self {
+        Self { ordered, hold: block_on_failure, ..Self::default() }
     }
 
-    /// The lane of an event: its aggregate, or the event alone where order does not matter.
+    /// Returns the key of an event's queue. Without ordering, every event has a queue of its own.
     pub fn lane_key(&self, event: &PendingEvent) -> AggregateKey {
         self.key_of(&event.key, event.seq)
     }
 
-    /// The same by the aggregate and the number of the event.
+    /// Like [`AggregateQueues::queue_key`], but takes the event's aggregate and `seq`.
     pub fn key_of(&self, aggregate: &AggregateKey, seq: Seq) -> AggregateKey {
         if self.ordered { aggregate.clone() } else { AggregateKey::new(&aggregate.kind, &seq.to_string()) }
     }
 
-    /// From now on a failed event holds its successors, or not. Everything is read again under the new rule.
-    pub fn set_hold(&mut self, hold: bool) {
-        if self.hold != hold {
-            self.hold = hold;
+    /// Sets whether a failed event blocks its successors. A change causes all pending rows to be read again.
+    pub fn set_hold(&mut self, block_on_failure: bool) {
+        if self.hold != block_on_failure {
+            self.hold = block_on_failure;
             self.rewind();
-            // any lane may have forgotten rows behind a failed event, which pass for known as long as it is there
+            // A queue may have dropped rows behind a failed event, and would treat them as known until it is reloaded.
             for key in self.lanes.keys().cloned().collect::<Vec<_>>() {
                 self.touch(&key);
             }
@@ -312,93 +323,95 @@ impl Lanes {
         self.rewinds += 1;
     }
 
-    /// Times that everything had to be read again; see [`Lanes::read_up_to`].
+    /// Returns how often the cursor has been reset. See [`AggregateQueues::advance_cursor`].
     pub fn rewinds(&self) -> u64 {
         self.rewinds
     }
 
-    /// Everything pending at or below it has been read.
+    /// Returns the `seq` up to which all pending rows have been read.
     pub fn cursor(&self) -> Seq {
         self.cursor
     }
 
-    /// Rows leased and not in flight.
+    /// Returns the number of rows that are leased but not in flight.
     pub fn ready_rows(&self) -> usize {
         self.ready_rows
     }
 
-    /// Messages in flight or being looked for.
+    /// Returns the number of events being published or looked up.
     pub fn in_flight(&self) -> usize {
         self.in_flight
     }
 
-    /// Weight of all rows in memory, in bytes.
+    /// Returns the total size of the rows in memory.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Aggregates that are parked, or tried again just now.
+    /// Returns the number of parked aggregates, including those that are being retried.
     pub fn parked(&self) -> usize {
         self.refused.len()
     }
 
-    /// No more aggregates fit: reading ahead must wait.
+    /// Returns whether the limit on queues is reached, so that reading ahead must wait.
     pub fn is_full(&self) -> bool {
         self.lanes.len() >= limits::LANES
     }
 
-    /// Nothing is leased, in flight or on its way to the database.
+    /// Returns whether no row is being read, leased, sent or recorded.
     pub fn is_quiet(&self) -> bool {
         self.flights.is_empty() && self.lanes.values().all(Lane::nothing_under_way)
     }
 
-    /// Times in a row that this aggregate was parked.
+    /// Returns how many times in a row this aggregate was parked.
     pub fn parked_before(&self, key: &AggregateKey) -> u32 {
-        self.refused.get(key).map_or(0, |refusal| refusal.times)
+        self.refused.get(key).map_or(0, |history| history.times)
     }
 
-    /// Parked aggregates with the first instant and the last reason, at most `limit`.
+    /// Returns up to `limit` parked aggregates, each with the time it was first parked and the latest reason.
     pub fn parked_list(&self, limit: usize) -> Vec<(AggregateKey, Millis, String)> {
-        let told = |(key, refusal): (&AggregateKey, &Refusal)| (key.clone(), refusal.since, refusal.reason.clone());
-        self.refused.iter().take(limit).map(told).collect()
+        let summarize =
+            |(key, history): (&AggregateKey, &Refusal)| (key.clone(), history.since, history.reason.clone());
+        self.refused.iter().take(limit).map(summarize).collect()
     }
 
-    /// The next instant at which something that waits is due; parked aggregates have [`Lanes::next_unpark`].
+    /// Returns when the next retry or scheduled row is due. For parked aggregates, see
+    /// [`AggregateQueues::next_unpark`].
     pub fn next_due(&self) -> Option<Millis> {
-        let lane = self.due.first().map(|(due, _)| *due);
+        let queue = self.due.first().map(|(due, _)| *due);
         let scheduled = self.scheduled_due.first().map(|(due, _)| *due);
-        lane.into_iter().chain(scheduled).min()
+        queue.into_iter().chain(scheduled).min()
     }
 
-    /// The next instant at which the wait of a parked aggregate is over.
+    /// Returns when the next parked aggregate is due.
     pub fn next_unpark(&self) -> Option<Millis> {
         self.parked.first().map(|(due, _)| *due)
     }
 
-    /// Takes all leased rows out of a lane; their numbers and `more` wait.
-    fn empty(&mut self, key: &AggregateKey, more: &[Seq]) -> Vec<Row> {
-        let Some(lane) = self.lanes.get_mut(key) else { return Vec::new() };
-        let rows: Vec<Row> = lane.ready.drain(..).collect();
+    /// Removes and returns a queue's leased rows. They are deferred, along with the rows in `also_defer`.
+    fn empty(&mut self, key: &AggregateKey, also_defer: &[Seq]) -> Vec<Row> {
+        let Some(queue) = self.lanes.get_mut(key) else { return Vec::new() };
+        let rows: Vec<Row> = queue.ready.drain(..).collect();
         self.ready_rows -= rows.len();
         self.bytes -= rows.iter().map(|row| row.event.weight()).sum::<usize>();
-        for seq in more.iter().copied().chain(rows.iter().map(|row| row.event.seq)) {
-            lane.remember(seq);
+        for seq in also_defer.iter().copied().chain(rows.iter().map(|row| row.event.seq)) {
+            queue.remember(seq);
         }
         rows
     }
 
     fn block(&mut self, key: &AggregateKey, from: Seq, due: Millis, parked: bool) {
         self.unblock(key);
-        if let Some(lane) = self.lanes.get_mut(key) {
-            lane.block = Block::Until { from, due, parked };
+        if let Some(queue) = self.lanes.get_mut(key) {
+            queue.block = Block::Until { from, due, parked };
         }
     }
 
     fn refuse(&mut self, key: &AggregateKey, now: Millis, reason: String) {
         let first = || Refusal { since: now, times: 0, reason: String::new() };
-        let refusal = self.refused.entry(key.clone()).or_insert_with(first);
-        refusal.times = refusal.times.saturating_add(1);
-        refusal.reason = reason;
+        let history = self.refused.entry(key.clone()).or_insert_with(first);
+        history.times = history.times.saturating_add(1);
+        history.reason = reason;
     }
 
     fn forget(&mut self, key: &AggregateKey) {
@@ -406,52 +419,52 @@ impl Lanes {
         self.refused.remove(key);
     }
 
-    /// From now on the wait of a blocked lane ends at its instant. Before, something of it has to be settled.
+    /// Lets a blocked queue become due. This is separate from `block` because row updates may have to commit first.
     fn arm(&mut self, key: &AggregateKey) {
-        if let Some(Block::Until { due, parked, .. }) = self.lanes.get(key).map(|lane| &lane.block) {
-            let waits = if *parked { &mut self.parked } else { &mut self.due };
-            waits.insert((*due, key.clone()));
+        if let Some(Block::Until { due, parked, .. }) = self.lanes.get(key).map(|queue| &queue.block) {
+            let deadlines = if *parked { &mut self.parked } else { &mut self.due };
+            deadlines.insert((*due, key.clone()));
         }
     }
 
     fn unblock(&mut self, key: &AggregateKey) {
-        let Some(lane) = self.lanes.get_mut(key) else { return };
-        if let Block::Until { due, parked, .. } = lane.block {
-            let waits = if parked { &mut self.parked } else { &mut self.due };
-            waits.remove(&(due, key.clone()));
-            lane.block = Block::Free;
+        let Some(queue) = self.lanes.get_mut(key) else { return };
+        if let Block::Until { due, parked, .. } = queue.block {
+            let deadlines = if parked { &mut self.parked } else { &mut self.due };
+            deadlines.remove(&(due, key.clone()));
+            queue.block = Block::Free;
         }
     }
 
-    /// Decides what a lane does next, after whatever happened to it.
+    /// Determines what a queue does after a change: send, read deferred rows, reload or be removed.
     fn tidy(&mut self, key: &AggregateKey) {
-        let Some(lane) = self.lanes.get_mut(key) else { return };
-        if !lane.queued && lane.may_send() {
-            lane.queued = true;
+        let Some(queue) = self.lanes.get_mut(key) else { return };
+        if !queue.queued && queue.may_send() {
+            queue.queued = true;
             self.queue.push_back(key.clone());
         }
-        let idle = lane.nothing_under_way();
-        if lane.stale != Stale::No {
+        let idle = queue.nothing_under_way();
+        if queue.stale != Stale::No {
             self.loadable.remove(key);
-            if idle && lane.stale == Stale::Yes {
+            if idle && queue.stale == Stale::Yes {
                 self.unblock(key);
                 self.stale.insert(key.clone());
             }
             return;
         }
-        if lane.block == Block::Held {
+        if queue.block == Block::Held {
             if idle {
                 self.held.push(key.clone());
             }
             return;
         }
-        let free = lane.block == Block::Free;
-        if lane.asked == 0 && lane.waiting.first().is_some_and(|seq| lane.lets_pass(*seq)) {
+        let unblocked = queue.block == Block::Free;
+        if queue.asked == 0 && queue.waiting.first().is_some_and(|seq| queue.lets_pass(*seq)) {
             self.loadable.insert(key.clone());
-        } else if free && idle && lane.overflow {
-            lane.stale = Stale::Yes;
+        } else if unblocked && idle && queue.overflow {
+            queue.stale = Stale::Yes;
             self.stale.insert(key.clone());
-        } else if free && idle && lane.waiting.is_empty() {
+        } else if unblocked && idle && queue.waiting.is_empty() {
             self.forget(key);
         }
     }

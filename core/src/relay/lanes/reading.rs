@@ -1,4 +1,4 @@
-//! The reading side of [`Lanes`]: which rows are taken, which wait, which are read again.
+//! The read side of [`AggregateQueues`]: which rows are leased, deferred or read again.
 
 use std::ops::Bound;
 
@@ -6,41 +6,46 @@ use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
 use crate::limits;
 use crate::relay::lanes::{Admission, Asked, Block, Lane, Lanes, Row, Stale, pop_due, suspicion};
 
-/// Pause before a row is asked for again whose lane is being settled, in milliseconds.
+/// The delay before rereading a row whose queue is waiting for an update to commit.
 const AGAIN: Millis = 5;
 
-/// The same for a row that is too large for any message. It is seen at once where somebody discards it.
+/// The delay before rereading a row that is too large for any message. Discarding it takes effect immediately.
 const OVERSIZE_AGAIN: Millis = 600_000;
 
 impl Lanes {
-    /// A read begins. Its snapshot has every verdict that was committed before, so lanes that were kept only because an
-    /// older read might not know of their failed head can go now.
+    /// Must be called when a read begins.
+    ///
+    /// The read's snapshot includes every update committed so far. Queues that were kept only because an older read
+    /// might miss their failed head can therefore be removed.
     pub fn read_begins(&mut self) {
         for key in std::mem::take(&mut self.held) {
-            let over = |lane: &Lane| lane.block == Block::Held && lane.stale == Stale::No && lane.nothing_under_way();
-            if self.lanes.get(&key).is_some_and(over) {
+            let is_removable =
+                |queue: &Lane| queue.block == Block::Held && queue.stale == Stale::No && queue.nothing_under_way();
+            if self.lanes.get(&key).is_some_and(is_removable) {
                 self.forget(&key);
             }
         }
     }
 
-    /// Everything up to `cursor` has been offered by a read that was asked for at `rewinds`. `false`: everything has to
-    /// be read again since, and that read says nothing about the position.
+    /// Records that a read has offered all rows up to `cursor`. `rewinds` is the rewind count when the read began.
+    ///
+    /// Returns `false`, and leaves the cursor unchanged, if it was rewound in the meantime.
     pub fn read_up_to(&mut self, cursor: Seq, rewinds: u64) -> bool {
-        let counts = rewinds == self.rewinds;
-        if counts {
+        let is_current = rewinds == self.rewinds;
+        if is_current {
             self.cursor = self.cursor.max(cursor);
         }
-        counts
+        is_current
     }
 
-    /// A pending row was read ahead. `held`: an earlier event of its aggregate has failed and holds it. Rows must be
-    /// offered in the order of their numbers.
-    pub fn admit(&mut self, event: &PendingEvent, held: bool, now: Millis) -> Admission {
+    /// Offers a pending row from a read ahead. Rows must be offered in `seq` order.
+    ///
+    /// `behind_failed` says whether an earlier event of the aggregate has failed and blocks this one.
+    pub fn admit(&mut self, event: &PendingEvent, behind_failed: bool, now: Millis) -> Admission {
         let key = self.lane_key(event);
         if event.is_scheduled(now) {
-            // the clock may have been set back since it was due, and it is under way
-            let is_busy = |lane: &Lane| event.seq <= lane.tail && !lane.nothing_under_way();
+            // The row may already be in progress, if the clock jumped backwards after it became due.
+            let is_busy = |queue: &Lane| event.seq <= queue.tail && !queue.nothing_under_way();
             if !self.lanes.get(&key).is_some_and(is_busy) {
                 return self.schedule(event.seq, event.due_at.unwrap_or(now));
             }
@@ -49,83 +54,86 @@ impl Lanes {
             }
             return Admission::Known;
         }
-        if held && self.ordered && self.hold {
+        if behind_failed && self.ordered && self.hold {
             return Admission::Held;
         }
-        let Some(lane) = self.lanes.get_mut(&key) else {
+        let Some(queue) = self.lanes.get_mut(&key) else {
             self.lanes.insert(key.clone(), Lane::default());
             return self.take(&key, event, now);
         };
-        if event.seq <= lane.tail {
+        if event.seq <= queue.tail {
             if self.ordered && event.due_at.is_some() {
-                // perhaps not known: there was no room for it while it was scheduled, and others have passed it since
+                // The row may be unknown after all, if it was dropped while scheduled and later rows overtook it.
                 self.touch(&key);
             }
             return Admission::Known;
         }
-        if lane.block == Block::Held {
+        if queue.block == Block::Held {
             return Admission::Held;
         }
-        if lane.block != Block::Free || !lane.waiting.is_empty() || lane.overflow || lane.stale != Stale::No {
-            lane.remember(event.seq);
+        if queue.block != Block::Free || !queue.waiting.is_empty() || queue.overflow || queue.stale != Stale::No {
+            queue.remember(event.seq);
             return Admission::Wait;
         }
         self.take(&key, event, now)
     }
 
-    /// Takes the next row of a free lane, unless it is in backoff.
+    /// Admits the next row of an unblocked queue, unless the row is oversized or in backoff.
     fn take(&mut self, key: &AggregateKey, event: &PendingEvent, now: Millis) -> Admission {
         if let Some(due) = self.scheduled.remove(&event.seq) {
             self.scheduled_due.remove(&(due, event.seq));
         }
         let due = event.due_at.max(self.suspected_until(event, now));
-        let Some(lane) = self.lanes.get_mut(key) else { return Admission::Held };
-        lane.tail = lane.tail.max(event.seq);
+        let Some(queue) = self.lanes.get_mut(key) else { return Admission::Held };
+        queue.tail = queue.tail.max(event.seq);
         if let Some(bytes) = event.oversize {
             return self.set_aside(key, event.seq, bytes, now);
         }
         if let Some(due) = due.filter(|due| *due > now) {
-            // tried before and not due: it holds its successors
-            lane.remember(event.seq);
+            // The row is in backoff or quarantine, and blocks its successors.
+            queue.remember(event.seq);
             self.block(key, event.seq, due, false);
             self.arm(key);
             return Admission::Wait;
         }
-        lane.leasing += 1;
+        queue.leasing += 1;
         Admission::Take
     }
 
-    /// A row that no message can carry waits as it is: to withdraw it would be to write it again, and so to load it.
+    /// Leaves a row pending that is too large for any message. Marking it as failed would make SQLite rewrite the row,
+    /// and so load its payload.
     fn set_aside(&mut self, key: &AggregateKey, seq: Seq, bytes: u64, now: Millis) -> Admission {
         if self.ordered && !self.hold {
-            // its successors pass, as those of a failed event do
+            // Let its successors pass, as those of a failed event would.
             self.tidy(key);
             return Admission::Held;
         }
-        if let Some(lane) = self.lanes.get_mut(key) {
-            lane.remember(seq);
+        if let Some(queue) = self.lanes.get_mut(key) {
+            queue.remember(seq);
         }
-        let most = limits::PAYLOAD;
-        let reason = format!("the payload of row {seq} has {bytes} bytes, and no message can have more than {most}");
+        let limit = limits::PAYLOAD;
+        let reason = format!(
+            "the payload of row {seq} has {bytes} bytes, which exceeds the maximum message size of {limit} bytes"
+        );
         self.refuse(key, now, reason);
         self.block(key, seq, now.saturating_add(OVERSIZE_AGAIN), true);
         self.arm(key);
         Admission::Wait
     }
 
-    /// Until when a row waits that may have crashed the daemon; `None` for nearly all.
+    /// Returns the end of the quarantine for an event that may have crashed the daemon.
     fn suspected_until(&mut self, event: &PendingEvent, now: Millis) -> Option<Millis> {
         let wait = suspicion(event.crashes, event.seq);
         if wait == 0 {
             return None;
         }
-        // the clock may have been set back
-        let began = self.began.map_or(now, |began| began.min(now));
-        self.began = Some(began);
-        Some(began + wait)
+        // The clock may have jumped backwards.
+        let start = self.began.map_or(now, |start| start.min(now));
+        self.began = Some(start);
+        Some(start + wait)
     }
 
-    /// Remembers a row that is due later. Where there is no room for all, those that are due first stay.
+    /// Remembers a row that is due later. If there are too many, the earliest are kept.
     pub(super) fn schedule(&mut self, seq: Seq, due: Millis) -> Admission {
         if let Some(before) = self.scheduled.remove(&seq) {
             self.scheduled_due.remove(&(before, seq));
@@ -144,69 +152,73 @@ impl Lanes {
         Admission::Scheduled
     }
 
-    /// Rows that can be read by number now, in order, at most `limit`. Each must come back by [`Lanes::answer`].
+    /// Returns up to `limit` rows to read by `seq`, in order.
+    ///
+    /// Each must be passed back to [`AggregateQueues::admit_requested`] or [`AggregateQueues::request_again`].
     pub fn ask(&mut self, limit: usize, now: Millis) -> Vec<Asked> {
-        let mut asked = Vec::new();
-        while asked.len() < limit {
+        let mut requested = Vec::new();
+        while requested.len() < limit {
             let Some(seq) = pop_due(&mut self.scheduled_due, now) else { break };
             self.scheduled.remove(&seq);
-            asked.push(Asked { seq, lane: None });
+            requested.push(Asked { seq, lane: None });
         }
-        // before the first of the others is due: all that were kept are due earlier
+        // Read the dropped rows again. This happens before they are due, because all retained rows are due earlier.
         if self.scheduled_beyond.is_some() && self.scheduled.len() < limits::SCHEDULED / 2 {
             self.scheduled_beyond = None;
             self.rewind();
         }
-        while asked.len() < limit {
+        while requested.len() < limit {
             let Some(key) = self.next_loadable() else { break };
-            let Some(lane) = self.lanes.get_mut(&key) else { continue };
-            let free = lane.waiting.iter().copied().take_while(|seq| lane.lets_pass(*seq));
-            let seqs: Vec<Seq> = free.take(limit - asked.len()).collect();
+            let Some(queue) = self.lanes.get_mut(&key) else { continue };
+            let unblocked = queue.waiting.iter().copied().take_while(|seq| queue.lets_pass(*seq));
+            let seqs: Vec<Seq> = unblocked.take(limit - requested.len()).collect();
             if seqs.is_empty() {
-                // blocked since then: it comes again when that ends
+                // The queue was blocked in the meantime. It becomes loadable again when the block ends.
                 continue;
             }
-            lane.asked = seqs.len();
-            asked.extend(seqs.into_iter().map(|seq| Asked { seq, lane: Some(key.clone()) }));
+            queue.asked = seqs.len();
+            requested.extend(seqs.into_iter().map(|seq| Asked { seq, lane: Some(key.clone()) }));
             self.last_asked = Some(key);
         }
-        asked
+        requested
     }
 
-    /// Each has its turn: where little is read at a time, those that are refused again and again would keep all others waiting.
+    /// Picks loadable queues round-robin. Otherwise, when reads are small, aggregates that keep being rejected would
+    /// starve the others.
     fn next_loadable(&mut self) -> Option<AggregateKey> {
         let last = self.last_asked.as_ref();
-        let behind = last.and_then(|last| self.loadable.range((Bound::Excluded(last), Bound::Unbounded)).next());
-        let key = behind.or(self.loadable.first())?.clone();
+        let following = last.and_then(|last| self.loadable.range((Bound::Excluded(last), Bound::Unbounded)).next());
+        let key = following.or(self.loadable.first())?.clone();
         self.loadable.remove(&key);
         Some(key)
     }
 
-    /// The answer to [`Lanes::ask`], one call a question in the same order: the row with its `held`, or `None` where it
-    /// is no longer pending.
-    pub fn answer(&mut self, asked: &Asked, found: Option<(&PendingEvent, bool)>, now: Millis) -> Admission {
-        let Some(key) = &asked.lane else {
-            // a scheduled row that is due takes its place behind what is there
-            return found.map_or(Admission::Known, |(event, held)| self.admit_due(event, held, now));
+    /// Offers a row that [`AggregateQueues::request_rows`] asked for. Rows must be offered in the order requested.
+    ///
+    /// `found` is the event and whether it follows a failed one, or `None` if the row is no longer pending.
+    pub fn answer(&mut self, requested: &Asked, found: Option<(&PendingEvent, bool)>, now: Millis) -> Admission {
+        let Some(key) = &requested.lane else {
+            // A scheduled row that has become due joins the end of its queue.
+            return found.map_or(Admission::Known, |(event, behind_failed)| self.admit_due(event, behind_failed, now));
         };
-        let Some(lane) = self.lanes.get_mut(key) else { return Admission::Known };
-        lane.asked = lane.asked.saturating_sub(1);
-        let first = lane.waiting.first() == Some(&asked.seq);
+        let Some(queue) = self.lanes.get_mut(key) else { return Admission::Known };
+        queue.asked = queue.asked.saturating_sub(1);
+        let first = queue.waiting.first() == Some(&requested.seq);
         let admission = match found {
             None => {
-                lane.waiting.remove(&asked.seq);
+                queue.waiting.remove(&requested.seq);
                 Admission::Known
             }
             Some((event, _)) if event.is_scheduled(now) => {
-                lane.waiting.remove(&asked.seq);
+                queue.waiting.remove(&requested.seq);
                 self.schedule(event.seq, event.due_at.unwrap_or(now))
             }
             Some((_, true)) if self.ordered && self.hold => {
-                lane.waiting.remove(&asked.seq);
+                queue.waiting.remove(&requested.seq);
                 Admission::Held
             }
-            Some((event, _)) if first && lane.lets_pass(event.seq) && lane.stale == Stale::No => {
-                lane.waiting.remove(&asked.seq);
+            Some((event, _)) if first && queue.lets_pass(event.seq) && queue.stale == Stale::No => {
+                queue.waiting.remove(&requested.seq);
                 self.take(key, event, now)
             }
             Some(_) => Admission::Wait,
@@ -215,87 +227,88 @@ impl Lanes {
         admission
     }
 
-    /// A scheduled row whose instant has come: its number may be below the lane's tail.
-    fn admit_due(&mut self, event: &PendingEvent, held: bool, now: Millis) -> Admission {
+    /// Admits a scheduled row that has become due. Its `seq` may be below the queue's tail.
+    fn admit_due(&mut self, event: &PendingEvent, behind_failed: bool, now: Millis) -> Admission {
         let key = self.lane_key(event);
         if self.ordered && event.seq > self.cursor {
-            // everything is being read again, and earlier ones may not be known yet: its aggregate is read in order
+            // The cursor was rewound, so earlier rows may be unknown. Reload the aggregate to get them in order.
             self.touch(&key);
             return Admission::Wait;
         }
         match self.lanes.get_mut(&key) {
-            _ if held && self.ordered && self.hold => Admission::Held,
-            // it stands before the event that has failed just now: again once that is settled
-            Some(lane) if lane.block == Block::Held => self.schedule(event.seq, now + AGAIN),
-            Some(lane) if lane.block != Block::Free || lane.stale != Stale::No || !lane.waiting.is_empty() => {
-                lane.remember(event.seq);
+            _ if behind_failed && self.ordered && self.hold => Admission::Held,
+            // The row precedes the event that just failed. Try again once the failure is recorded.
+            Some(queue) if queue.block == Block::Held => self.schedule(event.seq, now + AGAIN),
+            Some(queue) if queue.block != Block::Free || queue.stale != Stale::No || !queue.waiting.is_empty() => {
+                queue.remember(event.seq);
                 Admission::Wait
             }
             Some(_) => self.take(&key, event, now),
-            None => self.admit(event, held, now),
+            None => self.admit(event, behind_failed, now),
         }
     }
 
-    /// A question of [`Lanes::ask`] that could not be answered now: it is asked again.
-    pub fn not_answered(&mut self, asked: &Asked, now: Millis) {
-        let Some(key) = &asked.lane else {
-            self.schedule(asked.seq, now);
+    /// Takes back a requested row that could not be read, so that it is requested again.
+    pub fn not_answered(&mut self, requested: &Asked, now: Millis) {
+        let Some(key) = &requested.lane else {
+            self.schedule(requested.seq, now);
             return;
         };
-        if let Some(lane) = self.lanes.get_mut(key) {
-            lane.asked = lane.asked.saturating_sub(1);
+        if let Some(queue) = self.lanes.get_mut(key) {
+            queue.asked = queue.asked.saturating_sub(1);
         }
         self.tidy(key);
     }
 
-    /// The lease of an admitted row could not be written: the row is read again.
+    /// Records that the lease of an admitted row could not be written. The row will be read again.
     pub fn lease_failed(&mut self, event: &PendingEvent) {
-        if let Some(lane) = self.lanes.get_mut(&self.lane_key(event)) {
-            lane.remember(event.seq);
+        if let Some(queue) = self.lanes.get_mut(&self.lane_key(event)) {
+            queue.remember(event.seq);
         }
         self.not_leased(event);
     }
 
-    /// The lease of an admitted row was granted. A lane that was blocked meanwhile gives it back: then the row comes
-    /// back from here, for the caller to release.
+    /// Adds a newly leased row to its queue.
+    ///
+    /// If the queue was blocked in the meantime, the row is returned, and the caller must release it.
     pub fn leased(&mut self, row: Row) -> Option<Row> {
         let key = self.lane_key(&row.event);
-        let Some(lane) = self.lanes.get_mut(&key) else { return Some(row) };
-        lane.leasing = lane.leasing.saturating_sub(1);
+        let Some(queue) = self.lanes.get_mut(&key) else { return Some(row) };
+        queue.leasing = queue.leasing.saturating_sub(1);
         let seq = row.event.seq;
-        // the head was refused and has waited for its next try already, all while this lease was written
-        let is_behind = lane.waiting.first().is_some_and(|first| *first < seq);
-        let back = if lane.block == Block::Held {
-            // it may stand before the event that has failed: asked again, and then told held or not
+        // While this lease was being written, the head may have been rejected and already finished its delay.
+        let is_behind = queue.waiting.first().is_some_and(|first| *first < seq);
+        let to_release = if queue.block == Block::Held {
+            // The row may precede the failed event. Reading it again shows whether it is blocked.
             self.schedule(seq, 0);
             Some(row)
-        } else if is_behind || !lane.lets_pass(seq) {
-            lane.remember(seq);
+        } else if is_behind || !queue.lets_pass(seq) {
+            queue.remember(seq);
             Some(row)
         } else {
             self.ready_rows += 1;
             self.bytes += row.event.weight();
-            let place = lane.ready.partition_point(|r| r.event.seq < seq);
-            lane.ready.insert(place, row);
+            let position = queue.ready.partition_point(|r| r.event.seq < seq);
+            queue.ready.insert(position, row);
             None
         };
         self.tidy(&key);
-        back
+        to_release
     }
 
-    /// An admitted row was not leased: it is no longer pending.
+    /// Records that an admitted row was not leased because it is no longer pending.
     pub fn not_leased(&mut self, event: &PendingEvent) {
         let key = self.lane_key(event);
-        if let Some(lane) = self.lanes.get_mut(&key) {
-            lane.leasing = lane.leasing.saturating_sub(1);
+        if let Some(queue) = self.lanes.get_mut(&key) {
+            queue.leasing = queue.leasing.saturating_sub(1);
         }
         self.tidy(&key);
     }
 
-    /// Somebody changed a row of this aggregate that was read before.
+    /// Marks an aggregate for reloading because rows that were already read may have changed.
     pub fn touch(&mut self, key: &AggregateKey) {
         if !self.ordered {
-            // lanes are single rows here: what is in memory is checked again by the lease
+            // Each queue is a single row, so read everything again. The lease rechecks rows that are in memory.
             self.rewind();
             return;
         }
@@ -303,53 +316,56 @@ impl Lanes {
         self.tidy(key);
     }
 
-    /// It was changed by others and is to be read again.
+    /// Returns whether the aggregate is waiting to be reloaded.
     pub(in crate::relay) fn is_stale(&self, key: &AggregateKey) -> bool {
-        self.lanes.get(key).is_some_and(|lane| lane.stale == Stale::Yes)
+        self.lanes.get(key).is_some_and(|queue| queue.stale == Stale::Yes)
     }
 
-    /// A row was read whose aggregate was changed behind the read position, by the change of this number; 0: it was not. True
-    /// where that is news: earlier rows may be free that were forgotten behind a failed one. So this one is not taken, and the
-    /// aggregate is read again.
-    pub fn hears_of_touch(&mut self, event: &PendingEvent, touched: i64) -> bool {
-        if touched == 0 || !self.ordered {
+    /// Checks whether a row that was read reveals a new modification of its aggregate. `modification` is the ID of the
+    /// latest one, or 0 for none.
+    ///
+    /// If this returns `true`, the row must not be admitted, and the aggregate will be reloaded. The modification may
+    /// have unblocked earlier rows that were dropped behind a failed event.
+    pub fn hears_of_touch(&mut self, event: &PendingEvent, modification: i64) -> bool {
+        if modification == 0 || !self.ordered {
             return false;
         }
-        let lane = self.lanes.entry(event.key.clone()).or_default();
-        if lane.touched >= touched {
+        let queue = self.lanes.entry(event.key.clone()).or_default();
+        if queue.touched >= modification {
             return false;
         }
-        (lane.touched, lane.stale) = (touched, Stale::Yes);
+        (queue.touched, queue.stale) = (modification, Stale::Yes);
         self.tidy(&event.key);
         true
     }
 
-    /// Aggregates whose pending rows should be read again now. Each must come back by [`Lanes::reread`].
+    /// Returns up to `limit` aggregates to reload. Each must be passed back to [`AggregateQueues::reload`].
     pub fn take_stale(&mut self, limit: usize) -> Vec<AggregateKey> {
         let mut keys = Vec::new();
         while keys.len() < limit {
             let Some(key) = self.stale.pop_first() else { break };
-            let Some(lane) = self.lanes.get_mut(&key) else { continue };
-            lane.stale = Stale::Reading;
+            let Some(queue) = self.lanes.get_mut(&key) else { continue };
+            queue.stale = Stale::Reading;
             keys.push(key);
         }
         keys
     }
 
-    /// The pending rows of a stale aggregate by number, in order; `more`: there are others after them.
-    pub fn reread(&mut self, key: &AggregateKey, held: bool, seqs: &[Seq], more: bool) {
-        let Some(lane) = self.lanes.get_mut(key).filter(|lane| lane.stale == Stale::Reading) else { return };
-        lane.stale = Stale::No;
-        lane.overflow = more;
-        lane.waiting = seqs.iter().copied().collect();
-        lane.tail = lane.tail.max(seqs.last().copied().unwrap_or(0));
-        if held && self.hold {
-            lane.waiting.clear();
-            lane.overflow = false;
+    /// Replaces the contents of a stale queue with the `seq` of its pending rows, in order. `has_more` says that the
+    /// list is incomplete.
+    pub fn reread(&mut self, key: &AggregateKey, behind_failed: bool, seqs: &[Seq], has_more: bool) {
+        let Some(queue) = self.lanes.get_mut(key).filter(|queue| queue.stale == Stale::Reading) else { return };
+        queue.stale = Stale::No;
+        queue.overflow = has_more;
+        queue.waiting = seqs.iter().copied().collect();
+        queue.tail = queue.tail.max(seqs.last().copied().unwrap_or(0));
+        if behind_failed && self.hold {
+            queue.waiting.clear();
+            queue.overflow = false;
         }
-        if lane.block == Block::Held {
-            // the event that had failed was put back or discarded
-            lane.block = Block::Free;
+        if queue.block == Block::Held {
+            // The failed event may have been retried or discarded.
+            queue.block = Block::Free;
         }
         self.unblock(key);
         self.tidy(key);

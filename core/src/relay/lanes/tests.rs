@@ -1,4 +1,4 @@
-//! Rows that wait: suspects of a crash, and what the application scheduled for later.
+//! Tests for rows that wait: quarantined, in-doubt, scheduled and parked rows.
 
 use bytes::Bytes;
 
@@ -7,7 +7,7 @@ use crate::event::Suspect;
 
 const NOW: Millis = 1_000_000;
 
-/// The row `seq`, the only one of its aggregate, which may have been in flight in so many crashes.
+/// Returns an event that is the only one of its aggregate and may have been in flight during `crashes` crashes.
 fn row(seq: Seq, crashes: u32, due_at: Option<Millis>) -> PendingEvent {
     PendingEvent {
         seq,
@@ -33,162 +33,163 @@ fn row(seq: Seq, crashes: u32, due_at: Option<Millis>) -> PendingEvent {
 }
 
 #[test]
-fn suspects_of_a_crash_have_instants_of_their_own_and_wait_longer_with_each_crash() {
+fn quarantine_delays_are_distinct_and_bounded() {
     assert_eq!(suspicion(CRASHES_BEFORE_ALONE - 1, 7), 0);
-    let instants: BTreeSet<Millis> = (1..=20).map(|seq| suspicion(CRASHES_BEFORE_ALONE, seq)).collect();
-    assert!(instants.iter().zip(instants.iter().skip(1)).all(|(a, b)| b - a >= 20), "{instants:?}");
-    assert!(instants.len() == 20 && instants.first() >= Some(&1_000), "{instants:?}");
+    let delays: BTreeSet<Millis> = (1..=20).map(|seq| suspicion(CRASHES_BEFORE_ALONE, seq)).collect();
+    assert!(delays.iter().zip(delays.iter().skip(1)).all(|(a, b)| b - a >= 20), "{delays:?}");
+    assert!(delays.len() == 20 && delays.first() >= Some(&1_000), "{delays:?}");
     assert!(suspicion(u32::MAX, Seq::MAX) <= 60_000);
 }
 
 #[test]
-fn whoever_has_more_crashes_waits_longer() {
-    let instants = |more| (1..=1_000).map(move |seq| suspicion(CRASHES_BEFORE_ALONE + more, seq));
-    for more in 0..20 {
-        assert!(instants(more).max() < instants(more + 1).min(), "{more}");
+fn quarantine_delay_grows_with_each_crash() {
+    let delays = |extra| (1..=1_000).map(move |seq| suspicion(CRASHES_BEFORE_ALONE + extra, seq));
+    for extra in 0..20 {
+        assert!(delays(extra).max() < delays(extra + 1).min(), "{extra}");
     }
 }
 
 #[test]
-fn no_two_suspects_have_the_same_instant_after_each_crash() {
-    let instants = |seq| (0..4).map(move |more| suspicion(CRASHES_BEFORE_ALONE + more, seq));
-    for guilty in 1..200 {
-        for other in guilty + 1..400 {
-            let apart = instants(guilty).zip(instants(other)).any(|(a, b)| a.abs_diff(b) > 100);
-            assert!(apart, "{guilty} and {other}");
+fn quarantined_rows_do_not_stay_close_across_crashes() {
+    let delays = |seq| (0..4).map(move |extra| suspicion(CRASHES_BEFORE_ALONE + extra, seq));
+    for culprit in 1..200 {
+        for other in culprit + 1..400 {
+            let apart = delays(culprit).zip(delays(other)).any(|(a, b)| a.abs_diff(b) > 100);
+            assert!(apart, "{culprit} and {other}");
         }
     }
 }
 
 #[test]
-fn a_row_of_unknown_fate_is_not_read_before_its_doubt_is_written() {
-    let mut lanes = Lanes::new(true, true);
-    let key = lanes.lane_key(&row(1, 0, None));
+fn in_doubt_row_is_not_read_until_it_is_recorded() {
+    let mut queues = Lanes::new(true, true);
+    let key = queues.lane_key(&row(1, 0, None));
     for seq in [1, 2] {
         let event = PendingEvent { key: key.clone(), ..row(seq, 0, None) };
-        assert_eq!(lanes.admit(&event, false, NOW), Admission::Take);
-        lanes.leased(Row { event: event.into(), token: 1, unknown_since: None, doubt: Doubt::No });
+        assert_eq!(queues.admit(&event, false, NOW), Admission::Take);
+        queues.leased(Row { event: event.into(), token: 1, unknown_since: None, doubt: Doubt::No });
     }
-    let rule = FlightRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
-    let (ticket, _) = lanes.next_flight(NOW, 100, rule).expect("the first row");
-    // the link is lost: first the second row is given back, then the first one, whose ack is missing
-    assert_eq!(lanes.release_all().1.len(), 1);
-    let mut rows = lanes.land(ticket).expect("under way").rows;
+    let options = FlightRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
+    let (request_id, _) = queues.next_flight(NOW, 100, options).expect("the first row");
+    // The connection is lost. The second row is released first, then the first row, whose ack is missing.
+    assert_eq!(queues.release_all().1.len(), 1);
+    let mut rows = queues.land(request_id).expect("the request is in flight").rows;
     rows[0].unknown_since = Some(NOW);
-    lanes.put_back(&key, rows);
-    assert_eq!(lanes.release_all().0.len(), 1);
-    assert_eq!(lanes.ask(9, NOW), []);
-    lanes.settled(&key, 1);
-    lanes.expire(NOW);
-    assert_eq!(lanes.ask(9, NOW).len(), 2);
+    queues.put_back(&key, rows);
+    assert_eq!(queues.release_all().0.len(), 1);
+    assert_eq!(queues.ask(9, NOW), []);
+    queues.settled(&key, 1);
+    queues.expire(NOW);
+    assert_eq!(queues.ask(9, NOW).len(), 2);
 }
 
 #[test]
-fn rows_that_may_have_crashed_the_daemon_go_later_and_alone() {
-    let mut lanes = Lanes::new(true, true);
+fn quarantined_rows_are_delayed_and_sent_alone() {
+    let mut queues = Lanes::new(true, true);
     for seq in 1..=5 {
-        assert_eq!(lanes.admit(&row(seq, 3, None), false, NOW), Admission::Wait);
+        assert_eq!(queues.admit(&row(seq, 3, None), false, NOW), Admission::Wait);
     }
-    assert!(lanes.ask(9, NOW).is_empty(), "the others go first");
+    assert!(queues.ask(9, NOW).is_empty(), "other events go first");
     let now = NOW + 60_000;
-    lanes.expire(now);
-    let asked = lanes.ask(9, now);
-    assert_eq!(asked.len(), 5);
-    for asked in &asked {
-        let event = row(asked.seq, 3, None);
-        assert_eq!(lanes.answer(asked, Some((&event, false)), now), Admission::Take);
-        lanes.leased(Row { event: event.into(), token: 1, unknown_since: None, doubt: Doubt::No });
+    queues.expire(now);
+    let requested = queues.ask(9, now);
+    assert_eq!(requested.len(), 5);
+    for requested in &requested {
+        let event = row(requested.seq, 3, None);
+        assert_eq!(queues.answer(requested, Some((&event, false)), now), Admission::Take);
+        queues.leased(Row { event: event.into(), token: 1, unknown_since: None, doubt: Doubt::No });
     }
-    let rule = FlightRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
-    let (_, flight) = lanes.next_flight(now, 100, rule).unwrap();
-    assert!(flight.trip == Trip::Alone && flight.rows.len() == 1, "{flight:?}");
-    assert!(lanes.next_flight(now, 100, rule).is_none());
+    let options = FlightRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
+    let (_, request) = queues.next_flight(now, 100, options).unwrap();
+    assert!(request.trip == Trip::Alone && request.rows.len() == 1, "{request:?}");
+    assert!(queues.next_flight(now, 100, options).is_none());
 }
 
 #[test]
-fn of_too_many_scheduled_rows_the_first_due_are_remembered_and_the_others_read_in_time() {
-    let mut lanes = Lanes::new(true, true);
-    let (most, week) = (limits::SCHEDULED as Seq, NOW + 7 * 86_400_000);
-    for seq in 1..=most + 10 {
-        assert_eq!(lanes.admit(&row(seq, 0, Some(week + seq)), false, NOW), Admission::Scheduled);
+fn scheduled_overflow_keeps_the_earliest_and_rereads_the_rest() {
+    let mut queues = Lanes::new(true, true);
+    let (limit, week) = (limits::SCHEDULED as Seq, NOW + 7 * 86_400_000);
+    for seq in 1..=limit + 10 {
+        assert_eq!(queues.admit(&row(seq, 0, Some(week + seq)), false, NOW), Admission::Scheduled);
     }
     let soon = NOW + 3_000;
-    lanes.admit(&row(most + 11, 0, Some(soon)), false, NOW);
-    assert_eq!(lanes.next_due(), Some(soon));
-    assert_eq!(lanes.ask(9, soon), [Asked { seq: most + 11, lane: None }]);
+    queues.admit(&row(limit + 11, 0, Some(soon)), false, NOW);
+    assert_eq!(queues.next_due(), Some(soon));
+    assert_eq!(queues.ask(9, soon), [Asked { seq: limit + 11, lane: None }]);
 
-    let before = lanes.rewinds();
-    let first_forgotten = week + most;
-    while !lanes.ask(4_096, first_forgotten - 1).is_empty() {}
-    assert!(lanes.rewinds() > before, "nothing reads those that had no room");
+    let before = queues.rewinds();
+    let first_forgotten = week + limit;
+    while !queues.ask(4_096, first_forgotten - 1).is_empty() {}
+    assert!(queues.rewinds() > before, "the dropped rows are never read again");
 }
 
 #[test]
-fn a_scheduled_row_that_had_no_room_is_found_although_others_have_passed_it() {
-    let mut lanes = Lanes::new(true, true);
+fn dropped_scheduled_row_is_found_after_being_overtaken() {
+    let mut queues = Lanes::new(true, true);
     let passing = row(2, 0, None);
     let late = PendingEvent { key: passing.key.clone(), ..row(1, 0, Some(NOW - 1)) };
-    assert_eq!(lanes.admit(&passing, false, NOW), Admission::Take);
-    // everything is read again, and its instant has come
-    assert_eq!(lanes.admit(&late, false, NOW), Admission::Known);
-    lanes.not_leased(&passing);
-    assert_eq!(lanes.take_stale(9), [passing.key]);
+    assert_eq!(queues.admit(&passing, false, NOW), Admission::Take);
+    // The cursor was rewound, and the row is due by now.
+    assert_eq!(queues.admit(&late, false, NOW), Admission::Known);
+    queues.not_leased(&passing);
+    assert_eq!(queues.take_stale(9), [passing.key]);
 }
 
 #[test]
-fn while_everything_is_read_again_a_scheduled_row_does_not_pass_earlier_ones() {
-    let mut lanes = Lanes::new(true, true);
+fn scheduled_row_does_not_overtake_after_a_rewind() {
+    let mut queues = Lanes::new(true, true);
     let late = row(2, 0, Some(NOW + 1));
     let first = PendingEvent { key: late.key.clone(), ..row(1, 0, None) };
-    assert!(lanes.read_up_to(2, 0));
-    assert_eq!(lanes.admit(&first, true, NOW), Admission::Held);
-    assert_eq!(lanes.admit(&late, true, NOW), Admission::Scheduled);
-    // a failed event has held the first one, and does not any more
-    lanes.set_hold(false);
-    let asked = lanes.ask(9, NOW + 1);
-    assert_eq!(lanes.answer(&asked[0], Some((&late, true)), NOW + 1), Admission::Wait);
-    assert_eq!(lanes.take_stale(9), std::slice::from_ref(&late.key));
-    lanes.reread(&late.key, true, &[1, 2], false);
-    let asked = lanes.ask(9, NOW + 1);
-    let answers = [&first, &late].into_iter().zip(&asked);
-    let answers: Vec<_> = answers.map(|(row, asked)| lanes.answer(asked, Some((row, true)), NOW + 1)).collect();
-    assert_eq!(answers, [Admission::Take, Admission::Take]);
+    assert!(queues.read_up_to(2, 0));
+    assert_eq!(queues.admit(&first, true, NOW), Admission::Held);
+    assert_eq!(queues.admit(&late, true, NOW), Admission::Scheduled);
+    // The first row was blocked behind a failed event until now.
+    queues.set_hold(false);
+    let requested = queues.ask(9, NOW + 1);
+    assert_eq!(queues.answer(&requested[0], Some((&late, true)), NOW + 1), Admission::Wait);
+    assert_eq!(queues.take_stale(9), std::slice::from_ref(&late.key));
+    queues.reread(&late.key, true, &[1, 2], false);
+    let requested = queues.ask(9, NOW + 1);
+    let admissions = [&first, &late].into_iter().zip(&requested);
+    let admissions: Vec<_> =
+        admissions.map(|(row, requested)| queues.answer(requested, Some((row, true)), NOW + 1)).collect();
+    assert_eq!(admissions, [Admission::Take, Admission::Take]);
 }
 
 #[test]
-fn a_row_that_is_under_way_is_not_scheduled_again_when_the_clock_is_set_back() {
+fn leased_row_is_not_rescheduled_after_a_clock_jump() {
     for ordered in [true, false] {
-        let mut lanes = Lanes::new(ordered, true);
+        let mut queues = Lanes::new(ordered, true);
         let event = row(1, 0, Some(NOW));
-        assert_eq!(lanes.admit(&event, false, NOW), Admission::Take);
-        lanes.leased(Row { event: event.clone().into(), token: 1, unknown_since: None, doubt: Doubt::No });
-        assert_eq!(lanes.admit(&event, false, NOW - 5_000), Admission::Known);
-        assert_eq!(lanes.ask(9, NOW), []);
+        assert_eq!(queues.admit(&event, false, NOW), Admission::Take);
+        queues.leased(Row { event: event.clone().into(), token: 1, unknown_since: None, doubt: Doubt::No });
+        assert_eq!(queues.admit(&event, false, NOW - 5_000), Admission::Known);
+        assert_eq!(queues.ask(9, NOW), []);
     }
 }
 
 #[test]
-fn a_parked_aggregate_counts_as_one_until_an_event_of_it_is_stored() {
-    let rule = FlightRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
-    let mut lanes = Lanes::new(true, true);
+fn aggregate_counts_as_parked_until_an_event_is_stored() {
+    let options = FlightRule { max_messages: 1, max_bytes: 1 << 20, look_after: Millis::MAX, connection: 1 };
+    let mut queues = Lanes::new(true, true);
     let event = row(1, 0, None);
     let key = event.key.clone();
     let lease = || Row { event: event.clone().into(), token: 1, unknown_since: None, doubt: Doubt::No };
-    assert_eq!(lanes.admit(&event, false, NOW), Admission::Take);
-    for again in 0..3 {
-        lanes.leased(lease());
-        let (ticket, _) = lanes.next_flight(NOW, 100, rule).unwrap();
-        assert_eq!(lanes.parked(), usize::from(again > 0), "it is tried again");
-        let rows = lanes.land(ticket).unwrap().rows;
-        lanes.park(&key, rows, NOW + 1, NOW + again, "refused");
-        assert_eq!(lanes.parked_list(9), [(key.clone(), NOW, "refused".to_owned())]);
-        lanes.unpark(NOW + 1, 9);
-        let asked = lanes.ask(9, NOW + 1);
-        assert_eq!(lanes.answer(&asked[0], Some((&event, false)), NOW + 1), Admission::Take);
+    assert_eq!(queues.admit(&event, false, NOW), Admission::Take);
+    for round in 0..3 {
+        queues.leased(lease());
+        let (request_id, _) = queues.next_flight(NOW, 100, options).unwrap();
+        assert_eq!(queues.parked(), usize::from(round > 0), "it counts as parked during a retry");
+        let rows = queues.land(request_id).unwrap().rows;
+        queues.park(&key, rows, NOW + 1, NOW + round, "refused");
+        assert_eq!(queues.parked_list(9), [(key.clone(), NOW, "refused".to_owned())]);
+        queues.unpark(NOW + 1, 9);
+        let requested = queues.ask(9, NOW + 1);
+        assert_eq!(queues.answer(&requested[0], Some((&event, false)), NOW + 1), Admission::Take);
     }
-    lanes.leased(lease());
-    let (ticket, _) = lanes.next_flight(NOW, 100, rule).unwrap();
-    lanes.land(ticket).unwrap();
-    lanes.published(&key, 1);
-    assert_eq!((lanes.parked(), lanes.parked_before(&key)), (0, 0));
+    queues.leased(lease());
+    let (request_id, _) = queues.next_flight(NOW, 100, options).unwrap();
+    queues.land(request_id).unwrap();
+    queues.published(&key, 1);
+    assert_eq!((queues.parked(), queues.parked_before(&key)), (0, 0));
 }

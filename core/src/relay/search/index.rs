@@ -1,7 +1,7 @@
-//! What earlier searches have learned about a stream.
+//! A cache of what earlier searches have read from a stream.
 //!
-//! After a crash, events in doubt are searched for in many small groups, and each group would read the same part of the
-//! stream. The index records where that part holds messages of our source. It is a cache: when it is full, it starts over.
+//! After a crash, in-doubt events are looked up in many small groups, and each group would read the same part of the
+//! stream. The index records where that part holds messages of our source. When it is full, it starts over.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -9,23 +9,23 @@ use std::ops::{Range, RangeInclusive};
 
 use crate::relay::stream::Sought;
 
-/// Entries of each kind that an index keeps: about 10 MB in all.
+/// The most entries of each kind that an index keeps, about 10 MB in all.
 pub(super) const CAPACITY: usize = 100_000;
 
 /// Where a message is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
     pub stream_seq: u64,
-    /// Bytes of its subject, headers and payload.
+    /// The total bytes of its subject, headers and payload.
     pub size: usize,
 }
 
-/// The message ids with one prefix in some ranges of one stream.
+/// The locations of message IDs with a common prefix, within the scanned ranges of one stream.
 #[derive(Debug)]
 pub struct Index {
     created: String,
     prefix: String,
-    /// By hash of the message id. A collision only costs a read.
+    /// Keyed by the hash of the message ID. A collision only costs a read.
     locations: BTreeSet<(u64, Location)>,
     /// Start and exclusive end of the ranges whose messages are all recorded. They neither overlap nor touch.
     covered: BTreeMap<u64, u64>,
@@ -36,10 +36,10 @@ pub struct Index {
 }
 
 impl Index {
-    /// An empty index for the source of these messages, in the stream that was created at `created`.
-    pub fn new(created: &str, sought: &[Sought]) -> Self {
-        let source = sought.first().and_then(|one| one.msg_id.split_inclusive(':').next());
-        let prefix = source.filter(|source| sought.iter().all(|one| one.msg_id.starts_with(source)));
+    /// Creates an empty index for the source of these messages, in the stream that was created at `created`.
+    pub fn new(created: &str, requests: &[Sought]) -> Self {
+        let source = requests.first().and_then(|request| request.msg_id.split_inclusive(':').next());
+        let prefix = source.filter(|source| requests.iter().all(|request| request.msg_id.starts_with(source)));
         Self {
             created: created.to_owned(),
             prefix: prefix.unwrap_or_default().to_owned(),
@@ -50,17 +50,19 @@ impl Index {
         }
     }
 
-    /// Whether this index can be used to search that stream for these messages.
-    pub fn serves(&self, created: &str, sought: &[Sought]) -> bool {
-        self.created == created && sought.iter().all(|one| one.msg_id.starts_with(&self.prefix))
+    /// Returns whether this index can be used to search that stream for these messages.
+    pub fn serves(&self, created: &str, requests: &[Sought]) -> bool {
+        self.created == created && requests.iter().all(|request| request.msg_id.starts_with(&self.prefix))
     }
 
-    /// The highest sequence that was read. If the stream ends below it, the stream has lost messages and the index is void.
+    /// Returns the highest sequence that was read. If the stream ends below it, the stream has lost messages and the
+    /// index is invalid.
     pub fn highest(&self) -> u64 {
         self.highest
     }
 
-    /// Empties a full index. Call it before a range is recorded, not between [`Index::record`] and [`Index::cover`].
+    /// Empties a full index. Call it before a range is recorded, not between [`SearchIndex::record`] and
+    /// [`SearchIndex::cover`].
     pub fn make_room(&mut self) {
         if self.locations.len().max(self.covered.len()) >= CAPACITY {
             self.locations.clear();
@@ -85,7 +87,7 @@ impl Index {
         self.highest = self.highest.max(end.saturating_sub(1));
     }
 
-    /// The first range within `from..=last` that is not covered.
+    /// Returns the first range within `from..=last` that is not covered.
     pub fn first_gap(&self, from: u64, last: u64) -> Option<RangeInclusive<u64>> {
         let start = self.covered.range(..=from).next_back().map_or(from, |(_, end)| from.max(*end));
         let end = self.covered.range(start..).next().map_or(last, |(next, _)| last.min(next.saturating_sub(1)));

@@ -3,9 +3,9 @@ use super::*;
 
 const CREATED: &str = "2026-01-01T00:00:00Z";
 
-fn sought(id: &str, floor: u64) -> Sought {
+fn lookup(id: &str, lower_bound: u64) -> Sought {
     let (subjects, stream_created) = (vec!["events.a".into()], CREATED.into());
-    Sought { subjects, msg_id: format!("s:{id}"), event: "{}".into(), floor, stream_created }
+    Sought { subjects, msg_id: format!("s:{id}"), event: "{}".into(), floor: lower_bound, stream_created }
 }
 
 fn at(stream_seq: u64) -> Location {
@@ -13,12 +13,12 @@ fn at(stream_seq: u64) -> Location {
 }
 
 #[test]
-fn a_message_is_missing_only_after_everything_above_its_floor_was_read() {
-    let sought = [sought("a", 10), sought("b", 500)];
-    let mut search = Search::new(CREATED, 900, &sought);
+fn message_is_missing_only_after_a_scan_to_the_end() {
+    let requests = [lookup("a", 10), lookup("b", 500)];
+    let mut search = Search::new(CREATED, 900, &requests);
     assert_eq!(search.next(), Some(11));
     search.compare(12, "s:a", b"{}");
-    assert_eq!(search.next(), Some(501), "no open message can be stored in between");
+    assert_eq!(search.next(), Some(501), "no remaining message can be stored in between");
     search.advance(900);
     assert_eq!(search.next(), Some(900));
     search.advance(901);
@@ -27,31 +27,31 @@ fn a_message_is_missing_only_after_everything_above_its_floor_was_read() {
 }
 
 #[test]
-fn a_floor_of_another_stream_or_beyond_the_end_is_void() {
-    assert_eq!(Search::new("later", 900, &[sought("a", 10)]).next(), Some(1));
-    assert_eq!(Search::new(CREATED, 9, &[sought("a", 10)]).next(), Some(1));
-    assert_eq!(Search::new(CREATED, 10, &[sought("a", 10)]).next(), None);
+fn invalid_lower_bound_starts_the_search_at_the_beginning() {
+    assert_eq!(Search::new("later", 900, &[lookup("a", 10)]).next(), Some(1));
+    assert_eq!(Search::new(CREATED, 9, &[lookup("a", 10)]).next(), Some(1));
+    assert_eq!(Search::new(CREATED, 10, &[lookup("a", 10)]).next(), None);
 }
 
 #[test]
-fn the_right_payload_wins_over_an_earlier_message_with_the_same_id() {
-    let sought = [sought("a", 0), sought("b", 0)];
-    let mut search = Search::new(CREATED, 9, &sought);
+fn matching_payload_wins_over_an_earlier_collision() {
+    let requests = [lookup("a", 0), lookup("b", 0)];
+    let mut search = Search::new(CREATED, 9, &requests);
     for (seq, id, body) in [(1, "s:a", "other"), (2, "s:b", "other"), (3, "s:a", "{}"), (4, "s:b", "third")] {
         search.compare(seq, id, body.as_bytes());
     }
-    let places = search.into_places();
-    assert_eq!(places[0], Whereabouts::Stored { stream_seq: 3 });
-    assert!(matches!(places[1], Whereabouts::Differs { stream_seq: 2, .. }), "{places:?}");
+    let results = search.into_places();
+    assert_eq!(results[0], Whereabouts::Stored { stream_seq: 3 });
+    assert!(matches!(results[1], Whereabouts::Differs { stream_seq: 2, .. }), "{results:?}");
 }
 
 #[test]
-fn a_search_reads_only_what_the_index_does_not_cover() {
-    let sought = [sought("a", 0), sought("b", 0)];
-    let mut index = Index::new(CREATED, &sought);
+fn search_reads_only_what_the_index_does_not_cover() {
+    let requests = [lookup("a", 0), lookup("b", 0)];
+    let mut index = Index::new(CREATED, &requests);
     index.record("s:a", at(25));
     [20..30, 40..50, 30..35].into_iter().for_each(|range| index.cover(range));
-    let mut search = Search::new(CREATED, 60, &sought);
+    let mut search = Search::new(CREATED, 60, &requests);
     assert_eq!(search.step(&index), Step::Fetch(vec![at(25)]));
     search.dismiss(25);
     for gap in [1..=19, 35..=39, 50..=60] {
@@ -63,20 +63,20 @@ fn a_search_reads_only_what_the_index_does_not_cover() {
 }
 
 #[test]
-fn an_index_serves_one_source_in_one_stream() {
-    let ours = [sought("a", 0)];
+fn index_applies_to_one_source_in_one_stream() {
+    let ours = [lookup("a", 0)];
     let mut index = Index::new(CREATED, &ours);
     index.record("other:a", at(1));
     assert_eq!(index.locations("other:a").count(), 0);
-    assert!(index.serves(CREATED, &[sought("b", 0)]));
+    assert!(index.serves(CREATED, &[lookup("b", 0)]));
     assert!(!index.serves("later", &ours));
-    assert!(!index.serves(CREATED, &[Sought { msg_id: "other:a".into(), ..sought("a", 0) }]));
+    assert!(!index.serves(CREATED, &[Sought { msg_id: "other:a".into(), ..lookup("a", 0) }]));
 }
 
 #[test]
-fn a_suspended_search_keeps_its_progress_when_the_index_overflows() {
+fn suspended_search_keeps_its_progress_when_the_index_overflows() {
     let (read, last) = (CAPACITY as u64, 2 * CAPACITY as u64);
-    let first = [sought("a", 5)];
+    let first = [lookup("a", 5)];
     let mut index = Index::new(CREATED, &first);
     (6..read + 6).for_each(|seq| index.record(&format!("s:{seq}"), at(seq)));
     index.cover(6..read + 6);
@@ -85,10 +85,10 @@ fn a_suspended_search_keeps_its_progress_when_the_index_overflows() {
     index.make_room();
     assert_eq!(index.first_gap(1, last), Some(1..=last));
 
-    // Progress above a floor says nothing about the sequences below it.
-    for (floor, next) in [(5, read + 6), (2, 3)] {
+    // Progress above a lower bound says nothing about the sequences below it.
+    for (lower_bound, next) in [(5, read + 6), (2, 3)] {
         search.suspend(&mut index);
-        let again = [sought("a", floor)];
+        let again = [lookup("a", lower_bound)];
         let mut resumed = Search::new(CREATED, last, &again);
         resumed.resume(&mut index);
         assert_eq!(resumed.step(&index), Step::Scan(next..=last));
