@@ -1,10 +1,13 @@
-//! The transactional outbox for SQLite, delivered by NATS JetStream.
+//! The transactional outbox for SQLite, publishing to NATS JetStream.
 //!
-//! An application changes its rows and inserts an event in **one SQLite transaction**. outboxd publishes every committed
-//! event to JetStream, in order per aggregate. Nothing has to be linked for that: the table `outbox_events` is the API, in
-//! any language, and `outboxd run` does the rest. For programs in Rust this crate makes both halves shorter.
+//! An application changes its rows and inserts an event in **one SQLite transaction**. outboxd publishes every
+//! committed event to JetStream, in order per aggregate.
 //!
-//! # Events in your transaction
+//! No library is required for this: a program in any language can insert into the `outbox_events` table and leave the
+//! rest to `outboxd run`. For Rust programs, this crate provides [`Event`] to write events and [`Daemon`] to run
+//! outboxd in-process. A program that only writes events can depend on the smaller `outboxd-core` crate instead.
+//!
+//! # Writing events
 //!
 //! ```
 //! use outboxd::Event;
@@ -13,7 +16,7 @@
 //!
 //! # let dir = tempfile::tempdir()?;
 //! # let path = dir.path().join("app.db");
-//! outboxd::init(&path)?; // once; the same as `outboxd db init`
+//! outboxd::init(&path)?; // Equivalent to `outboxd db init`.
 //! let mut db = Connection::open(&path)?;
 //! db.pragma_update(None, "synchronous", "FULL")?;
 //! db.execute_batch("CREATE TABLE orders (id TEXT PRIMARY KEY, cents INTEGER, version INTEGER)")?;
@@ -21,30 +24,49 @@
 //! let tx = db.transaction_with_behavior(Immediate)?;
 //! tx.execute("INSERT INTO orders VALUES ('4711', 1250, 1)", [])?;
 //! Event::new("order", "4711", "order.placed").version(1).data(&json!({"cents": 1250})).enqueue(&tx)?;
-//! tx.commit()?; // both, or neither
+//! tx.commit()?; // The order and its event commit together.
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # The daemon in your process
+//! # Embedding the daemon
 //!
-//! [`Daemon`] is what `outboxd run` starts, for programs that want no second process. It publishes, and it applies inbound
-//! events by functions of yours, each once: [`Builder::on`].
+//! [`Daemon`] runs the same code as `outboxd run` inside your process. It publishes events, and it can apply each
+//! inbound event exactly once through a handler registered with [`Builder::on`].
 //!
-//! # SQLite
+//! # Linking SQLite
 //!
-//! SQLite comes with [`rusqlite`], which is re-exported: a connection of another version of that crate does not fit.
-//! **Never link a second copy of SQLite** into a program that has the [`Daemon`] inside (a binding of its own to the
-//! system's library, for instance): closing a file in one copy drops the locks of the other, and that corrupts databases
-//! (<https://sqlite.org/howtocorrupt.html>, 2.2.1).
+//! Use the re-exported [`rusqlite`]. Connections from another version of that crate are not compatible.
 //!
-//! # What is covered by semantic versioning
+//! **Never link a second copy of SQLite**, such as a separate binding to the system library, into a program that embeds
+//! the [`Daemon`]. Closing a database file in one copy releases the locks held by the other, which can corrupt the
+//! database (<https://sqlite.org/howtocorrupt.html>, section 2.2.1).
 //!
-//! What this page shows, and nothing else: modules that it does not show are public for the program `outboxd` and the
-//! tests only, and change without notice. A new major version of `rusqlite` (for crates below 1.0, a new minor version) is
-//! one of this crate.
+//! # Stability
+//!
+//! Semantic versioning covers only the items documented here. The hidden modules are public for the `outboxd` binary
+//! and the tests, and may change in any release. A semver-incompatible upgrade of `rusqlite` is a breaking change of
+//! this crate.
+//!
+//! # Internal layout
+//!
+//! The state machines and all SQL are in `outboxd-core`. This crate adds the actors and the I/O. Its main modules are
+//! listed from the bottom layer to the top.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `config` | Configuration parsing and validation |
+//! | `telemetry` | Logging, metrics, heartbeats and shared status |
+//! | `database` | The writer actor, connection pool, WAL watcher, checkpointer and retention worker |
+//! | `nats` | The NATS connection, and publishing to, consuming from and reading streams |
+//! | `relay` | The relay supervisor and publisher actors |
+//! | `inbox` | The consumer actor |
+//! | `control` | Status, operator commands and the Unix socket |
+//! | `http` | The HTTP API and the dashboard |
+//! | `daemon` | Startup, reload and shutdown |
+//! | `cli` | The command line |
 
 #![warn(missing_docs)]
-// of modules that the page does not show
+// The documentation of hidden modules links to their private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
 mod library;

@@ -1,22 +1,22 @@
-//! Exponential backoff with full jitter, without overflow.
+//! Exponential backoff with full jitter.
 //!
-//! Rule: delay of attempt n (from 1) has the ceiling `min(cap, initial * factor^(n-1))`; full jitter draws uniformly
-//! below it (AWS Architecture Blog, "Exponential Backoff And Jitter"), never under a floor of one millisecond, so that
-//! a draw of zero cannot make a hot loop.
+//! The delay after attempt `n`, counted from 1, is at most `min(cap, initial * factor^(n-1))`. Full jitter picks a
+//! uniformly random delay below that bound (AWS Architecture Blog, "Exponential Backoff And Jitter"). The delay is at
+//! least one millisecond, so that a random value of zero cannot cause a busy loop.
 
 use std::time::Duration;
 
-/// Whether delays are spread at random.
+/// Whether delays are randomized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Jitter {
-    /// Uniform between the floor and the ceiling.
+    /// Uniformly distributed between the minimum and the maximum delay.
     #[default]
     Full,
-    /// Always the ceiling.
+    /// Always the maximum delay.
     None,
 }
 
-/// A backoff that cannot be built wrong.
+/// A validated backoff policy.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
     initial: Duration,
@@ -25,7 +25,7 @@ pub struct Backoff {
     jitter: Jitter,
 }
 
-/// Why [`Backoff::new`] refused.
+/// An error returned by [`Backoff::new`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackoffError {
     #[error("initial must be greater than zero")]
@@ -37,10 +37,10 @@ pub enum BackoffError {
 }
 
 impl Backoff {
-    /// Shortest delay ever returned.
+    /// The lower bound of a randomized delay.
     pub const FLOOR: Duration = Duration::from_millis(1);
 
-    /// Checks `0 < initial <= cap` and `factor >= 1`.
+    /// Creates a policy. Requires `0 < initial <= cap` and `factor >= 1`.
     pub fn new(initial: Duration, factor: f64, cap: Duration, jitter: Jitter) -> Result<Self, BackoffError> {
         if initial.is_zero() {
             return Err(BackoffError::ZeroInitial);
@@ -54,22 +54,22 @@ impl Backoff {
         Ok(Self { initial, factor, cap, jitter })
     }
 
-    /// The longest delay after attempt `attempt` (counted from 1; 0 is read as 1).
+    /// Returns the maximum delay after `attempt`, which is counted from 1. Attempt 0 is treated as 1.
     ///
-    /// Computed in floating point and capped before it becomes a `Duration`: no attempt number overflows.
+    /// The delay is computed in floating point and capped before it is converted, so it cannot overflow.
     pub fn ceiling(&self, attempt: u32) -> Duration {
         let exponent = f64::from(attempt.saturating_sub(1));
         let seconds = self.initial.as_secs_f64() * self.factor.powf(exponent);
         if seconds >= self.cap.as_secs_f64() { self.cap } else { Duration::from_secs_f64(seconds).min(self.cap) }
     }
 
-    /// The delay after attempt `attempt`; `draw` is uniform in `[0, 1)`.
-    pub fn delay(&self, attempt: u32, draw: f64) -> Duration {
-        let ceiling = self.ceiling(attempt);
-        let floor = Self::FLOOR.min(ceiling);
+    /// Returns the delay after `attempt`. `random` must be uniformly distributed in `[0, 1)`.
+    pub fn delay(&self, attempt: u32, random: f64) -> Duration {
+        let max = self.ceiling(attempt);
+        let min = Self::FLOOR.min(max);
         match self.jitter {
-            Jitter::None => ceiling,
-            Jitter::Full => floor + (ceiling - floor).mul_f64(draw.clamp(0.0, 1.0)),
+            Jitter::None => max,
+            Jitter::Full => min + (max - min).mul_f64(random.clamp(0.0, 1.0)),
         }
     }
 }
@@ -83,14 +83,14 @@ mod tests {
     }
 
     #[test]
-    fn ceiling_doubles_up_to_the_cap() {
+    fn max_delay_doubles_up_to_the_cap() {
         let b = backoff();
         let seconds: Vec<u64> = (1..=11).map(|n| b.ceiling(n).as_secs()).collect();
         assert_eq!(seconds, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]);
     }
 
     #[test]
-    fn no_attempt_number_overflows() {
+    fn large_attempt_numbers_do_not_overflow() {
         let b = backoff();
         for attempt in [31, 32, 62, 64, 1024, u32::MAX - 1, u32::MAX] {
             assert_eq!(b.ceiling(attempt), Duration::from_secs(300), "attempt {attempt}");
@@ -100,12 +100,12 @@ mod tests {
     }
 
     #[test]
-    fn a_draw_of_zero_still_waits() {
+    fn random_value_of_zero_gives_the_minimum_delay() {
         assert_eq!(backoff().delay(1, 0.0), Backoff::FLOOR);
     }
 
     #[test]
-    fn impossible_values_are_refused() {
+    fn invalid_parameters_are_rejected() {
         let s = Duration::from_secs;
         assert_eq!(Backoff::new(s(0), 2.0, s(1), Jitter::Full), Err(BackoffError::ZeroInitial));
         assert_eq!(Backoff::new(s(2), 2.0, s(1), Jitter::Full), Err(BackoffError::InitialAboveCap));

@@ -1,4 +1,4 @@
-//! An event, and its insert in the caller's transaction.
+//! The public API for writing an event in the caller's transaction.
 
 use std::collections::BTreeMap;
 #[cfg(feature = "rusqlite")]
@@ -18,16 +18,21 @@ use crate::outbox::insert::{self, Extras};
 use crate::sqlite::error::StoreError;
 use crate::time;
 
-/// An event with a version of its own.
+/// Inserts an event with an explicit aggregate version.
 pub(crate) const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
     event_type, schema_version, payload_json, headers_json, available_at)
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, coalesce(?9, strftime('%Y-%m-%d %H:%M:%f', 'now')))";
 
-/// An event whose version the outbox counts.
+/// Inserts an event and lets the database assign the aggregate version.
 const COUNTED: &str = "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data,
     schema_version, headers_json) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
 
-/// An event that tells what a transaction changed. It is sent if that transaction commits, and never otherwise.
+/// An event to write to the outbox.
+///
+/// Create one with [`Event::new`], set the optional fields, and insert it in the transaction that makes the change it
+/// describes. The event is published if that transaction commits, and never otherwise.
+///
+/// # Examples
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -44,7 +49,7 @@ const COUNTED: &str = "INSERT INTO outboxd_emit (event_id, aggregate_type, aggre
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
-#[must_use = "an event is sent only after it was inserted"]
+#[must_use = "an event is only published after it has been enqueued"]
 pub struct Event {
     aggregate_type: String,
     aggregate_id: String,
@@ -58,67 +63,75 @@ pub struct Event {
     data: Result<Box<RawValue>, String>,
 }
 
-/// The `INSERT` of an event, for a program that reaches SQLite by another driver than `rusqlite`.
+/// An `INSERT` statement with its parameters, for SQLite drivers other than `rusqlite`.
+///
+/// Returned by [`Event::statement`].
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Statement {
-    /// One statement; its parameters are `?1`, `?2` and so on.
+    /// A single SQL statement with the numbered parameters `?1`, `?2` and so on.
     pub sql: &'static str,
-    /// Their values, in this order.
+    /// The values to bind, in parameter order.
     pub values: Vec<Value>,
 }
 
-/// A value to bind.
+/// A parameter value of a [`Statement`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// SQL's `NULL`.
+    /// A `NULL` value.
     Null,
-    /// An `INTEGER`.
+    /// An `INTEGER` value.
     Integer(i64),
-    /// A `TEXT`.
+    /// A `TEXT` value.
     Text(String),
 }
 
-/// What an event became.
+/// The result of enqueueing an [`Event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Receipt {
-    /// The id that consumers see as `ce-id`.
+    /// The event id, which consumers receive in the `ce-id` header.
     pub event_id: String,
-    /// The version of the aggregate that the event tells of.
+    /// The aggregate version of the event, whether given by the caller or assigned by the outbox.
     pub aggregate_version: i64,
-    /// False where the identical event was in the outbox already; nothing was written then.
+    /// `false` if an identical event was already in the outbox, in which case nothing was written.
     pub is_new: bool,
 }
 
-/// Why an event was not enqueued. Nothing of it was written, and the transaction can go on, unless SQLite itself ended it.
+/// An error returned when an [`Event`] cannot be enqueued.
+///
+/// Nothing has been written. The transaction remains usable unless SQLite itself rolled it back.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EnqueueError {
     #[cfg(feature = "rusqlite")]
-    /// The connection has no transaction open: the event would not belong to any change.
-    #[error("no transaction is open: begin one, change the rows, enqueue the event, commit")]
+    /// The connection is in autocommit mode, so the event would not be atomic with any change.
+    #[error("no transaction is open; enqueue the event in the transaction that changes your rows")]
     NoTransaction,
-    /// The event could not be published; the text names the member and what it must be.
+    /// The event is invalid and could never be published. The message names the field and the requirement.
     #[error("{0}")]
     Invalid(String),
     #[cfg(feature = "rusqlite")]
-    /// A different event has this id, or this version of the aggregate: somebody else was faster.
+    /// A different event already has this id or this aggregate version, usually because of a concurrent update.
     #[error("{0}")]
     Conflict(String),
     #[cfg(feature = "rusqlite")]
-    /// The file has no outbox.
-    #[error("the database has no outbox; `outboxd db init` or `init` makes it")]
+    /// The database has no outbox tables.
+    #[error("the database has no outbox; create it with `outboxd db init` or by calling `init`")]
     NoOutbox,
     #[cfg(feature = "rusqlite")]
-    /// SQLite failed; `sqlite_error_code` of the cause tells a locked database from a full disk.
+    /// SQLite returned an error. Use [`rusqlite::Error::sqlite_error_code`] to distinguish, for example, a locked
+    /// database from a full disk.
     #[error("cannot write the event")]
     Database(#[source] Arc<rusqlite::Error>),
 }
 
 impl Event {
-    /// An event of an aggregate, in the order in which its subject is read: `events.order.4711.placed` is
-    /// `Event::new("order", "4711", "order.placed")`.
+    /// Creates an event for an aggregate.
+    ///
+    /// The aggregate is the entity that changed, and events are published in order per aggregate. The arguments appear
+    /// in the same order as in the default subject: `Event::new("order", "4711", "order.placed")` is published to
+    /// `events.order.4711.placed`.
     pub fn new(
         aggregate_type: impl Into<String>,
         aggregate_id: impl Into<String>,
@@ -138,61 +151,70 @@ impl Event {
         }
     }
 
-    /// What happened: anything that serializes to a JSON object. Without it `data` is `{}`.
+    /// Sets the event's data, which must serialize to a JSON object. Defaults to `{}`.
+    ///
+    /// A serialization error is reported when the event is enqueued.
     pub fn data(mut self, data: &(impl Serialize + ?Sized)) -> Self {
         self.data = as_json(data);
         self
     }
 
-    /// The version that the aggregate has after the change, where its row keeps one. Without it the outbox counts.
+    /// Sets the version of the aggregate after the change. By default the outbox assigns the next version.
     ///
-    /// An aggregate should have either all of its versions from its row or all of them from the outbox.
+    /// Use this if your table has a version column. Do not mix explicit and assigned versions for the same aggregate.
     pub fn version(mut self, version: i64) -> Self {
         self.version = Some(version);
         self
     }
 
-    /// The id by which consumers know the event when it comes again. Without it a UUID of version 7 is made.
+    /// Sets the event id, which consumers use to detect duplicates. Defaults to a new UUIDv7.
     ///
-    /// Enqueueing the identical event again is a no-op; for that it needs [`version`](Self::version) and
-    /// [`occurred_at`](Self::occurred_at) of its own too.
+    /// Enqueueing an identical event again is a no-op. For two events to be identical, [`version`](Self::version) and
+    /// [`occurred_at`](Self::occurred_at) must be set as well.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());
         self
     }
 
-    /// The version of the form of `data`. Without it 1.
+    /// Sets the schema version of the event's data. Defaults to 1.
     pub fn schema_version(mut self, version: i64) -> Self {
         self.schema_version = version;
         self
     }
 
-    /// When it happened, to the millisecond. Without it now.
+    /// Sets the time of the event, with millisecond precision. Defaults to the current time.
     pub fn occurred_at(mut self, at: SystemTime) -> Self {
         self.occurred_at = Some(at);
         self
     }
 
-    /// Holds the event back until then; others of its aggregate pass it. Without it the event is sent at once.
+    /// Delays publishing until the given time. By default the event is published immediately.
+    ///
+    /// A delayed event does not block later events of its aggregate, so they may be published before it.
     pub fn not_before(mut self, at: SystemTime) -> Self {
         self.not_before = Some(at);
         self
     }
 
-    /// A header of the message, `traceparent` for instance. `Nats-*`, `ce-*` and `Outboxd-*` are outboxd's.
+    /// Adds a message header, such as `traceparent`.
+    ///
+    /// Names that start with `Nats-`, `ce-` or `Outboxd-` are reserved and are rejected when the event is enqueued.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.headers.insert(name.into(), value.into());
         self
     }
 
-    /// Inserts the event in the transaction that is open on this connection.
+    /// Inserts the event in the transaction that is open on the connection.
     ///
-    /// Takes a `&Transaction`, a `&Savepoint`, or a `&Connection` after a `BEGIN` of your own. Begin with
-    /// [`TransactionBehavior::Immediate`](rusqlite::TransactionBehavior::Immediate): a deferred transaction that reads
-    /// first fails at once when another program wrote in between, whatever the busy timeout.
+    /// Accepts a `&Transaction`, a `&Savepoint`, or a `&Connection` on which you have executed `BEGIN`. Start the
+    /// transaction with [`TransactionBehavior::Immediate`](rusqlite::TransactionBehavior::Immediate). A deferred
+    /// transaction that reads before it writes fails immediately, regardless of the busy timeout, if another process
+    /// has written in between.
     ///
     /// # Errors
-    /// See [`EnqueueError`].
+    ///
+    /// Returns an error if no transaction is open, if the event is invalid or conflicts with an existing one, or if
+    /// SQLite fails. See [`EnqueueError`].
     #[cfg(feature = "rusqlite")]
     pub fn enqueue(&self, transaction: &Connection) -> Result<Receipt, EnqueueError> {
         if transaction.is_autocommit() {
@@ -200,7 +222,7 @@ impl Event {
         }
         match self.version {
             Some(version) => self.insert(transaction, version),
-            // an event that is refused counts no version
+            // The savepoint ensures that a rejected event does not consume a version.
             None => insert::whole(transaction, || {
                 let version = insert::next_version(transaction, &self.aggregate_type, &self.aggregate_id)?;
                 self.insert(transaction, version)
@@ -227,8 +249,12 @@ impl Event {
         Ok(Receipt { event_id: event.event_id, aggregate_version: version, is_new })
     }
 
-    /// The same as a statement, for any other driver: run it in the transaction of the change, with its values bound in
-    /// their order. One row is changed, or none where the identical event is there already.
+    /// Returns the `INSERT` statement for this event, for use with any SQLite driver.
+    ///
+    /// Bind the values in order and execute the statement in the transaction that makes the change. It inserts one row,
+    /// or none if an identical event already exists.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use outboxd_core::{Event, Value};
@@ -240,11 +266,12 @@ impl Event {
     /// ```
     ///
     /// # Errors
-    /// [`EnqueueError::Invalid`]: the event could not be published. Without [`version`](Self::version) the database counts,
-    /// and it says itself when the event happened: [`occurred_at`](Self::occurred_at) and
-    /// [`not_before`](Self::not_before) need a version then.
+    ///
+    /// Returns [`EnqueueError::Invalid`] if the event is invalid, or if [`occurred_at`](Self::occurred_at) or
+    /// [`not_before`](Self::not_before) is set without [`version`](Self::version). Without a version, the database
+    /// assigns both the version and the time.
     pub fn statement(&self) -> Result<Statement, EnqueueError> {
-        // what the database will count cannot be wrong, the rest is looked at now
+        // A version assigned by the database is always valid, so a placeholder is enough to validate the rest.
         let event = self.envelope(self.version.unwrap_or(1))?;
         let text = Value::Text;
         let headers = self.headers_json().map_or(Value::Null, text);
@@ -279,7 +306,7 @@ impl Event {
     }
 
     fn json_data(&self) -> Result<&RawValue, EnqueueError> {
-        self.data.as_deref().map_err(|what| EnqueueError::Invalid(what.clone()))
+        self.data.as_deref().map_err(|message| EnqueueError::Invalid(message.clone()))
     }
 
     fn envelope(&self, version: i64) -> Result<NewEvent, EnqueueError> {
@@ -296,12 +323,12 @@ impl Event {
             data,
         };
         let text = serde_json::to_vec(&envelope).map_err(|error| EnqueueError::Invalid(error.to_string()))?;
-        envelope::event_of_any_size(&text.into()).map_err(|fault| EnqueueError::Invalid(fault.to_string()))
+        envelope::event_of_any_size(&text.into()).map_err(|error| EnqueueError::Invalid(error.to_string()))
     }
 }
 
 fn as_json(data: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, String> {
-    to_raw_value(data).map_err(|error| format!("data cannot be written as JSON: {error}"))
+    to_raw_value(data).map_err(|error| format!("cannot serialize data as JSON: {error}"))
 }
 
 fn millis(at: SystemTime) -> Millis {

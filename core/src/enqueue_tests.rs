@@ -5,11 +5,11 @@ use serde_json::json;
 
 use super::*;
 
-fn fresh() -> (tempfile::TempDir, Connection) {
+fn new_database() -> (tempfile::TempDir, Connection) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     crate::init(&path).unwrap();
-    crate::init(&path).expect("a second time changes nothing");
+    crate::init(&path).expect("init is idempotent");
     (dir, Connection::open(&path).unwrap())
 }
 
@@ -23,14 +23,14 @@ fn order(event_type: &str) -> Event {
 }
 
 #[test]
-fn the_row_is_what_the_envelope_says() {
-    let (_dir, mut db) = fresh();
+fn row_matches_the_envelope() {
+    let (_dir, mut db) = new_database();
     let tx = db.transaction().unwrap();
     let at = UNIX_EPOCH + Duration::from_millis(1_796_126_400_250);
     let event = order("order.placed").version(7).id("evt-1").schema_version(2).occurred_at(at).data(&json!({"ä": 1.5}));
     let receipt = event.enqueue(&tx).unwrap();
     assert_eq!(receipt, Receipt { event_id: "evt-1".into(), aggregate_version: 7, is_new: true });
-    assert!(!event.enqueue(&tx).unwrap().is_new, "the identical event again");
+    assert!(!event.enqueue(&tx).unwrap().is_new, "an identical event is a no-op");
     tx.commit().unwrap();
     let payload = r#"{"event_id":"evt-1","event_type":"order.placed","schema_version":2,"aggregate_type":"order","aggregate_id":"4711","aggregate_version":7,"occurred_at":"2026-12-01T12:00:00.250Z","data":{"ä":1.5}}"#;
     assert_eq!(texts(&db, "SELECT payload_json FROM outbox_events"), [payload]);
@@ -41,22 +41,30 @@ fn the_row_is_what_the_envelope_says() {
 }
 
 #[test]
-fn ids_and_versions_are_made_where_none_are_given() {
-    let (_dir, mut db) = fresh();
+fn id_and_version_are_assigned_by_default() {
+    let (_dir, mut db) = new_database();
     let tx = db.transaction().unwrap();
     let one = order("order.placed").enqueue(&tx).unwrap();
     assert_eq!(uuid::Uuid::parse_str(&one.event_id).unwrap().get_version_num(), 7);
     assert!(matches!(order("order.placed").id(&one.event_id).enqueue(&tx), Err(EnqueueError::Conflict(_))));
     assert!(matches!(order("").enqueue(&tx), Err(EnqueueError::Invalid(_))));
-    assert_eq!(order("order.shipped").enqueue(&tx).unwrap().aggregate_version, 2, "a refused event counts no version");
+    assert_eq!(
+        order("order.shipped").enqueue(&tx).unwrap().aggregate_version,
+        2,
+        "a rejected event does not consume a version"
+    );
     tx.execute("DELETE FROM outbox_events", []).unwrap();
-    assert_eq!(order("order.paid").enqueue(&tx).unwrap().aggregate_version, 3, "a purge starts no version again");
+    assert_eq!(
+        order("order.paid").enqueue(&tx).unwrap().aggregate_version,
+        3,
+        "deleting events does not reset the version"
+    );
     assert_eq!(texts(&tx, "SELECT payload_json ->> '$.data' FROM outbox_events"), ["{}"]);
 }
 
 #[test]
-fn headers_and_a_later_time_reach_their_columns() {
-    let (_dir, mut db) = fresh();
+fn headers_and_not_before_are_stored() {
+    let (_dir, mut db) = new_database();
     let tx = db.transaction().unwrap();
     let later = SystemTime::now() + Duration::from_secs(3600);
     order("order.due").not_before(later).header("traceparent", "00-1-2-01").enqueue(&tx).unwrap();
@@ -67,8 +75,8 @@ fn headers_and_a_later_time_reach_their_columns() {
 }
 
 #[test]
-fn a_rollback_takes_the_event_back_and_a_savepoint_will_do() {
-    let (_dir, mut db) = fresh();
+fn savepoint_rollback_discards_the_event() {
+    let (_dir, mut db) = new_database();
     let mut tx = db.transaction().unwrap();
     order("order.lost").enqueue(&tx.savepoint().unwrap()).unwrap();
     order("order.placed").enqueue(&tx).unwrap();
@@ -77,8 +85,8 @@ fn a_rollback_takes_the_event_back_and_a_savepoint_will_do() {
 }
 
 #[test]
-fn what_cannot_be_sent_is_refused_in_the_terms_of_the_caller() {
-    let (_dir, mut db) = fresh();
+fn invalid_events_are_rejected_with_the_field_name() {
+    let (_dir, mut db) = new_database();
     assert!(matches!(order("order.placed").enqueue(&db), Err(EnqueueError::NoTransaction)));
     let tx = db.transaction().unwrap();
     order("order.placed").version(1).enqueue(&tx).unwrap();
@@ -90,12 +98,12 @@ fn what_cannot_be_sent_is_refused_in_the_terms_of_the_caller() {
         (Event::new("order", "", "order.placed"), "aggregate_id must not be empty"),
         (order("order.shipped").version(1), "a different event has version 1 of order/4711"),
     ];
-    for (event, wanted) in cases {
+    for (event, expected) in cases {
         let error = event.enqueue(&tx).unwrap_err();
-        assert!(error.to_string().contains(wanted), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
         assert!(matches!(error, EnqueueError::Invalid(_) | EnqueueError::Conflict(_)), "{error:?}");
     }
-    tx.commit().expect("the transaction goes on");
+    tx.commit().expect("the transaction is still usable");
     let plain = Connection::open_in_memory().unwrap();
     plain.execute_batch("BEGIN").unwrap();
     for event in [order("order.placed"), order("order.placed").version(1)] {
@@ -108,8 +116,8 @@ fn nested(levels: usize) -> serde_json::Value {
 }
 
 #[test]
-fn a_locked_database_is_told_by_its_code() {
-    let (dir, mut db) = fresh();
+fn locked_database_reports_its_error_code() {
+    let (dir, mut db) = new_database();
     let mut other = Connection::open(dir.path().join("app.db")).unwrap();
     let _writes = other.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
     db.busy_timeout(Duration::ZERO).unwrap();
@@ -120,15 +128,15 @@ fn a_locked_database_is_told_by_its_code() {
 }
 
 #[test]
-fn an_event_may_be_larger_than_http_takes() {
-    let (_dir, mut db) = fresh();
+fn event_may_exceed_the_http_size_limit() {
+    let (_dir, mut db) = new_database();
     let tx = db.transaction().unwrap();
     let large = "x".repeat(crate::limits::EVENT_BYTES);
     order("order.scanned").data(&json!({ "page": large })).enqueue(&tx).unwrap();
 }
 
-/// As a program with another driver does it.
-fn run(conn: &Connection, statement: &Statement) -> usize {
+/// Executes a statement the way a program with another driver would.
+fn execute(conn: &Connection, statement: &Statement) -> usize {
     let values = statement.values.iter().map(|value| match value {
         Value::Null => rusqlite::types::Value::Null,
         Value::Integer(number) => (*number).into(),
@@ -138,26 +146,26 @@ fn run(conn: &Connection, statement: &Statement) -> usize {
 }
 
 #[test]
-fn a_statement_for_another_driver_writes_the_same_row() {
+fn statement_writes_the_same_row_as_enqueue() {
     const ROW: &str = "SELECT json_array(event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json, headers_json, available_at > created_at) FROM outbox_events";
     let at = UNIX_EPOCH + Duration::from_millis(1_796_126_400_250);
     let event = order("order.placed").version(3).id("e").occurred_at(at).header("tenant", "a").data(&json!({"c": 1}));
     for event in [event.clone(), event.not_before(SystemTime::now() + Duration::from_secs(3_600))] {
-        let ((_a, mut one), (_b, other)) = (fresh(), fresh());
+        let ((_a, mut one), (_b, other)) = (new_database(), new_database());
         let tx = one.transaction().unwrap();
         event.enqueue(&tx).unwrap();
-        assert_eq!(run(&other, &event.statement().unwrap()), 1);
+        assert_eq!(execute(&other, &event.statement().unwrap()), 1);
         assert_eq!(texts(&tx, ROW), texts(&other, ROW));
-        assert_eq!(run(&other, &event.statement().unwrap()), 0, "the identical event again");
+        assert_eq!(execute(&other, &event.statement().unwrap()), 0, "an identical event is a no-op");
     }
 }
 
 #[test]
-fn a_statement_without_a_version_lets_the_outbox_count() {
-    let (_dir, db) = fresh();
+fn statement_without_a_version_gets_one_assigned() {
+    let (_dir, db) = new_database();
     for _ in 0..2 {
-        run(&db, &order("order.paid").data(&json!({"cents": 5})).header("tenant", "a").statement().unwrap());
+        execute(&db, &order("order.paid").data(&json!({"cents": 5})).header("tenant", "a").statement().unwrap());
     }
     let columns = "SELECT aggregate_version || headers_json || json_extract(payload_json, '$.data') FROM outbox_events";
     assert_eq!(texts(&db, columns), [r#"1{"tenant":"a"}{"cents":5}"#, r#"2{"tenant":"a"}{"cents":5}"#]);

@@ -1,8 +1,10 @@
-//! The envelope of an event as it comes from outside: read strictly, its bytes kept as they are.
-//! The one exception is an `occurred_at` that is not RFC 3339 in UTC, which is rewritten in that form.
+//! Parsing and validation of event envelopes submitted by producers.
 //!
-//! Everything that the outbox, the wire or a strict consumer could stumble over is refused here with the place in the
-//! document, so that the producer hears of it and not an operator.
+//! Parsing is strict. Anything that would cause trouble in the outbox, on the wire or in a strict consumer is rejected
+//! here with its location in the document, so that the producer gets the error instead of an operator.
+//!
+//! A valid envelope is stored byte for byte. The only exception is an `occurred_at` that is not RFC 3339 in UTC, which
+//! is rewritten in that form.
 
 pub mod cloudevent;
 pub mod json;
@@ -19,7 +21,7 @@ use crate::limits;
 use crate::time;
 use cloudevent::CloudEvent;
 
-/// An event that can be inserted: the columns that identify it, and the bytes that become `payload_json`.
+/// A validated event that is ready to insert.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewEvent {
     pub event_id: String,
@@ -28,11 +30,11 @@ pub struct NewEvent {
     pub aggregate_type: String,
     pub aggregate_id: String,
     pub aggregate_version: i64,
-    /// The JSON object without the blanks around it; UTF-8.
+    /// The value of `payload_json`: the envelope as UTF-8, without surrounding whitespace.
     pub payload: Bytes,
 }
 
-/// The envelope of an event that outboxd itself writes, its fields in the order in which they are written.
+/// An envelope that outboxd serializes itself. Fields are written in declaration order.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Envelope<'a, D> {
     pub event_id: &'a str,
@@ -43,27 +45,27 @@ pub struct Envelope<'a, D> {
     pub aggregate_version: i64,
     /// RFC 3339, UTC.
     pub occurred_at: &'a str,
-    /// Becomes a JSON object.
+    /// Must serialize to a JSON object.
     pub data: D,
 }
 
-/// Why a document is not taken.
+/// The reason a document was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// It is no JSON at all.
+    /// The document is not JSON.
     #[error("{0}")]
     NotJson(String),
-    /// It is JSON, but not what is asked for; `pointer` (RFC 6901) says where.
+    /// The document is JSON but not a valid event. `pointer` is the JSON Pointer (RFC 6901) of the error.
     #[error("{what}")]
     Invalid { pointer: String, what: String },
-    /// An array of more events than one transaction takes.
+    /// The array has more than [`limits::EVENT_ARRAY`] events.
     #[error(
-        "an array holds at most {} events; send the rest in another request, or all of them as NDJSON",
+        "an array may hold at most {} events; split the request, or send the events as NDJSON",
         limits::EVENT_ARRAY
     )]
     TooMany,
     /// One event is larger than [`limits::EVENT_BYTES`].
-    #[error("an event has at most {} bytes, this one has {bytes}", limits::EVENT_BYTES)]
+    #[error("the event has {bytes} bytes, but at most {} are allowed", limits::EVENT_BYTES)]
     TooLarge { pointer: String, bytes: usize },
 }
 
@@ -72,12 +74,12 @@ impl Fault {
         Self::Invalid { pointer: pointer.into(), what: what.into() }
     }
 
-    /// A member of the event is wrong; `why` follows its name.
-    fn member(name: &str, why: impl fmt::Display) -> Self {
-        Self::invalid(format!("/{name}"), format!("{name} {why}"))
+    /// Creates an error for an invalid member. The message is `name` followed by `reason`.
+    fn member(name: &str, reason: impl fmt::Display) -> Self {
+        Self::invalid(format!("/{name}"), format!("{name} {reason}"))
     }
 
-    /// The same fault of the element `index` of an array.
+    /// Prefixes the pointer with the index of an array element.
     fn within(self, index: usize) -> Self {
         match self {
             Self::Invalid { pointer, what } => Self::Invalid { pointer: format!("/{index}{pointer}"), what },
@@ -95,7 +97,7 @@ pub enum Posted {
 }
 
 impl Posted {
-    /// The `event_id` of its row in the outbox.
+    /// Returns the `event_id` under which the event is stored in the outbox.
     pub fn event_id(&self) -> &str {
         match self {
             Self::Envelope(event) => &event.event_id,
@@ -104,11 +106,11 @@ impl Posted {
     }
 }
 
-/// What a request holds.
+/// The events in a request body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Document {
     One(Posted),
-    /// In their order. Only a batch of CloudEvents may be empty.
+    /// An array, in request order. Only a batch of CloudEvents may be empty.
     Many(Vec<Posted>),
 }
 
@@ -120,6 +122,7 @@ pub enum Accept {
     CloudEvents,
 }
 
+/// The required members of an envelope.
 const MEMBERS: [&str; 8] = [
     "event_id",
     "event_type",
@@ -131,12 +134,12 @@ const MEMBERS: [&str; 8] = [
     "data",
 ];
 
-/// Reads one event, or an array of them. The index of a faulty element is answered beside its fault.
+/// Parses a single event or an array of events.
 ///
-/// `own_source` is the source of this database, on which the `event_id` of a CloudEvent depends.
+/// `own_source` is the source of this database, which determines the `event_id` of a CloudEvent.
 ///
 /// # Errors
-/// What is wrong first, and in which element.
+/// Returns the first error, with the index of the array element that caused it, if any.
 pub fn document(bytes: &Bytes, accept: Accept, own_source: &str) -> Result<Document, (Option<usize>, Fault)> {
     let text = text(bytes).map_err(|fault| (None, fault))?;
     if !text.starts_with('[') {
@@ -155,26 +158,19 @@ pub fn document(bytes: &Bytes, accept: Accept, own_source: &str) -> Result<Docum
     events.collect::<Result<_, _>>().map(Document::Many)
 }
 
-/// Reads a line of NDJSON: an envelope or a structured CloudEvent.
-///
-/// # Errors
-/// What is wrong first.
+/// Parses a line of NDJSON, which holds an envelope or a structured CloudEvent.
 pub fn line(bytes: &Bytes, own_source: &str) -> Result<Posted, Fault> {
     posted(bytes, text(bytes)?, Accept::Any, own_source)
 }
 
-/// Reads one envelope.
-///
-/// # Errors
-/// What is wrong first.
+/// Parses a single envelope.
 pub fn event(bytes: &Bytes) -> Result<NewEvent, Fault> {
     one(bytes, text(bytes)?)
 }
 
-/// Reads one event of a program that holds the file open itself: how large it may be is between it and the server.
+/// Parses an envelope without applying [`limits::EVENT_BYTES`].
 ///
-/// # Errors
-/// What is wrong first.
+/// This is for programs that write to the database directly, whose events are limited only by the NATS server.
 pub fn event_of_any_size(bytes: &Bytes) -> Result<NewEvent, Fault> {
     read(bytes, text(bytes)?)
 }
@@ -183,23 +179,23 @@ fn text(bytes: &[u8]) -> Result<&str, Fault> {
     json::text(bytes).map_err(|error| {
         Fault::NotJson(match error {
             json::EncodingError::Utf16 => "the text is UTF-16; send it as UTF-8".into(),
-            json::EncodingError::Invalid(at) => format!("the text is not UTF-8, byte {at} is the first that is none"),
+            json::EncodingError::Invalid(at) => format!("the text is not valid UTF-8 at byte {at}"),
         })
     })
 }
 
 fn not_json(error: &serde_json::Error) -> Fault {
-    Fault::NotJson(format!("no JSON: {error}"))
+    Fault::NotJson(format!("invalid JSON: {error}"))
 }
 
-/// `text` is a part of `bytes`, here and in the functions below.
+/// Parses an envelope or a structured CloudEvent. Here and below, `text` must be a slice of `bytes`.
 fn posted(bytes: &Bytes, text: &str, accept: Accept, own_source: &str) -> Result<Posted, Fault> {
     if accept == Accept::CloudEvents {
         return cloudevent::structured(text, own_source);
     }
     match one(bytes, text) {
         Err(Fault::Invalid { .. }) if cloudevent::is_structured(text) => cloudevent::structured(text, own_source),
-        read => read.map(Posted::Envelope),
+        result => result.map(Posted::Envelope),
     }
 }
 
@@ -224,18 +220,18 @@ fn expect_object(text: &str) -> Result<(), Fault> {
 fn read(bytes: &Bytes, text: &str) -> Result<NewEvent, Fault> {
     expect_object(text)?;
     let position = |name: &str| MEMBERS.iter().position(|known| *known == name);
-    let (mut known, mut twice, mut others) = ([None; MEMBERS.len()], None, Ok(()));
+    let (mut known, mut duplicate, mut extra_members) = ([None; MEMBERS.len()], None, Ok(()));
     let collect = |name: Cow<'_, str>, raw| match position(&name) {
-        Some(index) if known[index].is_some() => twice = Some(MEMBERS[index]),
+        Some(index) if known[index].is_some() => duplicate = Some(MEMBERS[index]),
         Some(index) => known[index] = Some(raw),
-        None if others.is_ok() => others = check("", "the event", raw),
+        None if extra_members.is_ok() => extra_members = check("", "the event", raw),
         None => {}
     };
     json::members(text, collect).map_err(|e| not_json(&e))?;
-    if let Some(name) = twice {
+    if let Some(name) = duplicate {
         return Err(Fault::member(name, "is given twice"));
     }
-    others?;
+    extra_members?;
     let get = |name: &'static str| {
         let raw = position(name).and_then(|index| known[index]);
         raw.map(|raw| (name, raw)).ok_or_else(|| Fault::member(name, "is missing"))
@@ -277,31 +273,32 @@ fn with_utc_time(bytes: &Bytes, text: &str, occurred_at: Member<'_>) -> Result<B
     Ok(format!("{}\"{utc}\"{}", &text[..start], &text[start + raw.len()..]).into())
 }
 
+/// The name of a member and its unparsed JSON value.
 type Member<'a> = (&'static str, &'a str);
 
 fn string((name, raw): Member<'_>) -> Result<Cow<'_, str>, Fault> {
     match raw.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         None => Err(Fault::member(name, "must be a string")),
         Some(plain) if !plain.contains('\\') => Ok(Cow::Borrowed(plain)),
-        Some(_) => serde_json::from_str(raw).map_err(|_| Fault::member(name, "holds half of a surrogate pair")),
+        Some(_) => serde_json::from_str(raw).map_err(|_| Fault::member(name, "contains an unpaired surrogate")),
     }
 }
 
-/// A text that names something: a column of the outbox, a token of the subject.
+/// Parses a string that becomes an outbox column and a subject token.
 fn word(member: Member<'_>) -> Result<String, Fault> {
     let (name, text) = (member.0, string(member)?);
     match refuse_word(&text) {
-        Some(why) => Err(Fault::member(name, why)),
+        Some(reason) => Err(Fault::member(name, reason)),
         None => Ok(text.into_owned()),
     }
 }
 
-/// Why a text can name nothing, to follow the name of its member; `None` where it can.
+/// Returns why `text` is not a valid name, if it is not. The reason is phrased to follow the member's name.
 pub fn refuse_word(text: &str) -> Option<String> {
     if text.is_empty() {
         return Some("must not be empty".into());
     }
-    // characters as JSON Schema counts them
+    // JSON Schema measures length in characters, not bytes.
     if text.len() > limits::WORD && text.chars().count() > limits::WORD {
         return Some(format!("has more than {} characters", limits::WORD));
     }
@@ -311,23 +308,24 @@ pub fn refuse_word(text: &str) -> Option<String> {
 fn id(member: Member<'_>) -> Result<String, Fault> {
     let (name, text) = (member.0, string(member)?);
     match refuse_id(&text) {
-        Some(why) => Err(Fault::member(name, why)),
+        Some(reason) => Err(Fault::member(name, reason)),
         None => Ok(text.into_owned()),
     }
 }
 
-/// An id becomes part of `Nats-Msg-Id`, which carries no control characters and loses blanks at its end.
+/// Like [`name_problem`], for an event id. The id becomes part of `Nats-Msg-Id`, which cannot contain control
+/// characters and loses trailing whitespace.
 fn refuse_id(text: &str) -> Option<String> {
     let is_illegal = text.chars().any(char::is_control) || text.trim() != text;
     refuse_word(text)
-        .or_else(|| is_illegal.then(|| "must not contain control characters, nor begin or end with a blank".into()))
+        .or_else(|| is_illegal.then(|| "must not contain control characters or leading or trailing whitespace".into()))
 }
 
 fn number((name, raw): Member<'_>) -> Result<i64, Fault> {
-    // it is digits only then: JSON knows neither a plus nor a zero in front
+    // JSON allows neither a plus sign nor leading zeros, so whatever parses here consists of digits only.
     raw.parse::<i64>().ok().filter(|number| (1..=limits::VERSION).contains(number)).ok_or_else(|| {
-        let (most, given) = (limits::VERSION, shown(raw));
-        Fault::member(name, format!("must be an integer from 1 to {most}, written as digits only, not {given}"))
+        let (max, given) = (limits::VERSION, shown(raw));
+        Fault::member(name, format!("must be an integer from 1 to {max}, written as digits only, not {given}"))
     })
 }
 
@@ -338,30 +336,30 @@ fn instant(member: Member<'_>) -> Result<String, Fault> {
     time::to_rfc3339(&text).ok_or_else(|| Fault::member(name, format!("must be {}, not {}", time::FORMS, shown(raw))))
 }
 
-/// What was given, cut to what a person reads.
+/// Shortens a value for use in an error message.
 fn shown(raw: &str) -> String {
-    const LONGEST: usize = 60;
-    match raw.char_indices().nth(LONGEST) {
+    const MAX_CHARS: usize = 60;
+    match raw.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}…", &raw[..end]),
         None => raw.to_owned(),
     }
 }
 
-/// Every number and string can be read, and the nesting stays within what common parsers read.
+/// Checks that common JSON parsers can read every number and string, and can handle the nesting depth.
 fn check(pointer: &str, name: &str, raw: &str) -> Result<(), Fault> {
     let Err(error) = serde_json::from_str::<Readable>(raw) else { return Ok(()) };
     let text = error.to_string();
-    let why = if text.starts_with("recursion limit") {
-        "is nested deeper than 127 levels, more than many parsers read".to_owned()
+    let reason = if text.starts_with("recursion limit") {
+        "is nested deeper than 127 levels, which many JSON parsers reject".to_owned()
     } else if text.starts_with("number out of range") {
-        "holds a number that is out of the range of a double".to_owned()
+        "contains a number outside the range of a double".to_owned()
     } else {
-        format!("cannot be read by every parser ({text})")
+        format!("is not portable JSON ({text})")
     };
-    Err(Fault::invalid(pointer, format!("{name} {why}")))
+    Err(Fault::invalid(pointer, format!("{name} {reason}")))
 }
 
-/// The elements of an array; where there are too many, one more than a request may have.
+/// The unparsed elements of an array. Keeps at most one more than the limit, which is enough to detect an excess.
 struct Elements<'a>(Vec<&'a RawValue>);
 
 impl<'de> Deserialize<'de> for Elements<'de> {
@@ -387,7 +385,8 @@ impl<'de> Visitor<'de> for Elements<'de> {
     }
 }
 
-/// Reads everything and keeps nothing: serde's own limit on nesting holds, strings are decoded, numbers are read.
+/// Deserializes any JSON value and discards it. Unlike [`IgnoredAny`], this decodes strings and numbers and enforces
+/// serde_json's recursion limit.
 struct Readable;
 
 impl<'de> Deserialize<'de> for Readable {

@@ -1,16 +1,16 @@
-//! The envelope, table by table.
+//! Tests for envelope parsing.
 
 use super::*;
 
-const GOOD: &str = r#"{"event_id":"e-1","event_type":"asset.created","schema_version":1,"aggregate_type":"asset","aggregate_id":"a-1","aggregate_version":7,"occurred_at":"2026-12-01T12:00:00Z","data":{"name":"油圧","n":1e300}}"#;
+const VALID: &str = r#"{"event_id":"e-1","event_type":"asset.created","schema_version":1,"aggregate_type":"asset","aggregate_id":"a-1","aggregate_version":7,"occurred_at":"2026-12-01T12:00:00Z","data":{"name":"油圧","n":1e300}}"#;
 
 fn read(text: &str) -> Result<NewEvent, Fault> {
     event(&Bytes::copy_from_slice(text.as_bytes()))
 }
 
-fn with(member: &str, value: &str) -> String {
+fn with_member(member: &str, value: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
-    let good: serde_json::Map<String, serde_json::Value> = serde_json::from_str(GOOD).unwrap();
+    let good: serde_json::Map<String, serde_json::Value> = serde_json::from_str(VALID).unwrap();
     for (name, given) in good {
         lines.push(format!("{name:?}:{}", if name == member { value.to_owned() } else { given.to_string() }));
     }
@@ -25,25 +25,25 @@ fn pointer(text: &str) -> (String, String) {
 }
 
 #[test]
-fn the_bytes_are_kept_and_the_columns_are_read() {
-    let event = read(&format!(" \r\n{GOOD}\n")).unwrap();
-    assert_eq!(event.payload, GOOD.as_bytes());
+fn payload_is_kept_and_columns_are_extracted() {
+    let event = read(&format!(" \r\n{VALID}\n")).unwrap();
+    assert_eq!(event.payload, VALID.as_bytes());
     assert_eq!((event.event_id.as_str(), event.aggregate_version, event.schema_version), ("e-1", 7, 1));
-    let escaped = read(&with("aggregate_id", r#""a\u00e9\/\"b""#)).unwrap();
+    let escaped = read(&with_member("aggregate_id", r#""a\u00e9\/\"b""#)).unwrap();
     assert_eq!(escaped.aggregate_id, "aé/\"b");
-    let more = GOOD.replacen('{', r#"{"tenant":[1,{"x":null}],"#, 1);
-    assert_eq!(read(&more).unwrap().payload, more.as_bytes(), "members of the application's own pass");
+    let more = VALID.replacen('{', r#"{"tenant":[1,{"x":null}],"#, 1);
+    assert_eq!(read(&more).unwrap().payload, more.as_bytes(), "additional members are preserved");
 }
 
 #[test]
-fn what_is_no_json_is_told_with_its_place() {
+fn invalid_json_is_reported_with_its_position() {
     for text in ["", " ", "{", "{]", "{\"a\":}", "nul", "{}\0", "{'a':1}", "{\"a\":1}{\"b\":2}", "{\"a\":01}", "[1,"] {
         assert!(matches!(read(text), Err(Fault::NotJson(_))), "{text:?}: {:?}", read(text));
     }
     let error = read("{\"event_id\":\n tru}").unwrap_err().to_string();
     assert!(error.contains("line 2"), "{error}");
     let raw = event(&Bytes::from_static(b"{\"event_id\":\"\xff\"}")).unwrap_err();
-    assert_eq!(raw, Fault::NotJson("the text is not UTF-8, byte 13 is the first that is none".into()));
+    assert_eq!(raw, Fault::NotJson("the text is not valid UTF-8 at byte 13".into()));
     assert!(
         matches!(event(&Bytes::from_static(b"{\"event_id\":\"a\0b\"}")), Err(Fault::NotJson(_))),
         "a raw zero byte"
@@ -51,48 +51,51 @@ fn what_is_no_json_is_told_with_its_place() {
 }
 
 #[test]
-fn json_that_is_no_event_is_told_with_a_pointer() {
+fn invalid_event_is_reported_with_a_pointer() {
     for text in ["1", "\"x\"", "null", "true", "[]"] {
         assert_eq!(pointer(text), (String::new(), "an event must be a JSON object".into()));
     }
     for member in MEMBERS {
-        let without: String = with(member, "1").replace(&format!("{member:?}:1"), "\"other\":1");
+        let without: String = with_member(member, "1").replace(&format!("{member:?}:1"), "\"other\":1");
         assert_eq!(pointer(&without), (format!("/{member}"), format!("{member} is missing")));
-        let twice = GOOD.replacen('{', &format!("{{{member:?}:1,"), 1);
+        let twice = VALID.replacen('{', &format!("{{{member:?}:1,"), 1);
         assert_eq!(pointer(&twice), (format!("/{member}"), format!("{member} is given twice")));
-        assert_eq!(pointer(&with(member, "null")).0, format!("/{member}"));
+        assert_eq!(pointer(&with_member(member, "null")).0, format!("/{member}"));
     }
 }
 
 #[test]
-fn a_version_is_an_integer_that_every_consumer_reads() {
+fn version_must_be_a_positive_integer_in_range() {
     for member in ["aggregate_version", "schema_version"] {
-        assert_eq!(read(&with(member, "4611686018427387904")).map(|_| ()), Ok(()));
+        assert_eq!(read(&with_member(member, "4611686018427387904")).map(|_| ()), Ok(()));
         for bad in
             ["0", "-1", "1.5", "1.0", "1e3", "\"many\"", "\"1\"", "4611686018427387905", "1e400", "true", "[1]", "-0"]
         {
-            let (at, what) = pointer(&with(member, bad));
+            let (at, what) = pointer(&with_member(member, bad));
             assert_eq!(at, format!("/{member}"), "{bad}");
             assert!(what.contains(&format!("not {bad}")), "{what}");
         }
         let digits = "9".repeat(100_000);
-        assert!(pointer(&with(member, &digits)).1.len() < 250, "a person reads it");
+        assert!(pointer(&with_member(member, &digits)).1.len() < 250, "the value is shortened in the message");
     }
 }
 
 #[test]
-fn a_name_is_a_text_that_can_go_into_a_column_and_a_subject() {
+fn names_must_be_valid_in_a_column_and_a_subject() {
     for member in ["event_id", "event_type", "aggregate_type", "aggregate_id"] {
         for bad in ["\"\"", "1", "{}", "\"a\\u0000b\"", "\"\\ud800\""] {
-            assert_eq!(pointer(&with(member, bad)).0, format!("/{member}"), "{bad}");
+            assert_eq!(pointer(&with_member(member, bad)).0, format!("/{member}"), "{bad}");
         }
-        assert!(read(&with(member, &format!("{:?}", "x".repeat(limits::WORD)))).is_ok());
-        assert_eq!(pointer(&with(member, &format!("{:?}", "x".repeat(limits::WORD + 1)))).0, format!("/{member}"));
+        assert!(read(&with_member(member, &format!("{:?}", "x".repeat(limits::WORD)))).is_ok());
+        assert_eq!(
+            pointer(&with_member(member, &format!("{:?}", "x".repeat(limits::WORD + 1)))).0,
+            format!("/{member}")
+        );
     }
     for bad in ["\" e\"", "\"e \"", "\"a\\nb\"", "\"\\u0085\""] {
-        assert_eq!(pointer(&with("event_id", bad)).0, "/event_id", "{bad}: it could not be a message id");
+        assert_eq!(pointer(&with_member("event_id", bad)).0, "/event_id", "{bad} is not a valid message id");
     }
-    assert!(read(&with("aggregate_id", "\"a b\\n*.>\"")).is_ok(), "the subject escapes it");
+    assert!(read(&with_member("aggregate_id", "\"a b\\n*.>\"")).is_ok(), "the subject escapes it");
 }
 
 #[test]
@@ -100,7 +103,7 @@ fn a_time_in_utc_is_kept_as_written() {
     for utc in
         ["2026-12-01T12:00:00Z", "2024-02-29T23:59:59.1234567890123Z", "2026-12-01T12:00Z", "2026-12-01T12:00\\u005a"]
     {
-        let text = with("occurred_at", &format!("\"{utc}\""));
+        let text = with_member("occurred_at", &format!("\"{utc}\""));
         assert_eq!(read(&text).unwrap().payload, text.as_bytes());
     }
 }
@@ -122,7 +125,7 @@ fn any_other_time_is_rewritten_in_place() {
     ] {
         // The same text inside the data must stay as it is.
         let envelope =
-            |time: &str| format!("{{\"before\":{given},{}", &GOOD[1..].replace("\"2026-12-01T12:00:00Z\"", time));
+            |time: &str| format!("{{\"before\":{given},{}", &VALID[1..].replace("\"2026-12-01T12:00:00Z\"", time));
         assert_eq!(read(&envelope(given)).unwrap().payload, envelope(&format!("\"{utc}\"")).as_bytes(), "{given}");
     }
 }
@@ -138,17 +141,17 @@ fn an_invalid_time_is_rejected() {
         "01/02/2026",
         "２026-12-01T12:00:00Z",
     ] {
-        assert_eq!(pointer(&with("occurred_at", &format!("{bad:?}"))).0, "/occurred_at", "{bad}");
+        assert_eq!(pointer(&with_member("occurred_at", &format!("{bad:?}"))).0, "/occurred_at", "{bad}");
     }
     for bad in ["20261201", "true", "[1796126400]"] {
-        assert_eq!(pointer(&with("occurred_at", bad)).0, "/occurred_at", "{bad}");
+        assert_eq!(pointer(&with_member("occurred_at", bad)).0, "/occurred_at", "{bad}");
     }
 }
 
 #[test]
 fn a_byte_order_mark_is_dropped_and_utf16_is_named() {
-    assert_eq!(read(&format!("\u{feff} {GOOD}\u{a0}\r\n")).unwrap().payload, GOOD.as_bytes());
-    for text in [GOOD.to_owned(), format!("\u{feff}{GOOD}")] {
+    assert_eq!(read(&format!("\u{feff} {VALID}\u{a0}\r\n")).unwrap().payload, VALID.as_bytes());
+    for text in [VALID.to_owned(), format!("\u{feff}{VALID}")] {
         for unit in [u16::to_le_bytes, u16::to_be_bytes] {
             let bytes: Vec<u8> = text.encode_utf16().flat_map(unit).collect();
             assert_eq!(event(&bytes.into()), Err(Fault::NotJson("the text is UTF-16; send it as UTF-8".into())));
@@ -157,26 +160,29 @@ fn a_byte_order_mark_is_dropped_and_utf16_is_named() {
 }
 
 #[test]
-fn data_is_an_object_that_common_parsers_read() {
+fn data_must_be_a_portable_json_object() {
     for bad in ["1", "[]", "\"x\"", "{\"a\":1e400}", "{\"a\":\"\\ud800\"}", "{\"\\udc00\":1}"] {
-        assert_eq!(pointer(&with("data", bad)).0, "/data", "{bad}");
+        assert_eq!(pointer(&with_member("data", bad)).0, "/data", "{bad}");
     }
     let nested = |depth: usize| format!("{{\"a\":{}{}}}", "[".repeat(depth), "]".repeat(depth));
-    assert!(read(&with("data", &nested(120))).is_ok());
-    assert!(pointer(&with("data", &nested(127))).1.contains("nested deeper"));
-    assert!(pointer(&with("data", &nested(400_000))).1.contains("nested deeper"), "no stack is used up");
-    assert_eq!(pointer(&GOOD.replacen('{', &format!("{{\"x\":{},", nested(200)), 1)).0, "");
+    assert!(read(&with_member("data", &nested(120))).is_ok());
+    assert!(pointer(&with_member("data", &nested(127))).1.contains("nested deeper"));
     assert!(
-        read(&with("data", "{\"a\":123456789012345678901234567890,\"a\":\"\\u0000\"}")).is_ok(),
-        "its own business"
+        pointer(&with_member("data", &nested(400_000))).1.contains("nested deeper"),
+        "deep nesting does not overflow the stack"
+    );
+    assert_eq!(pointer(&VALID.replacen('{', &format!("{{\"x\":{},", nested(200)), 1)).0, "");
+    assert!(
+        read(&with_member("data", "{\"a\":123456789012345678901234567890,\"a\":\"\\u0000\"}")).is_ok(),
+        "large integers, duplicate keys and NUL are allowed in data"
     );
 }
 
 #[test]
-fn the_size_of_an_event_is_limited_to_the_byte() {
+fn size_limit_is_exact() {
     let sized = |bytes: usize| {
-        let bare = with("data", "{\"x\":\"\"}").len();
-        with("data", &format!("{{\"x\":\"{}\"}}", "v".repeat(bytes - bare)))
+        let bare = with_member("data", "{\"x\":\"\"}").len();
+        with_member("data", &format!("{{\"x\":\"{}\"}}", "v".repeat(bytes - bare)))
     };
     assert!(read(&sized(limits::EVENT_BYTES)).is_ok());
     let bytes = limits::EVENT_BYTES + 1;
@@ -184,18 +190,18 @@ fn the_size_of_an_event_is_limited_to_the_byte() {
 }
 
 #[test]
-fn an_array_names_the_element_that_is_wrong() {
+fn array_error_names_the_invalid_element() {
     let read = |text: &str| document(&Bytes::copy_from_slice(text.as_bytes()), Accept::Any, "test");
-    let Ok(Document::Many(events)) = read(&format!("[ {GOOD} ,\n{GOOD}]")) else { panic!("two events") };
-    assert!(events.len() == 2 && matches!(&events[1], Posted::Envelope(event) if event.payload == GOOD.as_bytes()));
-    assert!(matches!(read(GOOD), Ok(Document::One(_))));
-    let (index, fault) = read(&format!("[{GOOD},{}]", with("aggregate_version", "1.5"))).unwrap_err();
+    let Ok(Document::Many(events)) = read(&format!("[ {VALID} ,\n{VALID}]")) else { panic!("two events") };
+    assert!(events.len() == 2 && matches!(&events[1], Posted::Envelope(event) if event.payload == VALID.as_bytes()));
+    assert!(matches!(read(VALID), Ok(Document::One(_))));
+    let (index, error) = read(&format!("[{VALID},{}]", with_member("aggregate_version", "1.5"))).unwrap_err();
     assert_eq!(index, Some(1));
-    assert!(matches!(fault, Fault::Invalid { pointer, .. } if pointer == "/1/aggregate_version"));
-    assert_eq!(read(&format!("[{GOOD},7]")).unwrap_err().0, Some(1));
+    assert!(matches!(error, Fault::Invalid { pointer, .. } if pointer == "/1/aggregate_version"));
+    assert_eq!(read(&format!("[{VALID},7]")).unwrap_err().0, Some(1));
     assert!(matches!(read("[]"), Err((None, Fault::Invalid { .. }))));
-    assert!(matches!(read(&format!("[{GOOD}")), Err((None, Fault::NotJson(_)))));
-    let many = |n: usize| format!("[{}]", vec![GOOD; n].join(","));
+    assert!(matches!(read(&format!("[{VALID}")), Err((None, Fault::NotJson(_)))));
+    let many = |n: usize| format!("[{}]", vec![VALID; n].join(","));
     assert!(matches!(read(&many(limits::EVENT_ARRAY)), Ok(Document::Many(e)) if e.len() == limits::EVENT_ARRAY));
     assert_eq!(read(&many(limits::EVENT_ARRAY + 1)), Err((None, Fault::TooMany)));
 }

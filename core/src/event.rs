@@ -1,4 +1,7 @@
-//! An event as the outbox holds it, and the key that orders it.
+//! Events, from the envelope that a producer submits to the row that the relay publishes.
+//!
+//! This module defines [`PendingEvent`], an outbox row loaded for publishing, and [`AggregateKey`], the unit of
+//! ordering. It builds without `rusqlite`.
 
 use std::fmt;
 use std::hash::{BuildHasher, Hash, Hasher};
@@ -8,48 +11,47 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use smol_str::SmolStr;
 
-/// Milliseconds since the Unix epoch, UTC. The only form in which the domain knows wall-clock time.
+/// Milliseconds since the Unix epoch. The core crate represents all system clock times this way.
 pub type Millis = i64;
 
-/// Primary key of `outbox_events`: commit order.
+/// The primary key of `outbox_events`, which increases in commit order.
 pub type Seq = i64;
 
-/// The aggregate an event belongs to: the unit of order.
+/// Identifies the aggregate that an event belongs to. Events are ordered per aggregate.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AggregateKey {
-    /// `aggregate_type`, for instance `asset`.
+    /// The `aggregate_type` column, such as `asset`.
     pub kind: SmolStr,
-    /// `aggregate_id`, for instance `asset-042`.
+    /// The `aggregate_id` column, such as `asset-042`.
     pub id: SmolStr,
-    /// Made once: each event looks for its aggregate a dozen times.
+    /// Precomputed, because the key is looked up about a dozen times per event.
     hash: u64,
 }
 
 impl AggregateKey {
-    /// A key from its two columns.
     pub fn new(kind: &str, id: &str) -> Self {
-        // another one in each process, so that nobody can choose ids that collide
+        // The seed is random per process, so that producers cannot choose colliding ids.
         static STATE: LazyLock<RandomState> = LazyLock::new(RandomState::default);
         Self { kind: kind.into(), id: id.into(), hash: STATE.hash_one((kind, id)) }
     }
 
-    /// The publisher (0-based, below `publishers`) that owns this aggregate.
+    /// Returns the index, in `0..publishers`, of the publisher responsible for this aggregate.
     ///
-    /// FNV-1a over `kind`, a zero byte and `id`: stable across processes and versions, so that two daemons and a
-    /// restart agree on the owner.
+    /// The hash is FNV-1a over `kind`, a zero byte and `id`. It is stable across processes and releases, so all daemons
+    /// agree on the partitioning, also after a restart.
     pub fn owner(&self, publishers: usize) -> usize {
         owner(&self.kind, &self.id, publishers)
     }
 }
 
-/// See [`AggregateKey::owner`]; for callers that hold the two columns only.
+/// Like [`AggregateKey::partition`], for callers that only have the two columns.
 pub fn owner(kind: &str, id: &str, publishers: usize) -> usize {
     let hash = fnv(kind.bytes().chain([0]).chain(id.bytes()));
-    // the low bits of FNV-1a are weak for short keys that differ in the last byte: fold the high half in
+    // The low bits of FNV-1a are weak for short keys that differ in the last byte, so fold in the high half.
     (((hash >> 32) ^ hash) % publishers.max(1) as u64) as usize
 }
 
-/// FNV-1a: the same in every process and version. Where nobody gains by a collision.
+/// Computes the 64-bit FNV-1a hash, which is stable across processes and releases. It is not collision resistant.
 pub fn fnv(bytes: impl IntoIterator<Item = u8>) -> u64 {
     const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
@@ -74,19 +76,19 @@ impl fmt::Display for AggregateKey {
     }
 }
 
-/// A pending row of `outbox_events`, read whole for publishing.
+/// A pending row of `outbox_events`, loaded for publishing.
 #[derive(Clone, Debug)]
 pub struct PendingEvent {
     pub seq: Seq,
     pub key: AggregateKey,
     pub event_id: String,
-    /// Above 0; 0 where the row holds no integer. The same for `schema_version`.
+    /// Positive, or 0 if the column does not hold an integer. The same applies to `schema_version`.
     pub aggregate_version: i64,
     pub event_type: SmolStr,
     pub schema_version: i64,
-    /// The bytes of `payload_json`, as they stand.
+    /// The unmodified bytes of `payload_json`.
     pub payload: Bytes,
-    /// The size of a payload that no message can carry, in bytes; it was not read, and `payload` is empty.
+    /// The payload size in bytes if it is too large for any message. In that case `payload` is left empty.
     pub oversize: Option<u64>,
     /// A column other than the payload whose text is not valid UTF-8. Its field here has replacement characters.
     pub invalid_utf8: Option<&'static str>,
@@ -94,41 +96,42 @@ pub struct PendingEvent {
     pub headers_json: Option<String>,
     /// `created_at` as stored.
     pub created_at: SmolStr,
-    /// The same as an instant, where it is one.
+    /// `created_at` parsed, or `None` if it is not a valid time.
     pub created: Option<Millis>,
-    /// The instant before which it must not be sent; `None` means now.
+    /// The earliest time to publish the event. `None` means immediately.
     pub due_at: Option<Millis>,
-    /// Publishes so far whose outcome was the row's own.
+    /// The number of publish attempts that count against this event. Outages and crashes do not count.
     pub attempt_count: u32,
-    /// First counted failure of the current series, `None` before it.
+    /// The time of the first counted failure in the current series of failures.
     pub failing_since: Option<Millis>,
-    /// How often it was in flight when a daemon ended without settling it; 0 for nearly all.
+    /// How many times a daemon crashed while this event was in flight.
     pub crashes: u32,
-    /// Where it may stand in the stream already, `None` for nearly all: it must be looked for before it is sent.
+    /// Set if the event may already be in the stream. It must then be looked up before it is published again.
     pub suspect: Option<Box<Suspect>>,
-    /// Number of the replay that sends it again under a new message id; 0 for nearly all: the id of its first time.
+    /// The replay number, which gives the event a new message id. 0 if the event has not been replayed.
     pub replay: u64,
 }
 
-/// What is known of an event whose fate nobody has seen.
+/// Where to look for an event whose publish result is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Suspect {
-    /// It stands above this sequence of the stream, if it does.
+    /// If the event is in the stream, its stream sequence is greater than this.
     pub floor: u64,
-    /// Creation time of the stream that `floor` belongs to.
+    /// The creation time of the stream that `lower_bound` refers to.
     pub stream_created: String,
-    /// Where it was met in the stream, with blanks between them: a database that went back has forgotten the rule for
-    /// subjects that it was sent by.
+    /// The subjects under which the event was seen in the stream, separated by spaces. A restored database no longer
+    /// knows the subject template that the event was published with.
     pub subjects: String,
 }
 
 impl PendingEvent {
-    /// An event that the application scheduled for later and that was never tried: it holds nobody.
+    /// Returns whether the application scheduled the event for later and it has never been attempted. Such an event
+    /// does not block its aggregate.
     pub fn is_scheduled(&self, now: Millis) -> bool {
         self.attempt_count == 0 && self.due_at.is_some_and(|due| due > now)
     }
 
-    /// Bytes that this event costs in memory and on the wire, roughly: what batch ceilings count.
+    /// Returns the approximate size in memory and on the wire, which is what batch limits count.
     pub fn weight(&self) -> usize {
         self.payload.len() + self.headers_json.as_ref().map_or(0, String::len) + 512
     }
@@ -139,8 +142,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owner_is_stable_and_within_range() {
-        // fixed values: a change would move aggregates between publishers of two versions that run side by side
+    fn partition_is_stable_and_in_range() {
+        // Changing the hash would make two releases that run side by side partition aggregates differently.
         assert_eq!(owner("asset", "asset-042", 1), 0);
         for n in 1..9 {
             for i in 0..100 {
@@ -150,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_are_spread_evenly() {
+    fn aggregates_are_spread_evenly() {
         let mut counts = [0usize; 4];
         for i in 0..4000 {
             counts[owner("asset", &format!("asset-{i:05}"), 4)] += 1;

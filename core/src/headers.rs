@@ -1,4 +1,4 @@
-//! `headers_json`: the extra headers of an application, read strictly.
+//! Parsing and validation of `headers_json`, the custom headers of an event.
 
 use std::fmt;
 
@@ -8,29 +8,29 @@ use serde_json::Value;
 
 use crate::limits;
 
-/// Why `headers_json` cannot be sent; for an operator, after `headers_json: `.
+/// The reason `headers_json` is invalid. The message is shown after the prefix `headers_json: `.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeadersError {
-    #[error("{bytes} bytes, {} is the limit", limits::HEADERS_JSON)]
+    #[error("{bytes} bytes exceed the limit of {}", limits::HEADERS_JSON)]
     TooLong { bytes: usize },
     #[error("must be a JSON object of string values ({0})")]
     NotAnObject(String),
     #[error("the value of {0:?} is not a string")]
     NotAString(String),
-    #[error("{0:?} is no legal header name (letters, digits and !#$%&'*+-.^_`|~)")]
+    #[error("{0:?} is not a valid header name (use letters, digits and !#$%&'*+-.^_`|~)")]
     Name(String),
-    #[error("{0:?} may not be set here: Nats-*, ce-* and Outboxd-* are written by outboxd")]
+    #[error("{0:?} may not be set: Nats-*, ce-* and Outboxd-* are reserved")]
     Reserved(String),
-    #[error("the value of {0:?} holds a control character")]
+    #[error("the value of {0:?} contains a control character")]
     Value(String),
-    #[error("{0:?} is given twice (names are compared without regard to case)")]
+    #[error("{0:?} is given twice (header names are case-insensitive)")]
     Twice(String),
 }
 
-/// Prefixes that belong to the server, to CloudEvents and to us, in any case of letters.
+/// Case-insensitive prefixes reserved for the server, CloudEvents and outboxd.
 const RESERVED: [&str; 3] = ["nats-", "ce-", "outboxd-"];
 
-/// The headers in the order of the object, names and values unmodified.
+/// Parses `headers_json`, preserving the order, names and values of the headers.
 pub fn parse(json: &str) -> Result<Vec<(String, String)>, HeadersError> {
     if json.len() > limits::HEADERS_JSON {
         return Err(HeadersError::TooLong { bytes: json.len() });
@@ -56,12 +56,12 @@ pub fn parse(json: &str) -> Result<Vec<(String, String)>, HeadersError> {
     Ok(headers)
 }
 
-/// `tchar` of RFC 9110, 5.6.2.
+/// Returns whether `byte` is a `tchar` (RFC 9110, section 5.6.2).
 fn is_token_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-/// The members of a JSON object in their order, repeated names included.
+/// The members of a JSON object in document order, including duplicates.
 pub struct Object(pub Vec<(String, Value)>);
 
 impl<'de> Deserialize<'de> for Object {
@@ -90,17 +90,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_keep_their_order_and_their_text() {
+    fn order_and_values_are_preserved() {
         let json = r#"{"tracestate":"a=1,b=2","traceparent":"00-4bf9-00f0-01","X-Größe":"no"}"#;
         assert_eq!(parse(json), Err(HeadersError::Name("X-Größe".into())));
         let json = r#"{"tracestate":"a=1,b=2","traceparent":"00-4bf9-00f0-01","x.tenant":"käse 7"}"#;
-        let wanted = [("tracestate", "a=1,b=2"), ("traceparent", "00-4bf9-00f0-01"), ("x.tenant", "käse 7")];
-        assert_eq!(parse(json).unwrap(), wanted.map(|(n, v)| (n.to_owned(), v.to_owned())));
+        let expected = [("tracestate", "a=1,b=2"), ("traceparent", "00-4bf9-00f0-01"), ("x.tenant", "käse 7")];
+        assert_eq!(parse(json).unwrap(), expected.map(|(n, v)| (n.to_owned(), v.to_owned())));
         assert_eq!(parse(" {} ").unwrap(), []);
     }
 
     #[test]
-    fn what_is_no_object_of_strings_is_refused() {
+    fn only_an_object_of_strings_is_accepted() {
         for json in ["", "null", "[]", "\"a\"", "{", "{\"a\":\"1\"} x", "{\"a\":\"1\",}"] {
             assert!(matches!(parse(json), Err(HeadersError::NotAnObject(_))), "{json:?}");
         }
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_values_that_could_forge_a_header_are_refused() {
+    fn invalid_and_reserved_headers_are_rejected() {
         for name in ["", "a b", "a:b", "a\\nb", "ä", "a\\u0000"] {
             let json = format!(r#"{{"{name}":"1"}}"#);
             assert!(matches!(parse(&json), Err(HeadersError::Name(_))), "{json}");
@@ -129,13 +129,13 @@ mod tests {
     }
 
     #[test]
-    fn a_name_given_twice_is_refused_in_any_case_of_letters() {
+    fn duplicate_names_are_rejected_ignoring_case() {
         assert_eq!(parse(r#"{"x":"1","x":"2"}"#), Err(HeadersError::Twice("x".into())));
         assert_eq!(parse(r#"{"x":"1","X":"2"}"#), Err(HeadersError::Twice("X".into())));
     }
 
     #[test]
-    fn the_ceiling_holds_to_the_byte() {
+    fn size_limit_is_exact() {
         let json = |bytes: usize| format!(r#"{{"x":"{}"}}"#, "v".repeat(bytes - 8));
         assert!(parse(&json(limits::HEADERS_JSON)).is_ok());
         let above = json(limits::HEADERS_JSON + 1);

@@ -1,8 +1,12 @@
-//! The transactional outbox for SQLite: an event in your own transaction.
+//! The transactional outbox for SQLite: write events in your own transactions.
 //!
-//! An application changes its rows and inserts an event in **one SQLite transaction**. The daemon `outboxd` publishes every
-//! committed event to NATS JetStream, in order per aggregate. This crate is what a program needs that only writes events:
-//! no runtime, no network.
+//! An application changes its rows and inserts an event in **one SQLite transaction**. The `outboxd` daemon then
+//! publishes every committed event to NATS JetStream, in order per aggregate.
+//!
+//! This crate is all that a program needs to write events. It has no async runtime and no network code. To run the
+//! daemon inside your process, use the `outboxd` crate instead.
+//!
+//! # Examples
 //!
 //! ```
 //! use outboxd_core::Event;
@@ -11,34 +15,47 @@
 //!
 //! # let dir = tempfile::tempdir()?;
 //! # let path = dir.path().join("app.db");
-//! outboxd_core::init(&path)?; // once; the same as `outboxd db init`
+//! outboxd_core::init(&path)?; // Equivalent to `outboxd db init`.
 //! let mut db = Connection::open(&path)?;
 //! let tx = db.transaction_with_behavior(Immediate)?;
 //! Event::new("order", "4711", "order.placed").data(&json!({"cents": 1250})).enqueue(&tx)?;
-//! tx.commit()?; // with the change of your rows, or not at all
+//! tx.commit()?; // The event commits together with your changes.
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # With another driver
+//! # Using another SQLite driver
 //!
-//! A program can link SQLite only once. One that has it from `sqlx`, or from another version of `rusqlite`, takes this crate
-//! with `default-features = false`, lets `outboxd db init` make the tables, and runs what [`Event::statement`] answers.
+//! A program can link only one copy of SQLite. If yours gets it from `sqlx` or from another version of `rusqlite`,
+//! depend on this crate with `default-features = false`, create the tables with `outboxd db init`, and execute the
+//! statement returned by [`Event::statement`].
 //!
-//! # What is covered by semantic versioning
+//! # Feature flags
 //!
-//! What this page shows, and nothing else. The other modules are the rules and the SQL of the daemon, public for it and for
-//! the tests. Here nothing waits, nothing is sent, and no rule reads a clock:
+//! - `rusqlite` (default): enables `init` and `Event::enqueue`, and re-exports `rusqlite`.
 //!
-//! | module | subject |
+//! # Stability
+//!
+//! Semantic versioning covers only the items documented here. The hidden modules contain the daemon's logic and SQL.
+//! They are public for the `outboxd` crate and the tests, and may change in any release.
+//!
+//! # Internal layout
+//!
+//! The crate does no network I/O, and its state machines take the time as an argument. The main modules are listed from
+//! the bottom layer to the top.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `event`, `envelope`, `headers`, `subject`, `message` | an event, as a row and as a message |
-//! | `relay` | which event may go next, and what an answer of the server means for it |
-//! | `outbox` | the SQL of the relay and of operators |
-//! | `inbox` | what an inbound message is, and its effect |
-//! | `capture` | triggers that make events of a business table |
-//! | `maintenance` | the locks and the database work of `outboxd maintenance` |
-//! | `schema`, `sqlite` | our tables; files, locks and errors of SQLite |
-//! | `example` | the assets of the worked example |
+//! | `event` | Events, envelopes, custom headers and time formats |
+//! | `sqlite` | Connections, errors, the WAL and file locks |
+//! | `schema` | Table definitions, schema versions and the meta table |
+//! | `outbox` | SQL to insert, read, lease, retry and discard events and to record publish results |
+//! | `capture` | Triggers that turn changes to application tables into events |
+//! | `example` | The `assets` example domain |
+//! | `inbox` | Identification, deduplication and handling of inbound messages |
+//! | `jetstream` | Subjects, the wire format, ack validation and error codes |
+//! | `publisher` | The publisher state machine |
+//! | `leader` | Leader election between daemons |
+//! | `maintenance` | Operations on the whole database, such as migration, backup and restore |
 
 #![warn(missing_docs)]
 
@@ -93,19 +110,22 @@ pub use enqueue::{EnqueueError, Event, Receipt, Statement, Value};
 #[cfg(feature = "rusqlite")]
 pub use rusqlite;
 
-/// Why a database did not get its tables: what is wrong with which file, and what to do.
+/// An error returned by [`init`]. The message names the file, the problem and the remedy.
 #[cfg(feature = "rusqlite")]
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct InitError(String);
 
-/// Makes the tables of outboxd in a database, and the file where there is none; the same as `outboxd db init`. Where they
-/// are there already nothing changes.
+/// Creates the outboxd tables, and the database file if it does not exist.
+///
+/// This is equivalent to `outboxd db init`. It does nothing if the tables already exist, so it is safe to call on every
+/// start.
 ///
 /// # Errors
-/// The file cannot be used, or has tables of the same names that have to be taken over first.
+///
+/// Returns an error if the file cannot be used, or if it has tables with the same names that must be migrated first.
 #[cfg(feature = "rusqlite")]
 pub fn init(database: impl AsRef<std::path::Path>) -> Result<(), InitError> {
-    let made = schema::init(database.as_ref(), "", false);
-    made.map(drop).map_err(|error| InitError(sqlite::error::chain(&error)))
+    let result = schema::init(database.as_ref(), "", false);
+    result.map(drop).map_err(|error| InitError(sqlite::error::chain(&error)))
 }

@@ -1,99 +1,104 @@
-//! Named ceilings of the rules and of what one event, one aggregate and one inbox may hold. The relations between them are
-//! asserted.
+//! Limits on events, aggregates, publishers and inboxes.
+//!
+//! Relations between limits are asserted at compile time.
 
 use std::time::Duration;
 
-/// Events in flight over all publishers: the knee of JetStream's throughput (docs/adr/0005).
+/// Maximum number of events in flight across all publishers. JetStream's throughput levels off here (docs/adr/0005).
 pub const WINDOW: usize = 1_024;
 
-/// Messages of one atomic batch that a JetStream server takes at most.
+/// Maximum number of messages that a JetStream server accepts in one atomic batch.
 pub const ATOMIC_BATCH: usize = 1_000;
 
-/// Largest event in bytes: an object, an element of an array, a line.
+/// Maximum size in bytes of a submitted event, whether it is a single object, an array element or an NDJSON line.
 pub const EVENT_BYTES: usize = 1_024 * 1_024;
 
-/// Longest id, type or name in characters (Unicode scalar values, as JSON Schema counts them).
+/// Maximum length of an id, type or name, in Unicode scalar values as JSON Schema counts them.
 pub const WORD: usize = 512;
 
-/// Highest version of an aggregate that anybody may give. A clock in nanoseconds, which some programs take, is less than half
-/// of it.
+/// Maximum aggregate version. Some programs use a nanosecond timestamp as the version, which is less than half of this.
 pub const VERSION: i64 = 1 << 62;
 
-/// Versions that are counted here follow those of others up to this one, so that nobody can bring a counter to its end:
-/// above it are four thousand million events of one aggregate. What lies higher is stepped over.
+/// Assigned versions continue after explicit ones only up to this value, and ignore higher ones. This leaves room for
+/// four billion more events per aggregate, so that a huge explicit version cannot exhaust the counter.
 pub const VERSION_FOLLOWED: i64 = VERSION - (1 << 32);
 
-/// Most events of one array, which is one transaction.
+/// Maximum number of events in an array, which is inserted in one transaction.
 pub const EVENT_ARRAY: usize = 1_000;
 
-/// How long the answer to an `Idempotency-Key` is kept.
+/// How long the response to a request with an `Idempotency-Key` is stored.
 pub const IDEMPOTENCY: Duration = Duration::from_secs(24 * 3_600);
 
-/// Longest time for the statements of one inbound event. The application waits for the lock meanwhile, 5 s as most
-/// programs are set, and nothing else in the daemon writes.
+/// Time limit for the statements that handle one inbound event. They hold the write lock, which blocks the rest of the
+/// daemon and the application, whose busy timeout is typically 5 s.
 pub const HANDLER: Duration = Duration::from_secs(3);
 
-/// A batch of inbound events whose handlers are slow is committed in parts of this length.
+/// If the handlers of an inbound batch are slow, the batch is split into transactions of about this duration.
 pub const INBOX_HOLD: Duration = Duration::from_millis(250);
 
-/// Events that wait in the database for one inbox, and their bytes: from either on it takes nothing more from the stream,
-/// until half of them are settled.
+/// Maximum number of waiting events per inbox. At this limit or at [`INBOX_WAITING_BYTES`], the inbox stops consuming
+/// until the backlog has halved.
 pub const INBOX_WAITING: u64 = 65_536;
+/// Maximum total size of the waiting events of an inbox.
 pub const INBOX_WAITING_BYTES: u64 = 256 * 1_024 * 1_024;
 
-/// Inbound events that are posted to the application at once, each of another aggregate.
+/// Maximum number of concurrent HTTP deliveries to the application. Each belongs to a different aggregate.
 pub const POSTS: usize = 8;
 
-/// Events remembered of which it is not clear why their posts fail.
+/// Maximum number of events tracked because their HTTP delivery failed for an ambiguous reason.
 pub const POSTS_SUSPECT: usize = 1_024;
 
-/// Headers of one inbound message, names and values. With more it is a dead letter, and what is above is dropped.
+/// Maximum total size of the header names and values of an inbound message. A message with more becomes a dead letter,
+/// and the excess headers are dropped.
 pub const INBOX_HEADERS: usize = 64 * 1_024;
 
-/// Aggregates whose version is remembered twice over, to tell a jump.
+/// Number of aggregates in each of the two generations of the cache that detects version jumps.
 pub const INBOX_VERSIONS: usize = 32_768;
 
-/// Dead letters of a database, and the bytes of those that are kept whole. Above the bytes only subject, sequence and reason
-/// of one are kept, above their number nothing: whoever publishes to the stream can make as many as he likes.
+/// Maximum number of dead letters in a database. Further ones are not stored, because anyone who can publish to the
+/// stream could otherwise fill the disk.
 pub const LETTERS: u64 = 100_000;
+/// Maximum total size of the dead letters. Beyond it, only their subject, sequence and reason are stored.
 pub const LETTERS_BYTES: u64 = 64 * 1_024 * 1_024;
 
-/// Sequence numbers remembered for one blocked aggregate; beyond it the aggregate is read again when it is free.
+/// Maximum number of sequence numbers queued for a blocked aggregate. If there are more, the aggregate is read again
+/// once it is unblocked.
 pub const LANE_MEMORY: usize = 4_096;
 
-/// Blocked aggregates remembered by one publisher; beyond it reading ahead stops until some are free.
+/// Maximum number of blocked aggregates per publisher. At the limit, reading ahead stops until some are unblocked.
 pub const LANES: usize = 262_144;
 
-/// Rows scheduled for later that one publisher remembers. Of more it remembers those that are due first, and reads the others
-/// when half of the room is free.
+/// Maximum number of scheduled events that a publisher tracks. It keeps those that are due first, and reads the others
+/// when half of the capacity is free.
 pub const SCHEDULED: usize = 262_144;
 
-/// Largest payload in bytes that is read at all: the most that a NATS server can be told to take (`max_payload`). What is
-/// larger than the server's own limit and not than this one fails with the server's word.
+/// Maximum size of a payload that is read from the database, which is the highest `max_payload` that a NATS server
+/// allows. A smaller payload that exceeds the server's actual limit fails with the server's error.
 pub const PAYLOAD: usize = 64 * 1_024 * 1_024;
 
-/// Longest subject in bytes. The server drops the connection above about 4,040.
+/// Maximum length of a subject in bytes. The server closes the connection above about 4,040.
 pub const SUBJECT: usize = 1_024;
 
-/// Templates of subjects that are remembered: an event of unknown fate is looked for under each.
+/// Number of subject templates that are remembered. An in-doubt event is looked up under each of them.
 pub const SUBJECTS: usize = 8;
 
-/// Largest `headers_json` in bytes.
+/// Maximum size of `headers_json` in bytes.
 pub const HEADERS_JSON: usize = 16 * 1_024;
 
-/// How often a broker is probed that cannot be reached or takes nothing. An outage is over that much after its end; a long one is
-/// probed less often, see [`probe`].
+/// How often an unreachable or unresponsive broker is probed, which bounds the delay in noticing that an outage has
+/// ended. See [`probe_interval`] for long outages.
 pub const PROBE: Duration = Duration::from_millis(250);
 
-/// From one attempt to the next after so many in one outage: after a minute one a second, which a metered line can bear.
+/// Returns the delay after `attempts` probes in one outage. After a minute it grows to one second, which is acceptable
+/// on a metered connection.
 pub const fn probe(attempts: u64) -> Duration {
     if attempts < 240 { PROBE } else { Duration::from_secs(1) }
 }
 
-/// Restarts of a crashed actor within [`RESTART_WINDOW`] before the failure goes one level up.
+/// How many times a crashed actor is restarted within [`RESTART_WINDOW`] before the failure is escalated.
 pub const RESTARTS: usize = 5;
 
-/// See [`RESTARTS`].
+/// The period over which [`RESTARTS`] are counted.
 pub const RESTART_WINDOW: Duration = Duration::from_secs(60);
 
 const _: () = assert!(WINDOW >= 1 && ATOMIC_BATCH <= 1_000);

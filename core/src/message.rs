@@ -1,11 +1,11 @@
-//! A message on the wire: subject, id, headers and body of one event.
+//! Builds the JetStream message for an event.
 //!
-//! Headers follow the CloudEvents NATS binding (`ce-*`, percent-encoded) and its binary or structured content mode; the
-//! rest of the envelope travels in `Outboxd-*`; an application adds its own by `headers_json`.
+//! Headers follow the CloudEvents NATS binding (percent-encoded `ce-*` headers) in binary or structured content mode.
+//! The remaining envelope fields are sent as `Outboxd-*` headers, followed by the custom headers in `headers_json`.
 //!
-//! Invariants: a [`WireMessage`] made here has a legal subject, legal and unique header names, no control character in
-//! any value, and in the envelope format exactly the stored payload bytes. Whatever cannot be made so is [`Illegal`],
-//! before the wire.
+//! A [`WireMessage`] built here has a valid subject, valid and unique header names, and no control characters in header
+//! values. In the envelope format, its body is exactly the stored payload. An event for which this is impossible is
+//! rejected with [`InvalidEvent`] before anything is sent.
 
 use std::borrow::Cow;
 
@@ -19,47 +19,49 @@ use crate::headers::{self, HeadersError};
 use crate::subject::{Fields, SubjectTooLong, Template, escape};
 use crate::time::to_rfc3339;
 
-/// How the body is made.
+/// The format of the message body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Format {
     /// The bytes of `payload_json`, unchanged.
     #[default]
     Envelope,
-    /// A structured CloudEvent whose `data` is `payload_json` as it stands.
+    /// A structured CloudEvent whose `data` is the unmodified `payload_json`.
     CloudEvents,
 }
 
-/// One message, ready for the wire: legal subject, legal headers.
+/// A validated message that is ready to publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WireMessage {
-    /// The names of its headers are unique; its id is [`msg_id_of`].
+    /// Header names are unique, and the message id is the result of [`msg_id_of`].
     pub head: Head,
     pub payload: Bytes,
-    /// The event's own `payload_json`: what [`carries`] finds in the body, whatever its format.
+    /// The event's `payload_json`, which [`contains_payload`] looks for in a stored body of either format.
     pub event: Bytes,
 }
 
 impl WireMessage {
-    /// Bytes of subject, headers and payload.
+    /// Returns the total size of the subject, headers and payload in bytes.
     pub fn weight(&self) -> usize {
         self.head.weight() + self.payload.len()
     }
 }
 
-/// The event can never be published as it is: the row's own fault. The text is for the operator, in `last_error`.
+/// The reason an event can never be published as it is. The message is stored in `last_error` for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Illegal {
-    #[error("{0} is not an integer above 0")]
+    #[error("{0} is not a positive integer")]
     Version(&'static str),
     #[error(transparent)]
     Subject(#[from] SubjectTooLong),
-    #[error("the message id {0:?} holds a control character or ends with a blank, which no NATS header can carry")]
+    #[error(
+        "the message id {0:?} contains a control character or surrounding whitespace, which a NATS header cannot carry"
+    )]
     MsgId(String),
     #[error("headers_json: {0}")]
     Headers(#[from] HeadersError),
     #[error(transparent)]
     Line(#[from] IllegalLine),
-    #[error("payload_json is no JSON text ({0}), so it cannot be the data of a CloudEvent")]
+    #[error("payload_json is not valid JSON ({0}), so it cannot be the data of a CloudEvent")]
     NotJson(String),
     #[error(
         "{0} is not valid UTF-8; correct the text in the application, remove this event with `outboxd events discard`, \
@@ -73,7 +75,7 @@ pub enum Illegal {
     PayloadNotUtf8(usize),
 }
 
-/// Makes the message of one event. `source` is the identity of this database.
+/// Builds the message for an event. `source` identifies this database.
 pub fn message(
     event: &PendingEvent,
     source: &str,
@@ -112,9 +114,10 @@ pub fn message(
         }
     };
 
-    let own =
+    let variable_len =
         event.event_id.len() + source.len() + event.event_type.len() + 2 * (event.key.kind.len() + event.key.id.len());
-    let mut head = Head::new(&subject, &msg_id, FIXED + own + event.headers_json.as_ref().map_or(0, String::len));
+    let mut head =
+        Head::new(&subject, &msg_id, FIXED + variable_len + event.headers_json.as_ref().map_or(0, String::len));
     head.push_plain("ce-specversion", SPEC_VERSION);
     head.push_encoded("ce-id", &event.event_id);
     head.push_encoded("ce-source", source);
@@ -135,29 +138,32 @@ pub fn message(
     Ok(WireMessage { head, payload, event: event.payload.clone() })
 }
 
-/// Bytes that the message of a new event has at most, its headers included, in either format.
+/// Returns an upper bound on the size of the event's message, including headers, in either format.
 pub fn most_bytes(event: &NewEvent, headers_json: Option<&str>) -> usize {
-    /// Names and line ends of our headers, numbers, times, the source and what publishing adds.
-    const FRAME: usize = 1_024;
+    /// Covers header names, line endings, numbers, times, the source and the headers added when publishing.
+    const OVERHEAD: usize = 1_024;
     let NewEvent { event_id, event_type, aggregate_type, aggregate_id, payload, .. } = event;
-    // each stands in two headers at most, where a byte can be `%XX`, and in a CloudEvent, where it can have a backslash
-    let named = 8 * (event_id.len() + aggregate_id.len() + event_type.len() + aggregate_type.len());
-    FRAME + named + payload.len() + headers_json.map_or(0, str::len)
+    // Each name appears in at most two headers (three bytes per byte when percent-encoded) and in the CloudEvent (two
+    // bytes per byte when escaped).
+    let names = 8 * (event_id.len() + aggregate_id.len() + event_type.len() + aggregate_type.len());
+    OVERHEAD + names + payload.len() + headers_json.map_or(0, str::len)
 }
 
-/// `{source}:{event_id}`: the value of `Nats-Msg-Id`.
+/// Returns `{source}:{event_id}`, the value of `Nats-Msg-Id`.
 pub fn msg_id(source: &str, event_id: &str) -> String {
     [source, ":", event_id].concat()
 }
 
-/// The message id of a pending event: [`msg_id`], and behind it the number of its replay, so that a stream which still
-/// remembers the first id stores it again. `ce-id` stays: consumers know the event when they see it.
+/// Returns the message id of a pending event.
+///
+/// A replay appends its number to [`msg_id`], so that the stream does not discard it as a duplicate. `ce-id` stays the
+/// same, so consumers still recognize the event.
 pub fn msg_id_of(event: &PendingEvent, source: &str) -> String {
     let first = msg_id(source, &event.event_id);
     if event.replay == 0 { first } else { format!("{first}:r{}", event.replay) }
 }
 
-/// Whether a message id names this event, sent for the first time or as a replay, whatever the source was called then.
+/// Returns whether `msg_id` belongs to this event, under any source, as either the original or a replay.
 pub fn names_event(msg_id: &str, event_id: &str) -> bool {
     let is_first = |id: &str| id.strip_suffix(event_id).is_some_and(|source| source.ends_with(':'));
     let is_replay =
@@ -165,16 +171,16 @@ pub fn names_event(msg_id: &str, event_id: &str) -> bool {
     is_first(msg_id) || msg_id.rsplit_once(':').is_some_and(|(first, tail)| is_replay(tail) && is_first(first))
 }
 
-/// Whether a stored body carries this `payload_json`, as it stands or as the data of a structured CloudEvent.
+/// Returns whether a stored body is this `payload_json`, or a structured CloudEvent with it as its data.
 ///
-/// Under one message id this is what makes two messages the same event: subject and format are rules of the relay, which
-/// may have changed since the first of them was sent.
+/// Two messages with the same id are the same event if their payloads match. The subject and format are not compared,
+/// because the relay's settings may have changed since the first one was published.
 pub fn carries(body: &[u8], payload: &[u8]) -> bool {
     let as_data = || body.strip_suffix(b"}")?.strip_suffix(payload)?.strip_suffix(b",\"data\":");
     body == payload || (body.starts_with(b"{\"specversion\":") && as_data().is_some())
 }
 
-/// Bytes of the names, line ends and fixed values of our headers, with room for three numbers and a time.
+/// Capacity for the names, line endings and fixed values of the standard headers, plus three numbers and a time.
 const FIXED: usize = 352;
 
 const SPEC_VERSION: &str = "1.0";
@@ -182,9 +188,10 @@ const CONTENT_TYPE: &str = "Content-Type";
 const JSON: &str = "application/json";
 const STRUCTURED: &str = "application/cloudevents+json";
 
-/// The structured CloudEvent. Extension attributes have lower-case names without separators (CloudEvents 1.0, 3.1).
+/// Serializes the event as a structured CloudEvent. Extension attributes have lower-case names without separators
+/// (CloudEvents 1.0, section 3.1).
 fn structured(event: &PendingEvent, source: &str, time: Option<&str>, data_type: &str) -> Result<Vec<u8>, Illegal> {
-    // a check only: the bytes are spliced in as they stand
+    // This only validates the payload. Its bytes are copied into the body unchanged.
     serde_json::from_slice::<&RawValue>(&event.payload).map_err(|e| Illegal::NotJson(e.to_string()))?;
     let version = event.aggregate_version.to_string();
     let schema = event.schema_version.to_string();
@@ -205,7 +212,7 @@ fn structured(event: &PendingEvent, source: &str, time: Option<&str>, data_type:
         let Some(value) = value else { continue };
         body.push(if body.is_empty() { b'{' } else { b',' });
         body.extend_from_slice(format!("\"{name}\":").as_bytes());
-        serde_json::to_writer(&mut body, value).expect("a string is JSON, and writing to a Vec does not fail");
+        serde_json::to_writer(&mut body, value).expect("serializing a string to a Vec cannot fail");
     }
     body.extend_from_slice(b",\"data\":");
     body.extend_from_slice(&event.payload);
@@ -213,14 +220,16 @@ fn structured(event: &PendingEvent, source: &str, time: Option<&str>, data_type:
     Ok(body)
 }
 
-/// Appends a header value, percent-encoded as the CloudEvents protocol bindings say: everything outside U+0021 to U+007E,
-/// the double quote and the percent sign, one `%XX` a UTF-8 byte.
+/// Appends a header value, percent-encoded as the CloudEvents protocol bindings specify: the double quote, the percent
+/// sign and everything outside U+0021 to U+007E.
 pub(crate) fn percent_encode_into(text: &str, out: &mut String) {
     escape(text, |byte| byte.is_ascii_graphic() && byte != b'"' && byte != b'%', out);
 }
 
-/// Takes the percent-encoding back, leniently as the bindings ask of receivers: either case of hex digits, characters
-/// that need no escape escaped, a `%` without two hex digits kept. `None` where the bytes are not UTF-8.
+/// Decodes a percent-encoded value. Returns `None` if the result is not UTF-8.
+///
+/// Decoding is lenient, as the bindings require of receivers. Hex digits may have either case, any character may be
+/// escaped, and a `%` that is not followed by two hex digits is kept.
 pub fn percent_decode(text: &str) -> Option<Cow<'_, str>> {
     if !text.contains('%') {
         return Some(Cow::Borrowed(text));

@@ -1,4 +1,4 @@
-//! Claims about messages on the wire.
+//! Tests for the wire format.
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -43,7 +43,7 @@ fn header<'a>(message: &'a WireMessage, name: &str) -> Option<&'a str> {
 }
 
 #[test]
-fn no_message_is_larger_than_was_said_before_the_event_was_taken() {
+fn message_size_is_within_the_estimate() {
     let awkward = "\"ü\\%".repeat(40);
     let event = PendingEvent {
         key: AggregateKey::new(&awkward, &awkward),
@@ -73,13 +73,13 @@ fn no_message_is_larger_than_was_said_before_the_event_was_taken() {
 }
 
 #[test]
-fn an_envelope_has_exactly_the_headers_of_the_contract() {
+fn envelope_has_exactly_the_documented_headers() {
     let message = envelope(&event()).unwrap();
     assert_eq!(message.head.subject(), "events.asset.asset-042.updated");
     assert_eq!(message.head.msg_id(), "edge-7:evt-1");
     assert_eq!(message.payload, event().payload);
     let headers: Vec<(&str, &str)> = message.head.headers().collect();
-    let wanted = [
+    let expected = [
         ("ce-specversion", "1.0"),
         ("ce-id", "evt-1"),
         ("ce-source", "edge-7"),
@@ -93,30 +93,31 @@ fn an_envelope_has_exactly_the_headers_of_the_contract() {
         ("Outboxd-Schema-Version", "2"),
         ("Outboxd-Seq", "17"),
     ];
-    assert_eq!(headers, wanted);
+    assert_eq!(headers, expected);
 }
 
 #[test]
-fn values_are_percent_encoded_as_the_binding_says() {
-    // the first is the example of the CloudEvents HTTP protocol binding, 3.1.3.2
-    for (id, wanted) in [("Euro € 😀", "Euro%20%E2%82%AC%20%F0%9F%98%80"), ("a\"b%c\r\n~!", "a%22b%25c%0D%0A~!")] {
+fn header_values_are_percent_encoded() {
+    // The first case is the example in section 3.1.3.2 of the CloudEvents HTTP protocol binding.
+    for (id, expected) in [("Euro € 😀", "Euro%20%E2%82%AC%20%F0%9F%98%80"), ("a\"b%c\r\n~!", "a%22b%25c%0D%0A~!")]
+    {
         let message = envelope(&PendingEvent { key: AggregateKey::new("asset", id), ..event() }).unwrap();
-        assert_eq!(header(&message, "ce-subject"), Some(wanted));
-        assert_eq!(header(&message, "Outboxd-Aggregate-Id"), Some(wanted));
+        assert_eq!(header(&message, "ce-subject"), Some(expected));
+        assert_eq!(header(&message, "Outboxd-Aggregate-Id"), Some(expected));
     }
 }
 
 #[test]
-fn decoding_is_lenient_but_not_about_utf8() {
+fn decoding_is_lenient_but_requires_utf8() {
     let cases = [("a%20b", "a b"), ("%e2%82%ac", "€"), ("100%", "100%"), ("%4", "%4"), ("%zz%41", "%zzA"), ("", "")];
-    for (encoded, wanted) in cases {
-        assert_eq!(percent_decode(encoded).as_deref(), Some(wanted), "{encoded}");
+    for (encoded, expected) in cases {
+        assert_eq!(percent_decode(encoded).as_deref(), Some(expected), "{encoded}");
     }
     assert_eq!(percent_decode("%FF"), None);
 }
 
 #[test]
-fn extra_headers_follow_unmodified() {
+fn custom_headers_are_appended_unmodified() {
     let mut event = event();
     event.headers_json = Some(r#"{"traceparent":"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}"#.into());
     let message = envelope(&event).unwrap();
@@ -127,7 +128,7 @@ fn extra_headers_follow_unmodified() {
 }
 
 #[test]
-fn an_applications_content_type_replaces_ours() {
+fn custom_content_type_replaces_the_default() {
     let mut event = event();
     event.headers_json = Some(r#"{"content-type":"application/vnd.asset+json","x":"1"}"#.into());
     let message = envelope(&event).unwrap();
@@ -140,18 +141,18 @@ fn an_applications_content_type_replaces_ours() {
 }
 
 #[test]
-fn a_structured_event_carries_the_payload_bytes_as_they_stand() {
+fn structured_event_contains_the_unmodified_payload() {
     let message = super::message(&event(), "edge \"7\"", &template(), Format::CloudEvents).unwrap();
     let text = std::str::from_utf8(&message.payload).unwrap();
     assert!(text.ends_with(",\"data\": {\"b\":1, \"a\":1.50,\"b\":\"ü\"}\n}"), "{text}");
     let mut body: Value = serde_json::from_str(text).unwrap();
     body.as_object_mut().unwrap().remove("data");
-    let wanted = json!({
+    let expected = json!({
         "specversion": "1.0", "id": "evt-1", "source": "edge \"7\"", "type": "asset.updated", "subject": "asset-042",
         "time": "2026-10-07T01:20:00.125Z", "datacontenttype": "application/json",
         "aggregatetype": "asset", "aggregateversion": "8", "schemaversion": "2",
     });
-    assert_eq!(body, wanted);
+    assert_eq!(body, expected);
     assert_eq!(header(&message, "ce-id"), Some("evt-1"));
 }
 
@@ -174,25 +175,25 @@ fn invalid_utf8_is_never_published_as_json() {
 }
 
 #[test]
-fn a_payload_that_is_no_json_cannot_be_the_data_of_a_cloud_event() {
+fn non_json_payload_is_rejected_in_structured_mode() {
     for payload in [&b"{\"a\":"[..], b"", b"{} x", b"NaN"] {
         let mut event = event();
         event.payload = Bytes::from_static(payload);
         let result = super::message(&event, "s", &template(), Format::CloudEvents);
         assert!(matches!(result, Err(Illegal::NotJson(_))), "{payload:?} gave {result:?}");
-        assert_eq!(envelope(&event).unwrap().payload, payload, "an envelope takes any text");
+        assert_eq!(envelope(&event).unwrap().payload, payload, "the envelope format accepts any text");
     }
 }
 
 #[test]
-fn an_unreadable_created_at_costs_the_time_only() {
+fn invalid_created_at_only_omits_the_time() {
     let mut event = event();
     event.created_at = "yesterday".into();
     assert_eq!(header(&envelope(&event).unwrap(), "ce-time"), None);
 }
 
 #[test]
-fn what_no_header_can_carry_is_the_rows_own_fault() {
+fn invalid_id_headers_and_subject_are_rejected() {
     for id in ["a\r\nb", "a\u{0}", "a ", "a\t", "a\u{85}"] {
         let mut event = event();
         event.event_id = id.into();
@@ -208,7 +209,7 @@ fn what_no_header_can_carry_is_the_rows_own_fault() {
 }
 
 #[test]
-fn a_replay_has_an_id_of_its_own_and_stays_the_same_event() {
+fn replay_changes_only_the_message_id() {
     let row = PendingEvent { replay: 3, ..event() };
     let (first, again) = (
         super::message(&event(), "plant", &template(), Format::Envelope).unwrap(),
@@ -222,7 +223,7 @@ fn a_replay_has_an_id_of_its_own_and_stays_the_same_event() {
 }
 
 #[test]
-fn an_id_names_its_event_whatever_the_source_was_called_and_however_often_it_was_sent() {
+fn message_id_matches_under_any_source_and_replay() {
     for id in ["plant:evt-1", "old:name:evt-1", ":evt-1", "plant:evt-1:r1", "plant:evt-1:r12"] {
         assert!(names_event(id, "evt-1"), "{id}");
     }
@@ -233,7 +234,7 @@ fn an_id_names_its_event_whatever_the_source_was_called_and_however_often_it_was
 }
 
 #[test]
-fn a_body_carries_its_payload_in_either_format() {
+fn payload_is_found_in_either_format() {
     let payload = &event().payload;
     for format in [Format::Envelope, Format::CloudEvents] {
         let message = super::message(&event(), "plant", &template(), format).unwrap();
@@ -245,14 +246,14 @@ fn a_body_carries_its_payload_in_either_format() {
 
 proptest! {
     #[test]
-    fn a_header_value_comes_back_as_it_was(text in any::<String>()) {
+    fn header_value_round_trips(text in any::<String>()) {
         let message = envelope(&PendingEvent { key: AggregateKey::new("asset", &text), ..event() }).unwrap();
         let encoded = header(&message, "ce-subject").unwrap();
         prop_assert!(encoded.bytes().all(|b| b.is_ascii_graphic()));
         prop_assert_eq!(percent_decode(encoded).map(Cow::into_owned), Some(text));
     }
 
-    /// Whatever stands in the row: a message is refused with a reason, or nothing in it can break the protocol.
+    /// Any row is either rejected or produces a message that cannot break the protocol framing.
     #[test]
     fn no_row_can_break_the_protocol(
         id in any::<String>(), kind in any::<String>(), aggregate in any::<String>(),
@@ -273,9 +274,9 @@ proptest! {
         }
     }
 
-    /// What leaves here means the same at the other end, in both formats, whatever an application puts in its columns.
+    /// The inbox parses the same identity that was published, in both formats and for any column values.
     #[test]
-    fn the_inbox_understands_what_the_outbox_sends(
+    fn inbox_parses_what_the_outbox_publishes(
         id in "\\PC{1,12}", kind in "\\PC{1,12}", aggregate in "\\PC{1,12}", event_type in "\\PC{1,12}",
         source in "[ -~ü]{1,12}", version in 1i64..i64::MAX, envelope in any::<bool>(),
     ) {
@@ -294,11 +295,11 @@ proptest! {
             for (name, value) in message.head.headers() {
                 inbound.headers.push(name, value);
             }
-            let got = identify(&inbound).unwrap_or_else(|cause| panic!("{cause:?} for {message:?}"));
-            prop_assert_eq!((&*got.source, &*got.event_id, &*got.event_type), (source.trim(), &*id, &*event_type));
-            prop_assert_eq!(got.aggregate_type.as_deref(), Some(&*kind));
-            prop_assert_eq!(got.aggregate_id.as_deref(), Some(&*aggregate));
-            prop_assert_eq!(got.aggregate_version, Some(version));
+            let parsed = identify(&inbound).unwrap_or_else(|cause| panic!("{cause:?} for {message:?}"));
+            prop_assert_eq!((&*parsed.source, &*parsed.event_id, &*parsed.event_type), (source.trim(), &*id, &*event_type));
+            prop_assert_eq!(parsed.aggregate_type.as_deref(), Some(&*kind));
+            prop_assert_eq!(parsed.aggregate_id.as_deref(), Some(&*aggregate));
+            prop_assert_eq!(parsed.aggregate_version, Some(version));
         }
     }
 }

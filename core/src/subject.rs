@@ -1,12 +1,14 @@
-//! Subjects: the template that makes one out of an event, the escaping of its tokens, filters with wildcards.
+//! Subject templates, token escaping and wildcard filters.
 //!
-//! A subject is tokens joined by dots; a template has literal tokens and placeholders. Every placeholder but `{event}`
-//! and `{event_type}` is one token; those two keep their dots as token separators. Whatever is not legal in a token is
-//! written `%XX` (one upper-case pair of hex digits a UTF-8 byte), and the empty text is written `%-`: the encoding
-//! is an injection, as the tests show by taking it back. Legal as they stand: printable ASCII except dot, `*`, `>`, `%`.
+//! A subject is a sequence of tokens separated by dots. A [`SubjectTemplate`] consists of literal text and
+//! placeholders. Each placeholder expands to one token, except `{event}` and `{event_type}`, whose dots separate
+//! tokens.
 //!
-//! Invariants: a rendered subject is legal, holds no wildcard, begins with a literal token (so neither `$` nor `_INBOX`
-//! subjects occur), and has at most [`limits::SUBJECT`] bytes.
+//! A token may contain printable ASCII other than `.`, `*`, `>` and `%`. Any other byte is written as `%XX` with
+//! upper-case hex digits, and the empty string is written as `%-`. The encoding is reversible.
+//!
+//! A rendered subject is always valid, has no wildcards, and is at most [`limits::SUBJECT_BYTES`] long. It starts with
+//! a literal token, so it is never a `$` or `_INBOX` subject.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +17,7 @@ use crate::event::PendingEvent;
 use crate::head::all_bytes;
 use crate::limits;
 
-/// What the placeholders of a template are filled with.
+/// The values of a template's placeholders.
 #[derive(Clone, Copy, Debug)]
 pub struct Fields<'a> {
     pub aggregate_type: &'a str,
@@ -27,7 +29,7 @@ pub struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// The fields of a pending row; `source` is the identity of this database.
+    /// Borrows the values from a pending event. `source` identifies this database.
     pub fn of(event: &'a PendingEvent, source: &'a str) -> Self {
         Self {
             aggregate_type: &event.key.kind,
@@ -62,64 +64,65 @@ impl Placeholder {
         ("source", Placeholder::Source),
     ];
 
-    /// It may render more than one token.
+    /// Returns whether the placeholder can expand to more than one token.
     fn keeps_dots(self) -> bool {
         matches!(self, Placeholder::Event | Placeholder::EventType)
     }
 }
 
-/// A dot between two tokens is a literal of its own.
+/// A piece of a template. Each dot between two tokens is a separate literal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
     Literal(String),
     Field(Placeholder),
 }
 
-/// A subject template that has been checked. Made by [`Template::parse`] only.
+/// A validated subject template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template {
     text: String,
     parts: Vec<Part>,
 }
 
-/// Why [`Template::parse`] refused; for an operator.
+/// An error returned by [`SubjectTemplate::parse`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
     #[error("the subject template is empty")]
     Empty,
-    #[error("token {0} of the subject template is empty: dots stand between tokens only")]
+    #[error("token {0} of the subject template is empty; remove the extra dot")]
     EmptyToken(usize),
-    #[error("'{{' without its '}}' in the subject template")]
+    #[error("unclosed '{{' in the subject template")]
     Unclosed,
     #[error("unknown placeholder {{{name}}} (known: {known})", known = placeholder_names())]
     UnknownPlaceholder { name: String },
-    #[error("{0:?} is not legal in a subject template: printable ASCII except blank, '*', '>', '%', '}}'")]
+    #[error("{0:?} is not allowed in a subject template; use printable ASCII except space, '*', '>', '%' and '}}'")]
     Character(char),
     #[error("the first token must be literal text, so that streams can be bound to it")]
     FirstToken,
-    #[error(
-        "the first token must not begin with '$' or be _INBOX: these subjects belong to the server and its clients"
-    )]
+    #[error("the first token must not begin with '$' or be _INBOX, because NATS reserves those subjects")]
     Reserved,
     #[error("the literal text alone is longer than {} bytes", limits::SUBJECT)]
     TooLong,
 }
 
-/// Names of all placeholders, with braces, for messages.
+/// Returns the names of all placeholders in braces, for error messages.
 pub fn placeholder_names() -> String {
     let names: Vec<String> = Placeholder::ALL.iter().map(|(name, _)| format!("{{{name}}}")).collect();
     names.join(" ")
 }
 
-/// The rendered subject has more bytes than [`limits::SUBJECT`]: the row's own fault.
+/// The subject of an event is longer than [`limits::SUBJECT_BYTES`], so the event can never be published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the subject has {bytes} bytes, {} is the limit: shorten aggregate id or event type", limits::SUBJECT)]
+#[error(
+    "the subject has {bytes} bytes, but the limit is {}; shorten the aggregate id or the event type",
+    limits::SUBJECT
+)]
 pub struct SubjectTooLong {
     pub bytes: usize,
 }
 
 impl Template {
-    /// Checks a template such as `events.{aggregate_type}.{aggregate_id}.{event}`.
+    /// Parses a template such as `events.{aggregate_type}.{aggregate_id}.{event}`.
     pub fn parse(text: &str) -> Result<Self, TemplateError> {
         if text.is_empty() {
             return Err(TemplateError::Empty);
@@ -148,7 +151,7 @@ impl Template {
         Ok(Self { text: text.to_owned(), parts })
     }
 
-    /// The subject of one event. One allocation where nothing needs escaping.
+    /// Renders the subject of an event. Allocates only once if nothing needs escaping.
     pub fn render(&self, fields: &Fields<'_>) -> Result<String, SubjectTooLong> {
         let mut out = String::with_capacity(
             self.text.len() + fields.aggregate_type.len() + fields.aggregate_id.len() + fields.event_type.len(),
@@ -175,25 +178,25 @@ impl Template {
         Ok(out)
     }
 
-    /// Whether every subject that this template can render is covered by the subjects of a stream, taken together.
+    /// Returns whether every subject that this template can render matches at least one of a stream's `subjects`.
     ///
-    /// A placeholder stands for a token that no literal of the list equals: that is the worst case, because a literal
-    /// token is matched by whatever matches such a token, and perhaps by more. `{source}` stands for `source`, unless that
-    /// is empty: then the database has an identity that is not known here.
+    /// A placeholder is treated as a token that equals no literal in `subjects`. That is the worst case, because a
+    /// filter that matches such a token matches any token. `{source}` expands to `source`, unless that is empty, which
+    /// means that the source of the database is unknown.
     pub fn covered_by<S: AsRef<str>>(&self, subjects: &[S], source: &str) -> bool {
-        let mut own = String::new();
-        encode_token(source, &mut own);
+        let mut source_token = String::new();
+        encode_token(source, &mut source_token);
         let filters: Vec<Vec<&str>> = subjects.iter().map(|s| s.as_ref().split('.').collect()).collect();
         let start: States = (0..filters.len()).map(|i| (i, 0)).collect();
-        // where matching can stand behind the tokens so far, for one subject or another
+        // Holds one set of filter states for each way in which the tokens so far can expand.
         let mut reached = BTreeSet::from([start]);
         for token in self.parts.split(|part| matches!(part, Part::Literal(text) if text == ".")) {
-            // `None` where it differs from event to event
+            // This is `None` if the token varies between events.
             let text: Option<String> = token
                 .iter()
                 .map(|part| match part {
                     Part::Literal(text) => Some(text.as_str()),
-                    Part::Field(Placeholder::Source) if !source.is_empty() => Some(own.as_str()),
+                    Part::Field(Placeholder::Source) if !source.is_empty() => Some(source_token.as_str()),
                     Part::Field(_) => None,
                 })
                 .collect();
@@ -201,7 +204,7 @@ impl Template {
             let mut open: Vec<States> = reached.iter().map(|states| step(states, text.as_deref(), &filters)).collect();
             reached.clear();
             while let Some(states) = open.pop() {
-                // behind the first token another may follow, until that leads nowhere new
+                // The placeholder may expand to more tokens, so keep stepping until no new state appears.
                 if is_many && !reached.contains(&states) {
                     open.push(step(&states, None, &filters));
                 }
@@ -211,7 +214,7 @@ impl Template {
         reached.iter().all(|states| states.iter().any(|&(subject, at)| at == filters[subject].len()))
     }
 
-    /// The template as it was written.
+    /// Returns the original text of the template.
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -223,12 +226,12 @@ impl fmt::Display for Template {
     }
 }
 
-/// The event type without its leading `{aggregate_type}.`.
+/// Returns the event type without its `{aggregate_type}.` prefix.
 pub fn short_type<'a>(event_type: &'a str, aggregate_type: &str) -> &'a str {
     event_type.strip_prefix(aggregate_type).and_then(|rest| rest.strip_prefix('.')).unwrap_or(event_type)
 }
 
-/// Splits at dots outside braces, so that a wrong placeholder such as `{a.b}` is named whole.
+/// Splits at dots outside braces, so that an unknown placeholder such as `{a.b}` is reported in full.
 fn split_tokens(text: &str) -> impl Iterator<Item = &str> {
     let mut depth = 0usize;
     text.split(move |c| {
@@ -264,10 +267,10 @@ fn parse_token(token: &str, parts: &mut Vec<Part>) -> Result<(), TemplateError> 
     Ok(())
 }
 
-/// Where matching stands: (subject of the list, tokens of it that are used up).
+/// The filters that still match, as pairs of the filter's index and the number of its tokens consumed.
 type States = BTreeSet<(usize, usize)>;
 
-/// The states after one more token; `None` is a token that no literal equals.
+/// Advances the states by one token. `None` represents a token that equals no literal.
 fn step(states: &States, token: Option<&str>, filters: &[Vec<&str>]) -> States {
     let mut next = States::new();
     for &(subject, at) in states {
@@ -283,15 +286,15 @@ fn step(states: &States, token: Option<&str>, filters: &[Vec<&str>]) -> States {
     next
 }
 
-/// Whether a byte stands in a token as it is.
+/// Returns whether a byte can appear in a token without escaping.
 fn is_legal(byte: u8) -> bool {
     byte.is_ascii_graphic() && !matches!(byte, b'.' | b'*' | b'>' | b'%')
 }
 
-/// How the empty text is written. Never a prefix of an escape, which goes on with a hex digit.
+/// The encoding of the empty string. It is unambiguous because `-` is not a hex digit.
 const EMPTY: &str = "%-";
 
-/// Appends `text` as one legal token.
+/// Appends `text` as a single escaped token.
 pub fn encode_token(text: &str, out: &mut String) {
     if text.is_empty() {
         return out.push_str(EMPTY);
@@ -299,7 +302,7 @@ pub fn encode_token(text: &str, out: &mut String) {
     escape(text, is_legal, out);
 }
 
-/// Appends `text` with its dots as token separators, each token escaped for itself.
+/// Appends `text`, treating its dots as separators and escaping each token.
 fn encode_tokens(text: &str, out: &mut String) {
     for (index, token) in text.split('.').enumerate() {
         if index > 0 {
@@ -309,10 +312,10 @@ fn encode_tokens(text: &str, out: &mut String) {
     }
 }
 
-/// Appends a text in which each byte that is not plain is written `%XX`. Only ASCII can be plain.
+/// Appends `text`, writing each byte that does not satisfy `is_plain` as `%XX`. `is_plain` must accept only ASCII.
 pub fn escape(text: &str, is_plain: impl Fn(u8) -> bool, out: &mut String) {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    // nearly all texts can stay as they are
+    // Most values need no escaping.
     if all_bytes(text, &is_plain) {
         return out.push_str(text);
     }
@@ -325,14 +328,14 @@ pub fn escape(text: &str, is_plain: impl Fn(u8) -> bool, out: &mut String) {
     }
 }
 
-/// Why a subject or filter is not legal; for an operator.
+/// The reason a subject or filter is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubjectError {
     #[error("a subject must not be empty")]
     Empty,
     #[error("a subject must not have an empty token")]
     EmptyToken,
-    #[error("a subject must not contain blanks or control characters")]
+    #[error("a subject must not contain whitespace or control characters")]
     Blank,
     #[error("'*' must be a token of its own")]
     Star,
@@ -342,9 +345,9 @@ pub enum SubjectError {
     TooLong,
 }
 
-/// Checks a subject that may hold wildcards: a stream's subject or a consumer's filter.
+/// Validates a subject that may contain wildcards, such as a stream subject or a consumer filter.
 ///
-/// Stricter than the server, which takes `a*` as a literal token: nobody means that.
+/// This is stricter than the server, which treats `a*` as a literal token. That is almost certainly a mistake.
 pub fn check_filter(subject: &str) -> Result<(), SubjectError> {
     if subject.is_empty() {
         return Err(SubjectError::Empty);
@@ -369,11 +372,11 @@ pub fn check_filter(subject: &str) -> Result<(), SubjectError> {
     Ok(())
 }
 
-/// Whether a filter takes a subject. Both must be legal; wildcards in `subject` are literal.
+/// Returns whether `filter` matches `subject`. Both must be valid. Wildcards in `subject` are treated as literals.
 pub fn matches(filter: &str, subject: &str) -> bool {
-    let (mut wanted, mut tokens) = (filter.split('.'), subject.split('.'));
+    let (mut patterns, mut tokens) = (filter.split('.'), subject.split('.'));
     loop {
-        match (wanted.next(), tokens.next()) {
+        match (patterns.next(), tokens.next()) {
             (Some(">"), Some(_)) | (None, None) => return true,
             (Some("*"), Some(_)) => {}
             (Some(a), Some(b)) if a == b => {}
@@ -382,7 +385,7 @@ pub fn matches(filter: &str, subject: &str) -> bool {
     }
 }
 
-/// Whether some subject is taken by both filters: a server refuses such pairs within one stream or consumer.
+/// Returns whether some subject matches both filters. The server rejects such a pair within one stream or consumer.
 pub fn overlap(one: &str, other: &str) -> bool {
     let (mut left, mut right) = (one.split('.'), other.split('.'));
     loop {

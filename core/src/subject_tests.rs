@@ -1,4 +1,4 @@
-//! Claims about templates, escaping and filters.
+//! Tests for subject templates, escaping and filters.
 
 use proptest::prelude::*;
 
@@ -16,7 +16,7 @@ fn render(template: &str, aggregate_type: &str, aggregate_id: &str, event_type: 
 }
 
 #[test]
-fn the_default_drops_the_leading_aggregate_type() {
+fn default_template_strips_the_aggregate_type_prefix() {
     assert_eq!(render(DEFAULT, "asset", "asset-042", "asset.updated"), "events.asset.asset-042.updated");
     assert_eq!(render(DEFAULT, "asset", "asset-042", "moved"), "events.asset.asset-042.moved");
     assert_eq!(render(DEFAULT, "asset", "a", "assets.updated"), "events.asset.a.assets.updated");
@@ -24,19 +24,19 @@ fn the_default_drops_the_leading_aggregate_type() {
 }
 
 #[test]
-fn event_and_event_type_keep_their_dots_and_nothing_else_does() {
+fn only_event_and_event_type_keep_their_dots() {
     assert_eq!(render(DEFAULT, "a.b", "1.2", "a.b.c.d"), "events.a%2Eb.1%2E2.c.d");
     assert_eq!(render("e.{event_type}", "asset", "1", "asset.name.changed"), "e.asset.name.changed");
 }
 
 #[test]
-fn every_placeholder_has_its_value() {
+fn every_placeholder_is_expanded() {
     let all = "e.{source}.v{schema_version}.{event_id}.{aggregate_type}-{aggregate_id}.{event_type}";
     assert_eq!(render(all, "t", "i", "t.x"), "e.edge%207.v3.evt-1.t-i.t.x");
 }
 
 #[test]
-fn what_is_not_legal_in_a_token_is_escaped() {
+fn invalid_token_characters_are_escaped() {
     let cases = [
         ("a b", "a%20b"),
         ("*", "%2A"),
@@ -51,14 +51,14 @@ fn what_is_not_legal_in_a_token_is_escaped() {
         ("$JS.API", "$JS%2EAPI"),
         ("asset-042_/:@{}", "asset-042_/:@{}"),
     ];
-    for (value, wanted) in cases {
-        assert_eq!(render("e.{aggregate_id}", "t", value, "x"), format!("e.{wanted}"), "{value:?}");
+    for (value, expected) in cases {
+        assert_eq!(render("e.{aggregate_id}", "t", value, "x"), format!("e.{expected}"), "{value:?}");
     }
 }
 
-/// The examples of docs/wire.md are true, and its table of placeholders is complete.
+/// Checks the escaping examples in docs/wire.md, and that it lists every placeholder.
 #[test]
-fn the_documented_escapes_are_the_real_ones() {
+fn documented_escapes_are_correct() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/wire.md")).unwrap();
     let table = page.split_once("| value | token |").unwrap().1.split_once("\n\n").unwrap().0;
     let rows: Vec<Vec<&str>> = table.lines().skip(2).map(|row| row.split('`').collect()).collect();
@@ -79,7 +79,7 @@ fn empty_tokens_of_an_event_type_are_escaped_too() {
 }
 
 #[test]
-fn a_template_that_cannot_make_legal_subjects_is_refused() {
+fn invalid_templates_are_rejected() {
     use TemplateError as E;
     let cases = [
         ("", E::Empty),
@@ -101,21 +101,21 @@ fn a_template_that_cannot_make_legal_subjects_is_refused() {
         ("$JS.{event}", E::Reserved),
         ("_INBOX.{event}", E::Reserved),
     ];
-    for (template, wanted) in cases {
-        assert_eq!(Template::parse(template), Err(wanted), "{template:?}");
+    for (template, expected) in cases {
+        assert_eq!(Template::parse(template), Err(expected), "{template:?}");
     }
     let long = format!("e.{}", "x".repeat(limits::SUBJECT));
     assert_eq!(Template::parse(&long), Err(TemplateError::TooLong));
 }
 
 #[test]
-fn the_message_for_an_unknown_placeholder_lists_the_known_ones() {
+fn unknown_placeholder_error_lists_the_known_ones() {
     let text = Template::parse("e.{evnt}").unwrap_err().to_string();
     assert!(text.contains("{evnt}") && text.contains("{event}") && text.contains("{schema_version}"), "{text}");
 }
 
 #[test]
-fn a_subject_is_refused_one_byte_above_the_ceiling() {
+fn length_limit_is_exact() {
     let template = Template::parse("e.{aggregate_id}").unwrap();
     let fits = "x".repeat(limits::SUBJECT - 2);
     assert_eq!(template.render(&fields("t", &fits, "x")).unwrap().len(), limits::SUBJECT);
@@ -124,7 +124,7 @@ fn a_subject_is_refused_one_byte_above_the_ceiling() {
 }
 
 #[test]
-fn coverage_takes_the_subjects_together() {
+fn coverage_considers_all_stream_subjects() {
     let covered = |template: &str, subjects: &[&str]| Template::parse(template).unwrap().covered_by(subjects, "");
     let cases: [(&str, &[&str], bool); 17] = [
         (DEFAULT, &["events.>"], true),
@@ -145,13 +145,13 @@ fn coverage_takes_the_subjects_together() {
         ("e.{event}.{event_type}.{event}.z", &["e.>"], true),
         ("e.{event}.z", &["e.*.z", "e.*.*.>"], true),
     ];
-    for (template, subjects, wanted) in cases {
-        assert_eq!(covered(template, subjects), wanted, "{template} in {subjects:?}");
+    for (template, subjects, expected) in cases {
+        assert_eq!(covered(template, subjects), expected, "{template} in {subjects:?}");
     }
 }
 
 #[test]
-fn a_known_source_narrows_the_subjects_that_are_needed() {
+fn coverage_uses_the_source_if_known() {
     let covered = |template: &str, subjects: &[&str], source: &str| {
         Template::parse(template).unwrap().covered_by(subjects, source)
     };
@@ -166,20 +166,20 @@ fn a_known_source_narrows_the_subjects_that_are_needed() {
         ("events.{source}-{event_id}.{event}", "events.north.>", "north", false),
         ("events.{event}.{source}", "events.*.north", "north", false),
     ];
-    for (template, subject, source, wanted) in cases {
-        assert_eq!(covered(template, &[subject], source), wanted, "{template} of {source:?} in {subject}");
+    for (template, subject, source, expected) in cases {
+        assert_eq!(covered(template, &[subject], source), expected, "{template} of {source:?} in {subject}");
     }
 }
 
 #[test]
-fn coverage_of_many_open_placeholders_ends() {
+fn coverage_check_terminates_with_many_placeholders() {
     let template = format!("e{}", ".{event}".repeat(100));
     let subjects: Vec<String> = (1..40).map(|n| format!("e{}", ".*".repeat(n))).collect();
     assert!(!Template::parse(&template).unwrap().covered_by(&subjects, ""));
 }
 
 #[test]
-fn filters_are_checked() {
+fn filters_are_validated() {
     for legal in ["a", "a.b", "a.*", "a.*.b", "a.>", ">", "*", "events.ü.%41", "$KV.x"] {
         assert_eq!(check_filter(legal), Ok(()), "{legal}");
     }
@@ -195,13 +195,13 @@ fn filters_are_checked() {
         ("a.>.b", E::Greater),
         ("a.b>", E::Greater),
     ];
-    for (filter, wanted) in cases {
-        assert_eq!(check_filter(filter), Err(wanted), "{filter:?}");
+    for (filter, expected) in cases {
+        assert_eq!(check_filter(filter), Err(expected), "{filter:?}");
     }
 }
 
 #[test]
-fn matching_and_overlap_follow_the_servers_rules() {
+fn matching_and_overlap_follow_nats_semantics() {
     let matching = [
         ("a.*", "a.b", true),
         ("a.*", "a", false),
@@ -212,8 +212,8 @@ fn matching_and_overlap_follow_the_servers_rules() {
         ("a.b", "a.b", true),
         ("a.b", "a.c", false),
     ];
-    for (filter, subject, wanted) in matching {
-        assert_eq!(matches(filter, subject), wanted, "{filter} {subject}");
+    for (filter, subject, expected) in matching {
+        assert_eq!(matches(filter, subject), expected, "{filter} {subject}");
     }
     let overlapping = [
         ("a.*", "*.b", true),
@@ -223,8 +223,8 @@ fn matching_and_overlap_follow_the_servers_rules() {
         ("a.*", "a.*.c", false),
         ("a.>", "a.*.c", true),
     ];
-    for (one, other, wanted) in overlapping {
-        assert_eq!((overlap(one, other), overlap(other, one)), (wanted, wanted), "{one} {other}");
+    for (one, other, expected) in overlapping {
+        assert_eq!((overlap(one, other), overlap(other, one)), (expected, expected), "{one} {other}");
     }
 }
 
@@ -234,35 +234,35 @@ fn encoded(text: &str) -> String {
     out
 }
 
-/// As a receiver reads it.
+/// Decodes a token the way a subscriber would.
 fn decoded(token: &str) -> String {
     if token == EMPTY { String::new() } else { percent_decode(token).unwrap().into_owned() }
 }
 
-/// It is legal and has no wildcard.
+/// Returns whether the subject is valid and has no wildcards.
 fn can_be_published_to(subject: &str) -> bool {
     check_filter(subject).is_ok() && !subject.contains(['*', '>'])
 }
 
 proptest! {
     #[test]
-    fn a_token_comes_back_as_it_was(text in any::<String>()) {
+    fn token_round_trips(text in any::<String>()) {
         prop_assert_eq!(decoded(&encoded(&text)), text);
     }
 
     #[test]
-    fn an_encoded_token_is_one_legal_token(text in any::<String>()) {
+    fn encoded_value_is_a_single_valid_token(text in any::<String>()) {
         let token = encoded(&text);
         prop_assert!(can_be_published_to(&token) && !token.contains('.') && token.is_ascii(), "{}", token);
     }
 
     #[test]
-    fn two_texts_never_share_a_token(one in "[a%.\\- 2]{0,4}", other in "[a%.\\- 2]{0,4}") {
+    fn encoding_is_injective(one in "[a%.\\- 2]{0,4}", other in "[a%.\\- 2]{0,4}") {
         prop_assert_eq!(one == other, encoded(&one) == encoded(&other));
     }
 
     #[test]
-    fn a_rendered_subject_is_legal_and_covered(
+    fn rendered_subject_is_valid_and_covered(
         kind in any::<String>(), id in any::<String>(), event in any::<String>()
     ) {
         let template = Template::parse(DEFAULT).unwrap();
@@ -274,7 +274,7 @@ proptest! {
         }
     }
 
-    /// Against brute force: what `covered_by` promises holds for each subject; what it denies has a counter-example.
+    /// Compares `covered_by` with a brute-force search for a subject that no filter matches.
     #[test]
     fn coverage_agrees_with_matching(
         template in prop::sample::select(vec![
@@ -283,7 +283,7 @@ proptest! {
         subjects in prop::collection::vec("e(\\.(a|b|\\*)){0,3}(\\.>)?", 0..4),
     ) {
         let parsed = Template::parse(template).unwrap();
-        // every rendering with up to five tokens a placeholder, over an alphabet with a token that no filter names
+        // Enumerate all expansions with up to five tokens per placeholder. No filter contains the token `other`.
         let mut rendered = vec![String::new()];
         for part in template.split('.') {
             let choices: Vec<String> = match part {

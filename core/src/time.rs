@@ -156,23 +156,23 @@ fn split_fraction(text: &str) -> Option<(&str, &str)> {
     Some(split_digits(rest)).filter(|(digits, _)| !digits.is_empty())
 }
 
-/// The form that outboxd writes: UTC, milliseconds, sorts as text beside SQLite's `CURRENT_TIMESTAMP`.
-/// Instants outside the years 0000 to 9999 are drawn to the nearest end.
+/// Formats a time in the stored form: UTC with milliseconds, which compares correctly as text with SQLite's
+/// `CURRENT_TIMESTAMP`. Times outside the years 0000 to 9999 are clamped.
 pub fn text(millis: Millis) -> String {
     render(millis, ' ', "")
 }
 
-/// RFC 3339 in UTC: `2026-10-07T01:20:00.250Z`.
+/// Formats a time as RFC 3339 in UTC, such as `2026-10-07T01:20:00.250Z`.
 pub fn rfc3339(millis: Millis) -> String {
     render(millis, 'T', "Z")
 }
 
-fn render(millis: Millis, between: char, end: &str) -> String {
+fn render(millis: Millis, separator: char, zone: &str) -> String {
     let millis = millis.clamp(*RANGE.start(), *RANGE.end());
     let (days, rest) = (millis.div_euclid(DAY), millis.rem_euclid(DAY));
     let (year, month, day) = civil_from_days(days);
     let (hour, minute, second, milli) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1_000 % 60, rest % 1_000);
-    format!("{year:04}-{month:02}-{day:02}{between}{hour:02}:{minute:02}:{second:02}.{milli:03}{end}")
+    format!("{year:04}-{month:02}-{day:02}{separator}{hour:02}:{minute:02}:{second:02}.{milli:03}{zone}")
 }
 
 /// Parses a zone to minutes east of UTC. A name after a numeric offset is ignored.
@@ -230,8 +230,8 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_forms_of_the_contract_are_read() {
-        let want = 1_791_336_000_000; // 2026-10-07T01:20:00Z
+    fn documented_forms_are_parsed() {
+        let expected = 1_791_336_000_000; // 2026-10-07T01:20:00Z
         for form in [
             "2026-10-07 01:20",
             "2026-10-07T01:20",
@@ -262,16 +262,16 @@ mod tests {
             "1791336000000",
             "1791336000000.0",
         ] {
-            assert_eq!(parse(form), Some(want), "{form}");
+            assert_eq!(parse(form), Some(expected), "{form}");
         }
         for form in ["2026-10-07 01:20:00.25", "1791336000.25", "1791336000250"] {
-            assert_eq!(parse(form), Some(want + 250), "{form}");
+            assert_eq!(parse(form), Some(expected + 250), "{form}");
         }
-        assert_eq!(parse("2026-10-07"), Some(want - 80 * 60_000));
+        assert_eq!(parse("2026-10-07"), Some(expected - 80 * 60_000));
     }
 
     #[test]
-    fn everything_else_is_refused() {
+    fn other_forms_are_rejected() {
         for form in [
             "",
             "now",
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn what_we_write_sorts_beside_current_timestamp() {
+    fn stored_form_sorts_with_current_timestamp() {
         assert_eq!(text(1_791_336_000_250), "2026-10-07 01:20:00.250");
         assert!(text(1_791_336_000_250).as_str() > "2026-10-07 01:20:00");
         assert_eq!(rfc3339(1_791_336_000_250), "2026-10-07T01:20:00.250Z");
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_forms_become_utc() {
+    fn times_are_converted_to_utc() {
         let cases = [
             ("2026-10-07 01:20:00", "2026-10-07T01:20:00Z"),
             ("2026-10-07 01:20:00.125", "2026-10-07T01:20:00.125Z"),
@@ -345,14 +345,14 @@ mod tests {
             ("1791336000005", "2026-10-07T01:20:00.005Z"),
             ("2026-01-01 00:00:00.1234567890123", "2026-01-01T00:00:00.123456789Z"),
         ];
-        for (stored, wanted) in cases {
-            assert_eq!(to_rfc3339(stored).as_deref(), Some(wanted), "{stored}");
-            assert_eq!(normalize(stored), Some(wanted.replace('T', " ").replace('Z', "")), "{stored}");
+        for (stored, expected) in cases {
+            assert_eq!(to_rfc3339(stored).as_deref(), Some(expected), "{stored}");
+            assert_eq!(normalize(stored), Some(expected.replace('T', " ").replace('Z', "")), "{stored}");
         }
     }
 
     #[test]
-    fn what_is_no_time_is_none() {
+    fn invalid_times_are_not_converted() {
         let cases = [
             "",
             "now",
@@ -379,43 +379,43 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_instant_comes_back_as_it_went(millis in RANGE) {
+        fn formatted_time_round_trips(millis in RANGE) {
             prop_assert_eq!(parse(&text(millis)), Some(millis));
             prop_assert_eq!(parse(&rfc3339(millis)), Some(millis));
         }
 
         #[test]
-        // jiff's instants end a day before 9999-12-31 does
-        fn it_agrees_with_jiff(millis in *RANGE.start()..*RANGE.end() - 2 * DAY) {
+        // jiff's range ends a day before the end of 9999-12-31.
+        fn formatting_agrees_with_jiff(millis in *RANGE.start()..*RANGE.end() - 2 * DAY) {
             let stamp = jiff::Timestamp::from_millisecond(millis).unwrap();
-            let theirs = stamp.strftime("%Y-%m-%dT%H:%M:%S.%3fZ").to_string();
-            prop_assert_eq!(rfc3339(millis), theirs);
+            let expected = stamp.strftime("%Y-%m-%dT%H:%M:%S.%3fZ").to_string();
+            prop_assert_eq!(rfc3339(millis), expected);
         }
 
         #[test]
         fn dates_agree_with_jiff(y in 0i16..=9998, m in 0i8..=13, d in 0i8..=32, h in 0i8..=24, min in 0i8..=60, s in 0i8..=60, oh in 0i64..=15, om in 0i64..=60, east: bool) {
             let sign = if east { '+' } else { '-' };
             let form = format!("{y:04}-{m:02}-{d:02}T{h:02}:{min:02}:{s:02}{sign}{oh:02}:{om:02}");
-            let theirs = jiff::civil::DateTime::new(y, m, d, h, min, s, 0).ok().filter(|_| oh <= 14 && om <= 59).and_then(|dt| {
+            let expected = jiff::civil::DateTime::new(y, m, d, h, min, s, 0).ok().filter(|_| oh <= 14 && om <= 59).and_then(|dt| {
                 let east_s = (oh * 60 + om) * 60 * if east { 1 } else { -1 };
                 let millis = jiff::tz::TimeZone::UTC.to_timestamp(dt).ok()?.as_millisecond() - east_s * 1000;
                 RANGE.contains(&millis).then_some(millis)
             });
-            prop_assert_eq!(parse(&form), theirs, "{}", form);
+            prop_assert_eq!(parse(&form), expected, "{}", form);
         }
 
         #[test]
-        fn no_text_makes_it_panic(text in "\\PC{0,40}") {
+        fn arbitrary_text_does_not_panic(text in "\\PC{0,40}") {
             let _ = parse(&text);
         }
 
         #[test]
-        fn no_text_of_the_alphabet_makes_it_panic(text in "[0-9TZ:. +-]{0,30}") {
+        fn time_like_text_does_not_panic(text in "[0-9TZ:. +-]{0,30}") {
             let _ = parse(&text);
         }
 
         #[test]
-        fn what_became_utc_stays_as_it_is(text in "[0-9]{4}[-x][0-9]{2}-[0-9]{2}[ Tü][0-9:.+Zü-]{0,16}") {
+        fn conversion_to_utc_is_idempotent(text in "[0-9]{4}[-x][0-9]{2}-[0-9]{2}[ Tü][0-9:.+Zü-]{0,16}") {
             if let Some(utc) = to_rfc3339(&text) {
                 let again = to_rfc3339(&utc);
                 prop_assert_eq!(again, Some(utc));

@@ -1,4 +1,4 @@
-//! Adds up sales from the events of orders, each event once, in a program that has outboxd inside.
+//! Embeds outboxd and totals the sales per customer, applying each order event exactly once.
 //!
 //!     cargo run --example sales sales.db nats://127.0.0.1:4222
 
@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
-    let path = arguments.next().ok_or("which database?")?;
+    let path = arguments.next().ok_or("usage: sales DATABASE [NATS_URL]")?;
     let url = arguments.next().unwrap_or_else(|| "nats://127.0.0.1:4222".into());
     let daemon = consume(Path::new(&path), &url)?;
     println!("press enter to stop");
@@ -28,7 +28,8 @@ struct Order {
     cents: i64,
 }
 
-/// Starts the daemon. What `on` does is in one transaction with the record that the event was here; the ack comes after.
+/// Starts the daemon. The handler runs in the transaction that records the event as processed, and the message is
+/// acknowledged after the commit.
 pub fn consume(path: &Path, url: &str) -> Result<Daemon, Box<dyn Error>> {
     outboxd::init(path)?;
     let db = Connection::open(path)?;

@@ -1,4 +1,4 @@
-//! The whole daemon as a part of another program.
+//! The public API for embedding the daemon in another program.
 
 use std::error::Error as StdError;
 use std::path::PathBuf;
@@ -12,17 +12,21 @@ use crate::daemon::inside::{self, Inside};
 use crate::library::inbound::{self, Inbound};
 use outboxd_core::inbox::handlers::Handlers;
 
-/// As `outboxd run` has it.
+/// The same default as in `outboxd run`.
 const GRACE: Duration = Duration::from_secs(20);
 
-/// outboxd inside of your process: it publishes what your transactions commit, and applies what comes in.
+/// A running outboxd daemon embedded in your process.
 ///
-/// It lives on threads of its own and works from any program, asynchronous or not. It is the daemon that `outboxd run`
-/// starts, with the same configuration: the command line (`outboxd status`, `outboxd events list`) reaches it too, and a
-/// second one on the same database stands by. What it has to say goes to the `tracing` subscriber of your program;
-/// signals stay yours.
+/// The daemon publishes the events that your transactions commit and applies inbound events. It runs on its own
+/// threads, so it can be used from both synchronous and asynchronous programs.
 ///
-/// Dropping it stops it as [`stop`](Self::stop) does.
+/// It behaves like `outboxd run` and takes the same configuration. Commands such as `outboxd status` and `outboxd
+/// events list` work with it, and a second daemon on the same database becomes a standby. It logs to your program's
+/// `tracing` subscriber and does not install signal handlers.
+///
+/// Dropping a `Daemon` stops it like [`stop`](Self::stop), blocking until it has shut down.
+///
+/// # Examples
 ///
 /// ```no_run
 /// let outboxd = outboxd::Daemon::builder()
@@ -32,74 +36,77 @@ const GRACE: Duration = Duration::from_secs(20);
 ///     "#)
 ///     .start()?;
 ///
-/// // your program
+/// // Run your application.
 ///
-/// println!("{} events wait", outboxd.status()?.pending);
+/// println!("{} events are pending", outboxd.status()?.pending);
 /// outboxd.stop()?;
 /// # Ok::<(), outboxd::Error>(())
 /// ```
 #[derive(Debug)]
 pub struct Daemon(Option<Inside>);
 
-/// How a [`Daemon`] is started.
+/// Configures and starts a [`Daemon`]. Created by [`Daemon::builder`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing runs before `start`"]
+#[must_use = "the daemon does not run until `start` is called"]
 pub struct Builder {
     options: RunOptions,
 }
 
-/// Why something about the daemon did not work.
+/// An error returned by [`Daemon`], [`Builder`] or [`init`](crate::init).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Everything that is wrong with the configuration, one problem a line.
+    /// The configuration is invalid. The message lists every problem, one per line.
     #[error("{0}")]
     Config(String),
-    /// The database cannot be used; the text says what to do.
+    /// The database cannot be used. The message explains how to fix it.
     #[error("{0}")]
     Database(String),
-    /// The daemon could not start, or has ended by itself.
+    /// The daemon failed to start, or has stopped because of a fatal error.
     #[error("{0}")]
     Ended(String),
-    /// It stopped, but not everything in flight was settled within the grace time. Nothing is lost: the next start takes over.
-    #[error("not everything in flight was settled within the grace time; the next start takes it over")]
+    /// The daemon stopped, but the grace period expired with work still in flight. Nothing is lost: the work is resumed
+    /// on the next start.
+    #[error("the grace period expired with work still in flight; it will be resumed on the next start")]
     Forced,
 }
 
-/// What the daemon does and what waits.
+/// A snapshot of the daemon's state and backlog, returned by [`Daemon::status`].
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Status {
-    /// `running`, `paused`, `draining` or `halted`.
+    /// One of `running`, `paused`, `draining` and `halted`.
     pub state: String,
-    /// Whether events can be published now.
+    /// Whether the daemon is connected to NATS and able to publish.
     pub is_connected: bool,
-    /// Events that are not in JetStream yet.
+    /// The number of events that have not been published yet.
     pub pending: u64,
-    /// Events that were given up; later ones of their aggregates wait for an operator.
+    /// The number of events that have failed permanently. By default, later events of their aggregates are blocked
+    /// until an operator retries or discards them.
     pub failed: u64,
-    /// Published events that are still in the table; up to 60 s old.
+    /// The number of published events that are still in the table. This count may be up to 60 seconds old.
     pub published: u64,
-    /// How long the oldest event that is due has waited.
+    /// How long the oldest event that is due has been waiting.
     pub oldest_pending_age: Duration,
-    /// All that `outboxd status --json` shows, as JSON.
+    /// The complete status, as printed by `outboxd status --json`.
     pub json: String,
 }
 
 impl Daemon {
-    /// Starts with the defaults of every key.
+    /// Returns a builder with the default configuration.
     pub fn builder() -> Builder {
         let load = LoadOptions { text: Some(String::new()), ..LoadOptions::default() };
         Builder { options: RunOptions { grace: GRACE, load, handlers: Handlers::default() } }
     }
 
-    /// What it does now.
+    /// Returns the current status.
     ///
     /// # Errors
-    /// [`Error::Database`] where the file cannot be read, [`Error::Ended`] where the daemon has given up.
+    ///
+    /// Returns [`Error::Database`] if the database cannot be read, and [`Error::Ended`] if the daemon has stopped.
     pub fn status(&self) -> Result<Status, Error> {
         let status = self.0.as_ref().map_or(Ok(None), Inside::status).map_err(Error::Database)?;
-        let status = status.ok_or_else(|| Error::Ended("the daemon has ended; its last log line says why".into()))?;
+        let status = status.ok_or_else(|| Error::Ended("the daemon has stopped; see its log for the reason".into()))?;
         Ok(Status {
             state: status.state.clone(),
             is_connected: status.nats.connected,
@@ -111,15 +118,21 @@ impl Daemon {
         })
     }
 
-    /// Settles what is in flight, within the grace time, and ends. Blocks until then.
+    /// Shuts the daemon down gracefully and blocks until it has stopped.
+    ///
+    /// Work in flight has the [grace period](Builder::grace) to finish.
     ///
     /// # Errors
-    /// [`Error::Forced`], or [`Error::Ended`] where it had ended before.
+    ///
+    /// Returns [`Error::Forced`] if the grace period expired, and [`Error::Ended`] if the daemon had already stopped
+    /// because of an error.
     pub fn stop(mut self) -> Result<(), Error> {
         match self.0.take().map_or(0, Inside::stop) {
             0 => Ok(()),
             1 => Err(Error::Forced),
-            code => Err(Error::Ended(format!("the daemon had ended by itself, with code {code}; its log says why"))),
+            code => Err(Error::Ended(format!(
+                "the daemon had already stopped with exit code {code}; see its log for the reason"
+            ))),
         }
     }
 }
@@ -131,29 +144,38 @@ impl Drop for Daemon {
 }
 
 impl Builder {
-    /// The configuration as TOML, with the keys of `config.toml`; what it does not name has its default. Relative paths
-    /// are relative to the current directory. `log` has no effect, and no environment variable is read.
+    /// Sets the configuration from a TOML string with the same keys as `config.toml`.
+    ///
+    /// Omitted keys have their default values, and relative paths are resolved against the current directory. The `log`
+    /// section has no effect, and environment variables are not read.
     pub fn config(mut self, toml: impl Into<String>) -> Self {
         self.options.load = LoadOptions { text: Some(toml.into()), ..LoadOptions::default() };
         self
     }
 
-    /// The configuration in a file; `outboxd reload` reads it again.
+    /// Loads the configuration from a file, which `outboxd reload` reads again.
     pub fn config_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.options.load = LoadOptions { path: Some(path.into()), ..LoadOptions::default() };
         self
     }
 
-    /// Applies inbound events of this type: an exact one, a prefix with `*`, or `*`. It needs `inbox.enabled = true`.
+    /// Registers a handler for inbound events. Requires `inbox.enabled = true`.
     ///
-    /// `apply` runs in the transaction that records the event, so that its effect happens once, however often the event is
-    /// delivered; the ack follows the commit. It gets the events of an aggregate in the order of the stream. It holds the
-    /// write lock while it runs, so it has to be quick (its statements are stopped after 3 s), and must neither commit nor
-    /// roll back. If outboxd rolls the transaction back, for example to yield to another process, `apply` is called again.
+    /// `event_type` is an exact type, a prefix followed by `*`, or `*` alone to match every type.
     ///
-    /// After an error nothing of what it wrote remains. A table that is missing, a locked database or a full disk are waited
-    /// for; any other error is the event's own, which is tried again `inbox.max_deliver` times and then a dead letter with
-    /// its reason (`outboxd inbox list`).
+    /// The handler runs in the transaction that records the event as processed, and the message is acknowledged after
+    /// the commit. Its changes therefore take effect exactly once, however often the event is delivered. The events of
+    /// an aggregate are handled in stream order.
+    ///
+    /// The handler must not commit or roll back. It holds the write lock, so it should be fast, and its statements are
+    /// interrupted after 3 seconds. If outboxd rolls the transaction back, for example to yield to another process, the
+    /// handler is called again, so it should have no side effects outside the transaction.
+    ///
+    /// If the handler returns an error or panics, its changes are rolled back. A missing table, a locked database or a
+    /// full disk is retried indefinitely. Any other error counts against the event, which becomes a dead letter after
+    /// `inbox.max_deliver` attempts. `outboxd inbox list` shows dead letters with their errors.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # #[derive(serde::Deserialize)] struct Order { customer: String, cents: i64 }
@@ -175,23 +197,26 @@ impl Builder {
         self
     }
 
-    /// How long a stop may take. Without it 20 s.
+    /// Sets how long a shutdown waits for work in flight. Defaults to 20 seconds.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.options.grace = grace;
         self
     }
 
-    /// Starts it and returns once it runs, which takes as long as opening the database. NATS may come later.
+    /// Starts the daemon and returns once it is running.
+    ///
+    /// This waits for the database to be opened, but not for a connection to NATS.
     ///
     /// # Errors
-    /// [`Error::Config`]; [`Error::Ended`] where it cannot start, a database without tables for instance
-    /// ([`init`](crate::init) makes them).
+    ///
+    /// Returns [`Error::Config`] if the configuration is invalid, and [`Error::Ended`] if the daemon cannot start, for
+    /// example because the tables have not been created with [`init`](crate::init).
     pub fn start(self) -> Result<Daemon, Error> {
         let mut options = self.options;
         options.load.brings_handlers = !options.handlers.is_empty();
         let loaded = config::load(&options.load).map_err(|problems| Error::Config(problems.to_string()))?;
         if options.load.brings_handlers && !loaded.config.inboxes().any(|inbox| inbox.enabled) {
-            return Err(Error::Config("there are handlers, but inbox.enabled is false".into()));
+            return Err(Error::Config("handlers are registered, but inbox.enabled is false".into()));
         }
         inside::start(loaded, options).map(|inside| Daemon(Some(inside))).map_err(Error::Ended)
     }

@@ -1,4 +1,4 @@
-//! Inbound events, as the handlers of another program get them.
+//! The public view of an inbound event, and the adapter that calls user handlers.
 
 use std::error::Error;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,21 +10,21 @@ use outboxd_core::inbox::handlers::Trouble;
 use outboxd_core::inbox::identity::{Body, Event};
 use outboxd_core::sqlite::error::{chain, panic_text};
 
-/// An event that came from the stream.
+/// An event received from the stream, as passed to a handler registered with [`Builder::on`](crate::Builder::on).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Inbound<'a> {
-    /// Who sent it; empty where the message does not say.
+    /// The producer of the event, or an empty string if the message does not name one.
     pub source: &'a str,
-    /// Unique within its source.
+    /// The event id, which is unique within its source.
     pub event_id: &'a str,
-    /// `order.placed`.
+    /// The event type, such as `order.placed`.
     pub event_type: &'a str,
-    /// What it tells of, where the message says so.
+    /// The aggregate type, such as `order`, if the message has one.
     pub aggregate_type: Option<&'a str>,
-    /// Which of them.
+    /// The aggregate id, if the message has one.
     pub aggregate_id: Option<&'a str>,
-    /// The version that it has since.
+    /// The version of the aggregate after this event, if the message has one.
     pub aggregate_version: Option<i64>,
     body: &'a Body<'a>,
 }
@@ -42,33 +42,37 @@ impl<'a> Inbound<'a> {
         }
     }
 
-    /// The `data` of its envelope. Without an envelope, the data of the CloudEvent, decoded from base64 if necessary.
+    /// Deserializes the event's data.
+    ///
+    /// This is the `data` member of the envelope. For a CloudEvent without an envelope, it is the CloudEvent's data,
+    /// decoded from base64 if necessary.
     ///
     /// # Errors
-    /// It is not JSON, or not of this form.
+    ///
+    /// Returns an error if the data is missing, is not JSON, or cannot be deserialized as `T`.
     pub fn data<T: Deserialize<'a>>(&self) -> Result<T, Box<dyn Error + Send + Sync>> {
         match self.body {
             Body::Json { data: Some(data), .. } => serde_json::from_str(data).map_err(|e| format!("data: {e}").into()),
             Body::Json { data: None, .. } => Err("the event has no data".into()),
-            Body::Opaque(why) => Err(why.clone().into()),
+            Body::Opaque(reason) => Err(reason.clone().into()),
         }
     }
 }
 
-/// Runs a handler of another program. What SQLite said decides as it does for statements of the configuration; anything
-/// else, a panic too, is the event's own fault.
+/// Calls a user handler. SQLite errors are classified like those of SQL handlers. Any other error or a panic counts
+/// against the event.
 pub(super) fn call<F>(apply: &F, tx: &Transaction<'_>, event: &Event<'_>) -> Result<(), Trouble>
 where
     F: Fn(&Transaction<'_>, &Inbound<'_>) -> Result<(), Box<dyn Error + Send + Sync>>,
 {
-    // whatever it left half done is in the transaction, and undone with it
-    let done = catch_unwind(AssertUnwindSafe(|| apply(tx, &Inbound::of(event)))).map_err(|panic| {
-        let text = panic_text(&*panic).unwrap_or("without a message");
+    // Unwinding is safe because the handler's partial changes are rolled back.
+    let result = catch_unwind(AssertUnwindSafe(|| apply(tx, &Inbound::of(event)))).map_err(|panic| {
+        let text = panic_text(&*panic).unwrap_or("no message");
         Trouble::own(format!("the handler panicked: {text}"))
     })?;
-    done.map_err(|error| {
+    result.map_err(|error| {
         let error: &(dyn Error + 'static) = &*error;
-        // the program may have put an error of its own around it
+        // The handler may have wrapped the SQLite error in its own error type.
         let mut causes = std::iter::successors(Some(error), |&error| error.source());
         match causes.find_map(|cause| cause.downcast_ref::<rusqlite::ffi::Error>()) {
             Some(code) => Trouble::from(rusqlite::Error::SqliteFailure(*code, Some(chain(error)))),
@@ -84,19 +88,22 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("cannot book the sale")]
-    struct Unbooked(#[source] rusqlite::Error);
+    struct BookingError(#[source] rusqlite::Error);
 
     fn book(tx: &Transaction<'_>, _: &Inbound<'_>) -> Result<(), Box<dyn Error + Send + Sync>> {
-        tx.execute("INSERT INTO sales VALUES (1)", []).map_err(Unbooked)?;
+        tx.execute("INSERT INTO sales VALUES (1)", []).map_err(BookingError)?;
         Ok(())
     }
 
     #[test]
-    fn a_missing_table_is_waited_for_also_inside_of_an_error_of_the_program() {
+    fn wrapped_missing_table_error_blocks_the_event() {
         let mut db = rusqlite::Connection::open_in_memory().unwrap();
         let payload = bytes::Bytes::from_static(br#"{"event_id":"1","event_type":"order.placed"}"#);
         let message = Message { payload, ..Message::default() };
-        let tried = call(&book, &db.transaction().unwrap(), &identify(&message).unwrap());
-        assert!(matches!(&tried, Err(Trouble::Blocked(why)) if why.contains("no such table: sales")), "{tried:?}");
+        let result = call(&book, &db.transaction().unwrap(), &identify(&message).unwrap());
+        assert!(
+            matches!(&result, Err(Trouble::Blocked(reason)) if reason.contains("no such table: sales")),
+            "{result:?}"
+        );
     }
 }

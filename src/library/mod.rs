@@ -1,6 +1,6 @@
-//! The interface of the crate: what `lib.rs` re-exports, and all that semantic versioning covers.
+//! The public API of the crate, re-exported by `lib.rs` and covered by semantic versioning.
 //!
-//! Types of other modules do not appear in it; `tests/architecture/surface.rs` keeps the list of what does.
+//! It must not expose types from other modules. `tests/architecture/surface.rs` lists the public items.
 
 mod daemon;
 mod inbound;
@@ -10,11 +10,15 @@ use std::path::Path;
 pub use daemon::{Builder, Daemon, Error, Status};
 pub use inbound::Inbound;
 
-/// Makes the tables of outboxd in a database, and the file where there is none; the same as `outboxd db init`. Where they
-/// are there already nothing changes.
+/// Creates the outboxd tables, and the database file if it does not exist.
+///
+/// This is equivalent to `outboxd db init`. It does nothing if the tables already exist, so it is safe to call on every
+/// start.
 ///
 /// # Errors
-/// [`Error::Database`]: the file cannot be used, or has tables of the same names that have to be taken over first.
+///
+/// Returns [`Error::Database`] if the file cannot be used, or if it has tables with the same names that must be
+/// migrated first.
 pub fn init(database: impl AsRef<Path>) -> Result<(), Error> {
     outboxd_core::init(database).map_err(|error| Error::Database(error.to_string()))
 }

@@ -73,9 +73,9 @@ impl CloudEvent {
 
     /// Whether a stored envelope has this event's data, ignoring white space and the order of members.
     pub fn has_data_of(&self, payload: &str) -> bool {
-        let (wanted, data) = self.data.member();
+        let (expected, data) = self.data.member();
         let mut stored = None;
-        let parsed = json::members(payload, |name, raw| stored = stored.or((name == wanted).then_some(raw)));
+        let parsed = json::members(payload, |name, raw| stored = stored.or((name == expected).then_some(raw)));
         let value = |text: &str| serde_json::from_str::<Value>(text).ok();
         parsed.is_ok() && stored.is_some_and(|stored| stored == data || value(stored) == value(&data))
     }
@@ -114,7 +114,7 @@ impl DataType {
     fn of(attributes: &Attributes<'_>) -> Self {
         let given = attributes.get("datacontenttype").and_then(|raw| json::string(raw)).unwrap_or_default();
         match given.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
-            // curl and Python's urllib send the form type if the caller sets none
+            // curl and Python's urllib send the form type if the caller sets none.
             "" | "application/x-www-form-urlencoded" => Self::Unknown,
             media if media.ends_with("/json") || media.ends_with("+json") => Self::Json,
             media if media.starts_with("text/") || media.ends_with("/xml") || media.ends_with("+xml") => Self::Text,
@@ -136,7 +136,7 @@ pub fn binary(headers: &[(&str, &[u8])], body: &Bytes, own_source: &str) -> Resu
             None if header == "content-type" => ("datacontenttype", text.map(Cow::Borrowed)),
             None => continue,
         };
-        let invalid = |why: &str| Fault::invalid("", format!("the header {} {why}", super::shown(header)));
+        let invalid = |reason: &str| Fault::invalid("", format!("the header {} {reason}", super::shown(header)));
         let value = Value::from(value.ok_or_else(|| invalid("must be percent-encoded UTF-8"))?).to_string();
         if attributes.insert(name.into(), value.clone().into()).is_some_and(|other| other != value) {
             return Err(invalid("is given twice, with different values"));
@@ -151,8 +151,8 @@ pub fn binary(headers: &[(&str, &[u8])], body: &Bytes, own_source: &str) -> Resu
         }
         media => Data::from_bytes(body, media),
     };
-    validate(&attributes, data, own_source).map_err(|fault| match fault {
-        // the pointers of `validate` refer to a structured event
+    validate(&attributes, data, own_source).map_err(|error| match error {
+        // The pointers returned by `validate` refer to a structured event.
         Fault::Invalid { pointer, what } if pointer.is_empty() || pointer == "/data" => Fault::invalid("", what),
         Fault::Invalid { what, .. } => Fault::invalid("", format!("the header ce-{what}")),
         other => other,
@@ -173,15 +173,15 @@ pub(super) fn is_structured(object: &str) -> bool {
 pub(super) fn structured(text: &str, own_source: &str) -> Result<Posted, Fault> {
     super::expect_object(text)?;
     super::check_size(text.len())?;
-    let (mut attributes, mut twice) = (Attributes::new(), None);
+    let (mut attributes, mut duplicate) = (Attributes::new(), None);
     let collect = |name, raw| {
-        // null means that the attribute is not set
+        // A null value means that the attribute is not set.
         if raw != "null" && attributes.insert(Cow::clone(&name), Cow::Borrowed(raw)).is_some() {
-            twice = Some(name);
+            duplicate = Some(name);
         }
     };
     json::members(text, collect).map_err(|error| super::not_json(&error))?;
-    if let Some(name) = twice {
+    if let Some(name) = duplicate {
         return Err(Fault::invalid("", format!("{} is given twice", super::shown(&name))));
     }
     let is_encoded = attributes.get("datacontentencoding").is_some_and(|raw| is_base64_encoding(raw));
@@ -230,8 +230,8 @@ fn validate(attributes: &Attributes<'_>, data: Data, own_source: &str) -> Result
     attributes.values().try_for_each(|raw| super::check("", "an attribute", raw))?;
     let (id, source) = (required("id")?, required("source")?);
     let event_id = event_id(&source, &id, own_source);
-    if let Some(why) = super::refuse_id(&event_id) {
-        return Err(Fault::member("id", format!("and source make the event_id, which {why}")));
+    if let Some(reason) = super::refuse_id(&event_id) {
+        return Err(Fault::member("id", format!("and source form the event_id, which {reason}")));
     }
     let members: Vec<String> = attributes.iter().map(|(name, raw)| format!("{}:{raw}", Value::from(&**name))).collect();
     let event = CloudEvent {

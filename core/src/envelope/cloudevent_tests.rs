@@ -25,7 +25,7 @@ fn payload(posted: Result<Posted, Fault>) -> Value {
     serde_json::from_slice(&event.envelope(event.aggregate_version.unwrap_or(1), NOW).payload).unwrap()
 }
 
-fn fault(posted: Result<Posted, Fault>) -> (String, String) {
+fn rejection(posted: Result<Posted, Fault>) -> (String, String) {
     let Err(Fault::Invalid { pointer, what }) = posted else { panic!("{posted:?}") };
     (pointer, what)
 }
@@ -34,7 +34,7 @@ fn fault(posted: Result<Posted, Fault>) -> (String, String) {
 fn both_modes_give_the_same_envelope() {
     let time = "2026-12-01T13:00:00.5+01:00";
     let data = json!({"event_id": "concert-7", "event_type": "concert"});
-    let wanted = json!({
+    let expected = json!({
         "event_id": "/box-office#t1", "event_type": "ticket.sold", "schema_version": 1, "aggregate_type": "cloudevent",
         "aggregate_id": "Säle 2", "aggregate_version": 1, "occurred_at": "2026-12-01T12:00:00.5Z", "data": data,
         "cloudevent": {
@@ -43,10 +43,10 @@ fn both_modes_give_the_same_envelope() {
         },
     });
     let attributes = json!({"subject": "Säle 2", "time": time, "tenant": "north", "dataschema": null, "data": data});
-    assert_eq!(payload(parse_structured(attributes)), wanted);
+    assert_eq!(payload(parse_structured(attributes)), expected);
     for subject in ["S%C3%A4le%202", "Säle 2", "\"Säle 2\""] {
         let headers = [("ce-subject", subject.as_bytes()), ("ce-time", time.as_bytes()), ("ce-tenant", b"north")];
-        assert_eq!(payload(parse_binary(&headers, data.to_string().as_bytes())), wanted, "{subject}");
+        assert_eq!(payload(parse_binary(&headers, data.to_string().as_bytes())), expected, "{subject}");
     }
 }
 
@@ -77,7 +77,7 @@ fn source_and_id_identify_the_event() {
 
 #[test]
 fn data_of_every_type_is_preserved() {
-    for (media, bytes, name, wanted) in [
+    for (media, bytes, name, expected) in [
         ("application/json", &b"\xEF\xBB\xBF[1, 2]\r\n"[..], "data", json!([1, 2])),
         ("application/vnd.ticket+json; charset=utf-8", b"\"x\"", "data", json!("x")),
         ("", b"{\"total\":99}", "data", json!({"total": 99})),
@@ -89,7 +89,7 @@ fn data_of_every_type_is_preserved() {
         ("", b"\x00\x01", "data_base64", json!("AAE=")),
     ] {
         let envelope = payload(parse_binary(&[("content-type", media.as_bytes())], bytes));
-        assert_eq!(envelope[name], wanted, "{media}");
+        assert_eq!(envelope[name], expected, "{media}");
         let encoded = json!({"datacontenttype": media, "data_base64": STANDARD.encode(bytes)});
         assert_eq!(payload(parse_structured(encoded)), envelope, "{media}");
     }
@@ -108,9 +108,9 @@ fn data_is_an_envelope_only_under_its_own_id() {
         })
     };
     let text = envelope("t1").to_string();
-    let wanted = Ok(Posted::Envelope(crate::envelope::event(&text.clone().into()).unwrap()));
-    assert_eq!(parse_structured(json!({"data": envelope("t1")})), wanted);
-    assert_eq!(parse_binary(&[], text.as_bytes()), wanted);
+    let expected = Ok(Posted::Envelope(crate::envelope::event(&text.clone().into()).unwrap()));
+    assert_eq!(parse_structured(json!({"data": envelope("t1")})), expected);
+    assert_eq!(parse_binary(&[], text.as_bytes()), expected);
     assert_eq!(payload(parse_structured(json!({"data": envelope("other")})))["data"], envelope("other"));
 }
 
@@ -129,16 +129,16 @@ fn an_invalid_event_is_rejected_with_the_attribute() {
         (json!({"data_base64": "not base64!"}), "/data_base64"),
         (json!({"data": 1, "data_base64": "MQ=="}), "/data_base64"),
     ] {
-        assert_eq!(fault(parse_structured(changes.clone())).0, pointer, "{changes}");
+        assert_eq!(rejection(parse_structured(changes.clone())).0, pointer, "{changes}");
     }
-    assert_eq!(fault(structured(r#"{"id":"a","id":"b"}"#, OWN_SOURCE)).1, "id is given twice");
-    assert_eq!(fault(binary(&HEADERS[..3], &Bytes::new(), OWN_SOURCE)).1, "the header ce-type is missing");
+    assert_eq!(rejection(structured(r#"{"id":"a","id":"b"}"#, OWN_SOURCE)).1, "id is given twice");
+    assert_eq!(rejection(binary(&HEADERS[..3], &Bytes::new(), OWN_SOURCE)).1, "the header ce-type is missing");
     assert_eq!(
-        fault(parse_binary(&[("ce-subject", b"\xE4")], b"")).1,
+        rejection(parse_binary(&[("ce-subject", b"\xE4")], b"")).1,
         "the header ce-subject must be percent-encoded UTF-8"
     );
     assert_eq!(
-        fault(parse_binary(&[("ce-id", b"t2")], b"")).1,
+        rejection(parse_binary(&[("ce-id", b"t2")], b"")).1,
         "the header ce-id is given twice, with different values"
     );
     assert!(matches!(parse_binary(&[("content-type", b"application/json")], b"{"), Err(Fault::NotJson(_))));

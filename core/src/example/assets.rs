@@ -1,6 +1,6 @@
-//! The example domain: a row of `assets` and its event in one transaction, with optimistic concurrency.
+//! The `assets` example: writes a row and its event in one transaction, with optimistic concurrency control.
 //!
-//! Invariants: a conflict writes nothing · the event's version is the row's · the clock is the caller's.
+//! The event always has the same version as the row, and a conflict writes nothing. The caller supplies the time.
 
 use std::borrow::Cow;
 
@@ -25,28 +25,28 @@ pub struct Asset {
     pub updated_at: String,
 }
 
-/// What became of a change.
+/// The result of creating or updating an asset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Row and event are written, to be committed by the caller.
+    /// The row and its event were written. The caller must commit.
     Written { asset: Asset, event_id: String },
-    /// It is at another version; nothing was written. A create finds it this way too.
+    /// The asset has a different version than expected, or already exists. Nothing was written.
     Conflict { current: i64 },
-    /// There is no such asset; nothing was written.
+    /// The asset does not exist. Nothing was written.
     Missing,
 }
 
-/// The `data` of its events.
+/// The `data` member of an asset event.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AssetData<'a> {
     pub(crate) name: Cow<'a, str>,
     pub(crate) material: Cow<'a, str>,
 }
 
-/// An asset as it is now.
+/// Reads an asset.
 ///
 /// # Errors
-/// [`StoreError::Refused`] where the table `assets` is the application's own.
+/// Returns [`StoreError::Refused`] if the application has its own, unrelated `assets` table.
 pub fn get(conn: &Connection, id: &str) -> Result<Option<Asset>> {
     if schema::has_assets(conn)? { read(conn, id) } else { Ok(None) }
 }
@@ -65,7 +65,8 @@ fn read(conn: &Connection, id: &str) -> Result<Option<Asset>> {
     conn.find(SQL, [id], asset).step("read an asset")
 }
 
-/// Makes an asset and its `asset.created`: at version 1, or above what an asset of this id once had.
+/// Creates an asset and its `asset.created` event. The version is 1, unless an asset with this id has existed before,
+/// in which case it continues from there.
 pub fn create(tx: &Transaction<'_>, id: &str, name: &str, material: &str, now: Millis) -> Result<Change> {
     const SQL: &str = "INSERT INTO assets (asset_id, name, material, version, updated_at) VALUES (?1, ?2, ?3, 1 + max(
         coalesce((SELECT version FROM outboxd_versions
@@ -74,15 +75,15 @@ pub fn create(tx: &Transaction<'_>, id: &str, name: &str, material: &str, now: M
             WHERE aggregate_type = 'asset' AND aggregate_id = ?1 AND aggregate_version < ?5), 0)), ?4)";
     check(id, name, material)?;
     schema::create_assets(tx)?;
-    if let Some(there) = read(tx, id)? {
-        return Ok(Change::Conflict { current: there.version });
+    if let Some(existing) = read(tx, id)? {
+        return Ok(Change::Conflict { current: existing.version });
     }
     let values = (id, name, material, time::text(now), limits::VERSION_FOLLOWED, limits::VERSION);
-    tx.change(SQL, values).step("make an asset")?;
+    tx.change(SQL, values).step("create an asset")?;
     written(tx, id, "asset.created", now)
 }
 
-/// Changes an asset that is at `expected`, and writes its `asset.updated` at the next version.
+/// Updates an asset if its version is `expected`, and writes an `asset.updated` event with the next version.
 pub fn update(
     tx: &Transaction<'_>,
     id: &str,
@@ -94,46 +95,53 @@ pub fn update(
     const SQL: &str = "UPDATE assets SET name = ?2, material = ?3, version = version + 1, updated_at = ?4
         WHERE asset_id = ?1 AND version = ?5";
     check(id, name, material)?;
-    let Some(there) = get(tx, id)? else { return Ok(Change::Missing) };
+    let Some(existing) = get(tx, id)? else { return Ok(Change::Missing) };
     let values = (id, name, material, time::text(now), expected);
-    match tx.change(SQL, values).step("change an asset")? {
-        0 => Ok(Change::Conflict { current: there.version }),
+    match tx.change(SQL, values).step("update an asset")? {
+        0 => Ok(Change::Conflict { current: existing.version }),
         _ => written(tx, id, "asset.updated", now),
     }
 }
 
-/// What a caller has seen before it writes.
+/// The state that an asset must be in for [`put`] to write it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
-    /// There was none.
+    /// The asset must not exist.
     Nothing,
-    /// There was one, at whatever version.
+    /// The asset must exist, at any version.
     Any,
-    /// It was at one of these versions.
+    /// The asset must be at one of these versions.
     Versions(Vec<i64>),
 }
 
-/// Makes an asset or changes it, where it is as the caller has seen it.
-pub fn put(tx: &Transaction<'_>, id: &str, seen: &Seen, name: &str, material: &str, now: Millis) -> Result<Change> {
-    let versions = match seen {
+/// Creates or updates an asset if the precondition holds.
+pub fn put(
+    tx: &Transaction<'_>,
+    id: &str,
+    precondition: &Seen,
+    name: &str,
+    material: &str,
+    now: Millis,
+) -> Result<Change> {
+    let versions = match precondition {
         Seen::Nothing => return create(tx, id, name, material, now),
         Seen::Any => None,
         Seen::Versions(versions) => Some(versions),
     };
     match get(tx, id)? {
         None => Ok(Change::Missing),
-        Some(there) if there.version >= limits::VERSION => {
-            Err(StoreError::Refused(format!("asset {id} is at the highest version that there is")))
+        Some(existing) if existing.version >= limits::VERSION => {
+            Err(StoreError::Refused(format!("asset {id} has reached the highest version allowed")))
         }
-        Some(there) if versions.is_none_or(|versions| versions.contains(&there.version)) => {
-            update(tx, id, there.version, name, material, now)
+        Some(existing) if versions.is_none_or(|versions| versions.contains(&existing.version)) => {
+            update(tx, id, existing.version, name, material, now)
         }
-        Some(there) => Ok(Change::Conflict { current: there.version }),
+        Some(existing) => Ok(Change::Conflict { current: existing.version }),
     }
 }
 
-/// The id of the event that told of this version of an asset; `None` where this outbox does not hold it: it was pruned,
-/// or the asset came from elsewhere.
+/// Returns the id of the event for this version of an asset. Returns `None` if the event has been pruned or the asset
+/// came from another database.
 pub fn event_of(conn: &Connection, id: &str, version: i64) -> Result<Option<String>> {
     const SQL: &str = "SELECT event_id FROM outbox_events
         WHERE aggregate_type = 'asset' AND aggregate_id = ?1 AND aggregate_version = ?2";
@@ -141,23 +149,23 @@ pub fn event_of(conn: &Connection, id: &str, version: i64) -> Result<Option<Stri
 }
 
 fn check(id: &str, name: &str, material: &str) -> Result<()> {
-    for (what, text) in [("id", id), ("name", name), ("material", material)] {
+    for (field, text) in [("id", id), ("name", name), ("material", material)] {
         if text.is_empty() {
-            return Err(StoreError::Refused(format!("the {what} of an asset must not be empty")));
+            return Err(StoreError::Refused(format!("the {field} of an asset must not be empty")));
         }
         if text.contains('\0') {
-            return Err(StoreError::Refused(format!("the {what} of an asset must not contain a zero byte")));
+            return Err(StoreError::Refused(format!("the {field} of an asset must not contain a zero byte")));
         }
     }
     Ok(())
 }
 
-/// Writes the event of the row as it stands now.
+/// Writes an event with the current state of the row.
 fn written(tx: &Transaction<'_>, id: &str, event_type: &str, now: Millis) -> Result<Change> {
     const SQL: &str =
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json) VALUES (?1, 'asset', ?2, ?3, ?4, 1, ?5)";
-    let asset = read(tx, id)?.ok_or_else(|| StoreError::NotFound(format!("asset {id} is gone")))?;
+    let asset = read(tx, id)?.ok_or_else(|| StoreError::NotFound(format!("asset {id} no longer exists")))?;
     let event_id = uuid::Uuid::now_v7().to_string();
     let envelope = Envelope {
         event_id: &event_id,
@@ -183,7 +191,7 @@ mod tests {
 
     const NOW: Millis = 1_791_336_000_250;
 
-    fn fresh() -> (tempfile::TempDir, Connection) {
+    fn new_database() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
@@ -191,11 +199,11 @@ mod tests {
         (dir, conn)
     }
 
-    fn with<T>(conn: &mut Connection, job: impl FnOnce(&Transaction<'_>) -> T) -> T {
+    fn in_transaction<T>(conn: &mut Connection, job: impl FnOnce(&Transaction<'_>) -> T) -> T {
         let tx = conn.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
-        let answer = job(&tx);
+        let result = job(&tx);
         tx.commit().unwrap();
-        answer
+        result
     }
 
     fn events(conn: &Connection) -> Vec<String> {
@@ -205,11 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn row_and_event_are_written_together_in_the_envelope_of_the_contract() {
-        let (_dir, mut conn) = fresh();
+    fn row_and_event_are_written_together() {
+        let (_dir, mut conn) = new_database();
         assert_eq!(get(&conn, "asset-042").unwrap(), None, "no table yet");
-        with(&mut conn, |tx| create(tx, "asset-042", "油圧ユニットB", "S45C", NOW)).unwrap();
-        let change = with(&mut conn, |tx| update(tx, "asset-042", 1, "Hydraulic unit B", "S50C", NOW)).unwrap();
+        in_transaction(&mut conn, |tx| create(tx, "asset-042", "油圧ユニットB", "S45C", NOW)).unwrap();
+        let change =
+            in_transaction(&mut conn, |tx| update(tx, "asset-042", 1, "Hydraulic unit B", "S50C", NOW)).unwrap();
         let Change::Written { asset, event_id } = change else { panic!("{change:?}") };
         assert_eq!((asset.version, asset.updated_at.as_str()), (2, "2026-10-07 01:20:00.250"));
         assert_eq!(events(&conn), ["asset.created asset-042 1", "asset.updated asset-042 2"]);
@@ -230,25 +239,29 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_and_a_missing_asset_write_nothing() {
-        let (_dir, mut conn) = fresh();
-        assert_eq!(with(&mut conn, |tx| update(tx, "a", 1, "n", "m", NOW)).unwrap(), Change::Missing);
-        with(&mut conn, |tx| create(tx, "a", "n", "m", NOW)).unwrap();
-        assert_eq!(with(&mut conn, |tx| create(tx, "a", "other", "m", NOW)).unwrap(), Change::Conflict { current: 1 });
+    fn conflict_and_missing_asset_write_nothing() {
+        let (_dir, mut conn) = new_database();
+        assert_eq!(in_transaction(&mut conn, |tx| update(tx, "a", 1, "n", "m", NOW)).unwrap(), Change::Missing);
+        in_transaction(&mut conn, |tx| create(tx, "a", "n", "m", NOW)).unwrap();
+        assert_eq!(
+            in_transaction(&mut conn, |tx| create(tx, "a", "other", "m", NOW)).unwrap(),
+            Change::Conflict { current: 1 }
+        );
         for expected in [0, 2, 7] {
-            let change = with(&mut conn, |tx| update(tx, "a", expected, "other", "m", NOW)).unwrap();
+            let change = in_transaction(&mut conn, |tx| update(tx, "a", expected, "other", "m", NOW)).unwrap();
             assert_eq!(change, Change::Conflict { current: 1 });
         }
-        assert_eq!(with(&mut conn, |tx| update(tx, "b", 1, "n", "m", NOW)).unwrap(), Change::Missing);
-        assert!(with(&mut conn, |tx| create(tx, "", "n", "m", NOW)).is_err());
+        assert_eq!(in_transaction(&mut conn, |tx| update(tx, "b", 1, "n", "m", NOW)).unwrap(), Change::Missing);
+        assert!(in_transaction(&mut conn, |tx| create(tx, "", "n", "m", NOW)).is_err());
         assert_eq!(get(&conn, "a").unwrap().unwrap().name, "n");
         assert_eq!(events(&conn), ["asset.created a 1"]);
     }
 
     #[test]
-    fn what_the_caller_has_seen_decides() {
-        let (_dir, mut conn) = fresh();
-        let mut put = |seen: Seen| with(&mut conn, |tx| put(tx, "a", &seen, "n", "m", NOW)).unwrap();
+    fn put_checks_the_precondition() {
+        let (_dir, mut conn) = new_database();
+        let mut put =
+            |precondition: Seen| in_transaction(&mut conn, |tx| put(tx, "a", &precondition, "n", "m", NOW)).unwrap();
         let version = |change: Change| match change {
             Change::Written { asset, .. } => asset.version,
             other => panic!("{other:?}"),
@@ -264,15 +277,15 @@ mod tests {
         let id = event_of(&conn, "a", 3).unwrap().unwrap();
         assert!(event_of(&conn, "a", 4).unwrap().is_none() && !id.is_empty());
         conn.execute("UPDATE assets SET version = ?1", [limits::VERSION]).unwrap();
-        let error = with(&mut conn, |tx| super::put(tx, "a", &Seen::Any, "n", "m", NOW)).unwrap_err();
+        let error = in_transaction(&mut conn, |tx| super::put(tx, "a", &Seen::Any, "n", "m", NOW)).unwrap_err();
         assert!(error.to_string().contains("highest version"), "{error}");
     }
 
     #[test]
-    fn a_table_of_the_application_refuses_the_example_only() {
-        let (_dir, mut conn) = fresh();
+    fn unrelated_assets_table_is_rejected() {
+        let (_dir, mut conn) = new_database();
         conn.execute_batch("CREATE TABLE assets (isin TEXT, price REAL)").unwrap();
-        let error = with(&mut conn, |tx| create(tx, "a", "n", "m", NOW)).unwrap_err();
+        let error = in_transaction(&mut conn, |tx| create(tx, "a", "n", "m", NOW)).unwrap_err();
         assert!(error.to_string().contains("of another kind"), "{error}");
         assert!(get(&conn, "a").is_err());
         assert_eq!(events(&conn), [] as [&str; 0]);

@@ -1,4 +1,4 @@
-//! The worked example: assets, which an application changes together with their events.
+//! The example domain: assets that are written together with their events.
 
 pub mod assets;
 pub mod idempotency;
