@@ -1,8 +1,8 @@
-//! Posts events to the application, a program on this machine, and says what it made of them.
+//! The HTTP client that delivers inbound events to the local application.
 //!
-//! Invariants: signed as Standard Webhooks 1.0 says, so that the application can tell an event from what a web page or
-//! another user of this machine posts · no other machine is reached: a connection begins at a loopback address · no
-//! redirect is followed and no proxy asked.
+//! Requests are signed according to Standard Webhooks 1.0, so that the application can distinguish them from requests
+//! by a web page or another local user. The client cannot reach another machine: it binds to a loopback address,
+//! follows no redirects and uses no proxy.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -26,19 +26,18 @@ use outboxd_core::inbox::progress::Target;
 use outboxd_core::subject::escape;
 use outboxd_core::text;
 
-/// An idle connection is closed before common servers close it: gunicorn does after 2 s, Node.js after 5 s.
+/// Shorter than the idle timeouts of common servers, such as 2 s in gunicorn and 5 s in Node.js.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Most bytes of an answer that are read; a connection with more to read is not used again.
+/// The maximum size of a response body that is read. A connection with a larger response is not reused.
 const LARGEST_ANSWER: usize = 64 * 1_024;
 
-/// Characters of an answer that tell a person why an event was refused.
+/// How much of a response body is included in the failure reason.
 const WHY: usize = 200;
 
-/// An event on its way to the application.
 type Post = Request<Full<Bytes>>;
 
-/// Keeps connections for the next events. Cheap to clone.
+/// An HTTP client with a connection pool. Cloning it is cheap.
 #[derive(Clone, Debug)]
 pub(super) struct Client(Http<HttpConnector, Full<Bytes>>);
 
@@ -53,19 +52,19 @@ impl Default for Client {
 }
 
 impl Client {
-    /// Posts one event, within [`limits::POST`].
+    /// Posts one event, with a timeout of [`limits::POST`].
     pub(super) async fn post(&self, target: &Target, message: &Inbound, event: &Event<'_>, now: Millis) -> Answer {
-        let named = |reason: String| format!("{}: {reason}", target.url);
+        let with_url = |reason: String| format!("{}: {reason}", target.url);
         let request = match request(target, message, event, now).await {
             Ok(request) => request,
-            Err(reason) => return Answer::Away { reason: named(reason), pause: None },
+            Err(reason) => return Answer::Away { reason: with_url(reason), pause: None },
         };
-        let late = |_| Answer::Late(format!("no answer within {} s", limits::POST.as_secs()));
-        match tokio::time::timeout(limits::POST, self.exchange(request)).await.unwrap_or_else(late) {
-            Answer::Away { reason, pause } => Answer::Away { reason: named(reason), pause },
-            Answer::Unclear(reason) => Answer::Unclear(named(reason)),
-            Answer::Late(reason) => Answer::Late(named(reason)),
-            answer @ (Answer::Taken | Answer::Refused(_)) => answer,
+        let timed_out = |_| Answer::Late(format!("no response within {} s", limits::POST.as_secs()));
+        match tokio::time::timeout(limits::POST, self.exchange(request)).await.unwrap_or_else(timed_out) {
+            Answer::Away { reason, pause } => Answer::Away { reason: with_url(reason), pause },
+            Answer::Unclear(reason) => Answer::Unclear(with_url(reason)),
+            Answer::Late(reason) => Answer::Late(with_url(reason)),
+            result @ (Answer::Taken | Answer::Refused(_)) => result,
         }
     }
 
@@ -73,16 +72,18 @@ impl Client {
         let (head, body) = match self.0.request(request).await {
             Ok(response) => response.into_parts(),
             Err(error) if error.is_connect() => return Answer::Away { reason: root(&error), pause: None },
-            Err(error) => return Answer::Unclear(format!("the connection ended without an answer: {}", root(&error))),
+            Err(error) => {
+                return Answer::Unclear(format!("the connection closed without a response: {}", root(&error)));
+            }
         };
-        // to its end, so that the connection can be used again
+        // Read the body to the end so that the connection can be reused.
         let body = Limited::new(body, LARGEST_ANSWER).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-        let pause = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
-        Answer::of_status(head.status.as_u16(), pause, &readable(&body))
+        let retry_after = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
+        Answer::of_status(head.status.as_u16(), retry_after, &readable(&body))
     }
 }
 
-/// The begin of an answer for people. A page of HTML would only hide the status.
+/// Returns the start of a response body for an error message. HTML is omitted because it would only obscure the status.
 fn readable(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
     if text.trim_start().starts_with('<') {
@@ -91,7 +92,7 @@ fn readable(body: &[u8]) -> String {
     text.chars().take(WHY).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-/// The first cause of an error: the ones above it only name the layers of the library.
+/// Returns the message of the innermost error. The outer ones only name layers of the HTTP library.
 fn root(error: &dyn std::error::Error) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
@@ -100,8 +101,8 @@ fn root(error: &dyn std::error::Error) -> String {
     last.to_string()
 }
 
-/// The body of the message with its headers that say what it is, and those of the signature. The error is no fault of the
-/// event.
+/// Builds a signed request from the message's body and its descriptive headers. An error here is never the event's
+/// fault.
 async fn request(target: &Target, message: &Inbound, event: &Event<'_>, now: Millis) -> Result<Post, String> {
     let path = target.secret_file.display();
     let secrets = tokio::fs::read(&target.secret_file).await.map_err(|e| format!("secret_file {path}: {e}"))?;
@@ -127,16 +128,19 @@ async fn request(target: &Target, message: &Inbound, event: &Event<'_>, now: Mil
     Ok(request)
 }
 
-/// What describes the event. Other headers could mean something to the application that the producer of an event must not
-/// say, `Authorization` or `X-Forwarded-For` for instance.
+/// Returns whether a header describes the event. Others are dropped, because a producer must not be able to send
+/// headers such as `Authorization` or `X-Forwarded-For` to the application.
 fn is_passed_on(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     ["content-type", "traceparent", "tracestate"].contains(&name.as_str())
         || ["ce-", "outboxd-"].iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// `{source}:{event_id}`, the id alone where the source is empty: the same however often the event is posted. All but
-/// letters, digits, `-` and `_` is percent-encoded. With a full stop in it two contents could have one signature.
+/// Returns `{source}:{event_id}`, or only the id if the source is empty. The value is the same for every delivery of an
+/// event.
+///
+/// Everything but letters, digits, `-` and `_` is percent-encoded. A dot separates the signed fields, so a dot in the
+/// id would let two different requests have the same signature.
 fn webhook_id(event: &Event<'_>) -> String {
     let (mut id, is_plain) = (String::new(), |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
     if !event.source.is_empty() {
@@ -147,10 +151,10 @@ fn webhook_id(event: &Event<'_>) -> String {
     id
 }
 
-/// One signature for each secret, a line of the file: while there are two, programs with either of them believe it.
+/// Signs the request with each secret in the file, one per line. Listing two secrets allows rotation without downtime.
 fn sign(secrets: &str, id: &str, seconds: i64, body: &[u8]) -> Result<String, String> {
-    const FORM: &str = "each line must be whsec_ and 24 to 64 random bytes in base64";
-    let one = |line: &str| {
+    const FORM: &str = "each line must be whsec_ followed by 24 to 64 random bytes in base64";
+    let sign_with = |line: &str| {
         let key = line.strip_prefix("whsec_").and_then(|key| BASE64.decode(key).ok());
         let key = key.filter(|key| (24..=64).contains(&key.len())).ok_or(FORM)?;
         let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &key));
@@ -162,8 +166,8 @@ fn sign(secrets: &str, id: &str, seconds: i64, body: &[u8]) -> Result<String, St
         .split(['\r', '\n'])
         .map(|line| line.trim_start_matches('\u{feff}').trim())
         .filter(|line| !line.is_empty());
-    let signatures = lines.map(one).collect::<Result<Vec<_>, &str>>()?;
-    if signatures.is_empty() { Err(format!("it is empty; {FORM}")) } else { Ok(signatures.join(" ")) }
+    let signatures = lines.map(sign_with).collect::<Result<Vec<_>, &str>>()?;
+    if signatures.is_empty() { Err(format!("the file is empty; {FORM}")) } else { Ok(signatures.join(" ")) }
 }
 
 #[cfg(test)]
@@ -178,8 +182,8 @@ mod tests {
     }
 
     #[test]
-    fn the_signature_is_that_of_the_standard() {
-        // of the reference implementation's own tests
+    fn signature_matches_the_reference_implementation() {
+        // This test vector comes from the Standard Webhooks reference implementation.
         let secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
         let signed =
             |secrets: &str| sign(secrets, "msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, br#"{"test": 2432232314}"#);
@@ -189,13 +193,13 @@ mod tests {
         let both = signed(&format!("{other}\n\n{secret}\n")).unwrap();
         assert!(both.ends_with(&format!(" {signature}")) && both.matches("v1,").count() == 2, "{both}");
         for bad in ["", "\n", "hunter2", "whsec_hunter2", "whsec_aHVudGVyMg==", "MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"] {
-            let why = signed(bad).unwrap_err();
-            assert!(why.contains("whsec_ and 24 to 64") && !why.contains("hunter2"), "{bad}: {why}");
+            let error = signed(bad).unwrap_err();
+            assert!(error.contains("whsec_ followed by 24 to 64") && !error.contains("hunter2"), "{bad}: {error}");
         }
     }
 
     #[test]
-    fn each_event_has_an_id_of_its_own_without_a_full_stop() {
+    fn webhook_id_is_unique_and_has_no_dots() {
         let id = |source: &str, id: &str| webhook_id(&identify(&message(source, id)).unwrap());
         assert_eq!(id("plant-a", "evt_1"), "plant-a:evt_1");
         assert_eq!(id("urn:plant.a", "e:1.7"), "urn%3Aplant%2Ea:e%3A1%2E7");
@@ -203,9 +207,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_says_what_the_event_is_and_nothing_that_its_producer_may_not_say() {
-        let folder = tempfile::tempdir().unwrap();
-        let secret_file = folder.path().join("secret");
+    async fn request_has_only_descriptive_and_signature_headers() {
+        let dir = tempfile::tempdir().unwrap();
+        let secret_file = dir.path().join("secret");
         let target = Target { url: "http://127.0.0.1:3000/outbox?a=b".into(), secret_file: secret_file.clone() };
         let message = message("shop", "e-1");
         let event = identify(&message).unwrap();
@@ -215,8 +219,8 @@ mod tests {
         let request = request(&target, &message, &event, 1_614_265_330_999).await.unwrap();
         let mut names: Vec<&str> = request.headers().keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
-        let wanted = ["ce-id", "ce-source", "ce-type", "content-type", "traceparent", "user-agent", "webhook-id"];
-        assert_eq!(names, [&wanted[..], &["webhook-signature", "webhook-timestamp"]].concat());
+        let expected = ["ce-id", "ce-source", "ce-type", "content-type", "traceparent", "user-agent", "webhook-id"];
+        assert_eq!(names, [&expected[..], &["webhook-signature", "webhook-timestamp"]].concat());
         assert_eq!(request.headers()["webhook-timestamp"], "1614265330");
         assert_eq!(request.headers()["content-type"], "application/json");
         assert_eq!(request.uri(), target.url.as_str());
@@ -226,8 +230,8 @@ mod tests {
     async fn byte_order_marks_in_the_secret_file_and_the_body_do_not_change_the_request() {
         const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
         const EVENT: &str = r#"{"specversion":"1.0","id":"1","source":"shop","type":"t"}"#;
-        let folder = tempfile::tempdir().unwrap();
-        let target = Target { url: "http://127.0.0.1:3000/".into(), secret_file: folder.path().join("secret") };
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target { url: "http://127.0.0.1:3000/".into(), secret_file: dir.path().join("secret") };
         let message = Inbound { payload: format!("\u{feff}{EVENT}").into(), ..Inbound::default() };
         let marked = format!("\u{feff}{SECRET} \r\n");
         let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -241,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_for_people_is_short_and_no_page() {
+    fn body_excerpt_is_short_and_omits_html() {
         assert_eq!(readable(b"no such\norder"), "no such order");
         assert_eq!(readable(b"\n<!doctype html><title>500</title>"), "");
         assert_eq!(readable(&[b'x'; 5_000]).len(), WHY);

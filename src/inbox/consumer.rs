@@ -1,18 +1,22 @@
-//! The consumer: applies what the source delivers, one request at the writer at a time, and answers after the commit.
-//! Between two deliveries it tries those again that wait in the database.
+//! The consumer actor, which applies inbound messages to the database.
 //!
-//! Only the daemon that owns the database consumes; another one opens its source when it takes over. Should two do so for
-//! a moment, each batch says what it follows on, and changes nothing where that is not the recorded position.
+//! The consumer receives batches from its [`Source`], submits them to the writer one at a time, and acknowledges them
+//! after the commit. Between batches it retries the events that wait in the database. Events with `apply = "http"` wait
+//! there until the application has accepted them (see [`posts`]).
 //!
-//! No handler waits for anything. A database that is locked or full makes the batch wait: the source keeps its messages
-//! alive meanwhile and pulls no more, because the receipts are here. A batch that the database refuses as a whole, though
-//! nothing is wrong with the database, is written message by message; the one that is refused again is counted.
+//! Only the leader consumes, and a standby subscribes when it takes over. If two daemons briefly overlap, the position
+//! fences them: a batch changes nothing unless it continues from the recorded position.
 //!
-//! Events for `apply = "http"` wait there until the application has taken them ([`posts`]).
+//! # Failures
 //!
-//! Where too many events wait, it only tries those: the receipts that it keeps then hold the stream back.
+//! The message handler never blocks. If the database is locked or full, the batch is retried with backoff. The consumer
+//! keeps its receipt meanwhile, so the source extends the ack deadline and pulls nothing more. The same backpressure
+//! applies while too many events are waiting.
 //!
-//! What it keeps in memory can be lost at any time: a new session with the stream starts at the database's position.
+//! If a healthy database rejects a whole batch, its messages are written one at a time, and the failure is counted
+//! against the message that is rejected again.
+//!
+//! All in-memory state can be lost at any time, because a new session starts from the position in the database.
 
 mod posts;
 
@@ -43,109 +47,114 @@ use outboxd_core::sqlite::error::{Result, StoreError, chain};
 pub use posts::Came;
 use posts::Posts;
 
-/// First pause before a batch is tried again; doubled up to [`LONGEST_PAUSE`].
+/// The delay before a failed batch is retried. It doubles up to [`MAX_BACKOFF`].
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
-/// Pause between two looks at those that wait, in which a delivery has its turn; longer where none of them got on.
+/// The minimum time between two retries of waiting events, which lets a new batch in between.
 const NEXT_LOOK: Duration = Duration::from_millis(5);
+/// The same after a retry in which no event made progress.
 const NEXT_LOOK_IN_VAIN: Duration = Duration::from_millis(500);
 
-/// What follows where too many events wait.
-const HELD_BACK: &str = "nothing more is taken from the stream until half of them are settled";
+/// Describes the effect of too many waiting events, for the log and the status.
+const HELD_BACK: &str = "nothing more is taken from the stream until half of them are processed";
 
-/// Most events that waited and are tried in one transaction.
+/// The maximum number of waiting events retried in one transaction.
 const MOST_TRIED: usize = 256;
 
-/// A writer that crashed is started again; a job that panics crashes always. Tries before the job is suspected.
+/// How many writer crashes are tolerated before the batch is assumed to cause them. A crashed writer is restarted, but
+/// a job that panics would crash it every time.
 const CRASHES: u32 = 3;
 
-/// Messages of the consumer.
+/// The messages that the consumer handles.
 #[derive(Debug)]
 pub enum ConsumerMsg {
-    /// Whether this daemon owns the database now; sent by itself.
+    /// This daemon has become, or is no longer, the leader.
     Owns(bool),
-    /// Messages of the stream.
+    /// A batch from the source.
     Inbound(Box<Delivery>),
-    /// The writer has answered.
+    /// The writer's result for the current batch.
     Done(Result<Applied>),
-    /// The same for events that waited, so many of which were posted before.
+    /// The writer's result for a retry of waiting events, with the number of HTTP delivery results that it included.
     Tried(usize, Result<Applied>),
-    /// Try again what could not be written.
+    /// The backoff after a failed write has elapsed.
     Again,
-    /// An event that waits may be due.
+    /// A waiting event may be due.
     Look,
-    /// A person has changed what waits.
+    /// An operator has retried or discarded a dead letter.
     Changed,
-    /// Rows whose turn it is to be posted.
+    /// The ids of rows that are ready for HTTP delivery.
     ToPost(Result<Vec<i64>>),
-    /// What came of the post of a row.
+    /// The HTTP delivery of a row has finished.
     Came(i64, Came),
-    /// The recorded position, for a session that begins.
+    /// Reads the recorded position at the start of a session.
     Position(RpcReplyPort<Result<Option<Position>, String>>),
-    /// Record a position.
+    /// Overwrites the recorded position.
     Establish(Position, RpcReplyPort<Result<(), String>>),
-    /// Rules for the batches that come.
+    /// Replaces the settings and handlers for subsequent batches.
     Adopt(Arc<Inbox>),
-    /// Pull nothing more, and answer when everything on its way is applied and told to the broker.
+    /// Stops pulling, and replies once everything in flight has been applied and acknowledged.
     Quiesce(RpcReplyPort<()>),
 }
 
-/// What a consumer is made of.
+/// The arguments for spawning a [`Consumer`].
 #[derive(Clone)]
 pub struct ConsumerArgs {
     pub tools: Tools,
     pub source: Arc<dyn Source>,
     pub inbox: Arc<Inbox>,
-    /// Whether this daemon owns the database.
+    /// Whether this daemon is the leader.
     pub owns: watch::Receiver<bool>,
 }
 
-/// The actor; see the module.
+/// The actor that consumes one inbox.
 pub struct Consumer;
 
-/// A delivery that is being applied.
+/// The batch that is being applied.
 #[derive(Debug)]
 struct Current {
     batch: Batch,
     receipt: Receipt,
-    /// Of the messages that are written.
+    /// One for each message that has been committed so far.
     verdicts: Vec<Verdict>,
-    /// The rest was refused as a whole: it is written message by message.
+    /// The database rejected the batch, so the remaining messages are written one at a time.
     one_by_one: bool,
-    /// Why the next message was refused when it was written alone.
+    /// The error with which the next message was rejected on its own. The next write records it as that message's
+    /// failure.
     blame: Option<String>,
-    /// The last message that was blamed, by its place: blamed twice, the database cannot even count.
+    /// The index of the last message that was given a forced failure. If the same one is rejected again, the database
+    /// cannot even record the failure.
     blamed: Option<usize>,
     crashes: u32,
 }
 
-/// How many of those that wait are tried in one transaction.
+/// How many waiting events are retried per transaction.
 #[derive(Clone, Debug, Default)]
 enum Tries {
     #[default]
     Many,
-    /// Several were refused as a whole: until the one at fault is found.
+    /// A batch was rejected, so events are retried singly to find the cause.
     One,
-    /// The next one fails for this reason: the first that was posted, or the first that is due.
+    /// Records `reason` as a failure of the next event: the first completed delivery if `posted`, and otherwise the
+    /// first event that is due.
     Blame { reason: String, posted: bool },
 }
 
-/// When and how those that wait are tried again.
+/// When and how waiting events are retried.
 #[derive(Debug, Default)]
 struct Patience {
-    /// The next look; none where nothing waits.
+    /// The time of the next retry, or `None` if no event is waiting.
     at: Option<Instant>,
     not_before: Option<Instant>,
     timer: Option<AbortHandle>,
-    /// The writer has them.
+    /// A retry has been submitted to the writer.
     is_asked: bool,
-    /// The writer could not: the next try is the next look.
+    /// The last retry failed, so completed deliveries also wait until `next_at`.
     is_refused: bool,
     tries: Tries,
 }
 
-/// State of the consumer.
+/// The state of a [`Consumer`].
 pub struct ConsumerState {
     args: ConsumerArgs,
     myself: ActorRef<ConsumerMsg>,
@@ -155,10 +164,10 @@ pub struct ConsumerState {
     current: Option<Current>,
     patience: Patience,
     posts: Posts,
-    /// What waits, as of the last commit.
+    /// The waiting events as of the last commit.
     waiting: Waiting,
     versions: Versions,
-    /// So much waits that nothing more is taken.
+    /// Too many events are waiting, so no new batch is applied.
     is_full: bool,
     pause: Duration,
 }
@@ -169,10 +178,10 @@ impl Actor for Consumer {
     type Arguments = ConsumerArgs;
 
     async fn pre_start(&self, myself: ActorRef<ConsumerMsg>, args: ConsumerArgs) -> ActorResult<ConsumerState> {
-        // several inboxes have one each
+        // Each inbox has its own heartbeat.
         let heart = args.tools.board.loops().register(&format!("consumer {}", args.inbox.rules.durable), limits::STALL);
         heart.rest();
-        tokio::spawn(follow(args.owns.clone(), myself.clone(), |owns| ConsumerMsg::Owns(*owns)));
+        tokio::spawn(follow(args.owns.clone(), myself.clone(), |is_leader| ConsumerMsg::Owns(*is_leader)));
         Ok(ConsumerState {
             args,
             myself,
@@ -192,17 +201,17 @@ impl Actor for Consumer {
     async fn handle(&self, _: ActorRef<ConsumerMsg>, message: ConsumerMsg, state: &mut ConsumerState) -> ActorResult {
         state.heart.beat();
         match message {
-            ConsumerMsg::Owns(owns) => state.own(owns),
+            ConsumerMsg::Owns(is_leader) => state.own(is_leader),
             ConsumerMsg::Inbound(delivery) => state.queue.push_back(*delivery),
             ConsumerMsg::Done(Ok(applied)) => state.written(applied),
             ConsumerMsg::Done(Err(error)) => state.refused(&error),
             ConsumerMsg::Tried(posted, result) => state.tried(posted, result),
             ConsumerMsg::Again => state.write(),
-            // a look at what is due follows each message
+            // Due work is started below, after every message.
             ConsumerMsg::Look => {}
             ConsumerMsg::Changed => state.patience.at = Some(Instant::now()),
-            ConsumerMsg::ToPost(read) => state.line_up(read),
-            ConsumerMsg::Came(id, came) => state.came(id, came),
+            ConsumerMsg::ToPost(result) => state.line_up(result),
+            ConsumerMsg::Came(id, attempt) => state.came(id, attempt),
             ConsumerMsg::Position(reply) => state.position(reply),
             ConsumerMsg::Establish(position, reply) => state.establish(position, reply),
             ConsumerMsg::Adopt(inbox) => state.args.inbox = inbox,
@@ -216,7 +225,7 @@ impl Actor for Consumer {
     }
 
     async fn post_stop(&self, _: ActorRef<ConsumerMsg>, state: &mut ConsumerState) -> ActorResult {
-        // a clean stop is no loop that is gone
+        // Unregister the heartbeat, so that a clean stop is not reported as a stall.
         state.heart.retire();
         Ok(())
     }
@@ -231,13 +240,13 @@ fn is_trickle(batch: &Batch, now: Millis) -> bool {
 }
 
 impl ConsumerState {
-    fn own(&mut self, owns: bool) {
-        if !owns {
+    fn own(&mut self, is_leader: bool) {
+        if !is_leader {
             self.tap = None;
             self.queue.clear();
             self.posts.forget();
-            let reason = format!("{STANDING_BY}: the database has another owner, or none yet");
-            return self.args.tools.board.inbox(&self.args.inbox.rules.durable, |facts| facts.reason = reason);
+            let reason = format!("{STANDING_BY}: this daemon is not the leader");
+            return self.args.tools.board.inbox(&self.args.inbox.rules.durable, |status| status.reason = reason);
         }
         if self.tap.is_none() {
             self.tap = Some(self.args.source.open(Arc::new(Door(self.myself.clone()))));
@@ -249,9 +258,9 @@ impl ConsumerState {
     fn position(&self, reply: RpcReplyPort<Result<Option<Position>, String>>) {
         let (store, inbox) = (self.args.tools.store.clone(), Arc::clone(&self.args.inbox));
         tokio::spawn(async move {
-            let read = store.read(move |conn| position::read(conn, &inbox.rules.durable)).await;
-            // the session may be gone
-            let _ = reply.send(read.map_err(|error| chain(&error)));
+            let result = store.read(move |conn| position::read(conn, &inbox.rules.durable)).await;
+            // The session may have ended.
+            let _ = reply.send(result.map_err(|error| chain(&error)));
         });
     }
 
@@ -264,10 +273,10 @@ impl ConsumerState {
         });
     }
 
-    /// Gives the writer the next thing to do, where it has nothing of ours.
+    /// Submits the next piece of work, unless the writer already has one from this consumer.
     fn pump(&mut self) {
-        let is_at_work = self.tap.is_some() || self.posts.is_ending();
-        if self.current.is_some() || self.patience.is_asked || !is_at_work {
+        let is_active = self.tap.is_some() || self.posts.is_ending();
+        if self.current.is_some() || self.patience.is_asked || !is_active {
             return;
         }
         if self.patience.at.is_some_and(|at| at <= Instant::now()) || self.may_write_answers() {
@@ -290,53 +299,55 @@ impl ConsumerState {
         self.write();
     }
 
-    /// What the application has answered is written at once, except that a delivery has its turn in between.
+    /// Returns whether completed HTTP deliveries should be recorded now. They are recorded immediately, except that
+    /// queued batches get a turn in between.
     fn may_write_answers(&self) -> bool {
         let is_idle = self.queue.is_empty() || self.is_full;
         let is_next = || self.patience.not_before.is_none_or(|at| at <= Instant::now());
         !self.posts.answers.is_empty() && !self.patience.is_refused && (is_idle || is_next())
     }
 
-    /// Asks the writer for the next part of the delivery.
+    /// Submits the next part of the current batch to the writer.
     fn write(&mut self) {
         let Some(current) = &mut self.current else { return };
-        let (batch, blame, begin) = (current.batch.clone(), current.blame.take(), current.verdicts.len());
-        let end = if current.one_by_one { begin + 1 } else { batch.messages.len() };
-        let is_first_part = begin == 0 && !current.one_by_one;
-        // answers to posts would have to wait behind the delivery
+        let (batch, blame, start) = (current.batch.clone(), current.blame.take(), current.verdicts.len());
+        let end = if current.one_by_one { start + 1 } else { batch.messages.len() };
+        let is_first_part = start == 0 && !current.one_by_one;
+        // Delaying the commit would also delay the results of HTTP deliveries.
         let may_wait = is_first_part && self.queue.is_empty() && !self.args.inbox.posts_events();
         let kind =
             if may_wait && is_trickle(&batch, self.args.tools.clock.now()) { Kind::ApplyFew } else { Kind::Apply };
         self.ask(
             kind,
-            move |tx, inbox, now| apply::apply(tx, inbox, &batch, begin..end, blame.as_deref(), now),
+            move |tx, inbox, now| apply::apply(tx, inbox, &batch, start..end, blame.as_deref(), now),
             ConsumerMsg::Done,
         );
     }
 
-    /// Asks the writer to settle those that were posted, and to try those again that wait and are due.
+    /// Asks the writer to record completed HTTP deliveries and to retry the waiting events that are due.
     fn try_waiting(&mut self) {
         self.patience.is_asked = true;
-        let (most, answers, blame) = match &self.patience.tries {
+        let (limit, max_completed, blame) = match &self.patience.tries {
             Tries::Many => (MOST_TRIED, MOST_TRIED, None),
             Tries::One => (1, 1, None),
-            // an answer that came since then has done nothing
+            // A delivery that completed after the failure cannot have caused it.
             Tries::Blame { reason, posted } => (1, usize::from(*posted), Some(reason.clone())),
         };
-        let posted: Vec<_> = self.posts.answers.iter().take(answers).cloned().collect();
+        let posted: Vec<_> = self.posts.answers.iter().take(max_completed).cloned().collect();
         let count = posted.len();
         self.ask(
             Kind::Apply,
-            move |tx, inbox, now| apply::try_waiting(tx, inbox, &posted, most, blame.as_deref(), now),
+            move |tx, inbox, now| apply::try_waiting(tx, inbox, &posted, limit, blame.as_deref(), now),
             move |result| ConsumerMsg::Tried(count, result),
         );
     }
 
+    /// Runs `work` on the writer with capture suppressed, and sends the result back to this actor.
     fn ask(
         &self,
         kind: Kind,
         mut work: impl FnMut(&rusqlite::Transaction<'_>, &Inbox, Millis) -> Result<Applied> + Send + 'static,
-        tell: impl FnOnce(Result<Applied>) -> ConsumerMsg + Send + 'static,
+        to_message: impl FnOnce(Result<Applied>) -> ConsumerMsg + Send + 'static,
     ) {
         let (inbox, clock) = (Arc::clone(&self.args.inbox), Arc::clone(&self.args.tools.clock));
         let (writer, myself) = (self.args.tools.writer.clone(), self.myself.clone());
@@ -349,8 +360,8 @@ impl ConsumerState {
                 capture::silently(tx, || work(tx, &inbox, clock.now()))
             };
             let result = writer.write(kind, job).await;
-            // the consumer may be gone: then its messages come again and are duplicates
-            let _ = myself.cast(tell(result));
+            // If the consumer has stopped, the messages are redelivered and recognized as duplicates.
+            let _ = myself.cast(to_message(result));
         });
     }
 
@@ -374,15 +385,15 @@ impl ConsumerState {
         let tries = std::mem::take(&mut self.patience.tries);
         match result {
             Ok(applied) => {
-                // fewer where another daemon had the database meanwhile
+                // The buffer is shorter if leadership was lost in the meantime.
                 let written = posted.min(self.posts.answers.len());
                 self.posts.answers.drain(..written);
                 self.tell(&applied);
                 if matches!(tries, Tries::One) && !applied.verdicts.is_empty() {
                     self.patience.tries = tries;
                 }
-                let got_on = applied.verdicts.iter().any(|verdict| !matches!(verdict, Verdict::Waiting(_)));
-                let pause = if got_on { NEXT_LOOK } else { NEXT_LOOK_IN_VAIN };
+                let made_progress = applied.verdicts.iter().any(|verdict| !matches!(verdict, Verdict::Waiting(_)));
+                let pause = if made_progress { NEXT_LOOK } else { NEXT_LOOK_IN_VAIN };
                 self.patience.not_before = Some(Instant::now() + pause);
                 self.look_at(&applied.waiting);
             }
@@ -397,14 +408,15 @@ impl ConsumerState {
         }
     }
 
-    /// Those that wait are looked at when the first of them is due, and now and then: a person may have released some.
+    /// Schedules a retry for when the first waiting event is due. The delay is capped, because an operator may unblock
+    /// events at any time.
     fn look_at(&mut self, waiting: &Waiting) {
         if waiting.events == 0 {
             self.patience.at = None;
             return;
         }
-        let left = waiting.due.map_or(Millis::MAX, |due| due.saturating_sub(self.args.tools.clock.now()));
-        self.look_in(Duration::from_millis(u64::try_from(left).unwrap_or(0)).min(LOOK_AGAIN));
+        let remaining = waiting.due.map_or(Millis::MAX, |due| due.saturating_sub(self.args.tools.clock.now()));
+        self.look_in(Duration::from_millis(u64::try_from(remaining).unwrap_or(0)).min(LOOK_AGAIN));
     }
 
     fn look_in(&mut self, wait: Duration) {
@@ -412,16 +424,16 @@ impl ConsumerState {
         let at = (now + wait).max(self.patience.not_before.unwrap_or(now));
         let timer = self.myself.send_after(at - now, || ConsumerMsg::Look).abort_handle();
         self.patience.at = Some(at);
-        if let Some(before) = self.patience.timer.replace(timer) {
-            before.abort();
+        if let Some(previous) = self.patience.timer.replace(timer) {
+            previous.abort();
         }
     }
 
-    /// Counters, and what a person should know.
-    fn tell(&mut self, done: &Applied) {
+    /// Updates the metrics, the log and the status after a commit.
+    fn tell(&mut self, result: &Applied) {
         let (mut applied, mut duplicates, mut stale) = (0u64, 0u64, 0u64);
         let mut dead: Vec<&Cause> = Vec::new();
-        for verdict in &done.verdicts {
+        for verdict in &result.verdicts {
             match verdict {
                 Verdict::Applied | Verdict::Stored => applied += 1,
                 Verdict::Duplicate => duplicates += 1,
@@ -436,68 +448,73 @@ impl ConsumerState {
         let (metrics, durable) = (&self.args.tools.metrics, &self.args.inbox.rules.durable);
         metrics.inbox_applied(applied);
         metrics.inbox_duplicates(duplicates);
-        metrics.inbox_unmatched(done.unmatched);
+        metrics.inbox_unmatched(result.unmatched);
         metrics.inbox_stale(stale);
-        metrics.inbox_missed(done.missed);
-        metrics.inbox_emptied(done.emptied);
-        // one line for many: whoever publishes can make as many as he likes
+        metrics.inbox_missed(result.missed);
+        metrics.inbox_emptied(result.emptied);
+        // Log once per batch, because any publisher can produce an unlimited number of dead letters.
         if let Some(cause) = dead.first() {
             let events = dead.len();
-            tracing::warn!(durable, events, %cause, "inbox: kept a dead letter, `outboxd inbox list` shows it");
+            tracing::warn!(durable, events, %cause, "inbox: stored a dead letter; see `outboxd inbox list`");
         }
-        if done.emptied > 0 {
-            let events = done.emptied;
-            tracing::error!(durable, events, "inbox: too many dead letters, the content of these is not kept");
+        if result.emptied > 0 {
+            let events = result.emptied;
+            tracing::error!(durable, events, "inbox: too many dead letters; the content of these was not stored");
         }
         if stale > 0 {
             let events = stale;
-            tracing::warn!(durable, events, "inbox: events changed nothing, a later state may be there already");
+            tracing::warn!(
+                durable,
+                events,
+                "inbox: events changed nothing; a newer version may already have been applied"
+            );
         }
-        tell_jumps(&mut self.versions, &self.args, &done.versions);
-        if done.missed > 0 {
-            let events = done.missed;
+        tell_jumps(&mut self.versions, &self.args, &result.versions);
+        if result.missed > 0 {
+            let events = result.missed;
             tracing::error!(durable, events, "inbox: the stream has dropped messages before they were delivered");
         }
-        if done.waiting.to_post > 0 {
+        if result.waiting.to_post > 0 {
             self.posts.expect_more();
         }
-        self.waiting = done.waiting.clone();
+        self.waiting = result.waiting.clone();
         self.show();
     }
 
-    /// What waits and why, for the board. Events that the application takes one after the other are no trouble.
+    /// Publishes the number of waiting events and the reason to the status. Events that are only queued for HTTP
+    /// delivery are not reported as a problem.
     fn show(&mut self) {
         let (durable, Waiting { events, reason, .. }) = (&self.args.inbox.rules.durable, &self.waiting);
         let was_full = self.is_full;
         self.is_full = self.waiting.is_full(was_full);
-        let away = self.posts.trouble();
-        let reason = away.as_ref().filter(|_| *events > 0).unwrap_or(reason);
+        let outage = self.posts.trouble();
+        let reason = outage.as_ref().filter(|_| *events > 0).unwrap_or(reason);
         if self.is_full && !was_full {
-            tracing::error!(durable, events, reason, "inbox: too many events wait; {HELD_BACK}");
+            tracing::error!(durable, events, reason, "inbox: too many events are waiting; {HELD_BACK}");
         }
         let trouble = if self.is_full { format!("{HELD_BACK}: {reason}") } else { reason.clone() };
-        let flows = trouble.is_empty() && self.waiting.to_post > 0;
-        let (waiting, to_post) = if flows { (0, *events) } else { (*events, 0) };
-        let before = self.args.tools.board.inbox(durable, |facts| {
-            (facts.trouble, facts.to_post) = (trouble, to_post);
-            std::mem::replace(&mut facts.waiting, waiting)
+        let is_flowing = trouble.is_empty() && self.waiting.to_post > 0;
+        let (waiting, to_post) = if is_flowing { (0, *events) } else { (*events, 0) };
+        let before = self.args.tools.board.inbox(durable, |status| {
+            (status.trouble, status.to_post) = (trouble, to_post);
+            std::mem::replace(&mut status.waiting, waiting)
         });
-        if before == 0 && waiting > 0 && away.is_none() {
+        if before == 0 && waiting > 0 && outage.is_none() {
             tracing::warn!(
                 durable,
                 events,
                 reason,
-                "inbox: events wait, and later ones of their aggregates behind them"
+                "inbox: events are waiting and block later events of their aggregates"
             );
         }
     }
 
-    /// The writer could not write a part of the delivery.
+    /// Handles a failure to write part of the current batch.
     fn refused(&mut self, error: &StoreError) {
         let Some(current) = &mut self.current else { return };
         match error {
             StoreError::Conflict(_) => {
-                // something between is missing here, or the stream is another one: what is here comes again
+                // There is a gap before this batch, or the stream was replaced. The messages will be redelivered.
                 tracing::warn!(%error, "inbox: dropped a batch");
                 self.current = None;
                 return;
@@ -509,23 +526,22 @@ impl ConsumerState {
         self.wait(error);
     }
 
-    /// Nothing is counted; the next try is after a pause.
+    /// Retries the write after a delay, without counting a failure against any message.
     fn wait(&mut self, error: &StoreError) {
         let text = chain(error);
         let durable = &self.args.inbox.rules.durable;
-        if self.args.tools.board.inbox(durable, |facts| std::mem::replace(&mut facts.trouble, text.clone()) != text) {
+        if self.args.tools.board.inbox(durable, |status| std::mem::replace(&mut status.trouble, text.clone()) != text) {
             tracing::warn!(
                 durable,
                 error = text,
-                "inbox: the database cannot be written, nothing is counted, trying for ever"
+                "inbox: cannot write to the database; retrying indefinitely without using up attempts"
             );
         }
         self.myself.send_after(self.pause, || ConsumerMsg::Again);
         self.pause = (self.pause * 2).min(LONGEST_PAUSE);
     }
 
-    /// A batch that the database refuses though nothing is wrong with it: written message by message, and the one that is
-    /// refused again is to blame.
+    /// Finds the message that makes a healthy database reject the batch, by writing the messages one at a time.
     fn suspect(&mut self, error: &StoreError) {
         let Some(current) = &mut self.current else { return };
         let next = current.verdicts.len();
@@ -548,24 +564,24 @@ impl ConsumerState {
         tap.stop_pulling();
         let closed = (!self.is_full).then(|| tap.closed());
         if self.is_full {
-            // what is held back comes again
+            // The queued messages will be redelivered.
             self.tap = None;
             self.queue.clear();
         }
-        let posted = self.posts.end();
+        let drained = self.posts.end();
         tokio::spawn(async move {
             if let Some(closed) = closed {
                 closed.await;
             }
-            // an application that needs longer gets the event again
-            let _ = tokio::time::timeout(limits::POST_END, posted.notified()).await;
-            // who asked may have stopped waiting
+            // If the application takes longer than this, the event is delivered again later.
+            let _ = tokio::time::timeout(limits::POST_END, drained.notified()).await;
+            // The caller may have timed out.
             let _ = reply.send(());
         });
     }
 }
 
-/// One line for many: the first of them.
+/// Counts the version jumps of a batch and logs the first one.
 fn tell_jumps(versions: &mut Versions, args: &ConsumerArgs, applied: &[(String, i64)]) {
     let mut jumps = applied.iter().filter_map(|(name, to)| Some((name, versions.jump(name, *to)?, *to)));
     let Some((name, from, to)) = jumps.next() else { return };
@@ -584,14 +600,14 @@ fn tell_jumps(versions: &mut Versions, args: &ConsumerArgs, applied: &[(String, 
     );
 }
 
-/// Nothing is wrong with the database: something in the messages makes it refuse.
+/// Returns whether the error was caused by the content of a message rather than by the state of the database.
 fn is_of_content(error: &StoreError) -> bool {
     use StoreError::{Constraint, Crashed, Refused, Sqlite};
     matches!(error, Constraint(_) | Sqlite(_) | Refused(_) | Crashed(_))
 }
 
-/// The inbox as the source sees it. It holds the actor only: the source lives on a thread of its own, where the last
-/// handle of the database must not be dropped.
+/// The source's handle to the consumer. It holds only the actor reference, because the source runs on its own thread,
+/// which must not drop the last handle to the database.
 struct Door(ActorRef<ConsumerMsg>);
 
 const STOPPED: &str = "the consumer has stopped";
@@ -610,7 +626,7 @@ impl Inlet for Door {
     }
 
     fn deliver(&self, delivery: Delivery) {
-        // refused where the consumer is draining or gone: the receipt says so when it drops
+        // This fails if the consumer is draining or has stopped. Dropping the receipt then tells the source.
         let _ = self.0.cast(ConsumerMsg::Inbound(Box::new(delivery)));
     }
 }

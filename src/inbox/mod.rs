@@ -1,4 +1,4 @@
-//! The inbox of the daemon: the actor that brings inbound messages to the database.
+//! The daemon's side of the inbox: the consumer actor, and HTTP delivery to the application.
 
 mod client;
 pub mod consumer;

@@ -1,9 +1,10 @@
-//! Backfill: every row of a captured table becomes an event, for readers that have not been told of it: the table had rows
-//! before its capture, or lost its triggers for a while.
+//! Backfill, which writes an event for every row of a captured table.
 //!
-//! Invariants: one transaction reads rows and writes their events, so an event holds the row as it stands, behind every
-//! older event of that row · the key of the last row commits with the events, so a backfill that was killed goes on there ·
-//! new triggers forget that key: what changed while there were none may lie before it.
+//! Consumers need this if the table had rows before it was captured, or if its triggers were missing for a while.
+//!
+//! Rows are read in the transaction that writes their events, so each event has the row's current state and follows all
+//! older events of that row. The cursor commits with the events, so an interrupted backfill resumes where it stopped.
+//! Recreating the triggers resets the cursor, because rows before it may have changed while there were none.
 
 pub mod missed;
 
@@ -25,25 +26,25 @@ use crate::sqlite::statements::Statements;
 
 const STEP: &str = "backfill a captured table";
 
-/// How long one transaction should write events; finding the place, and the commit, come on top.
+/// How long one transaction should spend writing events, not counting the seek and the commit.
 pub const HOLD: Duration = Duration::from_millis(3);
 
-/// The same while other processes have the database open but do not write.
+/// The time budget while other processes have the database open but are not writing.
 pub const IDLE_HOLD: Duration = Duration::from_millis(20);
 
-/// The same while no other process has the database open.
+/// The time budget while no other process has the database open.
 pub const ALONE_HOLD: Duration = Duration::from_millis(50);
 
-/// The most rows of one statement, and of a transaction for each [`HOLD`] that it may last.
+/// The maximum number of rows per statement, and per [`TIME_BUDGET`] of a transaction's duration.
 const BATCH: i64 = 256;
 
-/// What the events are called behind their type.
+/// The suffix of the event type of backfilled events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// The row as it stands, whether a reader knows it or not.
+    /// The current state of the row, which a consumer may or may not have seen.
     Snapshot,
-    /// For readers that do not know snapshots, and take an update of a row that is new to them.
+    /// For consumers that do not handle snapshots but accept an update of an unknown row.
     Updated,
 }
 
@@ -57,13 +58,13 @@ impl Kind {
     }
 }
 
-/// What one transaction told, or what is left to tell.
+/// The number of rows that one transaction backfilled, or that remain to be backfilled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Told {
     pub table: String,
     pub event_type: String,
     pub rows: i64,
-    /// No row is left.
+    /// Whether no rows remain.
     pub finished: bool,
 }
 
@@ -111,10 +112,11 @@ impl ToSql for Part {
     }
 }
 
-/// How many rows a backfill has to tell, or still has where one was interrupted. Reads the whole table.
+/// Counts the rows that a backfill still has to write. Scans the whole table.
 ///
 /// # Errors
-/// [`StoreError::NotFound`] for a table that is not captured, [`StoreError::Refused`] where its rows cannot be told.
+/// Returns [`StoreError::NotFound`] if the table is not captured, and [`StoreError::Refused`] if it cannot be
+/// backfilled.
 pub fn ahead(conn: &Connection, table: &str, kind: Kind) -> Result<Told> {
     let (table, spec) = find(conn, table)?.ok_or_else(|| not_captured(table))?;
     if schema::columns(conn, &table).step(STEP)?.is_empty() {
@@ -126,63 +128,64 @@ pub fn ahead(conn: &Connection, table: &str, kind: Kind) -> Result<Told> {
     }
     let plan = installed_plan(conn, &table, spec)?;
     table::check_rows(conn, &plan)?;
-    let place = place(conn, &table, kind)?;
-    BatchWriter::prepare(conn, &plan, &kind.of(&plan), &place)?;
-    let sql = format!("SELECT count(*) FROM {} AS x {}", quote(&plan.table), behind(&plan, &place));
-    let rows = conn.query_row(&sql, params_from_iter(place), |r| r.get(0)).step(STEP)?;
+    let cursor = place(conn, &table, kind)?;
+    BatchWriter::prepare(conn, &plan, &kind.of(&plan), &cursor)?;
+    let sql = format!("SELECT count(*) FROM {} AS x {}", quote(&plan.table), behind(&plan, &cursor));
+    let rows = conn.query_row(&sql, params_from_iter(cursor), |r| r.get(0)).step(STEP)?;
     Ok(Told { event_type: kind.of(&plan), table, rows, finished: false })
 }
 
-/// Tells the next rows, for as long as `hold`, but at least one. To be called until it answers that it is finished; a call
-/// after that begins again.
+/// Writes events for the next rows until `budget` is used up, and for at least one row.
+///
+/// Call this repeatedly until the result is `finished`. A further call starts a new backfill.
 ///
 /// # Errors
-/// Those of [`ahead`].
-pub fn slice(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, hold: Duration) -> Result<Told> {
+/// The same as for [`remaining`].
+pub fn slice(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, budget: Duration) -> Result<Told> {
     let (table, spec) = find(tx, table)?.ok_or_else(|| not_captured(table))?;
     let plan = installed_plan(tx, &table, spec)?;
-    let (mut place, event_type) = (place(tx, &table, kind)?, kind.of(&plan));
-    if place.is_empty() {
+    let (mut cursor, event_type) = (place(tx, &table, kind)?, kind.of(&plan));
+    if cursor.is_empty() {
         audit::write(tx, actor, "capture backfill", &table, &format!("begun: every row as {event_type}"))?;
     }
-    let most_rows = BATCH.saturating_mul((hold.as_millis() / HOLD.as_millis()).clamp(1, 1 << 32) as i64);
-    let mut writer = BatchWriter::prepare(tx, &plan, &event_type, &place)?;
+    let max_rows = BATCH.saturating_mul((budget.as_millis() / HOLD.as_millis()).clamp(1, 1 << 32) as i64);
+    let mut writer = BatchWriter::prepare(tx, &plan, &event_type, &cursor)?;
     // The size of the rows is unknown, so the first batch is one row.
     let (mut elapsed, mut rows, mut size) = (Duration::ZERO, 0, 1);
     let finished = loop {
         // Compiling the statements does not count: for a wide table it alone would use up the time.
-        let began = Instant::now();
-        let batch = writer.write(&place, size).step(STEP)?;
-        (elapsed, rows) = (elapsed + began.elapsed(), rows + batch.rows);
+        let started = Instant::now();
+        let batch = writer.write(&cursor, size).step(STEP)?;
+        (elapsed, rows) = (elapsed + started.elapsed(), rows + batch.rows);
         let Some(last) = batch.last else { break true };
-        let had_cursor = !std::mem::replace(&mut place, last).is_empty();
-        size = next_size(size, rows, elapsed, hold).min(most_rows - rows);
+        let had_cursor = !std::mem::replace(&mut cursor, last).is_empty();
+        size = next_size(size, rows, elapsed, budget).min(max_rows - rows);
         if size == 0 {
             break false;
         }
         if !had_cursor {
-            writer = BatchWriter::prepare(tx, &plan, &event_type, &place)?;
+            writer = BatchWriter::prepare(tx, &plan, &event_type, &cursor)?;
         }
     };
     if finished {
-        place.clear();
-        // one under the other name that was broken off is no longer wanted: it begins again
+        cursor.clear();
+        // Also discard the cursor of an interrupted backfill of the other kind.
         forget(tx, &table)?;
         missed::clear(tx, &table)?;
         audit::write(tx, actor, "capture backfill", &table, "finished")?;
     }
-    note(tx, &table, kind, &place)?;
+    note(tx, &table, kind, &cursor)?;
     Ok(Told { table, event_type, rows, finished })
 }
 
 /// Returns how many rows fit into the rest of `hold`, at the rate so far.
-fn next_size(size: i64, rows: i64, elapsed: Duration, hold: Duration) -> i64 {
-    let fitting = hold.saturating_sub(elapsed).as_secs_f64() / elapsed.as_secs_f64() * rows as f64;
+fn next_size(size: i64, rows: i64, elapsed: Duration, budget: Duration) -> i64 {
+    let fitting = budget.saturating_sub(elapsed).as_secs_f64() / elapsed.as_secs_f64() * rows as f64;
     // A few rows say little about the following ones, so batches grow gradually.
     (fitting.ceil() as i64).min(size * 8).min(BATCH)
 }
 
-/// The captured tables whose rows were all told since they have their triggers.
+/// Returns the captured tables that have been completely backfilled since their triggers were created.
 pub fn finished(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT table_name FROM outboxd_captures
         WHERE '[]' IN (SELECT value FROM outboxd_meta
@@ -190,12 +193,12 @@ pub fn finished(conn: &Connection) -> Result<Vec<String>> {
     conn.list(SQL, [], |r| r.get(0)).step(STEP)
 }
 
-/// The names of all captured tables, in order, including those that were dropped.
+/// Returns the names of all captured tables in order, including those that were dropped.
 pub fn captured_tables(conn: &Connection) -> Result<Vec<String>> {
     conn.list("SELECT table_name FROM outboxd_captures ORDER BY table_name", [], |r| r.get(0)).step(STEP)
 }
 
-/// The names of the captured tables that exist, possibly under a new name: a renamed table keeps its triggers.
+/// Returns the names of the captured tables that exist, possibly under a new name. A renamed table keeps its triggers.
 pub fn existing_tables(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT table_name FROM outboxd_captures
         WHERE lower(table_name) IN (SELECT lower(name) FROM sqlite_master WHERE type = 'table')
@@ -208,14 +211,14 @@ pub fn data_version(conn: &Connection) -> Result<i64> {
     conn.one("PRAGMA data_version", [], |r| r.get(0)).step(STEP)
 }
 
-/// The triggers are re-created, or go.
+/// Deletes the cursors of a table. Called when its triggers are recreated or dropped.
 pub(super) fn forget(tx: &Transaction<'_>, table: &str) -> Result<()> {
     const SQL: &str =
         "DELETE FROM outboxd_meta WHERE key COLLATE NOCASE IN ('backfill ' || ?1, 'backfill-updated ' || ?1)";
     tx.execute(SQL, [table]).step(STEP).map(drop)
 }
 
-/// Where the key of the last row stands in `outboxd_meta`. What was told as one kind was not told as the other.
+/// Returns the key of the cursor in `outboxd_meta`. Each kind of backfill has its own cursor.
 fn setting(table: &str, kind: Kind) -> String {
     match kind {
         Kind::Snapshot => format!("backfill {table}"),
@@ -223,15 +226,16 @@ fn setting(table: &str, kind: Kind) -> String {
     }
 }
 
-/// Where the last transaction ended: the values of [`walk`] of its last row. Empty: nothing is under way.
+/// Loads the cursor: the values of the [`cursor_columns`] in the last row written. Empty if no backfill is in progress.
 fn place(conn: &Connection, table: &str, kind: Kind) -> Result<Vec<Part>> {
     let text = schema::meta_get(conn, &setting(table, kind))?;
-    // what cannot be read is begun again: a row may be told twice, none is left out
+    // An unreadable cursor restarts the backfill. That may repeat rows but never skips any.
     Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
 }
 
-fn note(tx: &Transaction<'_>, table: &str, kind: Kind, place: &[Part]) -> Result<()> {
-    let text = serde_json::to_string(place).map_err(|e| StoreError::Refused(format!("cannot note a key: {e}")))?;
+fn note(tx: &Transaction<'_>, table: &str, kind: Kind, cursor: &[Part]) -> Result<()> {
+    let text = serde_json::to_string(cursor)
+        .map_err(|e| StoreError::Refused(format!("cannot save the backfill cursor: {e}")))?;
     schema::meta_set(tx, &setting(table, kind), text)
 }
 
@@ -242,7 +246,7 @@ fn installed_plan(conn: &Connection, table: &str, spec: Spec) -> Result<Plan> {
     let (_, plan) = drift.plan(conn)?;
     if !drift.installed.matches(&plan) {
         return Err(StoreError::Refused(format!(
-            "the triggers of {table} are not those that it needs now; run `outboxd capture refresh {table}` first"
+            "the triggers of {table} are out of date; run `outboxd capture refresh {table}` first"
         )));
     }
     Ok(plan)
@@ -264,15 +268,15 @@ struct BatchWriter<'a> {
 }
 
 impl<'a> BatchWriter<'a> {
-    /// Prepares the statements for the start of the table if `place` is empty, and otherwise for any cursor.
-    fn prepare(conn: &'a Connection, plan: &Plan, event_type: &str, place: &[Part]) -> Result<Self> {
+    /// Prepares the statements for the start of the table if `cursor` is empty, and otherwise for any cursor.
+    fn prepare(conn: &'a Connection, plan: &Plan, event_type: &str, cursor: &[Part]) -> Result<Self> {
         let prepare = |sql: &str| match conn.prepare_cached(sql) {
             Ok(statement) => Ok(statement),
             Err(error) => refuse_if_unreadable(&plan.table, &error).and(Err(error).step(STEP)),
         };
-        let (table, size) = (quote(&plan.table), format!("?{}", place.len() + 1));
+        let (table, size) = (quote(&plan.table), format!("?{}", cursor.len() + 1));
         let columns = walk(plan).into_iter().map(|(column, _)| column).collect::<Vec<_>>().join(", ");
-        let rows = format!("{} {}", behind(plan, place), order(plan));
+        let rows = format!("{} {}", behind(plan, cursor), order(plan));
         let [versions, events] = plan.snapshots(event_type, &format!("{rows} LIMIT {size}"));
         Ok(Self {
             seek: prepare(&format!("SELECT {columns} FROM {table} AS x {rows} LIMIT 2 OFFSET {size} - 1"))?,
@@ -281,10 +285,10 @@ impl<'a> BatchWriter<'a> {
         })
     }
 
-    /// Writes the events of the next `size` rows after the cursor `place`.
-    fn write(&mut self, place: &[Part], size: i64) -> rusqlite::Result<Batch> {
+    /// Writes the events of the next `size` rows after `cursor`.
+    fn write(&mut self, cursor: &[Part], size: i64) -> rusqlite::Result<Batch> {
         let limit = Part::Integer(size);
-        let params = || params_from_iter(place.iter().chain([&limit]));
+        let params = || params_from_iter(cursor.iter().chain([&limit]));
         for statement in &mut self.snapshots {
             statement.execute(params())?;
         }
@@ -318,12 +322,12 @@ fn refuse_if_unreadable(table: &str, error: &rusqlite::Error) -> Result<()> {
 
 /// Returns the WHERE clause for the rows after a cursor, whose values are the parameters from `?1`. A row with NULL in its key has
 /// no events; the inbox may have written it.
-fn behind(plan: &Plan, place: &[Part]) -> String {
+fn behind(plan: &Plan, cursor: &[Part]) -> String {
     let fits = plan.key.iter().map(|key| format!("({})", plan.fits(key, "x")));
     // The collations go with the parameters: SQLite does not search an index for a row value whose columns have a COLLATE.
     let (columns, values): (Vec<String>, Vec<String>) =
         walk(plan).into_iter().zip(1..).map(|((column, collate), i)| (column, format!("?{i}{collate}"))).unzip();
-    let later = (!place.is_empty()).then(|| format!("({}) > ({})", columns.join(", "), values.join(", ")));
+    let later = (!cursor.is_empty()).then(|| format!("({}) > ({})", columns.join(", "), values.join(", ")));
     format!("WHERE {}", fits.chain(later).collect::<Vec<_>>().join(" AND "))
 }
 
@@ -336,7 +340,7 @@ fn order(plan: &Plan) -> String {
 /// is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not change.
 fn walk(plan: &Plan) -> Vec<(String, String)> {
     let in_key = |(name, _): &(String, String)| plan.key.iter().any(|key| key.name.eq_ignore_ascii_case(name));
-    let mut walk = plan.key.iter().map(|key| (format!("x.{}", quote(&key.name)), String::new())).collect();
+    let mut terms = plan.key.iter().map(|key| (format!("x.{}", quote(&key.name)), String::new())).collect();
     for unique in &plan.uniques {
         match unique {
             Unique::Columns(columns) if columns.iter().all(in_key) => {
@@ -345,9 +349,9 @@ fn walk(plan: &Plan) -> Vec<(String, String)> {
                 };
                 return columns.iter().map(term).collect();
             }
-            Unique::Rowid(name) => walk = vec![(format!("x.{name}"), String::new())],
+            Unique::Rowid(name) => terms = vec![(format!("x.{name}"), String::new())],
             Unique::Columns(_) | Unique::Written { .. } => {}
         }
     }
-    walk
+    terms
 }

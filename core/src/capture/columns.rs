@@ -1,7 +1,7 @@
-//! Decides what a capture publishes after the columns of its table have changed. Pure.
+//! Decides what a capture publishes after the columns of its table have changed.
 //!
-//! A column that was excluded or withheld stays so under a new name. Where its fate is unknown, because it vanished while other
-//! columns appeared, those are withheld: any of them may hold its values.
+//! A column that was excluded or withheld stays so under a new name. If such a column disappears while others appear,
+//! the new ones are withheld, because any of them may hold its values.
 
 use super::secrets::{extends, suggests_secret};
 use super::spec::{Spec, contains, lookup};

@@ -94,7 +94,8 @@ pub(super) fn check_names(conn: &Connection, own: Option<&str>, spec: &Spec, pla
         }
         if other.aggregate_type == plan.aggregate_type {
             return Err(StoreError::Refused(format!(
-                "the type {} is that of the captured table {table}, and their ids could clash; give another one with --type",
+                "the type {} is already used by the captured table {table}, and their ids could clash; choose \
+                 another with --type",
                 plan.aggregate_type
             )));
         }
@@ -108,7 +109,7 @@ pub(super) fn check_names(conn: &Connection, own: Option<&str>, spec: &Spec, pla
     }
     for (name, _) in plan.triggers() {
         if schema::stored_sql(conn, &name)?.is_some() {
-            return Err(StoreError::Refused(format!("something is named {name} already; drop it first")));
+            return Err(StoreError::Refused(format!("the schema already has an object named {name}; drop it first")));
         }
     }
     Ok(())

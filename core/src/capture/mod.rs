@@ -1,16 +1,18 @@
-//! Capture: triggers that write every change of an application's table to the outbox, in the transaction of the change.
+//! Change capture: triggers that write every change of an application table to the outbox, in the same transaction.
 //!
-//! | module | job |
+//! | Module | Purpose |
 //! |---|---|
-//! | `spec`, `record` | the options of a capture, and their row in `outboxd_captures` |
-//! | `table`, `index_sql` | read a table's definition into a plan, or refuse it |
-//! | `triggers`, `emit`, `conflicts`, `row_json` | generate SQL from a plan |
-//! | `installed`, `drift`, `columns`, `secrets` | find out how a table has changed, and what to publish then |
-//! | `install`, `adopt` | write the triggers |
-//! | `reconcile` | write events for the rows that changed during `outboxd maintenance` |
+//! | `spec`, `record` | The options of a capture, and their row in `outboxd_captures` |
+//! | `table`, `index_sql` | Turn a table's definition into a trigger plan, or reject the table |
+//! | `triggers`, `emit`, `conflicts`, `row_json` | Generate SQL from a plan |
+//! | `installed`, `drift`, `columns`, `secrets` | Detect schema changes and decide what to publish afterwards |
+//! | `install`, `recover` | Create the triggers, and recover a capture from them |
+//! | `backfill` | Write an event for every existing row |
+//! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
 //!
-//! A capture that is refused changes nothing. A change of a capture commits together with its audit row. Version counters outlive
-//! a capture. What the inbox applies is not captured by default, so that two nodes do not echo each other.
+//! A rejected request changes nothing, and every change to a capture commits together with its audit row. Version
+//! counters outlive a capture. Changes made by the inbox are not captured by default, so that two nodes do not echo
+//! each other's events.
 
 mod adopt;
 pub mod backfill;
@@ -67,7 +69,7 @@ pub struct Captured {
     pub detail: String,
 }
 
-/// What was done with a capture, or would be.
+/// The result of adding, refreshing or removing a capture, or of a dry run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Done {
     pub table: String,
@@ -80,7 +82,7 @@ pub struct Done {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sql: Vec<String>,
     pub warnings: Vec<String>,
-    /// Changes of rows may have had no event, or an incomplete one.
+    /// Whether row changes may have produced no event, or an incomplete one.
     pub missed: bool,
     /// The columns that events carry from now on, for [`has_unsent_values`].
     #[serde(skip)]
@@ -103,14 +105,14 @@ impl Done {
     }
 }
 
-/// A captured table whose changes may have no events: triggers are missing, or others run before them.
+/// A captured table whose changes may produce no events, because its triggers are missing or others run before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hole {
     pub table: String,
     pub what: String,
     /// Its triggers exist, but do not run first.
     pub overtaken: bool,
-    /// [`follow`] repairs it.
+    /// Whether [`follow`] can repair it.
     pub fixable: bool,
 }
 
@@ -119,51 +121,51 @@ const STEP: &str = "change what is captured";
 /// Captures a table, or changes the options of its capture (`refresh`). Repeating a call refreshes the capture.
 ///
 /// # Errors
-/// [`StoreError::Refused`] with the reason. Nothing is changed then.
-pub fn add(tx: &Transaction<'_>, actor: &str, wanted: &Definition, dry_run: bool) -> Result<Done> {
-    let columns = table::column_names(tx, &wanted.table)?;
-    let existing = capture_of(tx, &wanted.table, wanted.follow == Some(true))?;
+/// Returns [`StoreError::Refused`] with the reason, without changing anything.
+pub fn add(tx: &Transaction<'_>, actor: &str, options: &Definition, dry_run: bool) -> Result<Done> {
+    let columns = table::column_names(tx, &options.table)?;
+    let existing = capture_of(tx, &options.table, options.follow == Some(true))?;
     let base = match &existing {
         Some(drift) => drift.plan(tx).map_or_else(|_| drift.spec.clone(), |(spec, _)| spec),
-        None => Spec::new(&wanted.table, columns, table::is_pocketbase(tx)?),
+        None => Spec::new(&options.table, columns, table::is_pocketbase(tx)?),
     };
-    let (spec, plan) = table::resolve(tx, &wanted.table, &base.clone().with_options(wanted)?)?;
+    let (spec, plan) = table::resolve(tx, &options.table, &base.clone().with_options(options)?)?;
     if existing.is_none() || spec.key != base.key {
         table::check_rows(tx, &plan)?;
     }
-    let mut done = Done::new(&plan.table, &spec, "captured", String::new());
-    done.warnings = warnings::of(tx, &spec, &plan);
+    let mut result = Done::new(&plan.table, &spec, "captured", String::new());
+    result.warnings = warnings::of(tx, &spec, &plan);
     if let Some(drift) = &existing {
         let is_same = base.has_same_options(&spec) && spec.follow == drift.recorded.follow;
-        if !is_same && !wanted.refresh && wanted.include.is_none() {
+        if !is_same && !options.refresh && options.include.is_none() {
             return Err(StoreError::Refused(format!(
-                "{} is captured already, with other options; add --refresh to change them",
+                "{} is already captured with other options; add --refresh to change them",
                 plan.table
             )));
         }
         let missed = drift.has_missed_changes(tx)?;
-        let before = table::shape(tx, &wanted.table, &base).unwrap_or_else(|_| plan.clone());
+        let before = table::shape(tx, &options.table, &base).unwrap_or_else(|_| plan.clone());
         let detail = if dry_run { drift.describe(&before) } else { drift.describe_done(&before, missed) };
-        done.state = if is_same && detail.is_none() { "unchanged" } else { "refreshed" };
+        result.state = if is_same && detail.is_none() { "unchanged" } else { "refreshed" };
         // A list of exclusions replaces the previous one, which is easy to overlook.
         let mut exposed = plan.columns.clone();
         exposed.retain(|column| plan.image != Image::Key && !base.publishes(column));
         let exposed = (!exposed.is_empty()).then(|| format!("newly published: {}", exposed.join(", ")));
-        (done.detail, done.missed) = (detail.into_iter().chain(exposed).collect::<Vec<_>>().join("; "), missed);
+        (result.detail, result.missed) = (detail.into_iter().chain(exposed).collect::<Vec<_>>().join("; "), missed);
     } else {
-        done.detail = note_existing_events(tx, &spec.aggregate_type)?;
+        result.detail = note_existing_events(tx, &spec.aggregate_type)?;
     }
     if dry_run {
         install::check_names(tx, existing.as_ref().map(|drift| drift.name.as_str()), &spec, &plan)?;
-        if done.state != "unchanged" {
-            done.sql = plan.triggers().into_iter().map(|(_, sql)| sql).collect();
+        if result.state != "unchanged" {
+            result.sql = plan.triggers().into_iter().map(|(_, sql)| sql).collect();
         }
     } else if existing.as_ref().is_none_or(|drift| drift.needs_update(&spec, &plan)) {
         install::install(tx, existing.as_ref(), &spec, &plan)?;
-        let verb = if wanted.refresh { "capture refresh" } else { "capture add" };
+        let verb = if options.refresh { "capture refresh" } else { "capture add" };
         audit::write(tx, actor, verb, &plan.table, &spec.to_json())?;
     }
-    Ok(done)
+    Ok(result)
 }
 
 /// Returns the capture of a table, which may still be recorded under a former name. With `follow`, columns that were waiting for
@@ -189,12 +191,13 @@ fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<Strin
         return Ok(String::new());
     }
     Ok(format!(
-        "the outbox has events of type {aggregate_type} already; versions go on above them, and whoever writes them by hand \
-         must expect that"
+        "the outbox already has events of type {aggregate_type}; captured versions continue above them, and code \
+         that writes such events itself must allow for that"
     ))
 }
 
-/// Brings captures up to date with their tables. Without names it takes all, and skips those that cannot be refreshed.
+/// Brings captures up to date with their tables. If `tables` is empty, refreshes all captures and skips those that
+/// cannot be refreshed.
 ///
 /// # Errors
 /// For a named table: [`StoreError::NotFound`] if it is not captured, [`StoreError::Refused`] if it no longer can be.
@@ -224,19 +227,19 @@ pub fn outdated(conn: &Connection) -> Result<Vec<String>> {
     Ok(tables)
 }
 
-/// Updates these captures, each by its own rules, and returns those whose events change.
+/// Updates these captures according to their own options, and returns those whose events change.
 pub fn follow(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<Done>> {
     let mut captures = recorded(tx)?;
     captures.retain(|(name, _)| tables.contains(name));
-    let mut done = update_each(tx, actor, captures, Initiator::Daemon)?;
-    done.retain(|done| done.state == "refreshed");
-    Ok(done)
+    let mut result = update_each(tx, actor, captures, Initiator::Daemon)?;
+    result.retain(|result| result.state == "refreshed");
+    Ok(result)
 }
 
 /// Returns true if a column that an update added to the events was written before: in some row it differs from its default.
 /// May scan the table, so the daemon calls it after the update has committed.
-pub fn has_unsent_values(conn: &Connection, done: &Done) -> Result<bool> {
-    table::differs_from_defaults(conn, &done.table, &done.added)
+pub fn has_unsent_values(conn: &Connection, result: &Done) -> Result<bool> {
+    table::differs_from_defaults(conn, &result.table, &result.added)
 }
 
 fn update_each(
@@ -247,8 +250,8 @@ fn update_each(
 ) -> Result<Vec<Done>> {
     let update_one = |(name, recorded)| {
         let drift = Drift::of(tx, name, recorded, initiator)?;
-        let done = refusal(update(tx, actor, &drift))?;
-        Ok(done.unwrap_or_else(|why| Done::new(&drift.name, &drift.recorded, "skipped", why)))
+        let result = refusal(update(tx, actor, &drift))?;
+        Ok(result.unwrap_or_else(|reason| Done::new(&drift.name, &drift.recorded, "skipped", reason)))
     };
     captures.into_iter().map(update_one).collect()
 }
@@ -270,7 +273,7 @@ fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<Done> {
 /// Separates a refusal, which concerns one table, from a failure of the database.
 fn refusal<T>(result: Result<T>) -> Result<Result<T, String>> {
     match result {
-        Err(StoreError::Refused(why)) => Ok(Err(why)),
+        Err(StoreError::Refused(reason)) => Ok(Err(reason)),
         other => other.map(Ok),
     }
 }
@@ -286,7 +289,7 @@ pub fn holes(conn: &Connection) -> Result<Vec<Hole>> {
         }
         let planned = refusal(drift.plan(conn))?;
         let fixable = planned.is_ok();
-        let what = planned.map_or_else(|why| why, |(_, plan)| drift.describe(&plan).unwrap_or_default());
+        let what = planned.map_or_else(|reason| reason, |(_, plan)| drift.describe(&plan).unwrap_or_default());
         holes.push(Hole { table: drift.name, what, overtaken: is_complete, fixable });
     }
     Ok(holes)
@@ -301,11 +304,11 @@ pub fn drop_triggers(tx: &Transaction<'_>, actor: &str) -> Result<()> {
     Ok(())
 }
 
-/// Ends a capture: its triggers, its record and its notes go. The counters of its versions stay, so that a later
-/// capture goes on counting, unless `forget_versions`.
+/// Removes a capture with its triggers, its record and its saved rows. Unless `forget_versions` is set, the version
+/// counters are kept so that a later capture continues from them.
 ///
 /// # Errors
-/// [`StoreError::NotFound`].
+/// Returns [`StoreError::NotFound`] if the table is not captured.
 pub fn remove(tx: &Transaction<'_>, actor: &str, table: &str, forget_versions: bool, dry_run: bool) -> Result<Done> {
     const COUNT: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
     const FORGET: &str = "DELETE FROM outboxd_versions WHERE aggregate_type = ?1";
@@ -334,7 +337,7 @@ pub fn list(conn: &Connection) -> Result<Vec<Captured>> {
         let drift = Drift::of(conn, name, recorded, Initiator::Operator)?;
         let detail = match refusal(drift.plan(conn))? {
             Ok((_, plan)) => drift.describe(&plan).map(|what| format!("{what}; `outboxd capture refresh` fixes it")),
-            Err(why) => Some(why),
+            Err(reason) => Some(reason),
         };
         let Drift { name, spec, .. } = drift;
         Ok(Captured {
@@ -360,7 +363,7 @@ fn withheld_from_events(spec: &Spec) -> Vec<String> {
     if spec.image == Image::Key { Vec::new() } else { spec.withheld.clone() }
 }
 
-/// Returns table and text of each warning about what the captures publish.
+/// Returns the table and text of each warning about what the captures publish.
 pub fn warnings(conn: &Connection) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     for (name, recorded) in recorded(conn)? {
@@ -372,28 +375,30 @@ pub fn warnings(conn: &Connection) -> Result<Vec<(String, String)>> {
     Ok(all)
 }
 
-/// Does what the inbox applies in one transaction: meanwhile no trigger emits. Nobody else ever sees the row that says
-/// so, and a rollback or a crash takes it away.
+/// Runs `work` with the capture triggers suppressed. The inbox uses this while it applies events.
+///
+/// The triggers check for a marker row in `outboxd_meta`. The row is inserted and deleted within the transaction, so no
+/// other connection ever sees it.
 ///
 /// # Errors
-/// Those of the work; its transaction is rolled back then, and the row with it.
+/// Returns the error of `work`. The caller must then roll back, which also removes the marker.
 pub fn silently<T>(tx: &Transaction<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
     const BEGIN: &str = "INSERT INTO outboxd_meta (key, value)
         SELECT ?1, 1 WHERE EXISTS (SELECT 1 FROM outboxd_captures) ON CONFLICT (key) DO NOTHING";
     const END: &str = "DELETE FROM outboxd_meta WHERE key = ?1";
-    // what was noted before may be untrue afterwards
-    const FORGET: &str = "DELETE FROM outboxd_capture_rows";
-    const STEP: &str = "keep what the inbox applies from being captured";
-    let begun = tx.change(BEGIN, [INBOX_APPLIES]).step(STEP)?;
-    let done = work()?;
-    if begun > 0 {
+    // The suppressed changes may have made the saved rows stale.
+    const CLEAR_SAVED_ROWS: &str = "DELETE FROM outboxd_capture_rows";
+    const STEP: &str = "suppress capture while the inbox applies events";
+    let inserted = tx.change(BEGIN, [INBOX_APPLIES]).step(STEP)?;
+    let result = work()?;
+    if inserted > 0 {
         tx.change(END, [INBOX_APPLIES]).step(STEP)?;
-        tx.change(FORGET, []).step(STEP)?;
+        tx.change(CLEAR_SAVED_ROWS, []).step(STEP)?;
     }
-    Ok(done)
+    Ok(result)
 }
 
-/// Names of the triggers of all captures, and of those that are ours by their name.
+/// Returns the names of all triggers with the capture prefix, whether or not their capture is recorded.
 pub(crate) fn trigger_names(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT name FROM sqlite_master WHERE type = 'trigger' AND name GLOB ?1 ORDER BY name";
     conn.list(SQL, [format!("{}*", triggers::PREFIX)], |r| r.get(0)).step("read what is captured")

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_columns_are_not() {
+    fn ordinary_columns_are_not_secrets() {
         for column in [
             "id",
             "key",

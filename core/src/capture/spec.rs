@@ -49,7 +49,7 @@ pub struct Definition {
 pub(crate) struct Spec {
     #[serde(rename = "type")]
     pub(crate) aggregate_type: String,
-    /// Empty, before the first look at the table: the primary key.
+    /// Empty until the table has been inspected, which means the primary key.
     pub(crate) key: Vec<String>,
     pub(crate) image: Image,
     #[serde(default)]
@@ -111,42 +111,43 @@ impl Spec {
     }
 
     /// Applies an operator's options. `self.columns` must be the table's current columns.
-    pub(super) fn with_options(mut self, wanted: &Definition) -> Result<Self> {
-        self.aggregate_type = wanted.aggregate_type.clone().unwrap_or(self.aggregate_type);
+    pub(super) fn with_options(mut self, options: &Definition) -> Result<Self> {
+        self.aggregate_type = options.aggregate_type.clone().unwrap_or(self.aggregate_type);
         let name = &self.aggregate_type;
         if name.is_empty() || name.len() > 200 || name.chars().any(char::is_control) {
             return Err(StoreError::Refused(
                 "an aggregate type has 1 to 200 bytes and no control characters; give another one with --type".into(),
             ));
         }
-        self.key = wanted.key.clone().unwrap_or(self.key);
-        self.image = wanted.image.unwrap_or(self.image);
-        self.inbound = wanted.inbound.unwrap_or(self.inbound);
-        self.follow = wanted.follow.unwrap_or(self.follow);
-        self.skip_unchanged = wanted.skip_unchanged.unwrap_or(self.skip_unchanged);
-        self.by_name = wanted.by_name.unwrap_or(self.by_name);
-        if let Some(names) = &wanted.exclude {
-            self.exclude = self.resolve(&wanted.table, names, &self.retired, "to leave out")?;
+        self.key = options.key.clone().unwrap_or(self.key);
+        self.image = options.image.unwrap_or(self.image);
+        self.inbound = options.inbound.unwrap_or(self.inbound);
+        self.follow = options.follow.unwrap_or(self.follow);
+        self.skip_unchanged = options.skip_unchanged.unwrap_or(self.skip_unchanged);
+        self.by_name = options.by_name.unwrap_or(self.by_name);
+        if let Some(names) = &options.exclude {
+            self.exclude = self.resolve(&options.table, names, &self.retired, "to leave out")?;
             self.withheld.retain(|column| !contains(names, column));
         }
-        if let Some(names) = &wanted.columns {
+        if let Some(names) = &options.columns {
             let former = self.only.take().unwrap_or_default();
             if !names.is_empty() {
-                let mut only = self.resolve(&wanted.table, names, &former, "for --columns")?;
+                let mut only = self.resolve(&options.table, names, &former, "for --columns")?;
                 only.extend(former.into_iter().filter(|name| contains(names, name) && !contains(&self.columns, name)));
                 self.only = Some(only);
                 self.withheld.retain(|column| !contains(names, column));
             }
         }
-        for column in self.resolve(&wanted.table, wanted.include.as_deref().unwrap_or_default(), &[], "to include")? {
+        for column in self.resolve(&options.table, options.include.as_deref().unwrap_or_default(), &[], "to include")? {
             self.exclude.retain(|name| *name != column);
             self.withheld.retain(|name| *name != column);
             if let Some(only) = self.only.as_mut().filter(|only| !only.contains(&column)) {
                 only.push(column);
             }
         }
-        let excluded = wanted.exclude.as_deref().unwrap_or_default();
-        if let Some(name) = wanted.columns.iter().chain(&wanted.include).flatten().find(|name| contains(excluded, name))
+        let excluded = options.exclude.as_deref().unwrap_or_default();
+        if let Some(name) =
+            options.columns.iter().chain(&options.include).flatten().find(|name| contains(excluded, name))
         {
             return Err(StoreError::Refused(format!(
                 "{name} is both excluded and included; name it in one option only"

@@ -119,12 +119,12 @@ pub(super) fn sample_writes(conn: &Connection, table: &str) -> Result<Vec<String
     ])
 }
 
-fn refused<T>(why: String) -> Result<T> {
-    Err(StoreError::Refused(why))
+fn refused<T>(reason: String) -> Result<T> {
+    Err(StoreError::Refused(reason))
 }
 
 struct TableKind {
-    /// As the file spells it.
+    /// The name as spelled in the schema.
     name: String,
     without_rowid: bool,
     strict: bool,
@@ -138,14 +138,15 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
     };
     let Some((kind, found)) = conn.find(SQL, [table], read).step(STEP)? else {
         return refused(format!(
-            "there is no table {table}; give its name without a schema, and see whether this is the file of the application"
+            "there is no table {table}; give its name without a schema, and check that this is the application's \
+             database"
         ));
     };
     let name = &found.name;
     match kind.as_str() {
         "table" => {}
         "view" => {
-            return refused(format!("{name} is a view, which has no rows of its own; capture the tables below it"));
+            return refused(format!("{name} is a view, which has no rows of its own; capture its underlying tables"));
         }
         "virtual" => return refused(format!("{name} is a virtual table, which can have no triggers")),
         "shadow" => return refused(format!("{name} belongs to a virtual table, which keeps its own data in it")),
@@ -159,7 +160,7 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
         return refused(format!("{name} is a table of SQLite, which can have no triggers"));
     }
     if lower == ddl::ASSETS.name && schema::meta_get(conn, "assets")?.is_some() {
-        return refused(format!("{name} is the example table of outboxd, whose verbs write the events themselves"));
+        return refused(format!("{name} is the example table of outboxd, whose commands write their own events"));
     }
     if let Some(owner) = unknown_owner(conn, &lower)? {
         return refused(format!(
@@ -169,7 +170,7 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
     Ok(found)
 }
 
-/// A virtual table of a module that is not built in, to which a table of this name could belong.
+/// Returns a virtual table with an unknown module for which this table could be a shadow table.
 fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<String>> {
     const VIRTUAL: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL TABLE%'";
     let names: Vec<String> = conn.list(VIRTUAL, [], |r| r.get(0)).step(STEP)?;
@@ -193,7 +194,7 @@ fn columns(conn: &Connection, table: &str) -> Result<Vec<Column>> {
     conn.list(SQL, [table], read).step(STEP)
 }
 
-/// The constraints that have a unique index.
+/// Returns the constraints that have a unique index.
 fn indexes(conn: &Connection, table: &str, names: &[String]) -> Result<Vec<Unique>> {
     type Index = (String, bool, Option<String>);
     const LIST: &str = "SELECT name, partial,
@@ -202,30 +203,31 @@ fn indexes(conn: &Connection, table: &str, names: &[String]) -> Result<Vec<Uniqu
     const TERMS: &str = "SELECT name, coalesce(coll, 'BINARY') FROM pragma_index_xinfo(?1) WHERE key ORDER BY seqno";
     let found: Vec<Index> = conn.list(LIST, [table], |r| r.try_into()).step(STEP)?;
     let constraint = |(name, is_partial, sql): Index| {
-        // an expression has no name
+        // An expression has no column name.
         let read = |r: &rusqlite::Row<'_>| Ok(r.get::<_, Option<String>>(0)?.zip(r.get(1)?));
         let columns: Option<Vec<(String, String)>> = conn.list(TERMS, [&name], read).step(STEP)?.into_iter().collect();
         match (columns, sql.and_then(|sql| index_sql::parse(&sql, names))) {
             (Some(columns), _) if !is_partial => Ok(Unique::Columns(columns)),
             (_, Some(written)) => Ok(written),
             _ => refused(format!(
-                "the unique index {name} of {table} cannot be understood, so rows that OR REPLACE removes by it would be missed"
+                "cannot parse the unique index {name} of {table}, so rows that OR REPLACE removes because of it \
+                 would be missed"
             )),
         }
     };
     found.into_iter().map(constraint).collect()
 }
 
-/// A name of the row number that no column has taken.
+/// Returns an alias of the rowid that no column shadows.
 fn rowid_name(columns: &[Column]) -> Option<&'static str> {
     ["rowid", "_rowid_", "oid"].into_iter().find(|name| !columns.iter().any(|c| c.name.eq_ignore_ascii_case(name)))
 }
 
-fn key<'a>(table: &str, wanted: &[String], columns: &'a [Column], uniques: &[Unique]) -> Result<Vec<&'a Column>> {
+fn key<'a>(table: &str, requested: &[String], columns: &'a [Column], uniques: &[Unique]) -> Result<Vec<&'a Column>> {
     let mut primary: Vec<&Column> = columns.iter().filter(|c| c.pk > 0).collect();
     primary.sort_by_key(|c| c.pk);
     let mut found: Vec<&Column> = Vec::new();
-    for name in wanted {
+    for name in requested {
         let Some(column) = columns.iter().find(|c| c.name.eq_ignore_ascii_case(name)) else {
             return refused(format!("{table} has no column {name} for the key"));
         };
@@ -239,8 +241,8 @@ fn key<'a>(table: &str, wanted: &[String], columns: &'a [Column], uniques: &[Uni
     }
     if found.is_empty() {
         return refused(format!(
-            "{table} has no primary key, so nothing tells which row an event is about; name unique columns with --key \
-             (the row number is none: VACUUM may change it)"
+            "{table} has no primary key to identify its rows; name unique columns with --key (the rowid cannot be \
+             used, because VACUUM may change it)"
         ));
     }
     if found.len() > KEY_MAX {
@@ -251,7 +253,7 @@ fn key<'a>(table: &str, wanted: &[String], columns: &'a [Column], uniques: &[Uni
     let has_primary = !primary.is_empty() && primary.iter().all(|column| contains(&names, &column.name));
     if !has_primary && key_index(&names, uniques).is_none() {
         return refused(format!(
-            "no unique constraint of {table} is over {}, so two rows could have one key; make a unique index first",
+            "{table} has no unique constraint on {}, so two rows could have the same key; create a unique index first",
             names.join(", ")
         ));
     }
@@ -277,12 +279,13 @@ fn check_key_type(table: &str, column: &Column, strict: bool) -> Result<()> {
         ));
     }
     if has(&["REAL", "FLOA", "DOUB"]) && !has(&["INT", "CHAR", "CLOB", "TEXT", "BLOB"]) {
-        return refused(format!("the key column {name} of {table} holds real numbers, which are no identity"));
+        return refused(format!("the key column {name} of {table} holds real numbers, which cannot identify a row"));
     }
     Ok(())
 }
 
-/// A trigger on the outbox that writes the table back would run inside of ours, which SQLite does not start again then.
+/// Rejects a table that a trigger on the outbox may write to. That write would happen inside the capture trigger, which
+/// SQLite does not fire recursively.
 fn echo_of_triggers(conn: &Connection, table: &str) -> Result<()> {
     const SQL: &str =
         "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'outbox_events' COLLATE NOCASE";

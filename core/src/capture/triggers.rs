@@ -31,7 +31,7 @@ pub(crate) struct KeyColumn {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Image {
-    /// The row after the change; of a deletion the row that was deleted.
+    /// The row after the change, or the deleted row for a deletion.
     #[default]
     After,
     /// `{"before": row or null, "after": row or null}`.

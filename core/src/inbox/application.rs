@@ -1,67 +1,70 @@
-//! The application that events are posted to: what an answer of it says, and which event it gets when.
+//! The state of the application's HTTP endpoint: classifies responses and decides when an event may be sent.
 //!
-//! Rules: an application that is down costs no event an attempt. As long as it takes nothing, one event at a time is
-//! posted, each in its turn, until it answers · some failures do not tell whether the application or the event is the cause,
-//! a connection that ends for one. Such an event is posted alone from then on, so that it harms no other one, and a failure
-//! counts where others were answered since the last one.
+//! An outage of the application never counts against an event. During an outage, events are sent one at a time as
+//! probes until the application responds.
+//!
+//! Some failures, such as a closed connection, can be caused by either the application or the event. The event then
+//! becomes a suspect and is only sent on its own, so that it cannot make other deliveries fail. Its failure counts only
+//! if the application has responded to other events since the previous failure.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use crate::limits;
 
-/// What came of a post.
+/// The result of posting an event to the application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The application has the event.
+    /// The application accepted the event.
     Taken,
-    /// It cannot apply this event; the reason.
+    /// The application rejected this event, for the given reason.
     Refused(String),
-    /// It cannot be reached, or says that it takes nothing now.
+    /// The application is unreachable or is not accepting events.
     Away {
         reason: String,
-        /// For how long, where it says so.
+        /// The delay requested by `Retry-After`.
         pause: Option<Duration>,
     },
-    /// The cause is the application or the event.
+    /// The failure could have been caused by either the application or the event.
     Unclear(String),
-    /// There is none in time.
+    /// The application did not respond in time.
     Late(String),
 }
 
 impl Answer {
-    /// Of a status of HTTP. `pause` is what `Retry-After` says, in seconds; `text` the begin of the body.
-    pub fn of_status(status: u16, pause: Option<&str>, text: &str) -> Self {
+    /// Classifies an HTTP response. `retry_after` is the value of that header, and `text` is the start of the body.
+    pub fn of_status(status: u16, retry_after: Option<&str>, text: &str) -> Self {
         let reason = match text.trim() {
-            "" => format!("it answered {status}"),
-            text => format!("it answered {status}: {text}"),
+            "" => format!("the application responded with {status}"),
+            text => format!("the application responded with {status}: {text}"),
         };
         match status {
             200..=299 => Answer::Taken,
             429 | 503 => {
-                let pause = pause.and_then(|seconds| seconds.trim().parse().ok()).map(Duration::from_secs);
+                let pause = retry_after.and_then(|seconds| seconds.trim().parse().ok()).map(Duration::from_secs);
                 Answer::Away { reason, pause }
             }
-            // another secret, no such path, a proxy before an application that is down
+            // These may mean a wrong secret, a wrong path, or a proxy whose upstream is down.
             401 | 404 | 502 | 504 => Answer::Unclear(reason),
             _ => Answer::Refused(reason),
         }
     }
 }
 
-/// How the application fares. Kept in memory: a daemon that starts asks again.
+/// Tracks the health of the endpoint and the deliveries in flight. It is not persisted, so a restarted daemon probes
+/// again.
 #[derive(Debug, Default)]
 pub struct Application {
     away: Option<Away>,
-    /// Answers so far that were about an event.
+    /// The number of responses so far that accepted or rejected an event.
     answers: u64,
-    /// Events that it has now, and the number of answers when they were posted.
+    /// The events in flight, each with the value of `responses` when it was sent.
     under_way: HashMap<i64, u64>,
-    /// Events that failed for a reason that is not clear, and the number of answers then.
+    /// The events with an ambiguous failure, each with the value of `responses` at that time.
     suspects: HashMap<i64, u64>,
 }
 
-/// It takes nothing.
+/// A period in which the application accepts no events.
 #[derive(Debug)]
 struct Away {
     reason: String,
@@ -70,62 +73,62 @@ struct Away {
 }
 
 impl Application {
-    /// Begins with the post of this event; false where it has to wait for the application or for those that are under way.
+    /// Marks an event as in flight. Returns `false` if it must wait for the backoff or for other deliveries.
     pub fn begin(&mut self, event: i64, now: Instant) -> bool {
-        let may = match &self.away {
+        let is_allowed = match &self.away {
             Some(away) => self.under_way.is_empty() && away.until <= now,
             None => {
-                let mut together = self.under_way.keys().chain([&event]);
-                let has_suspect = together.any(|event| self.suspects.contains_key(event));
+                let mut candidates = self.under_way.keys().chain([&event]);
+                let has_suspect = candidates.any(|event| self.suspects.contains_key(event));
                 self.under_way.is_empty() || self.under_way.len() < limits::POSTS && !has_suspect
             }
         };
-        if may {
+        if is_allowed {
             self.under_way.insert(event, self.answers);
         }
-        may
+        is_allowed
     }
 
     pub fn is_under_way(&self, event: i64) -> bool {
         self.under_way.contains_key(&event)
     }
 
-    /// Nothing is under way.
+    /// Returns whether no delivery is in flight.
     pub fn is_idle(&self) -> bool {
         self.under_way.is_empty()
     }
 
-    /// An event that was begun with is not posted after all.
+    /// Removes an in-flight event that was not sent after all.
     pub fn end(&mut self, event: i64) {
         self.under_way.remove(&event);
     }
 
-    /// When the next event may be posted; `None` where nothing has to be waited for.
+    /// Returns when the next probe may be sent, or `None` if there is no outage.
     pub fn next(&self) -> Option<Instant> {
         self.away.as_ref().map(|away| away.until)
     }
 
-    /// Why it takes nothing; `None` where it does.
+    /// Returns the reason for the current outage, if any.
     pub fn trouble(&self) -> Option<&str> {
         self.away.as_ref().map(|away| away.reason.as_str())
     }
 
-    /// Hears what came of the post of an event. Answers what is to be written: that it is done, or has failed by this
-    /// reason. `None`: nothing, its turn comes again.
-    pub fn hear(&mut self, event: i64, answer: Answer, now: Instant) -> Option<Result<(), String>> {
-        let answers_before = self.under_way.remove(&event).unwrap_or(self.answers);
-        let outcome = match answer {
+    /// Records the result of a delivery and returns what to write to the database: success, or a failure with its
+    /// reason. Returns `None` if the attempt does not count and the event should be sent again.
+    pub fn hear(&mut self, event: i64, result: Answer, now: Instant) -> Option<Result<(), String>> {
+        let responses_before = self.under_way.remove(&event).unwrap_or(self.answers);
+        let outcome = match result {
             Answer::Taken => Ok(()),
             Answer::Refused(reason) => Err(reason),
             Answer::Away { reason, pause } => {
                 self.retreat(reason, pause, now);
                 return None;
             }
-            // it works, and not for this one
-            Answer::Late(reason) if answers_before < self.answers => return Some(Err(reason)),
+            // The application responded to other events in the meantime, so this event is the cause.
+            Answer::Late(reason) if responses_before < self.answers => return Some(Err(reason)),
             Answer::Unclear(reason) | Answer::Late(reason) => {
                 if self.suspects.len() >= limits::POSTS_SUSPECT {
-                    // who is forgotten has one more try
+                    // Forgetting a suspect only gives it one extra attempt.
                     self.suspects.clear();
                 }
                 let last = self.suspects.insert(event, self.answers);
@@ -142,22 +145,22 @@ impl Application {
         Some(outcome)
     }
 
-    /// Each event that fails after a pause doubles the next one. Those that were under way together are one failure.
-    fn retreat(&mut self, reason: String, asked: Option<Duration>, now: Instant) {
+    /// Starts or extends an outage. Each failed probe doubles the delay, but concurrent failures count as one.
+    fn retreat(&mut self, reason: String, retry_after: Option<Duration>, now: Instant) {
         let pause = match &self.away {
             Some(away) if now < away.until => away.pause,
             Some(away) => (away.pause * 2).min(LONGEST_PAUSE),
             None => limits::PROBE,
         };
-        let until = now + pause.max(asked.unwrap_or_default().min(LONGEST_ASKED));
+        let until = now + pause.max(retry_after.unwrap_or_default().min(LONGEST_ASKED));
         self.away = Some(Away { reason, pause, until });
     }
 }
 
-/// A program that starts again is found after this time at most.
+/// The maximum time that it takes to notice that the application is back.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
-/// Longest `Retry-After` that is kept to.
+/// The longest `Retry-After` that is honored.
 const LONGEST_ASKED: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -172,123 +175,127 @@ mod tests {
         Answer::Unclear("closed".into())
     }
 
-    /// An application and the time there.
-    struct Bed(Application, Instant);
+    /// An endpoint with a simulated clock.
+    struct Fixture(Application, Instant);
 
-    impl Bed {
+    impl Fixture {
         fn new() -> Self {
             Self(Application::default(), Instant::now())
         }
 
-        /// Which of these events are posted, one after the other.
-        fn begins(&mut self, events: impl IntoIterator<Item = i64>) -> Vec<i64> {
+        /// Tries to start each event, and returns those that were started.
+        fn start(&mut self, events: impl IntoIterator<Item = i64>) -> Vec<i64> {
             events.into_iter().filter(|event| self.0.begin(*event, self.1)).collect()
         }
 
-        fn hears(&mut self, event: i64, answer: Answer) -> Option<Result<(), String>> {
-            self.0.hear(event, answer, self.1)
+        fn finish(&mut self, event: i64, result: Answer) -> Option<Result<(), String>> {
+            self.0.hear(event, result, self.1)
         }
 
-        /// Posts an event alone, after the pause.
-        fn posts(&mut self, event: i64, answer: Answer) -> Option<Result<(), String>> {
+        /// Waits out the backoff, then delivers a single event.
+        fn send_alone(&mut self, event: i64, result: Answer) -> Option<Result<(), String>> {
             self.1 = self.0.next().map_or(self.1, |next| next.max(self.1));
-            assert_eq!(self.begins([event]), [event]);
-            self.hears(event, answer)
+            assert_eq!(self.start([event]), [event]);
+            self.finish(event, result)
         }
     }
 
     #[test]
-    fn a_status_is_about_the_event_or_about_the_application() {
+    fn status_codes_are_classified() {
         let of = |status| Answer::of_status(status, None, "");
-        assert!([200, 201, 202, 204].map(of).iter().all(|answer| *answer == Answer::Taken));
-        // a redirect is not followed
-        let own = [301, 308, 400, 403, 409, 410, 413, 422, 500, 501];
-        assert!(own.map(of).iter().all(|answer| matches!(answer, Answer::Refused(_))));
-        assert!([429, 503].map(of).iter().all(|answer| matches!(answer, Answer::Away { pause: None, .. })));
-        assert!([401, 404, 502, 504].map(of).iter().all(|answer| matches!(answer, Answer::Unclear(_))));
-        let said = Answer::of_status(422, None, " no such order\n");
-        assert_eq!(said, Answer::Refused("it answered 422: no such order".into()));
-        let asked = Answer::of_status(429, Some("7"), "");
-        assert!(matches!(asked, Answer::Away { pause: Some(pause), .. } if pause == Duration::from_secs(7)));
-        // the other form, a date
+        assert!([200, 201, 202, 204].map(of).iter().all(|result| *result == Answer::Taken));
+        // Redirects are not followed.
+        let rejections = [301, 308, 400, 403, 409, 410, 413, 422, 500, 501];
+        assert!(rejections.map(of).iter().all(|result| matches!(result, Answer::Refused(_))));
+        assert!([429, 503].map(of).iter().all(|result| matches!(result, Answer::Away { pause: None, .. })));
+        assert!([401, 404, 502, 504].map(of).iter().all(|result| matches!(result, Answer::Unclear(_))));
+        let rejected = Answer::of_status(422, None, " no such order\n");
+        assert_eq!(rejected, Answer::Refused("the application responded with 422: no such order".into()));
+        let retry_after = Answer::of_status(429, Some("7"), "");
+        assert!(matches!(retry_after, Answer::Away { pause: Some(pause), .. } if pause == Duration::from_secs(7)));
+        // The date form of `Retry-After` is ignored.
         let date = Answer::of_status(503, Some("Wed, 21 Oct 2026 07:28:00 GMT"), "");
         assert!(matches!(date, Answer::Away { pause: None, .. }));
     }
 
     #[test]
-    fn an_application_that_is_away_gets_one_event_at_a_time_and_no_event_pays() {
-        let (mut bed, most) = (Bed::new(), limits::POSTS as i64);
-        assert_eq!(bed.begins(0..100), (0..most).collect::<Vec<_>>());
-        assert!((0..most).all(|event| bed.hears(event, refused_connection()).is_none()));
-        assert_eq!(bed.0.next(), Some(bed.1 + limits::PROBE), "they were posted together, that is one failure");
+    fn outage_is_probed_with_one_event_and_counts_no_failures() {
+        let (mut fixture, limit) = (Fixture::new(), limits::POSTS as i64);
+        assert_eq!(fixture.start(0..100), (0..limit).collect::<Vec<_>>());
+        assert!((0..limit).all(|event| fixture.finish(event, refused_connection()).is_none()));
+        assert_eq!(fixture.0.next(), Some(fixture.1 + limits::PROBE), "concurrent failures count as one");
         let mut pauses = Vec::new();
         for event in 0..100 {
-            assert!(bed.begins([event]).is_empty());
-            let next = bed.0.next().unwrap();
-            pauses.push(next - bed.1);
-            bed.1 = next;
-            assert_eq!(bed.begins([event, event + 1]), [event]);
-            assert_eq!(bed.hears(event, refused_connection()), None);
+            assert!(fixture.start([event]).is_empty());
+            let next = fixture.0.next().unwrap();
+            pauses.push(next - fixture.1);
+            fixture.1 = next;
+            assert_eq!(fixture.start([event, event + 1]), [event]);
+            assert_eq!(fixture.finish(event, refused_connection()), None);
         }
         assert!(pauses.is_sorted() && pauses.last() == Some(&LONGEST_PAUSE), "{pauses:?}");
-        assert_eq!(bed.0.trouble(), Some("connection refused"));
-        // an error for an event is an answer too
-        assert_eq!(bed.posts(1, Answer::Refused("500".into())), Some(Err("500".into())));
-        assert_eq!(bed.0.trouble(), None);
-        assert_eq!(bed.begins(0..100).len(), limits::POSTS);
+        assert_eq!(fixture.0.trouble(), Some("connection refused"));
+        // A rejection also ends the outage.
+        assert_eq!(fixture.send_alone(1, Answer::Refused("500".into())), Some(Err("500".into())));
+        assert_eq!(fixture.0.trouble(), None);
+        assert_eq!(fixture.start(0..100).len(), limits::POSTS);
     }
 
     #[test]
-    fn the_application_says_when_to_come_again() {
-        let mut bed = Bed::new();
-        let mut pause = |asked| {
-            bed.posts(1, Answer::of_status(429, asked, ""));
-            bed.0.next().unwrap() - bed.1
+    fn retry_after_is_honored() {
+        let mut fixture = Fixture::new();
+        let mut pause = |retry_after| {
+            fixture.send_alone(1, Answer::of_status(429, retry_after, ""));
+            fixture.0.next().unwrap() - fixture.1
         };
         assert_eq!(pause(Some("7")), Duration::from_secs(7));
-        assert_eq!(pause(Some("86400")), LONGEST_ASKED, "not for a day");
+        assert_eq!(pause(Some("86400")), LONGEST_ASKED, "the delay is capped");
         assert_eq!(pause(None), limits::PROBE * 4);
     }
 
     #[test]
-    fn an_event_that_ends_the_application_is_posted_alone_and_pays_alone() {
-        let mut bed = Bed::new();
-        bed.begins([1, 2, 3]);
-        assert_eq!(bed.hears(3, Answer::Taken), Some(Ok(())));
-        // event 1 ends it, and takes the answer to event 2 along
-        assert_eq!((bed.hears(1, closed()), bed.hears(2, closed())), (None, None));
+    fn event_that_crashes_the_application_is_isolated() {
+        let mut fixture = Fixture::new();
+        fixture.start([1, 2, 3]);
+        assert_eq!(fixture.finish(3, Answer::Taken), Some(Ok(())));
+        // Event 1 crashes the application, so the response to event 2 is lost too.
+        assert_eq!((fixture.finish(1, closed()), fixture.finish(2, closed())), (None, None));
         for _ in 0..20 {
-            assert_eq!(bed.posts(1, closed()), None, "stopped for all, as far as anybody knows");
+            assert_eq!(fixture.send_alone(1, closed()), None, "indistinguishable from an outage");
         }
-        assert_eq!(bed.posts(4, Answer::Taken), Some(Ok(())));
-        assert_eq!(bed.begins([5, 1]), [5], "not beside another");
-        bed.hears(5, Answer::Taken);
-        assert_eq!(bed.begins([1, 6]), [1], "and no other beside it");
-        assert_eq!(bed.hears(1, closed()), Some(Err("closed".into())), "others were answered since");
-        assert_eq!(bed.posts(1, closed()), None, "each failure needs a proof of its own");
-        assert_eq!(bed.posts(2, Answer::Taken), Some(Ok(())));
-        assert_eq!(bed.begins([2, 7]), [2, 7], "the innocent one is as before");
+        assert_eq!(fixture.send_alone(4, Answer::Taken), Some(Ok(())));
+        assert_eq!(fixture.start([5, 1]), [5], "a suspect does not join other deliveries");
+        fixture.finish(5, Answer::Taken);
+        assert_eq!(fixture.start([1, 6]), [1], "other deliveries do not join a suspect");
+        assert_eq!(
+            fixture.finish(1, closed()),
+            Some(Err("closed".into())),
+            "other events succeeded since its last failure"
+        );
+        assert_eq!(fixture.send_alone(1, closed()), None, "each counted failure needs a new response in between");
+        assert_eq!(fixture.send_alone(2, Answer::Taken), Some(Ok(())));
+        assert_eq!(fixture.start([2, 7]), [2, 7], "event 2 is no longer a suspect");
     }
 
     #[test]
-    fn a_late_answer_counts_where_others_are_answered_meanwhile() {
+    fn timeout_counts_if_other_events_get_responses() {
         let late = || Answer::Late("late".into());
-        let mut bed = Bed::new();
-        bed.begins([1, 2]);
-        assert_eq!((bed.hears(1, late()), bed.hears(2, late())), (None, None), "it hangs for all");
-        assert_eq!(bed.posts(3, Answer::Taken), Some(Ok(())));
-        bed.begins([4, 5]);
-        bed.hears(5, Answer::Taken);
-        assert_eq!(bed.hears(4, late()), Some(Err("late".into())));
-        assert_eq!(bed.0.trouble(), None, "the application works");
+        let mut fixture = Fixture::new();
+        fixture.start([1, 2]);
+        assert_eq!((fixture.finish(1, late()), fixture.finish(2, late())), (None, None), "all deliveries timed out");
+        assert_eq!(fixture.send_alone(3, Answer::Taken), Some(Ok(())));
+        fixture.start([4, 5]);
+        fixture.finish(5, Answer::Taken);
+        assert_eq!(fixture.finish(4, late()), Some(Err("late".into())));
+        assert_eq!(fixture.0.trouble(), None, "the application works");
     }
 
     #[test]
-    fn what_is_remembered_has_an_end() {
-        let mut bed = Bed::new();
+    fn suspect_list_is_bounded() {
+        let mut fixture = Fixture::new();
         for event in 0..3 * limits::POSTS_SUSPECT as i64 {
-            bed.posts(event, closed());
+            fixture.send_alone(event, closed());
         }
-        assert!(bed.0.suspects.len() <= limits::POSTS_SUSPECT);
+        assert!(fixture.0.suspects.len() <= limits::POSTS_SUSPECT);
     }
 }

@@ -1,9 +1,13 @@
-//! The inbox: dedupe record, effect and position of inbound messages, many of them in one transaction.
+//! Applies batches of inbound messages, writing dedupe records, handler changes and the position in one transaction.
 //!
-//! Invariants: a dedupe record and its effect commit together, or neither · a message whose handler fails leaves
-//! nothing behind and does not undo its neighbours · failures are counted here and nowhere else · messages are taken in
-//! the order of the stream: a batch that does not follow on the recorded position changes nothing, and neither does one
-//! of another stream · an event behind one of its aggregate that waits is kept until that one is settled.
+//! # Invariants
+//!
+//! - A dedupe record and its handler's changes commit together or not at all.
+//! - A failed handler leaves no changes behind and does not affect other messages in the batch.
+//! - Handler failures are counted only in this module.
+//! - Messages are processed in stream order. A batch changes nothing if it belongs to another stream or does not
+//!   continue from the recorded position.
+//! - An event waits as long as an earlier event of its aggregate is waiting.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -25,13 +29,13 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 use crate::time;
 
-/// One durable's rules with their handlers, checked against the schema. Shared with the jobs of the writer.
+/// The settings and handlers of one inbox, shared with the writer's jobs.
 pub struct Inbox {
     pub rules: InboxRules,
     routes: Routes,
     handlers: Vec<Arc<dyn Handler>>,
     room: Room,
-    /// Messages of which the durable before this one has kept only the place.
+    /// The stream sequences of the previous durable consumer's emptied dead letters, loaded on first use.
     emptied: OnceLock<HashSet<i64>>,
 }
 
@@ -42,16 +46,16 @@ impl std::fmt::Debug for Inbox {
 }
 
 impl Inbox {
-    /// With the handlers that the rules name. `Sql` statements are taken as they are: check them with
-    /// [`crate::inbox::sql::check`] first.
+    /// Creates an inbox with the configured handlers. SQL handlers must have been validated with
+    /// [`crate::inbox::sql::check`].
     pub fn new(rules: InboxRules) -> Self {
         Self::with_handlers(rules, &Handlers::new())
     }
 
-    /// With handlers of the caller's own. They come after the ones of the rules where two patterns are equal.
-    pub fn with_handlers(rules: InboxRules, own: &Handlers) -> Self {
-        let of_rules = rules.handlers.iter().map(|(pattern, action)| (pattern.as_str(), handlers::of(action)));
-        let (patterns, handlers): (Vec<_>, Vec<_>) = of_rules.chain(own.iter()).unzip();
+    /// Creates an inbox with additional handlers. If two patterns are equal, the configured handler wins.
+    pub fn with_handlers(rules: InboxRules, custom: &Handlers) -> Self {
+        let configured = rules.handlers.iter().map(|(pattern, action)| (pattern.as_str(), handlers::of(action)));
+        let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
         let routes = Routes::new(patterns);
         Self { rules, routes, handlers, room: Room::default(), emptied: OnceLock::new() }
     }
@@ -66,7 +70,7 @@ impl Inbox {
         self.rules.handlers.iter().any(|(_, action)| matches!(action, Action::Post(_)))
     }
 
-    /// Nobody has applied such a message, however old it is.
+    /// Returns whether the message became an emptied dead letter. Such a message was never applied, however old it is.
     fn was_emptied(&self, conn: &Connection, seq: u64) -> Result<bool> {
         if self.emptied.get().is_none() {
             let _ = self.emptied.set(letters::emptied(conn, &self.rules.name)?);
@@ -74,42 +78,43 @@ impl Inbox {
         Ok(self.emptied.get().is_some_and(|emptied| emptied.contains(&sql_seq(seq))))
     }
 
-    /// Where events of this type are posted; `None` where their handler does something else.
+    /// Returns the endpoint for this event type, or `None` if it has no HTTP handler.
     pub fn target(&self, event_type: &str) -> Option<&Target> {
-        // handlers of the caller's own come behind those of the rules
+        // Custom handlers come after the configured ones, so their indexes are out of range here.
         match self.routes.find(event_type).and_then(|index| self.rules.handlers.get(index)) {
             Some((_, Action::Post(target))) => Some(target),
             _ => None,
         }
     }
 
-    /// The handler of an event type.
+    /// Returns the handler for an event type.
     pub fn handler(&self, event_type: &str) -> Option<&Arc<dyn Handler>> {
         self.routes.find(event_type).and_then(|index| self.handlers.get(index))
     }
 
-    /// Under which its records are kept; empty for the first one.
+    /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
     pub(crate) fn name(&self) -> &str {
         if self.rules.is_first { "" } else { &self.rules.name }
     }
 
-    /// The key of an event's dedupe record, in one of its forms.
+    /// Returns an event's dedupe key in the given format.
     fn key(&self, event: &Event<'_>, form: fn(&str, &str, &str) -> String) -> String {
         form(self.name(), &event.source, &event.event_id)
     }
 }
 
-/// Every inbox of a database that has rules, running or not.
+/// All configured inboxes of a database, whether or not they are running.
 #[derive(Clone, Debug, Default)]
 pub struct Inboxes(Vec<Arc<Inbox>>);
 
 impl Inboxes {
-    /// From the rules in the order of the configuration, each with the caller's own handlers too. The database knows
-    /// which durable keeps its dedupe records under bare keys.
-    pub fn new(conn: &Connection, rules: Vec<InboxRules>, own: &Handlers) -> Result<Self> {
-        let bare = position::bare(conn, &rules)?;
-        let inbox =
-            |(index, rules)| Arc::new(Inbox::with_handlers(InboxRules { is_first: bare == Some(index), ..rules }, own));
+    /// Creates the inboxes from their settings, in configuration order, and adds the `custom` handlers to each. The
+    /// database determines which inbox has unprefixed dedupe keys.
+    pub fn new(conn: &Connection, rules: Vec<InboxRules>, custom: &Handlers) -> Result<Self> {
+        let unprefixed = position::bare(conn, &rules)?;
+        let inbox = |(index, rules)| {
+            Arc::new(Inbox::with_handlers(InboxRules { is_first: unprefixed == Some(index), ..rules }, custom))
+        };
         Ok(Self(rules.into_iter().enumerate().map(inbox).collect()))
     }
 
@@ -117,153 +122,155 @@ impl Inboxes {
         self.0.is_empty()
     }
 
-    /// The inbox of a durable.
+    /// Returns the inbox with this durable consumer.
     pub fn get(&self, durable: &str) -> Option<&Arc<Inbox>> {
         self.0.iter().find(|inbox| inbox.rules.durable == durable)
     }
 
-    /// The inbox for a message that a durable has kept. Where there is only one, it is also for what earlier durables
-    /// have left.
+    /// Returns the inbox responsible for a message that `durable` stored. A sole inbox is also responsible for the
+    /// messages of former durable consumers.
     pub fn heir(&self, durable: &str) -> Option<&Arc<Inbox>> {
         if let [only] = self.0.as_slice() {
             return Some(only);
         }
-        // an inbox that has got another durable since keeps the old one as its name
+        // An inbox whose durable consumer has changed keeps the original one as its name.
         self.get(durable).or_else(|| self.0.iter().find(|inbox| inbox.rules.name == durable))
     }
 }
 
-/// Messages of the stream, in the order in which they were delivered.
+/// Messages from a stream, in delivery order.
 #[derive(Clone, Debug)]
 pub struct Batch {
     pub stream: Arc<str>,
-    /// Creation time of the stream.
+    /// The creation time of the stream.
     pub stream_created: Arc<str>,
-    /// The message that was delivered before them.
+    /// The stream sequence of the message that was delivered before this batch.
     pub after: u64,
-    /// The durable is for all that the stream holds: a hole in its sequences is messages that it has dropped.
+    /// Whether the consumer receives every message of the stream. If so, a gap in the sequences means that the stream
+    /// dropped messages.
     pub whole: bool,
     pub messages: Arc<Vec<Inbound>>,
 }
 
-/// What was done; true once the transaction is committed.
+/// The result of a transaction. It is only valid once the transaction has committed.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// One for each message, in order; fewer where the transaction would have held the lock for long.
+    /// One per message, in order. There are fewer if the transaction ran out of its time budget.
     pub verdicts: Vec<Verdict>,
-    /// Messages that no handler was for, whatever the rule did with them.
+    /// The number of messages without a handler, regardless of the `unmatched` setting.
     pub unmatched: u64,
-    /// Messages that the stream dropped before they were delivered.
+    /// The number of messages that the stream dropped before they were delivered.
     pub missed: u64,
-    /// Dead letters whose content was not kept, because there are too many.
+    /// The number of dead letters whose content was not stored because of the quota.
     pub emptied: u64,
-    /// Aggregate and version of each event that was applied and has one.
+    /// The aggregate and version of each handled event that has both.
     pub versions: Vec<(String, i64)>,
-    /// What waits now.
+    /// The waiting events after this transaction.
     pub waiting: Waiting,
 }
 
-/// Applies the messages of `range`.
+/// Applies the messages in `range`.
 ///
-/// With `blame` no handler runs: each message of the range fails with this reason, counted.
+/// If `forced_failure` is set, no handler runs, and it is counted as a failure of each message instead.
 ///
 /// # Errors
-/// Of the database as a whole, for which no message can be blamed; [`StoreError::Conflict`] where the messages do not
-/// follow on the recorded position; [`StoreError::Refused`] where a handler rolled the whole transaction back.
+/// Returns [`StoreError::Conflict`] if the messages do not continue from the recorded position, and
+/// [`StoreError::Refused`] if a handler rolled back the whole transaction. Any other error is a database failure that
+/// no message caused.
 pub fn apply(
     tx: &Transaction<'_>,
     inbox: &Inbox,
     batch: &Batch,
     range: Range<usize>,
-    blame: Option<&str>,
+    forced_failure: Option<&str>,
     now: Millis,
 ) -> Result<Applied> {
     let rules = &inbox.rules;
-    let mut settled = position::settled(tx, &rules.durable, &batch.stream_created)?;
-    let before = batch.messages[..range.start].iter().map(|message| message.stream_seq).fold(batch.after, u64::max);
-    if before > settled {
+    let mut acked = position::settled(tx, &rules.durable, &batch.stream_created)?;
+    let previous = batch.messages[..range.start].iter().map(|message| message.stream_seq).fold(batch.after, u64::max);
+    if previous > acked {
         let durable = &rules.durable;
-        let why = format!("durable {durable} stands at sequence {settled}, these messages follow on {before}");
-        return Err(StoreError::Conflict(why));
+        let message = format!("durable {durable} is at sequence {acked}, but this batch continues from {previous}");
+        return Err(StoreError::Conflict(message));
     }
-    let forgotten = position::forgotten(tx, rules, &batch.stream_created, now)?;
+    let expired = position::forgotten(tx, rules, &batch.stream_created, now)?;
     let dead = position::DeadBeforeUpgrade::read(tx, &rules.durable)?;
     let mut job = Job::new(tx, inbox, Arc::clone(&batch.stream), now)?;
     let (mut verdicts, mut seen) = (Vec::with_capacity(range.len()), Seen::default());
     for message in &batch.messages[range] {
         let seq = message.stream_seq;
-        if seq <= settled {
+        if seq <= acked {
             verdicts.push(Verdict::Duplicate);
             continue;
         }
-        job.applied.missed += if batch.whole { seq - settled - 1 } else { 0 };
-        let is_forgotten =
-            seq <= forgotten.stream_seq && message.stored_at < forgotten.stored_at && !inbox.was_emptied(tx, seq)?;
-        let is_repeat = is_forgotten || dead.contains(message);
-        verdicts.push(if is_repeat { Verdict::Duplicate } else { job.one(message, None, blame.map(Err))? });
-        settled = seq;
+        job.applied.missed += if batch.whole { seq - acked - 1 } else { 0 };
+        let is_expired =
+            seq <= expired.stream_seq && message.stored_at < expired.stored_at && !inbox.was_emptied(tx, seq)?;
+        let is_repeat = is_expired || dead.contains(message);
+        verdicts.push(if is_repeat { Verdict::Duplicate } else { job.one(message, None, forced_failure.map(Err))? });
+        acked = seq;
         seen = Seen { stream_seq: seq, stored_at: message.stored_at };
         if job.is_long() {
             break;
         }
     }
-    position::advance(tx, rules, &batch.stream_created, settled, seen)?;
+    position::advance(tx, rules, &batch.stream_created, acked, seen)?;
     job.done(verdicts)
 }
 
-/// An event that waited and was posted to the application.
+/// The result of a waiting event's HTTP delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Posted {
     pub id: i64,
-    /// It was taken, or has failed by this reason. `None`: no handler posts it any more, so it is tried like the others.
+    /// Success, or the reason for the failure. `None` if the event no longer has an HTTP handler, in which case it is
+    /// retried with its current handler.
     pub outcome: Option<std::result::Result<(), String>>,
 }
 
-/// Events whose turn it is to be posted to the application, behind the row `after` and at most `most`.
-/// [`message_to_post`] reads one.
-pub fn to_post(conn: &Connection, inbox: &Inbox, after: i64, most: usize) -> Result<Vec<i64>> {
-    waiting::to_post(conn, inbox.name(), after, most)
+/// Returns the ids of up to `limit` rows above `after` that are ready for HTTP delivery. Use [`message_to_deliver`] to
+/// load one.
+pub fn to_post(conn: &Connection, inbox: &Inbox, after: i64, limit: usize) -> Result<Vec<i64>> {
+    waiting::to_post(conn, inbox.name(), after, limit)
 }
 
-/// The message of one of them; `None` where it is not its turn any more.
+/// Loads a message for HTTP delivery. Returns `None` if it is no longer ready for delivery.
 pub fn message_to_post(conn: &Connection, id: i64) -> Result<Option<Inbound>> {
     Ok(waiting::one(conn, id)?.filter(|due| due.is_to_post).map(|due| due.message))
 }
 
-/// Settles those that were `posted`, then tries events again that wait and whose time has come: the successors of the
-/// settled ones too. At most `most` together; `blame` as for [`apply`].
+/// Records the `completed` HTTP deliveries, then retries the waiting events that are due, including those that were
+/// just unblocked.
 ///
-/// # Errors
-/// As [`apply`].
+/// Processes at most `limit` events in total. `forced_failure` and the errors are as for [`apply`].
 pub fn try_waiting(
     tx: &Transaction<'_>,
     inbox: &Inbox,
-    posted: &[Posted],
-    most: usize,
-    blame: Option<&str>,
+    completed: &[Posted],
+    limit: usize,
+    forced_failure: Option<&str>,
     now: Millis,
 ) -> Result<Applied> {
     let mut job = Job::new(tx, inbox, "".into(), now)?;
     let mut verdicts = Vec::new();
     waiting::bound(tx, inbox.name(), now)?;
     let hold = inbox.rules.hold;
-    // with `hold` it looks at every dead letter: only where nothing else is to be done
-    if !hold || posted.is_empty() && waiting::due(tx, inbox.name(), now)?.is_none() {
+    // With `block_on_dead` this scans all dead letters, so it only runs when there is no other work.
+    if !hold || completed.is_empty() && waiting::due(tx, inbox.name(), now)?.is_none() {
         waiting::release_decided(tx, inbox.name(), hold)?;
     }
-    for Posted { id, outcome } in posted.iter().take(most) {
-        // another daemon may have settled it
+    for Posted { id, outcome } in completed.iter().take(limit) {
+        // Another daemon may have processed the row.
         let Some(row) = waiting::one(tx, *id)? else { continue };
         job.stream = row.stream.into();
         let outcome = outcome.as_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str));
-        verdicts.push(job.one(&row.message, Some((row.id, row.failures)), blame.map(Err).or(outcome))?);
+        verdicts.push(job.one(&row.message, Some((row.id, row.failures)), forced_failure.map(Err).or(outcome))?);
     }
-    while verdicts.len() < most
+    while verdicts.len() < limit
         && !job.is_long()
         && let Some(due) = waiting::due(tx, inbox.name(), now)?
     {
         job.stream = due.stream.into();
-        verdicts.push(job.one(&due.message, Some((due.id, due.failures)), blame.map(Err))?);
+        verdicts.push(job.one(&due.message, Some((due.id, due.failures)), forced_failure.map(Err))?);
     }
     job.done(verdicts)
 }
@@ -274,12 +281,12 @@ fn is_delete_marker(message: &Inbound) -> bool {
     message.payload.is_empty() && message.headers.iter().any(|(name, _)| name == "Nats-Marker-Reason")
 }
 
-/// A stream sequence as SQLite keeps it.
+/// Converts a stream sequence to an SQLite integer.
 pub(crate) fn sql_seq(seq: u64) -> i64 {
     i64::try_from(seq).unwrap_or(i64::MAX)
 }
 
-/// What one transaction does for one inbox.
+/// The work of one transaction for one inbox.
 pub(crate) struct Job<'a> {
     tx: &'a Transaction<'a>,
     inbox: &'a Inbox,
@@ -287,25 +294,26 @@ pub(crate) struct Job<'a> {
     now: Millis,
     stamp: String,
     began: Instant,
-    /// Something waits: events may have to go behind it.
+    /// Whether any event is waiting. If not, the check per aggregate is skipped.
     waits: bool,
-    /// The application has triggers where handlers write. RAISE(FAIL) keeps what its statement did until then.
+    /// Whether the application has triggers on the tables that built-in handlers write. `RAISE(FAIL)` in a trigger
+    /// keeps the statement's earlier changes.
     has_triggers: bool,
-    /// What is counted and noted meanwhile; [`Self::done`] adds the rest.
+    /// The counters collected so far. [`Self::finish`] fills in the rest.
     applied: Applied,
 }
 
-/// Takes the bound off a connection, also where the handler panics: the next job is another's.
+/// Removes the progress handler when dropped, so that it cannot affect the next job even if the handler panics.
 struct Bound<'a>(&'a Connection);
 
 impl Drop for Bound<'_> {
     fn drop(&mut self) {
-        // fails only where the library is built without it, and then there is none
+        // This only fails if SQLite was built without progress handlers, in which case none is installed.
         let _ = self.0.progress_handler(0, None::<fn() -> bool>);
     }
 }
 
-/// The outcome of one try: what became of the event, or why its handler did nothing.
+/// The result of one attempt to handle an event.
 type Tried = std::result::Result<Verdict, Trouble>;
 
 impl<'a> Job<'a> {
@@ -313,7 +321,7 @@ impl<'a> Job<'a> {
         const TRIGGERS: &str = "SELECT EXISTS (SELECT 1 FROM sqlite_master WHERE type = 'trigger'
             AND lower(tbl_name) IN ('processed_events', 'inbox_events', 'assets'))";
         let waits = waiting::any(tx, inbox.name(), None)?;
-        let has_triggers = tx.one(TRIGGERS, [], |row| row.get(0)).step("look for triggers")?;
+        let has_triggers = tx.one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
         Ok(Self {
             tx,
             inbox,
@@ -337,8 +345,10 @@ impl<'a> Job<'a> {
         Ok(Applied { verdicts, waiting, ..self.applied })
     }
 
-    /// One message: a new one, or the one that waits in a row with so many failures. Its handler does not run where the
-    /// outcome is known: it was posted and taken, or it has failed for a reason.
+    /// Processes one message.
+    ///
+    /// `row` holds the row id and failure count if the message is already waiting. If the result is `known`, from an
+    /// HTTP delivery or a forced failure, the handler does not run.
     fn one(
         &mut self,
         message: &Inbound,
@@ -346,16 +356,16 @@ impl<'a> Job<'a> {
         known: Option<std::result::Result<(), &str>>,
     ) -> Result<Verdict> {
         let event = identify(message);
-        let lane = event.as_ref().ok().and_then(waiting::lane);
-        let tried = match &event {
+        let aggregate = event.as_ref().ok().and_then(waiting::lane);
+        let result = match &event {
             Err(_) if is_delete_marker(message) => Ok(Verdict::Skipped),
             Err(cause) => Ok(Verdict::Dead(cause.clone())),
             Ok(event) => match self.route(event) {
-                Err(verdict) => Ok(verdict),
-                Ok(_) if row.is_none() && self.is_behind(lane.as_deref())? => {
-                    let reason = "an earlier event of its aggregate waits".to_owned();
+                Err(disposition) => Ok(disposition),
+                Ok(_) if row.is_none() && self.is_behind(aggregate.as_deref())? => {
+                    let reason = "an earlier event of its aggregate is waiting".to_owned();
                     let wait = Wait { until: None, failures: 0, reason, letter: None };
-                    return self.wait(message, None, lane.as_deref(), wait);
+                    return self.wait(message, None, aggregate.as_deref(), wait);
                 }
                 Ok(handler) => match known {
                     Some(Err(reason)) => Err(Trouble::own(reason)),
@@ -367,8 +377,8 @@ impl<'a> Job<'a> {
         let (id, failures) = row.map_or((None, 0), |(id, failures)| (Some(id), failures));
         let later =
             |after: Duration| Some(self.now.saturating_add(after.as_millis().try_into().unwrap_or(Millis::MAX)));
-        let outcome = match tried {
-            Ok(verdict) => Ok(verdict),
+        let outcome = match result {
+            Ok(disposition) => Ok(disposition),
             Err(Trouble::Blocked(reason)) => Err(Wait { until: later(LOOK_AGAIN), failures, reason, letter: None }),
             Err(Trouble::Post) => {
                 Err(Wait { until: Some(waiting::TO_POST), failures, reason: String::new(), letter: None })
@@ -379,31 +389,31 @@ impl<'a> Job<'a> {
             },
             Err(Trouble::Store(error)) => return Err(error),
         };
-        let verdict = match outcome {
-            Ok(verdict) => verdict,
-            Err(wait) => return self.wait(message, id, lane.as_deref(), wait),
+        let disposition = match outcome {
+            Ok(disposition) => disposition,
+            Err(wait) => return self.wait(message, id, aggregate.as_deref(), wait),
         };
-        if let Verdict::Dead(cause) = &verdict {
-            let holds = self.inbox.rules.hold && lane.is_some();
-            let letter = self.bury(message, event.as_ref().ok(), cause, holds)?;
-            if holds {
+        if let Verdict::Dead(cause) = &disposition {
+            let blocks_aggregate = self.inbox.rules.hold && aggregate.is_some();
+            let letter = self.bury(message, event.as_ref().ok(), cause, blocks_aggregate)?;
+            if blocks_aggregate {
                 let wait = Wait { until: None, failures, reason: cause.to_string(), letter };
-                self.wait(message, id, lane.as_deref(), wait)?;
-                return Ok(verdict);
+                self.wait(message, id, aggregate.as_deref(), wait)?;
+                return Ok(disposition);
             }
         }
         if let Some(id) = id {
             waiting::remove(self.tx, id)?;
         }
         let version = event.ok().and_then(|event| event.aggregate_version);
-        let has_run = matches!(verdict, Verdict::Applied | Verdict::Stored | Verdict::Stale | Verdict::Unchanged);
-        if let (true, Some(lane), Some(version)) = (has_run, lane, version) {
-            self.applied.versions.push((lane, version));
+        let has_run = matches!(disposition, Verdict::Applied | Verdict::Stored | Verdict::Stale | Verdict::Unchanged);
+        if let (true, Some(aggregate), Some(version)) = (has_run, aggregate, version) {
+            self.applied.versions.push((aggregate, version));
         }
-        Ok(verdict)
+        Ok(disposition)
     }
 
-    /// The handler of an event, or what becomes of it without one.
+    /// Returns the handler for an event, or its disposition if no handler should run.
     fn route(&mut self, event: &Event<'_>) -> std::result::Result<Arc<dyn Handler>, Verdict> {
         let rules = &self.inbox.rules;
         if rules.own_events == OwnEvents::Skip && !rules.own_source.is_empty() && event.source == rules.own_source {
@@ -420,21 +430,21 @@ impl<'a> Job<'a> {
         }
     }
 
-    fn is_behind(&self, lane: Option<&str>) -> Result<bool> {
-        match lane {
-            Some(lane) if self.waits => waiting::any(self.tx, self.inbox.name(), Some(lane)),
+    fn is_behind(&self, aggregate: Option<&str>) -> Result<bool> {
+        match aggregate {
+            Some(aggregate) if self.waits => waiting::any(self.tx, self.inbox.name(), Some(aggregate)),
             _ => Ok(false),
         }
     }
 
-    fn wait(&mut self, message: &Inbound, id: Option<i64>, lane: Option<&str>, wait: Wait) -> Result<Verdict> {
+    fn wait(&mut self, message: &Inbound, id: Option<i64>, aggregate: Option<&str>, wait: Wait) -> Result<Verdict> {
         let wait = Wait { reason: decide::reason(&wait.reason), ..wait };
-        waiting::keep(self.tx, self.inbox.name(), id, lane, (&self.stream, message), &wait)?;
+        waiting::keep(self.tx, self.inbox.name(), id, aggregate, (&self.stream, message), &wait)?;
         self.waits = true;
         Ok(Verdict::Waiting(wait.reason))
     }
 
-    /// Dedupe record and effect, both or neither.
+    /// Writes the dedupe record and runs the handler, atomically.
     pub(crate) fn attempt(&self, message: &Inbound, event: &Event<'_>, handler: &dyn Handler) -> Result<Tried> {
         let key = self.inbox.key(event, processed_key);
         let run_once = || {
@@ -442,58 +452,58 @@ impl<'a> Job<'a> {
             if is_new { self.run(message, event, handler) } else { Ok(Ok(Verdict::Duplicate)) }
         };
         if handler.is_one_statement() && !self.has_triggers {
-            // a statement undoes itself, so the dedupe record is all that has to be taken back
-            let tried = run_once()?;
-            if tried.is_err() {
-                const FORGET: &str = "DELETE FROM processed_events WHERE event_id = ?1";
-                self.tx.change(FORGET, [&key]).step("take a dedupe record back")?;
+            // A failed statement rolls itself back, so only the dedupe record has to be removed.
+            let result = run_once()?;
+            if result.is_err() {
+                const DELETE: &str = "DELETE FROM processed_events WHERE event_id = ?1";
+                self.tx.change(DELETE, [&key]).step("delete a dedupe record")?;
             }
-            return Ok(tried);
+            return Ok(result);
         }
-        self.tx.change("SAVEPOINT outboxd_message", []).step("begin a message")?;
-        let tried = run_once()?;
-        if tried.is_err() {
-            self.tx.change("ROLLBACK TO outboxd_message", []).step("undo a message")?;
+        self.tx.change("SAVEPOINT outboxd_message", []).step("create the savepoint for a message")?;
+        let result = run_once()?;
+        if result.is_err() {
+            self.tx.change("ROLLBACK TO outboxd_message", []).step("roll back a message")?;
         }
-        self.tx.change("RELEASE outboxd_message", []).step("end a message")?;
-        Ok(tried)
+        self.tx.change("RELEASE outboxd_message", []).step("release the savepoint for a message")?;
+        Ok(result)
     }
 
     fn place<'b>(&'b self, message: &'b Inbound) -> Place<'b> {
         Place { rules: &self.inbox.rules, stream: &self.stream, message, stamp: &self.stamp }
     }
 
-    /// Runs the handler, and stops it where its statements do not end.
+    /// Runs the handler, interrupting its statements after [`limits::HANDLER_TIMEOUT`].
     fn run(&self, message: &Inbound, event: &Event<'_>, handler: &dyn Handler) -> Result<Tried> {
-        /// Steps of SQLite's machine between two looks at the clock: some tenths of a millisecond.
+        /// The number of SQLite VM instructions between two clock checks, which take a fraction of a millisecond.
         const STEPS: i32 = 10_000;
         let began = Instant::now();
-        let is_over = move || began.elapsed() > limits::HANDLER;
-        self.tx.progress_handler(STEPS, Some(is_over)).step("bound the time of a handler")?;
-        let bound = Bound(self.tx);
+        let is_timed_out = move || began.elapsed() > limits::HANDLER;
+        self.tx.progress_handler(STEPS, Some(is_timed_out)).step("set the timeout of a handler")?;
+        let guard = Bound(self.tx);
         let outcome = handler.apply(self.tx, event, &self.place(message));
-        drop(bound);
+        drop(guard);
         let stopped = || format!("the handler of type {:?} was stopped after {:?}", event.event_type, limits::HANDLER);
-        let tried = match outcome {
-            // a full disk rolls back by itself: that is no deed of the handler
+        let result = match outcome {
+            // A full disk also rolls the transaction back, but the handler is not to blame for that.
             Err(Trouble::Store(error)) => return Err(error),
-            Err(_) if is_over() => Err(Trouble::Own(stopped())),
-            tried => tried,
+            Err(_) if is_timed_out() => Err(Trouble::Own(stopped())),
+            result => result,
         };
         if self.tx.is_autocommit() {
-            // ON CONFLICT ROLLBACK, RAISE(ROLLBACK) or a write that was stopped: what the neighbours wrote is gone too
+            // ON CONFLICT ROLLBACK, RAISE(ROLLBACK) or an interrupted write has rolled back the other messages too.
             let rolled_back =
                 || format!("the handler of type {:?} rolled the whole transaction back", event.event_type);
-            return Err(StoreError::Refused(if is_over() { stopped() } else { rolled_back() }));
+            return Err(StoreError::Refused(if is_timed_out() { stopped() } else { rolled_back() }));
         }
-        Ok(tried)
+        Ok(result)
     }
 
-    /// Writes the dedupe record; false where it is there already.
+    /// Writes the dedupe record. Returns `false` if the event is a duplicate.
     ///
-    /// Two older forms of its key count too: the bare id that a classic consumer wrote, and the source as it was before it
-    /// was escaped. Today's record of another event may have the same key: it is told by the end of its time, a `Z` behind
-    /// a time that has no `T`.
+    /// Two older key formats also count as duplicates: the bare id that a classic consumer wrote, and the key with an
+    /// unescaped source. A current record of a different event can have the same key. Current records are recognized by
+    /// their timestamp, which ends in `Z` but has no `T`.
     fn remember(&self, key: &str, event: &Event<'_>) -> Result<bool> {
         const OLDER: &str = "SELECT 1 FROM processed_events WHERE event_id = ?1
             AND processed_at NOT GLOB '????-??-?? ??:??:??.???Z'";
@@ -501,25 +511,26 @@ impl<'a> Job<'a> {
         if self.tx.change(INSERT, (key, &self.stamp)).step("write a dedupe record")? == 0 {
             return Ok(false);
         }
-        let is_there = |key: &str| self.tx.exists(OLDER, [key]).step("look for an older dedupe record");
-        // where one is there the new one stays: it says the same
-        let is_older = is_escaped(&event.source) && is_there(&self.inbox.key(event, plain_key))?
-            || self.inbox.rules.is_first && !event.source.is_empty() && is_there(&event.event_id)?;
+        let exists = |key: &str| self.tx.exists(OLDER, [key]).step("look up an older dedupe record");
+        // The new record is kept even if an older one exists, because the two are equivalent.
+        let is_older = is_escaped(&event.source) && exists(&self.inbox.key(event, plain_key))?
+            || self.inbox.rules.is_first && !event.source.is_empty() && exists(&event.event_id)?;
         Ok(!is_older)
     }
 
-    /// Keeps a dead letter, as much of it as there is room for; its id. One that holds its aggregate is kept in any case.
+    /// Stores as much of a dead letter as the quota allows, and returns its id. One that blocks its aggregate always
+    /// gets a row.
     fn bury(
         &mut self,
         message: &Inbound,
         event: Option<&Event<'_>>,
         cause: &Cause,
-        holds: bool,
+        blocks_aggregate: bool,
     ) -> Result<Option<i64>> {
-        let keep = self.inbox.room.take(self.tx, message, self.now)?;
-        let is_emptied = keep != Kept::Whole;
+        let retained = self.inbox.room.take(self.tx, message, self.now)?;
+        let is_emptied = retained != Kept::Whole;
         self.applied.emptied += u64::from(is_emptied);
-        if keep == Kept::Nothing && !holds {
+        if retained == Kept::Nothing && !blocks_aggregate {
             return Ok(None);
         }
         let reason = decide::reason(&cause.to_string());

@@ -1,9 +1,11 @@
-//! What a handler does with an inbound event, inside of the transaction that records it.
+//! Handlers, which apply an inbound event inside the transaction that records it.
 //!
-//! Rules: each event has its effect, in the order of the stream, whatever its version; only `assets` sets a state, for
-//! which a version at or below the applied one is stale. Statements can compare versions too: where they change nothing, the
-//! event is stale. An error is the event's own, or the schema's (a table that is not there yet: nobody is blamed), or the
-//! database's as a whole.
+//! Every event is applied in stream order, regardless of its version. Only the `assets` handler treats a version at or
+//! below the applied one as stale. An SQL handler can compare versions itself, and the event counts as stale if its
+//! statements change nothing.
+//!
+//! [`HandlerError`] distinguishes failures caused by the event from a missing part of the schema and from errors of the
+//! database.
 
 use std::sync::Arc;
 
@@ -19,28 +21,29 @@ use crate::schema::{self, ddl};
 use crate::sqlite::error::{Step, StoreError, chain};
 use crate::sqlite::statements::Statements;
 
-/// Why a handler did nothing.
+/// Why a handler did not apply an event.
 #[derive(Debug)]
 pub enum Trouble {
-    /// The event's own fault: counted, and after `max_deliver` of them it is dead.
+    /// The event caused the failure. After `max_deliver` such failures, it becomes a dead letter.
     Own(String),
-    /// Something outside of the event is missing, a table for instance: it waits, not counted.
+    /// Something that the handler needs, such as a table, is missing. The event waits, and no failure is counted.
     Blocked(String),
-    /// Its effect is outside of the database: it is posted to the application after the commit.
+    /// The event has to be posted to the application after the commit.
     Post,
-    /// The database as a whole.
+    /// The database failed, which affects the whole transaction.
     Store(StoreError),
 }
 
 impl Trouble {
-    /// The event's own fault, with its reason.
+    /// Creates a failure that counts against the event.
     pub fn own(reason: impl std::fmt::Display) -> Self {
         Trouble::Own(reason.to_string())
     }
 }
 
 impl From<rusqlite::Error> for Trouble {
-    /// As the error says: a table that is missing blocks, a constraint is the event's fault, a full disk nobody's.
+    /// Classifies the error: a missing table blocks the event, a constraint violation counts against it, and a full
+    /// disk is a database failure.
     fn from(cause: rusqlite::Error) -> Self {
         StoreError::at("run a handler", cause).into()
     }
@@ -60,7 +63,7 @@ impl From<StoreError> for Trouble {
     }
 }
 
-/// A table, column, view or function that a statement names and the schema does not have (now).
+/// Returns the message of an error about a missing table, column, view or function.
 fn missing(cause: &rusqlite::Error) -> Option<String> {
     let text = match cause {
         rusqlite::Error::SqlInputError { msg, .. } => msg,
@@ -85,7 +88,7 @@ const MISSING_EXTENSION: [&str; 7] = [
     "no query solution",
 ];
 
-/// Of a message of SQLite.
+/// Returns whether an SQLite error message is about a missing schema object or extension.
 pub(crate) fn is_about_something_missing(text: &str) -> bool {
     MISSING_IN_SCHEMA.iter().chain(&MISSING_EXTENSION).any(|part| text.contains(part))
 }
@@ -97,31 +100,33 @@ pub(crate) fn with_advice(text: &str) -> String {
     if MISSING_EXTENSION.iter().any(|part| text.contains(part)) { format!("{text}; {ADVICE}") } else { text.into() }
 }
 
-/// What is around an event when a handler gets it.
+/// The context in which a handler runs.
 #[derive(Debug)]
 pub struct Place<'a> {
     pub rules: &'a InboxRules,
     pub stream: &'a str,
     pub message: &'a Inbound,
-    /// The time of the batch as text.
+    /// The time of the batch, in the stored form.
     pub stamp: &'a str,
 }
 
-/// A handler of inbound events. It runs in the dedupe transaction: all it may do is write to this transaction, and it
-/// must neither commit nor roll it back. It holds the write lock while it runs, so it has to be quick.
+/// Applies inbound events.
+///
+/// A handler runs in the transaction that writes the dedupe record. It may only write to that transaction, and must not
+/// commit or roll it back. It holds the write lock, so it should be fast.
 pub trait Handler: Send + Sync {
-    /// Applies one event. The verdict is what that came to: `Applied`, `Stored`, `Stale` or `Unchanged`, and no other. After an
-    /// error nothing of what it wrote remains.
-    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, place: &Place<'_>) -> Result<Verdict, Trouble>;
+    /// Applies one event. On success, returns `Applied`, `Stored`, `Stale` or `Unchanged`. On error, the handler's
+    /// changes are rolled back.
+    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, context: &Place<'_>) -> Result<Verdict, Trouble>;
 
-    /// Only one statement of it can fail because of the event, the first one that writes, to `inbox_events` or `assets`: without
-    /// triggers there it undoes itself, and no savepoint is needed.
+    /// Returns `true` if an event can only make the handler's first write fail, and that write goes to `inbox_events`
+    /// or `assets`. A failed statement rolls itself back, so no savepoint is needed unless those tables have triggers.
     fn is_one_statement(&self) -> bool {
         false
     }
 }
 
-/// A closure as a handler.
+/// Adapts a closure to [`Handler`].
 struct Call<F>(F);
 
 impl<F> Handler for Call<F>
@@ -133,7 +138,8 @@ where
     }
 }
 
-/// Handlers that a program brings along, each with its event types: an exact one, a prefix with `*`, or `*`.
+/// Handlers registered by an embedding program, each with its pattern: an exact event type, a prefix followed by `*`,
+/// or `*`.
 #[derive(Clone, Default)]
 pub struct Handlers(Vec<(String, Arc<dyn Handler>)>);
 
@@ -151,7 +157,7 @@ impl Handlers {
         self.with(event_type, Call(apply))
     }
 
-    /// Adds a handler that says itself what its effect was.
+    /// Adds a handler that returns its own disposition.
     #[must_use]
     pub fn with(mut self, event_type: &str, handler: impl Handler + 'static) -> Self {
         self.0.push((event_type.to_owned(), Arc::new(handler)));
@@ -173,7 +179,7 @@ impl std::fmt::Debug for Handlers {
     }
 }
 
-/// The handler of an action.
+/// Returns the built-in handler for a configured action.
 pub(crate) fn of(action: &Action) -> Arc<dyn Handler> {
     match action {
         Action::Assets => Arc::new(Assets),
@@ -183,7 +189,7 @@ pub(crate) fn of(action: &Action) -> Arc<dyn Handler> {
     }
 }
 
-/// Leaves the event for a post, until the application has taken it. No transaction waits for an application.
+/// Defers the event until the application has accepted it over HTTP, so that no transaction waits for a request.
 pub(crate) struct Post {
     pub(crate) is_taken: bool,
 }
@@ -198,16 +204,16 @@ impl Handler for Post {
     }
 }
 
-/// Keeps events for the application.
+/// Stores events in `inbox_events` for the application.
 struct Keep;
 
 impl Handler for Keep {
-    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, place: &Place<'_>) -> Result<Verdict, Trouble> {
-        let payload = place.message.payload_for(event);
+    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, context: &Place<'_>) -> Result<Verdict, Trouble> {
+        let payload = context.message.payload_for(event);
         let trimmed =
-            (payload.len() < place.message.payload.len()).then(|| Inbound { payload, ..place.message.clone() });
-        let place = Place { message: trimmed.as_ref().unwrap_or(place.message), ..*place };
-        letters::insert(tx, &place, Some(event), None, false)?;
+            (payload.len() < context.message.payload.len()).then(|| Inbound { payload, ..context.message.clone() });
+        let context = Place { message: trimmed.as_ref().unwrap_or(context.message), ..*context };
+        letters::insert(tx, &context, Some(event), None, false)?;
         Ok(Verdict::Stored)
     }
 
@@ -216,15 +222,16 @@ impl Handler for Keep {
     }
 }
 
-/// The example domain: the asset takes name and material of the event's data, and its version.
+/// The handler of the example domain, which copies the name, material and version of the event to its asset.
 ///
-/// Versions of two sources cannot be compared, so the last one of each is on record: a source cannot silence another one by a
-/// huge version. Where several sources change an asset, its own version only grows, because clients and the outbox rely on it.
-/// Whoever writes here has changed the row with his event, so an event of our own is compared with the row.
+/// Versions from different sources are not comparable, so the last version is tracked per source. One source therefore
+/// cannot suppress another by sending a huge version. The row's own version only ever increases, because clients and
+/// the outbox rely on that. An event from this database's own source is compared with the row's version, because the
+/// application updated the row when it wrote the event.
 struct Assets;
 
 impl Handler for Assets {
-    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, place: &Place<'_>) -> Result<Verdict, Trouble> {
+    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, context: &Place<'_>) -> Result<Verdict, Trouble> {
         // An empty blob as the source marks a version migrated from schema 5, which applies to every source.
         const ASSET: &str =
             "INSERT INTO assets (asset_id, name, material, version, updated_at) VALUES (?1, ?2, ?3, min(?4, ?5), ?6)
@@ -238,14 +245,14 @@ impl Handler for Assets {
         let id = event.aggregate_id.as_deref().filter(|id| !id.is_empty()).ok_or_else(|| lacks("an aggregate_id"))?;
         let version = event.aggregate_version.ok_or_else(|| lacks("an aggregate_version"))?;
         let data = match &event.body {
-            Body::Opaque(why) => return Err(lacks(&format!("an envelope in the body ({why})"))),
+            Body::Opaque(reason) => return Err(lacks(&format!("an envelope in the body ({reason})"))),
             Body::Json { data, .. } => data.as_deref().ok_or_else(|| lacks("data"))?,
         };
         let data: AssetData<'_> =
             serde_json::from_str(data).map_err(|e| lacks(&format!("name and material in data: {e}")))?;
         let (name, material, source) = (&*data.name, &*data.material, &*event.source);
-        let is_own = source == place.rules.own_source;
-        let asset = (id, name, material, version, limits::VERSION_FOLLOWED, place.stamp, source, is_own);
+        let is_own = source == context.rules.own_source;
+        let asset = (id, name, material, version, limits::VERSION_FOLLOWED, context.stamp, source, is_own);
         let write = || -> rusqlite::Result<bool> {
             let is_later = tx.change(ASSET, asset)? > 0;
             if is_later {
@@ -255,9 +262,10 @@ impl Handler for Assets {
         };
         let mut written = write();
         if matches!(&written, Err(cause) if missing(cause).is_some()) {
-            // the tables are made by their first use; another one of that name is the application's
+            // The tables are created on first use. If the application has an unrelated `assets` table, the event is
+            // blocked.
             schema::create_assets(tx).map_err(|error| match error {
-                StoreError::Refused(why) => Trouble::Blocked(why),
+                StoreError::Refused(reason) => Trouble::Blocked(reason),
                 other => other.into(),
             })?;
             if schema::stored_sql(tx, ddl::ASSET_VERSIONS.name)?.is_none() {

@@ -1,10 +1,13 @@
-//! What an inbound message is: identity, type, aggregate and version, and which handler it is for.
+//! Determines the identity, type, aggregate and version of an inbound message, and routes it to a handler.
 //!
-//! Rules: the identity is the source and id of a CloudEvent, in `ce-*` headers or in a structured body; otherwise it is
-//! the `event_id` of the envelope, with an empty source. `Nats-Msg-Id` is never an identity. The data of a CloudEvent is an
-//! envelope only if its `event_id` equals the CloudEvent's id. Type, aggregate and version come from the headers, else from
-//! the envelope; where both exist and differ the message is dead (`identity mismatch`). Any bytes may arrive here:
-//! nothing panics, nothing recurses, and the work is linear in the size of the message.
+//! An event is identified by the source and id of a CloudEvent, taken from the `ce-*` headers or a structured body.
+//! Otherwise it is identified by the `event_id` of its envelope, with an empty source. `Nats-Msg-Id` is never used. The
+//! data of a CloudEvent counts as an envelope only if its `event_id` equals the CloudEvent's id.
+//!
+//! Type, aggregate and version come from the headers or, failing that, from the envelope. If the two disagree, the
+//! message becomes a dead letter with the reason `identity mismatch`.
+//!
+//! The input is untrusted. Parsing never panics or recurses, and takes linear time.
 
 mod contents;
 
@@ -19,24 +22,25 @@ use crate::envelope::json;
 use crate::limits;
 use contents::{Contents, Declared};
 
-/// Longest id, source, type, aggregate type or aggregate id that is taken, in bytes.
+/// The maximum length in bytes of an id, source, type, aggregate type or aggregate id.
 pub const MAX_NAME: usize = 1_024;
 
-/// Deepest nesting of a JSON body that a handler is given.
+/// The maximum nesting depth of a JSON body that is passed to a handler.
 pub const MAX_DEPTH: usize = 128;
 
-/// The headers of a message in the order in which they arrived, in one block of text.
+/// The headers of an inbound message in their original order, stored in a single buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Headers {
     text: String,
-    /// Ends of name and value of each field within `text`.
+    /// The end offsets in `text` of each header's name and value.
     ends: Vec<(usize, usize)>,
-    /// There were more.
+    /// Whether headers were dropped because of the size limit.
     is_cut: bool,
 }
 
 impl Headers {
-    /// Adds a field. What is above [`limits::INBOX_HEADERS`] is left out, and the message is no event then.
+    /// Appends a header. One that would exceed [`limits::INBOX_HEADERS`] is dropped, and [`identify`] then rejects the
+    /// message.
     pub fn push(&mut self, name: &str, value: &str) {
         let name_end = self.text.len() + name.len();
         let end = name_end + value.len();
@@ -49,7 +53,7 @@ impl Headers {
         self.ends.push((name_end, end));
     }
 
-    /// Name and value of each field.
+    /// Iterates over the names and values.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         let mut start = 0;
         self.ends.iter().map(move |&(name_end, end)| {
@@ -63,7 +67,7 @@ impl Headers {
         self.ends.is_empty()
     }
 
-    /// Of all names and values.
+    /// Returns the total length of all names and values.
     pub fn bytes(&self) -> usize {
         self.text.len()
     }
@@ -77,22 +81,21 @@ impl<N: AsRef<str>, V: AsRef<str>> FromIterator<(N, V)> for Headers {
     }
 }
 
-/// A message as the stream holds it.
+/// A message as stored in the stream.
 #[derive(Clone, Debug, Default)]
 pub struct Inbound {
-    /// Sequence in the stream.
     pub stream_seq: u64,
-    /// Nanoseconds since 1970, as the server wrote it.
+    /// The server's timestamp, in nanoseconds since the Unix epoch.
     pub stored_at: i64,
     pub subject: String,
     pub headers: Headers,
     pub payload: Bytes,
-    /// The header block is not what the NATS protocol allows; the reason. `headers` is then what could be read of it.
+    /// Why the header block violates the NATS protocol, if it does. `headers` then holds the part that could be parsed.
     pub unreadable: Option<String>,
 }
 
 impl Inbound {
-    /// What it takes in memory, about.
+    /// Returns the approximate size in memory.
     pub fn bytes(&self) -> usize {
         self.subject.len() + self.headers.bytes() + self.payload.len()
     }
@@ -108,10 +111,10 @@ impl Inbound {
     }
 }
 
-/// An inbound event that can be told apart from every other.
+/// An inbound message whose identity has been determined.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event<'a> {
-    /// Empty where the producer names none.
+    /// Empty if the producer did not set one.
     pub source: Cow<'a, str>,
     pub event_id: Cow<'a, str>,
     pub event_type: Cow<'a, str>,
@@ -124,16 +127,17 @@ pub struct Event<'a> {
     pub is_structured: bool,
 }
 
-/// What the body is to a handler.
+/// The body of an event, as a handler sees it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body<'a> {
-    /// JSON text: the whole (`event`), and its `data` member where it is an envelope, else the whole once more.
+    /// A JSON body. `event` is the whole document. `data` is the `data` member of an envelope, or the whole document if
+    /// it is not an envelope.
     Json { event: Cow<'a, str>, data: Option<Cow<'a, str>> },
-    /// No JSON that a handler could use, and why.
+    /// The body is not usable JSON, for the given reason.
     Opaque(String),
 }
 
-/// Why a message can never be applied. `Display` is the reason of the dead row; [`Cause::label`] is for metrics.
+/// Why a message became a dead letter. `Display` gives the stored reason, and [`Self::label`] the metric label.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {
     #[error("unreadable headers: {0}")]
@@ -153,11 +157,11 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Everything that [`Cause::label`] can say.
+    /// All values of [`Self::label`].
     pub const LABELS: [&str; 7] =
         ["unreadable", "no_identity", "no_type", "identity_mismatch", "illegal", "unmatched", "handler_failed"];
 
-    /// A short name of low cardinality.
+    /// Returns a low-cardinality label for metrics.
     pub fn label(&self) -> &'static str {
         match self {
             Cause::Unreadable(_) => "unreadable",
@@ -171,13 +175,13 @@ impl Cause {
     }
 }
 
-/// Reads what a message says about itself. Pure and total: every input gives an event or the cause of its death.
+/// Parses a message into an event, or returns why it is a dead letter.
 pub fn identify(message: &Inbound) -> Result<Event<'_>, Cause> {
     if let Some(why) = &message.unreadable {
         return Err(Cause::Unreadable(why.clone()));
     }
     if message.headers.is_cut {
-        return Err(Cause::Unreadable(format!("more than {} KiB of them", limits::INBOX_HEADERS / 1_024)));
+        return Err(Cause::Unreadable(format!("they exceed {} KiB", limits::INBOX_HEADERS / 1_024)));
     }
     let headers: Vec<(&str, &str)> = message.headers.iter().collect();
     let (id, source, kind) = (header(&headers, "ce-id")?, header(&headers, "ce-source")?, header(&headers, "ce-type")?);
@@ -188,21 +192,21 @@ pub fn identify(message: &Inbound) -> Result<Event<'_>, Cause> {
     let Contents { attributes, envelope, body } = contents::read(&message.payload, declared);
     let is_structured = attributes.is_some();
     let outer = attributes.unwrap_or_default();
-    // a CloudEvent and the envelope that is its data must agree as headers and body do
-    let said_id = outer.id.or(envelope.event_id);
-    let said_kind = agreed("event_type", outer.event_type, envelope.event_type)?;
+    // A CloudEvent and the envelope inside it must agree, just like the headers and the body.
+    let body_id = outer.id.or(envelope.event_id);
+    let body_type = agreed("event_type", outer.event_type, envelope.event_type)?;
     let why = |attribute: &str, member: &str| match &body {
         _ if is_structured => format!("the structured CloudEvent has no {attribute} that is a string"),
-        Body::Opaque(why) => format!("the body is no envelope ({why})"),
+        Body::Opaque(why) => format!("the body is not an envelope ({why})"),
         Body::Json { event, .. } if event.starts_with('[') => "the body is an array; send one event per message".into(),
         Body::Json { .. } if id.is_some() => format!("the body is not an envelope with this id and an {member}"),
-        Body::Json { .. } => format!("the body has no {member} that is a text"),
+        Body::Json { .. } => format!("the body has no {member} that is a string"),
     };
-    let event_id = one("event_id", id, said_id)?
+    let event_id = one("event_id", id, body_id)?
         .filter(|id| !id.is_empty())
         .ok_or_else(|| Cause::NoIdentity(why("id", "event_id")))?;
     let source = one("source", source, outer.source)?.unwrap_or_default();
-    let event_type = one("event_type", kind, said_kind)?
+    let event_type = one("event_type", kind, body_type)?
         .filter(|kind| !kind.is_empty())
         .ok_or_else(|| Cause::NoType(why("type", "event_type")))?;
     let aggregate_type = one("aggregate_type", aggregate_type, envelope.aggregate_type)?;
@@ -220,13 +224,13 @@ pub fn identify(message: &Inbound) -> Result<Event<'_>, Cause> {
     Ok(Event { source, event_id, event_type, aggregate_type, aggregate_id, aggregate_version, body, is_structured })
 }
 
-/// The value of a header as it arrived. It may stand there twice, if it says the same.
+/// Returns the raw value of a header. A repeated header is accepted if all its values are equal.
 fn header<'a>(headers: &[(&'a str, &'a str)], field: &'static str) -> Result<Option<&'a str>, Cause> {
     let values = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(field)).map(|(_, value)| *value);
     let mut values = values.skip_while(|value| value.is_empty());
     let first = values.next();
     if values.any(|value| Some(value) != first) {
-        let why = "the header is there twice, with different values".into();
+        let why = "the header is given twice, with different values".into();
         return Err(Cause::Illegal { field, why });
     }
     Ok(first)
@@ -239,40 +243,40 @@ fn is_structured(headers: &[(&str, &str)]) -> bool {
     types.filter_map(|(_, value)| value.get(..TYPE.len())).any(|start| start.eq_ignore_ascii_case(TYPE))
 }
 
-/// The one value of a field that the headers and the body may both name.
+/// Merges the values of a field from the headers and the body.
 fn one<'a>(
     field: &'static str,
     header: Option<&'a str>,
     body: Option<Cow<'a, str>>,
 ) -> Result<Option<Cow<'a, str>>, Cause> {
     let Some(raw) = header else { return Ok(body) };
-    // a producer that does not percent-encode is understood where the body confirms what it means
+    // Accept a header that is not percent-encoded if the body has the same value.
     if body.as_deref() == Some(raw) {
         return Ok(body);
     }
-    let illegal = || Cause::Illegal { field, why: "its percent-encoding is no UTF-8".into() };
-    agreed(field, Some(decode_header(raw).ok_or_else(illegal)?), body.filter(|said| !said.is_empty()))
+    let illegal = || Cause::Illegal { field, why: "it is not UTF-8 after percent-decoding".into() };
+    agreed(field, Some(decode_header(raw).ok_or_else(illegal)?), body.filter(|value| !value.is_empty()))
 }
 
 fn version(header: Option<&str>, body: Option<i64>) -> Result<Option<i64>, Cause> {
     const FIELD: &str = "aggregate_version";
     let Some(raw) = header else { return Ok(body) };
-    let illegal = || Cause::Illegal { field: FIELD, why: format!("{:?} is no positive integer", clip(raw)) };
+    let illegal = || Cause::Illegal { field: FIELD, why: format!("{:?} is not a positive integer", clip(raw)) };
     let value = raw.parse::<i64>().ok().filter(|v| *v > 0).ok_or_else(illegal)?;
     agreed(FIELD, Some(value), body)
 }
 
 fn legal(field: &'static str, value: &str) -> Result<(), Cause> {
     if value.len() > MAX_NAME {
-        return Err(Cause::Illegal { field, why: format!("{} bytes, {MAX_NAME} are allowed", value.len()) });
+        return Err(Cause::Illegal { field, why: format!("{} bytes exceed the limit of {MAX_NAME}", value.len()) });
     }
     if value.chars().any(char::is_control) {
-        return Err(Cause::Illegal { field, why: "it holds a control character".into() });
+        return Err(Cause::Illegal { field, why: "it contains a control character".into() });
     }
     Ok(())
 }
 
-/// What two places say of a field must be the same.
+/// Returns whichever value is set, or an error if both are set and differ.
 fn agreed<T: PartialEq + ToString>(
     field: &'static str,
     outer: Option<T>,
@@ -286,14 +290,15 @@ fn agreed<T: PartialEq + ToString>(
     }
 }
 
-/// At most 80 characters of a foreign text, for a reason.
+/// Shortens untrusted text for use in a dead letter reason.
 fn clip(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-/// The dedupe record of an event: `{source}:{event_id}`, the bare id where the source is empty, with `{inbox}/` in front
-/// for every inbox but the first, whose name is empty here. `%` and `:` of the source are escaped, so that the first colon
-/// ends it: `a:b` with `c` is another event than `a` with `b:c`.
+/// Returns the key of an event's dedupe record: `{inbox}/{source}:{event_id}`.
+///
+/// An empty inbox or source is omitted together with its separator. The first inbox has an empty name here. `%` and `:`
+/// in the source are escaped, so that source `a:b` with id `c` differs from source `a` with id `b:c`.
 pub fn processed_key(inbox: &str, source: &str, event_id: &str) -> String {
     if is_escaped(source) {
         return plain_key(inbox, &source.replace('%', "%25").replace(':', "%3A"), event_id);
@@ -301,29 +306,28 @@ pub fn processed_key(inbox: &str, source: &str, event_id: &str) -> String {
     plain_key(inbox, source, event_id)
 }
 
-/// Whether the record of a source's events has another key than [`plain_key`].
+/// Returns whether [`dedupe_key`] differs from [`unescaped_dedupe_key`] for this source.
 pub fn is_escaped(source: &str) -> bool {
     source.contains([':', '%'])
 }
 
-/// The same with the source as it is. Records had this key until sources were escaped.
+/// Like [`dedupe_key`], without escaping the source. Earlier releases wrote keys in this form.
 pub fn plain_key(inbox: &str, source: &str, event_id: &str) -> String {
     let slash = if inbox.is_empty() { "" } else { "/" };
     let colon = if source.is_empty() { "" } else { ":" };
     [inbox, slash, source, colon, event_id].concat()
 }
 
-/// Which handler an event type is for: the exact one, else the longest prefix, else `*`. Each pattern has its place in the
-/// configuration.
+/// Maps an event type to the index of its handler. An exact match wins, then the longest prefix, then `*`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Routes {
     exact: HashMap<String, usize>,
-    /// Longest first; `*` is the empty prefix.
+    /// Sorted longest first. `*` is the empty prefix.
     prefixes: Vec<(String, usize)>,
 }
 
 impl Routes {
-    /// From the patterns in the order of the configuration; of two equal patterns the first one wins.
+    /// Builds the routes from patterns in configuration order. The first of two equal patterns wins.
     pub fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Self {
         let mut routes = Self::default();
         for (index, pattern) in patterns.into_iter().enumerate() {
@@ -334,12 +338,12 @@ impl Routes {
                 }
             }
         }
-        // a stable sort: of two equal ones the first stays in front
+        // The sort is stable, so equal patterns keep their order.
         routes.prefixes.sort_by_key(|(prefix, _)| Reverse(prefix.len()));
         routes
     }
 
-    /// The place of the handler in the configuration.
+    /// Returns the index of the handler for an event type.
     pub fn find(&self, event_type: &str) -> Option<usize> {
         let is_for = |(prefix, _): &&(String, usize)| event_type.starts_with(prefix);
         let by_prefix = || self.prefixes.iter().find(is_for).map(|(_, index)| index);

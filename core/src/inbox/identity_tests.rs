@@ -1,4 +1,4 @@
-//! What a message is, for every kind of input.
+//! Tests for identifying inbound messages.
 
 use proptest::prelude::*;
 
@@ -22,7 +22,7 @@ fn json_body<'a>(event: &'a str, data: &'a str) -> Body<'a> {
     Body::Json { event: event.into(), data: Some(data.into()) }
 }
 
-/// A structured CloudEvent with these further members.
+/// Builds a structured CloudEvent with additional members.
 fn structured(members: &str) -> String {
     format!(r#"{{"specversion":"1.0","id":"e1","source":"plant","type":"asset.updated",{members}}}"#)
 }
@@ -32,11 +32,11 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 fn dead(headers: &[(&str, &str)], body: &[u8]) -> Cause {
-    identify(&message(headers, body)).expect_err("it must be dead")
+    identify(&message(headers, body)).expect_err("the message should be a dead letter")
 }
 
 #[test]
-fn an_envelope_in_the_body_is_all_that_a_foreign_producer_needs() {
+fn envelope_alone_identifies_an_event() {
     let m = message(&[("Nats-Msg-Id", "never an identity")], ENVELOPE.as_bytes());
     let e = identify(&m).unwrap();
     assert_eq!((&*e.source, &*e.event_id, &*e.event_type), ("", "e1", "asset.updated"));
@@ -46,7 +46,7 @@ fn an_envelope_in_the_body_is_all_that_a_foreign_producer_needs() {
 }
 
 #[test]
-fn headers_alone_identify_other_json_and_bytes() {
+fn headers_alone_identify_any_body() {
     let headers = [
         ("ce-id", "id%20with%25"),
         ("ce-source", "plant%C3%BC"),
@@ -68,7 +68,7 @@ fn headers_alone_identify_other_json_and_bytes() {
 }
 
 #[test]
-fn what_has_no_identity_or_type_is_dead_and_says_why() {
+fn missing_identity_or_type_is_a_dead_letter() {
     for body in [&b""[..], b"not json", b"[1,2]", b"null", b"{\"event_id\":\"\"}", b"{\"event_id\":7}", b"\xff\xfe"] {
         let cause = dead(&[("Nats-Msg-Id", "bad-1")], body);
         assert_eq!(cause.label(), "no_identity", "{body:?}: {cause}");
@@ -81,7 +81,7 @@ fn what_has_no_identity_or_type_is_dead_and_says_why() {
 }
 
 #[test]
-fn headers_and_body_that_differ_are_an_identity_mismatch() {
+fn conflicting_headers_and_body_are_an_identity_mismatch() {
     for (name, value) in [
         ("ce-type", "asset.created"),
         ("Outboxd-Aggregate-Type", "order"),
@@ -98,7 +98,7 @@ fn headers_and_body_that_differ_are_an_identity_mismatch() {
 }
 
 #[test]
-fn a_producer_that_does_not_percent_encode_is_understood_where_the_body_confirms_it() {
+fn unencoded_header_is_accepted_if_the_body_matches() {
     let body = r#"{"event_id":"100%25","event_type":"t"}"#;
     let m = message(&[("ce-id", "100%25")], body.as_bytes());
     assert_eq!(identify(&m).unwrap().event_id, "100%25");
@@ -108,7 +108,7 @@ fn a_producer_that_does_not_percent_encode_is_understood_where_the_body_confirms
 }
 
 #[test]
-fn a_structured_cloud_event_is_read_to_its_envelope() {
+fn envelope_inside_a_structured_cloudevent_is_parsed() {
     let body =
         format!(r#"{{"specversion":"1.0","id":"e1","source":"plant","type":"asset.updated","data":{ENVELOPE}}}"#);
     let m = message(&[("Content-Type", "application/cloudevents+json; charset=utf-8")], body.as_bytes());
@@ -161,8 +161,8 @@ fn a_flat_event_is_its_own_data() {
     let flat = r#"{"event_id":"e1","total":99}"#;
     assert_eq!(identify(&message(&headers, flat.as_bytes())).unwrap().body, json_body(flat, flat));
     for empty in [r#"{"event_id":"e1","event_type":"t"}"#, r#"{"event_id":"e1","tenant":"north","data":null}"#] {
-        let wanted = Body::Json { event: empty.into(), data: None };
-        assert_eq!(identify(&message(&headers, empty.as_bytes())).unwrap().body, wanted);
+        let expected = Body::Json { event: empty.into(), data: None };
+        assert_eq!(identify(&message(&headers, empty.as_bytes())).unwrap().body, expected);
     }
 }
 
@@ -182,14 +182,14 @@ fn base64_data_is_decoded() {
 
 #[test]
 fn base64_data_that_is_not_json_keeps_the_identity_and_names_the_cause() {
-    for (members, why) in [
+    for (members, reason) in [
         (r#""data_base64":"/wA=""#, "data_base64, once decoded: not UTF-8 at byte 0"),
         (r#""data_base64":"!""#, "data_base64 is not a string in base64"),
         (r#""data":1,"data_base64":"Mg==""#, "it has both data and data_base64"),
     ] {
         let m = message(&[], structured(members).as_bytes());
         let e = identify(&m).unwrap();
-        assert_eq!((&*e.source, &*e.event_id, e.body), ("plant", "e1", Body::Opaque(why.into())));
+        assert_eq!((&*e.source, &*e.event_id, e.body), ("plant", "e1", Body::Opaque(reason.into())));
     }
 }
 
@@ -215,7 +215,7 @@ fn a_byte_order_mark_is_ignored_in_json_and_kept_in_other_payloads() {
 }
 
 #[test]
-fn a_header_that_stands_there_twice_must_say_the_same() {
+fn repeated_header_must_have_equal_values() {
     let m = message(&[("ce-id", "a"), ("CE-ID", "a"), ("ce-type", "t")], b"");
     assert_eq!(identify(&m).unwrap().event_id, "a");
     assert_eq!(dead(&[("ce-id", "a"), ("ce-id", "b"), ("ce-type", "t")], b"").label(), "illegal");
@@ -232,27 +232,27 @@ fn names_are_bounded_and_have_no_control_characters() {
 }
 
 #[test]
-fn a_body_that_is_nested_too_deep_is_opaque_and_does_not_recurse() {
+fn deeply_nested_body_is_opaque() {
     let deep = format!(r#"{{"event_id":"e","event_type":"t","data":{}{}}}"#, "[".repeat(200_000), "]".repeat(200_000));
     assert!(dead(&[], deep.as_bytes()).to_string().contains("nested deeper than 128"));
     let quoted = r#"{"event_id":"e","event_type":"t","data":{"x":"[[[[\"[[["}}"#;
-    assert!(identify(&message(&[], quoted.as_bytes())).is_ok(), "brackets in a text do not count");
+    assert!(identify(&message(&[], quoted.as_bytes())).is_ok(), "brackets in strings are not counted");
 }
 
 #[test]
-fn a_member_that_stands_there_twice_is_no_envelope() {
+fn duplicate_member_invalidates_the_envelope() {
     assert_eq!(dead(&[], br#"{"event_id":"a","event_id":"b","event_type":"t"}"#).label(), "no_identity");
 }
 
 #[test]
-fn unreadable_headers_are_dead_whatever_the_body_says() {
+fn unreadable_headers_are_a_dead_letter() {
     let mut m = message(&[], ENVELOPE.as_bytes());
     m.unreadable = Some("header isn't valid utf-8".into());
     assert_eq!(identify(&m).unwrap_err().label(), "unreadable");
 }
 
 #[test]
-fn the_processed_key_has_the_source_and_the_later_inboxes_in_front() {
+fn dedupe_key_is_prefixed_with_inbox_and_source() {
     assert_eq!(processed_key("", "plant", "e1"), "plant:e1");
     assert_eq!(processed_key("", "", "e1"), "e1");
     assert_eq!(processed_key("audit", "plant", "e1"), "audit/plant:e1");
@@ -263,7 +263,7 @@ fn the_processed_key_has_the_source_and_the_later_inboxes_in_front() {
 }
 
 #[test]
-fn the_exact_handler_wins_then_the_longest_prefix_then_the_star() {
+fn routing_prefers_exact_match_then_longest_prefix() {
     let routes = Routes::new(["*", "asset.*", "asset.updated", "asset.up*", "asset.updated"]);
     assert_eq!(routes.find("asset.updated"), Some(2));
     assert_eq!(routes.find("asset.upgraded"), Some(3));
@@ -274,7 +274,7 @@ fn the_exact_handler_wins_then_the_longest_prefix_then_the_star() {
 }
 
 #[test]
-fn every_cause_has_a_label_of_the_list() {
+fn label_list_is_complete() {
     let text = String::new;
     let all = [
         Cause::Unreadable(text()),
@@ -302,14 +302,14 @@ proptest! {
     }
 
     #[test]
-    fn headers_come_out_as_they_went_in(fields in proptest::collection::vec((".{0,8}", ".{0,8}"), 0..8)) {
+    fn headers_round_trip(fields in proptest::collection::vec((".{0,8}", ".{0,8}"), 0..8)) {
         let headers: Headers = fields.iter().cloned().collect();
         let back: Vec<(String, String)> = headers.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect();
         prop_assert_eq!(back, fields);
     }
 
     #[test]
-    fn what_the_relay_encodes_is_what_the_inbox_reads(id in "[^\\p{Cc}]{1,40}", source in "[^\\p{Cc}]{0,20}") {
+    fn encoded_headers_are_decoded(id in "[^\\p{Cc}]{1,40}", source in "[^\\p{Cc}]{0,20}") {
         let mut lines = Head::default();
         for (name, value) in [("ce-id", &*id), ("ce-source", &*source), ("ce-type", "t")] {
             lines.push_encoded(name, value);
@@ -321,12 +321,12 @@ proptest! {
 }
 
 #[test]
-fn headers_beyond_their_ceiling_are_not_kept_and_make_no_event() {
+fn oversized_headers_are_dropped_and_rejected() {
     let line = "x".repeat(limits::INBOX_HEADERS / 4 - 2);
     let line = line.as_str();
     let mut headers = vec![("ce-id", "1"), ("ce-type", "t"), ("a", line), ("b", line), ("c", line)];
     assert!(identify(&message(&headers, b"{}")).is_ok());
     headers.extend((0..1_000).map(|_| ("d", line)));
-    assert_eq!(dead(&headers, b"{}").to_string(), "unreadable headers: more than 64 KiB of them");
+    assert_eq!(dead(&headers, b"{}").to_string(), "unreadable headers: they exceed 64 KiB");
     assert!(message(&headers, b"{}").headers.bytes() <= limits::INBOX_HEADERS);
 }

@@ -1,7 +1,10 @@
-//! `inbox_events`: events kept for the application, and dead letters; what the command line does with them.
+//! The `inbox_events` table, which holds stored events and dead letters, and the operator commands on it.
 //!
-//! States: `stored` (kept, for the application to take), `done` (taken, or a dead letter that was applied by a retry),
-//! `dead` (with its reason).
+//! | State | Meaning |
+//! |---|---|
+//! | `stored` | Waiting for the application to process it |
+//! | `done` | Processed by the application, or a dead letter that was retried successfully |
+//! | `dead` | A dead letter, with its reason |
 
 use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};
@@ -22,10 +25,11 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 use crate::time;
 
-/// The headers of a letter that was emptied; an empty message has none.
+/// The `headers_json` that marks an emptied dead letter, whose content was dropped because of the quota. A message that
+/// never had headers has NULL instead.
 pub(crate) const EMPTIED: &str = "{}";
 
-/// The places of the dead letters of a durable that were emptied.
+/// Returns the stream sequences of a durable consumer's emptied dead letters.
 pub(crate) fn emptied(conn: &Connection, durable: &str) -> Result<HashSet<i64>> {
     const SQL: &str = "SELECT stream_seq FROM inbox_events
         WHERE state = 'dead' AND headers_json = ?1 AND durable = ?2 AND stream_seq IS NOT NULL";
@@ -33,12 +37,13 @@ pub(crate) fn emptied(conn: &Connection, durable: &str) -> Result<HashSet<i64>> 
     Ok(found.into_iter().collect())
 }
 
-/// Keeps a message for the application, or with a `reason` as a dead letter; the id of its row.
+/// Stores a message for the application, or as a dead letter if `reason` is set. Returns the row id.
 ///
-/// `event` is `None` where it has no identity. Of one that `is_emptied` only the place is kept.
+/// `event` is `None` if the message could not be identified. With `is_emptied`, only the subject, sequence and reason
+/// are stored.
 pub(crate) fn insert(
     tx: &Transaction<'_>,
-    place: &Place<'_>,
+    context: &Place<'_>,
     event: Option<&Event<'_>>,
     reason: Option<&str>,
     is_emptied: bool,
@@ -46,7 +51,7 @@ pub(crate) fn insert(
     const SQL: &str = "INSERT INTO inbox_events (source, event_id, event_type, aggregate_type, aggregate_id,
             aggregate_version, subject, headers_json, payload, stream, stream_seq, state, reason, received_at, durable)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
-    let Place { rules, stream, message, stamp } = place;
+    let Place { rules, stream, message, stamp } = context;
     let (event, headers, payload) = if is_emptied {
         (None, Some(EMPTIED.to_owned()), &b""[..])
     } else {
@@ -69,21 +74,23 @@ pub(crate) fn insert(
         stamp,
         rules.durable,
     ];
-    tx.change(SQL, row).step("keep an inbound message")?;
+    tx.change(SQL, row).step("store an inbound message")?;
     Ok(tx.last_insert_rowid())
 }
 
-/// What is kept of a dead letter.
+/// How much of a dead letter is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kept {
     Whole,
-    /// Subject, sequence and reason.
+    /// Only the subject, sequence and reason.
     Place,
     Nothing,
 }
 
-/// The room that is left for dead letters. They are counted at the first one, and again each minute: somebody may have
-/// discarded some, and another inbox has letters too.
+/// Enforces the limits on the number and size of dead letters.
+///
+/// Usage is counted on first use and then cached for a minute. It has to be recounted because operators discard dead
+/// letters and other inboxes add them.
 #[derive(Debug, Default)]
 pub(crate) struct Room(Mutex<Option<Used>>);
 
@@ -94,7 +101,7 @@ struct Used {
     counted_at: Millis,
 }
 
-/// Between two counts.
+/// How long the cached usage stays valid.
 const COUNT_AGAIN: u64 = 60_000;
 
 impl Room {
@@ -103,33 +110,33 @@ impl Room {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Takes room for one more.
+    /// Reserves space for a dead letter and returns how much of it may be stored.
     pub(crate) fn take(&self, conn: &Connection, message: &Inbound, now: Millis) -> Result<Kept> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut used = match *last {
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = match *cached {
             Some(used) if now.abs_diff(used.counted_at) < COUNT_AGAIN => used,
             _ => Used::count(conn, now)?,
         };
         let bytes = used.bytes.saturating_add(message.bytes() as u64);
-        let keep = if used.letters >= limits::LETTERS {
+        let retained = if used.letters >= limits::LETTERS {
             Kept::Nothing
         } else if bytes > limits::LETTERS_BYTES {
             Kept::Place
         } else {
             Kept::Whole
         };
-        used.letters += u64::from(keep != Kept::Nothing);
-        if keep == Kept::Whole {
+        used.letters += u64::from(retained != Kept::Nothing);
+        if retained == Kept::Whole {
             used.bytes = bytes;
         }
-        *last = Some(used);
-        Ok(keep)
+        *cached = Some(used);
+        Ok(retained)
     }
 }
 
 impl Used {
     fn count(conn: &Connection, now: Millis) -> Result<Self> {
-        // of a large payload only the length is read
+        // `length` and `octet_length` do not read the content of a large value.
         const SQL: &str = "SELECT count(*), coalesce(sum(length(payload) + coalesce(octet_length(headers_json), 0)), 0)
             FROM inbox_events WHERE state = 'dead'";
         let number = |row: &rusqlite::Row<'_>, index| row.get::<_, i64>(index).map(i64::unsigned_abs);
@@ -139,7 +146,7 @@ impl Used {
     }
 }
 
-/// The headers as a JSON object of texts; a name that stands there several times gives a list. `None`: no headers.
+/// Serializes headers as a JSON object of strings, with an array for a repeated name. Returns `None` if there are none.
 pub(crate) fn headers_json(headers: &Headers) -> Option<String> {
     use serde_json::Value;
     if headers.is_empty() {
@@ -169,7 +176,7 @@ fn headers_of(json: Option<&str>) -> Headers {
     headers
 }
 
-/// The message of a row that begins with its `stream_seq`, `subject`, `headers_json` and `payload`.
+/// Reads a message from a row whose first columns are `stream_seq`, `subject`, `headers_json` and `payload`.
 pub(crate) fn message(row: &rusqlite::Row<'_>) -> rusqlite::Result<Inbound> {
     Ok(Inbound {
         stream_seq: row.get::<_, Option<i64>>(0)?.unwrap_or(0).unsigned_abs(),
@@ -180,7 +187,7 @@ pub(crate) fn message(row: &rusqlite::Row<'_>) -> rusqlite::Result<Inbound> {
     })
 }
 
-/// One row of a list, with the names of the columns.
+/// A row of `inbox_events` without headers and payload. The fields are named after the columns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Row {
     pub id: i64,
@@ -200,13 +207,13 @@ pub struct Row {
     pub durable: String,
 }
 
-/// A row whole.
+/// A complete row of `inbox_events`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Whole {
     #[serde(flatten)]
     pub row: Row,
     pub headers_json: Option<String>,
-    /// As text; bytes that are no UTF-8 are replaced.
+    /// The payload as text, with invalid UTF-8 replaced.
     pub payload: String,
     pub payload_bytes: usize,
 }
@@ -234,17 +241,17 @@ fn row(row: &rusqlite::Row<'_>) -> rusqlite::Result<Row> {
     })
 }
 
-/// Rows in one state (`dead`, `stored` or `done`) behind the id `after`, oldest first, at most `limit`.
+/// Lists up to `limit` rows in a state (`dead`, `stored` or `done`) with an id above `after`, oldest first.
 pub fn list(conn: &Connection, state: &str, after: i64, limit: usize) -> Result<Vec<Row>> {
     let sql = format!("SELECT {COLUMNS} FROM inbox_events WHERE state = ?1 AND id > ?2 ORDER BY id LIMIT ?3");
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
     conn.list(&sql, (state, after, limit), row).step("list inbound messages")
 }
 
-/// One row whole.
+/// Reads a row with its headers and payload.
 ///
 /// # Errors
-/// [`StoreError::NotFound`].
+/// Returns [`StoreError::NotFound`] if there is no such row.
 pub fn show(conn: &Connection, id: i64) -> Result<Whole> {
     let sql = format!("SELECT {COLUMNS}, headers_json, payload FROM inbox_events WHERE id = ?1");
     let read = |r: &rusqlite::Row<'_>| {
@@ -267,21 +274,22 @@ fn missing(id: i64) -> StoreError {
     StoreError::NotFound(format!("there is no inbound message with id {id}; `outboxd inbox list` shows them"))
 }
 
-/// What became of one dead letter that was tried again.
+/// The result of retrying a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Retried {
     pub id: i64,
     /// `done` or `dead`.
     pub state: &'static str,
-    /// What happened, in words.
+    /// A description of the result for the operator.
     pub detail: String,
 }
 
-/// Tries one dead letter again in this transaction: dedupe record, effect and state together. It stays dead, with its
-/// new reason, where it fails again.
+/// Retries a dead letter. The dedupe record, the handler's changes and the new state are all written in `tx`. If the
+/// handler fails again, the row stays dead with the new reason.
 ///
 /// # Errors
-/// [`StoreError::NotFound`], [`StoreError::Refused`] for a row that is not dead, and those of the database as a whole.
+/// Returns [`StoreError::NotFound`] if there is no such row, [`StoreError::Refused`] if it is not dead, or a database
+/// error.
 pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> Result<Retried> {
     const SQL: &str =
         "SELECT stream_seq, subject, headers_json, payload, state, stream, durable FROM inbox_events WHERE id = ?1";
@@ -293,45 +301,43 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
     let found = tx.find(SQL, [id], read).step("read a dead letter")?;
     let (state, stream, message, is_emptied, durable) = found.ok_or_else(|| missing(id))?;
     if state != "dead" {
-        return Err(StoreError::Refused(format!(
-            "inbound message {id} is {state}, only a dead one can be tried again"
-        )));
+        return Err(StoreError::Refused(format!("inbound message {id} is {state}; only dead letters can be retried")));
     }
     let inbox = inboxes.heir(&durable).ok_or_else(|| {
         StoreError::Refused(format!(
-            "inbound message {id} came by the durable {durable:?}, for which the configuration has no handlers any more"
+            "inbound message {id} was received by the durable consumer {durable:?}, which is no longer configured"
         ))
     })?;
     if is_emptied {
         let seq = message.stream_seq;
-        let detail = format!("nothing of its content is kept; it was message {seq} of stream {stream}");
+        let detail = format!("its content was not stored; it was message {seq} of stream {stream}");
         return Ok(Retried { id, state: "dead", detail });
     }
     match again(tx, inbox, id, (&stream, &message), now)? {
         Ok(detail) => {
             const DONE: &str = "UPDATE inbox_events SET state = 'done', done_at = ?2 WHERE id = ?1";
-            tx.execute(DONE, (id, time::text(now))).step("settle a dead letter")?;
+            tx.execute(DONE, (id, time::text(now))).step("update a dead letter")?;
             waiting::release(tx, id)?;
             Ok(Retried { id, state: "done", detail })
         }
         Err(reason) => {
             let reason = decide::reason(&reason);
             const DEAD: &str = "UPDATE inbox_events SET reason = ?2 WHERE id = ?1";
-            tx.execute(DEAD, (id, &reason)).step("settle a dead letter")?;
+            tx.execute(DEAD, (id, &reason)).step("update a dead letter")?;
             Ok(Retried { id, state: "dead", detail: reason })
         }
     }
 }
 
-/// Applies the kept message of a dead letter; the inner error is why it stays dead.
+/// Applies the message of a dead letter. The inner result is the detail on success, or the reason it stays dead.
 fn again(
     tx: &Transaction<'_>,
     inbox: &Inbox,
-    letter: i64,
+    dead_letter: i64,
     (stream, message): (&str, &Inbound),
     now: Millis,
 ) -> Result<std::result::Result<String, String>> {
-    const STEP: &str = "try a dead letter again";
+    const STEP: &str = "retry a dead letter";
     let event = match identify(message) {
         Ok(event) => event,
         Err(cause) => return Ok(Err(cause.to_string())),
@@ -340,33 +346,33 @@ fn again(
         return Ok(Err(format!("no handler for type {:?}", event.event_type)));
     };
     tx.execute_batch("SAVEPOINT outboxd_letter").step(STEP)?;
-    waiting::hand_over(tx, letter, inbox.name())?;
-    let tried = Job::new(tx, inbox, stream.into(), now)?.attempt(message, &event, &**handler)?;
-    if let Ok(verdict @ (Verdict::Applied | Verdict::Stored | Verdict::Unchanged)) = &tried {
-        position::count(tx, &inbox.rules.durable, std::slice::from_ref(verdict), 0)?;
+    waiting::hand_over(tx, dead_letter, inbox.name())?;
+    let attempt = Job::new(tx, inbox, stream.into(), now)?.attempt(message, &event, &**handler)?;
+    if let Ok(disposition @ (Verdict::Applied | Verdict::Stored | Verdict::Unchanged)) = &attempt {
+        position::count(tx, &inbox.rules.durable, std::slice::from_ref(disposition), 0)?;
     }
-    let answer = match tried {
+    let result = match attempt {
         Ok(Verdict::Applied) => Ok("applied".to_owned()),
         Ok(Verdict::Stored) => Ok("stored".to_owned()),
         Ok(Verdict::Unchanged) => Ok("applied; there was nothing to change".to_owned()),
-        Ok(Verdict::Stale) => Err("a later state is there already; discard it".to_owned()),
-        Ok(_) => Ok("it was applied meanwhile under another sequence".to_owned()),
+        Ok(Verdict::Stale) => Err("a newer version has already been applied; discard this one".to_owned()),
+        Ok(_) => Ok("it has since been applied under another stream sequence".to_owned()),
         Err(Trouble::Store(error)) => return Err(error),
         Err(Trouble::Own(reason) | Trouble::Blocked(reason)) => Err(reason),
         Err(Trouble::Post) => {
-            post_again(tx, inbox, letter, (stream, message), &event)?;
-            Ok("it is posted to the application again".to_owned())
+            post_again(tx, inbox, dead_letter, (stream, message), &event)?;
+            Ok("it will be posted to the application again".to_owned())
         }
     };
-    if answer.is_err() {
+    if result.is_err() {
         tx.execute_batch("ROLLBACK TO outboxd_letter").step(STEP)?;
     }
     tx.execute_batch("RELEASE outboxd_letter").step(STEP)?;
-    Ok(answer)
+    Ok(result)
 }
 
-/// Lets a dead letter wait for its post: at its old place where it keeps the later events of its aggregate, else behind
-/// what waits of it. Its turn comes when nothing stands before it.
+/// Queues a dead letter for HTTP delivery. If it blocks its aggregate, it keeps its position. Otherwise it goes behind
+/// the aggregate's waiting events.
 fn post_again(
     tx: &Transaction<'_>,
     inbox: &Inbox,
@@ -374,27 +380,29 @@ fn post_again(
     message: (&str, &Inbound),
     event: &Event<'_>,
 ) -> Result<()> {
-    let (row, lane) = (waiting::of_letter(tx, letter)?, waiting::lane(event));
+    let (row, aggregate) = (waiting::of_letter(tx, letter)?, waiting::lane(event));
     let is_behind = match row {
         Some(row) => waiting::is_behind(tx, row)?,
-        None => lane.is_some() && waiting::any(tx, inbox.name(), lane.as_deref())?,
+        None => aggregate.is_some() && waiting::any(tx, inbox.name(), aggregate.as_deref())?,
     };
     let until = (!is_behind).then_some(waiting::TO_POST);
     let wait = Wait { until, failures: 0, reason: String::new(), letter: None };
-    waiting::keep(tx, inbox.name(), row, lane.as_deref(), message, &wait)
+    waiting::keep(tx, inbox.name(), row, aggregate.as_deref(), message, &wait)
 }
 
-/// Removes a dead letter and answers what it was, for the audit row: the row with headers and payload as JSON.
+/// Deletes a dead letter and returns the complete row for the audit log.
 ///
 /// # Errors
-/// [`StoreError::NotFound`], and [`StoreError::Refused`] for a row that is not dead.
+/// Returns [`StoreError::NotFound`] if there is no such row, and [`StoreError::Refused`] if it is not dead.
 pub fn discard(tx: &Transaction<'_>, id: i64) -> Result<Whole> {
-    let whole = show(tx, id)?;
-    if whole.row.state != "dead" {
-        let state = &whole.row.state;
-        return Err(StoreError::Refused(format!("inbound message {id} is {state}, only a dead one can be discarded")));
+    let details = show(tx, id)?;
+    if details.row.state != "dead" {
+        let state = &details.row.state;
+        return Err(StoreError::Refused(format!(
+            "inbound message {id} is {state}; only dead letters can be discarded"
+        )));
     }
     tx.execute("DELETE FROM inbox_events WHERE id = ?1", [id]).step("discard a dead letter")?;
     waiting::release(tx, id)?;
-    Ok(whole)
+    Ok(details)
 }

@@ -1,5 +1,8 @@
-//! The inbox: what an inbound message is ([`identity`]), what becomes of it ([`progress`]), and its effect in the
-//! transaction of its dedupe record ([`apply`]).
+//! The inbox, which applies each inbound event to the database exactly once.
+//!
+//! [`identity`] parses a message into an event. [`apply`] then runs its [handler](handlers) in the transaction that
+//! writes the dedupe record and advances the consumer's [`position`]. An event that cannot be applied yet is stored in
+//! the [`waiting`] table, and one that can never be applied becomes a dead letter.
 
 pub mod application;
 pub mod apply;

@@ -1,6 +1,7 @@
-//! Where each durable stands: stream, its creation time, and the sequence up to which everything is settled.
+//! The `outboxd_inbox_position` table, which records how far each durable consumer has processed its stream.
 //!
-//! Written in the transaction of the effects, so that a consumer that has to be re-created starts where the database is.
+//! The position is written in the same transaction as the handlers' changes, so a recreated consumer can resume exactly
+//! where the database left off.
 
 use rusqlite::{Connection, Transaction};
 
@@ -12,7 +13,7 @@ use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 
-/// The recorded position of a durable; `None` for one that the database has not seen.
+/// Returns the recorded position of a durable consumer, or `None` if it is new.
 pub fn read(conn: &Connection, durable: &str) -> Result<Option<Position>> {
     const SQL: &str = "SELECT stream, stream_created, settled_seq, seen_seq, seen_at
         FROM outboxd_inbox_position WHERE durable = ?1";
@@ -25,19 +26,22 @@ pub fn read(conn: &Connection, durable: &str) -> Result<Option<Position>> {
     conn.find(SQL, [durable], read).step("read the position of the inbox")
 }
 
-/// The place of the inbox whose dedupe records have bare keys ([`with_bare_keys`]); `inboxes` in the order of the
-/// configuration. A new durable keeps the keys of the one before it, which is the name of its inbox.
+/// Returns the index of the inbox whose dedupe keys are unprefixed (see [`unprefixed_index`]).
+///
+/// `inboxes` must be in configuration order. A new durable consumer inherits the key format of its predecessor, whose
+/// name is the name of the inbox.
 pub fn bare(conn: &Connection, inboxes: &[InboxRules]) -> Result<Option<usize>> {
     const SQL: &str = "SELECT own_ids FROM outboxd_inbox_position WHERE durable IN (?1, ?2)
         ORDER BY durable = ?1 DESC LIMIT 1";
-    let on_record = |rules: &InboxRules| {
+    let is_prefixed = |rules: &InboxRules| {
         let names = [rules.durable.as_str(), rules.name.as_str()];
-        conn.find(SQL, names, |row| row.get::<_, bool>(0)).step("read how a durable keeps its records")
+        conn.find(SQL, names, |row| row.get::<_, bool>(0)).step("read the dedupe key format of an inbox")
     };
-    Ok(with_bare_keys(&inboxes.iter().map(on_record).collect::<Result<Vec<_>>>()?))
+    Ok(with_bare_keys(&inboxes.iter().map(is_prefixed).collect::<Result<Vec<_>>>()?))
 }
 
-/// Makes `position` the recorded one, for a new durable, or where the stream is another one or went back.
+/// Overwrites the recorded position. Used for a new durable consumer, and when the stream was recreated or lost
+/// messages.
 pub fn establish(tx: &Transaction<'_>, rules: &InboxRules, position: &Position) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_inbox_position
         (durable, stream, stream_created, settled_seq, seen_seq, seen_at, own_ids)
@@ -51,31 +55,31 @@ pub fn establish(tx: &Transaction<'_>, rules: &InboxRules, position: &Position) 
     tx.execute(SQL, row).step("record the position of the inbox").map(drop)
 }
 
-/// The settled sequence of a durable.
+/// Returns the acknowledged stream sequence of a durable consumer.
 ///
 /// # Errors
-/// [`StoreError::Conflict`] where the position is of another stream, or is not recorded.
+/// Returns [`StoreError::Conflict`] if the recorded position is missing or belongs to another stream.
 pub(crate) fn settled(tx: &Transaction<'_>, durable: &str, stream_created: &str) -> Result<u64> {
     match read(tx, durable)? {
         Some(position) if position.stream_created == stream_created => Ok(position.settled_seq),
-        Some(_) => Err(StoreError::Conflict(format!("durable {durable} follows another stream meanwhile"))),
+        Some(_) => Err(StoreError::Conflict(format!("durable {durable} has moved to another stream"))),
         None => Err(StoreError::Conflict(format!("the position of durable {durable} is not recorded"))),
     }
 }
 
-/// What the durable before this one has settled so long ago that its dedupe records may be gone: all up to this sequence
-/// that was stored before this time.
+/// Returns the bounds of the messages that the previous durable consumer processed and whose dedupe records may have
+/// expired: those up to the returned sequence that were stored before the returned time.
 pub(crate) fn forgotten(tx: &Transaction<'_>, rules: &InboxRules, stream_created: &str, now: Millis) -> Result<Seen> {
     if rules.name == rules.durable || rules.remembers.is_zero() {
         return Ok(Seen::default());
     }
-    let remembers = Millis::try_from(rules.remembers.as_millis()).unwrap_or(Millis::MAX);
-    let stored_at = now.saturating_sub(remembers).saturating_mul(1_000_000);
-    let before = read(tx, &rules.name)?.filter(|position| position.stream_created == stream_created);
-    Ok(before.map_or_else(Seen::default, |position| Seen { stream_seq: position.settled_seq, stored_at }))
+    let retention = Millis::try_from(rules.remembers.as_millis()).unwrap_or(Millis::MAX);
+    let stored_at = now.saturating_sub(retention).saturating_mul(1_000_000);
+    let previous = read(tx, &rules.name)?.filter(|position| position.stream_created == stream_created);
+    Ok(previous.map_or_else(Seen::default, |position| Seen { stream_seq: position.settled_seq, stored_at }))
 }
 
-/// Moves the settled sequence on.
+/// Advances the acknowledged sequence and the last seen message.
 pub(crate) fn advance(
     tx: &Transaction<'_>,
     rules: &InboxRules,
@@ -88,16 +92,16 @@ pub(crate) fn advance(
         WHERE durable = ?1 AND stream_created = ?2";
     let (settled, seen_seq) = (sql_seq(settled), sql_seq(seen.stream_seq));
     let row = (&rules.durable, stream_created, settled, !rules.is_first, seen_seq, seen.stored_at);
-    tx.change(SQL, row).map(drop).step("move the position of the inbox")
+    tx.change(SQL, row).map(drop).step("advance the position of the inbox")
 }
 
-/// Counts what was done, since the database began.
-pub(crate) fn count(tx: &Transaction<'_>, durable: &str, verdicts: &[Verdict], missed: u64) -> Result<()> {
+/// Adds a batch to the persistent counters of a durable consumer.
+pub(crate) fn count(tx: &Transaction<'_>, durable: &str, dispositions: &[Verdict], missed: u64) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_inbox_position SET processed = processed + ?2, duplicates = duplicates + ?3,
         stale = stale + ?4, missed = missed + ?5 WHERE durable = ?1";
     let (mut processed, mut duplicates, mut stale) = (0i64, 0i64, 0i64);
-    for verdict in verdicts {
-        match verdict {
+    for disposition in dispositions {
+        match disposition {
             Verdict::Applied | Verdict::Stored => processed += 1,
             Verdict::Duplicate => duplicates += 1,
             Verdict::Stale | Verdict::Unchanged => stale += 1,

@@ -1,38 +1,38 @@
-//! What becomes of an inbound message: verdicts, spaced retries, and how far a durable is settled.
+//! The inbox's settings, message dispositions, retry policy and stream position.
 //!
-//! Rules: messages are taken in the order of the stream, and each event has its effect once. A fault of the message's own
-//! handler counts, and after `max_deliver` of them the message is dead; a table that is not there yet and an earlier event
-//! of the aggregate that waits count nothing. What waits is kept in the database, so the settled sequence of a durable
-//! always moves on.
+//! Messages are processed in stream order, and each event takes effect once. A handler failure counts against the
+//! message, which becomes a dead letter after `max_deliver` failures. Waiting for a missing table or for an earlier
+//! event of the aggregate does not count. Waiting events are stored in the database, so the acknowledged position
+//! always advances.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::inbox::identity::Cause;
 
-/// The verdict on one inbound message.
+/// What the inbox did with a message.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
-    /// Its effect and its dedupe record are written.
+    /// The handler's changes and the dedupe record were written.
     Applied,
-    /// Kept in `inbox_events` for the application to take; dedupe record written.
+    /// The message was stored in `inbox_events` for the application, and the dedupe record was written.
     Stored,
-    /// It was applied before, or settled otherwise.
+    /// The message had already been processed.
     Duplicate,
-    /// It sets a state, and a later one is there already: recorded, no effect.
+    /// A newer version had already been applied. Only the dedupe record was written.
     Stale,
-    /// Its handler ran and found nothing to change.
+    /// The handler ran but changed no rows.
     Unchanged,
-    /// Not for us: an own echo, or no handler under `unmatched = "skip"`. Nothing is written.
+    /// The event has this database's own source, or has no handler under `unmatched = "skip"`. Nothing was written.
     Skipped,
-    /// Kept as a dead letter with its cause.
+    /// The message became a dead letter.
     Dead(Cause),
-    /// Kept in the database until its turn comes; the reason.
+    /// The message was stored to be processed later, for the given reason.
     Waiting(String),
 }
 
 impl Verdict {
-    /// What the broker is told after the commit.
+    /// Returns how to acknowledge the message after the commit.
     pub fn fate(&self) -> Fate {
         match self {
             Verdict::Applied
@@ -47,14 +47,14 @@ impl Verdict {
     }
 }
 
-/// What the broker is told about a message. It never has to deliver one again: the database has it.
+/// How a message is acknowledged. There is no NAK, because the database keeps every message that needs a retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
     Ack,
     Terminate { reason: String },
 }
 
-/// Events that carry our own source.
+/// What to do with events that were published from this database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum OwnEvents {
     #[default]
@@ -62,7 +62,7 @@ pub enum OwnEvents {
     Apply,
 }
 
-/// Events that no handler is for.
+/// What to do with events that have no handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Unmatched {
     #[default]
@@ -74,81 +74,86 @@ pub enum Unmatched {
 /// What a handler does with an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// The example domain: the asset takes name, material and version of the event.
+    /// Updates the name, material and version of an asset in the example domain.
     Assets,
-    /// Kept in `inbox_events` for the application.
+    /// Stores the event in `inbox_events` for the application.
     Store,
-    /// Statements of the operator.
+    /// Runs SQL statements from the configuration.
     Sql(String),
-    /// Posted to the application.
+    /// Posts the event to the application over HTTP.
     Post(Target),
 }
 
-/// Where events are posted.
+/// The endpoint of an HTTP handler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Of this machine.
+    /// A loopback URL.
     pub url: String,
-    /// With the secret that signs them.
+    /// The file with the secrets that sign the requests.
     pub secret_file: PathBuf,
 }
 
-/// How one durable treats what arrives.
+/// The settings of one inbox.
 #[derive(Clone, Debug, PartialEq)]
 pub struct InboxRules {
+    /// The name of the durable consumer.
     pub durable: String,
-    /// Stays when the inbox gets another durable.
+    /// The name of the inbox, which stays the same when its durable consumer changes.
     pub name: String,
-    /// Every inbox but the first keeps its dedupe records under its own name.
+    /// Whether dedupe keys are unprefixed. All other inboxes prefix their keys with `name`.
     pub is_first: bool,
-    /// Our own identity, as `ce-source` carries it.
+    /// The source of this database, as it appears in `ce-source`.
     pub own_source: String,
     pub own_events: OwnEvents,
     pub unmatched: Unmatched,
-    /// A dead event keeps the later ones of its aggregate, until somebody retries or discards it.
+    /// Whether a dead letter blocks later events of its aggregate until it is retried or discarded.
     pub hold: bool,
     pub patience: PatienceRules,
-    /// So long a dedupe record is kept; zero: for ever.
+    /// How long dedupe records are kept. Zero means forever.
     pub remembers: Duration,
-    /// Pattern and action, in the order of the configuration.
+    /// The event type pattern and action of each handler, in configuration order.
     pub handlers: Vec<(String, Action)>,
 }
 
-/// Where a durable stands, as the database has it.
+/// The position of a durable consumer, as recorded in the database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
     pub stream: String,
-    /// Creation time of the stream as the server gives it: another one means another stream.
+    /// The stream's creation time as reported by the server. It changes when the stream is recreated.
     pub stream_created: String,
-    /// Everything that the durable is for, at or below this sequence of the stream, is settled.
+    /// Every message for this consumer up to and including this stream sequence has been processed.
     pub settled_seq: u64,
+    /// The newest message that the consumer has seen.
     pub seen: Seen,
 }
 
-/// The newest message that a durable has seen. As long as the stream holds it, the stream is the one that was read; a
-/// server that lost its last writes goes on with the same numbers for other messages.
+/// Identifies a message by its sequence and timestamp.
+///
+/// The sequence alone is not enough, because a server that has lost its latest writes reuses their sequences. If the
+/// stream still has the last seen message, it is the same stream that was consumed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// 0: none yet.
+    /// 0 if there is no such message.
     pub stream_seq: u64,
-    /// Nanoseconds since 1970, as the server wrote it.
+    /// The server's timestamp, in nanoseconds since the Unix epoch.
     pub stored_at: i64,
 }
 
-/// Which of several durables keeps its dedupe records under bare keys, by its place; the others put their name in front.
+/// Returns the index of the inbox whose dedupe keys are unprefixed, if any.
 ///
-/// It is the first one of the configuration, but a durable keeps the keys that it began with, whatever becomes of the
-/// order of the tables: under other keys it would take another durable's events for its own duplicates. With each
-/// durable comes what is on record: `Some(true)` for keys with its name, `None` for a new one.
+/// That is normally the first inbox in the configuration. However, an inbox keeps the key format that it started with
+/// even if the configuration is reordered, because it would otherwise mistake another inbox's events for its own
+/// duplicates. `durables` holds the recorded format of each inbox: `Some(true)` if prefixed, `Some(false)` if
+/// unprefixed, and `None` if the inbox is new.
 pub fn with_bare_keys(durables: &[Option<bool>]) -> Option<usize> {
-    let kept = durables.iter().position(|named| *named == Some(false));
-    kept.or_else(|| matches!(durables.first(), Some(None)).then_some(0))
+    let existing = durables.iter().position(|prefixed| *prefixed == Some(false));
+    existing.or_else(|| matches!(durables.first(), Some(None)).then_some(0))
 }
 
-/// When a failing message comes again and when it is given up.
+/// The retry policy for handler failures.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PatienceRules {
-    /// Failures of the message's own handler before it is dead; at least 1.
+    /// The number of failures after which a message becomes a dead letter. At least 1.
     pub max_deliver: u32,
 }
 
@@ -157,21 +162,22 @@ impl PatienceRules {
         Self { max_deliver: max_deliver.max(1) }
     }
 
-    /// When it is tried again after one more failure, or why it is given up; `before` is their number so far. The first
-    /// pause is half a second, and each failure doubles it.
-    pub fn after_failure(&self, before: u32, last: &str) -> Result<Duration, Cause> {
-        let failures = before.saturating_add(1);
+    /// Returns the delay before the next attempt, or the dead letter cause if no attempts are left.
+    ///
+    /// `previous_failures` does not include the current failure. The delay starts at 500 ms and doubles each time.
+    pub fn after_failure(&self, previous_failures: u32, last: &str) -> Result<Duration, Cause> {
+        let failures = previous_failures.saturating_add(1);
         if failures >= self.max_deliver {
             return Err(Cause::Failed { failures, last: crate::relay::decide::reason(last) });
         }
-        Ok(Duration::from_millis(500).saturating_mul(2u32.saturating_pow(before)).min(LONGEST_WAIT))
+        Ok(Duration::from_millis(500).saturating_mul(2u32.saturating_pow(previous_failures)).min(LONGEST_WAIT))
     }
 }
 
-/// Pause between two looks at a message that waits for something outside of it.
+/// How often a message is rechecked while it is blocked by something else, such as a missing table.
 pub const LOOK_AGAIN: Duration = Duration::from_secs(2);
 
-/// No message waits longer than this between two tries, whatever the clock did.
+/// The maximum delay between two attempts, even if the system clock has been changed.
 pub const LONGEST_WAIT: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
@@ -179,10 +185,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_spaced_and_end_in_death() {
+    fn failures_back_off_and_end_in_a_dead_letter() {
         let rules = PatienceRules::new(4);
-        let delays: Vec<u128> =
-            (0..3).map(|before| rules.after_failure(before, "no such column").unwrap().as_millis()).collect();
+        let delays: Vec<u128> = (0..3)
+            .map(|previous_failures| rules.after_failure(previous_failures, "no such column").unwrap().as_millis())
+            .collect();
         assert_eq!(delays, [500, 1_000, 2_000]);
         let last = rules.after_failure(3, "no such column").unwrap_err();
         assert_eq!(last, Cause::Failed { failures: 4, last: "no such column".into() });
@@ -190,21 +197,25 @@ mod tests {
     }
 
     #[test]
-    fn the_count_of_failures_does_not_wrap() {
+    fn failure_count_does_not_overflow() {
         let given_up = PatienceRules::new(10).after_failure(u32::MAX, "x");
         assert!(matches!(given_up, Err(Cause::Failed { failures: u32::MAX, .. })));
         assert!(PatienceRules::new(0).after_failure(0, "x").is_err());
     }
 
     #[test]
-    fn a_durable_keeps_the_keys_that_it_began_with() {
-        let (bare, named, new) = (Some(false), Some(true), None);
+    fn inbox_keeps_its_key_format() {
+        let (unprefixed, prefixed, new) = (Some(false), Some(true), None);
         assert_eq!(with_bare_keys(&[new, new]), Some(0));
-        assert_eq!(with_bare_keys(&[named, bare]), Some(1), "the tables changed places");
-        assert_eq!(with_bare_keys(&[new, bare]), Some(1), "a new one was put in front");
-        assert_eq!(with_bare_keys(&[named]), None, "the first one was taken away");
-        assert_eq!(with_bare_keys(&[named, new]), None);
-        assert_eq!(with_bare_keys(&[bare, bare]), Some(0), "one had followed the other, now both are there");
+        assert_eq!(with_bare_keys(&[prefixed, unprefixed]), Some(1), "the inboxes were reordered");
+        assert_eq!(with_bare_keys(&[new, unprefixed]), Some(1), "a new inbox was added in front");
+        assert_eq!(with_bare_keys(&[prefixed]), None, "the first inbox was removed");
+        assert_eq!(with_bare_keys(&[prefixed, new]), None);
+        assert_eq!(
+            with_bare_keys(&[unprefixed, unprefixed]),
+            Some(0),
+            "one had replaced the other, and now both are configured"
+        );
         assert_eq!(with_bare_keys(&[]), None);
     }
 }

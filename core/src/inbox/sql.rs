@@ -1,8 +1,9 @@
-//! Statements of the operator as a handler: checked against the real schema at start, run in the dedupe transaction.
+//! The SQL handler, which runs statements from the configuration in the transaction of the dedupe record.
 //!
-//! Rules: only the parameters of [`PARAMETERS`]; reading, and INSERT, UPDATE, DELETE on the application's tables; an
-//! INSERT into `outbox_events` or `outboxd_emit` is allowed (an answer in the same transaction); no transaction control,
-//! schema change, ATTACH or PRAGMA, and nothing that writes the other tables of outboxd.
+//! The statements are checked against the schema at startup. They may use the named [`PARAMETERS`], read any table, and
+//! modify the application's tables. They may also insert into `outbox_events` or `outboxd_emit`, to publish a reply in
+//! the same transaction. Transaction control, DDL, `ATTACH`, `PRAGMA` and writes to any other outboxd table are
+//! rejected.
 
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ToSql;
@@ -26,17 +27,18 @@ pub const PARAMETERS: [&str; 8] = [
     ":data",
 ];
 
-/// What is wrong with the statements of a handler.
+/// An error in the SQL of a handler.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} of its sql: {what}")]
 pub struct SqlProblem {
-    /// Line within the text of the statements, from 1.
+    /// The line within the handler's SQL, starting at 1.
     pub line: usize,
     pub what: String,
 }
 
 impl SqlProblem {
-    /// The schema lacks something that the statement names. A migration may bring it, and until then events wait.
+    /// Returns whether a statement refers to something that the schema lacks. A migration may add it, and events wait
+    /// until then.
     pub fn may_pass(&self) -> bool {
         is_about_something_missing(&self.what)
     }
@@ -49,8 +51,9 @@ struct Statement {
     line: usize,
 }
 
-/// Checks statements against the schema of `conn`, which must not be used by anybody else meanwhile. Nothing is run.
-/// All problems at once; empty: they can be used.
+/// Checks the statements against the schema without running them, and returns all problems.
+///
+/// This installs a temporary authorizer, so the caller must have exclusive use of `conn`.
 pub fn check(conn: &Connection, sql: &str) -> Vec<SqlProblem> {
     let statements = split(sql);
     if statements.is_empty() {
@@ -62,12 +65,12 @@ pub fn check(conn: &Connection, sql: &str) -> Vec<SqlProblem> {
 fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem> {
     let problem = |line: usize, what: String| SqlProblem { line, what: with_advice(&what) };
     let is_dml = is_dml(&statement.sql);
-    let (note, refused) = std::sync::mpsc::channel();
+    let (sender, denials) = std::sync::mpsc::channel();
     let hook = move |context: AuthContext<'_>| match refusal(&context, is_dml) {
         None => Authorization::Allow,
-        Some(why) => {
-            // the other end stays in this function
-            let _ = note.send(why);
+        Some(reason) => {
+            // The receiver outlives the hook.
+            let _ = sender.send(reason);
             Authorization::Deny
         }
     };
@@ -78,8 +81,8 @@ fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem>
         Ok(names.collect::<Vec<_>>())
     });
     let cleared = conn.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
-    let names = match (prepared, refused.try_iter().last()) {
-        (_, Some(why)) => return Err(problem(statement.line, why)),
+    let names = match (prepared, denials.try_iter().last()) {
+        (_, Some(reason)) => return Err(problem(statement.line, reason)),
         (Err(rusqlite::Error::SqlInputError { msg, offset, .. }), None) => {
             let before = usize::try_from(offset).ok().and_then(|at| statement.sql.get(..at)).unwrap_or("");
             return Err(problem(statement.line + before.matches('\n').count(), msg));
@@ -91,12 +94,12 @@ fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem>
     };
     cleared.map_err(|e| problem(statement.line, e.to_string()))?;
     let known = PARAMETERS.join(", ");
-    let wrong = names.into_iter().find_map(|name| match name {
+    let unknown = names.into_iter().find_map(|name| match name {
         Some(name) if PARAMETERS.contains(&name.as_str()) => None,
-        Some(name) => Some(format!("there is no parameter {name}; there are {known}")),
-        None => Some(format!("parameters have names here: {known}")),
+        Some(name) => Some(format!("there is no parameter {name}; use one of {known}")),
+        None => Some(format!("parameters must be named; use {known}")),
     });
-    wrong.map_or(Ok(()), |what| Err(problem(statement.line, what)))
+    unknown.map_or(Ok(()), |what| Err(problem(statement.line, what)))
 }
 
 const ONLY_DML: &str = "only SELECT, INSERT, UPDATE and DELETE are allowed";
@@ -107,12 +110,12 @@ fn is_dml(sql: &str) -> bool {
     tokens(sql).first().is_some_and(|first| KEYWORDS.iter().any(|keyword| first.text.eq_ignore_ascii_case(keyword)))
 }
 
-/// Why an action of a statement is not allowed. What triggers and views do below it is theirs.
+/// Returns why an action is not allowed, if it is not. Actions inside triggers and views are always allowed.
 fn refusal(context: &AuthContext<'_>, is_dml: bool) -> Option<String> {
     if context.accessor.is_some() {
         return None;
     }
-    let ours = |table: &str| {
+    let is_outboxd_table = |table: &str| {
         let table = table.to_ascii_lowercase();
         table.starts_with("outboxd_") || ["processed_events", "inbox_events", "outbox_events"].contains(&table.as_str())
     };
@@ -126,29 +129,29 @@ fn refusal(context: &AuthContext<'_>, is_dml: bool) -> Option<String> {
         }
         AuthAction::Insert { table_name }
         | AuthAction::Delete { table_name }
-        | AuthAction::Update { table_name, .. } => ours(table_name).then(|| writes(table_name)),
+        | AuthAction::Update { table_name, .. } => is_outboxd_table(table_name).then(|| writes(table_name)),
         AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("load_extension") => {
             Some("load_extension is not allowed".into())
         }
         AuthAction::Function { .. } => None,
-        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => {
-            Some("it begins or ends a transaction; it runs inside of the one that records the event".into())
-        }
+        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Some(
+            "it begins or ends a transaction, but handlers run inside the transaction that records the event".into(),
+        ),
         // This comes from a virtual table: FTS4 and FTS5 run a PRAGMA when a statement first uses them.
         _ if is_dml => None,
         _ => Some(ONLY_DML.into()),
     }
 }
 
-/// Splits at the semicolons that end statements: not those in texts, quoted names and comments.
+/// Splits SQL into statements, ignoring semicolons in strings, quoted identifiers and comments.
 fn split(sql: &str) -> Vec<Statement> {
     let (mut statements, mut start) = (Vec::new(), 0);
     for part in tokens(sql).split_inclusive(|token| token.text == ";") {
         if let Some(last) = part.iter().rfind(|token| token.text != ";") {
-            // with the comments before it
+            // Leading comments are part of the statement.
             let text = sql[start..last.end].trim_start();
             let line = 1 + sql[..last.end - text.len()].matches('\n').count();
-            // SQLite takes a blank beyond ASCII for a part of a name
+            // SQLite would treat non-ASCII whitespace as part of an identifier.
             statements.push(Statement { sql: text.trim_end().to_owned(), line });
         }
         start = part.last().map_or(start, |token| token.end);
@@ -156,7 +159,7 @@ fn split(sql: &str) -> Vec<Statement> {
     statements
 }
 
-/// The handler.
+/// A handler that runs a list of SQL statements.
 pub(crate) struct Sql(Vec<Statement>);
 
 impl Sql {
@@ -169,7 +172,7 @@ impl Handler for Sql {
     fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, _: &Place<'_>) -> Result<Verdict, Trouble> {
         let (before, mut writes) = (tx.total_changes(), false);
         for statement in &self.0 {
-            let step = |cause| StoreError::at("run the sql of a handler", cause);
+            let step = |cause| StoreError::at("run the SQL of a handler", cause);
             let mut prepared = tx.prepare_cached(&statement.sql).map_err(step)?;
             for index in 1..=prepared.parameter_count() {
                 let name = prepared.parameter_name(index).unwrap_or_default().to_owned();
@@ -192,7 +195,9 @@ fn value<'a>(name: &str, event: &'a Event<'_>) -> Result<Box<dyn ToSql + 'a>, Tr
         ":aggregate_id" => Box::new(event.aggregate_id.as_deref()),
         ":aggregate_version" => Box::new(event.aggregate_version),
         ":event" | ":data" => match &event.body {
-            Body::Opaque(why) => return Err(Trouble::Own(format!("the statement needs {name}, but the body: {why}"))),
+            Body::Opaque(reason) => {
+                return Err(Trouble::Own(format!("the statement needs {name}, but the body is unusable: {reason}")));
+            }
             Body::Json { event: whole, .. } if name == ":event" => Box::new(&**whole),
             Body::Json { data, .. } => Box::new(data.as_deref()),
         },
@@ -209,12 +214,12 @@ mod tests {
     }
 
     #[test]
-    fn statements_are_split_outside_of_texts_and_comments() {
+    fn split_ignores_semicolons_in_strings_and_comments() {
         let sql = "INSERT INTO a VALUES (';', \"x;y\", [b;c], 'it''s;');\n-- none; here\n;;\n  /* ; */ DELETE FROM a\n";
-        let got = texts(sql);
-        assert_eq!(got.len(), 2, "{got:?}");
-        assert_eq!(got[0], ("INSERT INTO a VALUES (';', \"x;y\", [b;c], 'it''s;')".into(), 1));
-        assert_eq!(got[1], ("/* ; */ DELETE FROM a".into(), 4));
+        let actual = texts(sql);
+        assert_eq!(actual.len(), 2, "{actual:?}");
+        assert_eq!(actual[0], ("INSERT INTO a VALUES (';', \"x;y\", [b;c], 'it''s;')".into(), 1));
+        assert_eq!(actual[1], ("/* ; */ DELETE FROM a".into(), 4));
         assert!(texts(" ; -- nothing\n").is_empty());
         assert_eq!(texts("SELECT 'open").len(), 1);
         assert_eq!(texts("SELECT 1 -- ü").len(), 1);
@@ -238,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn good_statements_pass_and_nothing_is_run() {
+    fn valid_statements_pass_without_being_run() {
         let conn = schema();
         let sql = "INSERT INTO stock VALUES (:aggregate_id, json_extract(:data, '$.n')) ON CONFLICT DO NOTHING;
                    UPDATE stock SET n = n + 1 WHERE id = :aggregate_id;
@@ -247,16 +252,16 @@ mod tests {
                    INSERT INTO outbox_events (event_id, payload_json) VALUES (:event_id || '/reply', :event)";
         assert_eq!(check(&conn, sql), []);
         assert_eq!(conn.query_row("SELECT count(*) FROM stock", [], |r| r.get::<_, i64>(0)).unwrap(), 0);
-        assert!(conn.execute("DELETE FROM processed_events", []).is_ok(), "the authorizer is taken off again");
+        assert!(conn.execute("DELETE FROM processed_events", []).is_ok(), "the authorizer has been removed");
     }
 
     #[test]
-    fn what_cannot_work_or_must_not_be_done_is_refused_with_its_line() {
+    fn invalid_and_forbidden_statements_are_rejected_with_their_line() {
         for (sql, expected) in [
             ("SELECT 1;\nINSERT INTO nowhere VALUES (1)", "line 2 of its sql: no such table: nowhere"),
             ("SELECT 1;\n\nUPDATE stock\nSET n = m", "line 4 of its sql: no such column: m"),
-            ("DELETE FROM stock WHERE id = :id", "line 1 of its sql: there is no parameter :id; there are :event_id"),
-            ("DELETE FROM stock WHERE id = ?", "parameters have names here"),
+            ("DELETE FROM stock WHERE id = :id", "line 1 of its sql: there is no parameter :id; use one of :event_id"),
+            ("DELETE FROM stock WHERE id = ?", "parameters must be named"),
             ("DELETE FROM stock WHERE id = ?1", "there is no parameter ?1"),
             ("DELETE FROM processed_events", "it writes processed_events, which belongs to outboxd"),
             ("INSERT INTO processed_events VALUES ('x')", "it writes processed_events"),
@@ -273,13 +278,13 @@ mod tests {
             ("INSERT INTO stock", "incomplete input"),
             ("  ", "there is no statement"),
         ] {
-            let got = problems(sql);
-            assert!(got.len() == 1 && got[0].contains(expected), "{sql:?}: {got:?}");
+            let actual = problems(sql);
+            assert!(actual.len() == 1 && actual[0].contains(expected), "{sql:?}: {actual:?}");
         }
     }
 
     #[test]
-    fn all_problems_are_told_at_once() {
+    fn all_problems_are_reported_at_once() {
         assert_eq!(problems("DELETE FROM nowhere;\nDELETE FROM elsewhere;").len(), 2);
     }
 }

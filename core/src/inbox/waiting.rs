@@ -1,10 +1,11 @@
-//! Inbound events that wait: for another try, for a table that is missing, for an earlier event of their aggregate.
+//! The `outboxd_inbox_waiting` table, which holds inbound events that cannot be applied yet.
 //!
-//! They are kept here and not in the stream, whose limits would drop them and whose window they would use up. But where all
-//! events wait, the disk of the application would be full in the end: see [`Waiting::is_full`].
-//! An event that is posted to the application waits here too, until it is taken.
-//! Invariants: of each aggregate only the earliest row has a time for its next try, unless that is a dead event which
-//! keeps the others (`letter`) · whoever removes the earliest row makes the next one due.
+//! An event waits for a retry, a missing table, an earlier event of its aggregate, or its HTTP delivery. It is kept in
+//! the database because the stream's limits could delete it, and because an unacknowledged message uses up the
+//! consumer's window. [`WaitingSummary::is_full`] keeps the table from filling the disk.
+//!
+//! Only the oldest row of an aggregate has a `retry_at`, and not even that one if it represents a dead letter that
+//! blocks the aggregate (`letter`). Removing the oldest row makes the next one due.
 
 use rusqlite::{Connection, Transaction, params};
 
@@ -17,57 +18,59 @@ use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
 
-const STEP: &str = "keep an inbound event that waits";
+const STEP: &str = "store a waiting inbound event";
 
-/// Stands for the time of the next try where it is the event's turn, and the application has to take it.
+/// The value of `retry_at` that marks an event as ready for HTTP delivery.
 pub(crate) const TO_POST: Millis = -1;
 
 /// Why an event waits, and until when.
 #[derive(Debug)]
 pub(crate) struct Wait {
-    /// `None`: until the row before it is gone, or a person has decided.
+    /// `None` means until the previous row is removed, or until an operator resolves the dead letter.
     pub until: Option<Millis>,
-    /// Of its own handler.
+    /// How many times the event's handler has failed.
     pub failures: u32,
     pub reason: String,
-    /// The dead letter that it has become; it keeps the later events of its aggregate.
+    /// The id of the dead letter that the event became, if that blocks its aggregate.
     pub letter: Option<i64>,
 }
 
-/// An event whose turn it is.
+/// A waiting event, loaded for processing.
 #[derive(Debug)]
 pub(crate) struct Due {
     pub id: i64,
     pub failures: u32,
-    /// Its turn is a post to the application.
+    /// Whether the event is ready for HTTP delivery.
     pub is_to_post: bool,
     pub stream: String,
     pub message: Inbound,
 }
 
-/// What waits for one inbox.
+/// Statistics on the waiting events of one inbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Waiting {
     pub events: u64,
-    /// Of their headers and payloads.
+    /// The total size of their headers and payloads.
     pub bytes: u64,
-    /// Of them those whose turn it is to be posted to the application.
+    /// How many of them are ready for HTTP delivery.
     pub to_post: u64,
-    /// When the next of them is to be tried.
+    /// The time of the earliest retry.
     pub due: Option<Millis>,
-    /// Why that one waits, or one that keeps others.
+    /// The reason of the event that is retried next, or else of a dead letter that blocks others.
     pub reason: String,
 }
 
 impl Waiting {
-    /// Whether nothing more may come; `already`: so it was until now, and it ends when half of them are settled.
-    pub fn is_full(&self, already: bool) -> bool {
-        let share = if already { 2 } else { 1 };
-        self.events >= limits::INBOX_WAITING / share || self.bytes >= limits::INBOX_WAITING_BYTES / share
+    /// Returns whether the inbox must stop consuming. If it `was_full`, it stays full until the backlog is below half
+    /// of the limits.
+    pub fn is_full(&self, was_full: bool) -> bool {
+        let divisor = if was_full { 2 } else { 1 };
+        self.events >= limits::INBOX_WAITING / divisor || self.bytes >= limits::INBOX_WAITING_BYTES / divisor
     }
 }
 
-/// The aggregate of an event, of the producer that names it. A line feed stands in none of the three.
+/// Returns the value of the `lane` column: source, aggregate type and aggregate id, separated by line feeds, which none
+/// of them can contain. Returns `None` if the event has no aggregate.
 pub(crate) fn lane(event: &Event<'_>) -> Option<String> {
     match (&event.aggregate_type, &event.aggregate_id) {
         (Some(kind), Some(id)) if !id.is_empty() => Some(format!("{}\n{kind}\n{id}", event.source)),
@@ -75,7 +78,7 @@ pub(crate) fn lane(event: &Event<'_>) -> Option<String> {
     }
 }
 
-/// What waits for `inbox`.
+/// Summarizes the waiting events of `inbox`.
 pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<Waiting> {
     const SQL: &str = "SELECT count(*), total(bytes), min(CASE WHEN retry_at >= 0 THEN retry_at END), coalesce(
             (SELECT reason FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at > 0 ORDER BY retry_at LIMIT 1),
@@ -87,26 +90,26 @@ pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<Waiting> {
         let to_post = row.get::<_, i64>(4)?.unsigned_abs();
         Ok(Waiting { events, bytes, to_post, due: row.get(2)?, reason: row.get(3)? })
     };
-    tx.one(SQL, [inbox], read).step("count the inbound events that wait")
+    tx.one(SQL, [inbox], read).step("count the waiting inbound events")
 }
 
-/// Whether an event of this aggregate waits, or anything at all where none is named.
-pub(crate) fn any(tx: &Transaction<'_>, inbox: &str, lane: Option<&str>) -> Result<bool> {
+/// Returns whether the aggregate has a waiting event, or whether any event is waiting if `aggregate` is `None`.
+pub(crate) fn any(tx: &Transaction<'_>, inbox: &str, aggregate: Option<&str>) -> Result<bool> {
     const ANY: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1)";
-    const OF_LANE: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)";
-    let found = match lane {
+    const OF_AGGREGATE: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)";
+    let found = match aggregate {
         None => tx.one(ANY, [inbox], |row| row.get(0)),
-        Some(lane) => tx.one(OF_LANE, [inbox, lane], |row| row.get(0)),
+        Some(aggregate) => tx.one(OF_AGGREGATE, [inbox, aggregate], |row| row.get(0)),
     };
-    found.step("look whether an inbound event waits")
+    found.step("check for waiting inbound events")
 }
 
-/// Keeps an event, or says again why the one in row `id` waits.
+/// Inserts a waiting event, or updates row `id` if given.
 pub(crate) fn keep(
     tx: &Transaction<'_>,
     inbox: &str,
     id: Option<i64>,
-    lane: Option<&str>,
+    aggregate: Option<&str>,
     (stream, message): (&str, &Inbound),
     wait: &Wait,
 ) -> Result<()> {
@@ -116,28 +119,30 @@ pub(crate) fn keep(
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, length(?12) + coalesce(octet_length(?11), 0))
         ON CONFLICT (id) DO UPDATE SET retry_at = excluded.retry_at, failures = excluded.failures, reason = excluded.reason,
             letter = excluded.letter, payload = excluded.payload, bytes = excluded.bytes";
-    // the letter has it
+    // A dead letter already stores the payload.
     let payload: &[u8] = if wait.letter.is_some() { &[] } else { &message.payload };
     let Wait { until, failures, reason, letter } = wait;
     let (seq, headers) = (sql_seq(message.stream_seq), headers_json(&message.headers));
-    let row = params![id, inbox, lane, until, failures, reason, letter, stream, seq, message.subject, headers, payload];
+    let row =
+        params![id, inbox, aggregate, until, failures, reason, letter, stream, seq, message.subject, headers, payload];
     tx.change(SQL, row).map(drop).step(STEP)
 }
 
-/// In the order of the index: thousands can be due at once, and each is of another aggregate.
+/// Selects the next due event. It uses the index order to avoid sorting, since thousands can be due at once. That is
+/// safe because they all belong to different aggregates.
 pub(crate) const DUE: &str = "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1
     FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at BETWEEN 0 AND ?2 ORDER BY retry_at LIMIT 1";
 
-/// The event that is to be tried next; `None`: nothing is due.
+/// Returns the next event that is due for a retry.
 pub(crate) fn due(tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<Option<Due>> {
-    tx.find(DUE, (inbox, now), read).step("read an inbound event that waits")
+    tx.find(DUE, (inbox, now), read).step("read a waiting inbound event")
 }
 
-/// The event of one row; `None` where it is settled, or a dead one that keeps others.
+/// Returns the event in row `id`, or `None` if the row is gone or represents a dead letter.
 pub(crate) fn one(conn: &Connection, id: i64) -> Result<Option<Due>> {
     const SQL: &str = "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1
         FROM outboxd_inbox_waiting WHERE id = ?1 AND letter IS NULL";
-    conn.find(SQL, [id], read).step("read an inbound event that waits")
+    conn.find(SQL, [id], read).step("read a waiting inbound event")
 }
 
 fn read(row: &rusqlite::Row<'_>) -> rusqlite::Result<Due> {
@@ -145,74 +150,75 @@ fn read(row: &rusqlite::Row<'_>) -> rusqlite::Result<Due> {
     Ok(Due { id: row.get(4)?, failures: row.get(5)?, is_to_post: row.get(7)?, stream: row.get(6)?, message })
 }
 
-/// Events whose turn it is to be posted, from the row behind `after` on, at most `most`.
-pub(crate) fn to_post(conn: &Connection, inbox: &str, after: i64, most: usize) -> Result<Vec<i64>> {
+/// Returns the ids of up to `limit` rows above `after` that are ready for HTTP delivery.
+pub(crate) fn to_post(conn: &Connection, inbox: &str, after: i64, limit: usize) -> Result<Vec<i64>> {
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at = ?2 AND id > ?3
         ORDER BY id LIMIT ?4";
-    let most = i64::try_from(most).unwrap_or(i64::MAX);
-    conn.list(SQL, (inbox, TO_POST, after, most), |row| row.get(0)).step("read which events are to be posted")
+    let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+    conn.list(SQL, (inbox, TO_POST, after, limit), |row| row.get(0)).step("read the events awaiting HTTP delivery")
 }
 
-/// Whether an earlier event of its aggregate waits too.
+/// Returns whether an earlier event of the same aggregate is waiting.
 pub(crate) fn is_behind(tx: &Transaction<'_>, id: i64) -> Result<bool> {
     const SQL: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting AS before, outboxd_inbox_waiting AS this
         WHERE this.id = ?1 AND before.inbox = this.inbox AND before.lane = this.lane AND before.id < this.id)";
-    tx.one(SQL, [id], |row| row.get(0)).step("look whether an inbound event waits")
+    tx.one(SQL, [id], |row| row.get(0)).step("check for waiting inbound events")
 }
 
-/// The row of the dead letter that keeps the later events of its aggregate.
+/// Returns the row through which a dead letter blocks its aggregate.
 pub(crate) fn of_letter(tx: &Transaction<'_>, letter: i64) -> Result<Option<i64>> {
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE letter = ?1";
-    tx.find(SQL, [letter], |row| row.get(0)).step("look what waits behind a dead letter")
+    tx.find(SQL, [letter], |row| row.get(0)).step("find the events blocked by a dead letter")
 }
 
-/// Moves a dead letter, with what waits behind it, to the `inbox` that tries it again: its own one may be gone.
+/// Moves a dead letter's row and the events that it blocks to the `inbox` that retries it. Its original inbox may no
+/// longer be configured.
 pub(crate) fn hand_over(tx: &Transaction<'_>, letter: i64, inbox: &str) -> Result<()> {
-    const LANE: &str = "UPDATE outboxd_inbox_waiting SET inbox = ?2 WHERE inbox <> ?2
+    const MOVE: &str = "UPDATE outboxd_inbox_waiting SET inbox = ?2 WHERE inbox <> ?2
         AND (inbox, lane) = (SELECT inbox, lane FROM outboxd_inbox_waiting WHERE letter = ?1) RETURNING lane";
-    // it may have events of the aggregate itself, and one of them was the earliest until now
+    // The target inbox may have events of the same aggregate, and only the oldest row may have a retry time.
     const LATER: &str = "UPDATE outboxd_inbox_waiting SET retry_at = NULL WHERE inbox = ?1 AND lane = ?2
         AND id > (SELECT min(id) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)";
-    const STEP: &str = "hand over what waits behind a dead letter";
-    let lane: Option<String> = tx.find(LANE, (letter, inbox), |row| row.get(0)).step(STEP)?;
-    if let Some(lane) = lane {
-        tx.change(LATER, [inbox, &lane]).step(STEP)?;
+    const STEP: &str = "move the events blocked by a dead letter";
+    let aggregate: Option<String> = tx.find(MOVE, (letter, inbox), |row| row.get(0)).step(STEP)?;
+    if let Some(aggregate) = aggregate {
+        tx.change(LATER, [inbox, &aggregate]).step(STEP)?;
     }
     Ok(())
 }
 
-/// Brings times back that only a clock can have written which was ahead then.
+/// Caps retry times that are too far in the future, which were written while the system clock was ahead.
 pub(crate) fn bound(tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_inbox_waiting SET retry_at = ?2 WHERE inbox = ?1 AND retry_at > ?2";
     let latest = now.saturating_add(LONGEST_WAIT.as_millis().try_into().unwrap_or(Millis::MAX));
     tx.change(SQL, (inbox, latest)).map(drop).step(STEP)
 }
 
-/// Removes a row that is settled, and makes the next one of its aggregate due, unless that is a dead event itself.
+/// Removes a processed row and makes the next event of its aggregate due, unless that is a dead letter.
 pub(crate) fn remove(tx: &Transaction<'_>, id: i64) -> Result<()> {
     const SQL: &str = "DELETE FROM outboxd_inbox_waiting WHERE id = ?1 RETURNING inbox, lane";
     const NEXT: &str = "UPDATE outboxd_inbox_waiting SET retry_at = 0
         WHERE id = (SELECT min(id) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2) AND letter IS NULL";
-    const STEP: &str = "settle an inbound event that waited";
-    let gone: Option<(String, Option<String>)> = tx.find(SQL, [id], |row| row.try_into()).step(STEP)?;
-    if let Some((inbox, Some(lane))) = gone {
-        tx.change(NEXT, [inbox, lane]).step(STEP)?;
+    const STEP: &str = "remove a waiting inbound event";
+    let removed: Option<(String, Option<String>)> = tx.find(SQL, [id], |row| row.try_into()).step(STEP)?;
+    if let Some((inbox, Some(aggregate))) = removed {
+        tx.change(NEXT, [inbox, aggregate]).step(STEP)?;
     }
     Ok(())
 }
 
-/// A person has decided about a dead letter: whatever it kept goes on.
+/// Unblocks the aggregate of a dead letter that an operator has retried or discarded.
 pub(crate) fn release(tx: &Transaction<'_>, letter: i64) -> Result<()> {
     of_letter(tx, letter)?.map_or(Ok(()), |id| remove(tx, id))
 }
 
-/// Dead events keep nobody any more. Where they still may (`hold`), those keep nobody whose letter somebody has removed
-/// with a statement of his own.
-pub(crate) fn release_decided(tx: &Transaction<'_>, inbox: &str, hold: bool) -> Result<()> {
-    // by the index of the letters, which are few
+/// Unblocks the aggregates whose dead letter no longer exists, for example because it was deleted with SQL. If
+/// `block_on_dead` is false, unblocks all of them.
+pub(crate) fn release_decided(tx: &Transaction<'_>, inbox: &str, block_on_dead: bool) -> Result<()> {
+    // The unary plus makes SQLite use the index on `letter`, which has few entries.
     const SQL: &str = "SELECT letter FROM outboxd_inbox_waiting WHERE +inbox = ?1 AND letter IS NOT NULL
         AND NOT (?2 AND letter IN (SELECT id FROM inbox_events WHERE state = 'dead'))";
     let letters: Vec<i64> =
-        tx.list(SQL, (inbox, hold), |row| row.get(0)).step("read which dead letters keep others")?;
+        tx.list(SQL, (inbox, block_on_dead), |row| row.get(0)).step("read the dead letters that block events")?;
     letters.into_iter().try_for_each(|letter| release(tx, letter))
 }

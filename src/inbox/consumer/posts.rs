@@ -1,8 +1,8 @@
-//! Events that are posted to the application: which are on their way, and what is to be written of them.
+//! The consumer's HTTP deliveries: starts them and buffers their results for the writer.
 //!
-//! Of each aggregate only the first event waits for its post, so events of different aggregates can go out together and none
-//! overtakes another. The row stays until the answer is committed: whatever ends in between, the event is posted again. No
-//! transaction is open while the application works.
+//! Only the oldest waiting event of an aggregate is eligible for delivery, so events of different aggregates can be
+//! delivered concurrently without reordering. An event's row stays in the database until its result is committed, so it
+//! is delivered again after a crash. No transaction is open during a request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,51 +21,52 @@ use outboxd_core::inbox::identity::identify;
 use outboxd_core::sqlite::error::{Result, chain};
 use outboxd_core::time;
 
-/// Rows that are read ahead, by their numbers only.
+/// How many row ids are prefetched.
 const AHEAD: usize = 1_024;
 
-/// Answers that may wait for the writer; beyond it nothing more is posted.
+/// How many results may wait for the writer before new deliveries are suspended.
 const UNWRITTEN: usize = 64;
 
-/// What came of one row.
+/// The outcome of trying to deliver one row.
 #[derive(Debug)]
 pub enum Came {
     Answer(Answer),
-    /// No handler posts it any more.
+    /// The event no longer has an HTTP handler.
     Elsewhere,
-    /// It is settled, or it is not its turn.
+    /// The row is gone, or is no longer eligible for delivery.
     Over,
 }
 
+/// The HTTP delivery state of one consumer.
 #[derive(Debug, Default)]
 pub(super) struct Posts {
     client: Client,
     application: Application,
     away_since: Millis,
-    /// Rows that were read, and not posted since then.
+    /// Ids of rows that have been read but not yet sent.
     ahead: VecDeque<i64>,
-    /// The last of them: the next ones are read behind it, and from the first one on where there are none.
+    /// The last id that was prefetched. The scan continues after it, and restarts from 0 at the end.
     read_up_to: i64,
-    /// The database may have others.
+    /// Whether the database may have more eligible rows.
     has_more: bool,
     is_reading: bool,
-    /// Dropped with the consumer, and then nothing is under way any more.
+    /// Dropping the consumer aborts these requests.
     tasks: JoinSet<()>,
-    /// For the writer, who has some of them perhaps.
+    /// Results that are not committed yet. Some of them may already be with the writer.
     pub(super) answers: Vec<Posted>,
-    /// The look that is coming because of a pause.
+    /// When the timer that ends the current backoff fires.
     look: Option<Instant>,
-    /// Nothing more is posted. Told when everything has its answer, and that is written.
+    /// Set during shutdown, when no new delivery starts. Notified once all results are committed.
     ending: Option<Arc<Notify>>,
 }
 
 impl Posts {
-    /// The database has events for the application.
+    /// Notes that the database has events to deliver.
     pub(super) fn expect_more(&mut self) {
         self.has_more = true;
     }
 
-    /// Another daemon owns the database: what is under way is cut short.
+    /// Aborts all deliveries and discards their results, after this daemon has lost leadership.
     pub(super) fn forget(&mut self) {
         (self.tasks, self.application) = Default::default();
         self.ahead.clear();
@@ -73,7 +74,7 @@ impl Posts {
         (self.read_up_to, self.has_more) = (0, true);
     }
 
-    /// Posts nothing more; the answer is notified when the last one is written.
+    /// Stops starting deliveries. The returned `Notify` fires when the last result is committed.
     pub(super) fn end(&mut self) -> Arc<Notify> {
         self.ending.get_or_insert_default().clone()
     }
@@ -91,15 +92,15 @@ impl Posts {
         }
     }
 
-    /// Since when and why the application takes nothing; `None` where it does.
+    /// Describes the application's current outage, if there is one.
     pub(super) fn trouble(&self) -> Option<String> {
         let reason = self.application.trouble()?;
-        Some(format!("the application has taken nothing since {}: {reason}", time::rfc3339(self.away_since)))
+        Some(format!("the application has not accepted events since {}: {reason}", time::rfc3339(self.away_since)))
     }
 }
 
 impl ConsumerState {
-    /// Posts what may be posted now.
+    /// Starts as many deliveries as the limits allow.
     pub(super) fn post(&mut self) {
         let posts = &mut self.posts;
         if self.tap.is_none() || posts.is_ending() {
@@ -107,10 +108,10 @@ impl ConsumerState {
         }
         while posts.tasks.try_join_next().is_some() {}
         let now = Instant::now();
-        let steady = now.into_std();
+        let std_now = now.into_std();
         while let Some(id) = self.posts.ahead.front().copied()
             && self.posts.answers.len() < UNWRITTEN
-            && self.posts.application.begin(id, steady)
+            && self.posts.application.begin(id, std_now)
         {
             self.posts.ahead.pop_front();
             self.begin(id);
@@ -133,17 +134,17 @@ impl ConsumerState {
         (self.posts.is_reading, self.posts.has_more) = (true, false);
         let (store, inbox, myself) = (self.args.tools.store.clone(), Arc::clone(&self.args.inbox), self.myself.clone());
         tokio::spawn(async move {
-            let read = store.read(move |conn| apply::to_post(conn, &inbox, after, AHEAD)).await;
-            // the consumer may be gone
-            let _ = myself.cast(ConsumerMsg::ToPost(read));
+            let result = store.read(move |conn| apply::to_post(conn, &inbox, after, AHEAD)).await;
+            // The consumer may have stopped.
+            let _ = myself.cast(ConsumerMsg::ToPost(result));
         });
     }
 
-    /// The next ones, as the database has them.
-    pub(super) fn line_up(&mut self, read: Result<Vec<i64>>) {
+    /// Queues the prefetched rows that are neither in flight nor completed.
+    pub(super) fn line_up(&mut self, result: Result<Vec<i64>>) {
         let posts = &mut self.posts;
         posts.is_reading = false;
-        match read {
+        match result {
             Ok(ids) => {
                 let is_end = ids.is_empty() && posts.read_up_to > 0;
                 posts.has_more |= ids.len() == AHEAD || is_end;
@@ -153,8 +154,8 @@ impl ConsumerState {
                 };
                 posts.ahead.extend(ids.into_iter().filter(|id| !is_known(id)));
             }
-            // the next look at what waits says again that there are some
-            Err(error) => tracing::warn!(error = chain(&error), "inbox: cannot read which events are to be posted"),
+            // The next retry of waiting events sets `has_more` again.
+            Err(error) => tracing::warn!(error = chain(&error), "inbox: cannot read the events awaiting HTTP delivery"),
         }
     }
 
@@ -162,29 +163,29 @@ impl ConsumerState {
         let (store, client) = (self.args.tools.store.clone(), self.posts.client.clone());
         let (inbox, now, myself) = (Arc::clone(&self.args.inbox), self.args.tools.clock.now(), self.myself.clone());
         self.posts.tasks.spawn(async move {
-            let came = bring(&store, &inbox, &client, id, now).await;
-            let _ = myself.cast(ConsumerMsg::Came(id, came));
+            let attempt = bring(&store, &inbox, &client, id, now).await;
+            let _ = myself.cast(ConsumerMsg::Came(id, attempt));
         });
     }
 
-    /// Hears what came of a post.
-    pub(super) fn came(&mut self, id: i64, came: Came) {
+    /// Handles the outcome of a delivery.
+    pub(super) fn came(&mut self, id: i64, attempt: Came) {
         if !self.posts.application.is_under_way(id) {
-            // begun before another daemon had the database
+            // The delivery started before this daemon lost leadership.
             return;
         }
-        let outcome = match came {
+        let outcome = match attempt {
             Came::Over => return self.posts.application.end(id),
             Came::Elsewhere => {
                 self.posts.application.end(id);
                 None
             }
-            Came::Answer(answer) => {
-                let was_away = self.posts.application.trouble().is_some();
-                let outcome = self.posts.application.hear(id, answer, Instant::now().into_std());
-                self.tell_of_the_application(was_away);
+            Came::Answer(response) => {
+                let was_unavailable = self.posts.application.trouble().is_some();
+                let outcome = self.posts.application.hear(id, response, Instant::now().into_std());
+                self.tell_of_the_application(was_unavailable);
                 if outcome.is_none() {
-                    // its turn comes again when all others have had theirs
+                    // The event is tried again after all the others.
                     self.posts.has_more = true;
                     return;
                 }
@@ -194,24 +195,25 @@ impl ConsumerState {
         self.posts.answers.push(Posted { id, outcome });
     }
 
-    fn tell_of_the_application(&mut self, was_away: bool) {
+    fn tell_of_the_application(&mut self, was_unavailable: bool) {
         let durable = &self.args.inbox.rules.durable;
         match self.posts.application.trouble() {
-            Some(reason) if !was_away => {
+            Some(reason) if !was_unavailable => {
                 tracing::warn!(
                     durable,
                     reason,
-                    "inbox: the application takes no events; they wait, and nothing is counted"
+                    "inbox: the application is unavailable; events wait without using up attempts"
                 );
                 self.posts.away_since = self.args.tools.clock.now();
             }
-            None if was_away => tracing::info!(durable, "inbox: the application takes events again"),
+            None if was_unavailable => tracing::info!(durable, "inbox: the application accepts events again"),
             Some(_) | None => {}
         }
         self.show();
     }
 }
 
+/// Reads a waiting event and posts it to the application.
 async fn bring(store: &Store, inbox: &Inbox, client: &Client, id: i64, now: Millis) -> Came {
     let message = match store.read(move |conn| apply::message_to_post(conn, id)).await {
         Ok(Some(message)) => message,

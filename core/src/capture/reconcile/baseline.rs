@@ -122,7 +122,7 @@ fn event_id(conn: &Connection, seq: Seq) -> Result<Option<String>> {
     conn.find(SQL, [seq], |row| Ok(rows::text(row.get_ref(0)?).into_owned())).step(STEP)
 }
 
-/// The right to finish the comparison. Several daemons may find the same baseline.
+/// An exclusive claim on finishing the comparison, since several daemons may find the same baseline.
 pub(crate) struct Claim {
     path: PathBuf,
     _lock: Option<File>,

@@ -46,7 +46,7 @@ pub(super) struct Envelope<'a> {
 
 /// Parses a payload. One that handlers cannot use has a [`Body::Opaque`] with the reason.
 pub(super) fn read<'a>(payload: &'a [u8], declared: Declared<'_>) -> Contents<'a> {
-    let read = Parsed::from_bytes(payload).and_then(|parsed| {
+    let contents = Parsed::from_bytes(payload).and_then(|parsed| {
         // An object with an `event_id` is an envelope even if it has a `specversion`. Reading it as a CloudEvent would
         // change its dedupe key.
         let is_undeclared_cloudevent =
@@ -57,7 +57,7 @@ pub(super) fn read<'a>(payload: &'a [u8], declared: Declared<'_>) -> Contents<'a
             data(&parsed, declared)
         }
     });
-    read.unwrap_or_else(Contents::opaque)
+    contents.unwrap_or_else(Contents::opaque)
 }
 
 fn structured<'a>(event: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>, String> {
@@ -71,16 +71,16 @@ fn structured<'a>(event: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents
     };
     let decode = |name: &str, raw: &str| -> Result<Contents<'static>, String> {
         let bytes = decode_base64(raw).ok_or_else(|| format!("{name} is not a string in base64"))?;
-        let parsed = Parsed::from_bytes(&bytes).map_err(|why| format!("{name}, once decoded: {why}"))?;
+        let parsed = Parsed::from_bytes(&bytes).map_err(|reason| format!("{name}, once decoded: {reason}"))?;
         data(&parsed, declared).map(Contents::into_owned)
     };
-    let read: Result<Contents<'a>, String> = match (event.get("data"), event.get("data_base64")) {
+    let contents: Result<Contents<'a>, String> = match (event.get("data"), event.get("data_base64")) {
         (Some(_), Some(_)) => Err("it has both data and data_base64".into()),
         (None, Some(raw)) => decode("data_base64", raw),
         (Some(raw), None) if event.get("datacontentencoding").is_some_and(is_base64_encoding) => decode("data", raw),
         (raw, None) => Parsed::new(raw.unwrap_or("null")).and_then(|parsed| data(&parsed, declared)),
     };
-    Ok(Contents { attributes: Some(attributes), ..read.unwrap_or_else(Contents::opaque) })
+    Ok(Contents { attributes: Some(attributes), ..contents.unwrap_or_else(Contents::opaque) })
 }
 
 /// Reads JSON as an envelope if it is one, and as opaque data otherwise.
@@ -125,8 +125,8 @@ fn is_envelope(parsed: &Parsed<'_>, declared: Declared<'_>) -> bool {
 }
 
 impl Contents<'_> {
-    fn opaque(why: String) -> Self {
-        Self { attributes: None, envelope: Envelope::default(), body: Body::Opaque(why) }
+    fn opaque(reason: String) -> Self {
+        Self { attributes: None, envelope: Envelope::default(), body: Body::Opaque(reason) }
     }
 
     /// Copies the result of [`data`], which has no attributes.
@@ -140,7 +140,7 @@ impl Contents<'_> {
             envelope: Envelope { event_id, event_type, aggregate_type, aggregate_id, aggregate_version },
             body: match self.body {
                 Body::Json { event, data } => Body::Json { event: own(event), data: data.map(own) },
-                Body::Opaque(why) => Body::Opaque(why),
+                Body::Opaque(reason) => Body::Opaque(reason),
             },
         }
     }
@@ -221,9 +221,9 @@ impl<'a> Parsed<'a> {
     }
 }
 
-/// Deepest nesting of brackets outside of strings; one pass, no recursion.
+/// Returns the maximum nesting depth of brackets outside strings, in one pass and without recursion.
 fn depth(text: &[u8]) -> usize {
-    let (mut now, mut most, mut quoted, mut escaped) = (0usize, 0usize, false, false);
+    let (mut current, mut max, mut quoted, mut escaped) = (0usize, 0usize, false, false);
     for byte in text {
         match (quoted, byte) {
             (true, _) if escaped => escaped = false,
@@ -232,12 +232,12 @@ fn depth(text: &[u8]) -> usize {
             (true, _) => {}
             (false, b'"') => quoted = true,
             (false, b'{' | b'[') => {
-                now += 1;
-                most = most.max(now);
+                current += 1;
+                max = max.max(current);
             }
-            (false, b'}' | b']') => now = now.saturating_sub(1),
+            (false, b'}' | b']') => current = current.saturating_sub(1),
             (false, _) => {}
         }
     }
-    most
+    max
 }
