@@ -123,7 +123,7 @@ pub enum Accept {
 }
 
 /// The required members of an envelope.
-const MEMBERS: [&str; 8] = [
+pub(crate) const MEMBERS: [&str; 8] = [
     "event_id",
     "event_type",
     "schema_version",

@@ -6,7 +6,7 @@ use serde::de::IgnoredAny;
 
 use super::{Body, MAX_DEPTH};
 use crate::envelope::cloudevent::{decode_base64, decode_header, is_base64_encoding};
-use crate::envelope::json;
+use crate::envelope::{MEMBERS, json};
 
 /// What the headers, or the CloudEvent around the data, say about the event.
 #[derive(Clone, Copy)]
@@ -146,30 +146,21 @@ impl Contents<'_> {
     }
 }
 
-/// The members of an envelope, then those of a structured CloudEvent.
-const NAMES: [&str; 14] = [
-    "event_id",
-    "event_type",
-    "schema_version",
-    "aggregate_type",
-    "aggregate_id",
-    "aggregate_version",
-    "occurred_at",
-    "data",
-    "specversion",
-    "id",
-    "source",
-    "type",
-    "data_base64",
-    "datacontentencoding",
-];
-const ENVELOPE_NAMES: usize = 8;
+/// The members of a structured CloudEvent that the inbox reads, other than `data`.
+const CLOUDEVENT_MEMBERS: [&str; 6] = ["specversion", "id", "source", "type", "data_base64", "datacontentencoding"];
 
-/// A valid JSON document and, if it is an object, its members that are in [`NAMES`].
+const SLOTS: usize = MEMBERS.len() + CLOUDEVENT_MEMBERS.len();
+
+/// Returns the slot of a known member. The envelope's members come first.
+fn slot_index(name: &str) -> Option<usize> {
+    MEMBERS.iter().chain(&CLOUDEVENT_MEMBERS).position(|known| *known == name)
+}
+
+/// A valid JSON document and, if it is an object, its envelope and CloudEvent members.
 struct Parsed<'a> {
     text: &'a str,
     /// The first value of each name, and whether the name occurs again.
-    slots: [Option<(&'a str, bool)>; NAMES.len()],
+    slots: [Option<(&'a str, bool)>; SLOTS],
     /// It has a member that an envelope does not define.
     has_other_members: bool,
 }
@@ -187,11 +178,11 @@ impl<'a> Parsed<'a> {
     }
 
     fn new(text: &'a str) -> Result<Self, String> {
-        let mut parsed = Self { text, slots: [None; NAMES.len()], has_other_members: false };
+        let mut parsed = Self { text, slots: [None; SLOTS], has_other_members: false };
         let result = if text.starts_with('{') {
             json::members(text, |name, raw| {
-                let index = NAMES.iter().position(|known| *known == name);
-                parsed.has_other_members |= index.is_none_or(|index| index >= ENVELOPE_NAMES);
+                let index = slot_index(&name);
+                parsed.has_other_members |= index.is_none_or(|index| index >= MEMBERS.len());
                 if let Some(slot) = index.map(|index| &mut parsed.slots[index]) {
                     *slot = Some(slot.map_or((raw, false), |(first, _)| (first, true)));
                 }
@@ -203,7 +194,7 @@ impl<'a> Parsed<'a> {
     }
 
     fn slot(&self, name: &str) -> Option<(&'a str, bool)> {
-        self.slots[NAMES.iter().position(|known| *known == name)?]
+        self.slots[slot_index(name)?]
     }
 
     /// The JSON text of a member that is present and not null.
