@@ -10,6 +10,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use percent_encoding::percent_decode_str;
 use serde_json::value::RawValue;
 
 use crate::envelope::NewEvent;
@@ -231,26 +232,11 @@ pub(crate) fn percent_encode_into(text: &str, out: &mut String) {
 /// Decoding is lenient, as the bindings require of receivers. Hex digits may have either case, any character may be
 /// escaped, and a `%` that is not followed by two hex digits is kept.
 pub fn percent_decode(text: &str) -> Option<Cow<'_, str>> {
+    // Most values have no escapes, and then need no UTF-8 validation either.
     if !text.contains('%') {
         return Some(Cow::Borrowed(text));
     }
-    let digit = |byte: Option<&u8>| byte.and_then(|&b| char::from(b).to_digit(16)).and_then(|d| u8::try_from(d).ok());
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        match (bytes[at], digit(bytes.get(at + 1)), digit(bytes.get(at + 2))) {
-            (b'%', Some(high), Some(low)) => {
-                out.push(high << 4 | low);
-                at += 3;
-            }
-            (byte, _, _) => {
-                out.push(byte);
-                at += 1;
-            }
-        }
-    }
-    String::from_utf8(out).ok().map(Cow::Owned)
+    percent_decode_str(text).decode_utf8().ok()
 }
 
 #[cfg(test)]

@@ -113,7 +113,10 @@ fn decoding_is_lenient_but_requires_utf8() {
     for (encoded, expected) in cases {
         assert_eq!(percent_decode(encoded).as_deref(), Some(expected), "{encoded}");
     }
-    assert_eq!(percent_decode("%FF"), None);
+    assert_eq!(percent_decode("%%41+%2541").as_deref(), Some("%A+%41"));
+    for invalid in ["%FF", "%C3", "%C0%AF", "%ED%A0%80"] {
+        assert_eq!(percent_decode(invalid), None, "{invalid}");
+    }
 }
 
 #[test]

@@ -13,6 +13,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use percent_encoding::percent_encode_byte;
+
 use crate::event::PendingEvent;
 use crate::head::all_bytes;
 use crate::limits;
@@ -313,9 +315,9 @@ fn encode_tokens(text: &str, out: &mut String) {
 }
 
 /// Appends `text`, writing each byte that does not satisfy `is_plain` as `%XX`. `is_plain` must accept only ASCII.
-pub fn escape(text: &str, is_plain: impl Fn(u8) -> bool, out: &mut String) {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    // Most values need no escaping.
+pub(crate) fn escape(text: &str, is_plain: impl Fn(u8) -> bool, out: &mut String) {
+    // This runs about ten times per event, and most values need no escaping. Unlike the scan in
+    // `utf8_percent_encode`, this check is vectorized.
     if all_bytes(text, &is_plain) {
         return out.push_str(text);
     }
@@ -323,7 +325,7 @@ pub fn escape(text: &str, is_plain: impl Fn(u8) -> bool, out: &mut String) {
         if is_plain(byte) {
             out.push(char::from(byte));
         } else {
-            out.extend(['%', char::from(HEX[usize::from(byte >> 4)]), char::from(HEX[usize::from(byte & 15)])]);
+            out.push_str(percent_encode_byte(byte));
         }
     }
 }

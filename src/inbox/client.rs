@@ -16,6 +16,7 @@ use hyper::header::{self, HeaderName, HeaderValue};
 use hyper_util::client::legacy::Client as Http;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::hmac;
 
 use crate::limits;
@@ -23,7 +24,6 @@ use outboxd_core::event::Millis;
 use outboxd_core::inbox::application::Answer;
 use outboxd_core::inbox::identity::{Event, Inbound};
 use outboxd_core::inbox::progress::Target;
-use outboxd_core::subject::escape;
 use outboxd_core::text;
 
 /// Shorter than the idle timeouts of common servers, such as 2 s in gunicorn and 5 s in Node.js.
@@ -142,13 +142,13 @@ fn is_passed_on(name: &str) -> bool {
 /// Everything but letters, digits, `-` and `_` is percent-encoded. A dot separates the signed fields, so a dot in the
 /// id would let two different requests have the same signature.
 fn webhook_id(event: &Event<'_>) -> String {
-    let (mut id, is_plain) = (String::new(), |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
-    if !event.source.is_empty() {
-        escape(&event.source, is_plain, &mut id);
-        id.push(':');
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
+    let id = utf8_percent_encode(&event.event_id, ESCAPED);
+    if event.source.is_empty() {
+        id.to_string()
+    } else {
+        format!("{}:{id}", utf8_percent_encode(&event.source, ESCAPED))
     }
-    escape(&event.event_id, is_plain, &mut id);
-    id
 }
 
 /// Signs the request with each secret in the file, one per line. Listing two secrets allows rotation without downtime.
