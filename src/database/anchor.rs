@@ -1,8 +1,9 @@
-//! The anchor: a connection that keeps the write-ahead log alive, and for a moment may keep others from writing it back.
+//! A long-lived connection that keeps the WAL from being deleted, and can pin a snapshot to limit checkpoints.
 //!
-//! A commit of the application that finds 1,000 pages in the log writes them back, and needs three syncs instead of one. Beside a
-//! drain that would be about one commit in a hundred. But nobody can write back beyond the snapshot of a reader, and to find
-//! that out costs nothing. So the anchor *holds* a snapshot, and the writer moves it on and writes back up to it (docs/adr/0004).
+//! An application commit that finds 1,000 pages in the WAL runs an automatic checkpoint, which takes three fsyncs
+//! instead of one. While the relay drains a backlog, that would affect about one commit in a hundred. A checkpoint
+//! cannot go past a reader's snapshot, however, and one that has nothing to copy costs nothing. The writer therefore
+//! pins a snapshot, advances it in steps, and checkpoints up to it itself (docs/adr/0004).
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,28 +16,30 @@ use crate::database::watch::data_version;
 use crate::limits;
 use outboxd_core::sqlite::error::{Result, Step};
 
-/// Pages by which a snapshot is moved on at a time. A sync of many more delays those of the application.
+/// Pages by which the snapshot advances at a time. Syncing many more would delay the application's fsyncs.
 const STEP: i32 = 250;
-/// Pages from which on a log is held: a step before SQLite's default has the application write it back.
+/// The WAL length at which pinning starts: one step before SQLite's default automatic checkpoint.
 const SHORTEST: i32 = 1_000 - STEP;
-/// Bytes from which on it is not, so that it begins again before the keeper has to cut it.
+/// The WAL size at which pinning stops, so that the WAL can restart before the checkpointer has to truncate it.
 const LONGEST: u64 = limits::LOG_LARGE / 4 * 3;
-/// The anchor lets go by itself so long after [`Anchor::hold`]. An application that cuts the log waits for that, and the writer
-/// waits for that application.
+/// How long after the last [`PinnedSnapshot::pin`] the snapshot is released automatically.
+///
+/// An application that truncates the WAL waits for the snapshot, and the writer waits for that application, so the
+/// release cannot be left to the writer.
 const HELD_FOR: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// A shared handle to the connection and the snapshot it may have pinned.
 #[derive(Clone, Debug)]
 pub(super) struct Anchor {
     state: Arc<Mutex<State>>,
-    /// Lengths of a log that is held, in pages.
+    /// The WAL lengths, in pages, at which a snapshot is pinned.
     lengths: Range<i32>,
 }
 
 #[derive(Debug)]
 struct State {
     conn: Connection,
-    /// Pages in the log when the snapshot was taken, and the timer that ends it.
+    /// The WAL length in pages when the snapshot was taken, and the timer that releases it.
     held: Option<(i32, AbortHandle)>,
 }
 
@@ -46,7 +49,7 @@ impl State {
             timer.abort();
         }
         if !self.conn.is_autocommit() {
-            // it has only read, so nothing can fail
+            // Rolling back a read-only transaction cannot fail.
             let _ = self.conn.execute_batch("ROLLBACK");
         }
     }
@@ -54,15 +57,16 @@ impl State {
 
 impl Anchor {
     pub(super) fn new(conn: Connection) -> Result<Self> {
-        let page: u32 = conn.query_row("PRAGMA page_size", [], |row| row.get(0)).step("read the size of a page")?;
-        let lengths = SHORTEST..(LONGEST / u64::from(page)) as i32;
+        let page_size: u32 = conn.query_row("PRAGMA page_size", [], |row| row.get(0)).step("read the page size")?;
+        let lengths = SHORTEST..(LONGEST / u64::from(page_size)) as i32;
         Ok(Self { state: Arc::new(Mutex::new(State { conn, held: None })), lengths })
     }
 
-    /// Holds a log that has so many pages now, unless it is short or very long. Answers whether there is something to write back,
-    /// which is so unless the snapshot of before stays.
+    /// Pins or advances the snapshot for a WAL of `pages` pages. A short or very long WAL is not pinned.
+    ///
+    /// Returns `false` if the previous snapshot was kept, in which case there is nothing new to checkpoint.
     pub(super) fn hold(&self, pages: i32) -> bool {
-        // the writer does not wait while the log is being cut
+        // The lock is held while the WAL is being truncated, and the writer must not wait for that.
         let Ok(mut state) = self.state.try_lock() else { return true };
         if let Some((at, timer)) = &mut state.held
             && (*at..self.lengths.end.min(*at + STEP)).contains(&pages)
@@ -74,7 +78,7 @@ impl Anchor {
         if self.lengths.contains(&pages) && state.conn.execute_batch("BEGIN").is_ok() {
             match data_version(&state.conn) {
                 Ok(_) => state.held = Some((pages, self.timer())),
-                // the application writes back, as it does without us
+                // Without a snapshot the application runs its own checkpoints, as it does without the daemon.
                 Err(_) => state.let_go(),
             }
         }
@@ -82,29 +86,31 @@ impl Anchor {
     }
 
     fn timer(&self) -> AbortHandle {
-        let anchor = self.clone();
+        let snapshot = self.clone();
         let timer = async move {
             tokio::time::sleep(HELD_FOR).await;
-            anchor.let_go();
+            snapshot.let_go();
         };
         tokio::spawn(timer).abort_handle()
     }
 
-    /// Gives the snapshot up. Never waits: whoever has the anchor just now lets go too, or sets a new timer.
+    /// Releases the snapshot without blocking.
+    ///
+    /// If the lock is taken, its holder either releases the snapshot or sets a new timer.
     pub(super) fn let_go(&self) {
         if let Ok(mut state) = self.state.try_lock() {
             state.let_go();
         }
     }
 
-    /// Closes the database.
+    /// Closes the connection.
     pub(super) fn close(&self) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.let_go();
         super::close_in_place(&mut state.conn);
     }
 
-    /// Lends the connection, without a snapshot.
+    /// Releases the snapshot and runs `job` on the connection.
     pub(super) fn lend<T>(&self, job: impl FnOnce(&Connection) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.let_go();
@@ -116,58 +122,65 @@ impl Anchor {
 mod tests {
     use super::*;
 
-    /// An application with pages of this size, and the anchor of its file.
-    fn anchored(page: u32) -> (tempfile::TempDir, Connection, Anchor) {
+    /// Creates a database with the given page size, and returns an application connection and an unpinned snapshot.
+    fn setup(page_size: u32) -> (tempfile::TempDir, Connection, Anchor) {
         let dir = tempfile::tempdir().unwrap();
         let open = || Connection::open(dir.path().join("a.db")).unwrap();
         let application = open();
-        let sql = format!("PRAGMA page_size = {page}; PRAGMA journal_mode = WAL; CREATE TABLE t (a)");
+        let sql = format!("PRAGMA page_size = {page_size}; PRAGMA journal_mode = WAL; CREATE TABLE t (a)");
         application.execute_batch(&sql).unwrap();
-        let anchor = Anchor::new(open()).unwrap();
-        (dir, application, anchor)
+        let snapshot = Anchor::new(open()).unwrap();
+        (dir, application, snapshot)
     }
 
-    fn holds(anchor: &Anchor) -> bool {
-        !anchor.state.lock().unwrap().conn.is_autocommit()
+    fn is_pinned(snapshot: &Anchor) -> bool {
+        !snapshot.state.lock().unwrap().conn.is_autocommit()
     }
 
     #[tokio::test]
-    async fn an_application_writes_back_only_as_far_as_the_anchor_lets_it() {
-        let (dir, application, anchor) = anchored(4_096);
-        // commits a thousand pages; how many thousands are in the database file then
+    async fn application_checkpoints_stop_at_the_pinned_snapshot() {
+        let (dir, application, snapshot) = setup(4_096);
+        // Commits 1,000 pages and returns the size of the database file in thousands of pages.
         let commit = || {
             application.execute_batch("INSERT INTO t VALUES (zeroblob(4096000))").unwrap();
             dir.path().join("a.db").metadata().unwrap().len() / 4_096_000
         };
-        assert_eq!((anchor.hold(SHORTEST), commit()), (true, 0));
-        assert_eq!((anchor.hold(SHORTEST + STEP - 1), commit()), (false, 0));
-        assert_eq!((anchor.hold(SHORTEST + STEP), commit()), (true, 2));
-        anchor.let_go();
+        assert_eq!((snapshot.hold(SHORTEST), commit()), (true, 0));
+        assert_eq!((snapshot.hold(SHORTEST + STEP - 1), commit()), (false, 0));
+        assert_eq!((snapshot.hold(SHORTEST + STEP), commit()), (true, 2));
+        snapshot.let_go();
         assert_eq!(commit(), 4);
-        assert!(anchor.hold(SHORTEST) && anchor.lend(Connection::is_autocommit));
-        assert!(anchor.lend(|_| anchor.hold(SHORTEST)) && !holds(&anchor), "nobody waits while it is lent");
+        assert!(snapshot.hold(SHORTEST) && snapshot.lend(Connection::is_autocommit));
+        assert!(
+            snapshot.lend(|_| snapshot.hold(SHORTEST)) && !is_pinned(&snapshot),
+            "pinning must not block while the connection is in use"
+        );
     }
 
     #[tokio::test]
-    async fn a_log_is_held_up_to_twelve_megabytes_whatever_its_pages_are() {
-        for (page, held) in
+    async fn wal_is_pinned_up_to_12_mib_for_any_page_size() {
+        for (page_size, expected) in
             [(4_096, [false, true, true, false]), (8_192, [false, true, false, false]), (65_536, [false; 4])]
         {
-            let (_dir, _application, anchor) = anchored(page);
-            assert_eq!([700, 1_500, 3_000, 3_100].map(|pages| anchor.hold(pages) && holds(&anchor)), held, "{page}");
-            assert!(!holds(&anchor));
+            let (_dir, _application, snapshot) = setup(page_size);
+            assert_eq!(
+                [700, 1_500, 3_000, 3_100].map(|pages| snapshot.hold(pages) && is_pinned(&snapshot)),
+                expected,
+                "{page_size}"
+            );
+            assert!(!is_pinned(&snapshot));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_lets_go_by_itself_soon_after_the_last_hold() {
-        let (_dir, _application, anchor) = anchored(4_096);
+    async fn snapshot_is_released_soon_after_the_last_pin() {
+        let (_dir, _application, snapshot) = setup(4_096);
         for pages in [SHORTEST, SHORTEST + STEP, SHORTEST + STEP] {
-            anchor.hold(pages);
+            snapshot.hold(pages);
             tokio::time::sleep(HELD_FOR * 3 / 4).await;
-            assert!(holds(&anchor));
+            assert!(is_pinned(&snapshot));
         }
         tokio::time::sleep(HELD_FOR / 2).await;
-        assert!(!holds(&anchor));
+        assert!(!is_pinned(&snapshot));
     }
 }

@@ -1,17 +1,19 @@
-//! The store of the moment, for parts of the daemon that keep running while maintenance has the database closed.
+//! A replaceable [`Store`], for components that keep running while the database is closed for maintenance.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::database::pool::Store;
 use outboxd_core::sqlite::error::{Result, StoreError};
 
-/// Clones share the store.
+/// The open store, if there is one. Clones share the same slot.
 #[derive(Clone, Debug)]
 pub struct CurrentStore(Arc<RwLock<Option<Store>>>);
 
 impl CurrentStore {
+    /// Returns the open store.
+    ///
     /// # Errors
-    /// [`StoreError::Maintenance`] while there is no store.
+    /// Returns [`StoreError::Maintenance`] while the database is closed.
     pub fn get(&self) -> Result<Store> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(StoreError::Maintenance { pid: None })
     }

@@ -1,8 +1,10 @@
-//! Hears when somebody writes to the write-ahead log, by inotify, and stays deaf to the relay's own transactions: where
-//! events come one by one, each of these would wake the watch for nothing.
+//! Watches the WAL for writes with inotify.
 //!
-//! Of the directory it hears only new files. Else each page of a checkpoint, and each line of a log file beside the database,
-//! would wake the watch.
+//! The writer mutes the watcher during the relay's own transactions. At low event rates, each of them would otherwise
+//! wake the commit watcher for nothing.
+//!
+//! The directory is watched for new files only. Watching it for writes would cause a wake-up for every checkpointed
+//! page and for every line appended to a log file next to the database.
 
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
@@ -15,23 +17,25 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use outboxd_core::sqlite::connection::{folder, sidecar};
 use outboxd_core::sqlite::error::{Result, StoreError};
 
-/// See the module.
+/// An inotify watch on the WAL, plus an eventfd for explicit wake-ups.
 #[derive(Debug)]
 pub(super) struct Ear {
-    /// `None` where inotify does not work.
+    /// `None` if inotify is unavailable.
     inotify: Option<OwnedFd>,
     log: PathBuf,
-    /// Name of the database in its directory.
+    /// The file name of the database, without its directory.
     name: Vec<u8>,
-    call: OwnedFd,
+    wakeup: OwnedFd,
 }
 
 const NEW_FILES: WatchFlags = WatchFlags::CREATE.union(WatchFlags::MOVED_TO);
 const WRITES: WatchFlags = WatchFlags::MODIFY;
-/// A watch has to ask for something.
+/// Used while muted, because inotify rejects an empty mask.
 const NO_WRITES: WatchFlags = WatchFlags::DELETE_SELF;
 
-/// An ear that hears nothing of writes. See [`Ear::close`].
+/// Keeps a [`WalWatcher`] muted.
+///
+/// Dropping the guard without calling [`unmute`](Self::unmute) assumes that a write was missed and wakes the watcher.
 #[derive(Debug)]
 pub(super) struct Closed<'a> {
     ear: &'a Ear,
@@ -39,10 +43,11 @@ pub(super) struct Closed<'a> {
 }
 
 impl Closed<'_> {
-    /// Hears again. `has_missed`: others have written meanwhile, or still do.
-    pub(super) fn open(mut self, has_missed: impl FnOnce() -> bool) {
+    /// Resumes watching, then wakes the watcher if `missed_writes` reports that another process wrote in the meantime
+    /// or is still writing.
+    pub(super) fn open(mut self, missed_writes: impl FnOnce() -> bool) {
         self.ear.hear(WRITES);
-        self.has_missed = has_missed();
+        self.has_missed = missed_writes();
     }
 }
 
@@ -56,59 +61,60 @@ impl Drop for Closed<'_> {
 }
 
 impl Ear {
-    /// The log must exist, which it does while a connection is open.
+    /// Creates a watcher. The WAL must exist, which it does while any connection is open.
     pub(super) fn new(database: &Path) -> Result<Self> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
-        let call = eventfd(0, flags).map_err(|e| StoreError::Crashed(format!("eventfd: {e}")))?;
+        let wakeup = eventfd(0, flags).map_err(|e| StoreError::Crashed(format!("eventfd: {e}")))?;
         let log = sidecar(database, "-wal");
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
         let inotify = inotify.filter(|fd| inotify::add_watch(fd, folder(database), NEW_FILES).is_ok());
         let inotify = inotify.filter(|fd| inotify::add_watch(fd, &log, WRITES).is_ok());
         let name = database.file_name().map(|name| name.as_encoded_bytes().to_owned()).unwrap_or_default();
-        Ok(Self { inotify, log, name, call })
+        Ok(Self { inotify, log, name, wakeup })
     }
 
     pub(super) fn works(&self) -> bool {
         self.inotify.is_some()
     }
 
-    /// Ends a wait: there is something to look at that was not heard.
+    /// Wakes [`wait`](Self::wait) for a change that inotify did not report.
     pub(super) fn call(&self) {
-        let _ = rustix::io::write(&self.call, &1u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.wakeup, &1u64.to_ne_bytes());
     }
 
-    /// Hears nothing of writes until the answer is dropped.
+    /// Ignores writes to the WAL until the returned guard is dropped.
     pub(super) fn close(&self) -> Closed<'_> {
         self.hear(NO_WRITES);
         Closed { ear: self, has_missed: true }
     }
 
-    fn hear(&self, news: WatchFlags) {
-        // the watch of a file is replaced by a new one; where that fails the slow poll remains
-        let _ = self.inotify.as_ref().map(|fd| inotify::add_watch(fd, &self.log, news));
+    fn hear(&self, flags: WatchFlags) {
+        // Adding a watch for the same file replaces its mask. If that fails, the fallback poll still notices commits.
+        let _ = self.inotify.as_ref().map(|fd| inotify::add_watch(fd, &self.log, flags));
     }
 
-    /// Sleeps until something was written or called, `longest` at most; whether something was.
-    pub(super) fn wait(&self, longest: Duration) -> bool {
-        let timeout = Timespec { tv_sec: longest.as_secs() as i64, tv_nsec: i64::from(longest.subsec_nanos()) };
-        let mut fds = vec![PollFd::new(&self.call, PollFlags::IN)];
+    /// Blocks until the WAL is written or [`wake`](Self::wake) is called. Returns `false` on timeout or for an
+    /// unrelated file.
+    pub(super) fn wait(&self, duration: Duration) -> bool {
+        let timeout = Timespec { tv_sec: duration.as_secs() as i64, tv_nsec: i64::from(duration.subsec_nanos()) };
+        let mut fds = vec![PollFd::new(&self.wakeup, PollFlags::IN)];
         fds.extend(self.inotify.as_ref().map(|inotify| PollFd::new(inotify, PollFlags::IN)));
         let is_ready = poll(&mut fds, Some(&timeout)).unwrap_or(0) > 0;
-        let is_called = fds.first().is_some_and(|call| !call.revents().is_empty());
-        is_ready && (self.empty() || (is_called && rustix::io::read(&self.call, &mut [0; 8]).is_ok()))
+        let is_woken = fds.first().is_some_and(|wakeup| !wakeup.revents().is_empty());
+        is_ready && (self.empty() || (is_woken && rustix::io::read(&self.wakeup, &mut [0; 8]).is_ok()))
     }
 
-    /// Forgets what was heard; whether it was about the database.
+    /// Discards the queued inotify events, and returns whether any of them concerned the database.
     pub(super) fn empty(&self) -> bool {
         let Some(inotify) = &self.inotify else { return false };
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(inotify, &mut buffer);
-        let mut is_ours = false;
+        let mut is_relevant = false;
         while let Ok(event) = reader.next() {
-            // a write to the log has no name
-            is_ours |= event.file_name().is_none_or(|file| file.to_bytes().starts_with(&self.name));
+            // Events from the watch on the WAL itself carry no file name.
+            is_relevant |= event.file_name().is_none_or(|file| file.to_bytes().starts_with(&self.name));
         }
-        is_ours
+        is_relevant
     }
 }
 
@@ -116,42 +122,42 @@ impl Ear {
 mod tests {
     use super::*;
 
-    const SOON: Duration = Duration::from_millis(1);
+    const TIMEOUT: Duration = Duration::from_millis(1);
 
     #[test]
-    fn neither_a_checkpoint_nor_a_file_beside_the_database_wakes_the_thread() {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |name| std::fs::write(folder.path().join(name), "1").unwrap();
+    fn checkpoints_and_unrelated_files_cause_no_wakeup() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name| std::fs::write(dir.path().join(name), "1").unwrap();
         ["a.db", "a.db-wal", "app.log"].into_iter().for_each(write);
-        let ear = Ear::new(&folder.path().join("a.db")).unwrap();
+        let watcher = Ear::new(&dir.path().join("a.db")).unwrap();
         for (name, wakes) in [("a.db", false), ("app.log", false), ("a.db-wal", true)] {
             write(name);
-            assert_eq!(rustix::io::ioctl_fionread(ear.inotify.as_ref().unwrap()).unwrap() > 0, wakes, "{name}");
+            assert_eq!(rustix::io::ioctl_fionread(watcher.inotify.as_ref().unwrap()).unwrap() > 0, wakes, "{name}");
         }
     }
 
     #[test]
-    fn a_closed_ear_hears_no_writes_and_is_called_for_those_of_others() {
-        let folder = tempfile::tempdir().unwrap();
-        let [database, log] = ["a.db", "a.db-wal"].map(|name| folder.path().join(name));
-        std::fs::write(&log, "1").unwrap();
-        let ear = Ear::new(&database).unwrap();
-        assert!(ear.works());
+    fn muted_watcher_ignores_writes_and_wakes_for_missed_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let [database, wal] = ["a.db", "a.db-wal"].map(|name| dir.path().join(name));
+        std::fs::write(&wal, "1").unwrap();
+        let watcher = Ear::new(&database).unwrap();
+        assert!(watcher.works());
         let write = |path: &Path| std::fs::write(path, "2").unwrap();
-        let hears = |path: &Path| {
+        let is_woken_by = |path: &Path| {
             write(path);
-            ear.wait(SOON)
+            watcher.wait(TIMEOUT)
         };
-        assert!(hears(&log) && !hears(&folder.path().join("b.db")));
+        assert!(is_woken_by(&wal) && !is_woken_by(&dir.path().join("b.db")));
         for others_wrote in [false, true] {
-            let closed = ear.close();
-            assert!(!hears(&log), "it is closed");
-            closed.open(|| others_wrote);
-            assert_eq!(ear.wait(SOON), others_wrote);
-            assert!(hears(&log), "it is open");
+            let guard = watcher.close();
+            assert!(!is_woken_by(&wal), "the watcher is muted");
+            guard.open(|| others_wrote);
+            assert_eq!(watcher.wait(TIMEOUT), others_wrote);
+            assert!(is_woken_by(&wal), "the watcher is unmuted");
         }
-        drop(ear.close());
-        assert!(ear.wait(SOON), "nobody has looked whether others wrote");
-        assert!(!ear.wait(SOON) && hears(&log));
+        drop(watcher.close());
+        assert!(watcher.wait(TIMEOUT), "a dropped guard assumes a missed write");
+        assert!(!watcher.wait(TIMEOUT) && is_woken_by(&wal));
     }
 }

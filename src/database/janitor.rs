@@ -1,10 +1,10 @@
-//! The janitor: retention, in steps that never hold the lock for long.
+//! The retention worker, an actor that deletes expired rows without holding the write lock for long.
 //!
-//! A step is one piece of one table: what is old there goes in transactions through the writer. After each of them, and
-//! after each look, the janitor waits at least as long as it took, and between two rounds [`ROUND`]. It is never in the
-//! way of a stop: a drain ends it after the step at hand.
+//! Each step scans one chunk of one table and deletes its expired rows through the writer. After every scan and every
+//! transaction the worker pauses for as long as that took, within limits, and it waits [`ROUND_INTERVAL`] between
+//! rounds. It does not delay shutdown: a drain stops it after the current step.
 //!
-//! A wall clock can jump ahead and be set right again, and what was removed meanwhile is gone: see [`Calendar`].
+//! Rows deleted while the system clock is wrongly set ahead cannot be recovered, so expiry uses [`RetentionClock`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,75 +17,79 @@ use outboxd_core::event::Millis;
 use outboxd_core::outbox::retention::{self, Class, Removed};
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// How long the rows of each class are kept, in the order in which they are looked through; zero: for ever.
+/// The retention period of each class of rows, in the order in which they are scanned. Zero keeps rows forever.
 pub type Keep = [(Class, Duration); 4];
 
-/// Messages of the janitor.
+/// Messages handled by the [`RetentionWorker`].
 #[derive(Debug)]
 pub enum JanitorMsg {
-    /// The next step.
+    /// Runs the next step.
     Sweep,
-    /// Other times from now on.
+    /// Replaces the retention periods.
     Adopt(Keep),
 }
 
-/// How often the time is noted that the next start can trust.
+/// How often the trusted time is saved in the database for the next start.
 const NOTE: Duration = Duration::from_secs(3_600);
 
-/// State of the janitor: where its walk is.
+/// The state of the [`RetentionWorker`], including its position in the current round.
 pub struct JanitorState {
     tools: Tools,
     keep: Keep,
-    /// `None` before the first look.
+    /// `None` until the first scan.
     calendar: Option<Calendar>,
-    /// When the time was last noted for the next start.
+    /// When the trusted time was last saved.
     noted: Instant,
-    /// The table of the walk, by its place in [`Keep`].
+    /// The table being scanned, as an index into [`RetentionPeriods`].
     class: usize,
     cursor: i64,
     failed: bool,
 }
 
-/// The actor; see the module.
+/// The retention worker actor.
 pub struct Janitor;
 
-/// Pause between two rounds, and before the first.
+/// The pause between rounds.
 const ROUND: Duration = Duration::from_secs(60);
 const FIRST: Duration = Duration::from_secs(5);
-/// Rows looked at in a step.
+/// Rows scanned in one step.
 const LOOK: usize = 1_000;
-/// Shortest and longest pause after a transaction or a look. A longer wait for one was another program's lock.
+/// The bounds of the pause after a scan or transaction. One that took longer than the upper bound was waiting for
+/// another process's lock.
 const GAP: Duration = Duration::from_millis(5);
 const LONGEST_GAP: Duration = Duration::from_millis(100);
 
-/// How long a wall clock that went ahead must have stayed there before rows grow old by it.
+/// How long a forward jump of the system clock must persist before it makes rows expire.
 const TRUST: Duration = Duration::from_secs(24 * 3_600);
 
-/// The time by which rows are old: the earliest that the wall clock has claimed for a day or two, measured by the clock
-/// that never jumps. A clock that is set forward removes nothing before somebody could set it right; one that is set back
-/// counts at once.
+/// The clock that decides whether a row has expired.
+///
+/// It follows the monotonic clock, plus the smallest offset of the system clock seen in the last one to two days. A
+/// forward jump therefore deletes nothing before an operator has had time to correct it. A backward jump takes effect
+/// immediately.
 #[derive(Debug)]
 struct Calendar {
     began: Instant,
-    /// Least distance of the wall clock from the steady one: in the period at hand, and in the one before.
+    /// The smallest offset of the system clock from the monotonic clock, in the current period and the previous one.
     ahead: [Millis; 2],
     turned: Instant,
 }
 
 impl Calendar {
-    /// `earlier`: see [`retention::note_start`]. The clock may have been set forward since then.
+    /// Creates a clock. `earlier` is the time returned by [`retention::note_start`]; the system clock may have been set
+    /// forward since then.
     fn new(wall: Millis, earlier: Millis, now: Instant) -> Self {
         Self { began: now, ahead: [wall, earlier], turned: now }
     }
 
     fn now(&mut self, wall: Millis, now: Instant) -> Millis {
-        let passed = Millis::try_from(now.duration_since(self.began).as_millis()).unwrap_or(Millis::MAX / 2);
-        let ahead = wall - passed;
+        let elapsed = Millis::try_from(now.duration_since(self.began).as_millis()).unwrap_or(Millis::MAX / 2);
+        let offset = wall - elapsed;
         if now.duration_since(self.turned) >= TRUST {
-            (self.ahead, self.turned) = ([ahead, self.ahead[0]], now);
+            (self.ahead, self.turned) = ([offset, self.ahead[0]], now);
         }
-        self.ahead[0] = self.ahead[0].min(ahead);
-        self.ahead[0].min(self.ahead[1]) + passed
+        self.ahead[0] = self.ahead[0].min(offset);
+        self.ahead[0].min(self.ahead[1]) + elapsed
     }
 }
 
@@ -112,18 +116,18 @@ impl Actor for Janitor {
 }
 
 impl JanitorState {
-    /// One chunk; the time until the next.
+    /// Processes one chunk, and returns the delay before the next step.
     async fn step(&mut self) -> Duration {
-        let Some((class, keep)) = self.keep.get(self.class).copied() else {
+        let Some((class, period)) = self.keep.get(self.class).copied() else {
             (self.class, self.cursor) = (0, 0);
             return ROUND;
         };
-        if keep.is_zero() {
+        if period.is_zero() {
             self.next_class();
             return Duration::ZERO;
         }
-        let kept = Millis::try_from(keep.as_millis()).unwrap_or(Millis::MAX / 2);
-        match self.prune(class, kept).await {
+        let period_ms = Millis::try_from(period.as_millis()).unwrap_or(Millis::MAX / 2);
+        match self.prune(class, period_ms).await {
             Ok(more) => {
                 self.failed = false;
                 if !more {
@@ -131,64 +135,64 @@ impl JanitorState {
                 }
                 GAP
             }
-            // a stop, or a crash that was told: the next round goes on
+            // The writer is stopping, or has crashed and that is already logged. The next round continues.
             Err(StoreError::Crashed(_)) => ROUND,
             Err(error) => {
                 if !std::mem::replace(&mut self.failed, true) {
-                    tracing::error!(table = class.table(), error = %chain(&error), "cannot remove old rows; trying again");
+                    tracing::error!(table = class.table(), error = %chain(&error), "cannot delete expired rows; retrying");
                 }
                 ROUND
             }
         }
     }
 
-    /// The time by which rows are old.
+    /// Returns the time of the [`RetentionClock`], and saves it periodically.
     async fn today(&mut self) -> Result<Millis, StoreError> {
         let Tools { writer, clock, .. } = &self.tools;
         let (wall, now) = (clock.now(), Instant::now());
-        let today = self.calendar.as_mut().map(|calendar| calendar.now(wall, now));
-        if let Some(today) = today
+        let trusted = self.calendar.as_mut().map(|calendar| calendar.now(wall, now));
+        if let Some(trusted) = trusted
             && now.duration_since(self.noted) < NOTE
         {
-            return Ok(today);
+            return Ok(trusted);
         }
-        let earlier = writer.write(Kind::Prune, move |tx| retention::note_start(tx, wall, today)).await?;
+        let earlier = writer.write(Kind::Prune, move |tx| retention::note_start(tx, wall, trusted)).await?;
         self.noted = now;
-        Ok(today.unwrap_or_else(|| self.calendar.insert(Calendar::new(wall, earlier, now)).now(wall, now)))
+        Ok(trusted.unwrap_or_else(|| self.calendar.insert(Calendar::new(wall, earlier, now)).now(wall, now)))
     }
 
-    /// Removes what is older than `kept`, a part of the table; whether there is more of it.
-    async fn prune(&mut self, class: Class, kept: Millis) -> Result<bool, StoreError> {
-        let (before, after) = (self.today().await? - kept, self.cursor);
+    /// Deletes the rows older than `period_ms` from the next chunk of the table. Returns whether more chunks remain.
+    async fn prune(&mut self, class: Class, period_ms: Millis) -> Result<bool, StoreError> {
+        let (before, after) = (self.today().await? - period_ms, self.cursor);
         let started = Instant::now();
         let Tools { store, writer, metrics, .. } = &self.tools;
-        let found = store.look(move |conn| retention::expired(conn, class, before, after, LOOK)).await?;
+        let expired = store.look(move |conn| retention::expired(conn, class, before, after, LOOK)).await?;
         tokio::time::sleep(started.elapsed().clamp(GAP, LONGEST_GAP)).await;
-        let ids = Arc::new(found.ids);
-        let (mut done, mut ready, mut most) = (0, 0, usize::MAX);
+        let ids = Arc::new(expired.ids);
+        let (mut done, mut ready, mut limit) = (0, 0, usize::MAX);
         while done < ids.len() {
             if ready == done {
-                let theirs = ids.clone();
-                let read = move |conn: &rusqlite::Connection| retention::read_ahead(conn, class, &theirs[done..]);
+                let job_ids = ids.clone();
+                let read = move |conn: &rusqlite::Connection| retention::read_ahead(conn, class, &job_ids[done..]);
                 ready += store.look(read).await?;
             }
-            let (theirs, started) = (ids.clone(), Instant::now());
-            let end = done + most.min(ready - done);
-            let job = move |tx: &rusqlite::Transaction<'_>| retention::delete(tx, class, &theirs[done..end]);
+            let (job_ids, started) = (ids.clone(), Instant::now());
+            let end = done + limit.min(ready - done);
+            let job = move |tx: &rusqlite::Transaction<'_>| retention::delete(tx, class, &job_ids[done..end]);
             let removed = match writer.write(Kind::Prune, job).await {
-                Err(StoreError::Constraint(_)) => Removed::refused(&mut most, end - done),
+                Err(StoreError::Constraint(_)) => Removed::refused(&mut limit, end - done),
                 removed => {
-                    most = most.saturating_mul(2);
+                    limit = limit.saturating_mul(2);
                     removed?
                 }
             };
             done += removed.done;
             metrics.pruned(class.table(), removed.gone as u64);
-            // gaps at least as long as the transaction, so that the application is not held up
+            // Pause for as long as the transaction took, so that the application is not starved of the lock.
             tokio::time::sleep(started.elapsed().clamp(GAP, LONGEST_GAP)).await;
         }
-        self.cursor = found.cursor;
-        Ok(found.more)
+        self.cursor = expired.cursor;
+        Ok(expired.more)
     }
 
     fn next_class(&mut self) {
@@ -202,28 +206,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_grow_old_by_a_clock_that_went_ahead_only_after_a_day() {
+    fn forward_clock_jump_is_trusted_only_after_a_day() {
         const HOUR: Millis = 3_600_000;
         let (start, wall) = (Instant::now(), 1_800_000_000_000);
-        let mut calendar = Calendar::new(wall, wall, start);
+        let mut clock = Calendar::new(wall, wall, start);
         let mut at = |hours: Millis, jump: Millis| {
             let now = start + Duration::from_secs(hours.unsigned_abs() * 3_600);
-            (calendar.now(wall + (hours + jump) * HOUR, now) - wall) / HOUR
+            (clock.now(wall + (hours + jump) * HOUR, now) - wall) / HOUR
         };
         assert_eq!((at(1, 0), at(2, 1_000), at(3, 1_000), at(25, 1_000)), (1, 2, 3, 25));
-        assert_eq!(at(26, 0), 26, "it was set right");
+        assert_eq!(at(26, 0), 26, "the clock was corrected");
         assert_eq!((at(27, 1_000), at(50, 1_000)), (27, 50));
-        assert_eq!(at(75, 1_000), 1_075, "it has stayed there: so it is right");
-        assert_eq!(at(76, -5), 71, "set back it counts at once");
+        assert_eq!(at(75, 1_000), 1_075, "a jump that persists is trusted");
+        assert_eq!(at(76, -5), 71, "a backward jump takes effect immediately");
     }
 
     #[test]
-    fn a_clock_that_is_ahead_at_the_start_makes_nothing_old_before_it_can_be_set_right() {
+    fn clock_that_is_ahead_at_startup_expires_nothing_early() {
         const HOUR: Millis = 3_600_000;
         let (start, wall, ahead) = (Instant::now(), 1_800_000_000_000, 9_000 * HOUR);
-        let mut calendar = Calendar::new(wall + ahead, wall, start);
+        let mut clock = Calendar::new(wall + ahead, wall, start);
         let later = |hours: u64| start + Duration::from_secs(hours * 3_600);
-        assert_eq!(calendar.now(wall + ahead + HOUR, later(1)), wall + HOUR);
-        assert_eq!(calendar.now(wall + 2 * HOUR, later(2)), wall + 2 * HOUR, "it was set right");
+        assert_eq!(clock.now(wall + ahead + HOUR, later(1)), wall + HOUR);
+        assert_eq!(clock.now(wall + 2 * HOUR, later(2)), wall + 2 * HOUR, "the clock was corrected");
     }
 }

@@ -1,10 +1,11 @@
-//! The keeper: looks after the file about once a second. Its write-ahead log stays small, the end of the disk is foreseen, and
-//! a file that could not be written is tried again, so that readiness is right also where nobody else writes.
+//! The checkpointer actor, which keeps the WAL small and monitors the disk.
 //!
-//! A WAL that grows quickly cannot wait for the next second, so the keeper is also woken by its growth.
+//! About once a second it truncates a large WAL, forecasts when the disk will be full, and probes a database that could
+//! not be written, so that readiness is accurate even when nothing else writes. A fast-growing WAL cannot wait for the
+//! next tick, so WAL growth also wakes it.
 //!
-//! Everything that it says it says once, and again only where it has got worse; for others it tells how often they
-//! repeated themselves.
+//! Each warning is logged once, and again only if the condition has worsened. The tick also flushes the repeat counts
+//! of other components' suppressed log lines.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ use outboxd_core::sqlite::error::chain;
 use outboxd_core::sqlite::outlook::Outlook;
 use outboxd_core::sqlite::wal::Tidied;
 
-/// Why the keeper wakes up.
+/// Messages handled by the [`Checkpointer`].
 pub enum KeeperMsg {
     /// The periodic check is due.
     Look,
@@ -30,28 +31,27 @@ pub enum KeeperMsg {
     LogGrew,
 }
 
-/// The actor; see the module.
+/// The checkpointer actor.
 pub struct Keeper;
 
-/// State of the keeper.
+/// The state of the [`Checkpointer`].
 pub struct KeeperState {
     tools: Tools,
     next_look: tokio::time::Instant,
-    /// The task that sends the next message. It ends with the keeper.
+    /// The task that sends the next message. It is aborted when the actor stops.
     timer: JoinSet<()>,
-    /// Bytes of the log when its size was last told; 0 where it was not.
+    /// The WAL size in the last warning, or 0 if there is no active warning.
     log_told: u64,
     outlook: Outlook,
     sampled: Option<Instant>,
-    /// Time that was left when it was last told.
+    /// The time until the disk is full, as of the last warning.
     left_told: Option<Millis>,
 }
 
-/// Pause between two looks.
 const PACE: Duration = Duration::from_secs(1);
-/// Pause between two looks at the space that is left.
+/// How often the free disk space is sampled.
 const SAMPLE: Duration = Duration::from_secs(10);
-/// Longest wait for a trial write: behind a foreign lock it is given up and tried again.
+/// How long a probe write waits for another process's lock. The probe is retried on the next tick.
 const TRIAL: Duration = Duration::from_secs(5);
 
 impl Actor for Keeper {
@@ -99,7 +99,7 @@ impl Actor for Keeper {
 }
 
 impl KeeperState {
-    /// Sends the next message when it is due.
+    /// Schedules the next message: a tick, or `WalGrew` if the WAL grows first.
     fn schedule(&mut self, myself: ActorRef<KeeperMsg>) {
         let (store, next_look) = (self.tools.store.clone(), self.next_look);
         self.timer = JoinSet::new();
@@ -113,15 +113,17 @@ impl KeeperState {
         });
     }
 
-    /// Where the file could not be written, or next to nothing is left of the disk: the application may be refused while
-    /// nothing of ours waits to be written. The writer tells what comes of it, for better or worse.
+    /// Makes a probe write if the database was unwritable or the disk is nearly full.
+    ///
+    /// The application's writes may be failing while the daemon has nothing to write. The writer reports the result of
+    /// the probe, whether it fails or succeeds.
     async fn try_to_write(&self) {
-        let left = figures::sizes(self.tools.store.path()).disk_free_bytes;
-        if self.tools.board.read().unwritable_since > 0 || left.is_some_and(|left| left < limits::DISK_TIGHT) {
-            // on a full disk the log is the one thing of ours that can shrink: what is settled then needs no more space
+        let free = figures::sizes(self.tools.store.path()).disk_free_bytes;
+        if self.tools.board.read().unwritable_since > 0 || free.is_some_and(|free| free < limits::DISK_TIGHT) {
+            // On a full disk the WAL is the only file we can shrink. Recording results then needs no new space.
             let _ = self.tools.store.tidy_log().await;
-            let trial = self.tools.writer.write(Kind::Operate, upkeep::try_to_write);
-            let _ = tokio::time::timeout(TRIAL, trial).await;
+            let probe = self.tools.writer.write(Kind::Operate, upkeep::try_to_write);
+            let _ = tokio::time::timeout(TRIAL, probe).await;
         }
     }
 
@@ -134,13 +136,13 @@ impl KeeperState {
             Ok(Tidied::Kept) => self.log_is_kept(bytes),
             Ok(Tidied::Cut) => {
                 if std::mem::take(&mut self.log_told) > 0 {
-                    self.tools.board.write(|facts| facts.database.wal_kept.clear());
-                    tracing::info!(bytes, "the write-ahead log was written back and is small again");
+                    self.tools.board.write(|status| status.database.wal_kept.clear());
+                    tracing::info!(bytes, "the WAL was checkpointed and truncated");
                 }
             }
             Ok(Tidied::Busy | Tidied::NotOurs) => {}
-            // the writer and the readers meet the same and tell it
-            Err(error) => tracing::debug!(error = %chain(&error), "cannot write the log back"),
+            // The writer and the readers hit the same error and report it.
+            Err(error) => tracing::debug!(error = %chain(&error), "cannot checkpoint the WAL"),
         }
     }
 
@@ -148,13 +150,13 @@ impl KeeperState {
         if bytes <= limits::LOG_ALARM {
             return;
         }
-        let by = self.tools.store.holders().reader().unwrap_or_else(|| "a long read".into());
+        let by = self.tools.store.holders().reader().unwrap_or_else(|| "a long-running reader".into());
         let mib = bytes >> 20;
-        let text = format!("{by} reads an old state of the database and keeps its write-ahead log, now {mib} MiB");
-        self.tools.board.write(|facts| facts.database.wal_kept = text);
+        let text = format!("{by} holds an old snapshot, which keeps the WAL from being truncated (now {mib} MiB)");
+        self.tools.board.write(|status| status.database.wal_kept = text);
         if bytes >= self.log_told.saturating_mul(2) {
             self.log_told = bytes;
-            tracing::warn!(by, bytes, "the write-ahead log grows until a reader of an old state has ended");
+            tracing::warn!(by, bytes, "the WAL keeps growing until a reader releases its old snapshot");
         }
     }
 
@@ -168,15 +170,17 @@ impl KeeperState {
         let now = self.tools.clock.now();
         self.outlook.note(now, left);
         let full_in = self.outlook.full_in();
-        self.tools.board.write(|facts| facts.disk_full_at = full_in.map_or(0, |left| now.saturating_add(left).max(1)));
+        self.tools
+            .board
+            .write(|status| status.disk_full_at = full_in.map_or(0, |left| now.saturating_add(left).max(1)));
         let Some(full_in) = full_in.filter(|_| self.outlook.is_alarming()) else { return };
-        if self.left_told.is_none_or(|told| full_in <= told / 2) {
+        if self.left_told.is_none_or(|logged| full_in <= logged / 2) {
             self.left_told = Some(full_in);
             let hours = full_in as f64 / 3_600_000.0;
             tracing::warn!(
                 bytes_left = left,
                 hours = (hours * 10.0).round() / 10.0,
-                "the disk of the database will be full if it goes on filling up as it does now"
+                "the database's disk will fill up at the current rate"
             );
         }
     }

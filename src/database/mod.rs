@@ -1,5 +1,7 @@
-//! What the daemon does with one database file: connections, one writer for all transactions, the watch that notices
-//! commits of others, retention, and the care for the file itself.
+//! The daemon's access to one database: connection pools, the writer actor, the commit watcher, the checkpointer and
+//! the retention worker.
+//!
+//! Reads go through [`Store`]. Every write transaction goes through [`Writer`].
 
 mod anchor;
 pub mod current;
@@ -22,10 +24,10 @@ use crate::telemetry::metrics::Metrics;
 use pool::Store;
 use writer::Writer;
 
-/// The result of an actor's handler. An error ends the actor.
+/// The result of an actor's handler. An error stops the actor.
 pub type ActorResult<T = ()> = Result<T, ActorProcessingErr>;
 
-/// What every part has that works on the database. Cheap to clone.
+/// The handles shared by every component that works on the database. Cheap to clone.
 #[derive(Clone)]
 pub struct Tools {
     pub store: Store,
@@ -35,7 +37,7 @@ pub struct Tools {
     pub metrics: Metrics,
 }
 
-/// The way to an actor: holds the last one that was started, so that it outlives a crash. Cheap to clone.
+/// A handle to an actor that stays valid when the actor is restarted. Cheap to clone.
 pub struct Slot<M>(Arc<Mutex<Option<ActorRef<M>>>>);
 
 impl<M> Clone for Slot<M> {
@@ -51,19 +53,19 @@ impl<M> Default for Slot<M> {
 }
 
 impl<M: Message> Slot<M> {
-    /// The last one, which may have crashed; `None` where none was ever started.
+    /// Returns the most recently started actor, which may have crashed, or `None` if none was started.
     pub fn get(&self) -> Option<ActorRef<M>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sends where somebody lives; a message to nobody is dropped.
+    /// Sends a message to the current actor. The message is dropped if no actor is running.
     pub fn cast(&self, message: M) {
         if let Some(actor) = self.get() {
             let _ = actor.cast(message);
         }
     }
 
-    /// From now on messages go to this actor. Answers the cell by which its supervisor knows it.
+    /// Directs future messages to `actor`, and returns the cell that identifies it to its supervisor.
     pub fn seat(&self, actor: ActorRef<M>) -> ActorCell {
         let cell = actor.get_cell();
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(actor);
@@ -71,19 +73,19 @@ impl<M: Message> Slot<M> {
     }
 }
 
-/// Tells an actor of a level: now, and whenever it changes.
-pub async fn follow<T, M: Message>(mut level: Receiver<T>, actor: ActorRef<M>, tell: impl Fn(&T) -> M) {
+/// Sends the current value of a watch channel to `actor`, and then every change, until either side is gone.
+pub async fn follow<T, M: Message>(mut receiver: Receiver<T>, actor: ActorRef<M>, to_message: impl Fn(&T) -> M) {
     loop {
-        let message = tell(&level.borrow_and_update());
-        if actor.cast(message).is_err() || level.changed().await.is_err() {
+        let message = to_message(&receiver.borrow_and_update());
+        if actor.cast(message).is_err() || receiver.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Closes the database of a connection that cannot be moved out of its owner. An empty in-memory database takes its place.
+/// Closes a connection that cannot be moved out of its owner, by replacing it with an empty in-memory database.
 pub fn close_in_place(conn: &mut Connection) {
-    // This fails only without memory, and the connection is then closed with its owner.
+    // This fails only when out of memory. The connection is then closed when its owner is dropped.
     if let Ok(empty) = Connection::open_in_memory() {
         *conn = empty;
     }

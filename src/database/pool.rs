@@ -1,9 +1,11 @@
-//! The pools: exactly one connection that writes, some that read, some for those who only look. The only file that knows
-//! deadpool.
+//! The connection pools of a database: one connection for writing, some for reading, and some for monitoring.
 //!
-//! Invariants: the file is never created here · nobody gets a connection with an open transaction · an
-//! anchor connection lives as long as the store, so that the write-ahead log is never removed in between and its
-//! identity can be compared.
+//! This is the only module that uses deadpool. It maintains these invariants:
+//!
+//! - The database file is never created here.
+//! - No job receives a connection with an open transaction.
+//! - The connection of [`PinnedSnapshot`] lives as long as the store, so SQLite never deletes the WAL in between and
+//!   the identity of that file can be compared.
 
 mod growth;
 
@@ -27,39 +29,41 @@ use outboxd_core::sqlite::wal::{self, Tidied};
 use outboxd_core::sqlite::writes::Writes;
 use outboxd_core::sqlite::writes::yielder::Yielder;
 
-/// Connections for those who only look; opened when they are first needed. One is left while the other searches.
+/// Monitoring connections, opened on first use. With two, one is available while the other runs a search.
 const LOOKERS: usize = 2;
 
-/// Longest pause of our connections while another process restarts the WAL, and the commits that it needs for that: one to
-/// end the transaction in progress, and one whose checkpoint none of our snapshots limits.
+/// The longest pause of our connections while another process restarts the WAL.
 const RESTART_TIME: Duration = Duration::from_millis(500);
+/// The commits that process gets for the restart. It needs one to end the transaction in progress, and one whose
+/// checkpoint none of our snapshots limits.
 const RESTART_COMMITS: u32 = 3;
 /// Longest wait for a gap between other processes' read transactions before the WAL is truncated.
 const TRUNCATE_YIELD: Duration = Duration::from_millis(100);
 const POLL: Duration = Duration::from_millis(1);
 
-/// How a store is opened.
+/// Options for [`Store::open`].
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
     pub path: PathBuf,
-    /// How long a statement waits for a lock of another process.
+    /// How long a statement waits for another process's lock.
     pub busy_timeout: Duration,
-    /// Connections that read; at least 1.
+    /// The number of read connections. At least one is used.
     pub readers: usize,
-    /// How long a log that has become large may hold the write lock while it waits for readers, to be cut. `None`: a
-    /// replicator looks after the log, and our commits never write it back.
+    /// How long truncating a large WAL may hold the write lock while waiting for readers.
+    ///
+    /// `None` disables our checkpoints, for databases whose WAL is managed by a replicator.
     pub log_patience: Option<Duration>,
 }
 
 impl StoreOptions {
-    /// The defaults for a file.
+    /// Returns the default options for the database at `path`.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let busy_timeout = Settings::default().busy_timeout;
         Self { path: path.into(), busy_timeout, readers: 2, log_patience: Some(Duration::from_millis(5)) }
     }
 }
 
-/// The database of one outbox: cheap to clone, shared by everybody in the daemon.
+/// An open outbox database, shared by all components of the daemon. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Store(Arc<Inner>);
 
@@ -69,16 +73,16 @@ struct Inner {
     writer: Connections,
     readers: Connections,
     lookers: Connections,
-    /// See [`StoreOptions::log_patience`].
+    /// See [`StoreOptions::truncate_timeout`].
     log_patience: Option<Duration>,
     file: Identity,
     wal: Mutex<Option<Identity>>,
-    /// The write-ahead log once more, to sync it. SQLite has no lock on that file that closing this could drop.
+    /// A second descriptor of the WAL, for fsync. Closing it is safe because SQLite holds no lock on that file.
     log: Mutex<Option<(Identity, File)>>,
     notes: Vec<String>,
-    /// See [`Store::note`]. What stands at the path is another file, or its disk fails.
+    /// The first fatal error caused by a replaced file or a failing disk. See [`Store::record_if_fatal`].
     loss: SetOnce<StoreError>,
-    /// The same, where the content is damaged.
+    /// The first fatal error caused by corruption.
     damage: SetOnce<StoreError>,
     anchor: Anchor,
     body: wal::Body,
@@ -86,16 +90,16 @@ struct Inner {
     writes: Writes,
     yielder: Yielder,
     log_growth: LogGrowth,
-    /// Of the watch, where it need not hear the relay.
+    /// The watcher that the writer mutes during the relay's transactions, if any.
     ear: OnceLock<Arc<Ear>>,
 }
 
 impl Store {
-    /// Opens the file, which must have our tables; an older schema of ours is brought up to date.
+    /// Opens an initialized database, and upgrades its outboxd schema if that is outdated.
     ///
     /// # Errors
-    /// [`StoreError::NoFile`], [`StoreError::NoTables`], [`StoreError::Classic`], [`StoreError::Newer`], and what
-    /// [`connection::open`] answers.
+    /// Returns [`StoreError::NoFile`], [`StoreError::NoTables`], [`StoreError::Classic`], [`StoreError::Newer`], or any
+    /// error of [`connection::open`].
     pub async fn open(options: &StoreOptions) -> Result<Self> {
         let options = options.clone();
         tokio::task::spawn_blocking(move || Self::open_blocking(&options))
@@ -105,7 +109,7 @@ impl Store {
 
     fn open_blocking(options: &StoreOptions) -> Result<Self> {
         let settings = Settings { busy_timeout: options.busy_timeout, autocheckpoint: options.log_patience.is_some() };
-        // the same file whatever becomes of the working directory or of a symbolic link on the way
+        // The canonical path names the same file even if the working directory or a symbolic link changes.
         let path = std::fs::canonicalize(&options.path).map_err(|_| StoreError::unseen(&options.path))?;
         let mut opened = connection::open(&path, Access::Write, &settings)?;
         opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
@@ -143,22 +147,22 @@ impl Store {
         let _ = tokio::task::spawn_blocking(move || anchor.close()).await;
     }
 
-    /// The canonical path of the file.
+    /// Returns the canonical path of the database.
     pub fn path(&self) -> &Path {
         &self.0.path
     }
 
-    /// How long a statement waits for a lock of another process.
+    /// Returns how long a statement waits for another process's lock.
     pub fn busy_timeout(&self) -> Duration {
         self.0.writer.settings.busy_timeout
     }
 
-    /// What had to be done to the file to use it, in words for the log.
+    /// Returns log messages that describe the changes made to the database when it was opened.
     pub fn notes(&self) -> &[String] {
         &self.0.notes
     }
 
-    /// Runs `job` on a connection that reads, on a worker thread.
+    /// Runs `job` on a read connection, on a blocking thread.
     pub async fn read<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
@@ -166,8 +170,9 @@ impl Store {
         self.0.readers.run(move |conn| job(conn)).await.inspect_err(|error| self.note(error))
     }
 
-    /// The same for metrics, status and the dashboard, on connections of their own: whoever looks never keeps the relay or
-    /// the inbox waiting, and a stuck loop cannot freeze what is shown of it.
+    /// Like [`read`](Self::read), but on the connections reserved for metrics, status and the dashboard.
+    ///
+    /// Monitoring therefore never delays the relay or the inbox, and keeps working when one of them is stuck.
     pub async fn look<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
@@ -175,8 +180,9 @@ impl Store {
         self.0.lookers.run(move |conn| job(conn)).await.inspect_err(|error| self.note(error))
     }
 
-    /// Runs `job` on the one connection that writes, on a worker thread. For the writer actor only: everybody else
-    /// hands it a job. A dropped future does not stop the job.
+    /// Runs `job` on the write connection, on a blocking thread. Dropping the future does not stop the job.
+    ///
+    /// Only the writer actor may call this. Other components send their jobs to it.
     pub async fn with_writer<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
@@ -184,15 +190,16 @@ impl Store {
         self.0.writer.run(job).await.inspect_err(|error| self.note(error))
     }
 
-    /// Remembers an error that says that the file cannot be trusted any more: from then on nothing is written to it.
+    /// Records `error` if it means that the database can no longer be trusted. Nothing is written after that.
     pub fn note(&self, error: &StoreError) {
         if error.is_fatal() {
-            let first = if error.is_damage() { &self.0.damage } else { &self.0.loss };
-            let _ = first.set(error.clone());
+            let slot = if error.is_damage() { &self.0.damage } else { &self.0.loss };
+            let _ = slot.set(error.clone());
         }
     }
 
-    /// Such an error, once there is one. Damage goes first: it needs a person, and after the others a new start helps.
+    /// Waits for a fatal error. Corruption takes precedence because it needs an operator, whereas a restart fixes the
+    /// others.
     pub async fn failed(&self) -> StoreError {
         tokio::select! {
             biased;
@@ -201,7 +208,7 @@ impl Store {
         }
     }
 
-    /// False where a replicator writes the log back.
+    /// Returns `false` if checkpoints are left to a replicator.
     pub(super) fn minds_log(&self) -> bool {
         self.0.log_patience.is_some()
     }
@@ -210,7 +217,7 @@ impl Store {
         &self.0.anchor
     }
 
-    /// Waits until what was written back is on the disk. See [`wal::Body`].
+    /// Waits until checkpointed pages are on disk. See [`wal::Body`].
     pub(super) fn sync_body(&self) {
         self.0.body.sync();
     }
@@ -221,7 +228,7 @@ impl Store {
     /// automatic checkpoints achieve that on their own, but not while the relay reads and commits after each of its commits.
     pub(super) async fn let_log_restart(&self) -> bool {
         let holders = self.holders();
-        // no restart can happen while another process reads an old snapshot
+        // The WAL cannot restart while another process reads an old snapshot.
         if holders.locks().stale != 0 || !holders.is_writing_or_checkpointing() {
             return false;
         }
@@ -243,35 +250,35 @@ impl Store {
         tokio::time::timeout(RESTART_TIME, restart).await.unwrap_or(false)
     }
 
-    /// Writes the log back into the database and cuts its file, where no reader needs it.
+    /// Checkpoints the WAL and truncates it, unless a reader still needs it.
     pub async fn tidy_log(&self) -> Result<Tidied> {
-        let Some(patience) = self.0.log_patience else { return Ok(Tidied::NotOurs) };
+        let Some(timeout) = self.0.log_patience else { return Ok(Tidied::NotOurs) };
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
             // Waiting for the write lock blocks the application's own checkpoints, so it ends when the WAL grows fast.
             let (writers, limit) = (store.clone(), store.holders().header().bytes() + growth::STEP);
-            let is_calm = move |store: &Store| store.holders().header().bytes() < limit;
+            let grows_slowly = move |store: &Store| store.holders().header().bytes() < limit;
             let others_write =
-                move || (writers.holders().is_writing() || writers.writes().beside_cut()) && is_calm(&writers);
-            let cut = || {
+                move || (writers.holders().is_writing() || writers.writes().beside_cut()) && grows_slowly(&writers);
+            let begin_truncate = || {
                 store.sync_body();
-                // truncation fails deferred transactions just as a commit does
-                let begun = Instant::now();
+                // Truncation makes deferred transactions fail, just as a commit does.
+                let started = Instant::now();
                 let has_readers =
                     || matches!(store.holders().locks(), locks if locks.current != 0 && !locks.is_writing);
-                while has_readers() && is_calm(&store) && begun.elapsed() < TRUNCATE_YIELD {
+                while has_readers() && grows_slowly(&store) && started.elapsed() < TRUNCATE_YIELD {
                     std::thread::sleep(POLL);
                 }
                 store.writes().cut()
             };
-            store.anchor().lend(|conn| wal::tidy(conn, patience, Box::new(others_write), cut))
+            store.anchor().lend(|conn| wal::tidy(conn, timeout, Box::new(others_write), begin_truncate))
         })
         .await
-        .unwrap_or_else(|e| Err(StoreError::Crashed(format!("while writing the log back: {e}"))))
+        .unwrap_or_else(|e| Err(StoreError::Crashed(format!("while checkpointing the WAL: {e}"))))
         .inspect_err(|error| self.note(error))
     }
 
-    /// Who writes, we or others.
+    /// Returns the tracker of write activity by this and other processes.
     pub fn writes(&self) -> &Writes {
         &self.0.writes
     }
@@ -284,101 +291,105 @@ impl Store {
         &self.0.log_growth
     }
 
-    /// From now on the writer keeps the relay's transactions from this ear.
-    pub(super) fn stay_unheard(&self, ear: Arc<Ear>) {
-        let _ = self.0.ear.set(ear);
+    /// Registers the watcher that the writer mutes during the relay's transactions.
+    pub(super) fn stay_unheard(&self, watcher: Arc<Ear>) {
+        let _ = self.0.ear.set(watcher);
     }
 
-    /// Who must not hear the relay's transactions.
     pub(super) fn ear(&self) -> Option<&Ear> {
         self.0.ear.get().map(Arc::as_ref)
     }
 
-    /// Other processes that hold locks now.
+    /// Returns the view of the locks held by other processes.
     pub fn holders(&self) -> &Holders {
         &self.0.holders
     }
 
-    /// Compares what stands at the path, and at the path of its write-ahead log, with what was opened. Two stats,
-    /// about 2 us: before write transactions and now and then.
+    /// Checks that the database and its WAL are still the files that were opened.
+    ///
+    /// This takes two `stat` calls, about 2 µs. It runs before every write transaction and periodically.
     ///
     /// # Errors
-    /// [`StoreError::Replaced`]: every write from now on would go to a file that nobody else sees. The error that was noted,
-    /// where there is one.
+    /// Returns the recorded fatal error if there is one. Otherwise returns [`StoreError::Replaced`] if further writes
+    /// would go to a file that no other process sees.
     pub fn assert_in_place(&self) -> Result<()> {
         let inner = &*self.0;
-        if let Some(noted) = inner.damage.get().or_else(|| inner.loss.get()) {
-            return Err(noted.clone());
+        if let Some(error) = inner.damage.get().or_else(|| inner.loss.get()) {
+            return Err(error.clone());
         }
-        let now = Identity::of(&connection::sidecar(&inner.path, "-wal"));
+        let current = Identity::of(&connection::sidecar(&inner.path, "-wal"));
         let mut known = inner.wal.lock().unwrap_or_else(PoisonError::into_inner);
-        if Identity::of(&inner.path) != Some(inner.file) || (known.is_some() && *known != now) {
+        if Identity::of(&inner.path) != Some(inner.file) || (known.is_some() && *known != current) {
             let replaced = StoreError::Replaced { path: inner.path.clone() };
             self.note(&replaced);
             return Err(replaced);
         }
-        *known = now;
+        *known = current;
         Ok(())
     }
 
-    /// Waits until everything that is committed is on the disk: what others committed without a sync too. Holds no lock of
-    /// the database, so that nobody waits for the disk with us.
+    /// Waits until every commit is on disk, including those that other processes made without an fsync.
+    ///
+    /// No database lock is held, so other connections do not wait for the disk.
     ///
     /// # Errors
-    /// [`StoreError::Unsynced`], [`StoreError::Replaced`]: both are fatal. What is committed stands although it may never
-    /// reach the disk, and a later sync says nothing of it (Linux tells of a failed write once).
+    /// Returns [`StoreError::Unsynced`] or [`StoreError::Replaced`]. Both are fatal: the commits stay visible although
+    /// they may never reach the disk, and a later fsync would not reveal that, because Linux reports a failed write
+    /// only once.
     pub fn sync_log(&self) -> Result<()> {
         let path = connection::sidecar(&self.0.path, "-wal");
-        let mut log = self.0.log.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = Identity::of(&path).ok_or_else(|| StoreError::Replaced { path: self.0.path.clone() })?;
+        let mut wal_file = self.0.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = Identity::of(&path).ok_or_else(|| StoreError::Replaced { path: self.0.path.clone() })?;
         let unsynced =
             |error: std::io::Error| StoreError::Unsynced { path: self.0.path.clone(), why: error.to_string() };
-        let file = match log.take().filter(|(known, _)| *known == now) {
+        let file = match wal_file.take().filter(|(known, _)| *known == current) {
             Some((_, file)) => file,
             None => File::open(&path).map_err(unsynced)?,
         };
         file.sync_data().map_err(unsynced)?;
-        *log = Some((now, file));
+        *wal_file = Some((current, file));
         Ok(())
     }
 
-    /// Bytes of the write-ahead log, by stat; 0 where there is none.
+    /// Returns the size of the WAL file, or 0 if there is none.
     pub fn wal_bytes(&self) -> u64 {
         std::fs::metadata(connection::sidecar(&self.0.path, "-wal")).map_or(0, |m| m.len())
     }
 }
 
-/// A -shm that may only be read opens well and refuses the first write, for as long as any connection of the process
-/// has it open: so it is found out here.
+/// Checks that the database can be written.
+///
+/// With a read-only `-shm` file the database opens normally, but writes fail for as long as any connection of this
+/// process has that file open. This detects the problem up front.
 fn prove_writable(conn: &Connection) -> Result<()> {
     connection::set_patience(Duration::ZERO);
     match conn.execute_batch("BEGIN IMMEDIATE; ROLLBACK").step("write the database") {
-        // whoever holds the lock can write, and so can we afterwards
+        // If another process can take the write lock, so can we once it is released.
         Err(StoreError::Busy(_)) => Ok(()),
         other => other,
     }
 }
 
-/// Connections of one kind.
+/// A pool of connections with the same access mode.
 ///
-/// deadpool looks at each connection that it hands out again, which takes two ways to a worker thread and back: longer
-/// than reading an event. So what is in order after its job stays `ready` and does not go through the pool again.
+/// deadpool checks every connection that it recycles, which takes two round trips to a blocking thread and longer than
+/// reading an event. Connections that are healthy after a job are therefore kept in `ready` and bypass deadpool.
 #[derive(Debug)]
 struct Connections {
     pool: Pool,
     access: Access,
     settings: Settings,
-    /// As many as there may be connections.
+    /// One permit per connection.
     turns: Semaphore,
     ready: Mutex<Vec<Object>>,
 }
 
 impl Connections {
     fn new(path: &Path, access: Access, settings: Settings, size: usize) -> Result<Self> {
-        // deadpool's manager opens with CREATE; the mode in the URI overrules it
+        // deadpool's manager opens with `SQLITE_OPEN_CREATE`. The mode in the URI overrides that.
         let manager = Manager::from_config(&Config::new(connection::uri(path, access)), Runtime::Tokio1);
         let pool = Pool::builder(manager).max_size(size).runtime(Runtime::Tokio1).build();
-        let pool = pool.map_err(|e| StoreError::Crashed(format!("cannot make the connection pool: {e}")))?;
+        let pool = pool.map_err(|e| StoreError::Crashed(format!("cannot create the connection pool: {e}")))?;
         Ok(Self { pool, access, settings, turns: Semaphore::new(size), ready: Mutex::default() })
     }
 
@@ -386,7 +397,7 @@ impl Connections {
         self.ready.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for running jobs, and keeps new ones waiting until the result is dropped. `None`: the pool is closed.
+    /// Waits for running jobs, and blocks new ones until the permit is dropped. Returns `None` if the pool is closed.
     async fn reserve_all(&self) -> Option<SemaphorePermit<'_>> {
         self.turns.acquire_many(u32::try_from(self.pool.status().max_size).unwrap_or(u32::MAX)).await.ok()
     }
@@ -404,9 +415,9 @@ impl Connections {
         &self,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let _turn = self.turns.acquire().await.map_err(|error| StoreError::Crashed(error.to_string()))?;
+        let _permit = self.turns.acquire().await.map_err(|error| StoreError::Crashed(error.to_string()))?;
         let ready = self.ready().pop();
-        let is_of_pool = ready.is_none();
+        let is_from_pool = ready.is_none();
         let conn = match ready {
             Some(conn) => conn,
             None => self.pool.get().await.map_err(|error| match error {
@@ -417,28 +428,28 @@ impl Connections {
         let (access, settings) = (self.access, self.settings);
         let work = move |conn: &mut Connection| -> (Result<T>, bool) {
             let cache = |()| if access == Access::Read { connection::cache_little(conn) } else { Ok(()) };
-            // one of the pool may be new
-            if is_of_pool && let Err(error) = connection::configure(conn, access, &settings).and_then(cache) {
+            // A connection from deadpool may be newly opened.
+            if is_from_pool && let Err(error) = connection::configure(conn, access, &settings).and_then(cache) {
                 return (Err(error), false);
             }
             connection::set_patience(settings.busy_timeout);
-            let answer = job(conn);
-            // a transaction that was left open holds the lock, or an old snapshot
-            let is_in_order = conn.is_autocommit() || conn.execute_batch("ROLLBACK").is_ok();
-            (answer, is_in_order)
+            let result = job(conn);
+            // A transaction left open would keep the write lock or an old snapshot.
+            let is_reusable = conn.is_autocommit() || conn.execute_batch("ROLLBACK").is_ok();
+            (result, is_reusable)
         };
-        let answer = conn.interact(work).await;
-        match answer {
-            Ok((answer, true)) => {
+        let result = conn.interact(work).await;
+        match result {
+            Ok((result, true)) => {
                 self.ready().push(conn);
-                answer
+                result
             }
-            Ok((answer, false)) => {
-                // it could not be set up, or keeps a transaction: nobody else gets it
+            Ok((result, false)) => {
+                // The connection could not be configured or is stuck in a transaction, so it must not be reused.
                 drop(Object::take(conn));
-                answer
+                result
             }
-            // back to the pool, which discards it
+            // The poisoned connection returns to deadpool, which discards it.
             Err(InteractError::Panic(panic)) => Err(StoreError::panicked(&*panic)),
             Err(InteractError::Cancelled) => Err(StoreError::Crashed("the runtime is shutting down".into())),
         }
@@ -452,7 +463,7 @@ mod tests {
     use super::*;
     use outboxd_core::schema;
 
-    async fn fresh() -> (tempfile::TempDir, Store) {
+    async fn open_store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
@@ -462,7 +473,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_without_our_tables_is_refused() {
+    async fn uninitialized_database_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         let missing = Store::open(&StoreOptions::new(&path)).await.unwrap_err();
@@ -473,30 +484,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_leaked_transaction_does_not_keep_the_lock() {
-        let (_dir, store) = fresh().await;
+    async fn leaked_transaction_is_rolled_back() {
+        let (_dir, store) = open_store().await;
         store.with_writer(|conn| conn.execute_batch("BEGIN IMMEDIATE").step("begin")).await.unwrap();
         store.with_writer(|conn| conn.execute_batch("BEGIN IMMEDIATE; COMMIT").step("begin again")).await.unwrap();
     }
 
     #[tokio::test]
-    async fn whoever_looks_does_not_wait_for_those_who_read() {
-        let (_dir, store) = fresh().await;
+    async fn monitoring_does_not_wait_for_busy_readers() {
+        let (_dir, store) = open_store().await;
         let (release, held) = std::sync::mpsc::channel::<()>();
-        let (held, begun) = (Arc::new(Mutex::new(held)), Arc::new(std::sync::Barrier::new(3)));
+        let (held, barrier) = (Arc::new(Mutex::new(held)), Arc::new(std::sync::Barrier::new(3)));
         let busy: Vec<_> = (0..2)
             .map(|_| {
-                let (store, held, begun) = (store.clone(), held.clone(), begun.clone());
+                let (store, held, barrier) = (store.clone(), held.clone(), barrier.clone());
                 let job = move |_: &Connection| {
-                    begun.wait();
+                    barrier.wait();
                     Ok(held.lock().unwrap().recv().is_err())
                 };
                 tokio::spawn(async move { store.read(job).await })
             })
             .collect();
-        tokio::task::spawn_blocking(move || begun.wait()).await.unwrap();
-        let look = store.look(|conn| conn.query_row("SELECT 1", [], |r| r.get::<_, i64>(0)).step("look"));
-        assert_eq!(tokio::time::timeout(Duration::from_secs(10), look).await.expect("it waits").unwrap(), 1);
+        tokio::task::spawn_blocking(move || barrier.wait()).await.unwrap();
+        let query = store.look(|conn| conn.query_row("SELECT 1", [], |r| r.get::<_, i64>(0)).step("query"));
+        assert_eq!(
+            tokio::time::timeout(Duration::from_secs(10), query).await.expect("monitoring query timed out").unwrap(),
+            1
+        );
         drop(release);
         for reader in busy {
             assert!(reader.await.unwrap().unwrap());
@@ -504,21 +518,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_costs_one_job_only() {
-        let (_dir, store) = fresh().await;
+    async fn panic_fails_only_its_own_job() {
+        let (_dir, store) = open_store().await;
         let error = store.with_writer(|_| -> Result<()> { panic!("job of {}", "doom") }).await.unwrap_err();
         assert!(matches!(&error, StoreError::Crashed(text) if text == "job of doom"), "{error:?}");
         store.with_writer(|conn| conn.execute_batch("BEGIN IMMEDIATE; COMMIT").step("begin")).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_busy_lock_is_told_after_the_time_asked_for() {
-        let (_dir, store) = fresh().await;
+    async fn locked_database_fails_with_busy_after_the_timeout() {
+        let (_dir, store) = open_store().await;
         let other = Connection::open(store.path()).unwrap();
         other.execute_batch("BEGIN IMMEDIATE").unwrap();
         let error = store.with_writer(|conn| conn.execute_batch("BEGIN IMMEDIATE").step("begin")).await.unwrap_err();
         assert!(matches!(error, StoreError::Busy(_)), "{error:?}");
-        // readers are not held up
+        // Readers are not blocked.
         store
             .read(|conn| conn.query_row("SELECT count(*) FROM outbox_events", [], |_| Ok(())).step("read"))
             .await
@@ -526,8 +540,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_replaced_file_and_a_removed_log_are_noticed() {
-        let (dir, store) = fresh().await;
+    async fn replaced_database_and_deleted_wal_are_detected() {
+        let (dir, store) = open_store().await;
         store.with_writer(|conn| conn.execute_batch("BEGIN IMMEDIATE; COMMIT").step("begin")).await.unwrap();
         store.assert_in_place().unwrap();
         store
@@ -537,9 +551,9 @@ mod tests {
         store.assert_in_place().unwrap();
         std::fs::remove_file(connection::sidecar(store.path(), "-wal")).unwrap();
         assert!(matches!(store.assert_in_place(), Err(StoreError::Replaced { .. })));
-        assert!(matches!(store.failed().now_or_never(), Some(StoreError::Replaced { .. })), "the daemon ends");
+        assert!(matches!(store.failed().now_or_never(), Some(StoreError::Replaced { .. })), "the error must be fatal");
 
-        let (dir2, store) = fresh().await;
+        let (dir2, store) = open_store().await;
         store.assert_in_place().unwrap();
         std::fs::rename(store.path(), dir2.path().join("away.db")).unwrap();
         std::fs::write(store.path(), "").unwrap();
@@ -548,8 +562,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn damage_is_told_before_a_loss() {
-        let (_dir, store) = fresh().await;
+    async fn corruption_takes_precedence_over_a_replaced_file() {
+        let (_dir, store) = open_store().await;
         store.note(&StoreError::Replaced { path: store.path().into() });
         store.note(&StoreError::NotADatabase { path: store.path().into() });
         assert!(store.failed().await.is_damage());

@@ -1,17 +1,19 @@
-//! Notices commits of any process within a fraction of a millisecond, at next to no cost when idle.
+//! Detects commits by any process within a fraction of a millisecond, at almost no cost when idle.
 //!
-//! A thread of its own with a read-only connection of its own. It sleeps until inotify tells of a write to the log ([`Ear`]).
-//! That comes before the commit is visible, and nothing comes after: the index is mapped memory. But whoever writes has the
-//! write lock until the commit is visible. So the thread asks whether another process has that lock: first when most of the time
-//! is over that a commit takes here, then after ever longer pauses, up to 2 ms. Once nobody has, one look tells everything, and
-//! the thread sleeps again.
+//! [`spawn`] starts a thread with its own read-only connection, which sleeps until [`WalWatcher`] reports a write to
+//! the WAL. That notification arrives before the commit is visible, and no second one follows, because the WAL index is
+//! memory-mapped. The writing process holds the write lock until its commit is visible, though, so the thread polls
+//! that lock: first after most of the typical commit time, then at growing intervals of up to 2 ms. Once the lock is
+//! free, a single read sees everything and the thread goes back to sleep.
 //!
-//! Inside of another program nobody sees the locks of that program. There the thread looks until nothing has moved for 30 ms.
-//! Transactions of the daemon itself are waited out. A slow poll is the safety net where inotify does not work. What the watch
-//! reports is what the relay can use: new rows, or touched ones, an outbox that was emptied or restored, and a pause.
+//! When the daemon is embedded in another program, that program's locks are invisible to it. The thread then polls
+//! until nothing has changed for 30 ms. It waits for the daemon's own transactions to finish, and a slow poll is the
+//! fallback if inotify does not work.
 //!
-//! The relay answers a schema change with a takeover, which is a write and could fail the next step of the migration. So while
-//! there is nothing to publish, the report is postponed until the schema has settled.
+//! Only changes that matter to the relay are reported: new or modified rows, an outbox that was emptied or restored,
+//! and a pause. The relay responds to a schema change by starting a new epoch, which is a write and could make the next
+//! step of a migration fail. While there is nothing to publish, that report is therefore postponed until the schema has
+//! stopped changing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,27 +37,28 @@ use outboxd_core::sqlite::statements::Statements;
 const FIRST_LOOK: Duration = Duration::from_micros(50);
 const SLOWEST_LOOK: Duration = Duration::from_millis(2);
 const QUIET: Duration = Duration::from_millis(30);
-/// Longest wait for a relay that was told of new rows and has enough in hand: it will read them without hearing of more.
+/// How long to wait for a busy relay to read after it was notified. Until it does, further notifications are redundant.
 const UNREAD: Duration = Duration::from_millis(100);
-/// Longest wait for a transaction of our own without a look: others may have committed before it.
+/// How long to wait for one of our own transactions before polling anyway, because another process may have committed
+/// before it.
 const OWN_WRITE: Duration = Duration::from_millis(50);
-/// A migration is taken to be over this long after its last schema change.
+/// A migration is considered finished this long after its last schema change.
 const SETTLED: Duration = Duration::from_secs(30);
 
-/// What the watcher has seen.
+/// A notification from the commit watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
-    /// Rows were inserted (or, `touched`, changed behind the read position) since the last report.
+    /// Rows were inserted since the last report or, if `touched`, modified behind the read position.
     Work { touched: bool },
-    /// The database was restored or migrated, and its outbox ends here.
+    /// The database was restored or migrated. The marker identifies the current end of its outbox.
     Schema(Mark),
-    /// Publishing was paused, or goes on.
+    /// Publishing was paused or resumed.
     Pause,
-    /// A look begins: the thread is alive. At least every [`limits::SAFETY_POLL`].
+    /// The thread is alive and about to poll. Sent at least every [`limits::SAFETY_POLL`].
     Looking,
 }
 
-/// A running watcher; ends its thread when dropped.
+/// A handle to the watcher thread. Dropping it stops and joins the thread.
 #[derive(Debug)]
 pub struct Watcher {
     stop: Arc<AtomicBool>,
@@ -63,7 +66,7 @@ pub struct Watcher {
     thread: Option<JoinHandle<()>>,
 }
 
-/// What the relay has to hear of where it is another than before.
+/// The values whose changes are reported to the relay.
 #[derive(Clone, Copy, Debug, Default)]
 struct Marks {
     end: Mark,
@@ -74,15 +77,17 @@ struct Marks {
     pause: Option<Pause>,
 }
 
-/// Starts the thread. `is_guest`: other connections of this very process may write. `report` is called from the thread and must
-/// not block.
-pub fn start(store: &Store, is_guest: bool, report: impl Fn(Seen) + Send + 'static) -> Result<Watcher> {
-    let mut watch = Watch::new(store.clone(), is_guest)?;
+/// Starts the watcher thread.
+///
+/// `is_embedded` means that other connections in this process may write. `report` is called on the thread and must not
+/// block.
+pub fn start(store: &Store, is_embedded: bool, report: impl Fn(Seen) + Send + 'static) -> Result<Watcher> {
+    let mut watch = Watch::new(store.clone(), is_embedded)?;
     let (stop, ear) = (watch.stop.clone(), watch.ear.clone());
     let thread = std::thread::Builder::new()
         .name("outboxd-watch".into())
         .spawn(move || watch.run(&report))
-        .map_err(|e| StoreError::Crashed(format!("cannot start the waking thread: {e}")))?;
+        .map_err(|e| StoreError::Crashed(format!("cannot start the commit watcher thread: {e}")))?;
     Ok(Watcher { stop, ear, thread: Some(thread) })
 }
 
@@ -105,11 +110,11 @@ struct Watch {
     identity: Option<Identity>,
     data_version: i64,
     last: Marks,
-    /// When the schema change that has not been reported yet is due.
+    /// When the postponed schema change is to be reported.
     postponed_until: Option<Instant>,
-    /// Transactions of our own that are known, and whether they are over.
+    /// The number of our own transactions seen so far, and whether they have all finished.
     own: (u64, bool),
-    /// The shortest time lately from the first write of others to the end of their commit.
+    /// The shortest recent time from another process's first write to the end of its commit.
     commit: Duration,
 }
 
@@ -124,11 +129,11 @@ impl Watch {
             tracing::warn!(
                 path = %store.path().display(),
                 poll_ms = limits::SAFETY_POLL.as_millis() as u64,
-                "cannot watch the directory of the database by inotify; commits are noticed by polling"
+                "cannot watch the database directory with inotify; falling back to polling"
             );
         }
         let (identity, data_version) = (Identity::of(store.path()), data_version(&conn)?);
-        // the first look tells of all work; of a pause it has to tell the end too
+        // The first poll reports all existing work. The pause is read now so that its end is reported too.
         let last = Marks {
             pause: pause::read(&conn)?,
             seq: mark::highest(&conn)?,
@@ -166,63 +171,64 @@ impl Watch {
         }
     }
 
-    /// Something was written to the log: looks until whoever did it has committed.
+    /// Polls after a write to the WAL until the writer has committed.
     fn follow(&mut self, report: &impl Fn(Seen)) {
-        let (begun, mut moved) = (Instant::now(), Instant::now());
-        let mut first = Some((self.commit * 3 / 4).min(SLOWEST_LOOK));
-        let mut pause = FIRST_LOOK.max(self.commit / 6).min(SLOWEST_LOOK);
+        let (started, mut changed_at) = (Instant::now(), Instant::now());
+        let mut first_delay = Some((self.commit * 3 / 4).min(SLOWEST_LOOK));
+        let mut interval = FIRST_LOOK.max(self.commit / 6).min(SLOWEST_LOOK);
         loop {
-            let own @ (_, ours_are_over) = self.store.writes().wait(OWN_WRITE);
+            let own @ (_, own_writes_finished) = self.store.writes().wait(OWN_WRITE);
             let is_ours = std::mem::replace(&mut self.own, own) != own;
-            // whatever was heard of until now is visible, or its writer still has the lock
+            // Every write reported so far is either visible or its writer still holds the lock.
             self.ear.empty();
-            let is_over = !self.is_guest && !self.store.holders().is_writing();
+            let lock_is_free = !self.is_guest && !self.store.holders().is_writing();
             let schema = self.last.schema;
-            // somebody may have the lock for long and write nothing, after others have committed
-            let has_moved = (is_over || self.is_guest || pause == SLOWEST_LOOK) && self.look(report);
-            // none of ours is under way, and none has begun meanwhile
-            let is_alone = ours_are_over && self.store.writes().wait(Duration::ZERO) == own;
-            if has_moved {
-                moved = Instant::now();
+            // Poll at the longest interval even if the lock is taken. A process may hold it for a long time without
+            // writing, after another has committed.
+            let has_changed = (lock_is_free || self.is_guest || interval == SLOWEST_LOOK) && self.look(report);
+            // None of our transactions is in progress, and none has started in the meantime.
+            let no_own_write = own_writes_finished && self.store.writes().wait(Duration::ZERO) == own;
+            if has_changed {
+                changed_at = Instant::now();
                 if !is_ours && self.last.schema != schema {
                     self.store.yielder().schema_changed();
                 }
-                if !is_ours && is_alone {
+                if !is_ours && no_own_write {
                     self.store.writes().note_others();
-                    self.commit = begun.elapsed().min(self.commit * 5 / 4 + FIRST_LOOK);
+                    self.commit = started.elapsed().min(self.commit * 5 / 4 + FIRST_LOOK);
                 }
             }
-            let is_quiet = self.is_guest && moved.elapsed() > QUIET;
-            let may_end = is_alone && (is_over || is_quiet || begun.elapsed() > limits::SAFETY_POLL);
-            if may_end || self.stop.load(Ordering::Relaxed) {
+            let is_quiet = self.is_guest && changed_at.elapsed() > QUIET;
+            let is_done = no_own_write && (lock_is_free || is_quiet || started.elapsed() > limits::SAFETY_POLL);
+            if is_done || self.stop.load(Ordering::Relaxed) {
                 return;
             }
-            if !is_alone {
-                // a lock of our own process is seen by nobody, and nothing is heard when the disk has the commit at last
+            if !no_own_write {
+                // Our own process's locks are invisible to us, and the end of the fsync raises no inotify event.
                 continue;
             }
-            if let Some(most) = first.take().filter(|most| *most > pause) {
-                std::thread::sleep(most);
+            if let Some(delay) = first_delay.take().filter(|delay| *delay > interval) {
+                std::thread::sleep(delay);
                 continue;
             }
-            std::thread::sleep(pause);
-            pause = (pause * 3 / 2).min(SLOWEST_LOOK);
+            std::thread::sleep(interval);
+            interval = (interval * 3 / 2).min(SLOWEST_LOOK);
         }
     }
 
-    /// Whether another connection has committed since the last look; reports where it left work.
+    /// Reports any changes, and returns whether another connection has committed since the last poll.
     fn look(&mut self, report: &impl Fn(Seen)) -> bool {
         self.store.writes().wait_for_read(UNREAD);
         report(Seen::Looking);
-        // one look for all of them
+        // All values are read from one snapshot.
         let Ok(snapshot) = self.conn.unchecked_transaction() else { return false };
         let Ok(version) = data_version(&snapshot) else { return false };
-        let has_moved = std::mem::replace(&mut self.data_version, version) != version;
+        let has_changed = std::mem::replace(&mut self.data_version, version) != version;
         let is_due = self.postponed_until.take_if(|due| *due <= Instant::now()).is_some();
-        if !has_moved && !is_due {
+        if !has_changed && !is_due {
             return false;
         }
-        let marks = read_marks(&snapshot).map(|now| {
+        let markers = read_marks(&snapshot).map(|now| {
             let due =
                 if now.schema == self.last.schema { self.postponed_until } else { Some(Instant::now() + SETTLED) };
             let is_idle = || now.seq == self.last.seq && mark::has_pending(&snapshot).is_ok_and(|pending| !pending);
@@ -230,7 +236,7 @@ impl Watch {
             if self.postponed_until.is_some() { Marks { end: self.last.end, ..now } } else { now }
         });
         drop(snapshot);
-        match marks {
+        match markers {
             Ok(now) => {
                 let before = std::mem::replace(&mut self.last, now);
                 let touched = now.touched > before.touched;
@@ -245,17 +251,17 @@ impl Watch {
                     report(Seen::Pause);
                 }
             }
-            // the relay finds out what is wrong when it reads
+            // The relay diagnoses the error when it reads.
             Err(_) => report(Seen::Work { touched: true }),
         }
         self.store.log_growth().check();
-        has_moved
+        has_changed
     }
 }
 
-/// Changes with each commit of another connection.
+/// Returns `PRAGMA data_version`, which changes with every commit by another connection.
 pub(super) fn data_version(conn: &Connection) -> Result<i64> {
-    conn.one("PRAGMA data_version", [], |row| row.get(0)).step("look for commits")
+    conn.one("PRAGMA data_version", [], |row| row.get(0)).step("check for commits")
 }
 
 fn read_marks(conn: &Connection) -> Result<Marks> {
@@ -275,7 +281,7 @@ mod tests {
     const EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
         event_type, schema_version, payload_json) VALUES ('e' || ?1, 'asset', 'a' || ?1, 1, 'asset.made', 1, '{}')";
 
-    async fn fresh() -> (tempfile::TempDir, Store) {
+    async fn open_store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
@@ -283,7 +289,7 @@ mod tests {
         (dir, store)
     }
 
-    /// Commits on a connection that is not the watch's.
+    /// Commits on a connection other than the watcher's.
     fn commit(store: &Store, job: impl FnOnce(&Transaction<'_>)) {
         let mut conn = Connection::open(store.path()).unwrap();
         let tx = conn.transaction().unwrap();
@@ -292,79 +298,79 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_commit_of_ours_is_told_however_long_the_disk_takes() {
-        let (_dir, store) = fresh().await;
-        for is_guest in [false, true] {
-            let mut watch = Watch::new(store.clone(), is_guest).unwrap();
+    async fn own_commit_is_reported_after_a_slow_fsync() {
+        let (_dir, store) = open_store().await;
+        for is_embedded in [false, true] {
+            let mut watch = Watch::new(store.clone(), is_embedded).unwrap();
             let own = store.writes().begin(true);
-            let is_told = std::thread::scope(|scope| {
-                let follows = scope.spawn(|| {
-                    let is_told = Cell::new(false);
-                    watch.follow(&|seen| is_told.set(is_told.get() || matches!(seen, Seen::Work { .. })));
-                    is_told.get()
+            let is_reported = std::thread::scope(|scope| {
+                let waiter = scope.spawn(|| {
+                    let is_reported = Cell::new(false);
+                    watch.follow(&|event| is_reported.set(is_reported.get() || matches!(event, Seen::Work { .. })));
+                    is_reported.get()
                 });
                 std::thread::sleep(OWN_WRITE * 3);
-                commit(&store, |tx| assert_eq!(tx.execute(EVENT, [is_guest]).unwrap(), 1));
+                commit(&store, |tx| assert_eq!(tx.execute(EVENT, [is_embedded]).unwrap(), 1));
                 drop(own);
-                follows.join().unwrap()
+                waiter.join().unwrap()
             });
-            assert!(is_told, "{is_guest}");
+            assert!(is_reported, "{is_embedded}");
         }
     }
 
     #[tokio::test]
-    async fn a_restore_in_place_is_told_and_other_commits_are_none() {
-        let (dir, store) = fresh().await;
+    async fn only_a_restore_is_reported_as_a_schema_change() {
+        let (dir, store) = open_store().await;
         let mut watch = Watch::new(store.clone(), false).unwrap();
-        let mut is_told = || {
-            let is_told = Cell::new(false);
-            assert!(watch.look(&|seen| is_told.set(is_told.get() || matches!(seen, Seen::Schema(_)))));
-            is_told.get()
+        let mut is_reported = || {
+            let is_reported = Cell::new(false);
+            assert!(watch.look(&|event| is_reported.set(is_reported.get() || matches!(event, Seen::Schema(_)))));
+            is_reported.get()
         };
         commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
         commit(&store, |tx| assert!(pause::begin(tx, "ann", 0, None).is_ok()));
-        // the first look tells of everything
-        is_told();
+        // The first poll reports everything.
+        is_reported();
         commit(&store, |tx| assert!(pause::resume(tx, "ann").unwrap()));
-        assert!(!is_told());
+        assert!(!is_reported());
         let (mut conn, copy) = (Connection::open(store.path()).unwrap(), dir.path().join("copy.db"));
         conn.backup("main", &copy, None).unwrap();
         conn.restore("main", &copy, Some(|_| ())).unwrap();
-        assert!(is_told());
+        assert!(is_reported());
     }
 
     #[tokio::test]
-    async fn a_migration_is_reported_once_it_has_settled_or_there_is_an_event() {
-        let (_dir, store) = fresh().await;
+    async fn migration_is_reported_when_finished_or_at_the_next_event() {
+        let (_dir, store) = open_store().await;
         let mut watch = Watch::new(store.clone(), false).unwrap();
-        let look = |watch: &mut Watch| {
-            let seen = std::cell::RefCell::new(Vec::new());
-            watch.look(&|one| seen.borrow_mut().push(one));
+        let poll = |watch: &mut Watch| {
+            let events = std::cell::RefCell::new(Vec::new());
+            watch.look(&|event| events.borrow_mut().push(event));
             store.writes().read_begins();
-            seen.into_inner()
+            events.into_inner()
         };
-        let is_reported = |seen: Vec<Seen>| matches!(seen[..], [Seen::Looking, Seen::Schema(_), Seen::Work { .. }]);
+        let is_reported = |events: Vec<Seen>| matches!(events[..], [Seen::Looking, Seen::Schema(_), Seen::Work { .. }]);
         for table in ["a", "b"] {
             commit(&store, |tx| tx.execute_batch(&format!("CREATE TABLE {table} (x)")).unwrap());
-            assert_eq!(look(&mut watch), [Seen::Looking]);
+            assert_eq!(poll(&mut watch), [Seen::Looking]);
         }
         watch.postponed_until = Some(Instant::now());
-        assert!(is_reported(look(&mut watch)));
+        assert!(is_reported(poll(&mut watch)));
 
         commit(&store, |tx| tx.execute_batch("CREATE TABLE c (x)").unwrap());
-        assert_eq!(look(&mut watch), [Seen::Looking]);
+        assert_eq!(poll(&mut watch), [Seen::Looking]);
         commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
-        assert!(is_reported(look(&mut watch)));
+        assert!(is_reported(poll(&mut watch)));
     }
 
     #[tokio::test]
-    async fn the_end_of_a_pause_from_before_is_told() {
-        let (_dir, store) = fresh().await;
+    async fn end_of_a_preexisting_pause_is_reported() {
+        let (_dir, store) = open_store().await;
         commit(&store, |tx| assert!(pause::begin(tx, "ann", 0, None).is_ok()));
         let mut watch = Watch::new(store.clone(), false).unwrap();
         commit(&store, |tx| assert!(pause::resume(tx, "ann").unwrap()));
-        let is_told = Cell::new(false);
-        watch.look(&|seen| is_told.set(is_told.get() || seen == Seen::Pause));
-        assert!(is_told.get());
+        let is_reported = Cell::new(false);
+        watch.look(&|event| is_reported.set(is_reported.get() || event == Seen::Pause));
+        assert!(is_reported.get());
     }
 }

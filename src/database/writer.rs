@@ -1,17 +1,24 @@
-//! The writer: every write transaction of the daemon, one after the other.
+//! The writer actor, which runs all of the daemon's write transactions, one at a time.
 //!
-//! Group commit: the first job of a batch makes the writer send itself `Commit` behind everything that is queued then,
-//! so all jobs ahead of it join one `BEGIN IMMEDIATE` transaction. A job is answered
-//! after the commit, never before. A transaction is closed once it has held the lock for [`limits::WRITER_HOLD`]; the
-//! rest follows in the next one. Where a job takes the whole transaction with it, or leaves what only the commit refuses,
-//! all of them are run again, each in a transaction of its own: so nobody gets the error of another, and a job has to be one
-//! that can be run again. A lock held by another process is waited out, for ever, and costs nobody anything.
-//! Where other processes write, the writer leaves gaps, so that they are not starved by us. It also yields to their open
-//! read transactions, which may be about to write: it waits before it begins, and rolls back and runs the jobs again if one
-//! starts before the commit (see [`Yielder`](outboxd_core::sqlite::writes::yielder::Yielder)).
+//! Callers submit a closure with [`Writer::write`] and get its result after the commit. The writer never calls other
+//! actors. Its mailbox is unbounded, but each caller (publisher, consumer, retention worker, command line) has only one
+//! or two jobs outstanding, and external requests must acquire a permit first.
 //!
-//! Its callers (publishers, consumer, janitor, command line) have one or two jobs each at a time; the open edges pass a
-//! gate before they get here. The writer calls nobody.
+//! # Group commit
+//!
+//! The first job of a batch makes the writer send itself a `Commit` message. All jobs queued ahead of that message
+//! share one `BEGIN IMMEDIATE` transaction. Once a transaction has held the lock for [`limits::WRITER_HOLD`], it is
+//! committed and the remaining jobs go into the next one.
+//!
+//! If a job aborts the whole transaction, or violates a constraint that is only checked at commit, every job is run
+//! again in a transaction of its own. No caller receives another job's error, but jobs must be safe to run again.
+//!
+//! # Other processes
+//!
+//! The writer waits indefinitely for a lock held by another process, and no job fails because of it. When other
+//! processes write, it leaves gaps between its transactions so that they are not starved. It also yields to their open
+//! read transactions, which may be about to write: it waits before it begins, and rolls back and runs the jobs again if
+//! one starts before the commit (see [`Yielder`](outboxd_core::sqlite::writes::yielder::Yielder)).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -46,12 +53,13 @@ use kind::Due;
 pub use kind::{Durability, Kind};
 use trouble::Trouble;
 
+/// A type-erased write job.
 trait Job: Send {
-    /// Runs inside of the transaction; after an error what it did has to be rolled back.
+    /// Runs the job inside the transaction. After an error, the caller must roll back the job's changes.
     fn run(&mut self, tx: &Transaction<'_>) -> Result<()>;
-    /// Nobody waits for it any more.
+    /// Returns whether the caller has stopped waiting for the result.
     fn is_abandoned(&self) -> bool;
-    /// Answers; `committed` is the fate of the transaction.
+    /// Replies to the caller. `committed` is the result of the transaction.
     fn finish(self: Box<Self>, committed: &Result<()>);
 }
 
@@ -65,9 +73,9 @@ impl<T: Send, F: FnMut(&Transaction<'_>) -> Result<T> + Send> Job for TypedJob<T
     fn run(&mut self, tx: &Transaction<'_>) -> Result<()> {
         let result = catch_unwind(AssertUnwindSafe(|| (self.work)(tx)));
         let result = result.unwrap_or_else(|panic| Err(StoreError::panicked(&*panic)));
-        let fate = result.as_ref().map(|_| ()).map_err(StoreError::clone);
+        let status = result.as_ref().map(|_| ()).map_err(StoreError::clone);
         self.result = Some(result);
-        fate
+        status
     }
 
     fn is_abandoned(&self) -> bool {
@@ -76,62 +84,64 @@ impl<T: Send, F: FnMut(&Transaction<'_>) -> Result<T> + Send> Job for TypedJob<T
 
     fn finish(self: Box<Self>, committed: &Result<()>) {
         let Self { work, result, reply } = *self;
-        // what goes with the job is free once it is answered
+        // Release whatever the closure owns, such as a permit, before the caller sees the reply.
         drop(work);
-        let answer = match (committed, result) {
+        let result = match (committed, result) {
             (Ok(()), Some(result)) | (Err(_), Some(result @ Err(_))) => result,
             (Err(error), _) => Err(error.clone()),
             (Ok(()), None) => Err(StoreError::Crashed("the job was not run".into())),
         };
-        // the asker may be gone: then nobody needs the answer
-        let _ = reply.send(answer);
+        // The caller may be gone, in which case the result is not needed.
+        let _ = reply.send(result);
     }
 }
 
-/// Messages of the writer.
+/// Messages handled by the [`WriterActor`].
 pub enum WriterMsg {
-    /// A job to be done in the next transaction.
+    /// Queues a job for the next transaction.
     Write(Entry),
-    /// Everything queued ahead of this joins one transaction.
+    /// Runs the jobs queued so far in one transaction.
     Commit,
-    /// Another durability from now on.
+    /// Replaces the durability settings.
     Adopt(Durability),
 }
 
-/// A job on its way to the writer.
+/// A job waiting for its transaction.
 pub struct Entry {
     kind: Kind,
     job: Box<dyn Job>,
-    /// A transaction that it was part of was lost by one of its jobs: it is run again by itself.
+    /// Set after a shared transaction failed because of one of its jobs. The job is run again by itself.
     is_alone: bool,
 }
 
-/// The jobs of one transaction. They stay there where it cannot begin.
+/// The jobs of one transaction. They stay in the batch if the transaction cannot begin.
 type Batch = Mutex<Vec<Entry>>;
 
-/// The way to the writer.
+/// A handle to the writer actor.
 pub type Writer = Slot<WriterMsg>;
 
 impl Writer {
-    /// Runs `job` in the next transaction and answers after its commit. A job that fails is rolled back alone. It may be run
-    /// more than once: what it did before in the database is undone then.
+    /// Runs `job` in the next transaction, and returns its result after the commit.
+    ///
+    /// A job that fails is rolled back without affecting the others. A job may run more than once, in which case its
+    /// earlier changes to the database have been rolled back.
     ///
     /// # Errors
-    /// What the job answers; what the commit answers; [`StoreError::Crashed`] where the writer is gone.
+    /// Returns the error of the job or of the commit, or [`StoreError::Crashed`] if the writer has stopped.
     pub async fn write<T, F>(&self, kind: Kind, job: F) -> Result<T>
     where
         T: Send + 'static,
         F: FnMut(&Transaction<'_>) -> Result<T> + Send + 'static,
     {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let job = Box::new(TypedJob { work: job, result: None, reply });
-        // where nobody writes the job is dropped, and the sender of its answer with it
+        // If no writer is running, the job is dropped together with its reply sender.
         self.cast(WriterMsg::Write(Entry { kind, job, is_alone: false }));
-        answer.await.unwrap_or_else(|_| Err(StoreError::Crashed("the writer has stopped".into())))
+        response.await.unwrap_or_else(|_| Err(StoreError::Crashed("the writer has stopped".into())))
     }
 }
 
-/// What the writer is made of.
+/// The arguments for starting a [`WriterActor`].
 #[derive(Clone)]
 pub struct WriterArgs {
     pub store: Store,
@@ -141,25 +151,25 @@ pub struct WriterArgs {
     pub durability: Durability,
 }
 
-/// The actor; see the module.
+/// The writer actor. Use it through [`Writer`].
 pub struct WriterActor;
 
-/// State of the writer.
+/// The state of the [`WriterActor`].
 pub struct WriterState {
     args: WriterArgs,
     queue: Vec<Entry>,
-    /// The `Commit` that is on its way: when it is due, and its timer where it waits for company or a gap.
+    /// When the pending `Commit` is due, and its timer if it is delayed.
     coming: Option<(Instant, Option<AbortHandle>)>,
-    /// With others writing, the lock has been left alone long enough at this instant.
+    /// Until when the lock should be left to other writing processes.
     free_at: Instant,
     level: Option<Synchronous>,
     data_version: Option<i64>,
-    /// End of the last transaction.
+    /// When the last transaction ended.
     last_at: Instant,
-    /// Moving average of the time for which transactions that sync under the lock hold it.
+    /// The moving average of the lock hold time of transactions that fsync under the lock.
     sync_hold: Duration,
     trouble: Trouble,
-    /// Beats on the worker thread too, between the steps of a transaction.
+    /// Shared with the blocking thread, which beats between the steps of a transaction.
     heart: Arc<Heart>,
 }
 
@@ -195,39 +205,41 @@ impl Actor for WriterActor {
     }
 
     async fn post_stop(&self, _: ActorRef<WriterMsg>, state: &mut WriterState) -> ActorResult {
-        // draining: no `Commit` could follow what came last, or waited for company
+        // During a drain no `Commit` can be sent, so the last jobs and any delayed ones are still queued.
         state.commit_all().await;
-        // a clean stop is no loop that is gone
+        // A clean stop must not be reported as a stuck loop.
         state.heart.retire();
         Ok(())
     }
 }
 
-/// What one transaction did.
+/// The result of one transaction.
 struct Done {
     left: Vec<Entry>,
     data_version: Option<i64>,
-    /// How long the lock was held, and for whom.
+    /// How long the write lock was held.
     hold: Duration,
     holder: Option<Holder>,
-    /// The hold, and what [`mind_log`] adds to it.
+    /// The hold time plus the time returned by [`checkpoint_if_needed`].
     cost: Duration,
-    /// Rows were changed, and that is committed.
+    /// Whether changed rows were committed.
     wrote: bool,
-    /// The file could not be written, or cannot be trusted any more.
+    /// Set if the database could not be written or can no longer be trusted.
     fault: Option<StoreError>,
 }
 
-/// Beside another writer settlements are small, and there are many: they wait for company at most so long, and for the gap.
+/// The batching delay while another process writes, when results are recorded in many small jobs. The gap may extend
+/// it.
 const BRIEF_COMPANY: Duration = Duration::from_millis(8);
-/// Gap after a transaction beside another writer, as a multiple of its cost: the lock is ours at most a sixth of the time.
+/// The gap after a transaction while another process writes, as a multiple of the transaction's cost. The daemon holds
+/// the lock at most a sixth of the time.
 const GAP: f64 = 5.0;
 const LONGEST_GAP: Duration = Duration::from_millis(50);
-/// Gaps that urgent jobs may owe: so a single event is leased at once, and a backlog is not.
+/// How much gap time urgent jobs may skip. This lets a single event be leased immediately, but not a backlog.
 const CREDIT: Duration = Duration::from_millis(30);
 
 impl WriterState {
-    /// Queues a job, and sends the `Commit` that takes it, unless one is on its way that comes early enough.
+    /// Queues a job and schedules a `Commit`, unless one is already scheduled early enough.
     fn take_in(&mut self, entry: Entry, myself: &ActorRef<WriterMsg>) {
         let wait = self.gap(entry.kind).max(self.spacing(entry.kind));
         self.queue.push(entry);
@@ -235,11 +247,11 @@ impl WriterState {
         if self.coming.as_ref().is_some_and(|(at, _)| *at <= due) {
             return;
         }
-        if let Some((_, Some(too_late))) = self.coming.take() {
-            too_late.abort();
+        if let Some((_, Some(timer))) = self.coming.take() {
+            timer.abort();
         }
         let timer = if wait.is_zero() {
-            // refused while the writer drains: then `post_stop` commits
+            // This fails during a drain, in which case `post_stop` commits.
             let _ = myself.cast(WriterMsg::Commit);
             None
         } else {
@@ -248,21 +260,21 @@ impl WriterState {
         self.coming = Some((due, timer));
     }
 
-    /// How long the next transaction is put off: for company, and because the lock is still to be left to others.
+    /// Returns how long to delay the commit of a job, for batching and to leave the lock to other processes.
     fn gap(&self, kind: Kind) -> Duration {
-        let is_beside = self.others_write();
-        let owed = if is_beside { self.free_at.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+        let is_contended = self.others_write();
+        let gap = if is_contended { self.free_at.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
         match kind.patience() {
-            // no company comes: the other parts wait for this one
-            _ if kind == Kind::Settle(Follows::Part) => owed.min(LONGEST_GAP),
-            _ if kind == Kind::Settle(Follows::Nothing) && !is_beside => Duration::ZERO,
-            patience if !is_beside => patience,
-            Duration::ZERO => owed.saturating_sub(CREDIT),
-            _ => owed.clamp(BRIEF_COMPANY, LONGEST_GAP),
+            // No other job will join, because the remaining parts wait for this one.
+            _ if kind == Kind::Settle(Follows::Part) => gap.min(LONGEST_GAP),
+            _ if kind == Kind::Settle(Follows::Nothing) && !is_contended => Duration::ZERO,
+            delay if !is_contended => delay,
+            Duration::ZERO => gap.saturating_sub(CREDIT),
+            _ => gap.clamp(BRIEF_COMPANY, LONGEST_GAP),
         }
     }
 
-    /// What is left of [`Kind::spacing`].
+    /// Returns the time left of [`JobKind::spacing`] since the last transaction.
     fn spacing(&self, kind: Kind) -> Duration {
         let applies = self.others_write() && self.args.store.yielder().has_deferred_writer();
         if applies { kind.spacing(self.sync_hold).saturating_sub(self.last_at.elapsed()) } else { Duration::ZERO }
@@ -281,90 +293,94 @@ impl WriterState {
         self.heart.rest();
     }
 
+    /// Runs one transaction, and returns the jobs that are still to be run.
     async fn commit(&mut self, mut batch: Vec<Entry>) -> Vec<Entry> {
-        // a job that has to be alone waits until those before it are done, and is then the whole batch
+        // A job that must run alone waits for the jobs before it, and then forms a batch of its own.
         let alone = batch.iter().position(|entry| entry.is_alone);
         let next = batch.split_off(alone.map_or(batch.len(), |alone| alone.max(1)));
-        // old rows go in a transaction of their own: it waits for no disk, and makes nobody else's longer
+        // Retention gets its own transaction, which needs no fsync and does not lengthen that of other jobs.
         let only_prunes = batch.iter().all(|entry| entry.kind == Kind::Prune);
         let (batch, mut later): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|entry| only_prunes || entry.kind != Kind::Prune);
         later.extend(next);
         let durability = self.args.durability;
-        let due = batch.iter().map(|entry| durability.of(entry.kind)).max().unwrap_or(Due::Later);
-        let level = if due == Due::Commit { Synchronous::Full } else { Synchronous::Normal };
-        // it is known again after a transaction
+        let sync_point = batch.iter().map(|entry| durability.of(entry.kind)).max().unwrap_or(Due::Later);
+        let level = if sync_point == Due::Commit { Synchronous::Full } else { Synchronous::Normal };
+        // The cached level is restored only if the transaction runs.
         let is_new_level = self.level.take() != Some(level);
-        // waiting for another process is no standstill
+        // Waiting for another process's lock does not count as being stuck.
         self.heart.wait(self.args.store.busy_timeout() + limits::STALL);
-        // the batch outlives a transaction that cannot begin
-        let kept = Arc::new(Mutex::new(batch));
-        let (theirs, heart, store) = (kept.clone(), self.heart.clone(), self.args.store.clone());
+        // The batch is shared so that it survives a transaction that cannot begin.
+        let shared = Arc::new(Mutex::new(batch));
+        let (job_batch, heartbeat, store) = (shared.clone(), self.heart.clone(), self.args.store.clone());
         let job = move |conn: &mut Connection| -> Result<Done> {
             if is_new_level {
-                // cannot be changed inside of a transaction
+                // `PRAGMA synchronous` cannot be changed inside a transaction.
                 connection::set_synchronous(conn, level)?;
             }
-            transaction(conn, &store, &theirs, due, &heart)
+            transaction(conn, &store, &job_batch, sync_point, &heartbeat)
         };
-        let outcome = match self.args.store.assert_in_place() {
+        let result = match self.args.store.assert_in_place() {
             Ok(()) => self.args.store.with_writer(job).await,
             Err(error) => Err(error),
         };
-        match outcome {
-            Ok(mut done) => {
+        match result {
+            Ok(mut committed) => {
                 self.level = Some(level);
-                if due == Due::Commit && done.wrote {
-                    self.sync_hold = (self.sync_hold * 3 + done.hold) / 4;
+                if sync_point == Due::Commit && committed.wrote {
+                    self.sync_hold = (self.sync_hold * 3 + committed.hold) / 4;
                 }
-                done.left.extend(later);
-                self.after(done).await
+                committed.left.extend(later);
+                self.after(committed).await
             }
             Err(error) => {
-                let mut left = self.refuse(take(&kept), error);
+                let mut left = self.refuse(take(&shared), error);
                 left.extend(later);
                 left
             }
         }
     }
 
-    /// Tells what a transaction did, and leaves the lock to others for a while. Answers the jobs that are left.
-    async fn after(&mut self, done: Done) -> Vec<Entry> {
+    /// Reports the result of a transaction, extends the gap for other processes, and returns the remaining jobs.
+    async fn after(&mut self, result: Done) -> Vec<Entry> {
         let WriterArgs { store, board, metrics, clock, .. } = &self.args;
-        if let Some(holder) = done.holder {
-            metrics.lock_held(holder, done.hold);
+        if let Some(holder) = result.holder {
+            metrics.lock_held(holder, result.hold);
         }
-        match &done.fault {
+        match &result.fault {
             Some(fault) if fault.is_fatal() => store.note(fault),
             Some(fault) => self.trouble.refused(fault, store, board, clock.now()),
-            None => self.trouble.over(board, done.wrote),
+            None => self.trouble.over(board, result.wrote),
         }
-        let before = std::mem::replace(&mut self.data_version, done.data_version);
-        let is_foreign = before.is_some() && before != done.data_version;
-        // a commit from before a long pause of ours says nothing of now; the watch on the log tells of later ones
+        let before = std::mem::replace(&mut self.data_version, result.data_version);
+        let is_foreign = before.is_some() && before != result.data_version;
+        // After a long idle period, the other process's commit may be old. The commit watcher reports recent ones.
         if is_foreign && !store.writes().was_cut() && self.last_at.elapsed() < Writes::LATELY {
             store.writes().note_others();
         }
         self.last_at = Instant::now();
         if self.others_write() {
             let now = Instant::now();
-            self.free_at = self.free_at.max(now) + done.cost.mul_f64(GAP).min(LONGEST_GAP);
-            if !done.left.is_empty() {
-                // a gap at least as long as the hold before the rest
-                tokio::time::sleep(done.hold).await;
+            self.free_at = self.free_at.max(now) + result.cost.mul_f64(GAP).min(LONGEST_GAP);
+            if !result.left.is_empty() {
+                // Leave the lock free for at least as long as it was held before running the remaining jobs.
+                tokio::time::sleep(result.hold).await;
             }
         }
-        done.left
+        result.left
     }
 
-    /// No transaction could begin: the jobs wait for the lock, or are answered with the error, so that their owners decide.
+    /// Handles a transaction that could not begin.
+    ///
+    /// If the database is locked, returns the jobs for another attempt. Otherwise fails them, so that their callers
+    /// decide what to do.
     fn refuse(&mut self, batch: Vec<Entry>, error: StoreError) -> Vec<Entry> {
         let WriterArgs { store, board, clock, .. } = &self.args;
         if matches!(error, StoreError::Busy(_)) {
             self.trouble.locked(store, board, clock.now());
             return batch;
         }
-        // the next connection may be another one
+        // `data_version` is per connection, and the next connection may be a different one.
         self.data_version = None;
         if error.is_outage() {
             self.trouble.refused(&error, store, board, clock.now());
@@ -378,52 +394,52 @@ fn take(batch: &Batch) -> Vec<Entry> {
     std::mem::take(&mut *batch.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// One transaction, on a worker thread. An error says that it could not begin, and leaves the batch where it is.
-fn transaction(conn: &Connection, store: &Store, batch: &Batch, due: Due, heart: &Heart) -> Result<Done> {
+/// Runs one transaction on a blocking thread. An error means that it could not begin, and leaves `batch` untouched.
+fn transaction(conn: &Connection, store: &Store, batch: &Batch, sync_point: Due, heartbeat: &Heart) -> Result<Done> {
     store.writes().wait_for_lock();
-    let begun = store.yielder().begin_reporting(conn, || heart.wait(store.busy_timeout() + limits::STALL));
-    if !matches!(begun, Err(StoreError::Busy(_))) {
+    let tx = store.yielder().begin_reporting(conn, || heartbeat.wait(store.busy_timeout() + limits::STALL));
+    if !matches!(tx, Err(StoreError::Busy(_))) {
         store.writes().lock_was_free();
     }
-    let begun = begun?;
-    // only now: what cannot begin leaves the batch to the caller
+    let tx = tx?;
+    // Take the jobs only now, so that the caller keeps them if the transaction cannot begin.
     let batch = take(batch);
-    // nobody else can write now
-    let is_relays = batch.iter().all(|entry| entry.kind.is_relays());
-    let closed = store.ear().filter(|_| is_relays).map(Ear::close);
-    let writing = store.writes().begin(closed.is_none());
+    // We hold the write lock, so no other process's write can be missed while the watcher is muted.
+    let is_relay_internal = batch.iter().all(|entry| entry.kind.is_relays());
+    let mute_guard = store.ear().filter(|_| is_relay_internal).map(Ear::close);
+    let writing = store.writes().begin(mute_guard.is_none());
     let started = Instant::now();
-    let changes_before = begun.total_changes();
-    let version = data_version(&begun).ok();
-    let end = if is_relays { highest(&begun).ok() } else { None };
+    let changes_before = tx.total_changes();
+    let version = data_version(&tx).ok();
+    let end = if is_relay_internal { highest(&tx).ok() } else { None };
     let (mut ran, mut rest) = (Vec::with_capacity(batch.len()), batch.into_iter());
-    let mut fate = Ok(());
+    let mut result = Ok(());
     while let Some(mut entry) = rest.next() {
-        heart.beat();
+        heartbeat.beat();
         if entry.job.is_abandoned() {
             continue;
         }
-        // a savepoint copies every page that it changes. A job that is alone does without, and so do the relay's, which
-        // hardly ever fail. If one does, it takes the whole transaction with it
+        // A savepoint copies every page that is changed. A single job does not need one, and the relay's jobs skip it
+        // because they rarely fail. If one does, it aborts the whole transaction.
         let is_only = ran.is_empty() && rest.len() == 0;
-        fate = if is_only || is_relays { entry.job.run(&begun) } else { in_savepoint(&begun, &mut *entry.job) };
+        result = if is_only || is_relay_internal { entry.job.run(&tx) } else { in_savepoint(&tx, &mut *entry.job) };
         ran.push(entry);
-        if fate.is_err() || started.elapsed() >= limits::WRITER_HOLD {
+        if result.is_err() || started.elapsed() >= limits::WRITER_HOLD {
             break;
         }
     }
     let mut left: Vec<Entry> = rest.collect();
-    heart.beat();
-    let changes = begun.total_changes() - changes_before;
-    // handlers of the inbox are the user's code and may be slow, so they are repeated only for a known deferred writer
+    heartbeat.beat();
+    let changes = tx.total_changes() - changes_before;
+    // Inbox handlers are user code and may be slow, so they are repeated only for a known deferred writer.
     let is_repeatable =
         store.yielder().has_deferred_writer() || ran.iter().all(|entry| entry.kind.holder() != Holder::inbox);
     let may_commit =
-        fate.and_then(|()| if changes > 0 && is_repeatable { store.yielder().may_commit(&begun) } else { Ok(true) });
+        result.and_then(|()| if changes > 0 && is_repeatable { store.yielder().may_commit(&tx) } else { Ok(true) });
     let has_yielded = matches!(may_commit, Ok(false));
-    // after an error, or to yield, the transaction is dropped here: that rolls it back, and frees the lock
-    let fate = may_commit.and_then(|may_commit| if may_commit { wal::commit_only(begun) } else { Ok(None) });
-    let logged = fate.as_ref().ok().copied().flatten();
+    // After an error, or to yield, the transaction is dropped here. That rolls it back and releases the lock.
+    let result = may_commit.and_then(|may_commit| if may_commit { wal::commit_only(tx) } else { Ok(None) });
+    let logged = result.as_ref().ok().copied().flatten();
     let hold = logged.map_or_else(Instant::now, |logged| logged.released) - started;
     let holder = holder(&ran);
     drop(writing);
@@ -436,71 +452,75 @@ fn transaction(conn: &Connection, store: &Store, batch: &Batch, due: Due, heart:
             store.writes().note_progress(changes, end);
         }
     }
-    if let Some(closed) = closed {
-        // a trigger of the application may have written events in ours
+    if let Some(mute_guard) = mute_guard {
+        // A trigger of the application may have inserted events during our transaction.
         let has_more = || end != highest(conn).ok();
-        closed.open(|| store.holders().is_writing() || data_version(conn).ok() != version || has_more());
+        mute_guard.open(|| store.holders().is_writing() || data_version(conn).ok() != version || has_more());
     }
-    // one of them did it: a deferred constraint is checked by the commit, and RAISE(ROLLBACK) undoes the others too
-    let has_culprit = ran.len() > 1 && matches!(&fate, Err(error) if fault_of(error).is_none());
+    // One job caused the failure, but it is unknown which: deferred constraints are checked at commit, and
+    // `RAISE(ROLLBACK)` undoes the other jobs too.
+    let has_culprit = ran.len() > 1 && matches!(&result, Err(error) if fault_of(error).is_none());
     if has_culprit || has_yielded {
         ran.iter_mut().for_each(|entry| entry.is_alone |= has_culprit);
         ran.append(&mut left);
         return Ok(Done { left: ran, data_version: version, hold, cost: hold, holder, wrote: false, fault: None });
     }
-    let fate = fate.and_then(|_| if due == Due::Answer && changes > 0 { store.sync_log() } else { Ok(()) });
-    let (wrote, fault) = (fate.is_ok() && changes > 0, fate.as_ref().err().and_then(fault_of));
-    finish(ran, &fate);
-    // only now, so that the relay sends its rows and reads the next ones meanwhile
+    let result = result.and_then(|_| if sync_point == Due::Answer && changes > 0 { store.sync_log() } else { Ok(()) });
+    let (wrote, fault) = (result.is_ok() && changes > 0, result.as_ref().err().and_then(fault_of));
+    finish(ran, &result);
+    // Checkpoint after replying, so that the relay can publish its rows and read the next ones in the meantime.
     let pages = logged.filter(|_| fault.is_none()).map_or(0, |logged| logged.pages);
     store.log_growth().check();
-    let cost = hold + mind_log(conn, store, pages, is_relays);
+    let cost = hold + mind_log(conn, store, pages, is_relay_internal);
     Ok(Done { left, data_version: version, hold, cost, holder, wrote, fault })
 }
 
-/// Writes a log of so many pages back, if it is long. Answers the time of it that counts like a hold of the lock.
+/// Checkpoints the WAL if `pages` has reached the threshold. Returns the time that counts towards the next gap.
 ///
-/// A drain fills the log faster than the application does. So it has the anchor keep the application from writing it back, syncs
-/// what it has written back itself, and goes slower on a slow disk. A relay that hardly keeps up with the application only writes back.
-fn mind_log(conn: &Connection, store: &Store, pages: i32, is_relays: bool) -> Duration {
-    let enough = if store.writes().others_write() { wal::PAGES } else { wal::PAGES_ALONE };
-    if pages < enough || !store.minds_log() {
+/// A relay that drains a backlog fills the WAL faster than the application does. It therefore pins a snapshot to keep
+/// the application from checkpointing, syncs the checkpointed pages itself, and slows down on a slow disk. A relay that
+/// barely keeps up with the application only checkpoints.
+fn mind_log(conn: &Connection, store: &Store, pages: i32, is_relay_internal: bool) -> Duration {
+    let threshold = if store.writes().others_write() { wal::PAGES } else { wal::PAGES_ALONE };
+    if pages < threshold || !store.minds_log() {
         return Duration::ZERO;
     }
-    if !(is_relays && store.writes().outruns_others()) {
+    if !(is_relay_internal && store.writes().outruns_others()) {
         store.anchor().let_go();
         wal::write_back(conn);
         return Duration::ZERO;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     if store.anchor().hold(pages) {
         wal::write_back(conn);
         store.sync_body();
-        // on a slow disk that has used much of the anchor's time
+        // Renew the pin, because a slow disk may have used up most of its timeout.
         store.anchor().hold(pages);
     }
-    begun.elapsed()
+    started.elapsed()
 }
 
-/// For whom a transaction held the lock; `None` where there was no job.
+/// Returns the component on whose behalf a transaction held the lock, or `None` if no job ran.
 fn holder(ran: &[Entry]) -> Option<Holder> {
     let mut holders = ran.iter().map(|entry| entry.kind.holder());
     let first = holders.next()?;
     Some(if holders.all(|other| other == first) { first } else { Holder::several })
 }
 
-/// The error, where it is the file's and not the job's.
+/// Returns `error` if it is a fault of the database rather than of the job.
 fn fault_of(error: &StoreError) -> Option<StoreError> {
     (error.is_outage() || error.is_fatal()).then(|| error.clone())
 }
 
-/// A job that fails is rolled back alone; an error here means that the whole transaction is lost (disk full, input and
-/// output, or a statement that rolls back more than itself).
+/// Runs a job in a savepoint, so that its failure does not affect the other jobs.
+///
+/// An error means that the whole transaction is lost: the disk is full, I/O failed, or a statement rolled back more
+/// than itself.
 fn in_savepoint(tx: &Transaction<'_>, job: &mut dyn Job) -> Result<()> {
     let sql = |text| tx.change(text, []).step("use a savepoint");
     sql("SAVEPOINT job")?;
     if let Err(error) = job.run(tx) {
-        // where the disk is full SQLite has rolled everything back by itself, the savepoint with it
+        // On a full disk SQLite has already rolled back the transaction, including the savepoint.
         if let Some(fault) = fault_of(&error) {
             return Err(fault);
         }
@@ -510,9 +530,9 @@ fn in_savepoint(tx: &Transaction<'_>, job: &mut dyn Job) -> Result<()> {
     Ok(())
 }
 
-fn finish(batch: Vec<Entry>, fate: &Result<()>) {
+fn finish(batch: Vec<Entry>, result: &Result<()>) {
     for entry in batch {
-        entry.job.finish(fate);
+        entry.job.finish(result);
     }
 }
 
@@ -530,18 +550,18 @@ mod tests {
         (dir, Store::open(&StoreOptions::new(path)).await.unwrap())
     }
 
-    /// Fills the log, and sends the size of the database at the instant of its answer.
-    struct Filling(Store, oneshot::Sender<u64>);
+    /// A job that fills the WAL, and sends the size of the database file at the time of its reply.
+    struct FillWalJob(Store, oneshot::Sender<u64>);
 
-    const FILLED: u64 = 4_096 * wal::PAGES_ALONE as u64;
+    const FILL_BYTES: u64 = 4_096 * wal::PAGES_ALONE as u64;
 
     fn size(store: &Store) -> u64 {
         store.path().metadata().unwrap().len()
     }
 
-    impl Job for Filling {
+    impl Job for FillWalJob {
         fn run(&mut self, tx: &Transaction<'_>) -> Result<()> {
-            Ok(tx.execute_batch(&format!("CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob({FILLED}))"))?)
+            Ok(tx.execute_batch(&format!("CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob({FILL_BYTES}))"))?)
         }
 
         fn is_abandoned(&self) -> bool {
@@ -553,26 +573,26 @@ mod tests {
         }
     }
 
-    /// Runs a [`Filling`]; what its transaction did, and the size that it sent.
+    /// Runs a [`FillWalJob`], and returns the result of its transaction and the size that it sent.
     async fn fill(store: &Store, kind: Kind) -> (Done, u64) {
-        let ((reply, size), theirs) = (oneshot::channel(), store.clone());
-        let batch = Mutex::new(vec![Entry { kind, job: Box::new(Filling(store.clone(), reply)), is_alone: false }]);
+        let ((reply, size), job_store) = (oneshot::channel(), store.clone());
+        let batch = Mutex::new(vec![Entry { kind, job: Box::new(FillWalJob(store.clone(), reply)), is_alone: false }]);
         let heart = Board::default().loops().register("writer", limits::STALL);
-        let done = store.with_writer(move |conn| transaction(conn, &theirs, &batch, Due::Later, &heart)).await;
-        (done.unwrap(), size.await.unwrap())
+        let result = store.with_writer(move |conn| transaction(conn, &job_store, &batch, Due::Later, &heart)).await;
+        (result.unwrap(), size.await.unwrap())
     }
 
     #[tokio::test]
-    async fn a_job_is_answered_before_the_log_is_written_back() {
+    async fn job_gets_its_reply_before_the_checkpoint() {
         let (_dir, store) = store().await;
-        let (done, size_at_answer) = fill(&store, Kind::Lease).await;
-        assert!(size_at_answer < FILLED && size(&store) > FILLED);
-        assert_eq!(done.cost, done.hold, "nobody else writes");
+        let (result, size_at_reply) = fill(&store, Kind::Lease).await;
+        assert!(size_at_reply < FILL_BYTES && size(&store) > FILL_BYTES);
+        assert_eq!(result.cost, result.hold, "there is no other writer");
     }
 
     #[tokio::test]
-    async fn only_a_relay_that_outruns_others_gives_way_for_writing_back() {
-        for (kind, outruns, gives_way) in
+    async fn checkpoint_time_counts_only_when_the_relay_outruns_other_writers() {
+        for (kind, outruns, expected) in
             [(Kind::Lease, true, true), (Kind::Lease, false, false), (Kind::Apply, true, false)]
         {
             let (_dir, store) = store().await;
@@ -584,31 +604,31 @@ mod tests {
                     tokio::time::sleep(Writes::LATELY / 100).await;
                 }
             };
-            let done = tokio::select! {
+            let result = tokio::select! {
                 biased;
                 () = others_write => unreachable!(),
-                (done, _) = fill(&store, kind) => done,
+                (result, _) = fill(&store, kind) => result,
             };
-            assert_eq!(done.cost > done.hold, gives_way, "{kind:?}, outruns: {outruns}");
+            assert_eq!(result.cost > result.hold, expected, "{kind:?}, outruns: {outruns}");
         }
     }
 
     #[tokio::test]
-    async fn only_a_drain_beside_others_holds_the_log() {
+    async fn snapshot_is_pinned_only_for_a_drain_with_other_writers() {
         let (_dir, store) = store().await;
         let conn = Connection::open(store.path()).unwrap();
         conn.execute_batch("PRAGMA busy_timeout = 0; CREATE TABLE t (a)").unwrap();
         store.writes().note_progress(100, 0);
-        for is_relays in [true, false] {
+        for is_relay_internal in [true, false] {
             store.writes().note_others();
-            mind_log(&conn, &store, wal::PAGES_ALONE, is_relays);
+            mind_log(&conn, &store, wal::PAGES_ALONE, is_relay_internal);
             let is_busy: bool = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)).unwrap();
-            assert_eq!(is_busy, is_relays);
+            assert_eq!(is_busy, is_relay_internal);
         }
     }
 
     #[tokio::test]
-    async fn what_waits_for_company_is_committed_when_the_writer_ends() {
+    async fn delayed_jobs_are_committed_when_the_writer_stops() {
         let (_dir, store) = store().await;
         let args = WriterArgs {
             store,
@@ -621,9 +641,9 @@ mod tests {
         let writer = Writer::default();
         writer.seat(actor.clone());
         let job = |tx: &Transaction<'_>| Ok(tx.execute("DELETE FROM processed_events", [])?);
-        let (answer, drained) = tokio::join!(writer.write(Kind::Prune, job), async { actor.drain() });
+        let (result, drained) = tokio::join!(writer.write(Kind::Prune, job), async { actor.drain() });
         drained.unwrap();
-        assert_eq!(answer.unwrap(), 0);
+        assert_eq!(result.unwrap(), 0);
         task.await.unwrap();
     }
 }

@@ -1,4 +1,6 @@
-//! Signals that the WAL is large and still growing. Whoever notices a commit calls [`LogGrowth::check`], so nothing polls.
+//! Signals that the WAL is large and still growing.
+//!
+//! Components that observe a commit call [`WalGrowth::check`], so no polling is needed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,11 +12,11 @@ use outboxd_core::sqlite::holders::Holders;
 /// Growth in bytes after which a WAL that could not be restarted is tried again.
 pub(super) const STEP: u64 = LOG_LARGE / 4;
 
-/// See the module.
+/// Tracks the WAL length and wakes the checkpointer when it crosses a threshold.
 #[derive(Debug)]
 pub(in crate::database) struct LogGrowth {
     holders: Holders,
-    /// Length of the WAL in bytes after the last attempt to restart it; 0 once it has restarted.
+    /// The WAL length in bytes after the last attempt to restart it, or 0 once it has restarted.
     handled_at: AtomicU64,
     grown: Notify,
 }
@@ -24,21 +26,22 @@ impl LogGrowth {
         Self { holders, handled_at: AtomicU64::new(0), grown: Notify::new() }
     }
 
-    /// Call after a commit of any process.
+    /// Wakes the waiter if the threshold is exceeded. Call this after a commit by any process.
     pub(in crate::database) fn check(&self) {
         if self.is_exceeded() {
             self.grown.notify_one();
         }
     }
 
-    /// Waits until the WAL is at least [`LOG_LARGE`] long, and [`STEP`] longer than at the last [`Self::handled`].
+    /// Waits until the WAL is at least [`WAL_TRUNCATE_BYTES`] long and has grown by [`STEP_BYTES`] since the last
+    /// [`Self::mark_handled`].
     pub(in crate::database) async fn exceeded(&self) {
         while !self.is_exceeded() {
             self.grown.notified().await;
         }
     }
 
-    /// Call after an attempt to restart the WAL.
+    /// Records an attempt to restart the WAL.
     pub(in crate::database) fn handled(&self) {
         self.handled_at.store(self.holders.header().bytes(), Ordering::Relaxed);
     }
@@ -60,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growth_is_signalled_from_the_limit_on_and_then_once_per_step() {
+    fn growth_is_signalled_at_the_limit_and_then_once_per_step() {
         let dir = tempfile::tempdir().unwrap();
         let conn = Connection::open(dir.path().join("a.db")).unwrap();
         const SETUP: &str =

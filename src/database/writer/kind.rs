@@ -1,4 +1,4 @@
-//! What the writer is asked to do, how urgent that is, and when it has to be on disk.
+//! The kinds of write jobs, with the urgency and durability of each.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use crate::telemetry::metrics::Holder;
 use outboxd_core::relay::jobs::Follows;
 use outboxd_core::sqlite::connection::Synchronous;
 
-/// What a job is, for its urgency, its durability and the metrics.
+/// The kind of a write job, which determines its urgency, its durability and its label in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Lease,
     Settle(Follows),
     Release,
-    /// Who relays, and what becomes of the leases of an owner or a publisher before.
+    /// Leader election, and recovery of the leases of a previous leader or publisher.
     Own,
     Apply,
     /// A few inbound events, with no backlog behind them.
@@ -23,12 +23,14 @@ pub enum Kind {
     Operate,
 }
 
-/// How long what nobody waits for may wait for company. A settlement that joins the next lease costs no commit of its own,
-/// and pages with rows of several publishers are written once.
+/// How long a job that nothing waits for is delayed so that it can share a transaction.
+///
+/// Results that are recorded together with the next lease need no commit of their own, and pages that hold rows of
+/// several publishers are written only once.
 const COMPANY: Duration = Duration::from_millis(10);
 
 impl Kind {
-    /// Nobody but the relay needs to know of it.
+    /// Returns whether the job's changes matter only to the relay itself.
     pub(super) fn is_relays(self) -> bool {
         match self {
             Kind::Lease | Kind::Settle(_) | Kind::Release => true,
@@ -38,7 +40,7 @@ impl Kind {
         }
     }
 
-    /// For whom it holds the write lock, as the metrics name it.
+    /// Returns the metrics label for the time that this job holds the write lock.
     pub(super) fn holder(self) -> Holder {
         match self {
             Kind::Lease | Kind::Settle(_) | Kind::Release | Kind::Own => Holder::relay,
@@ -49,8 +51,9 @@ impl Kind {
         }
     }
 
-    /// How long it can wait for company; zero: somebody waits for it. Then it also goes ahead of the gaps that are left to
-    /// other writers, within a bound.
+    /// Returns how long the job may be delayed for batching.
+    ///
+    /// Zero means that a caller is waiting. Such a job may also skip the gaps left for other writers, up to a limit.
     pub(super) fn patience(self) -> Duration {
         match self {
             Kind::Settle(_) | Kind::Release | Kind::Prune => COMPANY,
@@ -60,9 +63,10 @@ impl Kind {
         }
     }
 
-    /// Beside an application with deferred write transactions: the least time since our last commit. Each commit can fail a
-    /// transaction that begins during it, above all one that syncs under the lock, so fewer and larger commits are safer.
-    /// `sync_hold` is how long such a transaction typically holds the lock.
+    /// Returns the minimum time since our last commit, for applications that use deferred write transactions.
+    ///
+    /// Each of our commits can fail a deferred transaction that begins during it, especially if it fsyncs under the
+    /// lock, so fewer and larger commits are safer. `sync_hold` is the typical lock hold time of such a commit.
     pub(super) fn spacing(self, sync_hold: Duration) -> Duration {
         match self {
             Kind::ApplyFew => (sync_hold * 400).clamp(Duration::from_millis(100), Duration::from_secs(1)),
@@ -72,35 +76,39 @@ impl Kind {
     }
 }
 
-/// Which commits need not be on disk before they are answered; all others are.
+/// The settings that let some commits be acknowledged before they are on disk. All other commits are synced first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Durability {
-    /// Level of settlements (`database.synchronous`).
+    /// The sync level for recording publish results (`database.synchronous`).
     pub settle: Synchronous,
-    /// `relay.barrier`.
+    /// Whether a lease is synced before its events are published (`relay.barrier`).
     pub barrier: bool,
 }
 
-/// When a commit has to be on disk.
+/// When a commit has to be on disk, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Due {
-    /// Whenever the next sync comes.
+    /// With the next fsync, whenever that happens.
     Later,
-    /// Before it is answered. Nobody but the relay acts on it, so the lock is free while the disk works.
+    /// Before the caller gets its reply. Only the relay acts on such a commit, so the lock is released before the
+    /// fsync.
     Answer,
-    /// Before anybody sees it.
+    /// Before the commit becomes visible.
     Commit,
 }
 
 impl Durability {
-    /// Losing a settlement in a power cut only repeats a publish, which the stream or the look before the send makes
-    /// harmless. The commit of a lease is the barrier against ghost events: everything that was read before it is on disk
-    /// once it is. Without the barrier nothing waits for the disk before an event goes out.
+    /// Returns when a job of this kind has to be on disk.
+    ///
+    /// Losing a recorded result in a power failure only repeats a publish, which the stream's deduplication or the
+    /// lookup before resending makes harmless. The commit of a lease is the barrier against phantom events: once it is
+    /// on disk, so is everything that was read before it. Without the barrier, events are published without waiting for
+    /// the disk.
     pub(super) fn of(self, kind: Kind) -> Due {
         match kind {
             Kind::Settle(_) if self.settle == Synchronous::Normal => Due::Later,
             Kind::Lease if !self.barrier => Due::Later,
-            // what a power cut brings back is removed again
+            // Rows that reappear after a power failure are deleted again.
             Kind::Prune => Due::Later,
             Kind::Settle(Follows::Part) => Due::Later,
             Kind::Lease | Kind::Settle(_) | Kind::Release | Kind::Own => Due::Answer,
