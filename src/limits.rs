@@ -1,136 +1,147 @@
-//! Named ceilings. Every queue and every loop of the daemon has one, and the relations between them are asserted.
+//! The daemon's limits. Every queue and loop has a named one, and their relations are asserted at compile time.
 
 use std::time::Duration;
 
-/// Those of the rules.
+/// The limits defined by the core crate.
 pub use outboxd_core::limits::*;
 
-/// Requests of HTTP that may wait at the writer at once; more are answered 429. Closed loops need no gate.
+/// HTTP requests that may wait for the writer at once. Further ones get a 429. Internal callers limit themselves.
 pub const WRITER_GATE: usize = 128;
 
-/// Connections to HTTP that are served at once, and requests of them that are at work. The difference is for new connections,
-/// which always find a place, and for health, which is no work.
+/// Open HTTP connections.
 pub const HTTP_CONNECTIONS: usize = 256;
+/// HTTP requests in progress. This is below [`HTTP_CONNECTIONS`], so that new connections and health checks always find
+/// a slot.
 pub const HTTP_REQUESTS: usize = 240;
 
-/// Shortest token of HTTP in bytes; the one of `http.token_file` may be shorter, with a warning.
+/// The minimum length of an HTTP token. A shorter one in `http.token_file` is accepted with a warning.
 pub const TOKEN: usize = 16;
 
-/// Headers of one request, and bytes that one connection buffers before they are asked for (the head of a request
-/// included).
+/// Headers in one request.
 pub const HTTP_HEADERS: usize = 64;
+/// Bytes that one connection reads ahead, including the request head.
 pub const HTTP_BUFFER: usize = 64 * 1_024;
 
-/// A connection that neither asks nor takes for this long is closed; so is one whose head is not complete by then.
+/// A connection is closed after this long without reads or writes, or without a complete request head.
 pub const HTTP_IDLE: Duration = Duration::from_secs(30);
 
-/// Time in which the body of a request must be there. A stream of NDJSON has [`HTTP_STREAM_TIME`].
+/// The time limit for receiving a request body. NDJSON streams use [`HTTP_STREAM_TIMEOUT`] instead.
 pub const HTTP_BODY_TIME: Duration = Duration::from_secs(30);
 
-/// Largest body in bytes; a stream of NDJSON has none.
+/// The maximum size of a request body in bytes. NDJSON streams have no size limit.
 pub const HTTP_BODY: usize = 8 * 1_024 * 1_024;
 
-/// Bytes of bodies that are held for all requests together; beyond it they are answered 429.
+/// Body bytes buffered across all requests. Requests that would exceed this get a 429.
 pub const HTTP_HELD: usize = 64 * 1_024 * 1_024;
 
-/// Most lines of a stream that are committed together, about [`WRITER_HOLD`] of lock, and bytes from which on they are.
+/// Lines of an NDJSON stream that are committed together. They hold the lock for about [`WRITER_HOLD`].
 pub const HTTP_GROUP: usize = 512;
+/// The size at which a group is committed even if it has fewer lines.
 pub const HTTP_GROUP_BYTES: usize = 512 * 1_024;
 
-/// How long the first line of a group waits for others to be committed with.
+/// How long the first line of a group waits for further lines.
 pub const HTTP_GROUP_WAIT: Duration = Duration::from_millis(1);
 
-/// Groups whose results wait for a client that does not read yet: about 1 MiB of results.
+/// Groups whose results are buffered for a client that is not reading yet, about 1 MiB in total.
 pub const HTTP_UNREAD_GROUPS: usize = 64;
 
-/// Most lines of one stream, and longest time that it may take.
+/// Lines in one NDJSON stream.
 pub const HTTP_STREAM_LINES: u64 = 1_000_000;
+/// The maximum duration of one NDJSON stream.
 pub const HTTP_STREAM_TIME: Duration = Duration::from_secs(3_600);
 
-/// How long a request waits for its commit, or for the database, before it is told to come again.
+/// How long a request waits for its commit, or for a read, before the client is told to retry.
 pub const HTTP_COMMIT: Duration = Duration::from_secs(10);
 
-/// Bytes and time in which the rest of a refused body is read, so that its sender sees the answer and no reset.
+/// Bytes of a rejected body that are read and discarded, so that the client sees the response instead of a reset.
 pub const HTTP_LINGER: usize = 32 * 1_024 * 1_024;
+/// The time limit for discarding a rejected body.
 pub const HTTP_LINGER_TIME: Duration = Duration::from_secs(2);
 
-/// Longest time of the application for one inbound event that is posted to it, and what is left of it at a stop.
+/// How long the application may take to handle one inbound event that is delivered over HTTP.
 pub const POST: Duration = Duration::from_secs(30);
+/// How long shutdown waits for HTTP deliveries in progress.
 pub const POST_END: Duration = Duration::from_secs(5);
 
-/// The sign of another relay in bytes, relays that are remembered, and signs that wait to be read: anybody may send them.
+/// The size of another relay's announcement. Any NATS client can send announcements, hence this limit and the next two.
 pub const SIGN: usize = 1_024;
+/// Other relays that are remembered.
 pub const SIGNS: usize = 64;
+/// Announcements that are buffered until they are read.
 pub const SIGNS_UNREAD: usize = 16;
 
-/// Answer to a publish in bytes, and answers to one publish that are looked into, which costs a request each. Whoever reads an
-/// event by a plain subscription sees where it is answered; JetStream's own ack is believed without a look.
+/// The size of a reply to a publish. Any subscriber to an event sees its reply subject and can reply.
 pub const ACK: usize = 4 * 1_024;
+/// Replies to one publish that are verified, at the cost of one request each. An ack that comes from JetStream itself
+/// needs no verification.
 pub const DOUBTFUL_ACKS: u32 = 8;
 
-/// Answer of the JetStream API in bytes, other than a message.
+/// The size of a JetStream API response, other than one that carries a message.
 pub const API_ANSWER: usize = 8 * 1_024 * 1_024;
 
-/// Bytes of messages that one connection reads back from the stream at the same time. They are whatever somebody published.
-/// A larger one is read alone.
+/// Message bytes that one connection reads from the stream at once. Any client may have published them. A larger
+/// message is read on its own.
 pub const READ_BACK: usize = 32 * 1_024 * 1_024;
 
-/// Bytes of inbound messages that are applied together. An inbox has five times as much in memory at most, and single messages
+/// Bytes of inbound messages that are applied together. An inbox buffers at most five times this, plus single messages
 /// that are larger.
 pub const INBOX_BATCH_BYTES: usize = 8 * 1_024 * 1_024;
 
-/// Time one write transaction of the daemon should hold the lock at most; more work waits for the next one.
+/// How long one write transaction should hold the lock. Remaining jobs wait for the next transaction.
 pub const WRITER_HOLD: Duration = Duration::from_millis(5);
 
-/// Bytes of the write-ahead log from which on it is cut down: four times what SQLite's own checkpoints let it reach.
+/// The WAL size above which it is truncated: four times what SQLite's automatic checkpoints let it reach.
 pub const LOG_LARGE: u64 = 16 * 1_024 * 1_024;
 
-/// Bytes of the write-ahead log from which on a reader that keeps it is named.
+/// The WAL size above which a reader that prevents truncation is reported.
 pub const LOG_ALARM: u64 = 64 * 1_024 * 1_024;
 
-/// Bytes left on the disk below which it is tried whether the database can still be written.
+/// The free disk space below which the daemon probes whether the database is still writable.
 pub const DISK_TIGHT: u64 = 1_024 * 1_024;
 
-/// Longest wait of the waking thread without a look at the database: the safety net under inotify.
+/// The interval of the commit watcher's fallback poll, in case inotify misses a commit.
 pub const SAFETY_POLL: Duration = Duration::from_millis(500);
 
-/// Longest path of a unix socket (`sun_path` of Linux, less its final zero byte).
+/// The maximum length of a Unix socket path: Linux's `sun_path` without the terminating NUL.
 pub const SOCKET_PATH: usize = 107;
 
-/// Longest round of a loop of the daemon without a sign of life; beyond it the loop is stuck and `/livez` is red. An fsync
-/// of a slow card takes a second now and then.
+/// How long a loop may go without a heartbeat before it counts as stuck and `/livez` fails. An fsync on a slow SD card
+/// occasionally takes a second.
 pub const STALL: Duration = Duration::from_secs(5);
 
-/// Warnings and errors of the log that the dashboard shows.
+/// Recent warnings and errors that the dashboard shows.
 pub const RECENT_LINES: usize = 50;
 
-/// Attempts that did not publish and are remembered, over all events.
+/// Failed publish attempts that are remembered, across all events.
 pub const ATTEMPTS: usize = 1_000;
 
-/// The past that the dashboard shows: a sample every [`HISTORY_PACE`] for an hour, and the worst of each
-/// [`HISTORY_MERGED`] of them for a day. About 60 KiB in all.
+/// The sampling interval of the dashboard's history, which takes about 60 KiB in total.
 pub const HISTORY_PACE: Duration = Duration::from_secs(10);
+/// Samples kept for the last hour.
 pub const HISTORY_HOUR: usize = 360;
+/// Samples that are merged, by taking the worst, into one point of the last day.
 pub const HISTORY_MERGED: usize = 30;
+/// Merged points kept for the last day.
 pub const HISTORY_DAY: usize = 288;
 
-/// Keys for the dashboard that are valid at once, and for how long each is.
+/// Dashboard keys that are valid at the same time.
 pub const DASHBOARD_KEYS: usize = 32;
 pub const DASHBOARD_KEY_LIFE: Duration = Duration::from_secs(12 * 3_600);
 
-/// Rows that a list over HTTP has at most, and how long is searched for them.
+/// Rows in one HTTP list response.
 pub const HTTP_LIST: u32 = 500;
+/// The time limit of the search for those rows.
 pub const HTTP_SEARCH: Duration = Duration::from_secs(2);
 
-/// How long a pause is waited for until every relay obeys it. What is in flight then ends within `relay.ack_wait`, over a slow line
-/// later.
+/// How long `pause` waits for every relay to stop publishing. Requests still in flight then finish within
+/// `relay.ack_wait`, or later on a slow connection.
 pub const PAUSE_WAIT: Duration = Duration::from_secs(10);
 
 const _: () = assert!(LOG_LARGE < LOG_ALARM);
-// messages are read back in base64, and a server ends a connection on which 64 MB wait for the client
+// Stored messages are read as base64, and the server closes a connection that has 64 MB pending.
 const _: () = assert!(READ_BACK / 3 * 4 < 64_000_000);
-// a handler that is stopped is no loop that is stuck
+// An inbox handler that runs into its time limit must not make the writer look stuck.
 const _: () = assert!(HANDLER.as_millis() + INBOX_HOLD.as_millis() < STALL.as_millis());
-// whatever waits at the writer leaves connections for those who only look
+// Requests that wait for the writer must leave connections for read-only requests.
 const _: () = assert!(WRITER_GATE * 2 <= HTTP_CONNECTIONS && HTTP_REQUESTS < HTTP_CONNECTIONS);
 const _: () = assert!(EVENT_BYTES <= HTTP_BODY && HTTP_BODY <= HTTP_HELD && HTTP_BODY <= HTTP_LINGER);

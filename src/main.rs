@@ -1,7 +1,7 @@
-//! Arguments in, exit code out; everything else is in the library.
+//! The `outboxd` executable, a thin wrapper around [`outboxd::cli::main`].
 
-/// Events are read on one thread, published on another and settled on a third: memory that goes such ways is what the
-/// system's allocator is slow at (docs/adr/0005).
+/// Events are read on one thread, published on another and recorded on a third. The system allocator is slow at freeing
+/// memory across threads (docs/adr/0005).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,7 +1,9 @@
-//! SIGTERM, SIGINT and SIGHUP as a stream of [`Signal`]: the first stop drains, a later one stops at once.
+//! Turns SIGTERM, SIGINT and SIGHUP into a stream of [`Signal`]s. The first stop signal starts a graceful shutdown, and
+//! a later one stops immediately.
 //!
-//! Installed before anything else of the daemon, so that a SIGHUP during the start reloads and does not kill. Inside of
-//! another program the signals stay its own, and it says the same by a channel.
+//! The handlers are installed before the rest of the daemon starts, so that a SIGHUP during startup reloads instead of
+//! killing the process. An embedded daemon leaves the process's signals alone and receives the same requests through a
+//! channel.
 
 use std::io;
 use std::time::Duration;
@@ -10,28 +12,28 @@ use tokio::signal::unix::{Signal as Source, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Stops within this time of the first are the same stop: `timeout` and some process managers signal the process and then
-/// its group, and a terminal does it beside them.
+/// Stop signals within this time of the first count as one. `timeout` and some process managers signal the process and
+/// then its group, and a terminal may send its own signal too.
 const ECHO: Duration = Duration::from_millis(500);
 
-/// What an operator or the service manager asks for.
+/// A request from an operator or the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// Drain and stop within the grace time: the first SIGTERM or SIGINT.
+    /// Drain and stop within the grace period. Caused by the first SIGTERM or SIGINT.
     Stop,
-    /// Stop at once: a SIGTERM or SIGINT that comes [`ECHO`] or more after the first of either kind.
+    /// Stop immediately. Caused by a SIGTERM or SIGINT at least [`DEBOUNCE`] after the first of either kind.
     StopNow,
-    /// Read the configuration again: SIGHUP.
+    /// Reload the configuration. Caused by SIGHUP.
     Reload,
 }
 
-/// Where they come from. Signals of one kind that arrive before they are read count once, as with the kernel.
+/// A receiver of [`Signal`]s. As in the kernel, unread process signals of the same kind are coalesced.
 #[derive(Debug)]
 pub struct Signals {
     from: Origin,
-    /// Seen by [`Signals::stop_asked`] and not answered yet.
+    /// Received by [`Signals::stop_requested`] but not yet returned by [`Signals::next`].
     kept: Option<Signal>,
-    /// When the first stop was taken.
+    /// When the first stop was returned.
     stopping: Option<Instant>,
 }
 
@@ -42,7 +44,7 @@ enum Origin {
 }
 
 impl Signals {
-    /// Takes the three signals over. Needs a tokio runtime with io and signals enabled.
+    /// Installs the signal handlers. Requires a Tokio runtime with I/O enabled.
     pub fn install() -> io::Result<Self> {
         let from = Origin::Process {
             terminate: signal(SignalKind::terminate())?,
@@ -52,26 +54,28 @@ impl Signals {
         Ok(Self { from, kept: None, stopping: None })
     }
 
-    /// Of the program that the daemon is a part of; the signals of the process are not touched.
+    /// Creates a receiver that an embedding program controls through the returned sender. No signal handlers are
+    /// installed.
     pub fn of_owner() -> (mpsc::UnboundedSender<Signal>, Self) {
         let (sender, receiver) = mpsc::unbounded_channel();
         (sender, Self { from: Origin::Owner(receiver), kept: None, stopping: None })
     }
 
-    /// Whether the process is the daemon's own, and not that of a program around it.
+    /// Returns whether this receives process signals, which means that the daemon is not embedded.
     pub fn are_of_process(&self) -> bool {
         matches!(self.from, Origin::Process { .. })
     }
 
-    /// Returns once a stop was asked for, and leaves it to [`Signals::next`]: for work that must not hold it up.
+    /// Waits for a stop request without consuming it, so that long-running work can be cancelled. [`Signals::next`]
+    /// still returns the request.
     pub async fn stop_asked(&mut self) {
         while !matches!(self.kept, Some(Signal::Stop | Signal::StopNow)) {
-            // a reload that is asked for meanwhile is one more, afterwards; a stop goes before it
+            // A reload received in the meantime stays pending, unless a stop replaces it.
             self.kept = Some(self.receive().await);
         }
     }
 
-    /// The next one. Can be dropped and called again without losing any; a stop goes before a reload.
+    /// Returns the next signal. A stop takes precedence over a reload. This method is cancel safe.
     pub async fn next(&mut self) -> Signal {
         loop {
             let signal = match self.kept.take() {
@@ -98,9 +102,9 @@ impl Signals {
                 _ = interrupt.recv() => Signal::Stop,
                 _ = hangup.recv() => Signal::Reload,
             },
-            Origin::Owner(orders) => match orders.recv().await {
+            Origin::Owner(channel) => match channel.recv().await {
                 Some(signal) => signal,
-                // nobody is left to say anything
+                // The sender is gone, so no further signal can arrive.
                 None => std::future::pending().await,
             },
         }
@@ -116,16 +120,16 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(10), signals.next()).await.expect("no signal within 10 s")
     }
 
-    // one test, because the signals of a process belong to all its tests
+    // This is a single test because signals are delivered to the whole test process.
     #[tokio::test]
-    async fn the_first_stop_drains_and_a_second_of_either_kind_stops_at_once() {
+    async fn first_stop_drains_and_second_stops_immediately() {
         let mut signals = Signals::install().unwrap();
         kill_process(getpid(), Number::HUP).unwrap();
         assert_eq!(next(&mut signals).await, Signal::Reload);
         kill_process(getpid(), Number::INT).unwrap();
-        tokio::time::timeout(Duration::from_secs(10), signals.stop_asked()).await.expect("it was asked");
+        tokio::time::timeout(Duration::from_secs(10), signals.stop_asked()).await.expect("no stop request within 10 s");
         signals.stop_asked().await;
-        assert_eq!(next(&mut signals).await, Signal::Stop, "who only looks takes nothing away");
+        assert_eq!(next(&mut signals).await, Signal::Stop, "waiting for a stop must not consume it");
         kill_process(getpid(), Number::HUP).unwrap();
         assert_eq!(next(&mut signals).await, Signal::Reload);
         tokio::time::sleep(ECHO).await;
@@ -134,11 +138,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stops_within_half_a_second_are_one() {
-        let (orders, mut signals) = Signals::of_owner();
+    async fn stops_within_half_a_second_count_as_one() {
+        let (channel, mut signals) = Signals::of_owner();
         let mut stop_after = async |wait: Duration| {
             tokio::time::sleep(wait).await;
-            orders.send(Signal::Stop).unwrap();
+            channel.send(Signal::Stop).unwrap();
             tokio::time::timeout(Duration::from_millis(1), signals.next()).await.ok()
         };
         assert_eq!(stop_after(Duration::ZERO).await, Some(Signal::Stop));
