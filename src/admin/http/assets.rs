@@ -1,4 +1,4 @@
-//! `/v1/assets/{id}`: the example domain with optimistic concurrency. The version is the entity tag.
+//! `/v1/assets/{id}`, the example domain. Updates use optimistic concurrency, with the asset's version as its ETag.
 
 use std::time::Instant;
 
@@ -25,49 +25,49 @@ use outboxd_core::outbox::submit::Submission;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::time;
 
-/// The id in the path of a request.
+/// The asset ID extracted from the request path.
 type AssetPath = Result<Path<String>, PathRejection>;
 
-/// An asset as it is now.
+/// Returns the current state of an asset.
 pub(super) async fn get(State(app): State<App>, path: AssetPath) -> Answer {
     let id = id(path)?;
-    let asked = id.clone();
+    let asset_id = id.clone();
     let found = app.services.ingest.read(move |conn| {
-        let Some(asset) = assets::get(conn, &asked)? else { return Ok(None) };
-        let event = assets::event_of(conn, &asked, asset.version)?;
+        let Some(asset) = assets::get(conn, &asset_id)? else { return Ok(None) };
+        let event = assets::event_of(conn, &asset_id, asset.version)?;
         Ok(Some((asset, event)))
     });
-    let found = found.await.map_err(|trouble| troubled(&app, &trouble))?;
+    let found = found.await.map_err(|error| troubled(&app, &error))?;
     let (asset, event) = found.ok_or_else(|| missing(StatusCode::NOT_FOUND, &id))?;
     Ok(respond(&answer(StatusCode::OK, &asset, event.as_deref())))
 }
 
-/// Makes an asset, or changes it where it is as the caller has seen it.
+/// Creates an asset, or updates it if the request's precondition holds.
 pub(super) async fn put(State(app): State<App>, path: AssetPath, headers: HeaderMap, body: Body) -> Answer {
     let (id, seen, key) = match asked(path, &headers) {
-        Ok(asked) => asked,
+        Ok(head) => head,
         Err(problem) => return Err(body::linger(body.into_data_stream(), problem).await),
     };
-    let (bytes, held) = body::read(&app.services.ingest, body, limits::EVENT_BYTES).await?;
+    let (bytes, reservation) = body::read(&app.services.ingest, body, limits::EVENT_BYTES).await?;
     let (name, material) = content(&bytes)?;
-    let (wanted, clock) = (Wanted { id, seen, key, name, material }, app.services.clock.clone());
-    let refusal = unpublishable(&wanted, &submission(&app, Extras::default()));
-    let job = move |tx: &rusqlite::Transaction<'_>| change(tx, &wanted, refusal.as_deref(), clock.now());
-    let begun = Instant::now();
-    let written = app.services.ingest.write(Kind::Asset, Some(held), Patience::None, job).await;
-    app.services.metrics.ingest_committed(begun.elapsed());
-    let answer = written.map_err(|trouble| troubled(&app, &trouble))??;
-    Ok(respond(&answer))
+    let (put, clock) = (Wanted { id, seen, key, name, material }, app.services.clock.clone());
+    let rejection = unpublishable(&put, &submission(&app, Extras::default()));
+    let job = move |tx: &rusqlite::Transaction<'_>| change(tx, &put, rejection.as_deref(), clock.now());
+    let started = Instant::now();
+    let written = app.services.ingest.write(Kind::Asset, Some(reservation), Patience::None, job).await;
+    app.services.metrics.ingest_committed(started.elapsed());
+    let response = written.map_err(|error| troubled(&app, &error))??;
+    Ok(respond(&response))
 }
 
-/// What stands before the body: the id, what the caller has seen, its key.
+/// Parses the asset ID, the precondition and the idempotency key.
 fn asked(path: AssetPath, headers: &HeaderMap) -> Result<(String, Seen, Option<String>), Problem> {
     let id = id(path)?;
     Media::of(headers, &[Media::Json])?;
     Ok((id, seen(headers)?, key(headers)?))
 }
 
-/// A change as it was asked for.
+/// A parsed `PUT` request.
 struct Wanted {
     id: String,
     seen: Seen,
@@ -77,17 +77,17 @@ struct Wanted {
 }
 
 /// Returns why the relay could never publish the event of this change, if there is a reason.
-fn unpublishable(wanted: &Wanted, submission: &Submission) -> Option<String> {
+fn unpublishable(put: &Wanted, submission: &Submission) -> Option<String> {
     // The id and the version are assigned in the transaction; these stand-ins are at least as long.
     let envelope = Envelope {
         event_id: "00000000-0000-0000-0000-000000000000",
-        event_type: if wanted.seen == Seen::Nothing { "asset.created" } else { "asset.updated" },
+        event_type: if put.seen == Seen::Nothing { "asset.created" } else { "asset.updated" },
         schema_version: 1,
         aggregate_type: "asset",
-        aggregate_id: &wanted.id,
+        aggregate_id: &put.id,
         aggregate_version: limits::VERSION,
         occurred_at: &time::rfc3339(submission.now),
-        data: json!({"name": wanted.name, "material": wanted.material}),
+        data: json!({"name": put.name, "material": put.material}),
     };
     let event = NewEvent {
         event_id: envelope.event_id.into(),
@@ -101,32 +101,34 @@ fn unpublishable(wanted: &Wanted, submission: &Submission) -> Option<String> {
     submission.refusal(&event)
 }
 
-/// The transaction; the inner error is a change that it refuses. An answer is kept only where something was written: a refused
-/// change is judged again.
+/// Applies the request in the transaction. The inner error is a rejection.
+///
+/// The response is stored under the idempotency key only if something was written, so a rejected request is evaluated
+/// again when it is retried.
 fn change(
     tx: &rusqlite::Transaction<'_>,
-    wanted: &Wanted,
-    refusal: Option<&str>,
+    put: &Wanted,
+    rejection: Option<&str>,
     now: i64,
 ) -> Result<Result<Value, Problem>, StoreError> {
-    let Wanted { id, seen, key, name, material } = wanted;
-    // the precondition is no part of it: who did not hear the answer may have read the asset again since
+    let Wanted { id, seen, key, name, material } = put;
+    // The precondition is left out, because a client that missed the response may have read the asset again since.
     let request = json!({"put": id, "name": name, "material": material}).to_string();
     if let Some(key) = key
-        && let Some(kept) = idempotency::recall(tx, key, now)?
+        && let Some(stored) = idempotency::recall(tx, key, now)?
     {
-        let answer = serde_json::from_str(&kept.answer).ok().filter(|_| kept.request == request);
-        let what = "this Idempotency-Key was used for another request within 24 h; take a new key";
-        return Ok(answer.ok_or_else(|| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, what)));
+        let response = serde_json::from_str(&stored.answer).ok().filter(|_| stored.request == request);
+        let detail = "this Idempotency-Key was used for a different request in the last 24 h; use a new key";
+        return Ok(response.ok_or_else(|| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)));
     }
-    if let Some(why) = refusal {
-        return Ok(Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why)));
+    if let Some(reason) = rejection {
+        return Ok(Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, reason)));
     }
-    let answer = match assets::put(tx, id, seen, name, material, now)? {
+    let response = match assets::put(tx, id, seen, name, material, now)? {
         Change::Conflict { current } => {
-            let what =
-                format!("asset {id} is at version {current}; read it again and decide again, nothing was written");
-            return Ok(Err(Problem::new(StatusCode::PRECONDITION_FAILED, what)
+            let detail =
+                format!("asset {id} is at version {current}; nothing was written, read it again before retrying");
+            return Ok(Err(Problem::new(StatusCode::PRECONDITION_FAILED, detail)
                 .with("asset_id", id.as_str())
                 .with("version", current)
                 .header(header::ETAG, tag(current))));
@@ -138,12 +140,12 @@ fn change(
         }
     };
     if let Some(key) = key {
-        idempotency::keep(tx, key, &Kept { request, answer: answer.to_string() }, now)?;
+        idempotency::keep(tx, key, &Kept { request, answer: response.to_string() }, now)?;
     }
-    Ok(Ok(answer))
+    Ok(Ok(response))
 }
 
-/// An answer as it can be kept: its status and its body.
+/// Returns the status and body of a response as JSON, so that it can be stored under an idempotency key.
 fn answer(code: StatusCode, asset: &assets::Asset, event_id: Option<&str>) -> Value {
     json!({"status": code.as_u16(), "body": {
         "asset_id": asset.asset_id, "name": asset.name, "material": asset.material, "version": asset.version,
@@ -151,10 +153,10 @@ fn answer(code: StatusCode, asset: &assets::Asset, event_id: Option<&str>) -> Va
     }})
 }
 
-fn respond(answer: &Value) -> Response {
-    let code = answer["status"].as_u64().and_then(|code| StatusCode::from_u16(code as u16).ok());
-    let mut response = json_response(code.unwrap_or(StatusCode::OK), &answer["body"]);
-    if let Some(version) = answer["body"]["version"].as_i64() {
+fn respond(stored: &Value) -> Response {
+    let code = stored["status"].as_u64().and_then(|code| StatusCode::from_u16(code as u16).ok());
+    let mut response = json_response(code.unwrap_or(StatusCode::OK), &stored["body"]);
+    if let Some(version) = stored["body"]["version"].as_i64() {
         response.headers_mut().insert(header::ETAG, tag(version));
     }
     response
@@ -169,45 +171,48 @@ fn missing(status: StatusCode, id: &str) -> Problem {
 }
 
 fn id(path: AssetPath) -> Result<String, Problem> {
-    let Path(id) = path.map_err(|rejection| bad(format!("the id of the asset: {}", rejection.body_text())))?;
+    let Path(id) = path.map_err(|rejection| bad(format!("invalid asset id: {}", rejection.body_text())))?;
     if refuse_word(&id).is_some() {
-        return Err(bad(format!("the id of an asset has 1 to {} characters and no zero byte", limits::WORD)));
+        return Err(bad(format!("an asset id must have 1 to {} characters and no NUL byte", limits::WORD)));
     }
     Ok(id)
 }
 
-/// What the caller has seen, by its preconditions.
+/// Parses `If-Match` and `If-None-Match`. Exactly one of them is required.
 fn seen(headers: &HeaderMap) -> Result<Seen, Problem> {
     let list = |name: HeaderName| -> Result<Option<String>, Problem> {
         let values: Result<Vec<&str>, _> = headers.get_all(&name).iter().map(HeaderValue::to_str).collect();
-        let values = values.map_err(|_| bad("an entity tag here is a version in quotes, such as \"3\""))?;
+        let values = values.map_err(|_| bad("an entity tag must be a quoted version, such as \"3\""))?;
         Ok((!values.is_empty()).then(|| values.join(",")))
     };
     match (list(header::IF_MATCH)?, list(header::IF_NONE_MATCH)?) {
         (None, None) => {
-            let what = "say which version you know: If-Match: \"VERSION\" to change, If-None-Match: * to create";
-            Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, what))
+            let detail = "a precondition is required: If-Match: \"VERSION\" to update, or If-None-Match: * to create";
+            Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, detail))
         }
         (None, Some(none)) if none.trim() == "*" => Ok(Seen::Nothing),
-        (None, Some(_)) => Err(bad("If-None-Match takes only * here: create it where there is none")),
-        (Some(_), Some(_)) => Err(bad("give If-Match or If-None-Match, not both")),
+        (None, Some(_)) => Err(bad("If-None-Match supports only *, which creates the asset if it does not exist")),
+        (Some(_), Some(_)) => Err(bad("send either If-Match or If-None-Match, not both")),
         (Some(tags), None) if tags.trim() == "*" => Ok(Seen::Any),
         (Some(tags), None) => {
             let versions = versions(&tags);
-            versions.map(Seen::Versions).ok_or_else(|| bad("If-Match takes versions in quotes, such as \"3\", or *"))
+            versions
+                .map(Seen::Versions)
+                .ok_or_else(|| bad("If-Match must be * or a list of quoted versions, such as \"3\""))
         }
     }
 }
 
-/// The versions of a list of entity tags. A weak one matches nothing (RFC 9110, 13.1.1), one that is no version neither.
+/// Parses a list of entity tags into versions. Weak tags (RFC 9110, 13.1.1) and tags that are not versions match
+/// nothing.
 fn versions(tags: &str) -> Option<Vec<i64>> {
     let mut versions = Vec::new();
     let mut rest = tags.trim();
     loop {
         let (weak, tag) = rest.strip_prefix("W/").map_or((false, rest), |tag| (true, tag));
         let (inner, after) = tag.strip_prefix('"')?.split_once('"')?;
-        let is_ours = !weak && inner.bytes().all(|b| b.is_ascii_digit()) && !inner.starts_with('0');
-        versions.extend(inner.parse::<i64>().ok().filter(|_| is_ours));
+        let is_version = !weak && inner.bytes().all(|b| b.is_ascii_digit()) && !inner.starts_with('0');
+        versions.extend(inner.parse::<i64>().ok().filter(|_| is_version));
         rest = after.trim_start();
         if rest.is_empty() {
             return Some(versions);
@@ -216,48 +221,50 @@ fn versions(tags: &str) -> Option<Vec<i64>> {
     }
 }
 
-/// `Idempotency-Key`, with or without the quotes of a structured field.
+/// Parses `Idempotency-Key`, with or without the quotes of a structured field.
 fn key(headers: &HeaderMap) -> Result<Option<String>, Problem> {
     let mut values = headers.get_all("idempotency-key").iter();
     let Some(value) = values.next() else { return Ok(None) };
     let text = value.to_str().unwrap_or("").trim();
     let bare = text.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(text);
     if bare.is_empty() || bare.len() > 255 || values.next().is_some() {
-        return Err(bad("Idempotency-Key must be given once, with 1 to 255 characters of ASCII"));
+        return Err(bad("Idempotency-Key must appear once and have 1 to 255 ASCII characters"));
     }
     Ok(Some(bare.to_owned()))
 }
 
-/// `{"name","material"}` and nothing else.
+/// Parses a JSON object with exactly the members `name` and `material`.
 fn content(bytes: &[u8]) -> Result<(String, String), Problem> {
-    let unfit = |pointer: &str, what: String| {
-        Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, what).with("pointer", pointer))
+    let invalid = |pointer: &str, detail: String| {
+        Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail).with("pointer", pointer))
     };
     let Object(members) = match serde_json::from_str(body::json_text(bytes)?) {
         Ok(members) => members,
-        Err(error) if error.is_data() => return unfit("", "an asset is a JSON object with name and material".into()),
-        Err(error) => return Err(bad(format!("no JSON: {error}"))),
+        Err(error) if error.is_data() => {
+            return invalid("", "an asset must be a JSON object with name and material".into());
+        }
+        Err(error) => return Err(bad(format!("invalid JSON: {error}"))),
     };
     let (mut name, mut material) = (None, None);
     for (member, value) in members {
         let pointer = format!("/{}", member.replace('~', "~0").replace('/', "~1"));
-        let place = match member.as_str() {
+        let field = match member.as_str() {
             "name" => &mut name,
             "material" => &mut material,
-            _ => return unfit(&pointer, format!("{member:?} is no member of an asset: name and material are")),
+            _ => return invalid(&pointer, format!("unknown member {member:?}; an asset has name and material")),
         };
-        let Value::String(text) = value else { return unfit(&pointer, format!("{member} must be a string")) };
-        if let Some(wrong) = refuse_word(&text) {
-            return unfit(&pointer, format!("{member} {wrong}"));
+        let Value::String(text) = value else { return invalid(&pointer, format!("{member} must be a string")) };
+        if let Some(reason) = refuse_word(&text) {
+            return invalid(&pointer, format!("{member} {reason}"));
         }
-        if place.replace(text).is_some() {
-            return unfit(&pointer, format!("{member} is given twice"));
+        if field.replace(text).is_some() {
+            return invalid(&pointer, format!("{member} appears twice"));
         }
     }
     match (name, material) {
         (Some(name), Some(material)) => Ok((name, material)),
-        (None, _) => unfit("/name", "name is missing".into()),
-        (Some(_), None) => unfit("/material", "material is missing".into()),
+        (None, _) => invalid("/name", "name is missing".into()),
+        (Some(_), None) => invalid("/material", "material is missing".into()),
     }
 }
 
@@ -265,7 +272,7 @@ fn content(bytes: &[u8]) -> Result<(String, String), Problem> {
 mod tests {
     use super::*;
 
-    fn of(pairs: &[(HeaderName, &'static str)]) -> Result<Seen, u16> {
+    fn parse(pairs: &[(HeaderName, &'static str)]) -> Result<Seen, u16> {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
             headers.append(name.clone(), HeaderValue::from_static(value));
@@ -274,27 +281,27 @@ mod tests {
     }
 
     #[test]
-    fn preconditions_are_entity_tags_that_are_versions() {
+    fn preconditions_are_parsed_as_versions() {
         use header::{IF_MATCH, IF_NONE_MATCH};
-        assert_eq!(of(&[]), Err(428));
-        assert_eq!(of(&[(IF_NONE_MATCH, "*")]), Ok(Seen::Nothing));
-        assert_eq!(of(&[(IF_MATCH, "*")]), Ok(Seen::Any));
-        let versions = |tags: &'static str| of(&[(IF_MATCH, tags)]);
+        assert_eq!(parse(&[]), Err(428));
+        assert_eq!(parse(&[(IF_NONE_MATCH, "*")]), Ok(Seen::Nothing));
+        assert_eq!(parse(&[(IF_MATCH, "*")]), Ok(Seen::Any));
+        let versions = |tags: &'static str| parse(&[(IF_MATCH, tags)]);
         assert_eq!(versions("\"3\""), Ok(Seen::Versions(vec![3])));
         assert_eq!(versions(" \"3\" , \"4\",W/\"5\""), Ok(Seen::Versions(vec![3, 4])), "a weak tag matches nothing");
         for other in ["\"\"", "\"x\"", "\"1.5\"", "\"-1\"", "\"03\"", "\"9223372036854775808\"", "\"a,b\""] {
-            assert_eq!(versions(other), Ok(Seen::Versions(vec![])), "{other}: another version than any");
+            assert_eq!(versions(other), Ok(Seen::Versions(vec![])), "{other} matches no version");
         }
         for bad in ["3", "", "\"3", "\"3\" \"4\"", "\"3\",", "many", "'3'"] {
             assert_eq!(versions(bad), Err(400), "{bad}");
         }
-        assert_eq!(of(&[(IF_MATCH, "\"3\""), (IF_MATCH, "\"4\"")]), Ok(Seen::Versions(vec![3, 4])));
-        assert_eq!(of(&[(IF_NONE_MATCH, "\"3\"")]), Err(400));
-        assert_eq!(of(&[(IF_MATCH, "*"), (IF_NONE_MATCH, "*")]), Err(400));
+        assert_eq!(parse(&[(IF_MATCH, "\"3\""), (IF_MATCH, "\"4\"")]), Ok(Seen::Versions(vec![3, 4])));
+        assert_eq!(parse(&[(IF_NONE_MATCH, "\"3\"")]), Err(400));
+        assert_eq!(parse(&[(IF_MATCH, "*"), (IF_NONE_MATCH, "*")]), Err(400));
     }
 
     #[test]
-    fn an_asset_is_its_name_and_its_material() {
+    fn asset_body_requires_exactly_name_and_material() {
         let read =
             |text: &str| content(text.as_bytes()).map_err(|p| (p.status.as_u16(), p.json().get("pointer").cloned()));
         assert_eq!(read(r#"{"material":"S45C","name":"油圧"}"#), Ok(("油圧".into(), "S45C".into())));
@@ -315,19 +322,19 @@ mod tests {
     }
 
     #[test]
-    fn an_idempotency_key_is_one_short_text() {
-        let of = |values: &[&'static str]| {
+    fn idempotency_key_must_be_a_single_nonempty_value() {
+        let parse = |values: &[&'static str]| {
             let mut headers = HeaderMap::new();
             for value in values {
                 headers.append("idempotency-key", HeaderValue::from_static(value));
             }
             key(&headers).map_err(|problem| problem.status.as_u16())
         };
-        assert_eq!(of(&[]), Ok(None));
-        assert_eq!(of(&["abc-1"]), Ok(Some("abc-1".into())));
-        assert_eq!(of(&["\"abc-1\""]), Ok(Some("abc-1".into())));
+        assert_eq!(parse(&[]), Ok(None));
+        assert_eq!(parse(&["abc-1"]), Ok(Some("abc-1".into())));
+        assert_eq!(parse(&["\"abc-1\""]), Ok(Some("abc-1".into())));
         for bad in [&[""][..], &["\"\""], &["a", "b"]] {
-            assert_eq!(of(bad), Err(400), "{bad:?}");
+            assert_eq!(parse(bad), Err(400), "{bad:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Bodies: what they say they are, and reading them within their limits.
+//! Checks the media type of request bodies and reads them within the size and time limits.
 
 use axum::body::{Body, BodyDataStream, HttpBody};
 use axum::extract::Request;
@@ -13,40 +13,40 @@ use crate::admin::ingest::{Ingest, Reserved};
 use crate::limits;
 use outboxd_core::envelope::json;
 
-/// Media types that are taken.
+/// The media types that the API accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Media {
     Json,
-    /// One JSON text a line.
+    /// One JSON text per line.
     Ndjson,
     CloudEvent,
     CloudEventBatch,
 }
 
 impl Media {
-    /// What a request says that its body is.
-    pub(super) fn of(headers: &HeaderMap, taken: &[Media]) -> Result<Self, Problem> {
-        let names: Vec<&str> = taken.iter().map(|m| m.name()).collect();
-        let refuse = |what: String| {
-            let accepted = HeaderValue::from_str(&names.join(", ")).expect("names of media types are ASCII");
-            Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, what).header(header::ACCEPT, accepted)
+    /// Returns the request's media type, or a 415 if it is not in `supported`, not UTF-8, or compressed.
+    pub(super) fn of(headers: &HeaderMap, supported: &[Media]) -> Result<Self, Problem> {
+        let names: Vec<&str> = supported.iter().map(|m| m.name()).collect();
+        let reject = |detail: String| {
+            let accepted = HeaderValue::from_str(&names.join(", ")).expect("media types are ASCII");
+            Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail).header(header::ACCEPT, accepted)
         };
         refuse_compressed(headers)?;
-        let given = headers.get(header::CONTENT_TYPE).map(|v| v.to_str().unwrap_or("")).unwrap_or("");
-        let mut parts = given.split(';').map(str::trim);
+        let content_type = headers.get(header::CONTENT_TYPE).map(|v| v.to_str().unwrap_or("")).unwrap_or("");
+        let mut parts = content_type.split(';').map(str::trim);
         let essence = parts.next().unwrap_or("");
-        let foreign = parts.find_map(|parameter| {
+        let other_charset = parts.find_map(|parameter| {
             let (name, value) = parameter.split_once('=')?;
             let other = name.trim().eq_ignore_ascii_case("charset")
                 && !value.trim().trim_matches('"').eq_ignore_ascii_case("utf-8");
             other.then(|| value.to_owned())
         });
-        if let Some(charset) = foreign {
-            return Err(refuse(format!("JSON is UTF-8, not {charset}")));
+        if let Some(charset) = other_charset {
+            return Err(reject(format!("JSON must be encoded as UTF-8, not {charset}")));
         }
-        taken.iter().copied().find(|media| essence.eq_ignore_ascii_case(media.name())).ok_or_else(|| {
+        supported.iter().copied().find(|media| essence.eq_ignore_ascii_case(media.name())).ok_or_else(|| {
             let names = names.join(" or ");
-            refuse(format!("Content-Type must be {names}, not {:?}", essence.chars().take(60).collect::<String>()))
+            reject(format!("Content-Type must be {names}, not {:?}", essence.chars().take(60).collect::<String>()))
         })
     }
 
@@ -70,8 +70,8 @@ pub(super) fn is_cloudevents_type(headers: &HeaderMap) -> bool {
 pub(super) fn refuse_compressed(headers: &HeaderMap) -> Result<(), Problem> {
     match headers.get(header::CONTENT_ENCODING) {
         Some(encoding) if !encoding.as_bytes().eq_ignore_ascii_case(b"identity") => {
-            let what = "a body must not be compressed (Content-Encoding)";
-            let problem = Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, what);
+            let detail = "compressed bodies are not supported; remove Content-Encoding";
+            let problem = Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail);
             Err(problem.header(header::ACCEPT_ENCODING, HeaderValue::from_static("identity")))
         }
         _ => Ok(()),
@@ -83,71 +83,73 @@ pub(super) fn json_text(bytes: &[u8]) -> Result<&str, Problem> {
     json::text(bytes).map_err(|error| bad(format!("the body is {error}")))
 }
 
-/// Reads a whole body of at most `limit` bytes, which are held for it.
+/// Reads a whole body of at most `limit` bytes. The returned reservation counts it against the shared buffer budget.
 pub(super) async fn read(ingest: &Ingest, body: Body, limit: usize) -> Result<(Bytes, Reserved), Problem> {
-    let too_large = || Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("a body has at most {limit} bytes here"));
-    // what is announced is refused before it is read
+    let too_large =
+        || Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body exceeds the limit of {limit} bytes"));
+    // An oversized `Content-Length` is rejected before anything is buffered.
     let announced = body.size_hint().lower();
     let mut body = body.into_data_stream();
     if announced > limit as u64 {
         return Err(linger(body, too_large()).await);
     }
     let deadline = Instant::now() + limits::HTTP_BODY_TIME;
-    let Some(mut held) = ingest.hold(0) else { return Err(crowded()) };
-    let mut whole = BytesMut::new();
+    let Some(mut reservation) = ingest.hold(0) else { return Err(crowded()) };
+    let mut buffer = BytesMut::new();
     loop {
         let chunk = match timeout_at(deadline, body.next()).await {
             Ok(Some(Ok(chunk))) => chunk,
             Ok(None) => break,
             Ok(Some(Err(error))) => {
-                return Err(bad(format!("the body ended before its end: {error}; nothing was written")));
+                return Err(bad(format!("the body is incomplete: {error}; nothing was written")));
             }
             Err(_) => {
-                let what = format!("the body was not there within {} s", limits::HTTP_BODY_TIME.as_secs());
-                return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, what));
+                let detail = format!("the body was not received within {} s", limits::HTTP_BODY_TIME.as_secs());
+                return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, detail));
             }
         };
-        let more = if whole.len() + chunk.len() > limit {
+        let extra = if buffer.len() + chunk.len() > limit {
             Err(too_large())
         } else {
             ingest.hold(chunk.len()).ok_or_else(crowded)
         };
-        match more {
-            Ok(more) => held.merge(more),
+        match extra {
+            Ok(extra) => reservation.merge(extra),
             Err(problem) => {
-                // others have room again while the rest is thrown away
-                drop((held, whole, chunk));
+                // Free the budget for other requests before discarding the rest.
+                drop((reservation, buffer, chunk));
                 return Err(linger(body, problem).await);
             }
         }
-        whole.extend_from_slice(&chunk);
+        buffer.extend_from_slice(&chunk);
     }
-    Ok((whole.freeze(), held))
+    Ok((buffer.freeze(), reservation))
 }
 
-/// Too much is held for requests that are under way.
+/// Returns the response to a request that would exceed the shared buffer budget.
 pub(super) fn crowded() -> Problem {
-    Problem::new(StatusCode::TOO_MANY_REQUESTS, "too many bytes of other requests wait; nothing was written")
+    Problem::new(StatusCode::TOO_MANY_REQUESTS, "too much request data is already buffered; nothing was written")
         .retry_after(1)
 }
 
-/// Answers a request whose body was not looked at.
+/// Rejects a request whose body has not been read.
 pub(super) async fn drained(request: Request, problem: Problem) -> Response {
-    // who asks before it sends is answered before it does
+    // A client that sent `Expect: 100-continue` gets the response before it sends the body.
     if !request.headers().contains_key(header::EXPECT) {
         discard(request.into_body().into_data_stream()).await;
     }
     problem.into_response()
 }
 
-/// Throws away what was not read of a body; then the request can be answered with `problem`.
+/// Discards the rest of a body, then returns `problem` for the response.
 pub(super) async fn linger(body: BodyDataStream, problem: Problem) -> Problem {
     discard(body).await;
     problem
 }
 
-/// Reads the rest of a body that nobody wants, within limits: a connection that is closed over unread bytes is reset,
-/// and the sender would see that and not the answer.
+/// Reads and drops the rest of a body, within limits.
+///
+/// Closing a socket with unread data resets the connection, and the client would see the reset instead of the response.
 pub(super) async fn discard(mut body: BodyDataStream) {
     let rest = async {
         let mut left = limits::HTTP_LINGER;
@@ -158,6 +160,6 @@ pub(super) async fn discard(mut body: BodyDataStream) {
             }
         }
     };
-    // how it ends does not matter: the answer goes out
+    // The response is sent even if this times out.
     let _ = timeout(limits::HTTP_LINGER_TIME, rest).await;
 }

@@ -1,5 +1,7 @@
-//! Connections: bounded in number, in the size of a head, and in silence. A new one always finds room: it takes the place of one
-//! that asks for nothing, and some places are never taken by work.
+//! Accepts and serves connections, with limits on their number, the size of a request head, and idle time.
+//!
+//! A new connection always gets a slot. If the table is full, it evicts an idle connection, and one always exists
+//! because fewer requests than connections may be in progress.
 
 use std::cmp::Reverse;
 use std::io;
@@ -28,38 +30,38 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::http::listener::{Listener, Peer};
 use crate::limits;
 
-/// How long open connections may take to end when the listener moves or the daemon stops.
+/// How long open connections get to finish when the listener is replaced or the daemon stops.
 const LEAVE: Duration = Duration::from_secs(1);
 
-/// Serves connections until `stop`, or until the listener is lost, then lets the requests that are under way finish.
+/// Serves connections until `stop` is cancelled or the socket file is removed, then lets requests in progress finish.
 pub(super) async fn serve(listener: Listener, router: Router, stop: &CancellationToken) {
-    let room = Arc::new(Room::default());
-    let mut serving = JoinSet::new();
+    let table = Arc::new(Room::default());
+    let mut tasks = JoinSet::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
             () = listener.lost() => {
-                tracing::warn!("the socket of http was removed; it is made again");
+                tracing::warn!("the HTTP socket file was removed; recreating it");
                 break;
             }
-            Some(_) = serving.join_next() => {}
+            Some(_) = tasks.join_next() => {}
             (stream, peer) = listener.accept() => {
-                let (guest, leave) = room.seat(peer);
-                let serve = serve_one(Connection::new(stream), guest, router.clone(), stop.clone());
-                serving.spawn(leave.run_until_cancelled_owned(serve));
+                let (handle, evict) = table.seat(peer);
+                let serve = serve_one(Connection::new(stream), handle, router.clone(), stop.clone());
+                tasks.spawn(evict.run_until_cancelled_owned(serve));
             }
         }
     }
     drop(listener);
-    let rest = async { while serving.join_next().await.is_some() {} };
-    // whoever is not done by then is cut off
+    let rest = async { while tasks.join_next().await.is_some() {} };
+    // Connections that are still open after the timeout are aborted.
     let _ = tokio::time::timeout(LEAVE, rest).await;
 }
 
-async fn serve_one(connection: Connection, guest: Guest, router: Router, stop: CancellationToken) {
-    let (guest, router) = (Arc::new(guest), TowerToHyperService::new(router));
+async fn serve_one(connection: Connection, handle: Guest, router: Router, stop: CancellationToken) {
+    let (handle, router) = (Arc::new(handle), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(guest.clone());
+        request.extensions_mut().insert(handle.clone());
         router.call(request)
     });
     let serving = http1::Builder::new()
@@ -71,7 +73,7 @@ async fn serve_one(connection: Connection, guest: Guest, router: Router, stop: C
         .serve_connection(TokioIo::new(connection), service);
     let mut serving = std::pin::pin!(serving);
     tokio::select! {
-        // what goes wrong with a connection is its client's to see
+        // Connection errors concern only the client.
         _ = serving.as_mut() => return,
         () = stop.cancelled() => {}
     }
@@ -79,14 +81,15 @@ async fn serve_one(connection: Connection, guest: Guest, router: Router, stop: C
     let _ = serving.await;
 }
 
-/// The places of all connections.
+/// The open connections of one listener.
 #[derive(Default)]
 struct Room(Mutex<Vec<Seat>>);
 
 struct Seat {
     peer: Peer,
-    /// A request is under way that may take its time; without one since `since`.
+    /// Whether a request is in progress, which protects the connection from eviction.
     at_work: bool,
+    /// When the connection last became idle or busy.
     since: Instant,
     leave: CancellationToken,
 }
@@ -96,36 +99,38 @@ impl Room {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A place for a new connection, and what tells it to give the place up. Where all are taken, whoever has the most
-    /// connections without work loses the one that has had none for longest.
+    /// Adds a connection, and returns its handle and the token that signals its eviction.
+    ///
+    /// If the table is full, the peer with the most idle connections loses the one that has been idle longest.
     fn seat(self: &Arc<Self>, peer: Peer) -> (Guest, CancellationToken) {
-        let mut seats = self.seats();
-        if seats.len() >= limits::HTTP_CONNECTIONS {
-            let rests = |seat: &&Seat| !seat.at_work;
-            let of = |peer: Peer| seats.iter().filter(rests).filter(|seat| seat.peer == peer).count();
-            let places = seats.iter().enumerate().filter(|(_, seat)| rests(seat));
-            let found = places.max_by_key(|(_, seat)| (of(seat.peer), Reverse(seat.since))).map(|(place, _)| place);
-            // work leaves some places free, so one is found
-            if let Some(place) = found {
-                seats.swap_remove(place).leave.cancel();
+        let mut slots = self.seats();
+        if slots.len() >= limits::HTTP_CONNECTIONS {
+            let is_idle = |slot: &&Seat| !slot.at_work;
+            let idle_count = |peer: Peer| slots.iter().filter(is_idle).filter(|slot| slot.peer == peer).count();
+            let idle = slots.iter().enumerate().filter(|(_, slot)| is_idle(slot));
+            let victim =
+                idle.max_by_key(|(_, slot)| (idle_count(slot.peer), Reverse(slot.since))).map(|(index, _)| index);
+            // The request limit is below the connection limit, so there is always an idle connection.
+            if let Some(index) = victim {
+                slots.swap_remove(index).leave.cancel();
             }
         }
         let leave = CancellationToken::new();
-        seats.push(Seat { peer, at_work: false, since: Instant::now(), leave: leave.clone() });
+        slots.push(Seat { peer, at_work: false, since: Instant::now(), leave: leave.clone() });
         (Guest { room: self.clone(), peer, leave: leave.clone() }, leave)
     }
 }
 
-/// Whoever sits on a connection.
+/// A connection's entry in the [`ConnectionTable`]. Dropping it frees the slot.
 pub(super) struct Guest {
     room: Arc<Room>,
     peer: Peer,
-    /// Also tells its seat from the others.
+    /// Also identifies the slot in the table.
     leave: CancellationToken,
 }
 
 impl Guest {
-    /// His user, where he came by a unix socket.
+    /// Returns the peer's user ID if it is connected through a Unix socket.
     pub(super) fn user(&self) -> Option<u32> {
         match self.peer {
             Peer::User(uid) => Some(uid),
@@ -133,37 +138,37 @@ impl Guest {
         }
     }
 
-    /// Begins a request that may take its time; `None` where [`limits::HTTP_REQUESTS`] are under way.
+    /// Marks the connection as busy. Returns `None` if [`limits::HTTP_REQUESTS`] requests are already in progress.
     pub(super) fn work(self: &Arc<Self>) -> Option<Work> {
-        let has_room = self.room.seats().iter().filter(|seat| seat.at_work).count() < limits::HTTP_REQUESTS;
-        has_room.then(|| {
+        let has_capacity = self.room.seats().iter().filter(|slot| slot.at_work).count() < limits::HTTP_REQUESTS;
+        has_capacity.then(|| {
             self.set(true);
             Work(self.clone())
         })
     }
 
-    fn set(&self, at_work: bool) {
-        if let Some(seat) = self.room.seats().iter_mut().find(|seat| seat.leave == self.leave) {
-            (seat.at_work, seat.since) = (at_work, Instant::now());
+    fn set(&self, is_busy: bool) {
+        if let Some(slot) = self.room.seats().iter_mut().find(|slot| slot.leave == self.leave) {
+            (slot.at_work, slot.since) = (is_busy, Instant::now());
         }
     }
 }
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        self.room.seats().retain(|seat| seat.leave != self.leave);
+        self.room.seats().retain(|slot| slot.leave != self.leave);
     }
 }
 
-/// A request under way, until its answer is handed to the connection whole.
+/// Keeps a connection marked as busy until the whole response has been passed to it.
 pub(super) struct Work(Arc<Guest>);
 
 impl Work {
     pub(super) fn until_sent(self, response: Response) -> Response {
         response.map(|body| {
             Body::new(body.map_err(move |error| {
-                // it ends with the body that holds it
-                let _work = &self;
+                // Move the guard into the body, so that both are dropped together.
+                let _guard = &self;
                 error
             }))
         })
@@ -176,7 +181,7 @@ impl Drop for Work {
     }
 }
 
-/// A connection that ends by itself after [`limits::HTTP_IDLE`] without a byte read or written.
+/// A stream that fails after [`limits::HTTP_IDLE_TIMEOUT`] without a read or write.
 struct Connection {
     stream: Either<TcpStream, UnixStream>,
     idle: Pin<Box<Sleep>>,

@@ -1,7 +1,8 @@
-//! `POST /v1/events`: one event, an array of them, or a stream of lines (`stream.rs`).
+//! `POST /v1/events`, which accepts one event, an array of events, or an NDJSON stream (see `ndjson.rs`).
 //!
-//! An event is an envelope, whose bytes become `payload_json`, or a CloudEvent. What else an INSERT may say, request headers
-//! say, for every event of the request: `Outboxd-Headers`, `Outboxd-Available-At`, and `traceparent` with `tracestate`.
+//! An event is either an envelope, which is stored verbatim as `payload_json`, or a CloudEvent. The optional columns of
+//! the outbox are set by request headers, which apply to every event of the request: `Outboxd-Headers`,
+//! `Outboxd-Available-At`, and `traceparent` with `tracestate`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,19 +36,19 @@ enum Mode {
     Binary,
 }
 
-/// See the module.
+/// Handles `POST /v1/events`.
 pub(super) async fn post(State(app): State<App>, headers: HeaderMap, body: Body) -> Answer {
     let (mode, extras) = match mode(&headers).and_then(|mode| Ok((mode, extras(&headers)?))) {
-        Ok(asked) => asked,
+        Ok(parsed) => parsed,
         Err(problem) => return Err(body::linger(body.into_data_stream(), problem).await),
     };
     if mode == Mode::Ndjson {
         return Ok(stream::serve(&app, extras, body));
     }
-    let (bytes, held) = body::read(&app.services.ingest, body, limits::HTTP_BODY).await?;
+    let (bytes, reservation) = body::read(&app.services.ingest, body, limits::HTTP_BODY).await?;
     match parse(mode, &headers, &bytes, &app.services.ingest.source()) {
-        Ok(Document::One(event)) => one(&app, event, extras, held).await,
-        Ok(Document::Many(events)) => many(&app, events, extras, held).await,
+        Ok(Document::One(event)) => one(&app, event, extras, reservation).await,
+        Ok(Document::Many(events)) => many(&app, events, extras, reservation).await,
         Err((index, fault)) => {
             app.services.metrics.ingested(Taken::refused, 1);
             Err(Problem::of_fault(&fault).with("index", index))
@@ -82,75 +83,78 @@ fn parse(mode: Mode, headers: &HeaderMap, bytes: &Bytes, source: &str) -> Result
 
 /// Combines the request's headers with the limits that are currently in force.
 pub(super) fn submission(app: &App, extras: Extras) -> Submission {
-    let largest = app.services.board.write(|facts| facts.nats_takes);
+    let largest = app.services.board.write(|status| status.nats_takes);
     let subjects = app.services.ingest.subject_rule();
     Submission { extras: Extras { largest, ..extras }, subjects, now: app.services.clock.now() }
 }
 
-async fn one(app: &App, event: Posted, extras: Extras, held: Reserved) -> Answer {
-    let (begun, event, submission) = (Instant::now(), Arc::new(event), submission(app, extras));
+async fn one(app: &App, event: Posted, extras: Extras, reservation: Reserved) -> Answer {
+    let (started, event, submission) = (Instant::now(), Arc::new(event), submission(app, extras));
     let shared = Arc::clone(&event);
     let job = move |tx: &rusqlite::Transaction<'_>| submission.insert(tx, &shared);
-    let done = app.services.ingest.write(Kind::Enqueue, Some(held), Patience::None, job).await;
-    let done = done.map_err(|trouble| troubled(app, &trouble))?;
-    count(app, std::slice::from_ref(&done), begun);
-    let (code, word) = taken(&event, &done, "")?;
-    Ok(json_response(code, &json!({"result": word, "event_id": event.event_id()})))
+    let result = app.services.ingest.write(Kind::Enqueue, Some(reservation), Patience::None, job).await;
+    let result = result.map_err(|error| troubled(app, &error))?;
+    count(app, std::slice::from_ref(&result), started);
+    let (code, label) = taken(&event, &result, "")?;
+    Ok(json_response(code, &json!({"result": label, "event_id": event.event_id()})))
 }
 
-async fn many(app: &App, events: Vec<Posted>, extras: Extras, held: Reserved) -> Answer {
-    let (begun, events, submission) = (Instant::now(), Arc::new(events), submission(app, extras));
+async fn many(app: &App, events: Vec<Posted>, extras: Extras, reservation: Reserved) -> Answer {
+    let (started, events, submission) = (Instant::now(), Arc::new(events), submission(app, extras));
     let shared = Arc::clone(&events);
     let job = move |tx: &rusqlite::Transaction<'_>| submission.insert_all(tx, &shared);
-    let done = app.services.ingest.write(Kind::Enqueue, Some(held), Patience::None, job).await;
-    match done.map_err(|trouble| troubled(app, &trouble))? {
-        Ok(done) => {
-            count(app, &done, begun);
-            let mut results = Vec::with_capacity(done.len());
-            for (event, done) in events.iter().zip(&done) {
-                // all were taken: one that is refused takes the others with it, and comes as the error below
-                let (_, word) = taken(event, done, "")?;
-                results.push(json!({"result": word, "event_id": event.event_id()}));
+    let result = app.services.ingest.write(Kind::Enqueue, Some(reservation), Patience::None, job).await;
+    match result.map_err(|error| troubled(app, &error))? {
+        Ok(inserted) => {
+            count(app, &inserted, started);
+            let mut results = Vec::with_capacity(inserted.len());
+            for (event, result) in events.iter().zip(&inserted) {
+                // This cannot fail: one rejected event fails the whole array and is handled below.
+                let (_, label) = taken(event, result, "")?;
+                results.push(json!({"result": label, "event_id": event.event_id()}));
             }
-            let code = if done.contains(&Enqueued::Created) { StatusCode::CREATED } else { StatusCode::OK };
+            let code = if inserted.contains(&Enqueued::Created) { StatusCode::CREATED } else { StatusCode::OK };
             Ok(json_response(code, &Value::Array(results)))
         }
-        Err((index, refused)) => {
-            count(app, std::slice::from_ref(&refused), begun);
-            let problem = taken(&events[index], &refused, &format!("/{index}")).err();
-            let problem = problem.unwrap_or_else(|| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "refused"));
+        Err((index, rejected)) => {
+            count(app, std::slice::from_ref(&rejected), started);
+            let problem = taken(&events[index], &rejected, &format!("/{index}")).err();
+            let problem =
+                problem.unwrap_or_else(|| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "the event was rejected"));
             Err(problem.with("index", index))
         }
     }
 }
 
-/// The status of an event that was taken, and what became of it in a word. `at` is the pointer to one that was not.
-pub(super) fn taken(event: &Posted, done: &Enqueued, at: &str) -> Result<(StatusCode, &'static str), Problem> {
+/// Returns the status code and `result` value for an accepted event, or the problem for a rejected one.
+///
+/// `prefix` is the JSON pointer to the event within the request body.
+pub(super) fn taken(event: &Posted, result: &Enqueued, prefix: &str) -> Result<(StatusCode, &'static str), Problem> {
     let (id, version) = match event {
         Posted::Envelope(_) => ("/event_id", "/aggregate_version"),
         Posted::Cloud(_) => ("/id", "/aggregateversion"),
     };
-    let (status, member, what) = match done {
+    let (status, member, what) = match result {
         Enqueued::Created => return Ok((StatusCode::CREATED, "created")),
         Enqueued::Exists => return Ok((StatusCode::OK, "exists")),
         Enqueued::KnownId { what } => (StatusCode::CONFLICT, id, what),
         Enqueued::KnownVersion { what } => (StatusCode::CONFLICT, version, what),
         Enqueued::Refused { what } => (StatusCode::UNPROCESSABLE_ENTITY, "", what),
     };
-    Err(Problem::new(status, what).with("pointer", format!("{at}{member}")))
+    Err(Problem::new(status, what).with("pointer", format!("{prefix}{member}")))
 }
 
-/// Counts what became of events, and the time of their commit.
-pub(super) fn count(app: &App, done: &[Enqueued], begun: Instant) {
+/// Records the insert results and the commit latency in the metrics.
+pub(super) fn count(app: &App, results: &[Enqueued], started: Instant) {
     let metrics = &app.services.metrics;
-    metrics.ingest_committed(begun.elapsed());
-    for taken in Taken::ALL.iter().copied() {
-        metrics.ingested(taken, done.iter().filter(|done| class(done) == taken).count() as u64);
+    metrics.ingest_committed(started.elapsed());
+    for label in Taken::ALL.iter().copied() {
+        metrics.ingested(label, results.iter().filter(|result| class(result) == label).count() as u64);
     }
 }
 
-fn class(done: &Enqueued) -> Taken {
-    match done {
+fn class(result: &Enqueued) -> Taken {
+    match result {
         Enqueued::Created => Taken::created,
         Enqueued::Exists => Taken::exists,
         Enqueued::KnownId { .. } | Enqueued::KnownVersion { .. } => Taken::conflict,
@@ -158,14 +162,14 @@ fn class(done: &Enqueued) -> Taken {
     }
 }
 
-/// Nothing was written, or nobody knows.
-pub(super) fn troubled(app: &App, trouble: &IngestError) -> Problem {
+/// Maps a failed database request to a response. After a timeout it is unknown whether the write was committed.
+pub(super) fn troubled(app: &App, error: &IngestError) -> Problem {
     let metrics = &app.services.metrics;
-    match trouble {
+    match error {
         IngestError::Busy => {
             metrics.http_turned_away(Turned::busy);
-            let what = format!("{trouble}; nothing was written");
-            Problem::new(StatusCode::TOO_MANY_REQUESTS, what).retry_after(1)
+            let detail = format!("{error}; nothing was written");
+            Problem::new(StatusCode::TOO_MANY_REQUESTS, detail).retry_after(1)
         }
         IngestError::Closed => {
             metrics.http_turned_away(Turned::stopping);
@@ -173,25 +177,25 @@ pub(super) fn troubled(app: &App, trouble: &IngestError) -> Problem {
         }
         IngestError::Late(_) => {
             metrics.http_turned_away(Turned::late);
-            let what = format!(
-                "{trouble}: the database is locked by another program; send the same again, what was \
-                 written is not written twice"
+            let detail = format!(
+                "{error}: the database is locked by another process; retry the same request, which will not create \
+                 duplicates"
             );
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, what).retry_after(5)
+            Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry_after(5)
         }
         IngestError::Store(error) => Problem::of_store(error),
     }
 }
 
-/// What a request says about each of its events beside the envelope.
-fn extras(given: &HeaderMap) -> Result<Extras, Problem> {
+/// Parses the request headers that set optional columns for all of the request's events.
+fn extras(request_headers: &HeaderMap) -> Result<Extras, Problem> {
     let text = |name: &str| -> Result<Option<String>, Problem> {
-        let mut values = given.get_all(name).iter();
+        let mut values = request_headers.get_all(name).iter();
         let Some(value) = values.next() else { return Ok(None) };
         match (value.to_str(), values.next()) {
             (Ok(text), None) => Ok(Some(text.to_owned())),
-            (Err(_), _) => Err(wrong(name, "may hold only ASCII; write other characters as \\u escapes")),
-            (_, Some(_)) => Err(wrong(name, "is given more than once")),
+            (Err(_), _) => Err(wrong(name, "must be ASCII; write other characters as \\u escapes")),
+            (_, Some(_)) => Err(wrong(name, "must not be repeated")),
         }
     };
     let parse = |json: &str| headers::parse(json).map_err(|error| wrong(HEADERS, &error.to_string()));
@@ -199,8 +203,8 @@ fn extras(given: &HeaderMap) -> Result<Extras, Problem> {
         None => BTreeMap::new(),
         Some(json) => parse(&json)?.into_iter().collect(),
     };
-    add_trace_context(&mut members, given);
-    // The column's own form, which sorts correctly as text.
+    add_trace_context(&mut members, request_headers);
+    // Normalize to the column's format, which sorts correctly as text.
     let available_at = text(AVAILABLE_AT)?
         .map(|at| time::normalize(&at).ok_or_else(|| wrong(AVAILABLE_AT, &format!("must be {}", time::FORMS))));
     let available_at = available_at.transpose()?;
@@ -214,16 +218,16 @@ fn extras(given: &HeaderMap) -> Result<Extras, Problem> {
 const HEADERS: &str = "outboxd-headers";
 const AVAILABLE_AT: &str = "outboxd-available-at";
 
-fn wrong(name: &str, what: &str) -> Problem {
-    bad(format!("the header {name}: {what}"))
+fn wrong(name: &str, reason: &str) -> Problem {
+    bad(format!("the header {name}: {reason}"))
 }
 
 /// Adds the request's trace context, unless `Outboxd-Headers` sets one. If the headers would become too large, members are
 /// dropped from the end of `tracestate`, and then `traceparent` too.
-fn add_trace_context(members: &mut BTreeMap<String, String>, given: &HeaderMap) {
+fn add_trace_context(members: &mut BTreeMap<String, String>, request_headers: &HeaderMap) {
     let is_set = |name: &str| members.keys().any(|key| key.eq_ignore_ascii_case(name));
-    let Some(parent) = trace_context::parent(given).filter(|_| !is_set("traceparent")) else { return };
-    let state = if is_set("tracestate") { Vec::new() } else { trace_context::state(given) };
+    let Some(parent) = trace_context::parent(request_headers).filter(|_| !is_set("traceparent")) else { return };
+    let state = if is_set("tracestate") { Vec::new() } else { trace_context::state(request_headers) };
     for length in (0..=state.len()).rev() {
         let mut traced = members.clone();
         traced.insert("traceparent".into(), parent.into());
@@ -242,24 +246,24 @@ mod tests {
     use super::*;
     use axum::http::{HeaderName, HeaderValue};
 
-    fn of(pairs: &[(&'static str, &'static str)]) -> Result<Extras, u16> {
-        let mut given = HeaderMap::new();
+    fn extras_for(pairs: &[(&'static str, &'static str)]) -> Result<Extras, u16> {
+        let mut request_headers = HeaderMap::new();
         for (name, value) in pairs {
-            given.append(HeaderName::from_static(name), HeaderValue::from_static(value));
+            request_headers.append(HeaderName::from_static(name), HeaderValue::from_static(value));
         }
-        extras(&given).map_err(|problem| problem.status.as_u16())
+        extras(&request_headers).map_err(|problem| problem.status.as_u16())
     }
 
     #[test]
-    fn headers_of_the_request_become_those_of_the_event() {
+    fn request_headers_become_event_headers() {
         const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let json = |pairs: &[(&'static str, &'static str)]| of(pairs).unwrap().headers_json;
-        assert_eq!(of(&[]), Ok(Extras::default()));
+        let json = |pairs: &[(&'static str, &'static str)]| extras_for(pairs).unwrap().headers_json;
+        assert_eq!(extras_for(&[]), Ok(Extras::default()));
         assert_eq!(json(&[("outboxd-headers", "{\"x\":\"k\\u00e4se\"}")]).unwrap(), "{\"x\":\"käse\"}");
         let traced = [("traceparent", PARENT), ("tracestate", "a=1"), ("outboxd-headers", "{}")];
         assert_eq!(json(&traced).unwrap(), format!("{{\"traceparent\":\"{PARENT}\",\"tracestate\":\"a=1\"}}"));
         let own = [("traceparent", PARENT), ("outboxd-headers", "{\"TraceParent\":\"mine\"}")];
-        assert_eq!(json(&own).unwrap(), "{\"TraceParent\":\"mine\"}", "what is said expressly stands");
+        assert_eq!(json(&own).unwrap(), "{\"TraceParent\":\"mine\"}", "an explicit header takes precedence");
         for ignored in ["", "x", "00-4BF92F3577B34DA6A3CE929D0E0E4736-00f067aa0ba902b7-01", "00-4bf9-00f0-01"] {
             assert_eq!(json(&[("traceparent", ignored)]), None, "{ignored}");
         }
@@ -268,7 +272,7 @@ mod tests {
     #[test]
     fn available_at_is_stored_in_utc() {
         for form in ["2030-01-01T09:00:00+09:00", "2030-01-01 00:00:00+0000", "2030-01-01", "1893456000"] {
-            let extras = of(&[("outboxd-available-at", form)]).unwrap();
+            let extras = extras_for(&[("outboxd-available-at", form)]).unwrap();
             assert_eq!(extras.available_at.as_deref(), Some("2030-01-01 00:00:00"), "{form}");
         }
     }
@@ -276,11 +280,12 @@ mod tests {
     #[test]
     fn trace_context_is_truncated_instead_of_failing_the_request() {
         const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let names = |room: usize| {
-            let own = format!("{{\"x\":\"{}\"}}", "v".repeat(limits::HEADERS_JSON - 8 - room));
+        let names = |spare: usize| {
+            let own = format!("{{\"x\":\"{}\"}}", "v".repeat(limits::HEADERS_JSON - 8 - spare));
             let fields = [("outboxd-headers", own.as_str()), ("traceparent", PARENT), ("tracestate", "a=1,b=2")];
-            let given = fields.map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
-            let stored: Value = extras(&HeaderMap::from_iter(given)).unwrap().headers_json.unwrap().parse().unwrap();
+            let request_headers = fields.map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
+            let stored: Value =
+                extras(&HeaderMap::from_iter(request_headers)).unwrap().headers_json.unwrap().parse().unwrap();
             (stored["traceparent"].is_string(), stored["tracestate"].clone())
         };
         assert_eq!(names(95), (true, json!("a=1,b=2")));
@@ -290,13 +295,13 @@ mod tests {
     }
 
     #[test]
-    fn headers_that_cannot_be_sent_are_refused() {
+    fn invalid_headers_are_rejected() {
         for bad in ["", "[]", "{\"x\":1}", "{\"Nats-Msg-Id\":\"1\"}", "{\"a b\":\"1\"}", "{\"x\":\"1\",\"X\":\"2\"}"] {
-            assert_eq!(of(&[("outboxd-headers", bad)]), Err(400), "{bad}");
+            assert_eq!(extras_for(&[("outboxd-headers", bad)]), Err(400), "{bad}");
         }
-        assert_eq!(of(&[("outboxd-headers", "{}"), ("outboxd-headers", "{}")]), Err(400));
+        assert_eq!(extras_for(&[("outboxd-headers", "{}"), ("outboxd-headers", "{}")]), Err(400));
         for bad in ["", "tomorrow", "2030-02-30T00:00:00Z", "01/02/2030"] {
-            assert_eq!(of(&[("outboxd-available-at", bad)]), Err(400), "{bad}");
+            assert_eq!(extras_for(&[("outboxd-available-at", bad)]), Err(400), "{bad}");
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Who may ask: the name that was asked for, the page that a browser asks from, the token. What a token is for stands in
-//! `routes.rs`.
+//! Middleware that checks the `Host` header, the origin of browser requests, and the bearer token.
+//!
+//! The access policy itself is defined in `routes.rs`.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,18 +21,18 @@ use crate::admin::http::routes::{Access, Caller, Door};
 use crate::admin::http::token;
 use crate::telemetry::metrics::Turned;
 
-/// Checks `Host` and sets what every answer carries.
+/// Rejects unknown `Host` headers to prevent DNS rebinding, and adds the security headers to every response.
 pub(super) async fn everybody(hosts: Arc<[String]>, request: Request, next: Next) -> Response {
     let mut response = match host(&request) {
         Some(host) if hosts.contains(&host) || is_ours(&host) => next.run(request).await,
         Some(host) => {
-            let what = format!(
-                "{host:?} is not a name of this machine; where others call it so, add `hosts = [{host:?}]` under [http] in \
-                 the configuration, then `outboxd reload`"
+            let detail = format!(
+                "unknown host {host:?}; to accept this name, add `hosts = [{host:?}]` under [http] in the \
+                 configuration and run `outboxd reload`"
             );
-            drained(request, Problem::new(StatusCode::MISDIRECTED_REQUEST, what)).await
+            drained(request, Problem::new(StatusCode::MISDIRECTED_REQUEST, detail)).await
         }
-        None => drained(request, bad("the request names no host")).await,
+        None => drained(request, bad("the request has no Host header")).await,
     };
     for (name, value) in [
         (header::CACHE_CONTROL, "no-store"),
@@ -39,21 +40,21 @@ pub(super) async fn everybody(hosts: Arc<[String]>, request: Request, next: Next
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
     ] {
-        // the page has a policy of its own
+        // The dashboard sets its own content security policy.
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
     response
 }
 
-/// Lets a request through that may use a route of this access; `changes`: it may change something.
-pub(super) async fn admit(app: App, access: Access, changes: bool, mut request: Request, next: Next) -> Response {
+/// Runs the handler if the caller may use a route with this access level. Writes are also rejected during shutdown.
+pub(super) async fn admit(app: App, access: Access, is_write: bool, mut request: Request, next: Next) -> Response {
     if access == Access::Open {
         return next.run(request).await;
     }
-    match check(&app, access, changes, &request) {
-        Ok((actor, work)) => {
+    match check(&app, access, is_write, &request) {
+        Ok((actor, guard)) => {
             request.extensions_mut().insert(actor);
-            work.until_sent(next.run(request).await)
+            guard.until_sent(next.run(request).await)
         }
         Err((reason, problem)) => {
             app.services.metrics.http_turned_away(reason);
@@ -62,46 +63,48 @@ pub(super) async fn admit(app: App, access: Access, changes: bool, mut request: 
     }
 }
 
-fn check(app: &App, access: Access, changes: bool, request: &Request) -> Result<(Actor, Work), (Turned, Problem)> {
-    // a connection of ours always has a guest
-    let (headers, guest) = (request.headers(), request.extensions().get::<Arc<Guest>>());
-    let user = guest.and_then(|guest| guest.user());
+fn check(app: &App, access: Access, is_write: bool, request: &Request) -> Result<(Actor, Work), (Turned, Problem)> {
+    // `connection::serve` attaches a handle to every request.
+    let (headers, handle) = (request.headers(), request.extensions().get::<Arc<Guest>>());
+    let peer_uid = handle.and_then(|handle| handle.user());
     if access != Access::Figures {
         same_site(headers, &app.hosts).map_err(|problem| (Turned::cross_site, problem))?;
     }
-    let actor = allowed(app, access, headers, user).map_err(|problem| (Turned::unauthorised, problem))?;
-    if changes && !app.services.ingest.is_open() {
+    let actor = allowed(app, access, headers, peer_uid).map_err(|problem| (Turned::unauthorised, problem))?;
+    if is_write && !app.services.ingest.is_open() {
         return Err((Turned::stopping, crate::admin::http::ingest_closed()));
     }
-    let crowded = || (Turned::busy, Problem::new(StatusCode::SERVICE_UNAVAILABLE, "too many requests").retry_after(1));
-    Ok((actor, guest.and_then(Guest::work).ok_or_else(crowded)?))
+    let overloaded =
+        || (Turned::busy, Problem::new(StatusCode::SERVICE_UNAVAILABLE, "too many requests").retry_after(1));
+    Ok((actor, handle.and_then(Guest::work).ok_or_else(overloaded)?))
 }
 
-/// Who asks, where he may; `user`: at the other end of a unix socket.
-fn allowed(app: &App, access: Access, headers: &HeaderMap, user: Option<u32>) -> Result<Actor, Problem> {
+/// Authenticates and authorizes the caller, and returns its name for the audit log.
+fn allowed(app: &App, access: Access, headers: &HeaderMap, peer_uid: Option<u32>) -> Result<Actor, Problem> {
     if let Some(holder) = app.services.keys.holder(|key| token::carries(headers, key)) {
         return Ok(Actor(format!("{holder}, dashboard")));
     }
-    let (caller, name) = app.tokens.caller(headers, user)?;
+    let (caller, name) = app.tokens.caller(headers, peer_uid)?;
     let (is_local, produce_without_token) = (app.is_local, app.produce_without_token);
     if access.admits(caller, Door { is_local, has_tokens: app.tokens.are_configured(), produce_without_token }) {
         return Ok(Actor(format!("{name}, http")));
     }
     let role = access.role().name();
     if let Caller::With(other) = caller {
-        let what = format!(
-            "the token {name} is for `{}`, and this needs one for `{role}`: `outboxd token NAME {role}` makes it",
+        let detail = format!(
+            "the token {name} has the role `{}`, but this request needs `{role}`; create such a token with `outboxd \
+             token NAME {role}`",
             other.name()
         );
-        return Err(Problem::new(StatusCode::FORBIDDEN, what));
+        return Err(Problem::new(StatusCode::FORBIDDEN, detail));
     }
     if headers.contains_key(header::AUTHORIZATION) {
         app.wrong.tell();
     }
-    let first = if app.tokens.are_named() {
+    let setup = if app.tokens.are_named() {
         ""
     } else {
-        "add `tokens = \"tokens\"` under [http] in the configuration, then `outboxd reload`, and "
+        "add `tokens = \"tokens\"` under [http] in the configuration, run `outboxd reload`, then "
     };
     let alternative = match (access, is_local) {
         (Access::Produce, true) => {
@@ -113,65 +116,67 @@ fn allowed(app: &App, access: Access, headers: &HeaderMap, user: Option<u32>) ->
         _ => "",
     };
     Err(token::unauthorised(format!(
-        "this needs a token for `{role}`, as `Authorization: Bearer TOKEN`: {first}`outboxd token NAME {role}` makes one; a key \
-         of `outboxd dashboard` does for 12 hours{alternative}"
+        "this request needs a token with the role `{role}`, sent as `Authorization: Bearer TOKEN`; {setup}create one \
+         with `outboxd token NAME {role}`, or use a key from `outboxd dashboard`, which is valid for 12 \
+         hours{alternative}"
     )))
 }
 
-/// Wrong tokens, of which the log has a line a minute: somebody guesses, or a program has an old one.
+/// Logs requests with an invalid token, at most once a minute. They indicate guessing or a client with a revoked token.
 #[derive(Debug, Default)]
 pub(super) struct Wrong(Mutex<(u64, Option<Instant>)>);
 
 impl Wrong {
     fn tell(&self) {
         if let Some(requests) = self.count(Instant::now()) {
-            tracing::warn!(requests, "http: a token that is not known, or no longer");
+            tracing::warn!(requests, "rejected HTTP requests with an unknown or revoked token");
         }
     }
 
-    /// One more. Where it is time for a line, how many there were since the last one.
+    /// Counts one request. If a log line is due, returns the count since the last one.
     fn count(&self, now: Instant) -> Option<u64> {
-        const PACE: Duration = Duration::from_secs(60);
-        let mut wrong = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        wrong.0 += 1;
-        let is_time = wrong.1.is_none_or(|told| now.duration_since(told) >= PACE);
-        is_time.then(|| std::mem::replace(&mut *wrong, (0, Some(now))).0)
+        const INTERVAL: Duration = Duration::from_secs(60);
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.0 += 1;
+        let is_due = state.1.is_none_or(|logged_at| now.duration_since(logged_at) >= INTERVAL);
+        is_due.then(|| std::mem::replace(&mut *state, (0, Some(now))).0)
     }
 }
 
-/// A browser says from which page a request comes. One of another site may not change anything here, whatever the
-/// browser of its visitor can reach; a program sends neither header.
+/// Rejects cross-origin browser requests to prevent request forgery. Clients other than browsers send neither header.
 fn same_site(headers: &HeaderMap, hosts: &[String]) -> Result<(), Problem> {
-    let forbidden = |what: String| Err(Problem::new(StatusCode::FORBIDDEN, what));
+    let forbidden = |detail: String| Err(Problem::new(StatusCode::FORBIDDEN, detail));
     if let Some(site) = headers.get("sec-fetch-site")
         && !matches!(site.as_bytes(), b"same-origin" | b"none")
     {
-        return forbidden("a page of another site may not change anything here (Sec-Fetch-Site)".into());
+        return forbidden("cross-site requests are not allowed (Sec-Fetch-Site)".into());
     }
     let Some(origin) = headers.get(header::ORIGIN) else { return Ok(()) };
     let origin = origin.to_str().unwrap_or("");
-    let asked = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or("");
-    let from = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
-    // a proxy may ask by another name than the browser did
-    let is_known = |from: &str| hosts.iter().any(|host| host.eq_ignore_ascii_case(without_port(from)));
-    if from.is_some_and(|from| !asked.is_empty() && from.eq_ignore_ascii_case(asked) || is_known(from)) {
+    let host_header = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or("");
+    let origin_host = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
+    // A reverse proxy may send a different `Host` than the browser used.
+    let is_known = |origin_host: &str| hosts.iter().any(|host| host.eq_ignore_ascii_case(without_port(origin_host)));
+    if origin_host.is_some_and(|origin_host| {
+        !host_header.is_empty() && origin_host.eq_ignore_ascii_case(host_header) || is_known(origin_host)
+    }) {
         return Ok(());
     }
     forbidden(format!(
-        "a page of the origin {origin:?} may not change anything here; where that is a proxy in front of this daemon, add its \
+        "requests from the origin {origin:?} are not allowed; if that is a proxy in front of this daemon, add its \
          name to http.hosts"
     ))
 }
 
-/// The host that was asked for, without its port.
+/// Returns the host that the request is addressed to, in lower case and without the port.
 fn host(request: &Request) -> Option<String> {
-    let named = match request.uri().authority() {
+    let target = match request.uri().authority() {
         Some(authority) => authority.as_str(),
         None => request.headers().get(header::HOST)?.to_str().ok()?,
     };
-    let host = match named.strip_prefix('[') {
+    let host = match target.strip_prefix('[') {
         Some(rest) => rest.split(']').next()?,
-        None => without_port(named),
+        None => without_port(target),
     };
     (!host.is_empty()).then(|| host.trim_end_matches('.').to_ascii_lowercase())
 }
@@ -180,7 +185,7 @@ fn without_port(host: &str) -> &str {
     host.rsplit_once(':').map_or(host, |(host, _)| host)
 }
 
-/// An address cannot be made to point elsewhere; a name can, unless it is one of this machine.
+/// Returns whether `host` is safe from DNS rebinding: an IP address, `localhost`, or this machine's host name.
 fn is_ours(host: &str) -> bool {
     if host.parse::<IpAddr>().is_ok() || host == "localhost" || host.ends_with(".localhost") {
         return true;
@@ -195,8 +200,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_of_another_site_may_not_change_anything() {
-        let ask = |pairs: &[(&'static str, &'static str)]| {
+    fn cross_origin_requests_are_rejected() {
+        let is_allowed = |pairs: &[(&'static str, &'static str)]| {
             let mut headers = HeaderMap::new();
             headers.insert(header::HOST, HeaderValue::from_static("127.0.0.1:8787"));
             for (name, value) in pairs {
@@ -204,23 +209,26 @@ mod tests {
             }
             same_site(&headers, &["events.example".into()]).is_ok()
         };
-        assert!(ask(&[]), "a program");
-        assert!(ask(&[("origin", "http://127.0.0.1:8787"), ("sec-fetch-site", "same-origin")]), "our own page");
-        assert!(ask(&[("sec-fetch-site", "none")]), "typed by the user");
-        assert!(ask(&[("origin", "https://events.example"), ("sec-fetch-site", "same-origin")]), "behind a proxy");
+        assert!(is_allowed(&[]), "not a browser");
+        assert!(is_allowed(&[("origin", "http://127.0.0.1:8787"), ("sec-fetch-site", "same-origin")]), "the dashboard");
+        assert!(is_allowed(&[("sec-fetch-site", "none")]), "typed by the user");
+        assert!(
+            is_allowed(&[("origin", "https://events.example"), ("sec-fetch-site", "same-origin")]),
+            "behind a proxy"
+        );
         for origin in ["null", "http://evil.example", "http://127.0.0.1:8788", "http://127.0.0.1", "127.0.0.1:8787", ""]
         {
-            assert!(!ask(&[("origin", origin)]), "{origin}");
+            assert!(!is_allowed(&[("origin", origin)]), "{origin}");
         }
         for site in ["cross-site", "same-site", ""] {
-            assert!(!ask(&[("sec-fetch-site", site)]), "{site}");
+            assert!(!is_allowed(&[("sec-fetch-site", site)]), "{site}");
         }
     }
 
     #[test]
-    fn wrong_tokens_have_a_line_a_minute() {
-        let (wrong, began) = (Wrong::default(), Instant::now());
-        let told: Vec<_> = (0..150).filter_map(|second| wrong.count(began + Duration::from_secs(second))).collect();
-        assert_eq!(told, [1, 60, 60]);
+    fn invalid_tokens_are_logged_once_a_minute() {
+        let (log, start) = (Wrong::default(), Instant::now());
+        let counts: Vec<_> = (0..150).filter_map(|second| log.count(start + Duration::from_secs(second))).collect();
+        assert_eq!(counts, [1, 60, 60]);
     }
 }

@@ -1,4 +1,4 @@
-//! Health, metrics, status and the description of the interface: what everybody may see.
+//! Handlers for health checks, metrics, status and the OpenAPI document.
 
 use std::time::Duration;
 
@@ -14,55 +14,58 @@ use crate::telemetry::board::State as Condition;
 use crate::telemetry::metrics;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// How long a request waits for the database before it says so.
+/// How long a request waits for the database before reporting it as unavailable.
 const DATABASE_WAIT: Duration = Duration::from_secs(3);
 
-/// The interface in the form of OpenAPI 3.1.
+/// The OpenAPI 3.1 description of the API.
 pub(super) const OPENAPI: &str = include_str!("openapi.json");
 
 pub(super) async fn openapi() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], OPENAPI).into_response()
 }
 
-/// Alive: every loop made progress within its bound.
+/// Handles `GET /livez`, which succeeds if no loop has missed its heartbeat.
 pub(super) async fn livez(State(App { services, .. }): State<App>) -> Response {
     let Health { alive, stuck, doing: _ } = services.health();
     let status = if alive { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     json_response(status, &json!({"alive": alive, "stuck": stuck}))
 }
 
-/// Ready: alive, the database can be used, and the daemon is neither starting nor ending. NATS is told, not asked for:
-/// without it events are kept, unless the configuration says that others should be asked then.
+/// Handles `GET /readyz`, which succeeds if the daemon is alive, neither starting nor stopping, and can use the
+/// database.
+///
+/// The state of NATS is reported, but events are buffered without it, so it counts only if `http.ready_without_nats` is
+/// false.
 pub(super) async fn readyz(State(app): State<App>) -> Response {
     let services = &app.services;
-    let facts = services.board.read();
+    let status = services.board.read();
     let read = bounded((services.figures)()).await;
-    let serving = matches!(facts.state, Condition::Running | Condition::Paused);
+    let serving = matches!(status.state, Condition::Running | Condition::Paused);
     let Health { stuck, .. } = services.health();
-    let publishing = facts.nats.connected && facts.nats.reason.is_empty();
-    let nats = match (facts.nats.connected, facts.nats.reason.is_empty()) {
+    let publishing = status.nats.connected && status.nats.reason.is_empty();
+    let nats = match (status.nats.connected, status.nats.reason.is_empty()) {
         (true, true) => "connected",
         (true, false) => "connected, but publishing cannot work now",
         (false, _) => "buffering",
     };
     let database = match &read {
-        Err(unreadable) => unreadable.as_str(),
-        Ok(_) if !facts.database.unwritable.is_empty() => &facts.database.unwritable,
+        Err(error) => error.as_str(),
+        Ok(_) if !status.database.unwritable.is_empty() => &status.database.unwritable,
         Ok(_) => "ok",
     };
     let ready = serving && database == "ok" && stuck.is_empty() && (publishing || !app.needs_nats);
     let body = json!({
         "ready": ready,
-        "state": facts.state.as_str(),
-        "paused": facts.state == Condition::Paused,
+        "state": status.state.as_str(),
+        "paused": status.state == Condition::Paused,
         "nats": nats,
-        "nats_reason": facts.nats.reason,
-        "inbox": match (facts.inboxes.is_empty(), facts.inbox_connected()) {
+        "nats_reason": status.nats.reason,
+        "inbox": match (status.inboxes.is_empty(), status.inbox_connected()) {
             (true, _) => "off",
             (false, true) => "pulling",
             (false, false) => "not pulling",
         },
-        "inbox_reason": facts.inbox_reason(),
+        "inbox_reason": status.inbox_reason(),
         "database": database,
         "stuck": stuck,
     });
@@ -70,20 +73,20 @@ pub(super) async fn readyz(State(app): State<App>) -> Response {
 }
 
 pub(super) async fn scrape(State(App { services, .. }): State<App>) -> Response {
-    let figures = bounded((services.figures)()).await.ok();
-    let text = services.metrics.render(&services.board, figures.as_ref(), services.clock.now());
+    let statistics = bounded((services.figures)()).await.ok();
+    let text = services.metrics.render(&services.board, statistics.as_ref(), services.clock.now());
     ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 
 pub(super) async fn status(State(App { services, .. }): State<App>) -> Answer {
     let status = bounded(services.status()).await;
-    let status = status.map_err(|why| Problem::new(StatusCode::SERVICE_UNAVAILABLE, why).retry_after(1))?;
+    let status = status.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error).retry_after(1))?;
     Ok(json_response(StatusCode::OK, &json!(status)))
 }
 
-async fn bounded<T>(reading: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {
-    match tokio::time::timeout(DATABASE_WAIT, reading).await {
+async fn bounded<T>(query: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {
+    match tokio::time::timeout(DATABASE_WAIT, query).await {
         Ok(read) => read.map_err(|error| chain(&error)),
-        Err(_) => Err(format!("the database did not answer within {} s", DATABASE_WAIT.as_secs())),
+        Err(_) => Err(format!("the database did not respond within {} s", DATABASE_WAIT.as_secs())),
     }
 }

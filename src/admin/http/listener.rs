@@ -1,4 +1,4 @@
-//! Where connections come from: a port, or a unix socket for a proxy on this machine.
+//! The HTTP listener: a TCP port, or a Unix socket for a local reverse proxy.
 
 use std::io;
 use std::net::IpAddr;
@@ -10,16 +10,17 @@ use tokio_util::either::Either;
 
 use crate::admin::socket::{Bound, Held};
 
-/// What `http.listen` begins with where it names a unix socket.
+/// The prefix of an `http.listen` value that names a Unix socket.
 pub(in crate::admin) const UNIX: &str = "unix:";
 
-/// Everybody who can reach the socket may connect, as to a port: its folder says who can, and the token who may do what.
+/// As with a TCP port, anyone who can reach the socket may connect. The directory's permissions control who can reach
+/// it, and tokens control what they may do.
 const MODE: u32 = 0o666;
 
-/// Pause after a connection could not be accepted.
+/// The pause after `accept` fails.
 const BREATH: Duration = Duration::from_millis(100);
 
-/// The unix socket of `http.listen` with its mode, where it names one.
+/// Returns the path and file mode of the socket if `listen` names a Unix socket.
 pub fn socket(listen: &str) -> Option<(PathBuf, u32)> {
     listen.strip_prefix(UNIX).map(|path| (path.into(), MODE))
 }
@@ -29,7 +30,7 @@ pub(super) enum Listener {
     Socket(Bound),
 }
 
-/// Who is at the other end, as the kernel says.
+/// The other end of a connection, as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Peer {
     Address(IpAddr),
@@ -37,16 +38,16 @@ pub(super) enum Peer {
 }
 
 impl Listener {
-    pub(super) async fn open(listen: &str, held: &Held) -> io::Result<Self> {
+    pub(super) async fn open(listen: &str, sockets: &Held) -> io::Result<Self> {
         if let Some((path, mode)) = socket(listen) {
-            return Bound::bind(&path, mode, held).map(Self::Socket);
+            return Bound::bind(&path, mode, sockets).map(Self::Socket);
         }
-        // "127.0.0.1:8787", "localhost:8787", ":0" (all interfaces would be a surprise: loopback)
+        // An address without a host, such as ":8787", binds to loopback. Binding to all interfaces would be a surprise.
         let address = if listen.starts_with(':') { format!("127.0.0.1{listen}") } else { listen.to_string() };
         TcpListener::bind(&address).await.map(Self::Port)
     }
 
-    /// As the configuration would say it, with the port that was found.
+    /// Returns the bound address in the syntax of `http.listen`, with the actual port.
     pub(super) fn shown(&self) -> io::Result<String> {
         Ok(match self {
             Self::Port(listener) => listener.local_addr()?.to_string(),
@@ -54,7 +55,8 @@ impl Listener {
         })
     }
 
-    /// Whether only users of this machine ask. Behind a unix socket stands a proxy, and behind that anybody.
+    /// Returns whether only local users can send requests. A Unix socket does not count, because a proxy may forward
+    /// anyone's requests to it.
     pub(super) fn is_local(&self) -> bool {
         matches!(self, Self::Port(listener) if listener.local_addr().is_ok_and(|address| address.ip().is_loopback()))
     }
@@ -63,8 +65,8 @@ impl Listener {
         loop {
             let accepted = match self {
                 Self::Port(listener) => listener.accept().await.map(|(stream, peer)| {
-                    // results of a stream go out as they come, and do not wait 40 ms for the acknowledgement of the one before
-                    // them; a socket that refuses the option works all the same
+                    // With Nagle's algorithm, each streamed result would wait up to 40 ms for the previous one's ACK.
+                    // The connection still works if the option cannot be set.
                     let _ = stream.set_nodelay(true);
                     (Either::Left(stream), Peer::Address(peer.ip()))
                 }),
@@ -74,13 +76,13 @@ impl Listener {
             };
             match accepted {
                 Ok(accepted) => return accepted,
-                // no descriptors left, or the peer was gone before: the listener itself is sound
+                // We are out of file descriptors, or the peer is already gone. The listener itself is fine.
                 Err(_) => tokio::time::sleep(BREATH).await,
             }
         }
     }
 
-    /// Ends when nobody can reach it any more: the file of a socket was removed.
+    /// Completes when the socket file is removed or replaced. Never completes for a TCP listener.
     pub(super) async fn lost(&self) {
         match self {
             Self::Port(_) => std::future::pending().await,

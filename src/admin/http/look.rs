@@ -1,4 +1,4 @@
-//! What the dashboard reads beside the status: events, dead letters, changes, the past, the last lines of the log.
+//! Read-only routes for the dashboard: events, dead letters, the audit log, metrics history and recent log lines.
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
@@ -21,23 +21,23 @@ use outboxd_core::outbox::figures::Filter;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::time;
 
-/// How many rows a list has where nothing is said.
+/// The number of rows in a list if the request has no `limit`.
 const ROWS: u32 = 100;
 
-/// Which events; each narrows.
+/// The query parameters of `GET /v1/events`. An event must match all of them.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Which {
     status: Option<Status>,
-    /// `type/id`.
+    /// The aggregate as `type/id`.
     aggregate: Option<String>,
     #[serde(rename = "type")]
     event_type: Option<String>,
-    /// Created at this instant or later.
+    /// The inclusive lower bound of the creation time.
     from: Option<String>,
-    /// Created before this instant. A date includes that day.
+    /// The exclusive upper bound of the creation time. A date without a time includes that day.
     to: Option<String>,
-    /// `seq` of `next` in the answer before.
+    /// The cursor: `next.seq` of the previous response.
     after: Option<Seq>,
     limit: Option<u32>,
 }
@@ -50,39 +50,39 @@ enum Status {
     Failed,
 }
 
-/// Which part of a list.
+/// Pagination parameters.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Page {
-    /// `id` of the last row of the page before.
+    /// The cursor: the `id` of the last row of the previous page.
     after: Option<i64>,
     limit: Option<u32>,
 }
 
-/// How many rows.
+/// The query parameters of a list without pagination.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Limit {
     limit: Option<u32>,
 }
 
-/// Which samples of the past.
+/// The query parameters of `GET /v1/history`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Past {
     span: Option<Span>,
-    /// Only those after this instant.
+    /// Returns only samples taken after this time.
     since: Option<String>,
 }
 
-pub(super) async fn events(State(app): State<App>, which: Result<Query<Which>, QueryRejection>) -> Answer {
-    let Which { status, aggregate, event_type, from, to, after, limit } = query(which)?;
+pub(super) async fn events(State(app): State<App>, params: Result<Query<Which>, QueryRejection>) -> Answer {
+    let Which { status, aggregate, event_type, from, to, after, limit } = query(params)?;
     let limit = rows(limit)?;
     let aggregate = match aggregate.as_deref().map(|text| text.split_once('/')) {
         None => None,
         Some(Some((kind, id))) => Some((kind.to_owned(), id.to_owned())),
         Some(None) => {
-            return Err(bad("aggregate is a type and an id with a slash between them, such as asset/asset-042"));
+            return Err(bad("aggregate must have the form TYPE/ID, such as asset/asset-042"));
         }
     };
     let status = status.map(|status| match status {
@@ -94,15 +94,15 @@ pub(super) async fn events(State(app): State<App>, which: Result<Query<Which>, Q
     let created_before = to.map(|text| upper_bound("to", &text)).transpose()?;
     let filter = Filter { status, aggregate, event_type, created_since, created_before, after };
     let now = app.services.clock.now();
-    // one search at a time, so that metrics and status keep a connection; the semaphore is never closed
-    let _turn = app.searches.acquire().await;
+    // Run one search at a time, so that metrics and status always have a connection. The semaphore is never closed.
+    let _permit = app.searches.acquire().await;
     let search = move |conn: &_| browse::list(conn, &filter, limit, limits::HTTP_SEARCH, now);
-    let found = app.services.ingest.look(search).await.map_err(|trouble| troubled(&app, &trouble))?;
-    let facts = app.services.board.read();
-    let row = |shown: &browse::Shown| {
-        let mut row = json!(shown);
-        // only the running daemon knows it
-        row["waits_for"] = waits_for(&shown.line, shown.behind.as_ref(), shown.is_leased, &facts, now).into();
+    let found = app.services.ingest.look(search).await.map_err(|error| troubled(&app, &error))?;
+    let status = app.services.board.read();
+    let row = |event: &browse::Shown| {
+        let mut row = json!(event);
+        // This is not stored in the database. Only the running daemon knows it.
+        row["waits_for"] = waits_for(&event.line, event.behind.as_ref(), event.is_leased, &status, now).into();
         row
     };
     let rows: Vec<Value> = found.events.iter().map(row).collect();
@@ -114,10 +114,10 @@ pub(super) async fn events(State(app): State<App>, which: Result<Query<Which>, Q
 pub(super) async fn event(State(app): State<App>, id: Result<Path<String>, PathRejection>) -> Answer {
     let (id, now) = (path(id)?, app.services.clock.now());
     let find = move |conn: &_| browse::event(conn, &id, now)?.ok_or_else(|| no_event(&id));
-    let event = app.services.ingest.look(find).await.map_err(|trouble| troubled(&app, &trouble))?;
+    let event = app.services.ingest.look(find).await.map_err(|error| troubled(&app, &error))?;
     let board = &app.services.board;
-    let moments = timeline(&event, &board.attempts().of(event.line.seq), &board.read(), now);
-    Ok(json_response(StatusCode::OK, &json!({"event": event, "timeline": moments})))
+    let entries = timeline(&event, &board.attempts().of(event.line.seq), &board.read(), now);
+    Ok(json_response(StatusCode::OK, &json!({"event": event, "timeline": entries})))
 }
 
 pub(super) async fn event_payload(State(app): State<App>, id: Result<Path<String>, PathRejection>) -> Answer {
@@ -125,7 +125,7 @@ pub(super) async fn event_payload(State(app): State<App>, id: Result<Path<String
     read(&app, move |conn| browse::payload(conn, &id, now)?.ok_or_else(|| no_event(&id))).await
 }
 
-/// Dead letters of the inbox.
+/// Lists the inbox's dead letters.
 pub(super) async fn letters(State(app): State<App>, page: Result<Query<Page>, QueryRejection>) -> Answer {
     let Page { after, limit } = query(page)?;
     let limit = rows(limit)?;
@@ -135,8 +135,8 @@ pub(super) async fn letters(State(app): State<App>, page: Result<Query<Page>, Qu
 pub(super) async fn letter_payload(State(app): State<App>, id: Result<Path<i64>, PathRejection>) -> Answer {
     let id = path(id)?;
     read(&app, move |conn| {
-        let letter = letters::show(conn, id)?;
-        Ok(browse::Payload { payload: letter.payload, headers: letter.headers_json })
+        let message = letters::show(conn, id)?;
+        Ok(browse::Payload { payload: message.payload, headers: message.headers_json })
     })
     .await
 }
@@ -146,16 +146,16 @@ pub(super) async fn audit(State(app): State<App>, limit: Result<Query<Limit>, Qu
     read(&app, move |conn| browse::changes(conn, limit)).await
 }
 
-pub(super) async fn history(State(app): State<App>, past: Result<Query<Past>, QueryRejection>) -> Answer {
-    let Past { span, since } = query(past)?;
+pub(super) async fn history(State(app): State<App>, params: Result<Query<Past>, QueryRejection>) -> Answer {
+    let Past { span, since } = query(params)?;
     let since = since.map(|text| instant("since", &text)).transpose()?;
     let samples = app.services.history.samples(span.unwrap_or_default(), since.unwrap_or(0));
     Ok(json_response(StatusCode::OK, &json!(samples)))
 }
 
-/// The last warnings and errors.
+/// Lists the most recent warnings and errors.
 pub(super) async fn log() -> Response {
-    let shown = |line: recent::Line| {
+    let to_json = |line: recent::Line| {
         json!({
             "at": time::rfc3339(line.at),
             "level": if line.is_error { "error" } else { "warning" },
@@ -164,7 +164,7 @@ pub(super) async fn log() -> Response {
             "count": line.count,
         })
     };
-    let lines: Vec<Value> = recent::lines().into_iter().map(shown).collect();
+    let lines: Vec<Value> = recent::lines().into_iter().map(to_json).collect();
     json_response(StatusCode::OK, &Value::Array(lines))
 }
 
@@ -172,14 +172,14 @@ async fn read<T: Serialize + Send + 'static>(
     app: &App,
     job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Send + 'static,
 ) -> Answer {
-    let found = app.services.ingest.look(job).await.map_err(|trouble| troubled(app, &trouble))?;
+    let found = app.services.ingest.look(job).await.map_err(|error| troubled(app, &error))?;
     Ok(json_response(StatusCode::OK, &json!(found)))
 }
 
 fn rows(limit: Option<u32>) -> Result<u32, Problem> {
     match limit.unwrap_or(ROWS) {
         limit @ 1..=limits::HTTP_LIST => Ok(limit),
-        other => Err(bad(format!("limit is from 1 to {}, not {other}", limits::HTTP_LIST))),
+        other => Err(bad(format!("limit must be between 1 and {}, not {other}", limits::HTTP_LIST))),
     }
 }
 
@@ -195,12 +195,12 @@ fn upper_bound(name: &str, text: &str) -> Result<Millis, Problem> {
     Ok(time::parse_end(text).filter(|end| *end > start).map_or(start, |end| end + 1))
 }
 
-fn query<T>(given: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {
-    given.map(|Query(value)| value).map_err(|rejection| bad(rejection.body_text()))
+fn query<T>(extracted: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {
+    extracted.map(|Query(value)| value).map_err(|rejection| bad(rejection.body_text()))
 }
 
-fn path<T>(given: Result<Path<T>, PathRejection>) -> Result<T, Problem> {
-    given.map(|Path(value)| value).map_err(|rejection| bad(rejection.body_text()))
+fn path<T>(extracted: Result<Path<T>, PathRejection>) -> Result<T, Problem> {
+    extracted.map(|Path(value)| value).map_err(|rejection| bad(rejection.body_text()))
 }
 
 fn no_event(id: &str) -> StoreError {

@@ -1,10 +1,17 @@
-//! HTTP: health, metrics, status and the page for those who look; assets and events for those who cannot open the file.
-//! The listener is retried for ever; the daemon never depends on it.
+//! The HTTP server: health checks, metrics, status, the dashboard, and ingest for applications that cannot open the
+//! database.
 //!
-//! Invariants: `/livez` looks at progress only, never at NATS or the database · `Host` is checked, so that a web page
-//! elsewhere cannot read us through a name that it lets point here · every route passes `guard::admit` with the access
-//! that the table of routes gives it · connections are bounded in number and in silence, bodies in bytes · a change is
-//! answered after its commit is on disk · errors are `application/problem+json` (RFC 9457).
+//! [`run`] serves until shutdown and follows configuration changes. The daemon never depends on it, and a listener that
+//! cannot be bound is retried indefinitely.
+//!
+//! # Invariants
+//!
+//! - `/livez` checks only the heartbeats, never NATS or the database.
+//! - Unknown `Host` headers are rejected to prevent DNS rebinding.
+//! - Every route passes through `auth::authorize` with the access level from the route table.
+//! - The number of connections, their idle time and the size of bodies are limited.
+//! - A write is acknowledged only after its commit is on disk.
+//! - Errors are `application/problem+json` (RFC 9457).
 
 mod assets;
 mod body;
@@ -43,69 +50,69 @@ pub use listener::socket;
 pub use routes::Role;
 pub use token::issue;
 
-/// Pause between two tries to bind.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What the handlers work with. Cheap to clone.
+/// The state shared by all handlers. Cheap to clone.
 #[derive(Clone)]
 struct App {
     services: Services,
     tokens: Tokens,
-    /// Further names of ours, in lower case.
+    /// Additional accepted host names (`http.hosts`), in lower case.
     hosts: Arc<[String]>,
-    /// Only this machine reaches the listener.
+    /// Whether the listener is bound to a loopback address.
     is_local: bool,
     /// `http.produce_without_token`.
     produce_without_token: bool,
     wrong: Arc<guard::Wrong>,
-    /// The turn to search through events.
+    /// Limits event searches to one at a time.
     searches: Arc<Semaphore>,
-    /// `/readyz` is red while publishing cannot work.
+    /// Whether `/readyz` fails while publishing is impossible.
     needs_nats: bool,
 }
 
-/// Serves under the rules as they change, until `stop`; their `hosts` are in lower case. A listener that cannot be bound is
-/// tried again each second and shown in status.
-pub async fn run(services: Services, mut rules: watch::Receiver<Http>, stop: CancellationToken) {
+/// Serves HTTP until `stop` is cancelled, and restarts the listener whenever the configuration changes.
+///
+/// The configured `hosts` must be in lower case. A failure to bind is shown in the status and retried every second.
+pub async fn run(services: Services, mut config: watch::Receiver<Http>, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        let wanted = rules.borrow_and_update().clone();
+        let current = config.borrow_and_update().clone();
         let end = stop.child_token();
         let changed = async {
-            // where nobody can change the rules any more it serves until the stop
-            if rules.wait_for(|now| *now != wanted).await.is_ok() {
+            // If the sender is gone, the configuration is final and the server runs until `stop`.
+            if config.wait_for(|new| *new != current).await.is_ok() {
                 end.cancel();
             }
         };
-        // joined: requests that are under way may finish when the rules change
-        tokio::join!(serve_one(&services, &wanted, &end), end.run_until_cancelled(changed));
+        // Join rather than select, so that requests in progress can finish when the configuration changes.
+        tokio::join!(serve_one(&services, &current, &end), end.run_until_cancelled(changed));
     }
     services.board.write(|f| f.http.listen.clear());
 }
 
-async fn serve_one(services: &Services, rules: &Http, stop: &CancellationToken) {
+async fn serve_one(services: &Services, config: &Http, stop: &CancellationToken) {
     let board = &services.board;
-    if rules.listen.is_empty() {
+    if config.listen.is_empty() {
         board.write(|f| (f.http.listen, f.http.problem) = (String::new(), String::new()));
         return stop.cancelled().await;
     }
-    let mut told = String::new();
+    let mut logged = String::new();
     while !stop.is_cancelled() {
-        let opened = Listener::open(&rules.listen, &services.sockets).await;
-        match opened.and_then(|listener| listener.shown().map(|shown| (listener, shown))) {
-            Ok((listener, shown)) => {
-                board.write(|f| (f.http.listen, f.http.problem) = (shown.clone(), String::new()));
-                tracing::info!(listen = shown, "http is served");
-                told.clear();
+        let opened = Listener::open(&config.listen, &services.sockets).await;
+        match opened.and_then(|listener| listener.shown().map(|address| (listener, address))) {
+            Ok((listener, address)) => {
+                board.write(|f| (f.http.listen, f.http.problem) = (address.clone(), String::new()));
+                tracing::info!(listen = address, "HTTP server is listening");
+                logged.clear();
                 let is_local = listener.is_local();
-                connection::serve(listener, router(services.clone(), rules, is_local), stop).await;
+                connection::serve(listener, router(services.clone(), config, is_local), stop).await;
                 board.write(|f| f.http.listen.clear());
             }
             Err(error) => {
-                let problem = format!("cannot listen on {}: {error}", rules.listen);
+                let problem = format!("cannot listen on {}: {error}", config.listen);
                 board.write(|f| (f.http.listen, f.http.problem) = (String::new(), problem.clone()));
-                if problem != told {
-                    tracing::warn!(problem, "http is not served; tried again each second");
-                    told = problem;
+                if problem != logged {
+                    tracing::warn!(problem, "cannot start the HTTP server; retrying every second");
+                    logged = problem;
                 }
                 let _ = tokio::time::timeout(RETRY, stop.cancelled()).await;
             }
@@ -113,17 +120,16 @@ async fn serve_one(services: &Services, rules: &Http, stop: &CancellationToken) 
     }
 }
 
-/// All routes under these rules.
-fn router(services: Services, rules: &Http, is_local: bool) -> Router {
+fn router(services: Services, config: &Http, is_local: bool) -> Router {
     routes::router(App {
         services,
-        tokens: Tokens::new(rules.token_file.clone(), rules.tokens.clone()),
-        hosts: rules.hosts.clone().into(),
+        tokens: Tokens::new(config.token_file.clone(), config.tokens.clone()),
+        hosts: config.hosts.clone().into(),
         is_local,
-        produce_without_token: rules.produce_without_token,
+        produce_without_token: config.produce_without_token,
         wrong: Arc::default(),
         searches: Arc::new(Semaphore::new(1)),
-        needs_nats: !rules.ready_without_nats,
+        needs_nats: !config.ready_without_nats,
     })
 }
 
@@ -134,7 +140,7 @@ fn json_response(status: StatusCode, body: &Value) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
 }
 
-/// Nothing new is taken any more.
+/// Returns the response to a write that arrives during shutdown.
 fn ingest_closed() -> Problem {
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the daemon is stopping; nothing was written").retry_after(5)
 }

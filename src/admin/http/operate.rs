@@ -1,5 +1,7 @@
-//! `POST /v1/operate`: what the operator's verbs do, for the dashboard. One request is one transaction with its audit row;
-//! each dead letter that is tried again has its own.
+//! `POST /v1/operate`, which runs operator commands for the dashboard.
+//!
+//! A request runs in one transaction together with its audit row. The exception is retrying dead letters, where each
+//! one gets its own transaction.
 
 use axum::Extension;
 use axum::body::Body;
@@ -20,14 +22,14 @@ use crate::limits;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::StoreError;
 
-/// Who asks, for the audit; put there by the guard.
+/// The caller's name for the audit log. The authorization middleware adds it to the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Actor(pub(super) String);
 
-/// Largest request in bytes: the ids of the longest list.
+/// The maximum size of a request, enough for the longest allowed list of IDs.
 const BODY: usize = 1_024 * 1_024;
 
-/// The verbs that a browser may use. A pause without `minutes` lasts until `resume`.
+/// The commands available over HTTP. A pause without `minutes` lasts until `resume`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 enum Order {
@@ -43,9 +45,9 @@ enum Order {
 impl Order {
     fn read(bytes: &[u8]) -> Result<Request, Problem> {
         let document: Value =
-            serde_json::from_str(body::json_text(bytes)?).map_err(|error| bad(format!("this is no JSON: {error}")))?;
-        let order = serde_json::from_value::<Self>(document).map_err(|error| unfit(error.to_string()))?;
-        order.into_request()
+            serde_json::from_str(body::json_text(bytes)?).map_err(|error| bad(format!("invalid JSON: {error}")))?;
+        let command = serde_json::from_value::<Self>(document).map_err(|error| unfit(error.to_string()))?;
+        command.into_request()
     }
 
     fn into_request(self) -> Result<Request, Problem> {
@@ -57,13 +59,13 @@ impl Order {
                 even_if_stored: false,
                 dry_run: false,
             },
-            // under new message ids: within its duplicate window the stream would drop the old ones
+            // Use new message IDs, because the stream would drop the old ones within its duplicate window.
             Self::EventsReplay { ids } => {
                 Request::EventsReplay { ids: some(ids)?, new_id: true, window_ms: 0, dry_run: false }
             }
             Self::InboxRetry { ids } => Request::InboxRetry { ids: some(ids)? },
             Self::InboxDiscard { ids, reason } => Request::InboxDiscard { ids: some(ids)?, reason: given(reason)? },
-            Self::Pause { minutes: Some(0) } => return Err(unfit("minutes is at least 1".into())),
+            Self::Pause { minutes: Some(0) } => return Err(unfit("minutes must be at least 1".into())),
             Self::Pause { minutes } => Request::Pause { for_ms: minutes.map(|m| u64::from(m) * 60_000) },
             Self::Resume {} => Request::Resume,
         })
@@ -72,20 +74,20 @@ impl Order {
 
 fn some<T>(ids: Vec<T>) -> Result<Vec<T>, Problem> {
     if ids.is_empty() || ids.len() > limits::EVENT_ARRAY {
-        return Err(unfit(format!("ids are from 1 to {}, not {}", limits::EVENT_ARRAY, ids.len())));
+        return Err(unfit(format!("ids must have between 1 and {} entries, not {}", limits::EVENT_ARRAY, ids.len())));
     }
     Ok(ids)
 }
 
 fn given(reason: String) -> Result<String, Problem> {
     if reason.trim().is_empty() {
-        return Err(unfit("a discard needs a reason: it stands in the audit".into()));
+        return Err(unfit("a discard needs a reason for the audit log".into()));
     }
     Ok(reason)
 }
 
-fn unfit(what: String) -> Problem {
-    Problem::new(StatusCode::UNPROCESSABLE_ENTITY, what)
+fn unfit(detail: String) -> Problem {
+    Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
 }
 
 pub(super) async fn post(
@@ -97,26 +99,26 @@ pub(super) async fn post(
     if let Err(problem) = Media::of(&headers, &[Media::Json]) {
         return Err(body::linger(body.into_data_stream(), problem).await);
     }
-    let (bytes, held) = body::read(&app.services.ingest, body, BODY).await?;
-    let result = change(&app, &bytes, held, actor).await?;
+    let (bytes, reservation) = body::read(&app.services.ingest, body, BODY).await?;
+    let result = change(&app, &bytes, reservation, actor).await?;
     Ok(json_response(StatusCode::OK, &result))
 }
 
-async fn change(app: &App, bytes: &[u8], held: Reserved, actor: Actor) -> Result<Value, Problem> {
+async fn change(app: &App, bytes: &[u8], reservation: Reserved, actor: Actor) -> Result<Value, Problem> {
     let services = &app.services;
     let request = Order::read(bytes)?;
     let mut result = Value::Null;
     for part in operate::parts(&request) {
         let job = services.job(&part, &actor.0, Millis::MAX);
-        let done = match services.ingest.write(Kind::Operate, None, Patience::None, job).await {
+        let part_result = match services.ingest.write(Kind::Operate, None, Patience::None, job).await {
             Err(IngestError::Store(error)) => Err(error),
-            // some are done: that is to be answered
-            Err(trouble) if result.is_array() => Err(StoreError::Refused(trouble.to_string())),
-            done => Ok(done.map_err(|trouble| troubled(app, &trouble))?),
+            // Earlier parts are already committed, so the response must still report them.
+            Err(error) if result.is_array() => Err(StoreError::Refused(error.to_string())),
+            part_result => Ok(part_result.map_err(|error| troubled(app, &error))?),
         };
-        operate::add(&mut result, &part, done).map_err(|error| Problem::of_store(&error))?;
+        operate::add(&mut result, &part, part_result).map_err(|error| Problem::of_store(&error))?;
     }
-    drop(held);
+    drop(reservation);
     services.conclude(&request, &mut result).await;
     Ok(result)
 }
@@ -126,12 +128,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_is_a_verb_with_exactly_its_arguments() {
+    fn command_requires_exactly_its_arguments() {
         let read = |text: &str| Order::read(text.as_bytes()).map_err(|problem| problem.status.as_u16());
         let retry = Request::EventsRetry { ids: vec!["a".into()], dry_run: false };
         assert_eq!(read(r#"{"verb": "events_retry", "ids": ["a"]}"#), Ok(retry));
-        let again = Request::EventsReplay { ids: vec!["a".into()], new_id: true, window_ms: 0, dry_run: false };
-        assert_eq!(read(r#"{"verb": "events_replay", "ids": ["a"]}"#), Ok(again));
+        let replay = Request::EventsReplay { ids: vec!["a".into()], new_id: true, window_ms: 0, dry_run: false };
+        assert_eq!(read(r#"{"verb": "events_replay", "ids": ["a"]}"#), Ok(replay));
         assert_eq!(read(r#"{"verb": "pause"}"#), Ok(Request::Pause { for_ms: None }));
         assert_eq!(read(r#"{"verb": "pause", "minutes": 2}"#), Ok(Request::Pause { for_ms: Some(120_000) }));
         assert_eq!(read(r#"{"verb": "resume"}"#), Ok(Request::Resume));

@@ -1,4 +1,4 @@
-//! The dashboard: files that are part of the program. What they show they ask for themselves, from `/v1/`.
+//! Serves the dashboard's static files, which are embedded in the binary. The dashboard fetches its data from `/v1/`.
 
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
@@ -8,11 +8,11 @@ use crate::admin::http::problem::Problem;
 
 const INDEX: &str = include_str!("../page/index.html");
 
-/// Nothing from anywhere else, no script or style in the text of a page, nothing that is sent elsewhere.
+/// Forbids external resources, inline scripts and styles, and requests to other origins.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
-/// Name, media type, content.
+/// The name, media type and content of each file.
 const FILES: [(&str, &str, &str); 8] = [
     ("page.css", "text/css", include_str!("../page/page.css")),
     ("page.js", "text/javascript", include_str!("../page/page.js")),
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_comes_from_outside_and_nothing_stands_in_line() {
+    fn dashboard_uses_no_external_or_inline_resources() {
         for text in FILES.iter().map(|(.., content)| *content).chain([INDEX]) {
             let text = text.replace("http://www.w3.org/2000/svg", "");
             for word in ["http:", "https:", "@import", "url(", "innerHTML", "insertAdjacentHTML", "eval("] {
@@ -56,7 +56,7 @@ mod tests {
         for (name, ..) in FILES {
             let used = INDEX.contains(&format!("/page/{name}"))
                 || FILES.iter().any(|(.., c)| c.contains(&format!("./{name}")));
-            assert!(used, "{name} is used by nobody");
+            assert!(used, "{name} is not referenced");
         }
     }
 }

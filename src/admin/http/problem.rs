@@ -1,4 +1,4 @@
-//! Errors as `application/problem+json` (RFC 9457).
+//! Error responses in the `application/problem+json` format (RFC 9457).
 
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -7,12 +7,12 @@ use serde_json::{Map, Value};
 use outboxd_core::envelope::Fault;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// What went wrong, for the caller.
+/// An error response.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Problem {
     pub(super) status: StatusCode,
     detail: String,
-    /// Members beside `type`, `title`, `status` and `detail`.
+    /// Extension members, in addition to `type`, `title`, `status` and `detail`.
     members: Map<String, Value>,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
@@ -22,7 +22,7 @@ impl Problem {
         Self { status, detail: detail.into(), members: Map::new(), headers: Vec::new() }
     }
 
-    /// With one more member, unless it is null.
+    /// Adds an extension member, unless its value is null.
     pub(super) fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
         let value: Value = value.into();
         if !value.is_null() {
@@ -36,12 +36,12 @@ impl Problem {
         self
     }
 
-    /// The caller may come again after so many seconds.
+    /// Adds a `Retry-After` header.
     pub(super) fn retry_after(self, seconds: u16) -> Self {
         self.header(header::RETRY_AFTER, HeaderValue::from(seconds))
     }
 
-    /// The members of the document.
+    /// Returns the problem document.
     pub(super) fn json(&self) -> Map<String, Value> {
         let mut document = Map::new();
         document.insert("type".into(), "about:blank".into());
@@ -52,8 +52,8 @@ impl Problem {
         document
     }
 
-    /// An error of the store: what waiting fixes is 503, what the file cannot take is the caller's to know, the rest is
-    /// ours.
+    /// Maps a database error to a response: 503 if it is transient, 404 or 409 if the request caused it, and 500
+    /// otherwise.
     pub(super) fn of_store(error: &StoreError) -> Self {
         let text = chain(error);
         match error {
@@ -83,7 +83,7 @@ impl Problem {
         }
     }
 
-    /// A document that is no event.
+    /// Maps an invalid event to a response.
     pub(super) fn of_fault(fault: &Fault) -> Self {
         let (status, pointer) = match fault {
             Fault::NotJson(_) => (StatusCode::BAD_REQUEST, None),
@@ -95,9 +95,9 @@ impl Problem {
     }
 }
 
-/// The request itself is at fault.
-pub(super) fn bad(what: impl Into<String>) -> Problem {
-    Problem::new(StatusCode::BAD_REQUEST, what)
+/// Returns a 400 response.
+pub(super) fn bad(detail: impl Into<String>) -> Problem {
+    Problem::new(StatusCode::BAD_REQUEST, detail)
 }
 
 impl IntoResponse for Problem {

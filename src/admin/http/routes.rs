@@ -1,5 +1,7 @@
-//! Who may do what over HTTP: the table of routes, each with its [`Access`], and [`Access::admits`], which decides. No route can
-//! forget its guards.
+//! The route table and the access policy.
+//!
+//! Every route declares its [`Access`] level, and [`Access::allows`] decides who may use it. [`router`] adds the check
+//! to each route, so it cannot be forgotten.
 
 use axum::Router;
 use axum::extract::Request;
@@ -11,54 +13,55 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use crate::admin::http::problem::Problem;
 use crate::admin::http::{App, assets, events, guard, health, look, operate, page};
 
-/// A route: how the outside sees it, and what serves it.
+/// An entry of the route table.
 struct Endpoint {
-    /// With `{name}` for a variable segment.
+    /// The path, with `{name}` for a variable segment.
     path: &'static str,
-    /// In capitals. `HEAD` goes with every `GET`.
+    /// The method in upper case. Every `GET` route also serves `HEAD`.
     method: &'static str,
     access: Access,
     serve: MethodRouter<App>,
 }
 
-/// What a route is, by which it is decided who may use it.
+/// The access level of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Access {
-    /// Health, and the page itself, which has nothing to show without the others.
+    /// Health checks, and static files that contain no data.
     Open,
-    /// Figures, and the example domain.
+    /// Metrics, status, and reads of the example domain.
     Figures,
-    /// It names events and people.
+    /// Lists that identify events and users.
     Read,
-    /// It takes events.
+    /// Writing events.
     Produce,
-    /// It acts for an operator, or shows what an event carries.
+    /// Operator commands, and reading payloads.
     Operate,
 }
 
-/// What a token is for.
+/// The role of a named token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Produce,
     Read,
-    /// Reads too.
+    /// Includes `Read`.
     Operate,
 }
 
-/// Who asks.
+/// The authenticated identity of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Caller {
-    /// Without a token that is known: on a loopback address every user of this machine.
+    /// Has no known token. On a loopback address this can be any local user.
     Stranger,
+    /// Has a named token with this role.
     With(Role),
-    /// With the token of `http.token_file` or a key of `outboxd dashboard`.
+    /// Has the token of `http.token_file` or a key from `outboxd dashboard`, and may do everything.
     Trusted,
 }
 
-/// Where he asks.
+/// The properties of the listener that affect access.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Door {
-    /// Only this machine reaches the listener.
+    /// Whether the listener is bound to a loopback address.
     pub(super) is_local: bool,
     pub(super) has_tokens: bool,
     /// `http.produce_without_token`.
@@ -66,21 +69,21 @@ pub(super) struct Door {
 }
 
 impl Access {
-    /// Whether somebody may use a route of this kind.
-    pub(super) fn admits(self, caller: Caller, door: Door) -> bool {
+    /// Returns whether `caller` may use a route with this access level.
+    pub(super) fn admits(self, caller: Caller, policy: Door) -> bool {
         match (self, caller) {
             (Access::Open, _) | (_, Caller::Trusted) => true,
-            (Access::Figures, Caller::Stranger) => door.is_local,
+            (Access::Figures, Caller::Stranger) => policy.is_local,
             (Access::Figures, Caller::With(_)) => true,
-            (Access::Read, Caller::Stranger) => door.is_local && !door.has_tokens,
+            (Access::Read, Caller::Stranger) => policy.is_local && !policy.has_tokens,
             (Access::Read, Caller::With(role)) => role != Role::Produce,
-            (Access::Produce, _) if door.is_local && door.produce_without_token => true,
+            (Access::Produce, _) if policy.is_local && policy.produce_without_token => true,
             (Access::Produce, caller) => caller == Caller::With(Role::Produce),
             (Access::Operate, caller) => caller == Caller::With(Role::Operate),
         }
     }
 
-    /// The least role that always may.
+    /// Returns the least privileged role that is always allowed.
     pub(super) fn role(self) -> Role {
         match self {
             Access::Open | Access::Figures | Access::Read => Role::Read,
@@ -101,7 +104,7 @@ impl Role {
         }
     }
 
-    /// The role of this name.
+    /// Parses a role name.
     pub fn named(name: &str) -> Option<Self> {
         [Role::Produce, Role::Read, Role::Operate].into_iter().find(|role| role.name() == name)
     }
@@ -153,11 +156,9 @@ pub(super) fn router(app: App) -> Router {
         router.route(path, serve.route_layer(middleware::from_fn(checked)))
     });
     routes
-        .fallback(|| async {
-            Problem::new(StatusCode::NOT_FOUND, "there is nothing here; /v1/openapi.json says what there is")
-        })
+        .fallback(|| async { Problem::new(StatusCode::NOT_FOUND, "no such route; see /v1/openapi.json") })
         .method_not_allowed_fallback(|| async {
-            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "this method is not for this path")
+            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "this method is not allowed for this path")
         })
         .layer(middleware::from_fn(move |request: Request, next: Next| guard::everybody(hosts.clone(), request, next)))
         .with_state(app)
@@ -176,14 +177,14 @@ mod tests {
     }
 
     #[test]
-    fn the_description_names_exactly_the_routes_that_there_are() {
+    fn openapi_document_matches_the_route_table() {
         let document = document();
         let mut described = BTreeSet::new();
         for (path, item) in document["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap().iter().filter(|(name, _)| *name != "parameters") {
-                // `{}`: it may be used without a token, under conditions
-                let ways = operation.get("security").map(Value::to_string);
-                let access = match ways.as_deref() {
+                // An empty requirement (`{}`) means that the token is optional under some conditions.
+                let security = operation.get("security").map(Value::to_string);
+                let access = match security.as_deref() {
                     None => Access::Open,
                     Some(r#"[{},{"token":[]}]"#) => Access::Figures,
                     Some(r#"[{},{"token":["read"]}]"#) => Access::Read,
@@ -201,34 +202,34 @@ mod tests {
     }
 
     #[test]
-    fn each_role_may_do_what_it_is_for() {
+    fn each_role_has_its_intended_access() {
         let callers =
             [Caller::Stranger, Caller::With(Role::Produce), Caller::With(Role::Read), Caller::With(Role::Operate)];
-        let may = |access: Access, is_local, has_tokens| {
-            let door = Door { is_local, has_tokens, produce_without_token: false };
-            assert!(access.admits(Caller::Trusted, door));
+        let allowed = |access: Access, is_local, has_tokens| {
+            let policy = Door { is_local, has_tokens, produce_without_token: false };
+            assert!(access.admits(Caller::Trusted, policy));
             for caller in callers {
-                let wanted = access.admits(caller, door) || (access == Access::Produce && is_local);
-                let admitted = access.admits(caller, Door { produce_without_token: true, ..door });
-                assert_eq!(admitted, wanted, "produce_without_token affects only producing on loopback: {access:?}");
+                let expected = access.admits(caller, policy) || (access == Access::Produce && is_local);
+                let actual = access.admits(caller, Door { produce_without_token: true, ..policy });
+                assert_eq!(actual, expected, "produce_without_token affects only producing on loopback: {access:?}");
             }
-            callers.map(|caller| u8::from(access.admits(caller, door)))
+            callers.map(|caller| u8::from(access.admits(caller, policy)))
         };
-        // a stranger, then produce, read, operate
-        for (access, local, local_with_tokens, beyond) in [
+        // The columns are: anonymous, produce, read, operate.
+        for (access, local, local_with_tokens, remote) in [
             (Access::Open, [1, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1, 1]),
             (Access::Figures, [1, 1, 1, 1], [1, 1, 1, 1], [0, 1, 1, 1]),
             (Access::Read, [1, 0, 1, 1], [0, 0, 1, 1], [0, 0, 1, 1]),
             (Access::Produce, [0, 1, 0, 0], [0, 1, 0, 0], [0, 1, 0, 0]),
             (Access::Operate, [0, 0, 0, 1], [0, 0, 0, 1], [0, 0, 0, 1]),
         ] {
-            let found = (may(access, true, false), may(access, true, true), may(access, false, true));
-            assert_eq!(found, (local, local_with_tokens, beyond), "{access:?}");
+            let actual = (allowed(access, true, false), allowed(access, true, true), allowed(access, false, true));
+            assert_eq!(actual, (local, local_with_tokens, remote), "{access:?}");
         }
         assert_eq!(Role::NAMES.map(|name| Role::named(name).unwrap().name()), Role::NAMES);
     }
 
-    /// Every `$ref` of a value.
+    /// Collects every `$ref` in `value`.
     fn references(value: &Value, found: &mut BTreeSet<String>) {
         match value {
             Value::Object(members) => {
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_of_the_description_leads_somewhere() {
+    fn every_openapi_reference_resolves() {
         let document = document();
         let mut found = BTreeSet::new();
         references(&document, &mut found);

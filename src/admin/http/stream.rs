@@ -1,9 +1,11 @@
-//! A stream of NDJSON: lines are committed in groups as they arrive, and answered line by line while more arrive.
+//! NDJSON ingest. Lines are committed in groups as they arrive, and each gets a result line while more are received.
 //!
-//! Invariants: one group is at the writer at a time, so that lines enter the outbox in their order and nothing passes a
-//! group that failed · what is held is one group, one unfinished line, and results that the client has not read, all of
-//! them bounded · a client that neither sends nor reads is closed by the connection's own clock. The last line of an
-//! answer whose stream was not taken whole says from which line on.
+//! # Invariants
+//!
+//! - Only one group is at the writer at a time, so lines enter the outbox in order and none overtakes a failed group.
+//! - Memory is bounded: one group, one incomplete line, and the results that the client has not read yet.
+//! - A client that neither sends nor reads is closed by the connection's idle timeout.
+//! - If the stream is aborted, the last line of the response names the first line that was not accepted.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,31 +30,32 @@ use crate::telemetry::metrics::Taken;
 use outboxd_core::envelope::{self, Posted, json};
 use outboxd_core::outbox::insert::{Enqueued, Extras};
 
-/// Answers at once; the body of the answer grows with that of the request.
+/// Starts ingesting `body` in a task, and returns a response that streams the results.
 pub(super) fn serve(app: &App, extras: Extras, body: Body) -> Response {
     let Some(held) = app.services.ingest.hold(0) else { return crowded().into_response() };
-    let (results, mut read) = mpsc::channel(limits::HTTP_UNREAD_GROUPS);
-    let producer = Producer { app: app.clone(), extras, lines: Lines::default(), group: Vec::new(), held, results };
-    tokio::spawn(producer.run(body.into_data_stream()));
-    let chunks = stream::poll_fn(move |cx| read.poll_recv(cx)).map(Ok::<Bytes, std::convert::Infallible>);
+    let (results, mut receiver) = mpsc::channel(limits::HTTP_UNREAD_GROUPS);
+    let ingest = Producer { app: app.clone(), extras, lines: Lines::default(), group: Vec::new(), held, results };
+    tokio::spawn(ingest.run(body.into_data_stream()));
+    let chunks = stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(Ok::<Bytes, std::convert::Infallible>);
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(chunks)).into_response()
 }
 
-/// A line as it was read.
+/// A line of the request, with its event or parse error.
 struct Line {
     number: u64,
     read: Result<Posted, Problem>,
 }
 
-/// What a group is answered, a line for each of its lines; or why the stream is over, and from which line on.
+/// The result lines of a group, or the number of its first line and the error that aborts the stream.
 type Answered = Result<String, (u64, Problem)>;
 
+/// The task that reads one request body and writes its events.
 struct Producer {
     app: App,
     extras: Extras,
     lines: Lines,
     group: Vec<Line>,
-    /// Bytes that have arrived and are not at the writer.
+    /// Covers the bytes that have been received but not yet passed to the writer.
     held: Reserved,
     results: mpsc::Sender<Bytes>,
 }
@@ -61,58 +64,61 @@ impl Producer {
     async fn run(mut self, mut body: BodyDataStream) {
         let ingest = self.app.services.ingest.clone();
         let deadline = tokio::time::Instant::now() + limits::HTTP_STREAM_TIME;
-        let mut under_way: Option<BoxFuture<'static, Answered>> = None;
-        let mut end: Option<Problem> = None;
+        let mut in_flight: Option<BoxFuture<'static, Answered>> = None;
+        let mut abort_reason: Option<Problem> = None;
         let mut due = tokio::time::Instant::now();
         loop {
             if self.fill() {
                 due = tokio::time::Instant::now() + limits::HTTP_GROUP_WAIT;
             }
-            let complete = self.is_full() || self.lines.ended || end.is_some() || tokio::time::Instant::now() >= due;
-            if under_way.is_none() && !self.group.is_empty() && complete {
-                under_way = Some(self.submit());
+            let complete =
+                self.is_full() || self.lines.ended || abort_reason.is_some() || tokio::time::Instant::now() >= due;
+            if in_flight.is_none() && !self.group.is_empty() && complete {
+                in_flight = Some(self.submit());
             }
-            if end.is_none() && self.lines.number >= limits::HTTP_STREAM_LINES && !self.lines.buffer.is_empty() {
-                end = Some(too_long());
+            if abort_reason.is_none() && self.lines.number >= limits::HTTP_STREAM_LINES && !self.lines.buffer.is_empty()
+            {
+                abort_reason = Some(too_long());
             }
-            let reading = end.is_none() && !self.lines.ended && !self.is_full();
-            if under_way.is_none() && self.group.is_empty() && !reading {
+            let reading = abort_reason.is_none() && !self.lines.ended && !self.is_full();
+            if in_flight.is_none() && self.group.is_empty() && !reading {
                 break;
             }
-            let gathering = under_way.is_none() && !self.group.is_empty();
+            let gathering = in_flight.is_none() && !self.group.is_empty();
             tokio::select! {
                 biased;
-                Some(answered) = OptionFuture::from(under_way.as_mut()) => {
-                    under_way = None;
-                    let results = match answered {
+                Some(result) = OptionFuture::from(in_flight.as_mut()) => {
+                    in_flight = None;
+                    let results = match result {
                         Ok(results) => results,
-                        Err((from, problem)) => return self.finish(problem, from, body).await,
+                        Err((first_line, problem)) => return self.finish(problem, first_line, body).await,
                     };
                     if self.results.send(results.into()).await.is_err() {
-                        // the client is gone
+                        // The client has disconnected.
                         return;
                     }
                 }
-                () = ingest.closing(), if end.is_none() => end = Some(crate::admin::http::ingest_closed()),
+                () = ingest.closing(), if abort_reason.is_none() => abort_reason = Some(crate::admin::http::ingest_closed()),
                 () = tokio::time::sleep_until(due), if gathering => {}
-                () = tokio::time::sleep_until(deadline), if end.is_none() => end = Some(too_long()),
+                () = tokio::time::sleep_until(deadline), if abort_reason.is_none() => abort_reason = Some(too_long()),
                 chunk = body.next(), if reading => match chunk {
                     Some(Ok(chunk)) => match ingest.hold(chunk.len()) {
-                        Some(more) => {
-                            self.held.merge(more);
+                        Some(extra) => {
+                            self.held.merge(extra);
                             self.lines.feed(&chunk);
                         }
-                        None => end = Some(crowded()),
+                        None => abort_reason = Some(crowded()),
                     },
                     None => self.lines.end(),
-                    // cut off: nobody is there to be answered, what came whole is committed
+                    // The connection broke. Complete lines are still committed, although their results cannot be
+                    // delivered.
                     Some(Err(_)) => self.lines.cut(),
                 },
             }
         }
-        if let Some(problem) = end {
-            let from = self.lines.number + 1;
-            self.finish(problem, from, body).await;
+        if let Some(problem) = abort_reason {
+            let first_line = self.lines.number + 1;
+            self.finish(problem, first_line, body).await;
         }
     }
 
@@ -121,7 +127,7 @@ impl Producer {
         lines >= limits::HTTP_GROUP || (lines > 0 && self.lines.taken >= limits::HTTP_GROUP_BYTES)
     }
 
-    /// Reads lines that have arrived into the group; whether it was begun with them.
+    /// Moves buffered lines into the group. Returns whether that started a new group.
     fn fill(&mut self) -> bool {
         let (was_empty, source) = (self.group.is_empty(), self.app.services.ingest.source());
         while !self.is_full() && self.lines.number < limits::HTTP_STREAM_LINES {
@@ -130,54 +136,55 @@ impl Producer {
             self.group.push(Line { number, read });
         }
         if self.group.is_empty() {
-            // blanks, and lines that are thrown away
+            // Release the budget held for blank and skipped lines.
             drop(self.held.split(std::mem::take(&mut self.lines.taken)));
         }
         was_empty && !self.group.is_empty()
     }
 
-    /// Hands the group to the writer.
+    /// Returns a future that commits the current group and formats its results.
     fn submit(&mut self) -> BoxFuture<'static, Answered> {
         let (app, extras, group) = (self.app.clone(), self.extras.clone(), Arc::new(std::mem::take(&mut self.group)));
-        let held = self.held.split(std::mem::take(&mut self.lines.taken));
+        let reservation = self.held.split(std::mem::take(&mut self.lines.taken));
         let first = group.first().map_or(0, |line| line.number);
         async move {
-            let begun = Instant::now();
-            // a line that could not be read tells why itself
-            let refused = || Enqueued::Refused { what: String::new() };
-            let done = if group.iter().all(|line| line.read.is_err()) {
+            let started = Instant::now();
+            // This is a placeholder. The result of an unparsable line comes from its parse error.
+            let rejected = || Enqueued::Refused { what: String::new() };
+            let results = if group.iter().all(|line| line.read.is_err()) {
                 app.services.metrics.ingested(Taken::refused, group.len() as u64);
-                vec![refused(); group.len()]
+                vec![rejected(); group.len()]
             } else {
                 let (lines, submission) = (Arc::clone(&group), submission(&app, extras));
                 let job = move |tx: &rusqlite::Transaction<'_>| {
                     let enqueue = |line: &Line| match &line.read {
                         Ok(event) => submission.insert(tx, event),
-                        Err(_) => Ok(refused()),
+                        Err(_) => Ok(rejected()),
                     };
                     lines.iter().map(enqueue).collect::<Result<Vec<_>, _>>()
                 };
-                let done = app.services.ingest.write(Kind::Enqueue, held, Patience::Some, job).await;
-                let done = done.map_err(|trouble| (first, troubled(&app, &trouble)))?;
-                count(&app, &done, begun);
-                done
+                let results = app.services.ingest.write(Kind::Enqueue, reservation, Patience::Some, job).await;
+                let results = results.map_err(|error| (first, troubled(&app, &error)))?;
+                count(&app, &results, started);
+                results
             };
             let mut text = String::with_capacity(group.len() * 96);
-            text.extend(group.iter().zip(&done).map(|(line, done)| result(line, done)));
+            text.extend(group.iter().zip(&results).map(|(line, enqueued)| result(line, enqueued)));
             Ok(text)
         }
         .boxed()
     }
 
-    /// The last line: from here on nothing was taken.
-    async fn finish(self, problem: Problem, from: u64, body: BodyDataStream) {
-        let mut last = problem.with("line", from).with("ended", true).json();
-        let what = format!("lines from {from} on were not taken: {}", last["detail"].as_str().unwrap_or(""));
-        last.insert("detail".into(), what.into());
-        // others have room again while the client reads, and while the rest is thrown away
+    /// Sends a final line that reports that nothing from `first_line` on was accepted.
+    async fn finish(self, problem: Problem, first_line: u64, body: BodyDataStream) {
+        let mut last = problem.with("line", first_line).with("ended", true).json();
+        let detail =
+            format!("line {first_line} and later lines were not accepted: {}", last["detail"].as_str().unwrap_or(""));
+        last.insert("detail".into(), detail.into());
+        // Free the budget for other requests before waiting for the client and discarding the rest.
         let results = self.results.clone();
         drop(self);
-        // a client that is gone needs no last line
+        // Sending fails only if the client has disconnected.
         let _ = results.send(format!("{}\n", Value::Object(last)).into()).await;
         discard(body).await;
     }
@@ -185,16 +192,16 @@ impl Producer {
 
 fn too_long() -> Problem {
     let (lines, seconds) = (limits::HTTP_STREAM_LINES, limits::HTTP_STREAM_TIME.as_secs());
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("a stream has at most {lines} lines and {seconds} s"))
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("a stream is limited to {lines} lines and {seconds} s"))
 }
 
-/// The line that answers a line.
-fn result(Line { number, read }: &Line, done: &Enqueued) -> String {
+/// Formats the response line for one request line.
+fn result(Line { number, read }: &Line, enqueued: &Enqueued) -> String {
     let problem = match read {
-        Ok(event) => match taken(event, done, "") {
-            Ok((code, word)) => {
+        Ok(event) => match taken(event, enqueued, "") {
+            Ok((code, label)) => {
                 let (code, id) = (code.as_u16(), Value::from(event.event_id()));
-                return format!("{{\"line\":{number},\"status\":{code},\"result\":\"{word}\",\"event_id\":{id}}}\n");
+                return format!("{{\"line\":{number},\"status\":{code},\"result\":\"{label}\",\"event_id\":{id}}}\n");
             }
             Err(problem) => problem.with("event_id", event.event_id()),
         },
@@ -203,19 +210,19 @@ fn result(Line { number, read }: &Line, done: &Enqueued) -> String {
     format!("{}\n", Value::Object(problem.with("line", *number).json()))
 }
 
-/// Cuts what arrives into lines. Blank lines count and are not answered.
+/// Splits incoming chunks into lines. Blank lines are counted but not returned.
 #[derive(Debug, Default)]
 struct Lines {
     buffer: BytesMut,
-    /// Bytes of the buffer that hold no end of a line.
+    /// The length of the buffer's prefix that is known to contain no newline.
     searched: usize,
-    /// The rest of this line is thrown away: it is too long.
+    /// Whether the rest of the current line is being discarded because it is too long.
     skipping: bool,
-    /// The last line that was begun.
+    /// The number of the last line that was returned or skipped.
     number: u64,
-    /// Bytes that were taken out of the buffer.
+    /// Bytes removed from the buffer whose reservation has not been released or passed on yet.
     taken: usize,
-    /// Nothing more will come.
+    /// Whether the input has ended.
     ended: bool,
 }
 
@@ -224,7 +231,7 @@ impl Lines {
         self.buffer.extend_from_slice(chunk);
     }
 
-    /// A last line needs no end.
+    /// Ends the input. The last line does not need a trailing newline.
     fn end(&mut self) {
         self.ended = true;
         if !self.buffer.is_empty() {
@@ -232,15 +239,15 @@ impl Lines {
         }
     }
 
-    /// A line that was cut off is none.
+    /// Ends the input after a broken connection, and discards an incomplete last line.
     fn cut(&mut self) {
         self.ended = true;
-        let whole = self.buffer.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
-        self.buffer.truncate(whole);
+        let complete = self.buffer.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
+        self.buffer.truncate(complete);
         self.searched = 0;
     }
 
-    /// The next whole line that is not blank.
+    /// Returns the next complete, non-blank line and its number.
     fn next(&mut self) -> Option<(u64, Result<Bytes, Problem>)> {
         loop {
             let Some(at) = self.buffer[self.searched..].iter().position(|b| *b == b'\n') else {
@@ -262,7 +269,7 @@ impl Lines {
         }
     }
 
-    /// A line without an end is refused once it is too long, and the rest of it thrown away.
+    /// Rejects an incomplete line once it exceeds the limit, and starts discarding the rest of it.
     fn outgrown(&mut self) -> Option<(u64, Result<Bytes, Problem>)> {
         if !self.skipping && self.buffer.len() <= LONGEST {
             return None;
@@ -278,24 +285,24 @@ impl Lines {
     }
 }
 
-/// Whether a line has only white space and byte order marks.
+/// Returns whether a line contains only white space and byte order marks.
 fn is_blank(line: &[u8]) -> bool {
     !line.starts_with(b"{") && json::text(line).is_ok_and(str::is_empty)
 }
 
-/// An event with some blanks around it.
+/// The maximum size of an event, plus an allowance for surrounding white space.
 const LONGEST: usize = limits::EVENT_BYTES + 1_024;
 
 fn too_large() -> Problem {
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("a line has at most {} bytes", limits::EVENT_BYTES))
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the line exceeds the limit of {} bytes", limits::EVENT_BYTES))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// What lines give: their number and their text, `None` where they are too long.
-    fn all(lines: &mut Lines) -> Vec<(u64, Option<String>)> {
+    /// Returns the number and text of every complete line. The text is `None` if the line is too long.
+    fn drain(lines: &mut Lines) -> Vec<(u64, Option<String>)> {
         let mut found = Vec::new();
         while let Some((number, line)) = lines.next() {
             found.push((number, line.ok().map(|l| String::from_utf8_lossy(&l).trim().to_owned())));
@@ -308,51 +315,51 @@ mod tests {
     }
 
     #[test]
-    fn lines_come_whole_however_they_are_cut() {
+    fn lines_are_reassembled_from_chunks_of_any_size() {
         let whole = b"one\r\n\n two \n\nthree";
-        for cut in 1..whole.len() {
+        for size in 1..whole.len() {
             let mut lines = Lines::default();
             let mut found = Vec::new();
-            for piece in whole.chunks(cut) {
+            for piece in whole.chunks(size) {
                 lines.feed(piece);
-                found.extend(all(&mut lines));
+                found.extend(drain(&mut lines));
             }
             lines.end();
-            found.extend(all(&mut lines));
-            assert_eq!(found, [text(1, "one"), text(3, "two"), text(5, "three")], "pieces of {cut}");
+            found.extend(drain(&mut lines));
+            assert_eq!(found, [text(1, "one"), text(3, "two"), text(5, "three")], "pieces of {size}");
         }
     }
 
     #[test]
-    fn a_line_that_was_cut_off_is_none() {
+    fn incomplete_line_is_dropped_when_the_connection_breaks() {
         let mut lines = Lines::default();
         lines.feed(b"one\ntw");
         lines.cut();
-        assert_eq!(all(&mut lines), [text(1, "one")]);
+        assert_eq!(drain(&mut lines), [text(1, "one")]);
         assert!(lines.ended);
-        // also where its beginning was looked at before
+        // The same holds if the incomplete line was already searched for a newline.
         let mut slow = Lines::default();
         slow.feed(b"one\ntw");
-        assert_eq!(all(&mut slow), [text(1, "one")]);
+        assert_eq!(drain(&mut slow), [text(1, "one")]);
         slow.cut();
-        assert_eq!(all(&mut slow), []);
+        assert_eq!(drain(&mut slow), []);
     }
 
     #[test]
-    fn a_line_that_is_too_long_is_refused_once_and_not_kept() {
+    fn oversized_line_is_rejected_once_and_not_buffered() {
         let mut lines = Lines::default();
         let mut found = Vec::new();
         for _ in 0..100 {
             lines.feed(&[b'x'; 60_000]);
-            found.extend(all(&mut lines));
+            found.extend(drain(&mut lines));
             assert!(lines.buffer.len() <= LONGEST);
         }
         lines.feed(b"\nshort\n");
-        found.extend(all(&mut lines));
+        found.extend(drain(&mut lines));
         assert_eq!(found, [(1, None), text(2, "short")]);
         assert_eq!(lines.taken, 100 * 60_000 + 7, "every byte is accounted for");
         let mut at_once = Lines::default();
         at_once.feed(&[&[b'x'; LONGEST + 1][..], b"\n"].concat());
-        assert_eq!(all(&mut at_once), [(1, None)]);
+        assert_eq!(drain(&mut at_once), [(1, None)]);
     }
 }

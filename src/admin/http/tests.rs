@@ -1,4 +1,4 @@
-//! HTTP over a real socket, with a board and figures of the test's own, a real file and a real writer.
+//! Tests of the HTTP server over a real socket, with a real database and writer but stubbed status and statistics.
 
 #[path = "input_tests.rs"]
 mod input_tests;
@@ -29,12 +29,12 @@ use outboxd_core::schema;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::sqlite::error::StoreError;
 
-/// How long a request waits for its commit here.
+/// How long a request waits for its commit in these tests.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-struct Fixed;
+struct FixedClock;
 
-impl Clock for Fixed {
+impl Clock for FixedClock {
     fn now(&self) -> i64 {
         1_800_000_000_000
     }
@@ -42,14 +42,14 @@ impl Clock for Fixed {
 
 struct World {
     services: Services,
-    /// What the database answers; an error where it is `None`.
+    /// The stubbed database statistics. `None` makes reading them fail.
     figures: Arc<Mutex<Option<Figures>>>,
     rules: watch::Sender<Http>,
     stop: CancellationToken,
     task: tokio::task::JoinHandle<()>,
     writer: ractor::ActorRef<crate::database::writer::WriterMsg>,
     dir: tempfile::TempDir,
-    /// The header with a key, which may do everything.
+    /// An `Authorization` header line with a dashboard key, which has every role.
     key: String,
 }
 
@@ -74,23 +74,23 @@ async fn world_under(rules: Http) -> World {
         store: store.clone(),
         board: board.clone(),
         metrics: Metrics::new(),
-        clock: Arc::new(Fixed),
+        clock: Arc::new(FixedClock),
         durability: Durability { settle: Synchronous::Full, barrier: true },
     };
     let (actor, _) = Actor::spawn(None, WriterActor, args).await.unwrap();
     writer.seat(actor.clone());
-    let mut known = Figures::default();
-    known.counts.outbox.pending = 4;
-    let figures = Arc::new(Mutex::new(Some(known)));
+    let mut statistics = Figures::default();
+    statistics.counts.outbox.pending = 4;
+    let figures = Arc::new(Mutex::new(Some(statistics)));
     let shared = figures.clone();
     let read: crate::admin::ReadFigures = Arc::new(move || {
-        let answer = shared.lock().unwrap().clone().ok_or(StoreError::Crashed("gone".into()));
-        Box::pin(std::future::ready(answer))
+        let result = shared.lock().unwrap().clone().ok_or(StoreError::Crashed("gone".into()));
+        Box::pin(std::future::ready(result))
     });
     let services = Services {
         board,
         metrics: Metrics::new(),
-        clock: Arc::new(Fixed),
+        clock: Arc::new(FixedClock),
         figures: read,
         writer: writer.clone(),
         ingest: Ingest::new(store, writer).patient_for(PATIENCE),
@@ -108,12 +108,12 @@ async fn world_under(rules: Http) -> World {
     World { services, figures, rules, stop, task, writer: actor, dir, key }
 }
 
-async fn until<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
+async fn until<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     let mut last = String::new();
     for _ in 0..1_000 {
-        match look() {
+        match check() {
             Ok(value) => return value,
-            Err(now) => last = now,
+            Err(state) => last = state,
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -122,9 +122,9 @@ async fn until<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T 
 
 impl World {
     async fn address(&self) -> String {
-        until("http is served", || {
-            let facts = self.services.board.read();
-            if facts.http.listen.is_empty() { Err(facts.http.problem) } else { Ok(facts.http.listen) }
+        until("the server is listening", || {
+            let status = self.services.board.read();
+            if status.http.listen.is_empty() { Err(status.http.problem) } else { Ok(status.http.listen) }
         })
         .await
     }
@@ -141,11 +141,11 @@ impl World {
             None => Either::Right(TcpStream::connect(address).await.unwrap()),
         };
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        let read = tokio::time::timeout(Duration::from_secs(10), stream.read_to_string(&mut answer));
-        read.await.expect("no answer within 10 s").unwrap();
-        let status = answer.split(' ').nth(1).and_then(|s| s.parse().ok()).unwrap_or(0);
-        (status, answer)
+        let mut response = String::new();
+        let read = tokio::time::timeout(Duration::from_secs(10), stream.read_to_string(&mut response));
+        read.await.expect("no response within 10 s").unwrap();
+        let status = response.split(' ').nth(1).and_then(|s| s.parse().ok()).unwrap_or(0);
+        (status, response)
     }
 
     fn running(&self) {
@@ -154,172 +154,172 @@ impl World {
 }
 
 #[tokio::test]
-async fn livez_is_about_progress_and_nothing_else() {
-    let world = world("127.0.0.1:0").await;
-    *world.figures.lock().unwrap() = None;
-    assert_eq!(world.get("/livez").await.0, 200, "neither the database nor NATS matters");
-    drop(world.services.board.loops().register("writer", Duration::ZERO));
-    until("the loop is noticed", || {
-        let stuck = world.services.board.loops().stuck();
+async fn livez_depends_only_on_heartbeats() {
+    let server = world("127.0.0.1:0").await;
+    *server.figures.lock().unwrap() = None;
+    assert_eq!(server.get("/livez").await.0, 200, "neither the database nor NATS matters");
+    drop(server.services.board.loops().register("writer", Duration::ZERO));
+    until("the loop is reported as stuck", || {
+        let stuck = server.services.board.loops().stuck();
         if stuck.is_empty() { Err("alive".into()) } else { Ok(()) }
     })
     .await;
-    let (status, body) = world.get("/livez").await;
+    let (status, body) = server.get("/livez").await;
     assert_eq!(status, 503);
     assert!(body.contains("loop writer is gone"), "{body}");
 }
 
 #[tokio::test]
-async fn readyz_needs_the_database_and_tells_of_nats_without_needing_it() {
-    let world = world("127.0.0.1:0").await;
-    assert_eq!(world.get("/readyz").await.0, 503, "starting");
-    world.running();
-    let (status, body) = world.get("/readyz").await;
+async fn readyz_requires_the_database_but_only_reports_nats() {
+    let server = world("127.0.0.1:0").await;
+    assert_eq!(server.get("/readyz").await.0, 503, "starting");
+    server.running();
+    let (status, body) = server.get("/readyz").await;
     assert_eq!(status, 200, "{body}");
     assert!(body.contains("\"nats\":\"buffering\""), "{body}");
-    world.services.board.write(|f| f.state = Condition::Paused);
-    let (status, body) = world.get("/readyz").await;
+    server.services.board.write(|f| f.state = Condition::Paused);
+    let (status, body) = server.get("/readyz").await;
     assert!(status == 200 && body.contains("\"paused\":true"), "{body}");
-    *world.figures.lock().unwrap() = None;
-    let (status, body) = world.get("/readyz").await;
+    *server.figures.lock().unwrap() = None;
+    let (status, body) = server.get("/readyz").await;
     assert!(status == 503 && body.contains("the database worker stopped: gone"), "{body}");
 }
 
 #[tokio::test]
-async fn readyz_can_need_nats_for_servers_behind_a_balancer() {
-    let world = world_under(Http { listen: "127.0.0.1:0".into(), ready_without_nats: false, ..Http::default() }).await;
-    world.running();
-    assert_eq!(world.get("/readyz").await.0, 503);
-    world.services.board.write(|f| f.nats.connected = true);
-    assert_eq!(world.get("/readyz").await.0, 200);
-    world.services.board.write(|f| f.nats.reason = "stream EVENTS is missing".into());
-    let (status, body) = world.get("/readyz").await;
+async fn readyz_can_be_configured_to_require_nats() {
+    let server = world_under(Http { listen: "127.0.0.1:0".into(), ready_without_nats: false, ..Http::default() }).await;
+    server.running();
+    assert_eq!(server.get("/readyz").await.0, 503);
+    server.services.board.write(|f| f.nats.connected = true);
+    assert_eq!(server.get("/readyz").await.0, 200);
+    server.services.board.write(|f| f.nats.reason = "stream EVENTS is missing".into());
+    let (status, body) = server.get("/readyz").await;
     assert!(status == 503 && body.contains("publishing cannot work"), "{body}");
-    assert_eq!(world.get("/livez").await.0, 200, "which never depends on NATS");
+    assert_eq!(server.get("/livez").await.0, 200, "liveness never depends on NATS");
 }
 
 #[tokio::test]
-async fn metrics_status_and_the_page_show_the_same_figures() {
-    let world = world("127.0.0.1:0").await;
-    world.running();
-    let (_, metrics) = world.get("/metrics").await;
+async fn metrics_status_and_dashboard_are_served() {
+    let server = world("127.0.0.1:0").await;
+    server.running();
+    let (_, metrics) = server.get("/metrics").await;
     assert!(metrics.contains("outboxd_events{state=\"pending\"} 4"), "{metrics}");
     assert!(metrics.contains("application/openmetrics-text"), "{metrics}");
-    let (_, status) = world.get("/v1/status").await;
+    let (_, status) = server.get("/v1/status").await;
     let body: Value = serde_json::from_str(status.split("\r\n\r\n").nth(1).unwrap()).unwrap();
     assert_eq!((&body["outbox"]["pending"], &body["state"]), (&json!(4), &json!("running")));
-    let (status, page) = world.get("/").await;
+    let (status, page) = server.get("/").await;
     assert!(status == 200 && page.contains("script-src 'self'") && page.contains("/page/page.js"), "{page}");
-    let (status, script) = world.get("/page/page.js").await;
+    let (status, script) = server.get("/page/page.js").await;
     assert!(status == 200 && script.contains("text/javascript; charset=utf-8"), "{script}");
-    assert_eq!(world.get("/page/config.toml").await.0, 404);
+    assert_eq!(server.get("/page/config.toml").await.0, 404);
 }
 
 #[tokio::test]
-async fn metrics_are_served_while_the_database_is_gone() {
-    let world = world("127.0.0.1:0").await;
-    *world.figures.lock().unwrap() = None;
-    let (status, body) = world.get("/metrics").await;
+async fn metrics_are_served_while_the_database_is_unavailable() {
+    let server = world("127.0.0.1:0").await;
+    *server.figures.lock().unwrap() = None;
+    let (status, body) = server.get("/metrics").await;
     assert_eq!(status, 200);
     assert!(body.contains("outboxd_oldest_pending_age_seconds NaN"), "{body}");
-    assert_eq!(world.get("/v1/status").await.0, 503);
+    assert_eq!(server.get("/v1/status").await.0, 503);
 }
 
 #[tokio::test]
-async fn a_foreign_host_is_turned_away() {
-    let world = world("127.0.0.1:0").await;
-    let ask = |host: &str| format!("GET /livez HTTP/1.1\r\n{host}Connection: close\r\n\r\n");
+async fn unknown_host_is_rejected() {
+    let server = world("127.0.0.1:0").await;
+    let request = |host: &str| format!("GET /livez HTTP/1.1\r\n{host}Connection: close\r\n\r\n");
     for host in ["Host: attacker.example\r\n", "Host: localhost.attacker.example:8787\r\n"] {
-        let (status, body) = world.ask(&ask(host)).await;
+        let (status, body) = server.ask(&request(host)).await;
         assert_eq!(status, 421, "{host}");
         assert!(body.contains("application/problem+json"), "{body}");
     }
-    assert_eq!(world.ask(&ask("")).await.0, 400);
+    assert_eq!(server.ask(&request("")).await.0, 400);
     for host in ["Host: localhost:8787\r\n", "Host: 127.0.0.1\r\n", "Host: [::1]:8787\r\n"] {
-        assert_eq!(world.ask(&ask(host)).await.0, 200, "{host}");
+        assert_eq!(server.ask(&request(host)).await.0, 200, "{host}");
     }
 }
 
 #[tokio::test]
-async fn errors_are_problems() {
-    let world = world("127.0.0.1:0").await;
-    let (status, body) = world.get("/nothing").await;
+async fn errors_are_problem_documents() {
+    let server = world("127.0.0.1:0").await;
+    let (status, body) = server.get("/nothing").await;
     assert!(status == 404 && body.contains("application/problem+json"), "{body}");
-    let address = world.address().await;
+    let address = server.address().await;
     let request = format!("DELETE /livez HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    let (status, body) = world.ask(&request).await;
+    let (status, body) = server.ask(&request).await;
     assert!(status == 405 && body.contains("\"status\":405"), "{body}");
 }
 
 #[tokio::test]
-async fn a_taken_port_is_a_problem_in_status_and_is_tried_again() {
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = taken.local_addr().unwrap().to_string();
-    let world = world(&address).await;
-    until("the problem is told", || {
-        let facts = world.services.board.read();
-        if facts.http.problem.contains(&address) { Ok(()) } else { Err(facts.http.problem) }
+async fn port_in_use_is_reported_and_retried() {
+    let occupier = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = occupier.local_addr().unwrap().to_string();
+    let server = world(&address).await;
+    until("the bind error is reported", || {
+        let status = server.services.board.read();
+        if status.http.problem.contains(&address) { Ok(()) } else { Err(status.http.problem) }
     })
     .await;
-    drop(taken);
-    assert_eq!(world.get("/livez").await.0, 200);
-    assert_eq!(world.services.board.read().http.problem, "");
+    drop(occupier);
+    assert_eq!(server.get("/livez").await.0, 200);
+    assert_eq!(server.services.board.read().http.problem, "");
 }
 
 #[tokio::test]
-async fn the_listener_moves_and_can_be_switched_off() {
-    let world = world("127.0.0.1:0").await;
-    let first = world.address().await;
-    world.rules.send_replace(Http { listen: ":0".into(), ..Http::default() });
+async fn listener_can_be_moved_and_disabled() {
+    let server = world("127.0.0.1:0").await;
+    let first = server.address().await;
+    server.rules.send_replace(Http { listen: ":0".into(), ..Http::default() });
     until("another port", || {
-        let now = world.services.board.read().http.listen;
-        if now.is_empty() || now == first { Err(now) } else { Ok(()) }
+        let listen = server.services.board.read().http.listen;
+        if listen.is_empty() || listen == first { Err(listen) } else { Ok(()) }
     })
     .await;
-    assert_eq!(world.get("/livez").await.0, 200);
+    assert_eq!(server.get("/livez").await.0, 200);
     until("the old port is closed", || match std::net::TcpStream::connect(&first) {
         Ok(_) => Err("it is open".into()),
         Err(_) => Ok(()),
     })
     .await;
-    world.rules.send_replace(Http { listen: String::new(), ..Http::default() });
+    server.rules.send_replace(Http { listen: String::new(), ..Http::default() });
     until("off", || {
-        let now = world.services.board.read().http.listen;
-        if now.is_empty() { Ok(()) } else { Err(now) }
+        let listen = server.services.board.read().http.listen;
+        if listen.is_empty() { Ok(()) } else { Err(listen) }
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_request_that_is_under_way_finishes_when_the_rules_change() {
-    let world = world("127.0.0.1:0").await;
-    let address = world.address().await;
+async fn request_in_progress_finishes_after_a_configuration_change() {
+    let server = world("127.0.0.1:0").await;
+    let address = server.address().await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
     let head = format!(
         "POST /v1/events HTTP/1.1\r\nHost: {address}\r\n{}Content-Type: application/x-ndjson\r\n\
          Transfer-Encoding: chunked\r\n\r\n",
-        world.key
+        server.key
     );
     stream.write_all(head.as_bytes()).await.unwrap();
-    // its answer has begun, and ends with the last chunk of the request
+    // The response has started, and ends after the last chunk of the request.
     stream.read_exact(&mut [0; 1]).await.unwrap();
-    world.rules.send_replace(Http { listen: String::new(), ..Http::default() });
+    server.rules.send_replace(Http { listen: String::new(), ..Http::default() });
     until("the port is closed", || match std::net::TcpStream::connect(&address) {
         Ok(_) => Err("it is open".into()),
         Err(_) => Ok(()),
     })
     .await;
     stream.write_all(b"0\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.ends_with("\r\n\r\n0\r\n\r\n"), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.ends_with("\r\n\r\n0\r\n\r\n"), "{response}");
 }
 
 #[tokio::test]
-async fn a_stop_ends_it_though_a_client_holds_its_connection() {
-    let mut world = world("127.0.0.1:0").await;
-    let _idle = TcpStream::connect(world.address().await).await.unwrap();
-    world.stop.cancel();
-    let task = std::mem::replace(&mut world.task, tokio::spawn(async {}));
-    tokio::time::timeout(Duration::from_secs(10), task).await.expect("it did not end within 10 s").unwrap();
+async fn idle_connection_does_not_block_shutdown() {
+    let mut server = world("127.0.0.1:0").await;
+    let _idle = TcpStream::connect(server.address().await).await.unwrap();
+    server.stop.cancel();
+    let task = std::mem::replace(&mut server.task, tokio::spawn(async {}));
+    tokio::time::timeout(Duration::from_secs(10), task).await.expect("the server did not stop within 10 s").unwrap();
 }

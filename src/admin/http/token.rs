@@ -1,8 +1,13 @@
-//! Who asks: the tokens of `http.tokens`, each with a name and a role, and the one of `http.token_file`, which has every role.
-//! On a unix socket a line can name a user of this machine instead of a token.
+//! Bearer token authentication.
 //!
-//! Invariants: of a named token only its hash is stored · a file is read again when it has changed, so that a token can be
-//! made or taken back without a reload · where a file cannot be read nobody comes in by it.
+//! `http.tokens` lists named tokens, each with a role. On a Unix socket, a line can name a local user instead of a
+//! token. `http.token_file` holds a single token that has every role.
+//!
+//! # Invariants
+//!
+//! - Only the hash of a named token is stored.
+//! - A file is reloaded when it changes, so tokens can be issued and revoked without `outboxd reload`.
+//! - If a file cannot be read, its tokens are rejected.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -21,10 +26,10 @@ use crate::admin::socket::NOBODY;
 use crate::limits;
 use outboxd_core::text;
 
-/// Largest file that is read.
+/// The maximum size of a token file.
 const LARGEST: u64 = 64 * 1024;
 
-/// The files of the configuration and what stood in them. Cheap to clone.
+/// The configured token files and their cached contents. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tokens {
     one: Option<Arc<Watched<Vec<u8>>>>,
@@ -41,9 +46,9 @@ struct Named {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Proof {
-    /// Of the token, in hexadecimal digits.
+    /// The SHA-256 hash of the token, in hexadecimal.
     Hash(String),
-    /// The kernel says that this user is at the other end.
+    /// The user ID of a Unix socket's peer, as reported by the kernel.
     User(u32),
 }
 
@@ -53,37 +58,38 @@ impl Tokens {
             one: one.map(|path| Watched::new(path, single)),
             named: named.map(|path| Watched::new(path, lines)),
         };
-        // what is wrong with them is told now, and not when the first program comes
+        // Read the files now, so that problems are logged at startup and not at the first request.
         let _ = (tokens.one.as_ref().map(|file| file.current()), tokens.known());
         tokens
     }
 
-    /// Whose token a request carries, with the name for the audit; without a token, who the user of a unix socket is.
+    /// Identifies the caller by its bearer token or, without one, by the user ID of the Unix socket's peer. Also
+    /// returns the caller's name for the audit log.
     pub(super) fn caller(&self, headers: &HeaderMap, user: Option<u32>) -> Result<(Caller, String), Problem> {
-        let Some(given) = bearer(headers) else {
+        let Some(presented) = bearer(headers) else {
             return match user {
                 Some(user) => self.of(&Proof::User(user)),
                 None => Ok((Caller::Stranger, String::new())),
             };
         };
         if let Some(file) = &self.one
-            && is_same(given, &file.current()?)
+            && is_same(presented, &file.current()?)
         {
             return Ok((Caller::Trusted, "token".into()));
         }
-        if given.len() < limits::TOKEN {
+        if presented.len() < limits::TOKEN {
             return Ok((Caller::Stranger, String::new()));
         }
-        self.of(&Proof::Hash(format!("{:x}", Sha256::digest(given))))
+        self.of(&Proof::Hash(format!("{:x}", Sha256::digest(presented))))
     }
 
-    fn of(&self, proof: &Proof) -> Result<(Caller, String), Problem> {
+    fn of(&self, credential: &Proof) -> Result<(Caller, String), Problem> {
         let known = self.known()?;
-        let found = known.iter().find(|named| named.proof == *proof);
+        let found = known.iter().find(|named| named.proof == *credential);
         Ok(found.map_or((Caller::Stranger, String::new()), |named| (Caller::With(named.role), named.name.clone())))
     }
 
-    /// None while there is no file: `outboxd token` makes it.
+    /// Returns the named tokens. There are none until `outboxd token` creates the file.
     fn known(&self) -> Result<Arc<Vec<Named>>, Problem> {
         match &self.named {
             Some(file) if !matches!(file.path.try_exists(), Ok(false)) => file.current(),
@@ -100,22 +106,22 @@ impl Tokens {
     }
 }
 
-/// The bearer token of a request.
+/// Returns the bearer token of a request.
 fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
-    let (scheme, given) = headers.get(header::AUTHORIZATION)?.as_bytes().split_at_checked(7)?;
+    let (scheme, presented) = headers.get(header::AUTHORIZATION)?.as_bytes().split_at_checked(7)?;
     // A client that reads the token file without decoding it sends the byte order mark too.
-    Some(text::strip_bom(given.trim_ascii()).trim_ascii())
-        .filter(|given| scheme.eq_ignore_ascii_case(b"bearer ") && !given.is_empty())
+    Some(text::strip_bom(presented.trim_ascii()).trim_ascii())
+        .filter(|presented| scheme.eq_ignore_ascii_case(b"bearer ") && !presented.is_empty())
 }
 
-/// Whether a request carries this key. Compared in a time that does not depend on where they differ.
+/// Returns whether the request's bearer token is `key`. The comparison takes constant time.
 pub(super) fn carries(headers: &HeaderMap, key: &[u8]) -> bool {
-    bearer(headers).is_some_and(|given| is_same(given, key))
+    bearer(headers).is_some_and(|presented| is_same(presented, key))
 }
 
-fn is_same(given: &[u8], token: &[u8]) -> bool {
-    let differing = given.iter().zip(token.iter().cycle()).fold(0, |all, (a, b)| all | (a ^ b));
-    !token.is_empty() && given.len() == token.len() && differing == 0
+fn is_same(presented: &[u8], token: &[u8]) -> bool {
+    let differing = presented.iter().zip(token.iter().cycle()).fold(0, |all, (a, b)| all | (a ^ b));
+    !token.is_empty() && presented.len() == token.len() && differing == 0
 }
 
 fn single(path: &Path, bytes: &[u8]) -> Vec<u8> {
@@ -131,7 +137,8 @@ fn single(path: &Path, bytes: &[u8]) -> Vec<u8> {
     if token.len() < limits::TOKEN {
         tracing::warn!(
             path = %path.display(),
-            "the token of http.token_file has less than {} characters and can be guessed; `openssl rand -hex 32` makes a better one",
+            "the token in http.token_file is shorter than {} characters and can be guessed; generate one with \
+             `openssl rand -hex 32`",
             limits::TOKEN
         );
     }
@@ -143,26 +150,27 @@ fn lines(path: &Path, bytes: &[u8]) -> Vec<Named> {
     let text = text::decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes));
     let lines = text.lines().flat_map(|line| line.split('\r')).map(|line| line.trim_start_matches('\u{feff}').trim());
     let lines = (1..).zip(lines).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    let read = lines.filter_map(|(number, line)| {
+    let parsed = lines.filter_map(|(number, line)| {
         let named = line_of(line);
         if named.is_none() {
-            // not what it says: a token may stand there as it is
+            // Do not log the line itself, because it may contain a plaintext token.
             tracing::warn!(
                 path = %path.display(),
                 line = number,
-                "a line of http.tokens is no name, role and hash or uid:NUMBER; `outboxd token NAME ROLE` writes one"
+                "ignoring a line of http.tokens that is not `NAME ROLE HASH` or `NAME ROLE uid:NUMBER`; `outboxd \
+                 token NAME ROLE` writes a valid one"
             );
         }
         named
     });
-    read.collect()
+    parsed.collect()
 }
 
 fn line_of(line: &str) -> Option<Named> {
     let mut words = line.split_whitespace();
     let (name, role, proof) = (words.next()?, Role::named(words.next()?)?, words.next()?);
     let proof = match proof.strip_prefix("uid:") {
-        // where the kernel cannot name a user here he is this one, and so is every other
+        // The kernel reports this ID for every user that is not mapped into our user namespace.
         Some(uid) => Proof::User(uid.parse().ok().filter(|uid| *uid != NOBODY)?),
         None if proof.len() != 64 || !proof.bytes().all(|byte| byte.is_ascii_hexdigit()) => return None,
         None => Proof::Hash(proof.to_ascii_lowercase()),
@@ -170,10 +178,10 @@ fn line_of(line: &str) -> Option<Named> {
     words.next().is_none().then(|| Named { name: name.to_owned(), role, proof })
 }
 
-/// Makes a token and adds its line to the file. The token itself is stored nowhere.
+/// Generates a token and appends its hash to the file. The token itself is not stored.
 ///
 /// # Errors
-/// The file cannot be written; no token is valid then.
+/// Fails if the file cannot be written, in which case no token was issued.
 pub fn issue(path: &Path, name: &str, role: Role) -> io::Result<String> {
     let token = keys::random()?;
     let hash = Sha256::digest(token.as_bytes());
@@ -181,20 +189,21 @@ pub fn issue(path: &Path, name: &str, role: Role) -> io::Result<String> {
     if let [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] = existing[..] {
         return Err(io::Error::other("the file is UTF-16; save it as UTF-8 to add a token"));
     }
-    let has_open_line = !existing.is_empty() && !existing.ends_with(b"\n");
-    let before = if has_open_line { "\n" } else { "" };
-    // everybody may read it, the daemon's user among them: from the hash nobody finds 256 random bits
+    let lacks_newline = !existing.is_empty() && !existing.ends_with(b"\n");
+    let separator = if lacks_newline { "\n" } else { "" };
+    // The file is world-readable so that the daemon's user can read it. The hash does not reveal a 256-bit random
+    // token.
     let mut file = File::options()
         .create(true)
         .append(true)
         .mode(0o644)
         .custom_flags(OFlags::NOFOLLOW.bits().cast_signed())
         .open(path)?;
-    file.write_all(format!("{before}{name} {} {hash:x}\n", role.name()).as_bytes())?;
+    file.write_all(format!("{separator}{name} {} {hash:x}\n", role.name()).as_bytes())?;
     Ok(token)
 }
 
-/// A file that is read again when it has changed.
+/// A parsed file that is reloaded when it changes.
 #[derive(Debug)]
 struct Watched<T> {
     path: PathBuf,
@@ -202,7 +211,7 @@ struct Watched<T> {
     read: Mutex<Option<(Stamp, Arc<T>)>>,
 }
 
-/// What changes when a file is written or replaced.
+/// Device, inode, modification time and size. One of them changes when the file is written or replaced.
 type Stamp = (u64, u64, i64, i64, u64);
 
 impl<T> Watched<T> {
@@ -212,32 +221,32 @@ impl<T> Watched<T> {
 
     fn current(&self) -> Result<Arc<T>, Problem> {
         self.look().map_err(|error| {
-            tracing::warn!(path = %self.path.display(), %error, "the file with tokens cannot be read; its tokens are refused");
-            let what = "a file with tokens of this daemon cannot be read; its log says why";
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, what).retry_after(10)
+            tracing::warn!(path = %self.path.display(), %error, "cannot read the token file; its tokens are rejected");
+            let detail = "the daemon cannot read a token file; see its log for the reason";
+            Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry_after(10)
         })
     }
 
     fn look(&self) -> io::Result<Arc<T>> {
         let meta = std::fs::metadata(&self.path)?;
         let stamp = (meta.dev(), meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len());
-        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, parsed)) = &*read
+        let mut cached = self.read.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((known, parsed)) = &*cached
             && *known == stamp
         {
             return Ok(parsed.clone());
         }
         if meta.len() > LARGEST {
-            return Err(io::Error::other(format!("{} bytes are too many for tokens", meta.len())));
+            return Err(io::Error::other(format!("the token file is too large ({} bytes)", meta.len())));
         }
         let parsed = Arc::new((self.parse)(&self.path, &std::fs::read(&self.path)?));
-        *read = Some((stamp, parsed.clone()));
+        *cached = Some((stamp, parsed.clone()));
         Ok(parsed)
     }
 }
 
-pub(super) fn unauthorised(what: String) -> Problem {
-    Problem::new(StatusCode::UNAUTHORIZED, what)
+pub(super) fn unauthorised(detail: String) -> Problem {
+    Problem::new(StatusCode::UNAUTHORIZED, detail)
         .header(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"outboxd\""))
 }
 
@@ -252,32 +261,33 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_compared_whole() {
+    fn token_must_match_exactly() {
         assert!(carries(&headers("Bearer secret"), b"secret"));
         assert!(carries(&headers("bearer secret "), b"secret"));
         for wrong in ["Bearer secre", "Bearer secrets", "Bearer", "Basic secret", "Bearer ", ""] {
             assert!(!carries(&headers(wrong), b"secret"), "{wrong:?}");
         }
         assert!(!carries(&HeaderMap::new(), b"secret"));
-        assert!(!carries(&headers("Bearer "), b""), "an empty token file lets nobody in");
+        assert!(!carries(&headers("Bearer "), b""), "an empty token matches nothing");
     }
 
     #[test]
-    fn a_replaced_token_counts_at_once_and_a_missing_file_lets_nobody_in() {
+    fn replaced_token_applies_immediately_and_missing_file_rejects_all() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
         let tokens = Tokens::new(Some(path.clone()), None);
-        let who = |value: &str| tokens.caller(&headers(value), None).map(|(who, _)| who).map_err(|p| p.status.as_u16());
+        let caller =
+            |value: &str| tokens.caller(&headers(value), None).map(|(caller, _)| caller).map_err(|p| p.status.as_u16());
         let (yes, no) = (Ok(Caller::Trusted), Ok(Caller::Stranger));
-        assert_eq!(who("Bearer one"), Err(503));
+        assert_eq!(caller("Bearer one"), Err(503));
         std::fs::write(&path, "one\n").unwrap();
-        assert_eq!((who("Bearer one"), who("Bearer two")), (yes, no));
+        assert_eq!((caller("Bearer one"), caller("Bearer two")), (yes, no));
         let other = dir.path().join("other");
         std::fs::write(&other, "two\n").unwrap();
         std::fs::rename(&other, &path).unwrap();
-        assert_eq!((who("Bearer one"), who("Bearer two")), (no, yes));
+        assert_eq!((caller("Bearer one"), caller("Bearer two")), (no, yes));
         std::fs::write(&path, "").unwrap();
-        assert_eq!((who("Bearer two"), who("Bearer ")), (no, no));
+        assert_eq!((caller("Bearer two"), caller("Bearer ")), (no, no));
     }
 
     /// The ways in which editors and shells save a line.
@@ -291,11 +301,11 @@ mod tests {
     fn token_files_are_read_however_they_were_saved() {
         let dir = tempfile::tempdir().unwrap();
         let (path, token) = (dir.path().join("file"), "0123456789abcdef".repeat(4));
-        let who = |tokens: Tokens, sent: &str| tokens.caller(&headers(&format!("Bearer {sent}")), None).unwrap().0;
+        let caller = |tokens: Tokens, sent: &str| tokens.caller(&headers(&format!("Bearer {sent}")), None).unwrap().0;
         for saved in saved_forms(&token) {
             std::fs::write(&path, &saved).unwrap();
             for sent in [token.clone(), format!("\u{feff}{token}")] {
-                assert_eq!(who(Tokens::new(Some(path.clone()), None), &sent), Caller::Trusted, "{saved:?}");
+                assert_eq!(caller(Tokens::new(Some(path.clone()), None), &sent), Caller::Trusted, "{saved:?}");
             }
         }
         let line = format!("shop produce {:x}", Sha256::digest(&token));
@@ -308,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_not_appended_to_a_utf16_file() {
+    fn token_is_not_appended_to_a_utf16_file() {
         let dir = tempfile::tempdir().unwrap();
         let (path, saved) = (dir.path().join("tokens"), saved_forms("# tokens").pop().unwrap());
         std::fs::write(&path, &saved).unwrap();
@@ -317,28 +327,28 @@ mod tests {
     }
 
     #[test]
-    fn a_named_token_has_its_role_and_only_its_hash_is_stored() {
+    fn named_token_has_its_role_and_only_its_hash_is_stored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tokens");
         let tokens = Tokens::new(None, Some(path.clone()));
         assert_eq!(tokens.caller(&headers("Bearer any"), None).unwrap().0, Caller::Stranger, "there is no file yet");
-        std::fs::write(&path, "# a comment\n\nno line of ours").unwrap();
-        let made = [("shop", Role::Produce), ("grafana", Role::Read), ("ann", Role::Operate)]
+        std::fs::write(&path, "# a comment\n\nnot a valid line").unwrap();
+        let issued = [("shop", Role::Produce), ("grafana", Role::Read), ("ann", Role::Operate)]
             .map(|(name, role)| (name, role, issue(&path, name, role).unwrap()));
         let text = std::fs::read_to_string(&path).unwrap();
         assert_eq!(text.lines().count(), 6, "{text}");
-        for (name, role, token) in &made {
+        for (name, role, token) in &issued {
             assert!(!text.contains(token.as_str()));
-            let who = tokens.caller(&headers(&format!("Bearer {token}")), None).unwrap();
-            assert_eq!(who, (Caller::With(*role), (*name).to_owned()));
+            let caller = tokens.caller(&headers(&format!("Bearer {token}")), None).unwrap();
+            assert_eq!(caller, (Caller::With(*role), (*name).to_owned()));
         }
-        // by hand, with a token that can be guessed
+        // A manually added token that is short enough to guess is rejected.
         let short = Sha256::digest(b"hunter2").iter().map(|b| format!("{b:02x}")).collect::<String>();
         std::fs::write(&path, format!("shop produce {short}\n")).unwrap();
-        for gone in ["hunter2", made[0].2.as_str()] {
-            assert_eq!(tokens.caller(&headers(&format!("Bearer {gone}")), None).unwrap().0, Caller::Stranger);
+        for rejected in ["hunter2", issued[0].2.as_str()] {
+            assert_eq!(tokens.caller(&headers(&format!("Bearer {rejected}")), None).unwrap().0, Caller::Stranger);
         }
-        // root may write it in a folder of somebody else
+        // Symbolic links are not followed, because root may be writing in another user's directory.
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&path, &link).unwrap();
         assert!(issue(&link, "shop", Role::Produce).is_err());

@@ -2,7 +2,7 @@
 
 use axum::http::HeaderMap;
 
-/// The most list members that `tracestate` may have.
+/// The maximum number of list members in `tracestate`.
 const MAX_MEMBERS: usize = 32;
 
 /// Returns `traceparent` if the request has exactly one and it is valid.

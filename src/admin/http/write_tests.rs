@@ -1,4 +1,4 @@
-//! What changes something: assets and events, as a client on the other end of a socket sees them.
+//! Tests of the routes that write assets and events, as seen by a client.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use rusqlite::Connection;
 use super::*;
 use crate::limits;
 
-/// An answer as it came.
+/// A parsed HTTP response.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: u16,
@@ -19,11 +19,11 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    fn of(text: &str) -> Self {
+    fn parse(text: &str) -> Self {
         let (head, body) = text.split_once("\r\n\r\n").unwrap_or((text, ""));
         let status = head.split(' ').nth(1).and_then(|s| s.parse().ok()).unwrap_or(0);
         let head = head.to_ascii_lowercase();
-        let body = if head.contains("transfer-encoding: chunked") { unchunked(body) } else { body.to_owned() };
+        let body = if head.contains("transfer-encoding: chunked") { decode_chunked(body) } else { body.to_owned() };
         Self { status, head, body }
     }
 
@@ -35,7 +35,7 @@ impl Answer {
         self.body.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    /// A problem of this status; answers its document.
+    /// Asserts that this is a problem document with the given status, and returns it.
     #[track_caller]
     pub(super) fn problem(&self, status: u16) -> Value {
         assert_eq!(self.status, status, "{self:?}");
@@ -47,7 +47,7 @@ impl Answer {
     }
 }
 
-fn unchunked(mut body: &str) -> String {
+fn decode_chunked(mut body: &str) -> String {
     let mut whole = String::new();
     while let Some((size, rest)) = body.split_once("\r\n") {
         let Ok(size @ 1..) = usize::from_str_radix(size, 16) else { break };
@@ -61,7 +61,7 @@ pub(super) const JSON: &str = "Content-Type: application/json\r\n";
 pub(super) const NDJSON: &str = "Content-Type: application/x-ndjson\r\n";
 
 impl World {
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     pub(super) async fn send(&self, method: Method, path: &str, headers: &str, body: &str) -> Answer {
         let address = self.address().await;
         let host = if address.starts_with(UNIX) { "localhost" } else { &address };
@@ -69,15 +69,15 @@ impl World {
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
         );
-        Answer::of(&self.ask(&request).await.1)
+        Answer::parse(&self.ask(&request).await.1)
     }
 
     pub(super) async fn post(&self, media: &str, body: &str) -> Answer {
         self.send(Method::POST, "/v1/events", &format!("{}{media}", self.key), body).await
     }
 
-    pub(super) async fn put(&self, id: &str, seen: &str, body: &str) -> Answer {
-        let headers = format!("{}{JSON}{seen}\r\n", self.key);
+    pub(super) async fn put(&self, id: &str, precondition: &str, body: &str) -> Answer {
+        let headers = format!("{}{JSON}{precondition}\r\n", self.key);
         self.send(Method::PUT, &format!("/v1/assets/{id}"), &headers, body).await
     }
 
@@ -85,12 +85,12 @@ impl World {
         Connection::open(self.dir.path().join("app.db")).unwrap()
     }
 
-    fn number(&self, sql: &str) -> i64 {
+    fn query_number(&self, sql: &str) -> i64 {
         self.database().query_row(sql, [], |row| row.get(0)).unwrap()
     }
 
     pub(super) fn events(&self) -> i64 {
-        self.number("SELECT count(*) FROM outbox_events")
+        self.query_number("SELECT count(*) FROM outbox_events")
     }
 }
 
@@ -102,127 +102,127 @@ pub(super) fn event(id: &str, version: i64) -> String {
 }
 
 #[tokio::test]
-async fn an_asset_is_created_read_and_changed_by_its_version() {
-    let world = world("127.0.0.1:0").await;
+async fn asset_is_created_read_and_updated_by_version() {
+    let server = world("127.0.0.1:0").await;
     let unit = r#"{"name":"Hydraulic unit A","material":"S45C"}"#;
-    world.send(Method::GET, "/v1/assets/asset-042", "", "").await.problem(404);
-    world.put("asset-042", "If-Match: \"1\"", unit).await.problem(412);
-    let made = world.put("asset-042", "If-None-Match: *", unit).await;
-    assert_eq!((made.status, made.head.contains("etag: \"1\"")), (201, true), "{made:?}");
-    let body = made.json();
+    server.send(Method::GET, "/v1/assets/asset-042", "", "").await.problem(404);
+    server.put("asset-042", "If-Match: \"1\"", unit).await.problem(412);
+    let created = server.put("asset-042", "If-None-Match: *", unit).await;
+    assert_eq!((created.status, created.head.contains("etag: \"1\"")), (201, true), "{created:?}");
+    let body = created.json();
     assert_eq!(body["event_id"].as_str().map(str::len), Some(36));
-    let mut wanted = json!({"asset_id": "asset-042", "name": "Hydraulic unit A", "material": "S45C", "version": 1});
-    wanted["event_id"] = body["event_id"].clone();
-    assert_eq!(body, wanted);
-    assert_eq!(world.send(Method::GET, "/v1/assets/asset-042", "", "").await.json(), wanted);
+    let mut expected = json!({"asset_id": "asset-042", "name": "Hydraulic unit A", "material": "S45C", "version": 1});
+    expected["event_id"] = body["event_id"].clone();
+    assert_eq!(body, expected);
+    assert_eq!(server.send(Method::GET, "/v1/assets/asset-042", "", "").await.json(), expected);
 
-    let again = world.put("asset-042", "If-None-Match: *", unit).await;
+    let again = server.put("asset-042", "If-None-Match: *", unit).await;
     assert_eq!(again.problem(412)["version"], 1);
     assert!(again.head.contains("etag: \"1\""), "{again:?}");
-    world.put("asset-042", "X-Nothing: 1", unit).await.problem(428);
-    let changed = world.put("asset-042", "If-Match: \"1\"", r#"{"name":"B","material":"S50C"}"#).await;
+    server.put("asset-042", "X-Nothing: 1", unit).await.problem(428);
+    let changed = server.put("asset-042", "If-Match: \"1\"", r#"{"name":"B","material":"S50C"}"#).await;
     assert_eq!((changed.status, changed.json()["version"].clone()), (200, json!(2)));
     assert!(changed.head.contains("etag: \"2\""));
-    assert_eq!(world.put("asset-042", "If-Match: \"1\"", unit).await.problem(412)["version"], 2);
-    assert_eq!(world.put("asset-042", "If-Match: *", unit).await.json()["version"], 3);
-    assert_eq!(world.events(), 3, "one event for each change, none for a conflict");
+    assert_eq!(server.put("asset-042", "If-Match: \"1\"", unit).await.problem(412)["version"], 2);
+    assert_eq!(server.put("asset-042", "If-Match: *", unit).await.json()["version"], 3);
+    assert_eq!(server.events(), 3, "one event for each change, none for a conflict");
 }
 
 #[tokio::test]
-async fn ids_of_assets_are_any_text_in_percent_encoding() {
-    let world = world("127.0.0.1:0").await;
+async fn asset_ids_are_percent_decoded() {
+    let server = world("127.0.0.1:0").await;
     let unit = r#"{"name":"n","material":"m"}"#;
     for (path, id) in
         [("a%2Fb", "a/b"), ("%E6%B2%B9", "油"), ("a%20b%25", "a b%"), ("a.b:c@d", "a.b:c@d"), ("..%2f", "../")]
     {
-        let made = world.put(path, "If-None-Match: *", unit).await;
-        assert_eq!((made.status, made.json()["asset_id"].clone()), (201, json!(id)), "{path}: {made:?}");
-        assert_eq!(world.send(Method::GET, &format!("/v1/assets/{path}"), "", "").await.json()["asset_id"], id);
+        let created = server.put(path, "If-None-Match: *", unit).await;
+        assert_eq!((created.status, created.json()["asset_id"].clone()), (201, json!(id)), "{path}: {created:?}");
+        assert_eq!(server.send(Method::GET, &format!("/v1/assets/{path}"), "", "").await.json()["asset_id"], id);
     }
     for bad in ["%ff", "a%00b", &"x".repeat(limits::WORD + 1)] {
-        world.put(bad, "If-None-Match: *", unit).await.problem(400);
+        server.put(bad, "If-None-Match: *", unit).await.problem(400);
     }
-    for nowhere in ["", "a/", "a/b"] {
-        world.put(nowhere, "If-None-Match: *", unit).await.problem(404);
+    for unrouted in ["", "a/", "a/b"] {
+        server.put(unrouted, "If-None-Match: *", unit).await.problem(404);
     }
 }
 
 #[tokio::test]
-async fn a_key_makes_a_repeat_answer_the_same() {
-    let world = world("127.0.0.1:0").await;
+async fn idempotency_key_replays_the_response() {
+    let server = world("127.0.0.1:0").await;
     let unit = r#"{"name":"n","material":"m"}"#;
     let create = "If-None-Match: *\r\nIdempotency-Key: k1";
-    let first = world.put("a", create, unit).await;
+    let first = server.put("a", create, unit).await;
     assert_eq!(first.status, 201);
     for _ in 0..2 {
-        let again = world.put("a", create, r#"{ "material":"m", "name":"n" }"#).await;
+        let again = server.put("a", create, r#"{ "material":"m", "name":"n" }"#).await;
         assert_eq!((again.status, again.json()), (201, first.json()));
         assert!(again.head.contains("etag: \"1\""));
     }
-    world.put("a", create, r#"{"name":"other","material":"m"}"#).await.problem(422);
-    world.put("b", create, unit).await.problem(422);
-    assert_eq!(world.events(), 1);
-    // a conflict wrote nothing, so it is judged again
-    let change = |seen: u8| format!("If-Match: \"{seen}\"\r\nIdempotency-Key: k2");
-    world.put("a", &change(7), unit).await.problem(412);
-    assert_eq!(world.put("a", &change(1), unit).await.json()["version"], 2);
-    assert_eq!(world.put("a", &change(2), unit).await.json()["version"], 2, "not done twice");
-    assert_eq!(world.number("SELECT count(*) FROM outboxd_idempotency"), 2);
+    server.put("a", create, r#"{"name":"other","material":"m"}"#).await.problem(422);
+    server.put("b", create, unit).await.problem(422);
+    assert_eq!(server.events(), 1);
+    // A conflict wrote nothing, so the retry is evaluated again.
+    let change = |version: u8| format!("If-Match: \"{version}\"\r\nIdempotency-Key: k2");
+    server.put("a", &change(7), unit).await.problem(412);
+    assert_eq!(server.put("a", &change(1), unit).await.json()["version"], 2);
+    assert_eq!(server.put("a", &change(2), unit).await.json()["version"], 2, "the update is not applied twice");
+    assert_eq!(server.query_number("SELECT count(*) FROM outboxd_idempotency"), 2);
 }
 
 #[tokio::test]
-async fn a_table_of_the_application_refuses_assets_and_nothing_else() {
-    let world = world("127.0.0.1:0").await;
-    world.database().execute_batch("CREATE TABLE assets (isin TEXT, price REAL)").unwrap();
-    let refused = world.put("a", "If-None-Match: *", r#"{"name":"n","material":"m"}"#).await.problem(409);
-    assert!(refused["detail"].as_str().unwrap().contains("a table assets of another kind"), "{refused}");
-    world.send(Method::GET, "/v1/assets/a", "", "").await.problem(409);
-    assert_eq!(world.post(JSON, &event("e1", 1)).await.status, 201);
+async fn foreign_assets_table_disables_only_the_asset_routes() {
+    let server = world("127.0.0.1:0").await;
+    server.database().execute_batch("CREATE TABLE assets (isin TEXT, price REAL)").unwrap();
+    let rejected = server.put("a", "If-None-Match: *", r#"{"name":"n","material":"m"}"#).await.problem(409);
+    assert!(rejected["detail"].as_str().unwrap().contains("a table assets of another kind"), "{rejected}");
+    server.send(Method::GET, "/v1/assets/a", "", "").await.problem(409);
+    assert_eq!(server.post(JSON, &event("e1", 1)).await.status, 201);
 }
 
 #[tokio::test]
-async fn an_event_is_created_exists_or_is_another() {
-    let world = world("127.0.0.1:0").await;
-    let made = world.post(JSON, &format!("\n {} \r\n", event("e1", 1))).await;
-    assert_eq!((made.status, made.json()), (201, json!({"result": "created", "event_id": "e1"})));
-    let again = world.post(JSON, &event("e1", 1)).await;
+async fn event_is_created_deduplicated_or_conflicts() {
+    let server = world("127.0.0.1:0").await;
+    let created = server.post(JSON, &format!("\n {} \r\n", event("e1", 1))).await;
+    assert_eq!((created.status, created.json()), (201, json!({"result": "created", "event_id": "e1"})));
+    let again = server.post(JSON, &event("e1", 1)).await;
     assert_eq!((again.status, again.json()), (200, json!({"result": "exists", "event_id": "e1"})));
-    let known = world.post(JSON, &event("e1", 2)).await.problem(409);
+    let known = server.post(JSON, &event("e1", 2)).await.problem(409);
     assert_eq!(known["pointer"], "/event_id");
-    let version = world.post(JSON, &event("e2", 1)).await.problem(409);
+    let version = server.post(JSON, &event("e2", 1)).await.problem(409);
     assert_eq!(version["pointer"], "/aggregate_version");
     assert!(version["detail"].as_str().unwrap().contains("event e1"), "{version}");
-    assert_eq!(world.events(), 1);
+    assert_eq!(server.events(), 1);
     let payload: String =
-        world.database().query_row("SELECT payload_json FROM outbox_events", [], |row| row.get(0)).unwrap();
-    assert_eq!(payload, event("e1", 1), "the bytes of the object, nothing else");
-    let (_, metrics) = world.get("/metrics").await;
+        server.database().query_row("SELECT payload_json FROM outbox_events", [], |row| row.get(0)).unwrap();
+    assert_eq!(payload, event("e1", 1), "the object is stored verbatim, without white space around it");
+    let (_, metrics) = server.get("/metrics").await;
     for line in ["created\"} 1", "exists\"} 1", "conflict\"} 2"] {
         assert!(metrics.contains(&format!("outboxd_ingested_events_total{{result=\"{line}")), "{metrics}");
     }
 }
 
 #[tokio::test]
-async fn an_array_is_one_transaction_and_the_error_names_the_index() {
-    let world = world("127.0.0.1:0").await;
+async fn array_is_one_transaction_and_errors_name_the_index() {
+    let server = world("127.0.0.1:0").await;
     let array = |events: &[String]| format!("[{}]", events.join(",\n"));
-    let made = world.post(JSON, &array(&[event("e1", 1), event("e2", 2), event("e1", 1)])).await;
-    assert_eq!(made.status, 201, "{made:?}");
-    let results: Vec<Value> = made.json().as_array().unwrap().iter().map(|r| r["result"].clone()).collect();
+    let created = server.post(JSON, &array(&[event("e1", 1), event("e2", 2), event("e1", 1)])).await;
+    assert_eq!(created.status, 201, "{created:?}");
+    let results: Vec<Value> = created.json().as_array().unwrap().iter().map(|r| r["result"].clone()).collect();
     assert_eq!(results, ["created", "created", "exists"]);
-    assert_eq!(world.post(JSON, &array(&[event("e1", 1)])).await.status, 200);
-    let clash = world.post(JSON, &array(&[event("e3", 3), event("e4", 2), event("e5", 5)])).await.problem(409);
+    assert_eq!(server.post(JSON, &array(&[event("e1", 1)])).await.status, 200);
+    let clash = server.post(JSON, &array(&[event("e3", 3), event("e4", 2), event("e5", 5)])).await.problem(409);
     assert_eq!((&clash["index"], &clash["pointer"]), (&json!(1), &json!("/1/aggregate_version")));
-    let bad = world.post(JSON, &array(&[event("e3", 3), event("e4", 4).replace("\"t\"", "7")])).await.problem(422);
+    let bad = server.post(JSON, &array(&[event("e3", 3), event("e4", 4).replace("\"t\"", "7")])).await.problem(422);
     assert_eq!((&bad["index"], &bad["pointer"]), (&json!(1), &json!("/1/aggregate_type")));
-    world.post(JSON, "[]").await.problem(422);
-    world.post(JSON, "[").await.problem(400);
-    assert_eq!(world.events(), 2, "all or nothing");
+    server.post(JSON, "[]").await.problem(422);
+    server.post(JSON, "[").await.problem(400);
+    assert_eq!(server.events(), 2, "all or nothing");
 }
 
 #[tokio::test]
-async fn every_line_of_a_stream_has_its_result_in_order() {
-    let world = world("127.0.0.1:0").await;
+async fn every_stream_line_gets_a_result_in_order() {
+    let server = world("127.0.0.1:0").await;
     let mut body = String::new();
     for n in 1..=1_000 {
         body.push_str(&event(&format!("e{n}"), n));
@@ -232,10 +232,10 @@ async fn every_line_of_a_stream_has_its_result_in_order() {
     body.push_str("{\n");
     body.push_str(&format!("{}\n", event("e7", 2_000)));
     body.push_str(&event("last", 1_001).replace(":1001", ":1.5"));
-    let answer = world.post(NDJSON, &body).await;
-    assert_eq!(answer.status, 200, "{answer:?}");
-    assert!(answer.head.contains("content-type: application/x-ndjson"));
-    let lines = answer.lines();
+    let response = server.post(NDJSON, &body).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    assert!(response.head.contains("content-type: application/x-ndjson"));
+    let lines = response.lines();
     assert_eq!(lines.len(), 1_004);
     for (n, line) in lines.iter().take(1_000).enumerate() {
         let id = format!("e{}", n + 1);
@@ -246,56 +246,56 @@ async fn every_line_of_a_stream_has_its_result_in_order() {
     assert_eq!((&lines[1_002]["status"], &lines[1_002]["pointer"]), (&json!(409), &json!("/event_id")));
     assert_eq!((&lines[1_003]["status"], &lines[1_003]["pointer"]), (&json!(422), &json!("/aggregate_version")));
     let ordered = "SELECT count(*) FROM outbox_events WHERE seq = aggregate_version";
-    assert_eq!((world.events(), world.number(ordered)), (1_000, 1_000));
+    assert_eq!((server.events(), server.query_number(ordered)), (1_000, 1_000));
 }
 
 #[tokio::test]
-async fn a_stream_is_committed_and_answered_while_it_arrives() {
-    let world = world("127.0.0.1:0").await;
-    let address = world.address().await;
+async fn stream_is_committed_and_acknowledged_incrementally() {
+    let server = world("127.0.0.1:0").await;
+    let address = server.address().await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
-    let key = &world.key;
+    let key = &server.key;
     let head = format!(
         "POST /v1/events HTTP/1.1\r\nHost: {address}\r\n{key}{NDJSON}Transfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).await.unwrap();
-    let mut seen = String::new();
+    let mut received = String::new();
     for n in 1..=3 {
         let line = format!("{}\n", event(&format!("e{n}"), n));
-        // a chunk that ends in the middle of the next line
+        // The chunk ends in the middle of the next line.
         let chunk = format!("{line}{{\"event_");
         let rest = if n == 1 { chunk.clone() } else { chunk["{\"event_".len()..].to_owned() };
         stream.write_all(format!("{:x}\r\n{rest}\r\n", rest.len()).as_bytes()).await.unwrap();
         let deadline = Instant::now() + Duration::from_secs(10);
-        while !seen.contains(&format!("\"event_id\":\"e{n}\"")) {
-            assert!(Instant::now() < deadline, "no answer for line {n}: {seen}");
+        while !received.contains(&format!("\"event_id\":\"e{n}\"")) {
+            assert!(Instant::now() < deadline, "no result for line {n}: {received}");
             let mut buffer = [0; 4_096];
             let read = tokio::time::timeout(Duration::from_secs(10), stream.read(&mut buffer)).await.unwrap().unwrap();
-            assert!(read > 0, "{seen}");
-            seen.push_str(&String::from_utf8_lossy(&buffer[..read]));
+            assert!(read > 0, "{received}");
+            received.push_str(&String::from_utf8_lossy(&buffer[..read]));
         }
-        assert_eq!(world.events(), n, "answered, so committed");
+        assert_eq!(server.events(), n, "an acknowledged line is committed");
     }
-    // cut in the middle of a line: what came whole stays, the rest was never an event
+    // Disconnect in the middle of a line. The complete lines stay, and the partial one is dropped.
     drop(stream);
-    assert_eq!(world.post(JSON, &event("e4", 4)).await.status, 201);
-    assert_eq!(world.events(), 4);
+    assert_eq!(server.post(JSON, &event("e4", 4)).await.status, 201);
+    assert_eq!(server.events(), 4);
 }
 
 #[tokio::test]
-async fn a_line_that_is_too_long_costs_itself_only() {
-    let world = world("127.0.0.1:0").await;
+async fn oversized_line_does_not_affect_other_lines() {
+    let server = world("127.0.0.1:0").await;
     let long = event("e2", 2).replace("{\"n\":1}", &format!("{{\"n\":\"{}\"}}", "x".repeat(limits::EVENT_BYTES)));
     let body = format!("{}\n{long}\n{}\n", event("e1", 1), event("e3", 3));
-    let lines = world.post(NDJSON, &body).await.lines();
+    let lines = server.post(NDJSON, &body).await.lines();
     let statuses: Vec<u64> = lines.iter().filter_map(|line| line["status"].as_u64()).collect();
     assert_eq!(statuses, [201, 413, 201], "{lines:?}");
-    assert_eq!(world.events(), 2);
+    assert_eq!(server.events(), 2);
 }
 
 #[tokio::test]
-async fn what_the_body_says_it_is_decides() {
-    let world = world("127.0.0.1:0").await;
+async fn unsupported_media_types_are_rejected() {
+    let server = world("127.0.0.1:0").await;
     for media in [
         "",
         "Content-Type: text/plain\r\n",
@@ -303,36 +303,36 @@ async fn what_the_body_says_it_is_decides() {
         "Content-Type: application/json; charset=latin1\r\n",
         "Content-Type: application/json\r\nContent-Encoding: gzip\r\n",
     ] {
-        world.post(media, &event("e1", 1)).await.problem(415);
+        server.post(media, &event("e1", 1)).await.problem(415);
     }
     let unit = r#"{"name":"n","material":"m"}"#;
-    let lines = format!("{}{NDJSON}If-None-Match: *\r\n", world.key);
-    world.send(Method::PUT, "/v1/assets/a", &lines, unit).await.problem(415);
-    assert_eq!(world.events(), 0);
-    assert_eq!(world.post("content-type: Application/JSON; Charset=\"UTF-8\"\r\n", &event("e1", 1)).await.status, 201);
+    let lines = format!("{}{NDJSON}If-None-Match: *\r\n", server.key);
+    server.send(Method::PUT, "/v1/assets/a", &lines, unit).await.problem(415);
+    assert_eq!(server.events(), 0);
+    assert_eq!(server.post("content-type: Application/JSON; Charset=\"UTF-8\"\r\n", &event("e1", 1)).await.status, 201);
 }
 
 #[tokio::test]
-async fn what_is_too_large_is_told_though_its_sender_has_not_read_yet() {
-    let world = world("127.0.0.1:0").await;
+async fn oversized_body_gets_a_response_although_the_client_is_still_sending() {
+    let server = world("127.0.0.1:0").await;
     let large = format!("[{}]", " ".repeat(limits::HTTP_BODY));
-    world.post(JSON, &large).await.problem(413);
+    server.post(JSON, &large).await.problem(413);
     let one = event("e", 1).replace("{\"n\":1}", &format!("{{\"n\":\"{}\"}}", "x".repeat(limits::EVENT_BYTES)));
-    world.post(JSON, &one).await.problem(413);
+    server.post(JSON, &one).await.problem(413);
     let many = vec![event("e", 1); limits::EVENT_ARRAY + 1].join(",");
-    world.post(JSON, &format!("[{many}]")).await.problem(413);
-    world
+    server.post(JSON, &format!("[{many}]")).await.problem(413);
+    server
         .put("a", "If-None-Match: *", &format!("{{\"name\":\"{}\"}}", "x".repeat(limits::EVENT_BYTES)))
         .await
         .problem(413);
-    assert_eq!(world.events(), 0);
+    assert_eq!(server.events(), 0);
 }
 
 #[tokio::test]
-async fn what_is_refused_takes_no_room_while_its_rest_is_thrown_away() {
-    let world = world("127.0.0.1:0").await;
+async fn rejected_body_releases_its_budget_before_it_is_discarded() {
+    let server = world("127.0.0.1:0").await;
     let app = App {
-        services: world.services.clone(),
+        services: server.services.clone(),
         tokens: Tokens::new(None, None),
         hosts: Vec::new().into(),
         is_local: true,
@@ -341,102 +341,102 @@ async fn what_is_refused_takes_no_room_while_its_rest_is_thrown_away() {
         searches: Arc::new(Semaphore::new(1)),
         needs_nats: false,
     };
-    let room = 10;
-    let _others = world.services.ingest.hold(limits::HTTP_HELD - room).unwrap();
+    let spare = 10;
+    let _others = server.services.ingest.hold(limits::HTTP_HELD - spare).unwrap();
     for media in ["application/json", "application/x-ndjson"] {
-        let (tell, told) = std::sync::mpsc::channel();
-        let ingest = world.services.ingest.clone();
-        // the first chunk takes all room, the second finds none, the third is thrown away
-        let chunks = [room, 1, 1].into_iter().map(move |bytes| {
-            tell.send(ingest.hold(room).is_some()).unwrap();
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let ingest = server.services.ingest.clone();
+        // The first chunk uses up the budget, the second is rejected, and the third is discarded.
+        let chunks = [spare, 1, 1].into_iter().map(move |bytes| {
+            sender.send(ingest.hold(spare).is_some()).unwrap();
             Ok::<_, std::convert::Infallible>(vec![b'x'; bytes])
         });
         let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static(media))]);
         let body = Body::from_stream(futures_util::stream::iter(chunks));
-        let answer = events::post(State(app.clone()), headers, body).await.into_response();
-        let answer = axum::body::to_bytes(answer.into_body(), usize::MAX).await.unwrap();
-        let answer = String::from_utf8_lossy(&answer);
-        assert!(answer.contains("too many bytes of other requests wait"), "{media}: {answer}");
-        assert_eq!(told.try_iter().collect::<Vec<_>>(), [true, false, true], "{media}");
+        let response = events::post(State(app.clone()), headers, body).await.into_response();
+        let response = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        let response = String::from_utf8_lossy(&response);
+        assert!(response.contains("too much request data is already buffered"), "{media}: {response}");
+        assert_eq!(receiver.try_iter().collect::<Vec<_>>(), [true, false, true], "{media}");
     }
 }
 
 #[tokio::test]
-async fn a_body_that_ends_too_early_writes_nothing() {
-    let world = world("127.0.0.1:0").await;
-    let address = world.address().await;
+async fn truncated_body_writes_nothing() {
+    let server = world("127.0.0.1:0").await;
+    let address = server.address().await;
     let whole = event("e1", 1);
     for head in [
         format!("Content-Length: {}\r\n\r\n{whole}", whole.len() + 1),
         format!("Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{whole}\r\n", whole.len()),
     ] {
         let mut stream = TcpStream::connect(&address).await.unwrap();
-        let request = format!("POST /v1/events HTTP/1.1\r\nHost: {address}\r\n{}{JSON}{head}", world.key);
+        let request = format!("POST /v1/events HTTP/1.1\r\nHost: {address}\r\n{}{JSON}{head}", server.key);
         stream.write_all(request.as_bytes()).await.unwrap();
         stream.shutdown().await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 400"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.is_empty() || response.starts_with("HTTP/1.1 400"), "{response}");
     }
-    assert_eq!(world.events(), 0);
+    assert_eq!(server.events(), 0);
 }
 
 #[tokio::test]
-async fn a_change_needs_the_token_and_a_look_does_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("token");
+async fn writes_require_the_token_and_health_checks_do_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("token");
     std::fs::write(&file, "s3cret\n").unwrap();
-    let world = world_under(Http { listen: "127.0.0.1:0".into(), token_file: Some(file), ..Http::default() }).await;
-    let post = async |headers: &str| world.send(Method::POST, "/v1/events", headers, &event("e1", 1)).await;
-    let refused = post(JSON).await;
-    refused.problem(401);
-    assert!(refused.head.contains("www-authenticate: bearer"), "{refused:?}");
+    let server = world_under(Http { listen: "127.0.0.1:0".into(), token_file: Some(file), ..Http::default() }).await;
+    let post = async |headers: &str| server.send(Method::POST, "/v1/events", headers, &event("e1", 1)).await;
+    let rejected = post(JSON).await;
+    rejected.problem(401);
+    assert!(rejected.head.contains("www-authenticate: bearer"), "{rejected:?}");
     post(&format!("{JSON}Authorization: Bearer wrong\r\n")).await.problem(401);
-    world.send(Method::PUT, "/v1/assets/a", &format!("{JSON}If-None-Match: *\r\n"), "{}").await.problem(401);
-    assert_eq!(world.get("/livez").await.0, 200);
+    server.send(Method::PUT, "/v1/assets/a", &format!("{JSON}If-None-Match: *\r\n"), "{}").await.problem(401);
+    assert_eq!(server.get("/livez").await.0, 200);
     let with = post(&format!("{JSON}Authorization: Bearer s3cret\r\n")).await;
-    assert_eq!((with.status, world.events()), (201, 1));
-    let (_, metrics) = world.get("/metrics").await;
+    assert_eq!((with.status, server.events()), (201, 1));
+    let (_, metrics) = server.get("/metrics").await;
     assert!(metrics.contains("outboxd_http_turned_away_total{reason=\"unauthorised\"} 3"), "{metrics}");
 }
 
 #[tokio::test]
-async fn a_page_of_another_site_changes_nothing() {
-    let world = world("127.0.0.1:0").await;
+async fn cross_site_request_writes_nothing() {
+    let server = world("127.0.0.1:0").await;
     for page in ["Origin: http://evil.example\r\n", "Origin: null\r\n", "Sec-Fetch-Site: cross-site\r\n"] {
-        world.post(&format!("{JSON}{page}"), &event("e1", 1)).await.problem(403);
-        world.put("a", page.trim_end(), "{}").await.problem(403);
+        server.post(&format!("{JSON}{page}"), &event("e1", 1)).await.problem(403);
+        server.put("a", page.trim_end(), "{}").await.problem(403);
     }
-    let preflight = world.send(Method::OPTIONS, "/v1/events", "Origin: http://evil.example\r\n", "").await;
+    let preflight = server.send(Method::OPTIONS, "/v1/events", "Origin: http://evil.example\r\n", "").await;
     preflight.problem(405);
     assert!(!preflight.head.contains("access-control"), "{preflight:?}");
-    assert_eq!(world.events(), 0);
+    assert_eq!(server.events(), 0);
 }
 
 #[tokio::test]
-async fn methods_and_paths_that_are_not_there_are_problems() {
-    let world = world("127.0.0.1:0").await;
+async fn unknown_methods_and_paths_are_problem_documents() {
+    let server = world("127.0.0.1:0").await;
     for (method, path, allow) in [
         (Method::PUT, "/v1/events", "post"),
         (Method::DELETE, "/v1/assets/a", "put"),
         (Method::OPTIONS, "/v1/assets/a", "get"),
         (Method::POST, "/livez", "get"),
     ] {
-        let answer = world.send(method, path, "", "").await;
-        answer.problem(405);
-        let allowed = answer.head.lines().find(|line| line.starts_with("allow:")).unwrap_or("");
-        assert!(allowed.contains(allow), "{path}: {answer:?}");
+        let response = server.send(method, path, "", "").await;
+        response.problem(405);
+        let allowed = response.head.lines().find(|line| line.starts_with("allow:")).unwrap_or("");
+        assert!(allowed.contains(allow), "{path}: {response:?}");
     }
     for path in ["/v1/events/", "/v1", "//livez", "/v1/assets", "/%2e%2e/etc/passwd", "/v1/assets//"] {
-        world.send(Method::GET, path, "", "").await.problem(404);
+        server.send(Method::GET, path, "", "").await.problem(404);
     }
-    let head = world.send(Method::HEAD, "/v1/status", "", "").await;
+    let head = server.send(Method::HEAD, "/v1/status", "", "").await;
     assert_eq!((head.status, head.body.as_str()), (200, ""));
 }
 
 #[tokio::test]
-async fn what_is_not_http_ends_the_connection_and_nothing_else() {
-    let world = world("127.0.0.1:0").await;
+async fn malformed_request_closes_only_its_connection() {
+    let server = world("127.0.0.1:0").await;
     let flood: String = (0..200).map(|n| format!("X-{n}: {}\r\n", "v".repeat(100))).collect();
     let long = format!("X: {}\r\n", "v".repeat(limits::HTTP_BUFFER * 2));
     for (raw, status) in [
@@ -446,17 +446,17 @@ async fn what_is_not_http_ends_the_connection_and_nothing_else() {
         (format!("GET /livez HTTP/1.1\r\nHost: localhost\r\n{long}\r\n"), 431),
         ("GET /livez HTTP/1.1\r\nHost: localhost\r\nBad Name: x\r\n\r\n".to_owned(), 400),
     ] {
-        let (answered, text) = world.ask(&raw).await;
-        assert_eq!(answered, status, "{text}");
+        let (actual, text) = server.ask(&raw).await;
+        assert_eq!(actual, status, "{text}");
     }
-    assert_eq!(world.get("/livez").await.0, 200);
+    assert_eq!(server.get("/livez").await.0, 200);
 }
 
 #[tokio::test]
-async fn pipelined_requests_are_answered_in_their_order() {
-    let world = world("127.0.0.1:0").await;
-    let address = world.address().await;
-    let (mut requests, key) = (String::new(), &world.key);
+async fn pipelined_requests_get_responses_in_order() {
+    let server = world("127.0.0.1:0").await;
+    let address = server.address().await;
+    let (mut requests, key) = (String::new(), &server.key);
     for n in 1..=20 {
         let body = event(&format!("e{n}"), n);
         let last = if n == 20 { "Connection: close\r\n" } else { "" };
@@ -465,76 +465,73 @@ async fn pipelined_requests_are_answered_in_their_order() {
             body.len()
         ));
     }
-    let (_, answers) = world.ask(&requests).await;
-    let ids: Vec<&str> = answers.split("\"event_id\":\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
+    let (_, responses) = server.ask(&requests).await;
+    let ids: Vec<&str> = responses.split("\"event_id\":\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
     assert_eq!(ids, (1..=20).map(|n| format!("e{n}")).collect::<Vec<_>>());
-    assert_eq!(world.number("SELECT count(*) FROM outbox_events WHERE seq = aggregate_version"), 20);
+    assert_eq!(server.query_number("SELECT count(*) FROM outbox_events WHERE seq = aggregate_version"), 20);
 }
 
 #[tokio::test]
-async fn a_locked_database_is_told_in_time_and_looking_still_works() {
-    let world = world("127.0.0.1:0").await;
-    let other = world.database();
+async fn locked_database_times_out_writes_but_not_health_checks() {
+    let server = world("127.0.0.1:0").await;
+    let other = server.database();
     other.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     let posts = (0..limits::WRITER_GATE + 8).map(|n| {
         let body = event(&format!("e{n}"), n as i64 + 1);
-        let world = &world;
-        async move { world.post_patiently(&body).await }
+        let server = &server;
+        async move { server.post_with_long_timeout(&body).await }
     });
-    let answers = futures_util::future::join_all(posts);
-    let looks = async {
-        while world.services.ingest.under_way() < limits::WRITER_GATE {
+    let responses = futures_util::future::join_all(posts);
+    let health_check = async {
+        while server.services.ingest.under_way() < limits::WRITER_GATE {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        world.get("/livez").await.0
+        server.get("/livez").await.0
     };
-    let (answers, look) = futures_util::future::join(answers, looks).await;
-    assert_eq!(look, 200, "those who wait leave connections for those who look");
-    let of = |status: u16| answers.iter().filter(|a| a.status == status).count();
-    assert_eq!((of(429), of(503)), (8, limits::WRITER_GATE), "{:?}", answers.first());
-    assert!(answers.iter().all(|a| a.head.contains("retry-after: ")));
-    assert!(begun.elapsed() >= PATIENCE);
+    let (responses, health) = futures_util::future::join(responses, health_check).await;
+    assert_eq!(health, 200, "waiting writes must leave connections for health checks");
+    let count = |status: u16| responses.iter().filter(|a| a.status == status).count();
+    assert_eq!((count(429), count(503)), (8, limits::WRITER_GATE), "{:?}", responses.first());
+    assert!(responses.iter().all(|a| a.head.contains("retry-after: ")));
+    assert!(started.elapsed() >= PATIENCE);
     other.execute_batch("ROLLBACK").unwrap();
-    until("nobody waits any more", || match world.services.ingest.under_way() {
+    until("no request is waiting", || match server.services.ingest.under_way() {
         0 => Ok(()),
         n => Err(format!("{n} wait")),
     })
     .await;
-    assert_eq!(world.post(JSON, &event("after", 1)).await.status, 201);
-    assert!(
-        world.events() <= 2,
-        "who was told to come again is not written behind their back, but for the one under way"
-    );
+    assert_eq!(server.post(JSON, &event("after", 1)).await.status, 201);
+    assert!(server.events() <= 2, "timed-out requests must not be written later, except for the one in progress");
 }
 
 #[tokio::test]
-async fn once_closed_everything_taken_is_answered_and_nothing_new_is_taken() {
-    let world = world("127.0.0.1:0").await;
-    let address = world.address().await;
+async fn shutdown_finishes_accepted_requests_and_rejects_new_ones() {
+    let server = world("127.0.0.1:0").await;
+    let address = server.address().await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
-    let key = &world.key;
+    let key = &server.key;
     let head =
         format!("POST /v1/events HTTP/1.1\r\nHost: {address}\r\n{key}{NDJSON}Transfer-Encoding: chunked\r\n\r\n");
     let line = format!("{}\n", event("e1", 1));
     stream.write_all(format!("{head}{:x}\r\n{line}\r\n", line.len()).as_bytes()).await.unwrap();
-    until("the line committed", || if world.events() == 1 { Ok(()) } else { Err("not yet".into()) }).await;
-    world.services.ingest.close().await;
-    let refused = world.post(JSON, &event("e2", 2)).await;
-    refused.problem(503);
-    assert!(refused.head.contains("retry-after: "));
-    let mut answer = String::new();
-    tokio::time::timeout(Duration::from_secs(10), stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-    let answer = Answer::of(&answer);
-    let lines = answer.lines();
+    until("the line committed", || if server.events() == 1 { Ok(()) } else { Err("not yet".into()) }).await;
+    server.services.ingest.close().await;
+    let rejected = server.post(JSON, &event("e2", 2)).await;
+    rejected.problem(503);
+    assert!(rejected.head.contains("retry-after: "));
+    let mut response = String::new();
+    tokio::time::timeout(Duration::from_secs(10), stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    let response = Answer::parse(&response);
+    let lines = response.lines();
     assert_eq!(lines[0]["result"], "created");
     assert_eq!((&lines[1]["status"], &lines[1]["line"], &lines[1]["ended"]), (&json!(503), &json!(2), &json!(true)));
-    assert_eq!(world.events(), 1);
+    assert_eq!(server.events(), 1);
 }
 
 impl World {
-    /// Waits for an answer longer than a commit may take.
-    async fn post_patiently(&self, body: &str) -> Answer {
+    /// Posts an event, and waits for the response well beyond the commit timeout.
+    async fn post_with_long_timeout(&self, body: &str) -> Answer {
         let address = self.address().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
         let (length, key) = (body.len(), &self.key);
@@ -542,9 +539,9 @@ impl World {
             "POST /v1/events HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{key}{JSON}Content-Length: {length}\r\n\r\n{body}"
         );
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        let read = stream.read_to_string(&mut answer);
-        tokio::time::timeout(PATIENCE * 20, read).await.expect("an answer").unwrap();
-        Answer::of(&answer)
+        let mut response = String::new();
+        let read = stream.read_to_string(&mut response);
+        tokio::time::timeout(PATIENCE * 20, read).await.expect("no response").unwrap();
+        Answer::parse(&response)
     }
 }
