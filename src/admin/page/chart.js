@@ -81,7 +81,7 @@ export function chart({ title, samples, series, form, seconds }) {
   function show(index) {
     const sample = samples[index];
     if (!sample) {
-      said.textContent = "no figures yet";
+      said.textContent = "no data yet";
       plot.setAttribute("aria-valuenow", 0);
       plot.setAttribute("aria-valuetext", said.textContent);
       return;

@@ -6,7 +6,7 @@ import { actions, empty, heading, listing, ticked, ticks } from "./lists.js";
 /** What can be done with events of a state. */
 const ACTS = {
   failed: [
-    { name: "Retry", verb: "events_retry", why: "They become pending again, each with a clean count of attempts." },
+    { name: "Retry", verb: "events_retry", why: "The events become pending again, and their attempt counts are reset." },
     { name: "Discard", verb: "events_discard" },
   ],
   pending: [{ name: "Discard", verb: "events_discard" }],
@@ -14,7 +14,7 @@ const ACTS = {
     {
       name: "Replay",
       verb: "events_replay",
-      why: "They enter the stream once more, behind later events of their aggregates. Id and version stay, so that a receiver can tell.",
+      why: "The events are published again, after later events of their aggregates. They keep their id and version, so consumers can detect the duplicates.",
     },
   ],
 };
@@ -65,8 +65,8 @@ export function events(root, { found, options }, tools) {
 function title(status) {
   const leads = {
     failed:
-      "They are not tried again, and each keeps the later events of its aggregate. Fix the cause and retry, or discard.",
-    pending: "Committed by the application and not in the stream yet, the oldest first.",
+      "Failed events are not retried automatically, and each blocks the later events of its aggregate. Fix the cause and retry, or discard them.",
+    pending: "Committed by the application but not yet published, oldest first.",
   };
   return heading(status ? `${status[0].toUpperCase()}${status.slice(1)} events` : "Events", leads[status]);
 }
@@ -151,7 +151,7 @@ function filter(options, { go }) {
             range.hidden = target.value !== "range";
           },
         },
-        [["", "At any time"], ...WITHIN, ["range", "From … to …"]].map(([value, name]) =>
+        [["", "Any time"], ...WITHIN, ["range", "Custom range"]].map(([value, name]) =>
           h("option", { value, selected: value === (isRange ? "range" : (options.get("within") ?? "")) }, name),
         ),
       ),
@@ -172,7 +172,7 @@ function opened(id) {
 
 /** How far a long search is, or when it ended. */
 function searched({ next, isOn, at }, { again }) {
-  if (isOn) return ["Searched as far as ", time(next.created_at), " …"];
+  if (isOn) return ["Searched up to ", time(next.created_at), " …"];
   return at && [`Searched at ${when(at)}. `, button("Search again", again, { "data-key": "again" })];
 }
 
@@ -181,12 +181,12 @@ function list(found, options, tick, tools) {
   const long = searched(found, tools);
   if (rows.length === 0) {
     const isNarrow = [...asked(options).keys()].some((name) => name !== "status");
-    if (found.isOn) return empty("No event is found yet.", long);
-    if (isNarrow || long) return empty("No event is like that.", long);
+    if (found.isOn) return empty("No matching events yet.", long);
+    if (isNarrow || long) return empty("No events match the filter.", long);
     return {
-      failed: () => empty("Nothing has failed.", "An event stands here when the stream can never take it."),
-      pending: () => empty("Nothing waits.", "Every event is published."),
-    }[options.get("status")]?.() ?? empty("No events yet.", "The first one stands here as soon as it is committed.");
+      failed: () => empty("No failed events.", "Events that cannot be published appear here."),
+      pending: () => empty("No pending events.", "Events that are waiting to be published appear here."),
+    }[options.get("status")]?.() ?? empty("No events yet.", "Events appear here as soon as they are committed.");
   }
   const columns = [
     {
@@ -223,8 +223,8 @@ function state(row) {
   if (row.status === "published") {
     return row.stream_seq == null ? "by another program" : `${row.stream} ${row.stream_seq}`;
   }
-  if (row.status === "pending") return ["waits ", linked(row.waits_for, row.behind)];
-  const behind = row.waiting > 0 && ` ${count(row.waiting, "event")} wait${row.waiting === 1 ? "s" : ""} behind it.`;
+  if (row.status === "pending") return ["waiting ", linked(row.waits_for, row.behind)];
+  const behind = row.waiting > 0 && ` ${count(row.waiting, "event")} ${row.waiting === 1 ? "is" : "are"} blocked behind it.`;
   return [row.last_error, row.last_error && ".", behind && h("b", {}, behind)];
 }
 
@@ -257,7 +257,7 @@ export function whole({ event: of, timeline }, tools) {
       fact("Attempts", of.attempt_count > 0 && number(of.attempt_count)),
       fact("Crashes while in flight", of.crashes > 0 && number(of.crashes)),
     ),
-    h("h3", {}, "Its way"),
+    h("h3", {}, "Timeline"),
     h(
       "ol",
       { class: "way" },

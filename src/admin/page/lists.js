@@ -66,7 +66,7 @@ export function empty(text, detail) {
 /** The end of a list: more of it, or that there is no more. */
 function end(length, { most, more }) {
   if (length < most.rows) return null;
-  if (most.isLast) return h("p", { class: "note end" }, `The first ${length} are shown. A filter narrows the list.`);
+  if (most.isLast) return h("p", { class: "note end" }, `Showing the first ${length}. Use a filter to narrow the list.`);
   return h("p", { class: "end" }, button("Show more", more, { "data-key": "more" }));
 }
 
@@ -77,7 +77,7 @@ export function ticks(rows, id, redraw) {
     h("input", {
       type: "checkbox",
       "data-key": `tick ${id(row)}`,
-      "aria-label": `Choose ${id(row)}`,
+      "aria-label": `Select ${id(row)}`,
       checked: chosen.has(id(row)),
       change: ({ target }) => {
         if (target.checked) chosen.add(id(row));
@@ -85,7 +85,7 @@ export function ticks(rows, id, redraw) {
         redraw();
       },
     });
-  return { name: "Choose", head: h("span", { class: "hidden" }, "Choose"), kind: "tick", value: tick };
+  return { name: "Select", head: h("span", { class: "hidden" }, "Select"), kind: "tick", value: tick };
 }
 
 export const ticked = () => [...chosen];
@@ -113,11 +113,11 @@ export function actions(acts, noun, all, { confirm, redraw }) {
         "data-key": one.verb,
       }),
     ),
-    ids.length > 0 && button("Choose none", none, { class: "plain", "data-key": "none" }),
+    ids.length > 0 && button("Clear selection", none, { class: "plain", "data-key": "none" }),
     h(
       "span",
       { class: "note", role: "status" },
-      ids.length > 0 ? `${count(ids.length, noun)} chosen` : "Tick rows to choose some of them.",
+      ids.length > 0 ? `${count(ids.length, noun)} selected` : "Select rows to act on only some of them.",
     ),
   );
 }
@@ -125,7 +125,7 @@ export function actions(acts, noun, all, { confirm, redraw }) {
 export function inbox(root, { letters }, tools) {
   const tick = ticks(letters, (row) => row.id, tools.redraw);
   const acts = [
-    { name: "Retry", verb: "inbox_retry", why: "Each is applied now, in a transaction of its own." },
+    { name: "Retry", verb: "inbox_retry", why: "Each message is applied now, in its own transaction." },
     { name: "Discard", verb: "inbox_discard" },
   ];
   const payload = (row) =>
@@ -139,19 +139,19 @@ export function inbox(root, { letters }, tools) {
       kind: "name",
       value: (row) => [
         h("b", {}, row.event_type ?? row.subject),
-        h("small", { class: "id" }, row.event_id ?? "without identity"),
+        h("small", { class: "id" }, row.event_id ?? "no event id"),
       ],
     },
     { name: "Reason", value: (row) => row.reason },
     { name: "Payload", kind: "short", value: payload },
     {
-      name: "Arrived",
+      name: "Received",
       kind: "when",
       value: (row) => [time(row.received_at), h("small", {}, `${row.stream} ${row.stream_seq}`)],
     },
   ];
-  const lead = "Messages that arrived and could not be applied. Fix the cause, then retry.";
-  const why = "A message stands here when its handler failed again and again, or when it cannot be understood.";
+  const lead = "Inbound messages that could not be applied. Fix the cause, then retry.";
+  const why = "A message appears here if its handler fails repeatedly or it cannot be parsed.";
   const all = () => tools.matches("/v1/inbox?", (row) => row.id);
   fill(root, [
     ["title", null, () => heading("Inbound dead letters", lead)],
@@ -173,20 +173,20 @@ export function inbox(root, { letters }, tools) {
 
 export function audit(root, { changes }, tools) {
   const columns = [
-    { name: "What", kind: "name", value: (row) => [h("b", {}, row.verb), h("small", {}, row.actor)] },
-    { name: "Of", value: (row) => h("span", { class: "id cut", title: row.target }, row.target) },
+    { name: "Action", kind: "name", value: (row) => [h("b", {}, row.verb), h("small", {}, row.actor)] },
+    { name: "Target", value: (row) => h("span", { class: "id cut", title: row.target }, row.target) },
     { name: "Detail", value: (row) => row.detail },
-    { name: "When", kind: "when", value: (row) => time(row.at) },
+    { name: "Time", kind: "when", value: (row) => time(row.at) },
   ];
   fill(root, [
-    ["title", null, () => heading("Audit", "Who changed what, the newest first.")],
+    ["title", null, () => heading("Audit", "Operator actions, newest first.")],
     [
       "list",
       [changes, tools.most],
       () =>
         changes.length === 0
-          ? empty("Nobody has changed anything.", "Each retry, discard, replay and pause leaves a line here.")
-          : listing("Changes by operators", columns, changes, tools),
+          ? empty("No operator actions yet.", "Every retry, discard, replay and pause is recorded here.")
+          : listing("Operator actions", columns, changes, tools),
     ],
   ]);
 }

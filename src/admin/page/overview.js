@@ -26,13 +26,13 @@ export function findings({ troubles }) {
 export function headline(status, found) {
   if (status.state === "starting" || status.state === "draining") return ["warn", `The daemon is ${status.state}`];
   if (found.length > 0) return [found[0].level, found[0].text];
-  if (status.relay.role === "standby") return ["good", "Standing by: another daemon relays this database"];
+  if (status.relay.role === "standby") return ["good", "Standby: another daemon is the leader for this database"];
   const { pending, published } = status.outbox;
-  if (pending > 0) return ["good", `All is well: ${count(pending, "event")} on the way`];
+  if (pending > 0) return ["good", `Healthy: ${count(pending, "event")} pending`];
   if (published + status.inbox.processed === 0) {
-    return ["good", "Ready: the outbox is empty", "`outboxd capture add TABLE` makes an event of every change of a table."];
+    return ["good", "Ready: the outbox is empty", "`outboxd capture add TABLE` creates an event for every change to a table."];
   }
-  return ["good", "All is well: everything is published"];
+  return ["good", "Healthy: all events are published"];
 }
 
 export function overview(root, { status, span: covered, history, log }, { order, cover, pause }) {
@@ -53,14 +53,14 @@ export function overview(root, { status, span: covered, history, log }, { order,
           "dl",
           { class: "figures" },
           figure("Pending", number(outbox.pending), "not yet published", null, "#/events?status=pending"),
-          figure("Oldest waits", span(age), "of those that are due", age > 30 && "warn"),
-          figure("Published", `${number(rates.published_per_second)}/s`, `${number(outbox.published)} kept`),
+          figure("Oldest pending", span(age), "among due events", age > 30 && "warn"),
+          figure("Published", `${number(rates.published_per_second)}/s`, `${number(outbox.published)} retained`),
           figure(
             "Latency",
             delivered ? span(delivered.latency_p50_seconds) : "–",
-            delivered ? `95 % within ${span(delivered.latency_p95_seconds)}` : "commit to ack",
+            delivered ? `p95 ${span(delivered.latency_p95_seconds)}` : "commit to ack",
           ),
-          figure("Failed", number(failed), `${count(held, "aggregate")} held`, failed > 0 && "bad", "#/failed"),
+          figure("Failed", number(failed), `${count(held, "aggregate")} blocked`, failed > 0 && "bad", "#/failed"),
           figure("Dead letters", number(dead), `${number(processed)} applied`, dead > 0 && "warn", "#/inbox"),
         ),
     ],
@@ -107,20 +107,20 @@ function charts(samples, covered, cover) {
     h(
       "div",
       { class: "head" },
-      h("h2", { id: "past" }, "Over time"),
+      h("h2", { id: "past" }, "History"),
       h("div", { class: "choice" }, choose("hour", "Hour"), choose("day", "Day")),
     ),
     h(
       "div",
       { class: "charts" },
       draw("Pending events", number, { pick: (s) => s.pending }),
-      draw("Age of the oldest", span, { pick: (s) => s.oldest_pending_age_seconds }),
+      draw("Oldest pending age", span, { pick: (s) => s.oldest_pending_age_seconds }),
       draw("Published per second", number, { pick: (s) => s.published_per_second }),
       draw(
         "Latency",
         span,
         { name: "median", pick: (s) => s.latency_p50_seconds },
-        { name: "95 %", pick: (s) => s.latency_p95_seconds },
+        { name: "p95", pick: (s) => s.latency_p95_seconds },
       ),
     ),
     samples.some((sample) => !sample.nats_connected) &&
@@ -132,9 +132,9 @@ function lines(log) {
   return h(
     "section",
     { "aria-labelledby": "log" },
-    h("h2", { id: "log" }, "Last warnings and errors"),
+    h("h2", { id: "log" }, "Recent warnings and errors"),
     log.length === 0
-      ? h("p", { class: "note" }, "None since the start.")
+      ? h("p", { class: "note" }, "None since startup.")
       : h(
           "ul",
           { class: "log" },
@@ -186,7 +186,7 @@ function facts(status, pause) {
         ["Reconnects", number(nats.reconnects)],
         ...inbox.durables.map(({ durable, connected, settled_seq: settled }) => [
           `Inbox ${durable}`,
-          `${connected ? "pulls" : "waits"}, at ${number(settled)}`,
+          `${connected ? "pulling" : "waiting"}, at sequence ${number(settled)}`,
         ]),
       ),
       list(
@@ -197,7 +197,7 @@ function facts(status, pause) {
           relay.role !== "off" &&
             (status.state === "paused" ? "paused" : ["on", button("Pause…", pause, { "data-key": "pause" })]),
         ],
-        ["Publishes", relay.path],
+        ["Mode", relay.path],
         ["Source", status.source],
         ["Running since", time(status.started_at)],
       ),
@@ -205,14 +205,14 @@ function facts(status, pause) {
         "Configuration",
         ["Generation", number(config.generation)],
         ["Last reload", config.last_reload],
-        ["At", time(config.last_reload_at)],
+        ["Reloaded at", time(config.last_reload_at)],
       ),
       list(
         "Database",
         ["File", database.path],
         ["Size", bytes(database.bytes)],
-        ["Write-ahead log", bytes(database.wal_bytes)],
-        ["Free on its disk", database.disk_free_bytes == null ? null : bytes(database.disk_free_bytes)],
+        ["WAL size", bytes(database.wal_bytes)],
+        ["Free disk space", database.disk_free_bytes == null ? null : bytes(database.disk_free_bytes)],
       ),
     ),
   );

@@ -42,7 +42,7 @@ async function request(path, order) {
     : { headers };
   const response = await fetch(path, { ...options, signal: AbortSignal.timeout(15000) });
   const body = await response.json().catch(() => ({}));
-  if (!response.ok) throw new Refused(response.status, body.detail ?? `the daemon answers ${response.status}`);
+  if (!response.ok) throw new Refused(response.status, body.detail ?? `the daemon returned HTTP ${response.status}`);
   return body;
 }
 
@@ -57,9 +57,9 @@ async function ask(path, order) {
 }
 
 function excuse(error, order, done = 0) {
-  const why = error instanceof Refused ? error.message : "The daemon does not answer.";
+  const why = error instanceof Refused ? error.message : "The daemon is not responding.";
   if (error.status === 401) unlock(true, order);
-  else say(done > 0 ? `${number(done)} are done, the others are as before: ${why}` : why, true);
+  else say(done > 0 ? `${number(done)} processed, the rest unchanged: ${why}` : why, true);
 }
 
 // ---- what is asked for by and by, and only while the page is seen
@@ -99,7 +99,7 @@ function lost(error) {
     error &&
     (error instanceof Refused
       ? `The daemon cannot read its database: ${error.message}`
-      : `The daemon has not answered since ${when(silent)}. What you see is from then.`);
+      : `The daemon has not responded since ${when(silent)}. The data shown is from that time.`);
   if (error && place.textContent !== text) place.textContent = text;
   document.body.classList.toggle("stale", Boolean(error));
 }
@@ -285,13 +285,13 @@ function frame() {
         h(
           "p",
           {},
-          `outboxd ${status.version}, pid ${status.pid}, since `,
+          `outboxd ${status.version}, pid ${status.pid}, running since `,
           time(status.started_at),
           " · ",
           [
             ["/v1/status", "Status"],
             ["/metrics", "Metrics"],
-            ["/v1/openapi.json", "Interface"],
+            ["/v1/openapi.json", "OpenAPI"],
           ].map(([href, name], index) => [index > 0 && " · ", h("a", { href }, name)]),
         ),
     ],
@@ -306,7 +306,7 @@ async function order(wanted) {
   let left = wanted.ids;
   try {
     do {
-      if (results.length > 0) say(`${number(results.length)} of ${number(wanted.ids.length)} are done …`);
+      if (results.length > 0) say(`${number(results.length)} of ${number(wanted.ids.length)} processed …`);
       const result = await request("/v1/operate", left ? { ...wanted, ids: left.slice(0, part(wanted)) } : wanted);
       if (!left) {
         say(outcome(wanted, result));
@@ -328,17 +328,17 @@ async function order(wanted) {
 function said({ verb }, result) {
   const left = result.filter(({ state }) => state === "left" || state === "dead");
   const done = result.length - left.length;
-  const word = verb.endsWith("discard") ? "discarded" : verb.startsWith("events") ? "pending again" : "applied";
+  const word = verb.endsWith("discard") ? "discarded" : verb.startsWith("events") ? "requeued" : "applied";
   const parts = [
     done > 0 && `${number(done)} ${word}.`,
-    left.length > 0 && `${number(left.length)} left as before: ${left[0].detail}`,
+    left.length > 0 && `${number(left.length)} unchanged: ${left[0].detail}`,
   ];
   say(parts.filter(Boolean).join(" "), left.length > 0);
 }
 
 function outcome({ verb }, result) {
-  if (verb === "resume") return "Publishing goes on.";
-  return result.obeyed ? "Publishing is paused." : "Publishing is paused, but what a relay has in hand may still go out.";
+  if (verb === "resume") return "Publishing resumed.";
+  return result.obeyed ? "Publishing is paused." : "Publishing is paused, but events in flight may still be published.";
 }
 
 /** The ids of all rows that match, oldest first, also of those that are not shown; `null` where they cannot be had. */
@@ -356,8 +356,8 @@ async function matches(path, id, place = id) {
       return found.sort(([one], [other]) => one - other).map(([, id]) => id);
     }
     after = `&after=${next}`;
-    const reached = answer.next ? `, searched as far as ${when(instant(answer.next.created_at))}` : "";
-    say(`${number(found.length)} are found so far${reached} …`);
+    const reached = answer.next ? `, searched up to ${when(instant(answer.next.created_at))}` : "";
+    say(`${number(found.length)} found so far${reached} …`);
   }
 }
 
@@ -421,7 +421,7 @@ function confirm({ name, verb, why, noun, ids, isAll }) {
   const isDiscard = verb.endsWith("discard");
   if (!isDiscard && !isAll && verb !== "events_replay") return order({ verb, ids });
   const many = count(ids.length, noun);
-  const kept = "Nothing of this is sent or applied any more. Each payload is kept in the audit.";
+  const kept = "Discarded items are never published or applied. Their payloads are kept in the audit log.";
   const reason = { name: "reason", required: true, maxlength: 500, autofocus: true, autocomplete: "off" };
   const asked = {
     title: `${name} ${many}?`,
@@ -446,16 +446,16 @@ function pause() {
     [15, "15 minutes"],
     [60, "1 hour"],
     [480, "8 hours"],
-    [0, "Until somebody resumes it"],
+    [0, "Until resumed"],
   ];
-  const kept = "Events are still committed and kept; they go out in order afterwards. A pause outlives a restart.";
+  const kept = "New events are kept and published in order after the pause. A pause persists across restarts.";
   const options = choices.map(([value, name]) => h("option", { value }, name));
   const asked = {
     title: "Pause publishing?",
     text: h("p", {}, kept),
     fields: h("label", {}, "For ", h("select", { name: "minutes" }, options)),
     send: "Pause",
-    cancel: "Go on",
+    cancel: "Cancel",
   };
   question("pausing", asked, ({ minutes }) => order({ verb: "pause", minutes: Number(minutes.value) || null }));
 }
@@ -463,22 +463,22 @@ function pause() {
 /** Asks for a key; `refusedNow`: something was tried without a good one. */
 function unlock(refusedNow, wanted) {
   if (document.querySelector("#unlocking")) return;
-  const how = "Payloads, retry, replay, discard, pause and resume are for operators. On the machine of the daemon type";
+  const how = "Viewing payloads, retry, replay, discard, pause and resume need operator access. On the daemon's host, run";
   const field = { name: "key", type: "password", required: true, autofocus: true, autocomplete: "off" };
   const asked = {
-    title: refusedNow ? (key() ? "This key is not valid any more" : "This needs a key") : "Unlock actions",
+    title: refusedNow ? (key() ? "This key is no longer valid" : "A key is required") : "Unlock actions",
     text: [
       h("p", {}, how),
       h("pre", {}, "outboxd dashboard"),
       h(
         "p",
         {},
-        "and open the address that it prints, or paste it here. A token of ",
+        "and open the URL that it prints, or paste the URL here. A token from ",
         h("code", {}, "outboxd token NAME operate"),
-        " does too.",
+        " also works.",
       ),
     ],
-    fields: h("label", {}, "Address, key or token", h("input", field)),
+    fields: h("label", {}, "URL, key or token", h("input", field)),
     send: "Unlock",
   };
   question("unlocking", asked, (elements) => {
