@@ -1,7 +1,8 @@
-# Alert rules for Prometheus. Load with rule_files; thresholds suit one machine at the edge, adapt them.
+# Prometheus alert rules for outboxd. Load them with rule_files. The thresholds suit a single edge machine; adjust them
+# as needed.
 #
-# severity "page": events do not flow, or nobody would notice that they do not. "ticket": a cause or a leftover that
-# somebody should see to today. What each one means and what to do: docs/runbook.md. Tests: alerts_test.yml.
+# Severity "page" means that events are not being published, or that a failure would go unnoticed. Severity "ticket"
+# means that something needs attention today. docs/runbook.md explains each alert. The tests are in alerts_test.yml.
 groups:
   - name: outboxd
     rules:
@@ -10,10 +11,10 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: outboxd on {{ $labels.instance }} does not answer
+          summary: outboxd on {{ $labels.instance }} is not responding
           description: >-
-            Events are kept in the database and go out when it runs again. On the machine: systemctl status outboxd;
-            journalctl -u outboxd -n 50.
+            Events are kept in the database and published when the daemon is running again. On the host, run
+            `systemctl status outboxd` and `journalctl -u outboxd -n 50`.
           runbook_url: docs/runbook.md#outboxddown
 
       - alert: OutboxdLate
@@ -21,35 +22,36 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: the oldest due event on {{ $labels.instance }} has waited for {{ $value | humanizeDuration }}
+          summary: the oldest due event on {{ $labels.instance }} has been waiting for {{ $value | humanizeDuration }}
           description: >-
-            The one alert that tells of every cause: NATS, the stream, a lock, a full disk. outboxd status names it,
-            outboxd doctor tries each part and prints the fix. Events behind a poison event do not count: see
-            OutboxdHeldAggregates.
+            Publishing is delayed, for example by NATS, the stream, a database lock or a full disk. `outboxd status`
+            shows the cause, and `outboxd doctor` checks each component and prints the fix. Events blocked behind a
+            failed event do not count; see OutboxdHeldAggregates.
           runbook_url: docs/runbook.md#outboxdlate
 
       - alert: OutboxdStuck
-        # compared with the other loops, by the clock of the machine: that of Prometheus may differ
+        # Compare with the other loops instead of time(), because the host's clock may differ from that of Prometheus.
         expr: >-
           max by (job, instance) (outboxd_loop_last_progress_timestamp_seconds)
           - on (job, instance) group_right outboxd_loop_last_progress_timestamp_seconds > 60
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: loop {{ $labels.loop }} of outboxd on {{ $labels.instance }} makes no progress
+          summary: the {{ $labels.loop }} loop of outboxd on {{ $labels.instance }} is making no progress
           description: >-
-            Under systemd the watchdog starts it again; elsewhere do it by hand. Then look for a disk that hangs or for a
-            trigger or handler that does not end, and report it with the log.
+            Under systemd the watchdog restarts the daemon; otherwise restart it manually. Then check for a hung disk,
+            or a trigger or handler that does not finish, and report the problem with the log.
           runbook_url: docs/runbook.md#outboxdstuck
 
       - alert: OutboxdUnreadable
-        # NaN is never equal to itself: the database could not be read at the scrape
+        # The metric is NaN, which never equals itself, if the database could not be read during the scrape.
         expr: outboxd_oldest_pending_age_seconds != outboxd_oldest_pending_age_seconds
         for: 2m
         labels: { severity: page }
         annotations:
           summary: outboxd on {{ $labels.instance }} cannot read its database
-          description: outboxd doctor checks owner, mode, disk and the file itself, and prints the command that fixes it.
+          description: >-
+            `outboxd doctor` checks the ownership, permissions, disk and the file itself, and prints the fix.
           runbook_url: docs/runbook.md#outboxdunreadable
 
       - alert: OutboxdUnwritable
@@ -59,20 +61,20 @@ groups:
         annotations:
           summary: the database on {{ $labels.instance }} cannot be written
           description: >-
-            A full disk, a lost right or a damaged file: outboxd status names it. Publishing pauses and goes on by itself;
-            where the daemon has halted, restore a backup.
+            The disk is full, permissions have changed, or the file is corrupt; `outboxd status` shows which. Publishing
+            resumes automatically once the database is writable. If the daemon has halted, restore a backup.
           runbook_url: docs/runbook.md#outboxdunwritable
 
       - alert: OutboxdDiskLow
-        # a tenth: a small partition is not short of space all its life
+        # The relative threshold keeps the alert from firing permanently on a small partition.
         expr: outboxd_disk_free_bytes < 1073741824 and outboxd_disk_free_bytes < outboxd_disk_bytes / 10
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: '{{ $value | humanize1024 }}B are free where the database on {{ $labels.instance }} lies'
+          summary: only {{ $value | humanize1024 }}B free on the database disk of {{ $labels.instance }}
           description: >-
-            A full disk stops the application as well as outboxd. Free some space; both go on by themselves. A shorter
-            retention.published keeps the file smaller.
+            A full disk stops both the application and outboxd. Free some space, and both continue automatically. A
+            shorter retention.published keeps the database smaller.
           runbook_url: docs/runbook.md#outboxddisklow
 
       - alert: OutboxdDiskFillsUp
@@ -80,9 +82,10 @@ groups:
         for: 1h
         labels: { severity: ticket }
         annotations:
-          summary: at the pace of the last hours the disk of the database on {{ $labels.instance }} is full within a day
+          summary: the database disk of {{ $labels.instance }} will be full within a day at the current rate
           description: >-
-            During a long outage the backlog grows: outboxd status shows it. Otherwise find what else writes there (du).
+            The backlog grows during a long outage; check it with `outboxd status`. Otherwise use `du` to find what else
+            is writing to that disk.
           runbook_url: docs/runbook.md#outboxddiskfillsup
 
       - alert: OutboxdDisconnected
@@ -90,10 +93,10 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: outboxd on {{ $labels.instance }} has no connection to NATS
+          summary: outboxd on {{ $labels.instance }} is not connected to NATS
           description: >-
-            Events are kept and go out in order when it is back; where one waits, OutboxdLate pages. outboxd status gives
-            the reason.
+            Events are kept and published in order after reconnecting. OutboxdLate pages if any are waiting.
+            `outboxd status` shows the reason.
           runbook_url: docs/runbook.md#outboxddisconnected
 
       - alert: OutboxdInboxDisconnected
@@ -101,9 +104,9 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: the inbox of outboxd on {{ $labels.instance }} receives nothing
+          summary: the inbox of outboxd on {{ $labels.instance }} is not consuming
           description: >-
-            The stream keeps its messages meanwhile, unless its limits drop them. outboxd status gives the reason; often
+            The stream keeps the messages unless its limits drop them. `outboxd status` shows the reason, which is often
             a missing stream or permission.
           runbook_url: docs/runbook.md#outboxdinboxdisconnected
 
@@ -111,8 +114,9 @@ groups:
         expr: increase(outboxd_nats_reconnects_total[15m]) > 10
         labels: { severity: ticket }
         annotations:
-          summary: outboxd on {{ $labels.instance }} loses NATS again and again
-          description: Look at the network between the two, and at the log of the server for slow or stale connections.
+          summary: outboxd on {{ $labels.instance }} keeps losing its NATS connection
+          description: >-
+            Check the network between them, and check the server's log for slow consumers or stale connections.
           runbook_url: docs/runbook.md#outboxdflapping
 
       - alert: OutboxdPausedForLong
@@ -121,7 +125,8 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: publishing on {{ $labels.instance }} has been paused for an hour
-          description: outboxd audit says who paused it, and when. outboxd resume goes on.
+          description: >-
+            `outboxd audit` shows who paused it and when. Run `outboxd resume` to continue.
           runbook_url: docs/runbook.md#outboxdpausedforlong
 
       - alert: OutboxdFailedEvents
@@ -129,10 +134,10 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $value }} poison events on {{ $labels.instance }}: they have failed and cannot pass as they are'
+          summary: '{{ $value }} events on {{ $labels.instance }} have failed and will not be retried automatically'
           description: >-
-            outboxd events list --status failed shows the reasons. Fix the cause, then outboxd events retry ID, or
-            outboxd events discard ID --reason TEXT.
+            `outboxd events list --status failed` shows the reasons. Fix the cause and run `outboxd events retry ID`, or
+            run `outboxd events discard ID --reason TEXT`.
           runbook_url: docs/runbook.md#outboxdfailedevents
 
       - alert: OutboxdHeldAggregates
@@ -140,10 +145,11 @@ groups:
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: 'a poison event holds up {{ $value }} aggregates on {{ $labels.instance }}; all others flow'
+          summary: '{{ $value }} aggregates on {{ $labels.instance }} are blocked behind a failed event'
           description: >-
-            Their later events are held so that order stays, and no other alert counts them as late. Retry or discard the
-            failed event of each: outboxd events list --status failed.
+            Their later events are blocked to preserve order, and no other alert counts them as late. Other aggregates
+            are not affected. Find the failed events with `outboxd events list --status failed`, then retry or discard
+            them.
           runbook_url: docs/runbook.md#outboxdheldaggregates
 
       - alert: OutboxdParkedAggregates
@@ -151,14 +157,14 @@ groups:
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: the broker refuses or ignores the subjects of {{ $value }} aggregates on {{ $labels.instance }}
+          summary: NATS rejects or does not acknowledge the subjects of {{ $value }} aggregates on {{ $labels.instance }}
           description: >-
-            outboxd status names some with the reason. Check the permissions of the user and the subjects of the stream;
-            they are tried again by themselves.
+            `outboxd status` lists some of them with the reason. Check the NATS user's permissions and the stream's
+            subjects. The events are retried automatically.
           runbook_url: docs/runbook.md#outboxdparkedaggregates
 
       - alert: OutboxdInboxDead
-        # not increase(): it does not see what happened before the first sample, after a restart or a cut of the line
+        # increase() would miss what happened before the first sample after a restart or a network outage.
         expr: >-
           outboxd_inbox_dead_total
           != (last_over_time(outboxd_inbox_dead_total[30d] offset 15m) or 0 * outboxd_inbox_dead_total) > 0
@@ -166,41 +172,41 @@ groups:
         annotations:
           summary: inbound messages on {{ $labels.instance }} became dead letters ({{ $labels.reason }})
           description: >-
-            outboxd inbox list shows them with their reasons. Fix the cause, then outboxd inbox retry ID, or outboxd
-            inbox discard ID --reason TEXT.
+            `outboxd inbox list` shows them with their reasons. Fix the cause and run `outboxd inbox retry ID`, or run
+            `outboxd inbox discard ID --reason TEXT`.
           runbook_url: docs/runbook.md#outboxdinboxdead
 
       - alert: OutboxdInboxStale
         expr: increase(outboxd_inbox_stale_total[15m]) > 0
         labels: { severity: ticket }
         annotations:
-          summary: inbound events on {{ $labels.instance }} changed nothing
+          summary: inbound events on {{ $labels.instance }} had no effect
           description: >-
-            Most often a later version is there already: the counter of a producer went back, or somebody has sent a huge
-            version. The newest versions in the receiving table show which.
+            Usually a later version was already applied, because a producer's version counter went backwards or an event
+            had a very large version. Check the highest versions in the receiving table.
           runbook_url: docs/runbook.md#outboxdinboxstale
 
       - alert: OutboxdInboxVersionJump
         expr: increase(outboxd_inbox_version_jumps_total[15m]) > 0
         labels: { severity: ticket }
         annotations:
-          summary: the version of an aggregate jumped in the events that {{ $labels.instance }} receives
+          summary: an aggregate's version jumped in the events received by {{ $labels.instance }}
           description: >-
-            Receivers that compare versions ignore everything below it from now on. The log names source and aggregate;
-            an import or a producer that takes the time as version is harmless.
+            Consumers that compare versions will ignore all lower versions from now on. The log names the source and the
+            aggregate. This is harmless after an import, or if the producer uses timestamps as versions.
           runbook_url: docs/runbook.md#outboxdinboxversionjump
 
       - alert: OutboxdInboxMissed
-        # not increase(): it does not see what happened before the first sample, after a restart or a cut of the line
+        # increase() would miss what happened before the first sample after a restart or a network outage.
         expr: >-
           outboxd_inbox_missed_total
           != (last_over_time(outboxd_inbox_missed_total[30d] offset 15m) or 0 * outboxd_inbox_missed_total) > 0
         labels: { severity: ticket }
         annotations:
-          summary: the stream dropped messages before outboxd on {{ $labels.instance }} saw them
+          summary: the stream dropped messages before outboxd on {{ $labels.instance }} consumed them
           description: >-
-            Their effects are missing. Give the stream larger limits, and have the producers send the events again
-            (outboxd events replay at a producer that runs outboxd).
+            These messages were never applied. Raise the stream's limits and have the producers resend the events
+            (`outboxd events replay` if the producer runs outboxd).
           runbook_url: docs/runbook.md#outboxdinboxmissed
 
       - alert: OutboxdInboxWaiting
@@ -208,26 +214,28 @@ groups:
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: inbound events wait in the database on {{ $labels.instance }}
+          summary: inbound events on {{ $labels.instance }} are waiting to be applied
           description: >-
-            A table of a handler is missing, the application that events are posted to is down, or a dead event keeps the
-            later ones of its aggregate. outboxd status gives the reason.
+            A handler's table is missing, the application that receives the events over HTTP is down, or a dead letter
+            is blocking the later events of its aggregate. `outboxd status` shows the reason.
           runbook_url: docs/runbook.md#outboxdinboxwaiting
 
       - alert: OutboxdLeasesExpire
         expr: increase(outboxd_lease_expiries_total[15m]) > 5
         labels: { severity: ticket }
         annotations:
-          summary: leases on {{ $labels.instance }} run out before they are settled
-          description: The machine stalls (look at its load and at the disk), or relay.lease is too short for it.
+          summary: leases on {{ $labels.instance }} expire before their results are recorded
+          description: >-
+            The host is stalling (check its load and disk), or relay.lease is too short for it.
           runbook_url: docs/runbook.md#outboxdleasesexpire
 
       - alert: OutboxdActorCrashes
         expr: increase(outboxd_actor_restarts_total[15m]) > 3
         labels: { severity: ticket }
         annotations:
-          summary: the {{ $labels.actor }} of outboxd on {{ $labels.instance }} crashes again and again
-          description: Nothing is lost by it. It is a defect of ours; please report it with the log.
+          summary: the {{ $labels.actor }} actor of outboxd on {{ $labels.instance }} keeps crashing
+          description: >-
+            No events are lost. This is a bug in outboxd; please report it with the log.
           runbook_url: docs/runbook.md#outboxdactorcrashes
 
       - alert: OutboxdReloadRejected
@@ -235,18 +243,19 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: outboxd on {{ $labels.instance }} runs with the configuration from before the last reload
-          description: outboxd config check says what is wrong with the file; then outboxd reload --wait.
+          summary: outboxd on {{ $labels.instance }} rejected the last reload and still uses its previous configuration
+          description: >-
+            Run `outboxd config check` to see the errors, fix them, then run `outboxd reload --wait`.
           runbook_url: docs/runbook.md#outboxdreloadrejected
 
       - alert: OutboxdCaptureIncomplete
         expr: outboxd_capture_incomplete == 1
         labels: { severity: ticket }
         annotations:
-          summary: changes of a captured table on {{ $labels.instance }} have no event
+          summary: changes to a captured table on {{ $labels.instance }} were not captured
           description: >-
-            A migration rebuilt or dropped a captured table. outboxd status names the tables and the time;
-            outboxd capture backfill --missed sends their rows to the receivers.
+            A migration rebuilt or dropped a captured table. `outboxd status` shows which tables and when. Run
+            `outboxd capture backfill --missed` to publish their current rows.
           runbook_url: docs/runbook.md#outboxdcaptureincomplete
 
       - alert: OutboxdSourceShared
@@ -254,10 +263,10 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: another relay publishes under the source of {{ $labels.instance }}
+          summary: another relay publishes with the same source as {{ $labels.instance }}
           description: >-
-            A copied machine or database: consumers cannot tell the events of both apart. outboxd status names its host;
-            set another source in the configuration of the copy.
+            A machine or database was copied, and consumers cannot tell the two relays' events apart. `outboxd status`
+            shows the other host. Set a different source in the copy's configuration.
           runbook_url: docs/runbook.md#outboxdsourceshared
 
       - alert: OutboxdWalGrows
@@ -265,10 +274,10 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: the write-ahead log on {{ $labels.instance }} has grown to {{ $value | humanize1024 }}B
+          summary: the WAL on {{ $labels.instance }} has grown to {{ $value | humanize1024 }}B
           description: >-
-            Some process keeps a reading transaction open, so that nothing can be moved into the database. Find it with
-            fuser on the database file, and end its transaction.
+            A process is holding a read transaction open, which prevents checkpoints. Find it by running `fuser` on the
+            database file, and end its transaction.
           runbook_url: docs/runbook.md#outboxdwalgrows
 
       - alert: OutboxdLocked
@@ -279,6 +288,6 @@ groups:
         annotations:
           summary: another process holds the write lock of the database on {{ $labels.instance }}
           description: >-
-            Neither the application nor outboxd can write meanwhile; nothing is lost. Find who writes for so long with
-            fuser on the database file.
+            Neither the application nor outboxd can write until the lock is released. No events are lost. Find the
+            process by running `fuser` on the database file.
           runbook_url: docs/runbook.md#outboxdlocked

@@ -1,10 +1,10 @@
 # promtool test rules monitoring/alerts_test.yml
 #
-# Each instance is a daemon with one trouble, and only its own alert may fire; `healthy` has none.
+# Each instance is a daemon with one problem, and only the matching alert may fire. `healthy` has no problem.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: each trouble fires its alert, and a healthy daemon none
+  - name: each problem fires its alert, and a healthy daemon fires none
     interval: 1m
     input_series:
       - { series: 'up{job="outboxd", instance="healthy"}', values: 1x180 }
@@ -102,7 +102,7 @@ tests:
           - { value: 1, labels: 'ALERTS{alertname="OutboxdSourceShared", alertstate="firing", instance="copied", job="outboxd", severity="ticket"}' }
           - { value: 1, labels: 'ALERTS{alertname="OutboxdWalGrows", alertstate="firing", instance="growing", job="outboxd", severity="ticket"}' }
           - { value: 1, labels: 'ALERTS{alertname="OutboxdLocked", alertstate="firing", instance="locked", job="outboxd", severity="ticket"}' }
-  - name: the texts are filled in
+  - name: annotation templates are expanded
     interval: 1m
     input_series:
       - { series: 'outboxd_disk_free_bytes{job="outboxd", instance="plant-a:8787"}', values: 536870912x10 }
@@ -113,8 +113,8 @@ tests:
         exp_alerts:
           - exp_labels: { job: outboxd, instance: 'plant-a:8787', severity: page }
             exp_annotations:
-              summary: 512MiB are free where the database on plant-a:8787 lies
+              summary: only 512MiB free on the database disk of plant-a:8787
               description: >-
-                A full disk stops the application as well as outboxd. Free some space; both go on by themselves. A shorter
-                retention.published keeps the file smaller.
+                A full disk stops both the application and outboxd. Free some space, and both continue automatically. A
+                shorter retention.published keeps the database smaller.
               runbook_url: docs/runbook.md#outboxddisklow

@@ -1,11 +1,11 @@
 # promtool test rules monitoring/grafana_test.yml
 #
-# Queries of the board, with `.*` for the chosen nodes: `till` is gone, and the database of `attic` cannot be read.
-# What the others say must still be there, and both must stand out.
+# The dashboard's queries, with `.*` for the selected nodes. `till` is down, and the database of `attic` is unreadable.
+# Both must stand out, and the values of the remaining node must still be shown.
 rule_files: []
 evaluation_interval: 1m
 tests:
-  - name: neither a node that is gone nor an unreadable database hides the others
+  - name: a down node or an unreadable database does not hide the other nodes
     interval: 1m
     input_series:
       - { series: 'up{job="outboxd", instance="attic"}', values: 1x9 }
