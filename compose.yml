@@ -1,22 +1,22 @@
-# An application, outboxd beside it, and NATS. Start it with `docker compose up --build` or `podman-compose up --build`, then open
-# http://127.0.0.1:8787. For an application of yours replace the service `shop`, and keep its volume and its user:
-# docs/containers.md has the reasons.
+# An example application with outboxd and NATS. Run `docker compose up --build` or `podman-compose up --build`, then
+# open http://127.0.0.1:8787. To use your own application, replace the `shop` service but keep its volume and user.
+# docs/containers.md explains why.
 
 services:
   shop:
     image: docker.io/library/python:3-slim
     command: [python3, /app/shop.py, /data/app.db]
-    # the user of outboxd: SQLite's files belong to the program that makes them, and both write them
+    # Run as the same user as outboxd. Both write SQLite's files, which belong to whichever process creates them.
     user: "65532:65532"
     volumes:
-      # the folder, never the file alone
+      # Mount the directory, never just the database file.
       - data:/data
       - ./examples/python:/app:ro
     restart: unless-stopped
     depends_on:
       tables: {condition: service_completed_successfully}
 
-  # makes the outbox in the database, and changes nothing where it is there already
+  # Creates the outbox tables. Does nothing if they already exist.
   tables:
     # Built from this checkout: outboxd is not published on any registry.
     build: &outboxd
@@ -32,15 +32,15 @@ services:
     read_only: true
     environment:
       OUTBOXD_HTTP_LISTEN: 0.0.0.0:8787
-      # whoever reaches the port sees health alone; `docker compose exec outboxd outboxd dashboard` opens the rest to a
-      # browser, and `... outboxd token NAME ROLE` to a program
+      # Without a token, only the health checks are accessible. `docker compose exec outboxd outboxd dashboard` prints a
+      # key for a browser, and `... outboxd token NAME ROLE` creates a token for a program.
       OUTBOXD_HTTP_TOKENS: /data/http-tokens
     ports: ["127.0.0.1:8787:8787"]
     volumes: [data:/data]
     restart: unless-stopped
     depends_on:
       tables: {condition: service_completed_successfully}
-      # the order alone: outboxd waits for NATS by itself, also later
+      # This only orders startup. outboxd connects and reconnects to NATS by itself.
       nats: {condition: service_started}
 
   nats:

@@ -1,11 +1,11 @@
-# outboxd as a side-car: in the pod of the application, on the application's volume. Kubernetes, or `podman kube play`.
+# Runs outboxd as a sidecar that shares the application's volume. Works with Kubernetes or `podman kube play`.
 # First build the images localhost/outboxd and localhost/shop as docs/containers.md shows; they are never pulled.
 # For your own application, replace the container `shop`, remove `nats`, and set OUTBOXD_NATS_URLS to your server.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: shop-data}
 spec:
-  accessModes: [ReadWriteOnce]   # a disk of this node, never a network share
+  accessModes: [ReadWriteOnce]   # Use a local disk, never a network file system.
   resources: {requests: {storage: 1Gi}}
 ---
 apiVersion: v1
@@ -15,7 +15,7 @@ metadata:
   # Podman then runs the init container at every start, as Kubernetes does.
   annotations: {io.podman.annotations.init.container.type: always}
 spec:
-  # one user for all of them: SQLite's files belong to whoever makes them
+  # All containers run as one user, because SQLite's files belong to whichever process creates them.
   securityContext: {runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532}
   volumes:
     - name: data
