@@ -108,7 +108,7 @@ async fn oversized_subject_is_rejected_on_every_route() {
     let too_long = format!("{longest}x");
     let rejected = with_id("e2", &too_long);
     let problem = server.post(JSON, &rejected).await.problem(422);
-    assert!(problem["detail"].as_str().unwrap().contains("1025 bytes, 1024 is the limit"), "{problem}");
+    assert!(problem["detail"].as_str().unwrap().contains("1025 bytes, but the limit is 1024"), "{problem}");
     assert_eq!(server.post(JSON, &format!("[{},{rejected}]", event("e3", 1))).await.problem(422)["index"], 1);
     assert_eq!(server.post(NDJSON, &rejected).await.json()["status"], 422);
     let mut cloud = cloudevent("s", "1", 1);

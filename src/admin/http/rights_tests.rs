@@ -83,7 +83,7 @@ async fn event_too_large_for_the_nats_server_is_rejected() {
     let large = event("e1", 1).replace("{\"n\":1}", &format!("{{\"n\":\"{}\"}}", "x".repeat(2_000)));
     let headers = format!("{}{JSON}", server.key);
     let rejected = server.send(Method::POST, "/v1/events", &headers, &large).await.problem(422);
-    assert!(rejected["detail"].as_str().unwrap().contains("takes 2000"), "{rejected}");
+    assert!(rejected["detail"].as_str().unwrap().contains("accepts at most 2000"), "{rejected}");
     assert_eq!(server.send(Method::POST, "/v1/events", &headers, &event("e1", 1)).await.status, 201);
 }
 

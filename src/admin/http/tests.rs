@@ -166,7 +166,7 @@ async fn livez_depends_only_on_heartbeats() {
     .await;
     let (status, body) = server.get("/livez").await;
     assert_eq!(status, 503);
-    assert!(body.contains("loop writer is gone"), "{body}");
+    assert!(body.contains("loop writer has not been running"), "{body}");
 }
 
 #[tokio::test]

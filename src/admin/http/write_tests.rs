@@ -175,7 +175,7 @@ async fn foreign_assets_table_disables_only_the_asset_routes() {
     let server = world("127.0.0.1:0").await;
     server.database().execute_batch("CREATE TABLE assets (isin TEXT, price REAL)").unwrap();
     let rejected = server.put("a", "If-None-Match: *", r#"{"name":"n","material":"m"}"#).await.problem(409);
-    assert!(rejected["detail"].as_str().unwrap().contains("a table assets of another kind"), "{rejected}");
+    assert!(rejected["detail"].as_str().unwrap().contains("an incompatible table assets"), "{rejected}");
     server.send(Method::GET, "/v1/assets/a", "", "").await.problem(409);
     assert_eq!(server.post(JSON, &event("e1", 1)).await.status, 201);
 }
