@@ -25,14 +25,15 @@ fuzz_target!(|input: &str| {
     }
     match result {
         Ok(loaded) => check_accepted(&loaded),
-        Err(problems) => check_refused(&problems, lines.len().max(1)),
+        Err(problems) => check_rejected(&problems, lines.len().max(1)),
     }
 });
 
-/// An accepted configuration converts to the daemon's rules, and what `config show` prints means the same.
+/// Checks that an accepted configuration converts to the daemon's settings, and that the output of `config show` parses
+/// to the same configuration.
 fn check_accepted(loaded: &Loaded) {
     let config = &loaded.config;
-    // Each of these panics on a value that the parser should have refused.
+    // Each of these panics on a value that the parser should have rejected.
     let _ = (config.relay.retry_rules(), config.relay.template(), config.http.address(), config.inbox_rules("source"));
 
     let (mut shown, mut current) = (String::new(), String::new());
@@ -45,14 +46,15 @@ fn check_accepted(loaded: &Loaded) {
         shown += &format!("{name} = {}\n", line.value);
     }
     shown.parse::<toml::Table>().unwrap();
-    let mut again = config::parse(Path::new(PATH), &shown, &[]).unwrap_or_else(|why| panic!("{why}\n{shown}")).config;
+    let mut reparsed =
+        config::parse(Path::new(PATH), &shown, &[]).unwrap_or_else(|why| panic!("{why}\n{shown}")).config;
     // The user name is masked.
-    again.nats.user.clone_from(&config.nats.user);
-    assert_eq!(config::diff(config, &again).changed, []);
+    reparsed.nats.user.clone_from(&config.nats.user);
+    assert_eq!(config::diff(config, &reparsed).changed, []);
 }
 
-/// A refusal has a bounded number of short lines, each of which points into the file.
-fn check_refused(problems: &Problems, lines: usize) {
+/// Checks that a rejected configuration yields a bounded number of short errors, each with a valid line number.
+fn check_rejected(problems: &Problems, lines: usize) {
     assert!((1..=MAX_PROBLEMS + 1).contains(&problems.0.len()));
     for problem in &problems.0 {
         assert!(!problem.message.contains('\n') && problem.message.chars().count() < 1_000, "{problem}");

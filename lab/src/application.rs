@@ -1,5 +1,7 @@
-//! An application: it changes a business row and inserts the event in one transaction, as any program with any SQLite
-//! would, and keeps a record of its own of what was committed.
+//! A simulated application that writes to the outbox.
+//!
+//! It updates a business row and inserts the event in one transaction, using plain SQL like any other program. It keeps
+//! its own record of what it committed, for the checker to compare with the stream.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -13,19 +15,19 @@ use rusqlite::{Connection, OpenFlags, TransactionBehavior, params};
 
 use crate::{Trouble, cannot, ensure, wait};
 
-/// An application waits this long for the write lock before it gives up.
+/// How long an application waits for the write lock.
 const BUSY: Duration = Duration::from_secs(30);
 
-/// The insert that every application knows: seven columns, the rest has defaults.
+/// The minimal insert. All other columns have defaults.
 const INSERT_EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, \
                             event_type, schema_version, payload_json) VALUES (?1, ?2, ?3, ?4, ?5, 1, ?6)";
 
-/// The same with an instant before which it is not published.
+/// Like [`INSERT_EVENT`], with the earliest time at which the event may be published.
 const INSERT_SCHEDULED: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, \
                                 event_type, schema_version, payload_json, available_at) VALUES (?1, ?2, ?3, ?4, ?5, 1, \
                                 ?6, strftime('%Y-%m-%d %H:%M:%f', ?7 / 1000.0, 'unixepoch'))";
 
-/// An event before it is inserted.
+/// An event to be inserted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewEvent {
     pub event_id: String,
@@ -37,7 +39,8 @@ pub struct NewEvent {
 }
 
 impl NewEvent {
-    /// An envelope of an asset: version 1 is `asset.created`, later ones are `asset.updated`. `name` is free text.
+    /// Creates an asset event. Version 1 is `asset.created` and later versions are `asset.updated`. `name` is free
+    /// text.
     pub fn asset(event_id: &str, asset_id: &str, version: i64, name: &str) -> Self {
         let event_type = if version == 1 { "asset.created" } else { "asset.updated" };
         let payload = serde_json::json!({
@@ -56,41 +59,44 @@ impl NewEvent {
     }
 }
 
-/// A committed event as the application remembers it.
+/// The application's record of a committed event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
     pub aggregate: String,
     pub version: i64,
     pub payload: String,
-    /// Nanoseconds since the epoch when COMMIT had returned.
+    /// When `COMMIT` returned, in nanoseconds since the Unix epoch.
     pub committed_ns: i128,
 }
 
 impl Issued {
-    /// The same event, but for a lower version.
+    /// Returns whether `other` is the same event with a higher version.
     fn is_below(&self, other: &Self) -> bool {
         let version = |event: &Self| format!("\"aggregate_version\":{},", event.version);
         self.version < other.version && self.payload.replacen(&version(self), &version(other), 1) == other.payload
     }
 }
 
-/// What was committed, by event id. Shared by the applications of a run; what they withdraw is taken out by hand.
+/// The events that must be delivered, by event ID.
+///
+/// Clones share their state, so all applications of a run can use one set. Discarded events must be removed explicitly.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger(Arc<Mutex<HashMap<String, Issued>>>);
 
 impl Ledger {
-    /// Number of events.
+    /// Returns the number of events.
     pub fn count(&self) -> usize {
         self.lock().len()
     }
 
-    /// A copy of all entries.
+    /// Returns a copy of all entries.
     pub fn entries(&self) -> HashMap<String, Issued> {
         self.lock().clone()
     }
 
-    /// Takes over what another program has committed just now: reads it from the database by the aggregate's id. Answers how
-    /// many events are new. One that was written after the database went back may have got a higher version since.
+    /// Adds the events of an aggregate that another program has just committed, and returns how many were new.
+    ///
+    /// Known events are updated if their version has increased, which can happen to events written after a restore.
     pub fn adopt(&self, database: &Path, aggregate_id: &str) -> Result<usize, Trouble> {
         const QUERY: &str = "SELECT event_id, aggregate_type || '/' || aggregate_id, aggregate_version, payload_json \
                              FROM outbox_events WHERE aggregate_id = ?1";
@@ -101,23 +107,23 @@ impl Ledger {
             Ok((row.get::<_, String>(0)?, Issued { aggregate, version, payload, committed_ns: now_ns() }))
         });
         let rows: Vec<_> = rows.and_then(Iterator::collect).map_err(cannot("read events"))?;
-        let mut adopted = 0;
-        for (id, issued) in rows {
+        let mut imported = 0;
+        for (id, event) in rows {
             match self.lock().entry(id) {
-                Entry::Vacant(place) => {
-                    place.insert(issued);
-                    adopted += 1;
+                Entry::Vacant(entry) => {
+                    entry.insert(event);
+                    imported += 1;
                 }
-                Entry::Occupied(mut known) if known.get().is_below(&issued) => {
-                    (known.get_mut().version, known.get_mut().payload) = (issued.version, issued.payload);
+                Entry::Occupied(mut known) if known.get().is_below(&event) => {
+                    (known.get_mut().version, known.get_mut().payload) = (event.version, event.payload);
                 }
                 Entry::Occupied(_) => {}
             }
         }
-        Ok(adopted)
+        Ok(imported)
     }
 
-    /// An event that an operator discarded is no longer owed to anybody.
+    /// Removes an event that must no longer be delivered, such as one that an operator discarded.
     pub fn withdraw(&self, event_id: &str) -> Option<Issued> {
         self.lock().remove(event_id)
     }
@@ -127,12 +133,12 @@ impl Ledger {
     }
 }
 
-/// What a transaction of an application took.
+/// The cost of one application transaction.
 #[derive(Clone, Copy, Debug)]
 pub struct Took {
-    /// Waiting for the lock and the disk included.
+    /// Elapsed time, including waits for the lock and the disk.
     pub time: Duration,
-    /// Of the thread that ran it.
+    /// CPU time of the calling thread.
     pub cpu: Duration,
 }
 
@@ -141,60 +147,62 @@ fn thread_cpu() -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
-/// One program that writes events. Each committed id is in a file of its own, on disk, before the next one is written.
+/// A program that writes events.
+///
+/// After each commit it appends the event IDs to a log file and syncs that file.
 #[derive(Debug)]
 pub struct Application {
     connection: Connection,
     ledger: Ledger,
     record: File,
-    /// It changes the asset of each event in the same transaction.
+    /// Whether each transaction also writes to the `assets` table.
     has_assets: bool,
 }
 
 impl Application {
-    /// Opens the database of a node; `record` is the file of committed ids.
-    pub fn open(database: &Path, record: &Path, ledger: &Ledger) -> Result<Self, Trouble> {
+    /// Opens a node's database. Committed event IDs are appended to the file `id_log`.
+    pub fn open(database: &Path, id_log: &Path, expected: &Ledger) -> Result<Self, Trouble> {
         let connection = open(database)?;
-        let file = OpenOptions::new().create(true).append(true).open(record);
-        let record = file.map_err(cannot(format!("open {}", record.display())))?;
-        Ok(Self { connection, ledger: ledger.clone(), record, has_assets: false })
+        let file = OpenOptions::new().create(true).append(true).open(id_log);
+        let id_log = file.map_err(cannot(format!("open {}", id_log.display())))?;
+        Ok(Self { connection, ledger: expected.clone(), record: id_log, has_assets: false })
     }
 
-    /// From now on each event comes with the change of its asset, as in an application with a table `assets`.
+    /// Makes each transaction also update the event's row in the `assets` table.
     pub fn with_assets(self) -> Self {
         Self { has_assets: true, ..self }
     }
 
-    /// Inserts events in one transaction; answers what it took.
+    /// Inserts events in one transaction and returns its timing.
     pub fn commit(&mut self, events: &[NewEvent]) -> Result<Took, Trouble> {
-        let (begun, cpu) = (Instant::now(), thread_cpu());
+        let (start, cpu) = (Instant::now(), thread_cpu());
         let transaction = begin(&mut self.connection)?;
         insert(&transaction, events, self.has_assets).map_err(cannot("insert events"))?;
         transaction.commit().map_err(cannot("commit events"))?;
-        let (time, committed_ns) = (begun.elapsed(), now_ns());
+        let (time, committed_ns) = (start.elapsed(), now_ns());
         let cpu = thread_cpu().saturating_sub(cpu);
         self.remember(events, committed_ns)?;
         Ok(Took { time, cpu })
     }
 
-    /// Commits `count` events, one a transaction, from one to the next `every`; answers the CPU time of the commits alone.
+    /// Commits `count` events, one per transaction and `interval`. Returns the CPU time spent in the commits.
     pub fn commit_steadily(
         &mut self,
         events: &mut Generator,
-        every: Duration,
+        interval: Duration,
         count: usize,
     ) -> Result<Duration, Trouble> {
         let (mut cpu, mut next) = (Duration::ZERO, Instant::now());
         for _ in 0..count {
             wait::interrupted()?;
             cpu += self.commit(&[events.next_event()])?.cpu;
-            next += every;
+            next += interval;
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
         }
         Ok(cpu)
     }
 
-    /// Inserts events in one transaction that are not to be published before their instants, in milliseconds since the
+    /// Inserts scheduled events in one transaction. Each is paired with its due time in milliseconds since the Unix
     /// epoch.
     pub fn schedule(&mut self, events: &[(NewEvent, i64)]) -> Result<(), Trouble> {
         let transaction = begin(&mut self.connection)?;
@@ -207,32 +215,32 @@ impl Application {
         self.remember(&events, now_ns())
     }
 
-    /// Notes what was committed, in memory and on disk.
+    /// Records committed events in the expected set and in the ID log.
     fn remember(&mut self, events: &[NewEvent], committed_ns: i128) -> Result<(), Trouble> {
         let lines: String = events.iter().flat_map(|event| [event.event_id.as_str(), "\n"]).collect();
-        let mut ledger = self.ledger.lock();
+        let mut expected = self.ledger.lock();
         for event in events {
-            let issued = Issued {
+            let committed = Issued {
                 aggregate: format!("{}/{}", event.aggregate_type, event.aggregate_id),
                 version: event.version,
                 payload: event.payload.clone(),
                 committed_ns,
             };
-            ledger.insert(event.event_id.clone(), issued);
+            expected.insert(event.event_id.clone(), committed);
         }
-        drop(ledger);
+        drop(expected);
         let written = self.record.write_all(lines.as_bytes()).and_then(|()| self.record.sync_data());
-        written.map_err(cannot("record what was committed"))
+        written.map_err(cannot("record the committed event IDs"))
     }
 
-    /// Inserts events, then rolls back: nothing of it ever existed.
+    /// Inserts events and rolls the transaction back.
     pub fn roll_back(&mut self, events: &[NewEvent]) -> Result<(), Trouble> {
         let transaction = begin(&mut self.connection)?;
         insert(&transaction, events, self.has_assets).map_err(cannot("insert events"))?;
         transaction.rollback().map_err(cannot("roll back"))
     }
 
-    /// The connection, for statements of the application's own.
+    /// Returns the connection, for running other statements.
     pub fn connection(&mut self) -> &mut Connection {
         &mut self.connection
     }
@@ -248,14 +256,14 @@ fn write_asset(connection: &Connection, event: &NewEvent) -> rusqlite::Result<()
     connection.prepare_cached(UPSERT)?.execute(params![event.aggregate_id, name, event.version]).map(drop)
 }
 
-/// Inserts events in one transaction and remembers nothing.
+/// Inserts events in one transaction without recording them.
 pub fn insert_all(connection: &mut Connection, events: &[NewEvent]) -> Result<(), Trouble> {
     let transaction = begin(connection)?;
     insert(&transaction, events, false).map_err(cannot("insert events"))?;
     transaction.commit().map_err(cannot("commit events"))
 }
 
-/// Opens an existing database as any program would; full synchronous, foreign locks waited for.
+/// Opens an existing database with `synchronous = FULL` and a busy timeout.
 pub fn open(database: &Path) -> Result<Connection, Trouble> {
     let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_WRITE)
         .map_err(cannot(format!("open {}", database.display())))?;
@@ -264,23 +272,23 @@ pub fn open(database: &Path) -> Result<Connection, Trouble> {
     Ok(connection)
 }
 
-/// One number by a query without parameters.
+/// Runs a query without parameters that returns one integer.
 pub fn number(database: &Path, query: &str) -> Result<i64, Trouble> {
     open(database)?.query_row(query, [], |row| row.get(0)).map_err(cannot(query))
 }
 
-/// One text by a query without parameters.
+/// Runs a query without parameters that returns one string.
 pub fn text(database: &Path, query: &str) -> Result<String, Trouble> {
     open(database)?.query_row(query, [], |row| row.get(0)).map_err(cannot(query))
 }
 
-/// Rows of `outbox_events` in a status.
+/// Counts the rows of `outbox_events` with the given status.
 pub fn count(database: &Path, status: &str) -> Result<i64, Trouble> {
     let query = "SELECT count(*) FROM outbox_events WHERE status = ?1";
     open(database)?.query_row(query, [status], |row| row.get(0)).map_err(cannot(query))
 }
 
-/// Looks at one outbox again and again, cheaply: whether anything is pending, whatever the backlog.
+/// A connection for polling an outbox. Checking for pending rows is cheap regardless of the backlog's size.
 #[derive(Debug)]
 pub struct Watcher(Connection);
 
@@ -289,44 +297,46 @@ impl Watcher {
         open(database).map(Self)
     }
 
-    /// Nothing is pending behind the row of this number.
+    /// Returns whether no row after `seq` is pending.
     pub fn drained_after(&self, seq: i64) -> Result<bool, Trouble> {
         const NONE: &str = "SELECT NOT EXISTS (SELECT 1 FROM outbox_events WHERE status = 'pending' AND seq > ?1)";
-        let looked = self.0.prepare_cached(NONE).and_then(|mut s| s.query_row([seq], |row| row.get(0)));
-        looked.map_err(cannot("watch the outbox"))
+        let result = self.0.prepare_cached(NONE).and_then(|mut s| s.query_row([seq], |row| row.get(0)));
+        result.map_err(cannot("poll the outbox"))
     }
 
-    /// Waits until that is so, and returns within a millisecond of it. Each look takes CPU from what is measured, so it does not look
-    /// before the rest can be gone.
-    pub fn await_drained(&self, seq: i64, bound: Duration) -> Result<(), Trouble> {
+    /// Waits until no row after `seq` is pending, and returns within a millisecond of that.
+    ///
+    /// Polling takes CPU time from the daemon being measured, so this sleeps for as long as the remaining rows must
+    /// take.
+    pub fn await_drained(&self, seq: i64, timeout: Duration) -> Result<(), Trouble> {
         const FIRST: &str = "SELECT min(seq) FROM outbox_events WHERE status = 'pending' AND seq > ?1";
-        // a million rows a second, which no drain reaches
+        // Assume a million rows per second, which is faster than any real drain.
         let least_time = |rows: i64| Duration::from_micros(rows.unsigned_abs().clamp(1_000, 100_000));
         let first = || self.0.prepare_cached(FIRST)?.query_row([seq], |row| row.get::<_, Option<i64>>(0));
-        let (newest, begun) = (self.newest()?, Instant::now());
-        while let Some(first) = first().map_err(cannot("watch the outbox"))? {
+        let (newest, start) = (self.newest()?, Instant::now());
+        while let Some(first) = first().map_err(cannot("poll the outbox"))? {
             wait::interrupted()?;
-            ensure(begun.elapsed() < bound, || format!("row {first} is still pending after {bound:?}"))?;
+            ensure(start.elapsed() < timeout, || format!("row {first} is still pending after {timeout:?}"))?;
             std::thread::sleep(least_time(newest - first));
         }
         Ok(())
     }
 
-    /// Rows that are published.
+    /// Returns the number of published rows.
     pub fn published(&self) -> Result<usize, Trouble> {
         const COUNT: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published'";
         let counted = self.0.query_row(COUNT, [], |row| row.get::<_, i64>(0));
-        counted.map(|n| usize::try_from(n).unwrap_or(0)).map_err(cannot("watch the outbox"))
+        counted.map(|n| usize::try_from(n).unwrap_or(0)).map_err(cannot("poll the outbox"))
     }
 
-    /// The number of the newest row; 0 where there is none.
+    /// Returns the highest sequence number, or 0 if the outbox is empty.
     pub fn newest(&self) -> Result<i64, Trouble> {
         const NEWEST: &str = "SELECT coalesce(max(seq), 0) FROM outbox_events";
-        self.0.query_row(NEWEST, [], |row| row.get(0)).map_err(cannot("watch the outbox"))
+        self.0.query_row(NEWEST, [], |row| row.get(0)).map_err(cannot("poll the outbox"))
     }
 }
 
-/// Nanoseconds since the epoch, by this machine's clock.
+/// Returns the system time in nanoseconds since the Unix epoch.
 pub fn now_ns() -> i128 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_nanos() as i128)
 }
@@ -346,7 +356,7 @@ fn insert(connection: &Connection, events: &[NewEvent], with_assets: bool) -> ru
     Ok(())
 }
 
-/// Makes events one after the other, round robin over aggregates, each with its next version.
+/// Generates events for a fixed set of aggregates in round-robin order, with consecutive versions per aggregate.
 #[derive(Clone, Debug)]
 pub struct Generator {
     prefix: String,
@@ -356,7 +366,7 @@ pub struct Generator {
 }
 
 impl Generator {
-    /// `prefix` makes ids and aggregates unique in a run.
+    /// Creates a generator. `prefix` keeps its event and aggregate IDs distinct from those of other generators.
     pub fn new(prefix: &str, aggregates: usize) -> Self {
         Self { prefix: prefix.to_owned(), aggregates: aggregates.max(1), filler: String::new(), next: 0 }
     }

@@ -1,10 +1,10 @@
-//! Work in a thread of its own, until it is told to stop.
+//! A background thread with a stop flag.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-/// A thread under way. Dropping it stops it and waits for its end.
+/// A running thread. Dropping the handle stops and joins it.
 #[derive(Debug)]
 pub(crate) struct Background<T> {
     stop: Arc<AtomicBool>,
@@ -12,7 +12,7 @@ pub(crate) struct Background<T> {
 }
 
 impl<T> Background<T> {
-    /// Starts `work`, which ends soon after the flag that it is given is set.
+    /// Spawns a thread that runs `work`, which must return soon after its stop flag is set.
     pub(crate) fn start(work: impl FnOnce(&AtomicBool) -> T + Send + 'static) -> Self
     where
         T: Send + 'static,
@@ -22,7 +22,7 @@ impl<T> Background<T> {
         Self { stop, thread: Some(std::thread::spawn(move || work(&stopped))) }
     }
 
-    /// Stops it and waits for its end. `None`: it panicked, or was stopped before.
+    /// Stops and joins the thread. Returns `None` if it panicked or was already stopped.
     pub(crate) fn stop(&mut self) -> Option<T> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.take()?.join().ok()

@@ -1,6 +1,8 @@
-//! The limits that a relay is measured against: the same messages published by a plain async-nats client on a runtime of
-//! one thread (its fastest form), with nothing recorded: with a fixed number in flight, as atomic batches, or one by one
-//! at a pace.
+//! Baselines for the benchmarks: a plain async-nats client that publishes or consumes the same messages without a
+//! database.
+//!
+//! The client runs on a single-threaded runtime, where it is fastest. It can publish with a fixed number of messages in
+//! flight, in atomic batches, or one at a time at a fixed rate.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -14,32 +16,32 @@ use futures_util::StreamExt;
 use crate::stream::Stored;
 use crate::{Trouble, cannot, process};
 
-/// An ack that is not there by then makes the measurement void.
+/// A measurement fails if an ack takes longer than this.
 const ACK: Duration = Duration::from_secs(30);
 
-/// What a flood took.
+/// The cost of a baseline run.
 #[derive(Clone, Copy, Debug)]
 pub struct Flooded {
-    /// From the first publish to the last ack.
+    /// Time from the first publish to the last ack.
     pub took: Duration,
-    /// CPU seconds of this process, the making of the messages not included.
+    /// CPU seconds used by this process, excluding the preparation of the messages.
     pub cpu: f64,
 }
 
 type Ready = (String, HeaderMap, Bytes);
 
-/// Publishes `messages` with their subjects, headers and payloads, `in_flight` at a time. `begin` is called when the clock starts.
-pub fn flood(url: &str, messages: &[Stored], in_flight: usize, begin: impl FnOnce()) -> Result<Flooded, Trouble> {
+/// Publishes `messages` with up to `in_flight` outstanding acks. Calls `on_start` when the measurement starts.
+pub fn flood(url: &str, messages: &[Stored], in_flight: usize, on_start: impl FnOnce()) -> Result<Flooded, Trouble> {
     block_on(async {
         let (client, ready) = prepared(url, messages).await?;
         let context = jetstream::ContextBuilder::new().timeout(ACK).ack_timeout(ACK);
         let context = context.max_ack_inflight(in_flight.max(1)).build(client);
         measured(async {
-            begin();
+            on_start();
             let mut acks = VecDeque::with_capacity(in_flight);
             for (subject, headers, payload) in ready {
                 if acks.len() >= in_flight {
-                    let oldest: PublishAckFuture = acks.pop_front().expect("it is not empty");
+                    let oldest: PublishAckFuture = acks.pop_front().expect("the queue is not empty");
                     oldest.await.map_err(failed)?;
                 }
                 acks.push_back(context.publish_with_headers(subject, headers, payload).await.map_err(failed)?);
@@ -53,17 +55,17 @@ pub fn flood(url: &str, messages: &[Stored], in_flight: usize, begin: impl FnOnc
     })
 }
 
-/// Publishes `messages` as atomic batches of `size` (nats-server 2.12 and later, `allow_atomic_publish`), `at_once` of
-/// them on their way at a time.
-pub fn flood_batches(url: &str, messages: &[Stored], size: usize, at_once: usize) -> Result<Flooded, Trouble> {
+/// Publishes `messages` as atomic batches of `size`, with up to `in_flight` batches outstanding. Requires nats-server
+/// 2.12 or later and `allow_atomic_publish`.
+pub fn flood_batches(url: &str, messages: &[Stored], size: usize, in_flight: usize) -> Result<Flooded, Trouble> {
     block_on(async {
         let (client, ready) = prepared(url, messages).await?;
         measured(async {
             let mut commits: VecDeque<tokio::task::JoinHandle<Result<(), Trouble>>> = VecDeque::new();
             let (mut ready, mut number) = (ready.into_iter().peekable(), 0);
             while ready.peek().is_some() {
-                if commits.len() >= at_once.max(1) {
-                    let oldest = commits.pop_front().expect("it is not empty");
+                if commits.len() >= in_flight.max(1) {
+                    let oldest = commits.pop_front().expect("the queue is not empty");
                     oldest.await.map_err(failed)??;
                 }
                 number += 1;
@@ -79,25 +81,27 @@ pub fn flood_batches(url: &str, messages: &[Stored], size: usize, at_once: usize
     })
 }
 
-/// Pulls `messages` of a stream through a durable consumer of its own and acks each, with nothing done with them;
-/// `batch` a request, the next one on its way before the last is used up.
+/// Pulls and acks `messages` messages through a new durable consumer, without processing them. Each request asks for
+/// `batch` messages and is sent before the previous one is exhausted.
 pub fn pull(url: &str, stream: &str, messages: usize, batch: usize) -> Result<Flooded, Trouble> {
     block_on(async {
         let client = async_nats::connect(url).await.map_err(failed)?;
-        let found = jetstream::new(client).get_stream(stream).await.map_err(failed)?;
+        let stream = jetstream::new(client).get_stream(stream).await.map_err(failed)?;
         let config = consumer::pull::Config {
             durable_name: Some("raw".to_owned()),
             ack_policy: consumer::AckPolicy::Explicit,
             max_ack_pending: 1_000_000,
             ..Default::default()
         };
-        let durable = found.create_consumer(config).await.map_err(failed)?;
-        let mut pulled = durable.stream().max_messages_per_batch(batch).messages().await.map_err(failed)?;
+        let consumer = stream.create_consumer(config).await.map_err(failed)?;
+        let mut pulled = consumer.stream().max_messages_per_batch(batch).messages().await.map_err(failed)?;
         measured(async {
             for left in (0..messages).rev() {
-                let Some(message) = pulled.next().await else { return Err(Trouble::failed("the messages ended")) };
+                let Some(message) = pulled.next().await else {
+                    return Err(Trouble::failed("the consumer ended early"));
+                };
                 let message = message.map_err(failed)?;
-                // the answer to the last ack says that all arrived
+                // The server's reply to the last ack confirms that it has received all of them.
                 if left == 0 { message.double_ack().await } else { message.ack().await }.map_err(failed)?;
             }
             Ok(())
@@ -106,7 +110,7 @@ pub fn pull(url: &str, stream: &str, messages: usize, batch: usize) -> Result<Fl
     })
 }
 
-/// One batch, by the headers of ADR-50 of NATS.
+/// Sends one atomic batch, using the headers defined in NATS ADR-50.
 async fn send_batch(client: Client, number: usize, batch: Vec<Ready>) -> Result<(), Trouble> {
     let (id, last) = (format!("flood-{}-{number}", std::process::id()), batch.len());
     for (n, (subject, mut headers, payload)) in (1..).zip(batch) {
@@ -118,32 +122,32 @@ async fn send_batch(client: Client, number: usize, batch: Vec<Ready>) -> Result<
         }
         headers.insert("Nats-Batch-Commit", "1");
         let request = async_nats::Request::new().headers(headers).payload(payload).timeout(Some(ACK));
-        let answer = client.send_request(subject, request).await.map_err(failed)?;
-        let answer: serde_json::Value = serde_json::from_slice(&answer.payload).map_err(failed)?;
-        if answer["count"].as_u64() != Some(last as u64) {
-            return Err(failed(format!("a batch of {last} was answered with {answer}")));
+        let reply = client.send_request(subject, request).await.map_err(failed)?;
+        let reply: serde_json::Value = serde_json::from_slice(&reply.payload).map_err(failed)?;
+        if reply["count"].as_u64() != Some(last as u64) {
+            return Err(failed(format!("unexpected reply to a batch of {last} messages: {reply}")));
         }
     }
     Ok(())
 }
 
-/// Publishes `messages` one after the other, one each `every`; answers the time from each publish to its ack, sorted.
-pub fn round_trips(url: &str, messages: &[Stored], every: Duration) -> Result<Vec<Duration>, Trouble> {
+/// Publishes `messages` one at a time, one per `interval`. Returns the sorted times from publish to ack.
+pub fn round_trips(url: &str, messages: &[Stored], interval: Duration) -> Result<Vec<Duration>, Trouble> {
     block_on(async {
         let (client, ready) = prepared(url, messages).await?;
         let context = jetstream::ContextBuilder::new().timeout(ACK).ack_timeout(ACK).build(client);
-        let mut trips = Vec::with_capacity(ready.len());
+        let mut latencies = Vec::with_capacity(ready.len());
         let mut next = Instant::now();
         for (subject, headers, payload) in ready {
-            let begun = Instant::now();
+            let start = Instant::now();
             let ack = context.publish_with_headers(subject, headers, payload).await.map_err(failed)?;
             ack.await.map_err(failed)?;
-            trips.push(begun.elapsed());
-            next += every;
+            latencies.push(start.elapsed());
+            next += interval;
             tokio::time::sleep_until(next.into()).await;
         }
-        trips.sort_unstable();
-        Ok(trips)
+        latencies.sort_unstable();
+        Ok(latencies)
     })
 }
 
@@ -158,12 +162,12 @@ async fn prepared(url: &str, messages: &[Stored]) -> Result<(Client, Vec<Ready>)
 }
 
 async fn measured(work: impl Future<Output = Result<(), Trouble>>) -> Result<Flooded, Trouble> {
-    let (cpu, begun) = (process::cpu_seconds(std::process::id())?, Instant::now());
+    let (cpu, start) = (process::cpu_seconds(std::process::id())?, Instant::now());
     work.await?;
-    Ok(Flooded { took: begun.elapsed(), cpu: process::cpu_seconds(std::process::id())? - cpu })
+    Ok(Flooded { took: start.elapsed(), cpu: process::cpu_seconds(std::process::id())? - cpu })
 }
 
-/// A message as it was stored, without what says that it came in a batch.
+/// Converts a stored message for publishing again, without its batch headers.
 fn ready(message: &Stored) -> Ready {
     let mut headers = HeaderMap::new();
     for (name, value) in message.headers.iter().filter(|(name, _)| !name.starts_with("Nats-Batch-")) {
@@ -173,7 +177,7 @@ fn ready(message: &Stored) -> Ready {
 }
 
 fn failed(e: impl std::fmt::Display) -> Trouble {
-    Trouble::failed(format!("the raw client fails: {e}"))
+    Trouble::failed(format!("the baseline NATS client failed: {e}"))
 }
 
 #[cfg(test)]
@@ -194,45 +198,45 @@ mod tests {
         (1..=count).map(message).collect()
     }
 
-    /// Floods a new stream and answers what it holds then.
-    fn flooded(how: impl Fn(&str, &[Stored]) -> Result<Flooded, Trouble>, sent: &[Stored]) -> Vec<Stored> {
-        let dir = Workdir::new("flood").expect("a folder");
+    /// Publishes `sent` to a new stream and returns the stream's contents.
+    fn publish_and_read(publish: impl Fn(&str, &[Stored]) -> Result<Flooded, Trouble>, sent: &[Stored]) -> Vec<Stored> {
+        let dir = Workdir::new("flood").expect("a temporary directory");
         let server = NatsServer::start(dir.path()).expect("a server");
         let client = stream::Client::connect(&server.url()).expect("connected");
         client.create_stream("EVENTS", &["events.>"], |config| config.allow_atomic_publish = true).expect("a stream");
-        assert!(how(&server.url(), sent).expect("published").took > Duration::ZERO);
+        assert!(publish(&server.url(), sent).expect("published").took > Duration::ZERO);
         let mut read = client.messages("EVENTS").expect("read");
         read.iter_mut().for_each(|m| m.stored_ns = 0);
         read
     }
 
     #[test]
-    fn a_flood_stores_every_message_as_it_was() {
+    fn pipelined_publish_stores_messages_unchanged() {
         let sent = messages(3_000);
-        let read = flooded(|url, messages| flood(url, messages, 1_024, || ()), &sent);
-        assert!(read == sent, "the stream holds something else than was published");
+        let read = publish_and_read(|url, messages| flood(url, messages, 1_024, || ()), &sent);
+        assert!(read == sent, "the stored messages differ from the published ones");
     }
 
     #[test]
-    fn a_flood_of_batches_stores_every_message_and_can_be_repeated_from_what_it_stored() {
+    fn batch_publish_stores_messages_that_can_be_republished() {
         let sent = messages(1_234);
-        let read = flooded(|url, messages| flood_batches(url, messages, 500, 1), &sent);
+        let read = publish_and_read(|url, messages| flood_batches(url, messages, 500, 1), &sent);
         let ids = |all: &[Stored]| all.iter().map(|m| m.header("Nats-Msg-Id").to_owned()).collect::<Vec<_>>();
         assert_eq!(ids(&read), ids(&sent));
-        assert_eq!(read[1_000].header("Nats-Batch-Sequence"), "1", "the third batch begins here");
-        let again = flooded(|url, messages| flood(url, messages, 100, || ()), &read);
-        assert!(again == sent, "without the headers of a batch it is what was sent first");
+        assert_eq!(read[1_000].header("Nats-Batch-Sequence"), "1", "the third batch starts here");
+        let again = publish_and_read(|url, messages| flood(url, messages, 100, || ()), &read);
+        assert!(again == sent, "republishing should only remove the batch headers");
     }
 
     #[test]
     fn round_trips_are_paced_and_sorted() {
-        let dir = Workdir::new("flood").expect("a folder");
+        let dir = Workdir::new("flood").expect("a temporary directory");
         let server = NatsServer::start(dir.path()).expect("a server");
         let client = stream::Client::connect(&server.url()).expect("connected");
         client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
-        let begun = Instant::now();
-        let trips = round_trips(&server.url(), &messages(50), Duration::from_millis(4)).expect("published");
-        assert!(begun.elapsed() >= Duration::from_millis(200), "{:?}", begun.elapsed());
-        assert!(trips.len() == 50 && trips.is_sorted() && trips[0] > Duration::ZERO, "{trips:?}");
+        let start = Instant::now();
+        let latencies = round_trips(&server.url(), &messages(50), Duration::from_millis(4)).expect("published");
+        assert!(start.elapsed() >= Duration::from_millis(200), "{:?}", start.elapsed());
+        assert!(latencies.len() == 50 && latencies.is_sorted() && latencies[0] > Duration::ZERO, "{latencies:?}");
     }
 }

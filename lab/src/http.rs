@@ -1,4 +1,4 @@
-//! A client of HTTP as small as a producer may have: one connection, one request after the other.
+//! A minimal blocking HTTP/1.1 client that sends sequential requests over one connection.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -6,28 +6,28 @@ use std::time::Duration;
 
 use crate::{Trouble, cannot, ensure};
 
-/// An answer that is not there by then is none.
+/// How long to wait for a response.
 const ANSWER: Duration = Duration::from_secs(60);
 
-/// A connection.
+/// An HTTP connection.
 #[derive(Debug)]
 pub struct Http {
-    /// Headers of every request.
+    /// Header lines sent with every request.
     fixed: String,
     stream: BufReader<TcpStream>,
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     pub status: u16,
-    /// Names in lower case, in their order.
+    /// The headers in the order received, with lower-case names.
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
 
 impl Response {
-    /// The value of a header, by its name in lower case; empty where it is absent.
+    /// Returns the value of the header with this lower-case name, or an empty string if it is absent.
     pub fn header(&self, name: &str) -> &str {
         self.headers.iter().find(|(n, _)| n == name).map_or("", |(_, value)| value)
     }
@@ -42,12 +42,12 @@ impl Http {
         Ok(Self { fixed: format!("Host: {host}\r\n"), stream: BufReader::new(stream) })
     }
 
-    /// Carries this token from now on.
+    /// Sends `key` as a bearer token with every request.
     pub fn with_key(self, key: &str) -> Self {
         Self { fixed: format!("{}Authorization: Bearer {key}\r\n", self.fixed), ..self }
     }
 
-    /// Sends a request whole and reads its answer.
+    /// Sends a request and reads the response.
     pub fn send(
         &mut self,
         method: &str,
@@ -60,19 +60,19 @@ impl Http {
             head.push_str(&format!("{name}: {value}\r\n"));
         }
         head.push_str("\r\n");
-        let whole = [head.as_bytes(), body].concat();
-        self.stream.get_mut().write_all(&whole).map_err(cannot(format!("send {method} {path}")))?;
+        let request = [head.as_bytes(), body].concat();
+        self.stream.get_mut().write_all(&request).map_err(cannot(format!("send {method} {path}")))?;
         self.read()
     }
 
-    /// `POST` of JSON.
-    pub fn post(&mut self, path: &str, media: &str, body: &str) -> Result<Response, Trouble> {
-        self.send("POST", path, &[("Content-Type", media)], body.as_bytes())
+    /// Sends a `POST` request.
+    pub fn post(&mut self, path: &str, content_type: &str, body: &str) -> Result<Response, Trouble> {
+        self.send("POST", path, &[("Content-Type", content_type)], body.as_bytes())
     }
 
     fn read(&mut self) -> Result<Response, Trouble> {
         let status = self.line()?.split(' ').nth(1).and_then(|s| s.parse().ok());
-        let status = status.ok_or_else(|| Trouble::failed("the answer has no status"))?;
+        let status = status.ok_or_else(|| Trouble::failed("the HTTP response has no status code"))?;
         let mut headers = Vec::new();
         while let Some((name, value)) = self.line()?.split_once(':') {
             headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
@@ -83,7 +83,7 @@ impl Http {
             loop {
                 let line = self.line()?;
                 let size = usize::from_str_radix(&line, 16);
-                let size = size.map_err(|_| Trouble::failed(format!("{line:?} is no size of a chunk")))?;
+                let size = size.map_err(|_| Trouble::failed(format!("invalid HTTP chunk size {line:?}")))?;
                 self.take(size, &mut body)?;
                 self.line()?;
                 if size == 0 {
@@ -93,20 +93,20 @@ impl Http {
         } else {
             self.take(response.header("content-length").parse().unwrap_or(0), &mut body)?;
         }
-        response.body = String::from_utf8(body).map_err(|_| Trouble::failed("the answer is not UTF-8"))?;
+        response.body = String::from_utf8(body).map_err(|_| Trouble::failed("the HTTP response is not valid UTF-8"))?;
         Ok(response)
     }
 
     fn take(&mut self, size: usize, body: &mut Vec<u8>) -> Result<(), Trouble> {
-        let begin = body.len();
-        body.resize(begin + size, 0);
-        self.stream.read_exact(&mut body[begin..]).map_err(cannot("read the body of an answer"))
+        let start = body.len();
+        body.resize(start + size, 0);
+        self.stream.read_exact(&mut body[start..]).map_err(cannot("read the HTTP response body"))
     }
 
     fn line(&mut self) -> Result<String, Trouble> {
         let mut line = String::new();
-        let read = self.stream.read_line(&mut line).map_err(cannot("read an answer"))?;
-        ensure(read > 0, || "the connection was closed before an answer")?;
+        let read = self.stream.read_line(&mut line).map_err(cannot("read the HTTP response"))?;
+        ensure(read > 0, || "the connection was closed before the response was complete")?;
         Ok(line.trim_end().to_owned())
     }
 }

@@ -1,8 +1,11 @@
-//! The world around the product, with real parts: a nats-server of our own, daemons as child processes, applications
-//! that write events, subscribers that read them. `demo`, `bench` and the tests are played here.
+//! A harness that runs outboxd end to end, with a real nats-server, daemons as child processes, applications that write
+//! events and subscribers that read them. `outboxd demo`, `outboxd bench` and the integration tests are built on it.
 //!
-//! Invariants: only processes that were started here are ever signalled; nothing started here outlives its owner,
-//! whether that returns, panics or is killed; nothing here shares code with what it judges.
+//! Invariants:
+//!
+//! - Only processes that the harness started are ever signalled.
+//! - No child process outlives its owner, whether the owner returns, panics or is killed.
+//! - The checks share no code with the product that they check.
 
 pub mod application;
 mod background;
@@ -29,48 +32,48 @@ use std::path::PathBuf;
 
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// Why a step of the lab could not be done. `Display` is for a person who ran `outboxd demo`.
+/// An error of the harness. The message is shown to users of `outboxd demo` and `outboxd bench`.
 #[derive(Debug, thiserror::Error)]
 pub enum Trouble {
-    /// There is no nats-server and none could be fetched; the text says what to type.
+    /// No nats-server is installed and none could be downloaded. The message says what to do.
     #[error("{0}")]
     NoServer(String),
-    /// A step failed, or a process did something else than it was asked for.
+    /// A step failed, or a process behaved unexpectedly.
     #[error("{0}")]
     Failed(String),
 }
 
 impl Trouble {
-    /// A failure in words.
-    pub fn failed(what: impl Into<String>) -> Self {
-        Self::Failed(what.into())
+    /// Creates a [`LabError::Failed`] with the given message.
+    pub fn failed(message: impl Into<String>) -> Self {
+        Self::Failed(message.into())
     }
 }
 
-/// The store names the step that failed, and keeps the cause apart.
+/// Includes the source chain, because a `StoreError` itself only names the step that failed.
 impl From<StoreError> for Trouble {
     fn from(error: StoreError) -> Self {
         Self::Failed(chain(&error))
     }
 }
 
-/// For `map_err`: names the step that failed, and says why.
+/// Returns a closure for `map_err` that formats an error as "cannot {step}: {error}".
 pub fn cannot<E: Display>(step: impl Into<String>) -> impl FnOnce(E) -> Trouble {
     move |e| Trouble::Failed(format!("cannot {}: {e}", step.into()))
 }
 
-/// A failure in the words of `otherwise`, unless something `holds`.
-pub(crate) fn ensure<W: Into<String>>(holds: bool, otherwise: impl FnOnce() -> W) -> Result<(), Trouble> {
-    if holds { Ok(()) } else { Err(Trouble::failed(otherwise())) }
+/// Returns an error with the given message unless `condition` is true.
+pub(crate) fn ensure<W: Into<String>>(condition: bool, message: impl FnOnce() -> W) -> Result<(), Trouble> {
+    if condition { Ok(()) } else { Err(Trouble::failed(message())) }
 }
 
-/// To the output; a reader that has gone away is no reason to fail.
+/// Writes to stdout, ignoring errors such as a closed pipe.
 pub(crate) fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-/// The executable that is running, as the daemon to start; it stays the same file even where it is rebuilt meanwhile.
+/// Returns the path of the running executable, which the demo and the benchmarks start as the daemon.
 pub fn this_executable() -> Result<PathBuf, Trouble> {
     std::env::current_exe().map_err(cannot("find the path of this executable"))
 }

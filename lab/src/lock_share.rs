@@ -1,8 +1,8 @@
-//! How much of the time a process holds the write lock of a database, seen from outside.
+//! Measures the fraction of time for which another process holds a database's write lock.
 //!
-//! SQLite's write lock in WAL mode is a POSIX lock on byte 120 of the shared-memory file (walLockOffset of
-//! WAL_WRITE_LOCK in SQLite's wal.c), and the kernel lists all such locks with their owners in `/proc/locks`. Only the
-//! inode of that file is read here, by `stat`: whoever opened and closed it would drop the locks of its own process.
+//! In WAL mode, SQLite's write lock is a POSIX lock on byte 120 of the -shm file (see `WAL_WRITE_LOCK` in SQLite's
+//! wal.c). The kernel lists these locks and their owners in `/proc/locks`, which this module samples. It only calls
+//! `stat` on the -shm file, because opening and closing it would drop this process's own locks.
 
 use std::fs::File;
 use std::io::Read;
@@ -14,56 +14,57 @@ use std::time::Duration;
 use crate::background::Background;
 use crate::{Trouble, cannot};
 
-/// Offset of the lock in the shared-memory file.
+/// The offset of the write lock in the -shm file.
 const WRITE_LOCK: &str = "120";
 
-/// Pause between two looks: a look costs about 20 us, and holds of a millisecond are seen often enough.
+/// A sample costs about 20 µs. This interval is short enough to observe locks held for a millisecond.
 const PAUSE: Duration = Duration::from_micros(500);
 
-/// Room for the list. Between two reads the kernel counts on from where it was: where other locks have gone meanwhile, it passes
-/// some. With room it is read at once.
+/// Large enough to read `/proc/locks` in one call. The kernel resumes a partial read by position, so it skips entries
+/// if other locks were released in between.
 const LIST: usize = 64 * 1_024;
 
-/// Looks at `/proc/locks` in a thread of its own. Dropping it ends that.
+/// Samples `/proc/locks` in a background thread until it is finished or dropped.
 #[derive(Debug)]
 pub struct LockShare(Background<(u64, u64)>);
 
 impl LockShare {
-    /// Begins to watch the write lock of `database`, held by `process`.
+    /// Starts sampling whether `process` holds the write lock of `database`.
     pub fn watch(database: &Path, process: u32) -> Result<Self, Trouble> {
         let mut shm = database.as_os_str().to_owned();
         shm.push("-shm");
-        let inode = std::fs::metadata(&shm).map_err(cannot("find the shared memory of the database"))?.ino();
-        let (owner, place) = (process.to_string(), format!(":{inode}"));
+        let inode = std::fs::metadata(&shm).map_err(cannot("stat the database's -shm file"))?.ino();
+        let (owner, inode_suffix) = (process.to_string(), format!(":{inode}"));
         Ok(Self(Background::start(move |stopped: &AtomicBool| {
-            let (mut looks, mut held) = (0u64, 0u64);
+            let (mut samples, mut held) = (0u64, 0u64);
             let mut locks = String::with_capacity(LIST);
             while !stopped.load(Ordering::Relaxed) {
                 locks.clear();
-                // a list that cannot be read has no lock
+                // An unreadable file counts as no lock.
                 let _ = File::open("/proc/locks").and_then(|mut list| list.read_to_string(&mut locks));
-                looks += 1;
-                held += u64::from(locks.lines().any(|line| is_held(line, &owner, &place)));
+                samples += 1;
+                held += u64::from(locks.lines().any(|line| is_held(line, &owner, &inode_suffix)));
                 std::thread::sleep(PAUSE);
             }
-            (looks, held)
+            (samples, held)
         })))
     }
 
-    /// Ends the watch; answers the share of looks, 0 to 1, at which the process held the lock.
+    /// Stops sampling and returns the fraction of samples, from 0 to 1, in which the process held the lock.
     pub fn share(mut self) -> Result<f64, Trouble> {
         match self.0.stop() {
-            Some((looks, held)) if looks > 0 => Ok(held as f64 / looks as f64),
-            _ => Err(Trouble::failed("the lock could not be watched")),
+            Some((samples, held)) if samples > 0 => Ok(held as f64 / samples as f64),
+            _ => Err(Trouble::failed("the write lock could not be sampled")),
         }
     }
 }
 
-/// `42: POSIX  ADVISORY  WRITE 1234 08:01:5678 120 120`; a waiting process has `->` before the kind and holds nothing.
-fn is_held(line: &str, owner: &str, place: &str) -> bool {
+/// Matches a line such as `42: POSIX  ADVISORY  WRITE 1234 08:01:5678 120 120`. A process that is waiting for the lock
+/// has `->` before `POSIX`.
+fn is_held(line: &str, owner: &str, inode_suffix: &str) -> bool {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let [_, "POSIX", _, "WRITE", holder, file, first, _] = fields[..] else { return false };
-    holder == owner && file.ends_with(place) && first == WRITE_LOCK
+    holder == owner && file.ends_with(inode_suffix) && first == WRITE_LOCK
 }
 
 #[cfg(test)]
@@ -72,8 +73,8 @@ mod tests {
     use crate::workdir::Workdir;
 
     #[test]
-    fn a_lock_that_is_held_all_the_time_is_seen_and_a_free_one_is_not() {
-        let dir = Workdir::new("lock").expect("a folder");
+    fn held_lock_is_always_sampled_and_free_lock_never() {
+        let dir = Workdir::new("lock").expect("a temporary directory");
         let database = dir.path().join("app.db");
         let connection = rusqlite::Connection::open(&database).expect("a database");
         connection.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (x)").expect("a table");
@@ -84,17 +85,17 @@ mod tests {
         };
         assert_eq!(watched(), 0.0);
         connection.execute_batch("BEGIN IMMEDIATE").expect("locked");
-        // beside locks that come and go
-        let is_over = AtomicBool::new(false);
+        // Other locks that are taken and released concurrently must not hide it.
+        let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let other = rusqlite::Connection::open(dir.path().join("other.db")).expect("a database");
-                while !is_over.load(Ordering::Relaxed) {
+                while !is_done.load(Ordering::Relaxed) {
                     other.execute_batch("BEGIN IMMEDIATE; ROLLBACK").expect("a lock");
                 }
             });
             let share = watched();
-            is_over.store(true, Ordering::Relaxed);
+            is_done.store(true, Ordering::Relaxed);
             assert_eq!(share, 1.0);
         });
         connection.execute_batch("ROLLBACK").expect("free");
@@ -102,13 +103,13 @@ mod tests {
     }
 
     #[test]
-    fn other_locks_are_told_apart() {
+    fn other_locks_are_ignored() {
         let held = |line| is_held(line, "7", ":99");
         assert!(held("1: POSIX  ADVISORY  WRITE 7 08:01:99 120 120"));
-        assert!(!held("1: -> POSIX  ADVISORY  WRITE 7 08:01:99 120 120"), "it waits");
+        assert!(!held("1: -> POSIX  ADVISORY  WRITE 7 08:01:99 120 120"), "a waiter does not hold the lock");
         assert!(!held("1: POSIX  ADVISORY  READ 7 08:01:99 120 120"));
         assert!(!held("1: POSIX  ADVISORY  WRITE 70 08:01:99 120 120"));
-        assert!(!held("1: POSIX  ADVISORY  WRITE 7 08:01:99 128 128"), "the lock of a reader");
+        assert!(!held("1: POSIX  ADVISORY  WRITE 7 08:01:99 128 128"), "a read lock is not the write lock");
         assert!(!held("1: POSIX  ADVISORY  WRITE 7 08:01:199 120 120"));
     }
 }

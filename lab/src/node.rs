@@ -1,4 +1,4 @@
-//! A node: one outboxd with a folder, a configuration and a database of its own, run as a child process.
+//! An outboxd installation with its own directory, configuration and database, run as a child process.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -14,13 +14,13 @@ use crate::http::Http;
 use crate::process::{self, Process, last_words};
 use crate::{Trouble, cannot, ensure, wait};
 
-/// A command of the command line ends within this time, also on a busy machine.
+/// How long a CLI command may take, allowing for a busy machine.
 const COMMAND: Duration = Duration::from_secs(60);
 
-/// A daemon is up within this time.
+/// How long the daemon may take to start.
 const UP: Duration = Duration::from_secs(30);
 
-/// What a command answered.
+/// The exit code and output of a CLI command.
 #[derive(Debug)]
 pub struct Answer {
     pub code: Option<i32>,
@@ -29,14 +29,15 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// The output of a command that had to succeed.
+    /// Returns stdout, or an error if the command failed.
     pub fn ok(self) -> Result<String, Trouble> {
-        let told = || format!("the command ended with {:?}: {}", self.code, self.err.trim());
-        ensure(self.code == Some(0), told).map(|()| self.out)
+        let message = || format!("the command exited with code {:?}: {}", self.code, self.err.trim());
+        ensure(self.code == Some(0), message).map(|()| self.out)
     }
 }
 
-/// One outboxd, running or not. Dropping it kills the daemon and leaves the folder to its owner.
+/// An outboxd installation, whose daemon may or may not be running. Dropping it kills the daemon but keeps the
+/// directory.
 #[derive(Debug)]
 pub struct Node {
     executable: PathBuf,
@@ -47,14 +48,14 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node called `name` in a folder of that name below `parent`; `name` is its source too. Nothing is started and
-    /// no database is made yet.
+    /// Creates the directory `parent/name` and a configuration with `name` as the source. Does not create the database
+    /// or start the daemon.
     pub fn new(executable: &Path, parent: &Path, name: &str, nats_url: &str) -> Result<Self, Trouble> {
-        let folder = parent.join(name);
-        std::fs::create_dir_all(&folder).map_err(cannot(format!("make the folder {}", folder.display())))?;
+        let dir = parent.join(name);
+        std::fs::create_dir_all(&dir).map_err(cannot(format!("create directory {}", dir.display())))?;
         let mut node = Self {
             executable: executable.to_owned(),
-            folder,
+            folder: dir,
             settings: toml::Table::new(),
             environment: Vec::new(),
             process: None,
@@ -67,21 +68,21 @@ impl Node {
         Ok(node)
     }
 
-    /// Sets a key of the configuration, `relay.lease` for instance; it is in the file after [`Self::write_config`],
-    /// which [`Self::start`] calls too.
+    /// Sets a configuration key such as `relay.lease`. The file is updated by [`Self::write_config`] or
+    /// [`Self::start`].
     pub fn set(&mut self, path: &str, value: impl Into<toml::Value>) -> &mut Self {
         let mut keys: Vec<&str> = path.split('.').collect();
         let last = keys.pop().unwrap_or(path);
         let mut table = &mut self.settings;
         for key in keys {
             let next = table.entry(key).or_insert_with(|| toml::Value::Table(toml::Table::new()));
-            table = next.as_table_mut().expect("a path of the lab never runs through a plain value");
+            table = next.as_table_mut().expect("every prefix of the key is a table");
         }
         table.insert(last.to_owned(), value.into());
         self
     }
 
-    /// Turns the inbox on and adds a handler; `sql` is empty for all but `apply = "sql"`.
+    /// Enables the inbox and adds a handler. `sql` must be empty unless `apply` is `"sql"`.
     pub fn handle(&mut self, event_type: &str, apply: &str, sql: &str) -> &mut Self {
         self.set("inbox.enabled", true);
         let mut handler = toml::Table::new();
@@ -92,11 +93,11 @@ impl Node {
         }
         let inbox = self.settings["inbox"].as_table_mut().expect("set above");
         let list = inbox.entry("handler").or_insert_with(|| toml::Value::Array(Vec::new()));
-        list.as_array_mut().expect("made here").push(handler.into());
+        list.as_array_mut().expect("created as an array").push(handler.into());
         self
     }
 
-    /// A variable in the environment of the daemon.
+    /// Sets an environment variable for the daemon.
     pub fn run_under(&mut self, name: &str, value: impl Into<String>) -> &mut Self {
         self.environment.push((name.to_owned(), value.into()));
         self
@@ -107,12 +108,12 @@ impl Node {
         self.write_config_text(&self.config_text())
     }
 
-    /// The settings as the configuration file has them.
+    /// Returns the settings as TOML.
     pub fn config_text(&self) -> String {
         self.settings.to_string()
     }
 
-    /// Any text as the configuration file, also a broken one.
+    /// Writes arbitrary text, which may be invalid, to the configuration file.
     pub fn write_config_text(&self, text: &str) -> Result<(), Trouble> {
         let path = self.config();
         std::fs::write(&path, text).map_err(cannot(format!("write {}", path.display())))
@@ -130,7 +131,8 @@ impl Node {
         self.folder.join("app.db")
     }
 
-    /// A command of this node, ready to run: its configuration, none of our own environment's settings.
+    /// Builds an `outboxd` command that uses this node's configuration and ignores settings in this process's
+    /// environment.
     pub fn command<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Command {
         let mut command = Command::new(&self.executable);
         for (name, _) in std::env::vars_os() {
@@ -143,17 +145,17 @@ impl Node {
         command
     }
 
-    /// Runs a command to its end.
+    /// Runs a CLI command to completion.
     pub fn cli<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Result<Answer, Trouble> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
         let file = |kind: &str| self.folder.join(format!("command-{n}.{kind}"));
         let (out, err) = (file("out"), file("err"));
-        let make = |path: &Path| File::create(path).map_err(cannot(format!("make {}", path.display())));
+        let create = |path: &Path| File::create(path).map_err(cannot(format!("create {}", path.display())));
         let mut command = self.command(arguments);
-        command.stdin(Stdio::null()).stdout(make(&out)?).stderr(make(&err)?);
-        let words: Vec<_> = arguments.iter().map(|a| a.as_ref().to_string_lossy().into_owned()).collect();
-        let status = Process::spawn(&mut command, &format!("outboxd {}", words.join(" ")))?.wait(COMMAND)?;
+        command.stdin(Stdio::null()).stdout(create(&out)?).stderr(create(&err)?);
+        let args: Vec<_> = arguments.iter().map(|a| a.as_ref().to_string_lossy().into_owned()).collect();
+        let status = Process::spawn(&mut command, &format!("outboxd {}", args.join(" ")))?.wait(COMMAND)?;
         let take = |path: &Path| {
             let text = process::output(path);
             let _ = std::fs::remove_file(path);
@@ -162,20 +164,20 @@ impl Node {
         Ok(Answer { code: status.code(), out: take(&out), err: take(&err) })
     }
 
-    /// `db init`, with more arguments (`--example`).
+    /// Runs `db init` with extra arguments, such as `--example`.
     pub fn init(&self, arguments: &[&str]) -> Result<(), Trouble> {
         let all: Vec<_> = ["db", "init"].iter().chain(arguments).copied().collect();
         self.cli(&all)?.ok().map(drop)
     }
 
-    /// Starts the daemon with the settings as they are now and waits until it runs.
+    /// Writes the configuration, starts the daemon and waits until it is ready.
     pub fn start(&mut self) -> Result<(), Trouble> {
         self.write_config()?;
         self.spawn()?;
         self.await_up()
     }
 
-    /// Starts the daemon with the configuration file as it stands and returns at once.
+    /// Starts the daemon with the existing configuration file, without waiting for it.
     pub fn spawn(&mut self) -> Result<(), Trouble> {
         self.process = None;
         let mut command = self.command(&["run"]);
@@ -184,9 +186,9 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until the daemon answers that it runs; one that ended is told with its last words.
+    /// Waits until the daemon reports that it has started. If it exits instead, the error includes its last log line.
     pub fn await_up(&mut self) -> Result<(), Trouble> {
-        let ended = wait::until("daemon up", UP, || {
+        let ended = wait::until("the daemon to start", UP, || {
             if let Some(status) = self.daemon().ok().and_then(Process::ended) {
                 return Ok(Some(status));
             }
@@ -195,38 +197,41 @@ impl Node {
             ensure(is_up, || format!("state {state:?}")).map(|()| None)
         })?;
         let Some(status) = ended else { return Ok(()) };
-        Err(Trouble::failed(format!("the daemon ended at once ({status}): {}", last_words(&self.log()))))
+        Err(Trouble::failed(format!("the daemon exited during startup ({status}): {}", last_words(&self.log()))))
     }
 
-    /// `status --json`.
+    /// Returns the output of `status --json`.
     pub fn status(&self) -> Result<Value, Trouble> {
         let text = self.cli(&["status", "--json"])?.ok()?;
-        serde_json::from_str(&text).map_err(|e| Trouble::failed(format!("status is no JSON ({e}): {text}")))
+        serde_json::from_str(&text).map_err(|e| Trouble::failed(format!("the status is not valid JSON ({e}): {text}")))
     }
 
-    /// `state` of the status.
+    /// Returns the `state` field of the status.
     pub fn state(&self) -> Result<String, Trouble> {
         Ok(self.status()?["state"].as_str().unwrap_or("absent").to_owned())
     }
 
-    /// `host:port` of the daemon's HTTP.
+    /// Waits until the daemon serves HTTP and returns its `host:port`.
     pub fn http(&self) -> Result<String, Trouble> {
-        wait::until("http is served", UP, || {
+        wait::until("the HTTP listener", UP, || {
             let status = self.status()?;
             let listen = status["http"]["listen"].as_str().unwrap_or_default();
             ensure(!listen.is_empty(), || status["http"].to_string()).map(|()| listen.to_owned())
         })
     }
 
-    /// A connection to it that may do everything, by a key of `outboxd dashboard`.
+    /// Opens an HTTP connection with full access, using a key from `outboxd dashboard`.
     pub fn http_with_key(&self) -> Result<Http, Trouble> {
         let http = Http::connect(&self.http()?)?;
         let address = self.cli(&["dashboard"])?.ok()?;
-        let (_, key) = address.trim().split_once("#key=").ok_or_else(|| Trouble::failed("no key was given"))?;
+        let (_, key) = address
+            .trim()
+            .split_once("#key=")
+            .ok_or_else(|| Trouble::failed("`outboxd dashboard` did not print a key"))?;
         Ok(http.with_key(key))
     }
 
-    /// The running daemon.
+    /// Returns the daemon's process.
     pub fn daemon(&mut self) -> Result<&mut Process, Trouble> {
         self.process.as_mut().ok_or_else(|| Trouble::failed("the daemon was not started"))
     }
@@ -236,34 +241,34 @@ impl Node {
         self.daemon()?.signal(signal)
     }
 
-    /// kill -9.
+    /// Kills the daemon with SIGKILL.
     pub fn kill(&mut self) -> Result<(), Trouble> {
         self.daemon()?.kill().map(drop)
     }
 
-    /// SIGTERM, then waits for the end.
-    pub fn stop(&mut self, bound: Duration) -> Result<ExitStatus, Trouble> {
+    /// Sends SIGTERM and waits for the daemon to exit.
+    pub fn stop(&mut self, timeout: Duration) -> Result<ExitStatus, Trouble> {
         self.signal(Signal::TERM)?;
-        self.daemon()?.wait(bound)
+        self.daemon()?.wait(timeout)
     }
 
-    /// The same; any end but exit code 0 is an error.
+    /// Like [`Self::stop`], but fails unless the exit code is 0.
     pub(crate) fn stop_well(&mut self) -> Result<(), Trouble> {
-        let end = self.stop(Duration::from_secs(30))?;
-        ensure(end.success(), || format!("the daemon ended with {end}"))
+        let status = self.stop(Duration::from_secs(30))?;
+        ensure(status.success(), || format!("the daemon did not stop cleanly ({status})"))
     }
 
-    /// All that the daemon has logged.
+    /// Returns the daemon's log.
     pub fn log(&self) -> String {
         process::output(&self.log_path())
     }
 
-    /// CPU seconds that the daemon has used, user and system.
+    /// Returns the daemon's user and system CPU time in seconds.
     pub fn cpu_seconds(&mut self) -> Result<f64, Trouble> {
         process::cpu_seconds(self.daemon()?.id())
     }
 
-    /// Resident memory of the daemon in bytes: now, and the most that it ever had.
+    /// Returns the daemon's current and peak resident memory in bytes.
     pub fn resident_bytes(&mut self) -> Result<(u64, u64), Trouble> {
         process::resident_bytes(self.daemon()?.id())
     }
@@ -279,8 +284,8 @@ mod tests {
     use crate::workdir::Workdir;
 
     #[test]
-    fn settings_become_a_file_that_reads_back() {
-        let dir = Workdir::new("node").expect("a folder");
+    fn settings_round_trip_through_config_file() {
+        let dir = Workdir::new("node").expect("a temporary directory");
         let mut node = Node::new(Path::new("outboxd"), dir.path(), "plant-a", "nats://127.0.0.1:1").expect("a node");
         node.set("relay.lease", "3s").set("relay.backoff.cap", "1s").handle("asset.*", "assets", "");
         node.write_config().expect("written");
@@ -293,11 +298,11 @@ mod tests {
     }
 
     #[test]
-    fn a_command_answers_with_its_code_and_both_outputs() {
-        let dir = Workdir::new("node").expect("a folder");
+    fn command_returns_exit_code_and_output() {
+        let dir = Workdir::new("node").expect("a temporary directory");
         let node = Node::new(Path::new("/bin/echo"), dir.path(), "plant-a", "nats://127.0.0.1:1").expect("a node");
-        let answer = node.cli(&["status"]).expect("it ran");
-        assert_eq!(answer.code, Some(0));
-        assert!(answer.out.starts_with("--config ") && answer.out.ends_with(" status\n"), "{answer:?}");
+        let output = node.cli(&["status"]).expect("it ran");
+        assert_eq!(output.code, Some(0));
+        assert!(output.out.starts_with("--config ") && output.out.ends_with(" status\n"), "{output:?}");
     }
 }

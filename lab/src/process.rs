@@ -1,9 +1,10 @@
-//! A child process that cannot outlive its owner, and the signals a test needs.
+//! Child processes that cannot outlive this process, and their statistics from `/proc`.
 //!
-//! Each child has a guard beside it: a shell that waits on a pipe whose other end only we hold. However we end, also by
-//! SIGKILL, the pipe closes and the guard kills the process group that it leads. The guard comes first and the child is
-//! born into its group, so there is no moment in which a child runs unguarded. (A parent-death signal would need unsafe
-//! code, and follows the thread that started the child, not the process.)
+//! Each child has a guard: a shell that reads from a pipe whose write end only this process holds. When this process
+//! exits, even by SIGKILL, the pipe closes and the guard kills its process group. The guard starts first and the child
+//! is spawned into its group, so the child is never unguarded.
+//!
+//! A parent-death signal would need unsafe code, and it fires when the spawning thread exits rather than the process.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -24,7 +25,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `command` in the process group of its guard, so that a Ctrl-C at the terminal reaches us only.
+    /// Spawns `command` in its guard's process group, which also keeps Ctrl-C in the terminal from reaching it.
     pub fn spawn(command: &mut Command, name: &str) -> Result<Self, Trouble> {
         let mut guard = Command::new("/bin/sh")
             .args(["-c", "read -r _; kill -9 0"])
@@ -33,7 +34,7 @@ impl Process {
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()
-            .map_err(cannot(format!("start the guard of {name}")))?;
+            .map_err(cannot(format!("start the guard process for {name}")))?;
         let group = i32::try_from(guard.id()).map_err(|e| Trouble::failed(e.to_string()))?;
         match command.process_group(group).spawn() {
             Ok(child) => Ok(Self { name: name.to_owned(), child, guard: Some(guard) }),
@@ -45,7 +46,7 @@ impl Process {
         }
     }
 
-    /// The same without an input; both outputs go to the end of a file.
+    /// Like [`Self::spawn`], with no stdin and with stdout and stderr appended to `log`.
     pub(crate) fn spawn_logged(command: &mut Command, name: &str, log: &Path) -> Result<Self, Trouble> {
         let open = || {
             let opened = File::options().create(true).append(true).open(log);
@@ -54,43 +55,43 @@ impl Process {
         Self::spawn(command.stdin(Stdio::null()).stdout(open()?).stderr(open()?), name)
     }
 
-    /// The process id.
+    /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Sends a signal; a child that has ended is an error, so that no stranger with its number is hit.
+    /// Sends a signal. Fails if the child has exited, because its PID may have been reused.
     pub fn signal(&mut self, signal: Signal) -> Result<(), Trouble> {
         if let Some(status) = self.ended() {
-            return Err(Trouble::failed(format!("{} has ended already ({status})", self.name)));
+            return Err(Trouble::failed(format!("{} has already exited ({status})", self.name)));
         }
         let sent = kill_process(Pid::from_child(&self.child), signal);
         sent.map_err(cannot(format!("send {signal:?} to {}", self.name)))
     }
 
-    /// SIGSTOP, then waits until no thread of it runs: the signal is on its way when `kill` returns.
+    /// Sends SIGSTOP and waits until all threads have stopped, because the signal is delivered asynchronously.
     pub fn freeze(&mut self) -> Result<(), Trouble> {
         self.signal(Signal::STOP)?;
-        let runs = |stat: &String| !stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'));
-        wait::until("a stopped process", Duration::from_secs(5), || {
-            threads(self.id(), "stat")?.into_iter().find(runs).map_or(Ok(()), |stat| Err(Trouble::Failed(stat)))
+        let is_running = |stat: &String| !stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'));
+        wait::until("the process to stop", Duration::from_secs(5), || {
+            threads(self.id(), "stat")?.into_iter().find(is_running).map_or(Ok(()), |stat| Err(Trouble::Failed(stat)))
         })
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status if the child has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         let status = self.child.try_wait().ok().flatten()?;
         self.dismiss_guard();
         Some(status)
     }
 
-    /// Waits until it ends by itself.
-    pub fn wait(&mut self, bound: Duration) -> Result<ExitStatus, Trouble> {
-        let what = format!("end of {}", self.name);
-        wait::until(what, bound, || self.ended().ok_or("it still runs"))
+    /// Waits for the child to exit.
+    pub fn wait(&mut self, timeout: Duration) -> Result<ExitStatus, Trouble> {
+        let what = format!("{} to exit", self.name);
+        wait::until(what, timeout, || self.ended().ok_or("still running"))
     }
 
-    /// SIGKILL, then waits for the end. A child that has ended already stays as it is.
+    /// Sends SIGKILL and waits for the child to exit. Succeeds if it has already exited.
     pub fn kill(&mut self) -> Result<ExitStatus, Trouble> {
         self.child.kill().map_err(cannot(format!("kill {}", self.name)))?;
         let status = self.child.wait().map_err(cannot(format!("wait for {}", self.name)))?;
@@ -98,7 +99,7 @@ impl Process {
         Ok(status)
     }
 
-    /// The guard goes as soon as its charge is reaped. Its group goes with it, unless the child left processes behind.
+    /// Stops the guard once the child is reaped. Any processes that the child left in the group keep running.
     fn dismiss_guard(&mut self) {
         if let Some(mut guard) = self.guard.take() {
             let _ = guard.kill();
@@ -115,23 +116,27 @@ pub fn write_script(path: &Path, text: &str) -> Result<(), Trouble> {
     let step = format!("write {}", path.display());
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", r#"printf %s "$2" > "$1" && chmod 755 "$1""#, "sh"]).arg(path).arg(text);
-    let done = shell.output().map_err(cannot(&step))?;
-    if done.status.success() { Ok(()) } else { Err(cannot(step)(last_words(&String::from_utf8_lossy(&done.stderr)))) }
+    let output = shell.output().map_err(cannot(&step))?;
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(cannot(step)(last_words(&String::from_utf8_lossy(&output.stderr))))
+    }
 }
 
-/// Clock ticks a second in `/proc/*/stat`: 100 in every ABI of Linux that Rust supports.
+/// The unit of times in `/proc/*/stat`. It is 100 on every Linux ABI that Rust supports.
 const TICKS: f64 = 100.0;
 
-/// CPU seconds that a process has used, user and system, to a hundredth.
+/// Returns a process's user and system CPU time in seconds, with a resolution of 10 ms.
 pub fn cpu_seconds(id: u32) -> Result<f64, Trouble> {
     let stat = proc_file(id, "stat")?;
-    // the fields after the name in parentheses; utime and stime are the 14th and 15th of the whole line
+    // Skip the name in parentheses, which may contain spaces. utime and stime are fields 14 and 15 of the line.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
     let ticks: u64 = fields.iter().skip(11).take(2).filter_map(|f| f.parse::<u64>().ok()).sum();
     Ok(ticks as f64 / TICKS)
 }
 
-/// Resident memory of a process in bytes: now, and the most that it ever had.
+/// Returns a process's current and peak resident memory in bytes.
 pub fn resident_bytes(id: u32) -> Result<(u64, u64), Trouble> {
     let status = proc_file(id, "status")?;
     let bytes = |name: &str| {
@@ -141,21 +146,21 @@ pub fn resident_bytes(id: u32) -> Result<(u64, u64), Trouble> {
     Ok((bytes("VmRSS:")?, bytes("VmHWM:")?))
 }
 
-/// How often the threads of a process have gone to sleep and were woken, those that have ended left out.
+/// Returns the number of voluntary context switches of a process's live threads.
 pub fn wake_ups(id: u32) -> Result<u64, Trouble> {
     Ok(threads(id, "status")?.iter().filter_map(|status| number(status, "voluntary_ctxt_switches:")).sum())
 }
 
-/// The number behind a name in a `status` of `/proc`.
+/// Parses a numeric field of a `/proc/*/status` file.
 fn number(status: &str, name: &str) -> Option<u64> {
     status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
 }
 
-/// A file of `/proc` for each thread of a process.
+/// Reads `/proc/{id}/task/*/{name}` for every thread of a process.
 pub(crate) fn threads(id: u32, name: &str) -> Result<Vec<String>, Trouble> {
-    let folder = format!("/proc/{id}/task");
-    let threads = std::fs::read_dir(&folder).map_err(cannot(format!("read {folder}")))?;
-    // a thread may end meanwhile
+    let dir = format!("/proc/{id}/task");
+    let threads = std::fs::read_dir(&dir).map_err(cannot(format!("read {dir}")))?;
+    // Read errors are ignored because a thread may exit at any time.
     Ok(threads.flatten().filter_map(|thread| std::fs::read_to_string(thread.path().join(name)).ok()).collect())
 }
 
@@ -171,14 +176,14 @@ impl Drop for Process {
     }
 }
 
-/// What a program has written to a file; empty where there is none.
+/// Reads a program's output file. Returns an empty string if there is none.
 pub(crate) fn output(file: &Path) -> String {
     std::fs::read(file).map(|b| String::from_utf8_lossy(&b).into_owned()).unwrap_or_default()
 }
 
-/// The last line of an output that is not empty.
+/// Returns the last non-blank line of `output`.
 pub(crate) fn last_words(output: &str) -> &str {
-    output.lines().rfind(|l| !l.trim().is_empty()).unwrap_or("it said nothing")
+    output.lines().rfind(|l| !l.trim().is_empty()).unwrap_or("no output")
 }
 
 #[cfg(test)]
@@ -186,7 +191,7 @@ mod tests {
     use super::*;
 
     fn alive(pid: u32) -> bool {
-        // a zombie is dead too: only its parent has not looked yet
+        // A zombie has exited and is only waiting to be reaped.
         std::fs::read_to_string(format!("/proc/{pid}/stat"))
             .is_ok_and(|stat| !stat.rsplit(')').next().unwrap_or("").trim_start().starts_with('Z'))
     }
@@ -196,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_ends_with_its_owner_also_while_frozen() {
+    fn drop_kills_stopped_child() {
         let mut child = sleeper();
         child.signal(Signal::STOP).expect("stopped");
         let pid = child.id();
@@ -205,18 +210,22 @@ mod tests {
     }
 
     #[test]
-    fn a_guard_kills_the_child_when_the_owner_cannot() {
+    fn guard_kills_child_when_owner_dies() {
         let mut child = sleeper();
         let pid = child.id();
-        // what the guard sees of a killed owner: its pipe closes
+        // Closing the pipe is what the guard observes when its owner is killed.
         drop(child.guard.as_mut().expect("a guard").stdin.take());
-        wait::until("the child killed", Duration::from_secs(10), || if alive(pid) { Err("alive") } else { Ok(()) })
-            .expect("the guard killed it");
+        wait::until(
+            "the child to be killed",
+            Duration::from_secs(10),
+            || if alive(pid) { Err("alive") } else { Ok(()) },
+        )
+        .expect("the guard killed it");
     }
 
     #[test]
     fn a_new_script_runs_while_other_threads_spawn_children() {
-        let dir = crate::workdir::Workdir::new("script").expect("a folder");
+        let dir = crate::workdir::Workdir::new("script").expect("a temporary directory");
         let write_and_run = |thread: u32| {
             for round in 0..25 {
                 let path = dir.path().join(format!("{thread}-{round}"));
@@ -228,11 +237,11 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_to_an_ended_child_is_an_error() {
+    fn signalling_exited_child_fails() {
         let mut child = Process::spawn(&mut Command::new("true"), "true").expect("true starts");
-        let status = child.wait(Duration::from_secs(10)).expect("it ends");
+        let status = child.wait(Duration::from_secs(10)).expect("it exits");
         assert!(status.success());
         assert!(child.signal(Signal::TERM).is_err());
-        assert!(child.kill().expect("killing it is no error").success());
+        assert!(child.kill().expect("killing an exited child succeeds").success());
     }
 }

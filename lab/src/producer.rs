@@ -1,4 +1,4 @@
-//! An application under way: commits events in a thread of its own until it is told to stop.
+//! Runs an [`Application`] in a background thread that commits events until it is stopped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,37 +16,37 @@ pub struct Producer {
 }
 
 impl Producer {
-    /// Starts to commit `each` events a transaction, from one transaction to the next `every`, or at once where the last one
-    /// took longer.
-    pub fn start(mut application: Application, mut events: Generator, each: usize, every: Duration) -> Self {
+    /// Starts committing `batch_size` events per transaction, one transaction per `interval`. If a transaction takes
+    /// longer than that, the next one starts immediately.
+    pub fn start(mut application: Application, mut events: Generator, batch_size: usize, interval: Duration) -> Self {
         let committed = Arc::new(AtomicUsize::new(0));
         let written = committed.clone();
         let thread = Background::start(move |stopped| {
-            let (mut took, mut next) = (Vec::new(), Instant::now());
+            let (mut durations, mut next) = (Vec::new(), Instant::now());
             while !stopped.load(Ordering::Relaxed) {
-                took.push(application.commit(&events.take(each))?.time);
-                written.fetch_add(each, Ordering::Relaxed);
-                next = (next + every).max(Instant::now());
+                durations.push(application.commit(&events.take(batch_size))?.time);
+                written.fetch_add(batch_size, Ordering::Relaxed);
+                next = (next + interval).max(Instant::now());
                 std::thread::sleep(next.saturating_duration_since(Instant::now()));
             }
-            took.sort_unstable();
-            Ok(took)
+            durations.sort_unstable();
+            Ok(durations)
         });
         Self { committed, thread }
     }
 
-    /// Events committed so far.
+    /// Returns the number of events committed so far.
     pub fn committed(&self) -> usize {
         self.committed.load(Ordering::Relaxed)
     }
 
-    /// Stops it after its current transaction; answers the number of events it committed.
+    /// Stops after the current transaction and returns the number of events committed.
     pub fn stop(self) -> Result<usize, Trouble> {
         let committed = self.committed.clone();
         self.stop_timed().map(|_| committed.load(Ordering::Relaxed))
     }
 
-    /// The same; answers how long its transactions took, sorted.
+    /// Stops after the current transaction and returns the sorted durations of all transactions.
     pub fn stop_timed(mut self) -> Result<Vec<Duration>, Trouble> {
         self.thread.stop().unwrap_or_else(|| Err(Trouble::failed("a producer panicked")))
     }

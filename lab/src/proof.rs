@@ -1,5 +1,6 @@
-//! The judge: what applications committed against what the stream holds and what a second node applied. It shares no
-//! code with the product, and knows only the tables, the wire and the application's own record.
+//! Checks the contents of a stream against the events that the applications committed.
+//!
+//! The checker shares no code with the product. It relies only on the wire format and the applications' own record.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -8,62 +9,62 @@ use std::time::Duration;
 use crate::application::Ledger;
 use crate::stream::Stored;
 
-/// What was found. All but `committed`, `stored` and the latencies must be zero.
+/// The result of a delivery check. All lists of event IDs must be empty for it to pass.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Proof {
     pub committed: usize,
-    /// Committed events that the stream holds.
+    /// The number of committed events that are in the stream.
     pub stored: usize,
-    /// Committed events that it does not hold.
+    /// Committed events that are missing from the stream.
     pub lost: Vec<String>,
     /// Second and later copies of an event.
     pub twice: Vec<String>,
-    /// Events behind a later version of their aggregate.
+    /// Events stored after a later version of their aggregate.
     pub out_of_order: Vec<String>,
-    /// Messages that nobody committed.
+    /// Messages that were never committed.
     pub unissued: Vec<String>,
-    /// Messages whose payload is not the committed one.
+    /// Messages whose payload differs from the committed one.
     pub altered: Vec<String>,
-    /// From the return of COMMIT to the time at which JetStream stored the event, sorted.
+    /// The sorted times from the return of `COMMIT` until JetStream stored the event.
     pub latencies: Vec<Duration>,
 }
 
 impl Proof {
-    /// Compares the stream with the record; `messages` stand in stream order.
-    pub fn of(ledger: &Ledger, messages: &[Stored]) -> Self {
-        let issued = ledger.entries();
-        let mut proof = Self { committed: issued.len(), ..Self::default() };
+    /// Compares `messages`, which must be in stream order, with the expected events.
+    pub fn of(expected: &Ledger, messages: &[Stored]) -> Self {
+        let committed = expected.entries();
+        let mut report = Self { committed: committed.len(), ..Self::default() };
         let mut seen: HashSet<&str> = HashSet::new();
         let mut newest: HashMap<&str, i64> = HashMap::new();
         for message in messages {
             let id = message.header("ce-id");
-            let Some((id, event)) = issued.get_key_value(id) else {
-                proof.unissued.push(format!("{id} at {}", message.sequence));
+            let Some((id, event)) = committed.get_key_value(id) else {
+                report.unissued.push(format!("{id} at {}", message.sequence));
                 continue;
             };
             if event.payload.as_bytes() != &message.payload[..] {
-                proof.altered.push(id.clone());
+                report.altered.push(id.clone());
             }
             if !seen.insert(id) {
-                proof.twice.push(id.clone());
+                report.twice.push(id.clone());
                 continue;
             }
             let newest = newest.entry(&event.aggregate).or_insert(0);
             if event.version <= *newest {
-                proof.out_of_order.push(id.clone());
+                report.out_of_order.push(id.clone());
             }
             *newest = event.version.max(*newest);
-            let took = u64::try_from(message.stored_ns - event.committed_ns).unwrap_or(0);
-            proof.latencies.push(Duration::from_nanos(took));
+            let latency = u64::try_from(message.stored_ns - event.committed_ns).unwrap_or(0);
+            report.latencies.push(Duration::from_nanos(latency));
         }
-        proof.stored = seen.len();
-        proof.lost = issued.keys().filter(|id| !seen.contains(id.as_str())).cloned().collect();
-        proof.lost.sort();
-        proof.latencies.sort();
-        proof
+        report.stored = seen.len();
+        report.lost = committed.keys().filter(|id| !seen.contains(id.as_str())).cloned().collect();
+        report.lost.sort();
+        report.latencies.sort();
+        report
     }
 
-    /// Nothing is lost, doubled, disordered, invented or altered, and there was something to judge.
+    /// Returns whether at least one event was committed and there are no violations.
     pub fn holds(&self) -> bool {
         self.committed > 0 && self.wrong().iter().all(|(_, ids)| ids.is_empty())
     }
@@ -71,16 +72,16 @@ impl Proof {
     fn wrong(&self) -> [(&'static str, &Vec<String>); 5] {
         [
             ("lost", &self.lost),
-            ("twice", &self.twice),
+            ("duplicated", &self.twice),
             ("out of order", &self.out_of_order),
-            ("unissued", &self.unissued),
+            ("unexpected", &self.unissued),
             ("altered", &self.altered),
         ]
     }
 
-    /// The latency below which `share` (0 to 1) of the events stayed; zero where there were none.
-    pub fn latency(&self, share: f64) -> Duration {
-        percentile(&self.latencies, share)
+    /// Returns the latency at `quantile` (0 to 1), or zero if no event was stored.
+    pub fn latency(&self, quantile: f64) -> Duration {
+        percentile(&self.latencies, quantile)
     }
 }
 
@@ -97,9 +98,9 @@ impl fmt::Display for Proof {
     }
 }
 
-/// The value below which `share` (0 to 1) of sorted values stay (nearest rank).
-pub fn percentile(sorted: &[Duration], share: f64) -> Duration {
-    let rank = (share.clamp(0.0, 1.0) * sorted.len() as f64).ceil() as usize;
+/// Returns the value at `quantile` (0 to 1) of a sorted slice, by the nearest-rank method.
+pub fn percentile(sorted: &[Duration], quantile: f64) -> Duration {
+    let rank = (quantile.clamp(0.0, 1.0) * sorted.len() as f64).ceil() as usize;
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or_default()
 }
 
@@ -111,22 +112,22 @@ mod tests {
     use crate::application::{Application, Generator, NewEvent};
     use crate::workdir::Workdir;
 
-    /// A ledger of `events` through a real table, so that the application's part is tried too.
-    fn ledger(events: &[NewEvent]) -> Ledger {
-        let dir = Workdir::new("proof").expect("a folder");
+    /// Commits `events` to a real table, so that the application's recording is tested too.
+    fn commit_events(events: &[NewEvent]) -> Ledger {
+        let dir = Workdir::new("proof").expect("a temporary directory");
         let database = dir.path().join("app.db");
-        let made = rusqlite::Connection::open(&database).expect("a database");
+        let connection = rusqlite::Connection::open(&database).expect("a database");
         let columns =
             "event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json";
-        made.execute_batch(&format!("CREATE TABLE outbox_events ({columns})")).expect("a table");
-        let ledger = Ledger::default();
-        let record = dir.path().join("record");
-        let mut application = Application::open(&database, &record, &ledger).expect("an application");
+        connection.execute_batch(&format!("CREATE TABLE outbox_events ({columns})")).expect("a table");
+        let expected = Ledger::default();
+        let id_log = dir.path().join("record");
+        let mut application = Application::open(&database, &id_log, &expected).expect("an application");
         application.roll_back(&Generator::new("undone", 1).take(3)).expect("rolled back");
         application.commit(events).expect("committed");
-        let recorded = std::fs::read_to_string(&record).expect("a record");
+        let recorded = std::fs::read_to_string(&id_log).expect("a record");
         assert_eq!(recorded.lines().count(), events.len(), "only committed ids are recorded");
-        ledger
+        expected
     }
 
     fn stored(event: &NewEvent, sequence: u64) -> Stored {
@@ -140,37 +141,37 @@ mod tests {
     }
 
     #[test]
-    fn a_faithful_stream_passes() {
+    fn correct_stream_passes() {
         let events = Generator::new("a", 3).take(9);
         let stream: Vec<_> = (1..).zip(&events).map(|(n, e)| stored(e, n)).collect();
-        let proof = Proof::of(&ledger(&events), &stream);
-        assert!(proof.holds(), "{proof}");
-        assert_eq!((proof.committed, proof.stored, proof.latencies.len()), (9, 9, 9));
+        let report = Proof::of(&commit_events(&events), &stream);
+        assert!(report.holds(), "{report}");
+        assert_eq!((report.committed, report.stored, report.latencies.len()), (9, 9, 9));
     }
 
     #[test]
-    fn every_kind_of_wrong_is_seen() {
+    fn detects_every_kind_of_violation() {
         let events = Generator::new("a", 1).take(4);
-        let ledger = ledger(&events);
-        let faithful: Vec<_> = (1..).zip(&events).map(|(n, e)| stored(e, n)).collect();
-        let told = |change: &dyn Fn(&mut Vec<Stored>)| {
-            let mut stream = faithful.clone();
+        let expected = commit_events(&events);
+        let correct: Vec<_> = (1..).zip(&events).map(|(n, e)| stored(e, n)).collect();
+        let check_with = |change: &dyn Fn(&mut Vec<Stored>)| {
+            let mut stream = correct.clone();
             change(&mut stream);
-            let proof = Proof::of(&ledger, &stream);
-            assert!(!proof.holds(), "{proof}");
-            proof
+            let report = Proof::of(&expected, &stream);
+            assert!(!report.holds(), "{report}");
+            report
         };
-        assert_eq!(told(&|s| drop(s.remove(2))).lost.len(), 1);
-        assert_eq!(told(&|s| s.push(faithful[3].clone())).twice.len(), 1);
-        assert_eq!(told(&|s| s.swap(1, 2)).out_of_order.len(), 1);
-        assert_eq!(told(&|s| s[0].payload = Bytes::from_static(b"{}")).altered.len(), 1);
-        let stranger = stored(&NewEvent::asset("stranger", "x", 1, "x"), 5);
-        assert_eq!(told(&|s| s.push(stranger.clone())).unissued.len(), 1);
-        assert!(!Proof::of(&Ledger::default(), &[]).holds(), "nothing at all proves nothing");
+        assert_eq!(check_with(&|s| drop(s.remove(2))).lost.len(), 1);
+        assert_eq!(check_with(&|s| s.push(correct[3].clone())).twice.len(), 1);
+        assert_eq!(check_with(&|s| s.swap(1, 2)).out_of_order.len(), 1);
+        assert_eq!(check_with(&|s| s[0].payload = Bytes::from_static(b"{}")).altered.len(), 1);
+        let unknown = stored(&NewEvent::asset("stranger", "x", 1, "x"), 5);
+        assert_eq!(check_with(&|s| s.push(unknown.clone())).unissued.len(), 1);
+        assert!(!Proof::of(&Ledger::default(), &[]).holds(), "an empty run must not pass");
     }
 
     #[test]
-    fn percentiles_are_nearest_ranks() {
+    fn percentile_uses_nearest_rank() {
         let ms: Vec<_> = (1..=100).map(Duration::from_millis).collect();
         assert_eq!(percentile(&ms, 0.5), Duration::from_millis(50));
         assert_eq!(percentile(&ms, 0.99), Duration::from_millis(99));
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sized_generator_makes_payloads_of_that_size() {
+    fn generator_pads_payloads_to_requested_size() {
         let mut generator = Generator::new("a", 1000).sized(300);
         for event in generator.take(50) {
             assert!((295..=305).contains(&event.payload.len()), "{}", event.payload.len());

@@ -1,7 +1,7 @@
-//! A nats-server of our own, on a port that stays the same over restarts, with its store in a folder of the run.
+//! A local nats-server that keeps its port and its store across restarts.
 //!
-//! The port is drawn from below the kernel's range for outgoing connections: a client that reconnects to a port inside
-//! that range can meet itself while the server is away, and then the server cannot come back.
+//! The port is chosen below the kernel's ephemeral range. A client that keeps reconnecting to a port in that range can
+//! connect to itself while the server is down, and the server then cannot bind the port again.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -18,24 +18,24 @@ use tokio::net::TcpSocket;
 use crate::process::{self, Process, last_words};
 use crate::{Trouble, cannot, finder, wait};
 
-/// A server that is asked to stop ends within this time; one that is killed at once.
+/// How long the server may take to exit after SIGTERM.
 const STOP: Duration = Duration::from_secs(15);
 
-/// Ports tried before giving up: another process may take one between the look and the start.
+/// How many ports to try. Another process can take a port before the server binds it.
 const PORTS: usize = 20;
 
-/// How a server is to be; the default is the pinned server with its defaults.
+/// Options for a [`NatsServer`]. The default is the usual executable with its default configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
-    /// Another nats-server than [`finder::nats_server`].
+    /// The executable to run instead of [`server_binary::nats_server`].
     pub executable: Option<PathBuf>,
-    /// More lines of configuration, for instance `max_payload: 64KB`.
+    /// Extra lines of configuration, such as `max_payload: 64KB`.
     pub extra: String,
-    /// More settings inside of the block `jetstream`, for instance `sync_interval: always`.
+    /// Extra settings for the `jetstream` block, such as `sync_interval: always`.
     pub jetstream: String,
 }
 
-/// One nats-server, running or not. Dropping it kills the process and leaves the folder to its owner.
+/// A nats-server, which may or may not be running. Dropping it kills the process but keeps the directory.
 #[derive(Debug)]
 pub struct NatsServer {
     folder: PathBuf,
@@ -46,28 +46,28 @@ pub struct NatsServer {
 }
 
 impl NatsServer {
-    /// Starts a server with JetStream; its store, configuration and log live in `folder`.
-    pub fn start(folder: &Path) -> Result<Self, Trouble> {
-        Self::start_with(folder, "")
+    /// Starts a server with JetStream enabled. Its store, configuration and log are in `dir`.
+    pub fn start(dir: &Path) -> Result<Self, Trouble> {
+        Self::start_with(dir, "")
     }
 
-    /// The same with more lines of server configuration, for instance `max_payload: 64KB`.
-    pub fn start_with(folder: &Path, extra: &str) -> Result<Self, Trouble> {
-        Self::start_as(folder, Plan { extra: extra.to_owned(), ..Plan::default() })
+    /// Like [`Self::start`], with extra lines of configuration such as `max_payload: 64KB`.
+    pub fn start_with(dir: &Path, extra: &str) -> Result<Self, Trouble> {
+        Self::start_as(dir, Plan { extra: extra.to_owned(), ..Plan::default() })
     }
 
-    /// Starts a server that is as the plan says.
-    pub fn start_as(folder: &Path, plan: Plan) -> Result<Self, Trouble> {
+    /// Starts a server with the given options.
+    pub fn start_as(dir: &Path, options: Plan) -> Result<Self, Trouble> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let unique = COUNT.fetch_add(1, Ordering::Relaxed);
         let mut server = Self {
-            folder: folder.to_owned(),
+            folder: dir.to_owned(),
             name: format!("lab-{}-{unique}", std::process::id()),
             port: 0,
-            plan,
+            plan: options,
             process: None,
         };
-        std::fs::create_dir_all(folder).map_err(cannot(format!("make the folder {}", folder.display())))?;
+        std::fs::create_dir_all(dir).map_err(cannot(format!("create directory {}", dir.display())))?;
         let mut attempt = 1;
         loop {
             server.port = unused_port()?;
@@ -78,7 +78,7 @@ impl NatsServer {
         }
     }
 
-    /// Where clients connect.
+    /// Returns the client URL.
     pub fn url(&self) -> String {
         format!("nats://127.0.0.1:{}", self.port)
     }
@@ -87,41 +87,44 @@ impl NatsServer {
         self.port
     }
 
-    /// The name that it has among servers.
+    /// Returns the `server_name`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// CPU seconds that the running server has used, user and system.
+    /// Returns the running server's user and system CPU time in seconds.
     pub fn cpu_seconds(&self) -> Result<f64, Trouble> {
         let id = self.id().ok_or_else(|| Trouble::failed("the nats-server is not running"))?;
         process::cpu_seconds(id)
     }
 
-    /// The process id while it runs.
+    /// Returns the process ID if the server is running.
     pub fn id(&self) -> Option<u32> {
         self.process.as_ref().map(Process::id)
     }
 
-    /// Starts it again after [`Self::stop`] or [`Self::kill`]: same port, same store.
+    /// Starts the server again after [`Self::stop`] or [`Self::kill`], with the same port and store.
     pub fn resume(&mut self) -> Result<(), Trouble> {
         self.process = None;
         let config = self.write_config()?;
         let executable = self.plan.executable.clone().map_or_else(finder::nats_server, Ok)?;
         let mut command = Command::new(executable);
         let mut process = Process::spawn_logged(command.arg("-c").arg(config), "nats-server", &self.log_path())?;
-        let ready = wait::until("nats-server ready", Duration::from_secs(20), || match process.ended() {
+        let ready = wait::until("nats-server to start", Duration::from_secs(20), || match process.ended() {
             Some(status) => Ok(Err(status)),
             None => greeting(self.port, &self.name).map(Ok),
         })?;
         if let Err(status) = ready {
-            return Err(Trouble::failed(format!("nats-server ended at once ({status}): {}", last_words(&self.log()))));
+            return Err(Trouble::failed(format!(
+                "nats-server exited during startup ({status}): {}",
+                last_words(&self.log())
+            )));
         }
         self.process = Some(process);
         Ok(())
     }
 
-    /// Asks it to stop (SIGTERM) and waits; acked messages are on disk then.
+    /// Sends SIGTERM and waits for the server to exit. All acked messages are on disk afterwards.
     pub fn stop(&mut self) -> Result<(), Trouble> {
         let process = self.running()?;
         process.signal(Signal::CONT)?;
@@ -129,35 +132,37 @@ impl NatsServer {
         process.wait(STOP).map(|_| self.process = None)
     }
 
-    /// kill -9.
+    /// Kills the server with SIGKILL.
     pub fn kill(&mut self) -> Result<(), Trouble> {
         let killed = self.running()?.kill();
         killed.map(|_| self.process = None)
     }
 
-    /// SIGSTOP: connections stay open and nobody answers. What was sent meanwhile is read after [`Self::thaw`].
+    /// Sends SIGSTOP. Connections stay open but get no replies, and data sent in the meantime is read after
+    /// [`Self::thaw`].
     pub fn freeze(&mut self) -> Result<(), Trouble> {
         self.running()?.freeze()
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub fn thaw(&mut self) -> Result<(), Trouble> {
         self.running()?.signal(Signal::CONT)
     }
 
-    /// Changes the extra lines of its configuration and has it read them again, without a restart.
+    /// Replaces the extra lines of configuration and reloads the server without a restart.
     pub fn reconfigure(&mut self, extra: &str) -> Result<(), Trouble> {
         self.plan.extra = extra.to_owned();
         self.write_config()?;
         self.running()?.signal(Signal::HUP)
     }
 
-    /// Extra lines that hold from the next [`Self::resume`] on; with `jetstream: off` it has no JetStream, and keeps its store.
+    /// Sets the extra lines of configuration for the next [`Self::restart`]. `jetstream: off` disables JetStream but
+    /// keeps the store.
     pub fn set_extra(&mut self, extra: &str) {
         self.plan.extra = extra.to_owned();
     }
 
-    /// All that it has logged.
+    /// Returns the server's log.
     pub fn log(&self) -> String {
         process::output(&self.log_path())
     }
@@ -185,7 +190,7 @@ impl NatsServer {
     }
 }
 
-/// Whether the server of this name greets on the port (`INFO {..}` is the first line of the protocol).
+/// Checks that the server on `port` sends an `INFO` line with the given name.
 fn greeting(port: u16, name: &str) -> Result<(), String> {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     let read = || -> std::io::Result<String> {
@@ -197,21 +202,21 @@ fn greeting(port: u16, name: &str) -> Result<(), String> {
     };
     match read() {
         Ok(line) if line.starts_with("INFO ") && line.contains(&format!("\"{name}\"")) => Ok(()),
-        Ok(line) => Err(format!("port {port} greets with {:?}", line.chars().take(60).collect::<String>())),
+        Ok(line) => Err(format!("unexpected greeting on port {port}: {:?}", line.chars().take(60).collect::<String>())),
         Err(e) => Err(format!("port {port}: {e}")),
     }
 }
 
-/// A port that nobody listens on and that no outgoing connection is given.
+/// Returns a free port below the ephemeral range.
 ///
 /// No port is returned twice in one process: its first user may not have started yet, or may be between a stop and a restart.
 pub fn unused_port() -> Result<u16, Trouble> {
     static RETURNED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let lowest_outgoing = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
+    let first_ephemeral = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
         .ok()
         .and_then(|text| text.split_whitespace().next()?.parse::<u16>().ok())
         .unwrap_or(32_768);
-    let below = lowest_outgoing.clamp(12_000, 32_768);
+    let below = first_ephemeral.clamp(12_000, 32_768);
     let mut returned = RETURNED.lock().unwrap_or_else(PoisonError::into_inner);
     for _ in 0..1_000 {
         let port = rand::random_range(10_000..below);
@@ -249,34 +254,34 @@ mod tests {
     }
 
     #[test]
-    fn a_server_comes_back_on_its_port_after_a_stop_and_a_kill() {
-        let dir = Workdir::new("server").expect("a folder");
+    fn server_restarts_on_same_port_after_stop_and_kill() {
+        let dir = Workdir::new("server").expect("a temporary directory");
         let mut server = NatsServer::start(dir.path()).expect("it starts");
         let url = server.url();
         server.stop().expect("it stops");
         assert!(greeting(server.port(), &server.name).is_err());
-        server.resume().expect("it is back");
+        server.resume().expect("it restarts");
         server.kill().expect("it is killed");
-        server.resume().expect("it is back again");
+        server.resume().expect("it restarts again");
         assert_eq!(server.url(), url);
         greeting(server.port(), &server.name).expect("it greets");
     }
 
     #[test]
-    fn a_frozen_server_answers_nobody_until_it_is_thawed() {
-        let dir = Workdir::new("server").expect("a folder");
+    fn frozen_server_does_not_respond_until_thawed() {
+        let dir = Workdir::new("server").expect("a temporary directory");
         let mut server = NatsServer::start(dir.path()).expect("it starts");
         server.freeze().expect("frozen");
-        assert!(greeting(server.port(), &server.name).is_err(), "the kernel connects, nobody greets");
+        assert!(greeting(server.port(), &server.name).is_err(), "a frozen server must not send INFO");
         server.thaw().expect("thawed");
         wait::until("a greeting", Duration::from_secs(10), || greeting(server.port(), &server.name))
             .expect("it greets");
     }
 
     #[test]
-    fn a_broken_configuration_is_told_with_the_servers_own_words() {
-        let dir = Workdir::new("server").expect("a folder");
-        let refused = NatsServer::start_with(dir.path(), "max_payload: sixty").expect_err("refused");
-        assert!(refused.to_string().contains("nats-server.conf:4:1"), "{refused}");
+    fn invalid_configuration_reports_server_error() {
+        let dir = Workdir::new("server").expect("a temporary directory");
+        let error = NatsServer::start_with(dir.path(), "max_payload: sixty").expect_err("the configuration is invalid");
+        assert!(error.to_string().contains("nats-server.conf:4:1"), "{error}");
     }
 }

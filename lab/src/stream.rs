@@ -1,4 +1,4 @@
-//! A plain NATS client beside the product: reads what a stream holds, publishes as a stranger, listens on the wire.
+//! A blocking NATS client, independent of the product, for reading streams, publishing and subscribing.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,17 +11,17 @@ use tokio::runtime::Runtime;
 
 use crate::{Trouble, cannot, ensure, wait};
 
-/// One request to the server answers within this time.
+/// How long to wait for a reply from the server.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// A message as the stream holds it.
+/// A message read from a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
     pub sequence: u64,
     pub subject: String,
     pub headers: HashMap<String, String>,
     pub payload: Bytes,
-    /// When JetStream stored it, nanoseconds since the epoch by the server's clock.
+    /// When JetStream stored the message, in nanoseconds since the Unix epoch by the server's clock.
     pub stored_ns: i128,
 }
 
@@ -31,17 +31,17 @@ impl Stored {
     }
 }
 
-/// A client with a thread of its own, so that it answers pings whatever its owner does.
+/// A NATS client. It has its own runtime thread, so it replies to pings even while the caller blocks.
 #[derive(Debug)]
 pub struct Client {
     runtime: Arc<Runtime>,
     client: async_nats::Client,
-    /// For what no method here asks; [`Self::block_on`] waits for its answers.
+    /// The context for requests that have no method here. Run them with [`Self::block_on`].
     pub jetstream: jetstream::Context,
 }
 
 impl Client {
-    /// Connects to a server that is up.
+    /// Connects to a running server.
     pub fn connect(url: &str) -> Result<Self, Trouble> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -51,13 +51,13 @@ impl Client {
             .map_err(cannot("start a runtime for a NATS client"))?;
         let options = async_nats::ConnectOptions::new().request_timeout(Some(ANSWER));
         let client = runtime.block_on(options.connect(url)).map_err(cannot("connect to nats-server"))?;
-        // the context starts a task of its own
+        // Building the context spawns a task, so it must run inside the runtime.
         let context = jetstream::ContextBuilder::new().timeout(ANSWER);
         let jetstream = runtime.block_on(async { context.build(client.clone()) });
         Ok(Self { runtime: Arc::new(runtime), client, jetstream })
     }
 
-    /// Messages in a stream; 0 where there is no such stream.
+    /// Returns the number of messages in a stream, or 0 if the stream does not exist.
     pub fn count(&self, stream: &str) -> Result<u64, Trouble> {
         match self.runtime.block_on(self.jetstream.get_stream(stream)) {
             Ok(stream) => Ok(stream.cached_info().state.messages),
@@ -66,17 +66,17 @@ impl Client {
         }
     }
 
-    /// All messages of a stream, oldest first.
+    /// Returns all messages of a stream, oldest first.
     pub fn messages(&self, stream: &str) -> Result<Vec<Stored>, Trouble> {
         let stream = self.stream(stream)?;
-        let wanted = stream.cached_info().state.messages as usize;
+        let expected = stream.cached_info().state.messages as usize;
         self.runtime.block_on(async {
             let config = consumer::pull::Config { ack_policy: consumer::AckPolicy::None, ..Default::default() };
-            let reader = stream.create_consumer(config).await.map_err(cannot("make a consumer"))?;
-            let mut all = Vec::with_capacity(wanted);
-            while all.len() < wanted {
-                // no more than there are: the server would wait for others
-                let left = (wanted - all.len()).min(1_000);
+            let reader = stream.create_consumer(config).await.map_err(cannot("create a consumer"))?;
+            let mut all = Vec::with_capacity(expected);
+            while all.len() < expected {
+                // The server would wait for more messages if asked for more than remain.
+                let left = (expected - all.len()).min(1_000);
                 let batch = reader.batch().max_messages(left).expires(Duration::from_secs(2)).messages().await;
                 let mut batch = batch.map_err(cannot("read the stream"))?;
                 let before = all.len();
@@ -84,54 +84,56 @@ impl Client {
                     let message = message.map_err(|e| Trouble::failed(format!("cannot read the stream: {e}")))?;
                     all.push(stored(&message)?);
                 }
-                ensure(all.len() > before, || format!("the stream holds {wanted} messages, {before} could be read"))?;
+                ensure(all.len() > before, || {
+                    format!("only {before} of the stream's {expected} messages could be read")
+                })?;
             }
             Ok(all)
         })
     }
 
-    /// When JetStream stored the message of this sequence, as [`Stored::stored_ns`].
+    /// Returns [`StoredMessage::stored_ns`] for the message with this sequence number.
     pub fn stored_ns(&self, stream: &str, sequence: u64) -> Result<i128, Trouble> {
         let stream = self.stream(stream)?;
         let message = self.runtime.block_on(stream.get_raw_message(sequence));
         Ok(message.map_err(cannot("read a message of the stream"))?.time.unix_timestamp_nanos())
     }
 
-    /// Makes a stream as an operator would: file storage over `subjects`, changed by `change`.
+    /// Creates a stream with file storage for `subjects`. `configure` can adjust the configuration.
     pub fn create_stream(
         &self,
         name: &str,
         subjects: &[&str],
-        change: impl FnOnce(&mut stream::Config),
+        configure: impl FnOnce(&mut stream::Config),
     ) -> Result<(), Trouble> {
         let mut config = stream::Config {
             name: name.to_owned(),
             subjects: subjects.iter().map(|s| (*s).to_owned()).collect(),
             ..Default::default()
         };
-        change(&mut config);
-        // the folder of a stream of that name that was deleted just now may still be on its way out
-        wait::until("a folder for the stream", ANSWER, || {
+        configure(&mut config);
+        // The server may still be removing the directory of a deleted stream with the same name.
+        wait::until("the stream's directory to be created", ANSWER, || {
             match self.runtime.block_on(self.jetstream.create_stream(config.clone())) {
                 Err(e) if e.to_string().contains("error creating store") => Err(e.to_string()),
-                made => Ok(made.map(drop).map_err(cannot("make a stream"))),
+                result => Ok(result.map(drop).map_err(cannot("create a stream"))),
             }
         })?
     }
 
-    /// Changes the configuration of a stream as an operator would.
-    pub fn change_stream(&self, name: &str, change: impl FnOnce(&mut stream::Config)) -> Result<(), Trouble> {
+    /// Updates the configuration of a stream.
+    pub fn change_stream(&self, name: &str, configure: impl FnOnce(&mut stream::Config)) -> Result<(), Trouble> {
         let mut config = self.stream(name)?.cached_info().config.clone();
-        change(&mut config);
-        self.runtime.block_on(self.jetstream.update_stream(config)).map(drop).map_err(cannot("change the stream"))
+        configure(&mut config);
+        self.runtime.block_on(self.jetstream.update_stream(config)).map(drop).map_err(cannot("update the stream"))
     }
 
-    /// Deletes a stream with all that it holds.
+    /// Deletes a stream and its messages.
     pub fn delete_stream(&self, name: &str) -> Result<(), Trouble> {
         self.runtime.block_on(self.jetstream.delete_stream(name)).map(drop).map_err(cannot("delete a stream"))
     }
 
-    /// Publishes to JetStream and awaits the ack.
+    /// Publishes to JetStream, waits for the ack and returns the stream sequence.
     pub fn publish(&self, subject: &str, headers: &[(&str, &str)], payload: &[u8]) -> Result<u64, Trouble> {
         let mut map = async_nats::HeaderMap::new();
         for (name, value) in headers {
@@ -145,13 +147,13 @@ impl Client {
         })
     }
 
-    /// Listens on a subject as a plain subscriber, without JetStream, until the answer is dropped.
+    /// Subscribes to a subject with core NATS until the returned value is dropped.
     pub fn listen(&self, subject: &str) -> Result<Listener, Trouble> {
-        let heard: Arc<Mutex<Vec<String>>> = Arc::default();
-        let into = heard.clone();
+        let received: Arc<Mutex<Vec<String>>> = Arc::default();
+        let sink = received.clone();
         let task = self.runtime.block_on(async {
             let mut subscriber = self.client.subscribe(subject.to_owned()).await.map_err(cannot("subscribe"))?;
-            // the server reads what a client sends in its order: it has the subscription once this comes back
+            // The server processes a client's commands in order, so the subscription is active once this echo arrives.
             let inbox = self.client.new_inbox();
             let mut echo = self.client.subscribe(inbox.clone()).await.map_err(cannot("subscribe"))?;
             self.client.publish(inbox, "".into()).await.map_err(cannot("subscribe"))?;
@@ -160,45 +162,45 @@ impl Client {
                 while let Some(message) = subscriber.next().await {
                     let headers = message.headers.as_ref();
                     let id = headers.and_then(|h| h.get("Nats-Msg-Id")).map(|v| v.to_string()).unwrap_or_default();
-                    into.lock().unwrap_or_else(PoisonError::into_inner).push(id);
+                    sink.lock().unwrap_or_else(PoisonError::into_inner).push(id);
                 }
             }))
         })?;
-        Ok(Listener { heard, task, _runtime: self.runtime.clone() })
+        Ok(Listener { heard: received, task, _runtime: self.runtime.clone() })
     }
 
-    /// A stream as it is now.
+    /// Fetches a stream with its current state.
     pub fn stream(&self, name: &str) -> Result<stream::Stream, Trouble> {
         self.block_on(self.jetstream.get_stream(name)).map_err(cannot("read the stream"))
     }
 
-    /// Waits for an answer of [`Self::jetstream`], or of a stream.
-    pub fn block_on<F: IntoFuture>(&self, answer: F) -> F::Output {
-        self.runtime.block_on(answer.into_future())
+    /// Runs a request of [`Self::jetstream`] or of a stream to completion.
+    pub fn block_on<F: IntoFuture>(&self, request: F) -> F::Output {
+        self.runtime.block_on(request.into_future())
     }
 }
 
-/// A plain subscriber: hears every publish on the wire, also the ones that JetStream does not store a second time.
+/// A core NATS subscription. It receives every publish, including duplicates that JetStream does not store.
 #[derive(Debug)]
 pub struct Listener {
-    /// The message id of each message, in their order.
+    /// The `Nats-Msg-Id` of each message, in order of arrival.
     heard: Arc<Mutex<Vec<String>>>,
     task: tokio::task::JoinHandle<()>,
-    /// Its task runs there, also once the client is gone.
+    /// Keeps the task running after the client is dropped.
     _runtime: Arc<Runtime>,
 }
 
 impl Listener {
-    /// Messages heard so far.
+    /// Returns the number of messages received so far.
     pub fn count(&self) -> usize {
         self.lock().len()
     }
 
-    /// Publishes whose id had been heard before.
+    /// Returns the number of messages whose ID had already been received.
     pub fn repeated(&self) -> usize {
-        let heard = self.lock();
-        let distinct: HashSet<&String> = heard.iter().collect();
-        heard.len() - distinct.len()
+        let received = self.lock();
+        let distinct: HashSet<&String> = received.iter().collect();
+        received.len() - distinct.len()
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
@@ -213,7 +215,7 @@ impl Drop for Listener {
 }
 
 fn stored(message: &jetstream::Message) -> Result<Stored, Trouble> {
-    let info = message.info().map_err(|e| Trouble::failed(format!("a message without its sequence: {e}")))?;
+    let info = message.info().map_err(|e| Trouble::failed(format!("a message has no stream sequence: {e}")))?;
     let headers = message.headers.iter().flat_map(|h| h.iter());
     let headers = headers.filter_map(|(name, values)| Some((name.to_string(), values.first()?.to_string()))).collect();
     Ok(Stored {
@@ -233,14 +235,14 @@ mod tests {
     use crate::workdir::Workdir;
 
     #[test]
-    fn a_stream_is_read_whole_and_a_listener_hears_what_is_not_stored_twice() {
-        let dir = Workdir::new("stream").expect("a folder");
+    fn reads_whole_stream_and_subscriber_receives_duplicates() {
+        let dir = Workdir::new("stream").expect("a temporary directory");
         let server = NatsServer::start(dir.path()).expect("a server");
         let client = Client::connect(&server.url()).expect("connected");
         assert_eq!(client.count("EVENTS").expect("readable"), 0);
         client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
-        // a listener outlives its client
-        let listener = Client::connect(&server.url()).expect("connected").listen("events.>").expect("listening");
+        // The subscription must outlive its client.
+        let subscription = Client::connect(&server.url()).expect("connected").listen("events.>").expect("listening");
         for n in 0..2_500 {
             let id = format!("id-{}", n.min(2_498));
             client.publish("events.a", &[("Nats-Msg-Id", &id)], n.to_string().as_bytes()).expect("published");
@@ -250,9 +252,9 @@ mod tests {
         assert_eq!(all[17].header("Nats-Msg-Id"), "id-17");
         assert_eq!((all[17].sequence, &all[17].payload[..], all[17].header("absent")), (18, &b"17"[..], ""));
         assert!(all.is_sorted_by_key(|m| m.sequence) && all[0].stored_ns > 1_700_000_000_000_000_000);
-        let count = || if listener.count() == 2_500 { Ok(()) } else { Err(listener.count()) };
-        wait::until("2,500 heard", Duration::from_secs(10), count).expect("heard");
-        assert_eq!(listener.repeated(), 1);
+        let count = || if subscription.count() == 2_500 { Ok(()) } else { Err(subscription.count()) };
+        wait::until("2,500 messages", Duration::from_secs(10), count).expect("received");
+        assert_eq!(subscription.repeated(), 1);
         flood::pull(&server.url(), "EVENTS", 2_499, 500).expect("read through a durable consumer");
         let unread = client.block_on(client.stream("EVENTS").expect("the stream").consumer_info("raw")).expect("known");
         assert_eq!((unread.num_ack_pending, unread.num_pending), (0, 0));

@@ -1,4 +1,6 @@
-//! Waiting on levels: never a sleep that hopes, always a condition with a bound that tells what it last saw.
+//! Waits for conditions by polling, instead of sleeping for a fixed time.
+//!
+//! Every wait has a timeout, and its error includes the last observed state.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,14 +10,15 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{Trouble, ensure};
 
-/// Pauses between two looks, for cheap ones and at most: short against a person, long against a core.
+/// Bounds for the polling interval, which grows with the cost of a poll. Both are too short for a user to notice and
+/// long enough not to occupy a core.
 const PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_millis(300);
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// From now on Ctrl-C and SIGTERM end every wait of this process with an error: what was started is then ended in order, and
-/// the folder removed.
+/// Makes every wait in this process fail after Ctrl-C or SIGTERM, so that child processes and temporary directories are
+/// cleaned up as the error propagates.
 pub(crate) fn end_on_interrupt() {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
     let signals = runtime.block_on(async { (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) });
@@ -28,50 +31,53 @@ pub(crate) fn end_on_interrupt() {
     });
 }
 
-/// An error after such a signal; for loops that do not wait.
+/// Returns an error if Ctrl-C or SIGTERM was received. Call it in loops that do not wait.
 pub fn interrupted() -> Result<(), Trouble> {
     ensure(!INTERRUPTED.load(Ordering::Relaxed), || "interrupted")
 }
 
-/// Looks until `look` answers `Ok`, at most for `bound`. `look` answers `Err` with what it saw instead.
+/// Calls `poll` until it returns `Ok` or `timeout` expires. `poll` describes the current state in its `Err`.
 pub fn until<T, E: Display>(
     what: impl Into<String>,
-    bound: Duration,
-    mut look: impl FnMut() -> Result<T, E>,
+    timeout: Duration,
+    mut poll: impl FnMut() -> Result<T, E>,
 ) -> Result<T, Trouble> {
-    let deadline = Instant::now() + bound;
+    let deadline = Instant::now() + timeout;
     loop {
         interrupted()?;
-        let begun = Instant::now();
-        match look() {
+        let start = Instant::now();
+        match poll() {
             Ok(value) => return Ok(value),
             Err(last) if Instant::now() >= deadline => {
-                let (what, bound) = (what.into(), bound.as_secs_f64());
-                return Err(Trouble::failed(format!("{what}: not within {bound} s, last seen: {last}")));
+                let (what, timeout) = (what.into(), timeout.as_secs_f64());
+                return Err(Trouble::failed(format!(
+                    "timed out after {timeout} s waiting for {what:?}; last seen: {last}"
+                )));
             }
-            // a look that is a command costs more than this pause: most of the time belongs to who is waited for
+            // A poll may run a command. Sleep longer after expensive polls to leave the CPU to the process being waited
+            // for.
             Err(_) => {
-                let pause = (4 * begun.elapsed()).clamp(PAUSE, LONGEST_PAUSE);
+                let pause = (4 * start.elapsed()).clamp(PAUSE, LONGEST_PAUSE);
                 std::thread::sleep(pause.min(deadline.saturating_duration_since(Instant::now())));
             }
         }
     }
 }
 
-/// Looks until `look` answers the same value for `calm`: nothing moves any more. Answers that value.
+/// Calls `poll` until it has returned the same value for `stable_for`, and returns that value.
 pub fn until_still<T: PartialEq + Display>(
     what: impl Into<String>,
-    calm: Duration,
-    bound: Duration,
-    mut look: impl FnMut() -> T,
+    stable_for: Duration,
+    timeout: Duration,
+    mut poll: impl FnMut() -> T,
 ) -> Result<T, Trouble> {
-    let (mut last, mut since) = (look(), Instant::now());
-    until(what, bound, || {
-        let now = look();
+    let (mut last, mut since) = (poll(), Instant::now());
+    until(what, timeout, || {
+        let now = poll();
         if now != last {
             (last, since) = (now, Instant::now());
         }
-        ensure(since.elapsed() >= calm, || last.to_string())
+        ensure(since.elapsed() >= stable_for, || last.to_string())
     })?;
     Ok(last)
 }
@@ -81,35 +87,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_that_never_comes_is_told_with_what_was_seen() {
-        let mut looks = 0;
-        let late = until("nine", Duration::from_millis(50), || {
-            looks += 1;
-            Err::<(), _>(format!("look {looks}"))
+    fn timeout_reports_last_observed_state() {
+        let mut polls = 0;
+        let result = until("nine", Duration::from_millis(50), || {
+            polls += 1;
+            Err::<(), _>(format!("poll {polls}"))
         });
-        let text = late.expect_err("it never comes").to_string();
-        assert!(text.starts_with("nine: not within 0.05 s, last seen: look "), "{text}");
+        let text = result.expect_err("the condition is never met").to_string();
+        assert!(text.starts_with("timed out after 0.05 s waiting for \"nine\"; last seen: poll "), "{text}");
     }
 
     #[test]
-    fn a_level_is_answered_with_its_value() {
-        let mut looks = 0;
-        let found = until("third look", Duration::from_secs(5), || {
-            looks += 1;
-            if looks == 3 { Ok(looks) } else { Err(looks) }
+    fn until_returns_polled_value() {
+        let mut polls = 0;
+        let found = until("the third poll", Duration::from_secs(5), || {
+            polls += 1;
+            if polls == 3 { Ok(polls) } else { Err(polls) }
         });
-        assert_eq!(found.expect("the third look is the one"), 3);
+        assert_eq!(found.expect("the third poll succeeds"), 3);
     }
 
     #[test]
-    fn stillness_begins_with_the_last_change() {
-        let mut looks = 0;
-        let calm = Duration::from_millis(40);
-        let still = until_still("still", calm, Duration::from_secs(5), || {
-            looks += 1;
-            looks.min(5)
+    fn stable_period_starts_at_last_change() {
+        let mut polls = 0;
+        let stable_for = Duration::from_millis(40);
+        let stable = until_still("a stable value", stable_for, Duration::from_secs(5), || {
+            polls += 1;
+            polls.min(5)
         });
-        assert_eq!(still.expect("it rests at five"), 5);
-        assert!(looks > 5, "{looks}");
+        assert_eq!(stable.expect("the value stops at five"), 5);
+        assert!(polls > 5, "{polls}");
     }
 }

@@ -1,4 +1,4 @@
-//! A folder of its own for a run, removed at the end; kept after a panic, so that there is something to look at.
+//! A temporary directory for one run.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::{Trouble, cannot};
 
-/// A folder that belongs to one run.
+/// A temporary directory. It is removed on drop, except during a panic, when it is kept for debugging.
 #[derive(Debug)]
 pub struct Workdir {
     path: PathBuf,
@@ -15,12 +15,13 @@ pub struct Workdir {
 }
 
 impl Workdir {
-    /// Makes `{temporary folder}/outboxd-{purpose}-{pid}-{n}`, readable by its owner only.
+    /// Creates `$TMPDIR/outboxd-{purpose}-{pid}-{n}` with mode 0700.
     pub fn new(purpose: &str) -> Result<Self, Trouble> {
         Self::numbered(&std::env::temp_dir(), &format!("outboxd-{purpose}-{}", std::process::id()))
     }
 
-    /// A folder inside of it that goes earlier, so that a bench needs the space of one run only.
+    /// Creates a subdirectory that is removed on its own drop, so a benchmark needs disk space for only one run at a
+    /// time.
     pub(crate) fn inner(&self, name: &str) -> Result<Self, Trouble> {
         Self::numbered(&self.path, name)
     }
@@ -33,7 +34,7 @@ impl Workdir {
                 Ok(()) => return Ok(Self { path, keep: false }),
                 Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => continue,
                 Err(e) => {
-                    let step = format!("make the folder {} (`TMPDIR` names another place)", path.display());
+                    let step = format!("create directory {} (set `TMPDIR` to use another location)", path.display());
                     return Err(cannot(step)(e));
                 }
             }
@@ -44,7 +45,7 @@ impl Workdir {
         &self.path
     }
 
-    /// The folder stays when this is dropped.
+    /// Keeps the directory on drop.
     pub fn keep(&mut self) {
         self.keep = true;
     }
@@ -56,18 +57,18 @@ impl Drop for Workdir {
             return;
         }
         if std::thread::panicking() {
-            eprintln!("kept for a look: {}", self.path.display());
+            eprintln!("kept for debugging: {}", self.path.display());
             return;
         }
-        // a folder in the temporary folder that cannot be removed harms nobody
+        // A leftover temporary directory is harmless.
         let _ = std::fs::remove_dir_all(&self.path);
     }
 }
 
-/// Waits until the file system of this folder has written everything: what was prepared is no part of a measurement.
-pub fn settle_disk(folder: &Path) -> Result<(), Trouble> {
-    let written = std::fs::File::open(folder).and_then(|folder| Ok(rustix::fs::syncfs(&folder)?));
-    written.map_err(cannot(format!("write {} to its disk", folder.display())))
+/// Flushes the file system that contains `dir`, so that writes from the setup do not affect a measurement.
+pub fn settle_disk(dir: &Path) -> Result<(), Trouble> {
+    let written = std::fs::File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
+    written.map_err(cannot(format!("sync the file system of {}", dir.display())))
 }
 
 #[cfg(test)]
@@ -75,18 +76,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_lives_as_long_as_its_owner_unless_it_is_kept() {
-        let dir = Workdir::new("workdir").expect("a folder");
-        let gone = dir.path().to_owned();
-        std::fs::write(gone.join("file"), "x").expect("a file in it");
+    fn directory_is_removed_on_drop_unless_kept() {
+        let dir = Workdir::new("workdir").expect("a temporary directory");
+        let removed = dir.path().to_owned();
+        std::fs::write(removed.join("file"), "x").expect("a file in it");
         drop(dir);
-        assert!(!gone.exists());
+        assert!(!removed.exists());
 
-        let mut dir = Workdir::new("workdir").expect("a folder");
+        let mut dir = Workdir::new("workdir").expect("a temporary directory");
         dir.keep();
         let kept = dir.path().to_owned();
         drop(dir);
         assert!(kept.exists());
-        std::fs::remove_dir_all(kept).expect("removed by hand");
+        std::fs::remove_dir_all(kept).expect("removed");
     }
 }

@@ -1,5 +1,5 @@
-//! What an application feels that shares the file with a relay under load: its commits alone, and beside a daemon that
-//! drains a backlog.
+//! Measures how a busy relay affects an application that shares its database, by comparing commit latency with and
+//! without a daemon that drains a backlog.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,25 +17,27 @@ use crate::producer::Producer;
 use crate::proof::percentile;
 use crate::{Trouble, cannot, ensure, wait};
 
-/// Backlogs of `drain` that the relay has before it, so that it does not run dry.
+/// The backlog is this many times `--events`, so that it lasts for the whole measurement.
 const BACKLOGS: usize = 4;
 
-/// What an application does: one row a transaction, one transaction each so often.
-const PACES: [(&str, Duration); 2] = [("back to back", Duration::ZERO), ("500 a second", Duration::from_millis(2))];
+/// The application's workloads, each with one row per transaction: JSON key, description and commit interval.
+const PACES: [(&str, &str, Duration); 2] =
+    [("back_to_back", "back to back", Duration::ZERO), ("500_a_second", "500 per second", Duration::from_millis(2))];
 
-/// Beside the relay: the p50 over that of the application alone, p99, the slowest, the relay's share of the lock.
+/// Targets with the relay running: the commit p50 relative to the application alone, the p99, the maximum, and the
+/// fraction of time for which the relay holds the write lock.
 const P50: f64 = 1.5;
 const P99: Duration = Duration::from_millis(5);
 const MAX: Duration = Duration::from_millis(100);
 const LOCK: f64 = 0.15;
 
-/// The goal for the p99 applies to disks that sync within this time. On slower ones the p99 is only reported.
+/// The p99 target applies to disks that sync within this time. On slower ones the p99 is only reported.
 const FAST_SYNC: Duration = Duration::from_micros(500);
 
-/// Syncs that are timed to classify the disk.
+/// The number of syncs that are timed to classify the disk.
 const SYNCS: usize = 101;
 
-/// Commits of an application over some time.
+/// An application's commit latencies and rate.
 #[derive(Default)]
 pub(super) struct Commits {
     sorted: Vec<Duration>,
@@ -43,100 +45,112 @@ pub(super) struct Commits {
 }
 
 impl Commits {
-    /// Stops an application that has committed for `took`.
-    pub(super) fn of(application: Producer, took: Duration) -> Result<Self, Trouble> {
+    /// Stops an application that has been committing for `elapsed` and collects its latencies.
+    pub(super) fn of(application: Producer, elapsed: Duration) -> Result<Self, Trouble> {
         let sorted = application.stop_timed()?;
-        Ok(Self { per_second: rate(sorted.len(), took), sorted })
+        Ok(Self { per_second: rate(sorted.len(), elapsed), sorted })
     }
 
     fn figures(&self) -> [(&'static str, Duration); 3] {
-        [("p50", 0.5), ("p99", 0.99), ("max", 1.0)].map(|(name, share)| (name, percentile(&self.sorted, share)))
+        [("p50", 0.5), ("p99", 0.99), ("max", 1.0)].map(|(name, quantile)| (name, percentile(&self.sorted, quantile)))
     }
 
     pub(super) fn words(&self) -> String {
-        let each = self.figures().map(|(name, took)| format!("{name} {:.2} ms", millis(took)));
-        format!("{} · {} commits/s", each.join(" · "), grouped(self.per_second))
+        let parts = self.figures().map(|(name, elapsed)| format!("{name} {:.2} ms", millis(elapsed)));
+        format!("{} · {} commits/s", parts.join(" · "), grouped(self.per_second))
     }
 
     pub(super) fn json(&self) -> Value {
-        let mut figures: Map<String, Value> =
-            self.figures().map(|(name, took)| (format!("{name}_ms"), json!(millis(took)))).into_iter().collect();
-        figures.insert("commits_per_second".to_owned(), json!(self.per_second));
-        Value::Object(figures)
+        let mut results: Map<String, Value> =
+            self.figures().map(|(name, elapsed)| (format!("{name}_ms"), json!(millis(elapsed)))).into_iter().collect();
+        results.insert("commits_per_second".to_owned(), json!(self.per_second));
+        Value::Object(results)
     }
 }
 
-pub(super) fn impact(ground: &Ground<'_>) -> Result<Value, Trouble> {
-    PACES.into_iter().map(|(name, every)| Ok((name.replace(' ', "_"), beside(ground, name, every)?))).collect()
+pub(super) fn impact(ctx: &Ground<'_>) -> Result<Value, Trouble> {
+    PACES.into_iter().map(|(key, name, interval)| Ok((key, beside(ctx, name, interval)?))).collect()
 }
 
-fn beside(ground: &Ground<'_>, name: &str, every: Duration) -> Result<Value, Trouble> {
-    let (length, backlog) = (ground.options.duration / 2, ground.options.events * BACKLOGS);
-    ground.heading_on_servers(&format!(
-        "impact: an application that commits one row a transaction, {name}, beside a drain of {} events, {:.0} s",
+fn beside(ctx: &Ground<'_>, name: &str, interval: Duration) -> Result<Value, Trouble> {
+    let (duration, backlog) = (ctx.options.duration / 2, ctx.options.events * BACKLOGS);
+    ctx.heading_on_servers(&format!(
+        "impact: an application commits one row per transaction, {name}, while the relay drains {} events, {:.0} s",
         grouped(backlog as f64),
-        length.as_secs_f64()
+        duration.as_secs_f64()
     ));
-    let mut world = ground.world("impact")?;
-    let sync = sync_time(&world.node.database().with_file_name("sync-probe")).map_err(cannot("time a sync"))?;
-    world.fill(backlog, AGGREGATES)?;
-    let watcher = Watcher::open(&world.node.database())?;
-    let alone = commits(&world, "alone", every, length)?;
-    world.node.spawn()?;
-    wait::until("the first event published", Duration::from_secs(30), || ensure(watcher.published()? > 0, || "none"))?;
-    let daemon = world.node.daemon()?.id();
-    let (before, cpu, begun) = (watcher.published()?, world.node.cpu_seconds()?, Instant::now());
-    let watch = LockShare::watch(&world.node.database(), daemon)?;
-    let beside = commits(&world, "beside", every, length)?;
-    let is_left = !watcher.drained_after(0)?;
-    ensure(is_left, || "the backlog was gone before the end: give more --events or a shorter --duration")?;
-    let share = watch.share()?;
-    let took = begun.elapsed();
-    let cpu = world.node.cpu_seconds()? - cpu;
-    let drained = watcher.published()? - before;
-    world.node.stop_well()?;
-    let drain_rate = rate(drained, took);
-    ground.figure("a sync", &format!("{:.2} ms", millis(sync)), "median, after appending one page");
-    ground.figure("alone", "", &alone.words());
-    ground.figure("beside", "", &beside.words());
-    let [(_, p50), (_, p99), (_, max)] = beside.figures();
+    let mut fixture = ctx.world("impact")?;
+    let sync = sync_time(&fixture.node.database().with_file_name("sync-probe")).map_err(cannot("time a sync"))?;
+    fixture.fill(backlog, AGGREGATES)?;
+    let probe = Watcher::open(&fixture.node.database())?;
+    let alone = commits(&fixture, "alone", interval, duration)?;
+    fixture.node.spawn()?;
+    wait::until("the first event to be published", Duration::from_secs(30), || {
+        ensure(probe.published()? > 0, || "none")
+    })?;
+    let daemon = fixture.node.daemon()?.id();
+    let (before, cpu, start) = (probe.published()?, fixture.node.cpu_seconds()?, Instant::now());
+    let sampler = LockShare::watch(&fixture.node.database(), daemon)?;
+    let with_relay = commits(&fixture, "beside", interval, duration)?;
+    let has_backlog = !probe.drained_after(0)?;
+    ensure(has_backlog, || "the backlog drained before the measurement ended; increase --events or reduce --duration")?;
+    let lock_fraction = sampler.share()?;
+    let elapsed = start.elapsed();
+    let cpu = fixture.node.cpu_seconds()? - cpu;
+    let drained = probe.published()? - before;
+    fixture.node.stop_well()?;
+    let drain_rate = rate(drained, elapsed);
+    ctx.figure("fsync", &format!("{:.2} ms", millis(sync)), "median, after appending one page");
+    ctx.figure("commits without relay", "", &alone.words());
+    ctx.figure("commits with relay", "", &with_relay.words());
+    let [(_, p50), (_, p99), (_, max)] = with_relay.figures();
     let ratio = p50.as_secs_f64() / alone.figures()[0].1.as_secs_f64();
-    ground.goal("p50 beside / alone", &format!("{ratio:.2}"), "at most 1.5", ratio <= P50);
+    ctx.goal("p50 with / without relay", &format!("{ratio:.2}"), "at most 1.5", ratio <= P50);
     let p99_text = format!("{:.2} ms", millis(p99));
     if sync <= FAST_SYNC {
-        ground.goal("p99 beside", &p99_text, "below 5 ms", p99 < P99);
+        ctx.goal("p99 with relay", &p99_text, "below 5 ms", p99 < P99);
     } else {
-        ground.figure("p99 beside", &p99_text, "no goal on a disk whose sync takes more than 0.5 ms");
+        ctx.figure("p99 with relay", &p99_text, "no target, because fsync takes more than 0.5 ms on this disk");
     }
-    ground.goal("slowest beside", &format!("{:.1} ms", millis(max)), "at most 100 ms", max <= MAX);
-    ground.goal("lock held by the relay", &format!("{:.1} %", share * 100.0), "below 15 % of the time", share < LOCK);
-    let note = format!("CPU {:.1} us an event, those of the application included", each(cpu, drained));
-    ground.figure("drained meanwhile", &per_second(drain_rate), &note);
+    ctx.goal("max with relay", &format!("{:.1} ms", millis(max)), "at most 100 ms", max <= MAX);
+    ctx.goal(
+        "write lock held by the relay",
+        &format!("{:.1} %", lock_fraction * 100.0),
+        "below 15 % of the time",
+        lock_fraction < LOCK,
+    );
+    let note = format!("CPU {:.1} us/event, including the application's events", each(cpu, drained));
+    ctx.figure("drain rate", &per_second(drain_rate), &note);
     Ok(json!({
-        "payload_bytes": PAYLOAD, "alone": alone.json(), "beside": beside.json(), "p50_ratio": ratio,
-        "lock_share": share, "drained_per_second": drain_rate, "cpu_us_per_event": each(cpu, drained),
+        "payload_bytes": PAYLOAD, "alone": alone.json(), "beside": with_relay.json(), "p50_ratio": ratio,
+        "lock_share": lock_fraction, "drained_per_second": drain_rate, "cpu_us_per_event": each(cpu, drained),
         "sync_ms": millis(sync),
     }))
 }
 
-/// The median time to sync an appended page, measured with a temporary file at `path`.
+/// Returns the median time to sync an appended page, measured with a temporary file at `path`.
 fn sync_time(path: &Path) -> std::io::Result<Duration> {
     let mut file = File::create_new(path)?;
     let mut times = Vec::with_capacity(SYNCS);
     for _ in 0..SYNCS {
         file.write_all(&[1; 4_096])?;
-        let begun = Instant::now();
+        let start = Instant::now();
         file.sync_data()?;
-        times.push(begun.elapsed());
+        times.push(start.elapsed());
     }
     std::fs::remove_file(path)?;
     times.sort_unstable();
     Ok(percentile(&times, 0.5))
 }
 
-/// Lets an application commit for `length`.
-pub(super) fn commits(world: &BenchWorld, name: &str, every: Duration, length: Duration) -> Result<Commits, Trouble> {
-    let application = world.neighbour(name, every)?;
-    rest(length)?;
-    Commits::of(application, length)
+/// Runs an application for `duration` and returns its commit statistics.
+pub(super) fn commits(
+    fixture: &BenchWorld,
+    name: &str,
+    interval: Duration,
+    duration: Duration,
+) -> Result<Commits, Trouble> {
+    let application = fixture.neighbour(name, interval)?;
+    rest(duration)?;
+    Commits::of(application, duration)
 }

@@ -1,4 +1,4 @@
-//! How fast events come in by HTTP, beside the same batches inserted by a program that opens the file.
+//! Measures the rate of HTTP ingest. The baseline inserts the same batches directly into the database.
 
 use std::path::Path;
 use std::time::Instant;
@@ -10,81 +10,85 @@ use crate::bench::report::{grouped, per_second};
 use crate::bench::{AGGREGATES, Ground, PAYLOAD, each, median, rate};
 use crate::{Trouble, ensure, wait};
 
-/// Events of one request, and of one transaction of the program beside it.
+/// Events per request, and per transaction of the baseline.
 const BATCH: usize = 500;
 
-pub(super) fn ingest(ground: &Ground<'_>) -> Result<Value, Trouble> {
-    let events = ground.options.events;
-    ground.heading(&format!(
-        "ingest: {} events of {PAYLOAD} bytes, {BATCH} a request of NDJSON, one connection, synchronous=full, relay off",
+pub(super) fn ingest(ctx: &Ground<'_>) -> Result<Value, Trouble> {
+    let events = ctx.options.events;
+    ctx.heading(&format!(
+        "ingest: {} events of {PAYLOAD} bytes, {BATCH} per NDJSON request, one connection, synchronous=full, relay off",
         grouped(events as f64)
     ));
-    let mut all = Generator::new("asset", AGGREGATES).sized(PAYLOAD);
-    let batches: Vec<Vec<NewEvent>> = (0..events.div_ceil(BATCH)).map(|_| all.take(BATCH)).collect();
+    let mut generator = Generator::new("asset", AGGREGATES).sized(PAYLOAD);
+    let batches: Vec<Vec<NewEvent>> = (0..events.div_ceil(BATCH)).map(|_| generator.take(BATCH)).collect();
     let (mut http, mut direct, mut cpu) = (vec![], vec![], vec![]);
-    for round in 1..=ground.options.rounds.max(1) {
-        let (one, used) = by_http(ground, &batches)?;
-        let other = by_insert(ground, &batches)?;
-        ground.figure(&format!("round {round}"), &per_second(one), &format!("direct insert {}", per_second(other)));
-        http.push(one);
-        direct.push(other);
-        cpu.push(used);
+    for round in 1..=ctx.options.rounds.max(1) {
+        let (http_rate, cpu_used) = by_http(ctx, &batches)?;
+        let direct_rate = by_insert(ctx, &batches)?;
+        ctx.figure(
+            &format!("round {round}"),
+            &per_second(http_rate),
+            &format!("direct insert {}", per_second(direct_rate)),
+        );
+        http.push(http_rate);
+        direct.push(direct_rate);
+        cpu.push(cpu_used);
     }
     let ratios: Vec<f64> = http.iter().zip(&direct).map(|(h, d)| h / d).collect();
-    let (rate, beside, ratio) = (median(&http), median(&direct), median(&ratios));
-    let goal = "10,000 ev/s, from the first request to the last answer";
-    ground.goal("HTTP, median", &per_second(rate), goal, rate >= 10_000.0);
-    let note = format!("the same batches, {BATCH} a transaction, no HTTP");
-    ground.figure("direct insert, median", &per_second(beside), &note);
-    ground.goal("HTTP / direct", &format!("{:.0} %", ratio * 100.0), "70 %, median of the rounds", ratio >= 0.7);
-    ground.figure("CPU of the daemon", &format!("{:.1} us", median(&cpu)), "an event");
+    let (rate, direct_median, ratio) = (median(&http), median(&direct), median(&ratios));
+    let target = "at least 10,000 ev/s, from the first request to the last response";
+    ctx.goal("HTTP, median", &per_second(rate), target, rate >= 10_000.0);
+    let note = format!("the same batches, {BATCH} per transaction, no HTTP");
+    ctx.figure("direct insert, median", &per_second(direct_median), &note);
+    ctx.goal("HTTP / direct", &format!("{:.0} %", ratio * 100.0), "at least 70 %, median of the rounds", ratio >= 0.7);
+    ctx.figure("daemon CPU", &format!("{:.1} us", median(&cpu)), "per event");
     Ok(json!({
         "events": batches.len() * BATCH, "payload_bytes": PAYLOAD, "batch": BATCH,
         "rounds": { "http": http, "direct": direct },
-        "events_per_second": rate, "direct_per_second": beside, "ratio_to_direct": ratio,
+        "events_per_second": rate, "direct_per_second": direct_median, "ratio_to_direct": ratio,
         "cpu_us_per_event": median(&cpu),
     }))
 }
 
-fn by_http(ground: &Ground<'_>, batches: &[Vec<NewEvent>]) -> Result<(f64, f64), Trouble> {
+fn by_http(ctx: &Ground<'_>, batches: &[Vec<NewEvent>]) -> Result<(f64, f64), Trouble> {
     let bodies: Vec<String> = batches.iter().map(|batch| lines(batch)).collect();
-    let mut world = ground.world("ingest")?;
-    world.node.set("relay.enabled", false).set("http.listen", "127.0.0.1:0");
-    world.node.start()?;
-    let mut connection = world.node.http_with_key()?;
-    let (before, begun) = (world.node.cpu_seconds()?, Instant::now());
+    let mut fixture = ctx.world("ingest")?;
+    fixture.node.set("relay.enabled", false).set("http.listen", "127.0.0.1:0");
+    fixture.node.start()?;
+    let mut connection = fixture.node.http_with_key()?;
+    let (before, start) = (fixture.node.cpu_seconds()?, Instant::now());
     for body in &bodies {
         wait::interrupted()?;
-        let answer = connection.post("/v1/events", "application/x-ndjson", body)?;
-        let created = answer.body.matches("\"result\":\"created\"").count();
-        let taken = answer.status == 200 && created == BATCH;
-        ensure(taken, || format!("{created} of {BATCH} lines were taken, status {}", answer.status))?;
+        let response = connection.post("/v1/events", "application/x-ndjson", body)?;
+        let created = response.body.matches("\"result\":\"created\"").count();
+        let is_accepted = response.status == 200 && created == BATCH;
+        ensure(is_accepted, || format!("{created} of {BATCH} events were accepted, HTTP status {}", response.status))?;
     }
-    let took = begun.elapsed();
-    let used = world.node.cpu_seconds()? - before;
-    let events = counted(&world.node.database(), batches)?;
-    Ok((rate(events, took), each(used, events)))
+    let elapsed = start.elapsed();
+    let cpu_used = fixture.node.cpu_seconds()? - before;
+    let events = counted(&fixture.node.database(), batches)?;
+    Ok((rate(events, elapsed), each(cpu_used, events)))
 }
 
-fn by_insert(ground: &Ground<'_>, batches: &[Vec<NewEvent>]) -> Result<f64, Trouble> {
-    let world = ground.world("insert")?;
-    let mut connection = application::open(&world.node.database())?;
-    let begun = Instant::now();
+fn by_insert(ctx: &Ground<'_>, batches: &[Vec<NewEvent>]) -> Result<f64, Trouble> {
+    let fixture = ctx.world("insert")?;
+    let mut connection = application::open(&fixture.node.database())?;
+    let start = Instant::now();
     for batch in batches {
         wait::interrupted()?;
         application::insert_all(&mut connection, batch)?;
     }
-    let took = begun.elapsed();
-    Ok(rate(counted(&world.node.database(), batches)?, took))
+    let elapsed = start.elapsed();
+    Ok(rate(counted(&fixture.node.database(), batches)?, elapsed))
 }
 
 fn lines(batch: &[NewEvent]) -> String {
     batch.iter().flat_map(|event| [event.payload.as_str(), "\n"]).collect()
 }
 
-/// The number of events, which all have to be there.
+/// Checks that all events were inserted and returns their number.
 fn counted(database: &Path, batches: &[Vec<NewEvent>]) -> Result<usize, Trouble> {
-    let (there, wanted) = (application::count(database, "pending")?, batches.len() * BATCH);
-    ensure(there == wanted as i64, || format!("{there} of {wanted} events are there"))?;
-    Ok(wanted)
+    let (inserted, expected) = (application::count(database, "pending")?, batches.len() * BATCH);
+    ensure(inserted == expected as i64, || format!("{inserted} of {expected} events were inserted"))?;
+    Ok(expected)
 }

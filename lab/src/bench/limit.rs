@@ -1,4 +1,4 @@
-//! The limit that SQLite sets: the relay's own reads, leases and settlements of a backlog, with nothing published.
+//! The SQLite baseline: runs the relay's own reads, leases and row updates on a backlog without publishing anything.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,11 +12,13 @@ use outboxd_core::sqlite::connection::{self, Access, Settings, Synchronous};
 use outboxd_core::sqlite::error::{Result, Step};
 use outboxd_core::sqlite::wal;
 
-/// Rows and bytes that a relay leases at a time by default: two batches for its one publisher.
+/// The rows and bytes that the relay leases at a time by default, which is two batches for its single publisher.
 const BATCH: Share = Share { publisher: 0, publishers: 1, rows: 1_024, bytes: 8 << 20 };
 
-/// Leases and settles every pending row as cheaply as the relay can: one connection reads, one writes, and a lease and a settlement
-/// share one commit and its sync. Answers the time it took.
+/// Leases every pending row and marks it as published, and returns the elapsed time.
+///
+/// This is the relay's best case: one connection reads, another writes, and each lease shares a commit and its sync
+/// with the row updates.
 pub(super) fn lease_and_settle(database: &Path, events: usize) -> Result<Duration, Trouble> {
     let open = |access| connection::open(database, access, &Settings::default()).map(|opened| opened.conn);
     let reader = open(Access::Read)?;
@@ -25,8 +27,8 @@ pub(super) fn lease_and_settle(database: &Path, events: usize) -> Result<Duratio
     connection::set_synchronous(&writer, Synchronous::Full)?;
     let epoch = lease::current_epoch(&writer)?.unwrap_or_default();
 
-    let begun = Instant::now();
-    let (mut cursor, mut settled) = (0, 0);
+    let start = Instant::now();
+    let (mut cursor, mut recorded) = (0, 0);
     loop {
         let ahead = rows::read_ahead(&*reader.unchecked_transaction().step("begin to read")?, BATCH, cursor)?;
         cursor = ahead.cursor;
@@ -59,7 +61,7 @@ pub(super) fn lease_and_settle(database: &Path, events: usize) -> Result<Duratio
                 finished: vec![grant.token],
                 unknown: Vec::new(),
             };
-            settled += owned(lease::settle(&tx, &request)?)?;
+            recorded += owned(lease::settle(&tx, &request)?)?;
             if wal::commit_only(tx)?.is_some_and(|logged| logged.pages >= wal::PAGES_ALONE) {
                 wal::write_back(&writer);
             }
@@ -68,27 +70,27 @@ pub(super) fn lease_and_settle(database: &Path, events: usize) -> Result<Duratio
             break;
         }
     }
-    let took = begun.elapsed();
-    ensure(settled == events, || format!("{settled} of {events} rows were settled"))?;
-    Ok(took)
+    let elapsed = start.elapsed();
+    ensure(recorded == events, || format!("{recorded} of {events} rows were marked as published"))?;
+    Ok(elapsed)
 }
 
-/// Looks `times` for new rows behind `after`, where there are none, as a publisher does that is woken for nothing;
-/// answers the time it took.
+/// Polls `times` times for rows after `after`, like a publisher after a spurious wakeup, and returns the elapsed time.
+/// Fails if there are any.
 pub(super) fn poll(database: &Path, after: Seq, times: u32) -> Result<Duration, Trouble> {
     let reader = connection::open(database, Access::Read, &Settings::default())?.conn;
-    let begun = Instant::now();
+    let start = Instant::now();
     for _ in 0..times {
         let ahead = rows::read_ahead(&reader, BATCH, after)?;
-        ensure(ahead.rows.is_empty() && !ahead.more, || "there are new rows where nobody writes any")?;
+        ensure(ahead.rows.is_empty() && !ahead.more, || "an idle poll found unexpected rows")?;
     }
-    Ok(begun.elapsed())
+    Ok(start.elapsed())
 }
 
 fn owned<T>(fenced: Fenced<T>) -> Result<T, Trouble> {
     match fenced {
         Fenced::Applied(value) => Ok(value),
-        Fenced::Lost => Err(Trouble::failed("somebody else took the relay over in a database of our own")),
+        Fenced::Lost => Err(Trouble::failed("another relay took over the benchmark database")),
     }
 }
 
@@ -103,30 +105,31 @@ mod tests {
     use outboxd_core::schema;
 
     #[test]
-    fn every_row_of_a_backlog_is_leased_and_settled_once() {
-        let dir = Workdir::new("limit").expect("a folder");
+    fn every_row_is_leased_and_recorded_once() {
+        let dir = Workdir::new("limit").expect("a temporary directory");
         let database = dir.path().join("app.db");
         schema::init(&database, "plant-a", false).expect("tables");
-        let record = dir.path().join("record");
-        let mut application = Application::open(&database, &record, &Ledger::default()).expect("an application");
+        let id_log = dir.path().join("record");
+        let mut application = Application::open(&database, &id_log, &Ledger::default()).expect("an application");
         application.commit(&Generator::new("asset", AGGREGATES).sized(PAYLOAD).take(2_000)).expect("committed");
-        let took = lease_and_settle(&database, 2_000).expect("settled");
-        assert!(took > Duration::ZERO);
+        let elapsed = lease_and_settle(&database, 2_000).expect("recorded");
+        assert!(elapsed > Duration::ZERO);
         assert_eq!(application::count(&database, "published").expect("readable"), 2_000);
         assert_eq!(application::number(&database, "SELECT count(*) FROM outboxd_leases").expect("readable"), 0);
-        assert!(lease_and_settle(&database, 1).is_err(), "nothing is left to settle");
+        assert!(lease_and_settle(&database, 1).is_err(), "no rows are left");
         assert!(poll(&database, 0, 3).expect("polled") > Duration::ZERO);
         application.commit(&Generator::new("more", 1).take(1)).expect("committed");
-        assert!(poll(&database, 0, 1).is_err(), "a poll that finds something is none");
+        assert!(poll(&database, 0, 1).is_err(), "a poll that finds rows must fail");
     }
 
     #[test]
-    fn an_error_of_the_store_is_told_with_its_cause() {
-        let dir = Workdir::new("cause").expect("a folder");
+    fn store_error_includes_cause() {
+        let dir = Workdir::new("cause").expect("a temporary directory");
         let database = dir.path().join("app.db");
-        let made = Connection::open(&database).and_then(|db| db.execute_batch("CREATE TABLE assets (asset_id TEXT)"));
-        made.expect("a database without an outbox");
-        let told = poll(&database, 0, 1).expect_err("there is nothing to poll").to_string();
-        assert!(told.contains("no such table: outbox_events"), "{told}");
+        let created =
+            Connection::open(&database).and_then(|db| db.execute_batch("CREATE TABLE assets (asset_id TEXT)"));
+        created.expect("a database without an outbox");
+        let message = poll(&database, 0, 1).expect_err("there is nothing to poll").to_string();
+        assert!(message.contains("no such table: outbox_events"), "{message}");
     }
 }

@@ -1,5 +1,5 @@
-//! The most memory that a daemon ever has: while rows of nearly a megabyte are drained, and while very many small ones
-//! are. Its reads are bounded by bytes (`relay.batch_bytes`), not by rows alone.
+//! Measures the daemon's peak memory while it drains rows of almost a megabyte, and a very large number of small rows.
+//! Memory should stay flat because reads are limited by bytes (`relay.batch_bytes`) as well as by rows.
 
 use serde_json::{Value, json};
 
@@ -9,32 +9,32 @@ use crate::bench::drain::drain_world;
 use crate::bench::report::{grouped, per_second};
 use crate::bench::{AGGREGATES, Ground, PAYLOAD, each, rate};
 
-/// Large rows, and the bytes of each: just below what a server takes by default.
+/// The number and size of the large rows. The size is just below the server's default `max_payload`.
 const LARGE: usize = 400;
 const LARGE_BYTES: usize = 900 * 1_024;
 
-/// The most that a daemon may have resident.
+/// The target for peak resident memory.
 const GOAL: f64 = 64.0;
 
-pub(super) fn memory(ground: &Ground<'_>) -> Result<Value, Trouble> {
+pub(super) fn memory(ctx: &Ground<'_>) -> Result<Value, Trouble> {
     Ok(json!({
-        "large": backlog(ground, LARGE, LARGE, LARGE_BYTES)?,
-        "small": backlog(ground, ground.options.pending, AGGREGATES, PAYLOAD)?,
+        "large": backlog(ctx, LARGE, LARGE, LARGE_BYTES)?,
+        "small": backlog(ctx, ctx.options.pending, AGGREGATES, PAYLOAD)?,
     }))
 }
 
-fn backlog(ground: &Ground<'_>, rows: usize, aggregates: usize, bytes: usize) -> Result<Value, Trouble> {
+fn backlog(ctx: &Ground<'_>, rows: usize, aggregates: usize, bytes: usize) -> Result<Value, Trouble> {
     let (count, size) = (grouped(rows as f64), grouped(bytes as f64));
-    ground.heading_on_servers(&format!("memory: {count} pending rows of {size} bytes, batch = 512"));
-    let mut world = ground.world("memory")?;
-    world.node.set("relay.batch", 512);
-    world.node.write_config()?;
-    world.fill_with(&mut Generator::new("asset", aggregates).sized(bytes), rows)?;
-    let drained = drain_world(&mut world)?;
+    ctx.heading_on_servers(&format!("memory: {count} pending rows of {size} bytes, batch = 512"));
+    let mut fixture = ctx.world("memory")?;
+    fixture.node.set("relay.batch", 512);
+    fixture.node.write_config()?;
+    fixture.fill_with(&mut Generator::new("asset", aggregates).sized(bytes), rows)?;
+    let drained = drain_world(&mut fixture)?;
     let peak = drained.peak as f64 / f64::from(1 << 20);
-    ground.goal("peak resident", &format!("{peak:.1} MiB"), "below 64 MiB", peak < GOAL);
+    ctx.goal("peak resident memory", &format!("{peak:.1} MiB"), "below 64 MiB", peak < GOAL);
     let (rate, cpu) = (rate(rows, drained.took), each(drained.cpu, rows));
-    ground.figure("drained", &per_second(rate), &format!("CPU {cpu:.1} us an event"));
+    ctx.figure("drain rate", &per_second(rate), &format!("CPU {cpu:.1} us/event"));
     Ok(json!({
         "rows": rows, "payload_bytes": bytes, "peak_resident_mib": peak,
         "events_per_second": rate, "cpu_us_per_event": cpu,

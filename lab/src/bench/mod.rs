@@ -1,7 +1,9 @@
-//! `outboxd bench`: rates and latencies on this machine, each beside a limit measured in the same run.
+//! `outboxd bench`: measures throughput and latency on this machine, and compares them with baselines from the same
+//! run.
 //!
-//! A shared machine is noisy: what is compared runs in turn (A B C, A B C, ..) and the medians stand in the result; a
-//! ratio says more than a rate. Daemons are child processes of the same executable, the nats-server is our own.
+//! Shared machines are noisy, so the variants being compared are interleaved (A B C, A B C, ...) and medians are
+//! reported. Ratios are more reliable than absolute rates. The daemons are child processes of this executable, and the
+//! benchmark starts its own nats-servers.
 
 mod drain;
 mod flatness;
@@ -26,68 +28,69 @@ pub use crate::history::History;
 pub use world::Setting;
 use world::{BenchWorld, Ground};
 
-/// Measures, prints the figures and answers them for the JSON.
+/// Runs a benchmark, prints its results and returns them as JSON.
 type Run = fn(&Ground<'_>) -> Result<Value, Trouble>;
 
-/// What can be measured: its name in the JSON, and what measures it.
+/// A benchmark: its key in the JSON output and the function that runs it.
 #[derive(Clone, Copy, Debug)]
 pub struct Measure(&'static str, Run);
 
 impl Measure {
-    /// Drain rate of a backlog beside raw publishing and beside lease + settle alone.
+    /// Drain rate of a backlog, compared with publishing alone and with the database work alone.
     pub const DRAIN: Self = Self("drain", drain::drain);
-    /// Drain rate of a backlog of one single aggregate beside raw batches.
+    /// Drain rate of a single aggregate's backlog, compared with plain atomic batches.
     pub const ONE_AGGREGATE: Self = Self("one_aggregate", drain::one_aggregate);
-    /// From the commit of another process to the stream, beside the round trip of a raw publish.
+    /// Latency from another process's commit to the stream, compared with the round trip of a plain publish.
     pub const LATENCY: Self = Self("latency", latency::latency);
-    /// CPU and system calls of an event where there are few, beside the application's own commit.
+    /// CPU time and system calls per event at low rates, compared with the application's own commit.
     pub const TRICKLE: Self = Self("trickle", trickle::trickle);
-    /// From the instant of a scheduled event to the stream.
+    /// Delay from a scheduled event's due time to the stream.
     pub const SCHEDULED: Self = Self("scheduled", latency::scheduled);
-    /// Drain rate and poll cost with a long history beside those without one.
+    /// Drain rate and polling cost with and without a long history.
     pub const FLATNESS: Self = Self("flatness", flatness::flatness);
-    /// Commits of an application beside the relay, and alone.
+    /// An application's commit latency with and without a busy relay.
     pub const IMPACT: Self = Self("impact", impact::impact);
-    /// How long retention holds the lock, and the commits of an application beside it.
+    /// How long retention holds the write lock, and its effect on an application's commits.
     pub const RETENTION: Self = Self("retention", retention::retention);
-    /// Memory while large rows, and many rows, are drained.
+    /// Peak memory while draining large rows and many rows.
     pub const MEMORY: Self = Self("memory", memory::memory);
-    /// CPU and memory of a daemon with nothing to do.
+    /// CPU and memory use of an idle daemon.
     pub const IDLE: Self = Self("idle", latency::idle);
-    /// Rate at which a second node applies.
+    /// Rate at which a second node applies events.
     pub const INBOX: Self = Self("inbox", inbox::inbox);
-    /// Rate at which events come in by HTTP, beside the same inserts.
+    /// Rate of HTTP ingest, compared with direct inserts.
     pub const INGEST: Self = Self("ingest", ingest::ingest);
 }
 
-/// What is measured and how.
+/// Options for [`run`].
 #[derive(Clone, Debug)]
 pub struct BenchOptions {
-    /// In the order in which they are run.
+    /// The benchmarks to run, in order.
     pub measures: Vec<Measure>,
-    /// How the servers keep what they ack.
+    /// The durability and replication of the nats-servers.
     pub server: Setting,
-    /// Events of a backlog.
+    /// The number of events in a backlog.
     pub events: usize,
-    /// Times that what is compared is run in turn.
+    /// How many times each comparison is repeated.
     pub rounds: usize,
-    /// Length of the latency, trickle, impact and idle measurements.
+    /// The duration of the latency, trickle, impact and idle benchmarks.
     pub duration: Duration,
-    /// What stands in the table before the backlog of `flatness`; its published rows are what `retention` removes.
+    /// The rows that precede the backlog in `flatness`. `retention` removes this many published rows.
     pub history: History,
-    /// Small pending rows of `memory`.
+    /// The number of small pending rows in `memory`.
     pub pending: usize,
-    /// One JSON object on the output, nothing else.
+    /// Whether to print only a single JSON object.
     pub json: bool,
 }
 
-/// Bytes of payload of a measured event.
+/// The payload size of a benchmark event.
 const PAYLOAD: usize = 300;
 
-/// Aggregates of a backlog.
+/// The number of aggregates in a backlog.
 const AGGREGATES: usize = 1_000;
 
-/// Measures and prints. Exit code 0: measured; 1: something went wrong; 69: no nats-server.
+/// Runs the benchmarks and prints the results. Returns the exit code: 0 on success, 69 if no nats-server is available,
+/// and 1 on any other error.
 pub fn run(options: BenchOptions) -> u8 {
     match measure(&options) {
         Ok(result) => {
@@ -96,9 +99,9 @@ pub fn run(options: BenchOptions) -> u8 {
             }
             0
         }
-        Err(trouble) => {
-            eprintln!("outboxd bench: {trouble}");
-            if matches!(trouble, Trouble::NoServer(_)) { 69 } else { 1 }
+        Err(error) => {
+            eprintln!("outboxd bench: {error}");
+            if matches!(error, Trouble::NoServer(_)) { 69 } else { 1 }
         }
     }
 }
@@ -106,28 +109,28 @@ pub fn run(options: BenchOptions) -> u8 {
 fn measure(options: &BenchOptions) -> Result<Value, Trouble> {
     wait::end_on_interrupt();
     let server = finder::nats_server()?;
-    let ground = Ground::new(options)?;
-    let about = ground.about(&server);
-    ground.introduce(&about);
-    let mut result = json!({ "about": about });
+    let ctx = Ground::new(options)?;
+    let environment = ctx.about(&server);
+    ctx.introduce(&environment);
+    let mut result = json!({ "about": environment });
     for Measure(name, run) in &options.measures {
         wait::interrupted()?;
-        result[*name] = run(&ground)?;
+        result[*name] = run(&ctx)?;
     }
     Ok(result)
 }
 
-/// What `measure` answers for each of these rates, for the JSON.
+/// Calls `measure` for each rate and collects the results in a JSON object.
 fn at_rates(per_second: &[u64], measure: impl Fn(u64) -> Result<Value, Trouble>) -> Result<Value, Trouble> {
     per_second.iter().map(|rate| Ok((format!("at_{rate}_per_second"), measure(*rate)?))).collect()
 }
 
-/// Rate of `events` in `took`, a second.
-fn rate(events: usize, took: Duration) -> f64 {
-    events as f64 / took.as_secs_f64()
+/// Returns events per second.
+fn rate(events: usize, elapsed: Duration) -> f64 {
+    events as f64 / elapsed.as_secs_f64()
 }
 
-/// Microseconds for each of `events`.
+/// Converts a total time in seconds to microseconds per event.
 fn each(seconds: f64, events: usize) -> f64 {
     seconds * 1e6 / events.max(1) as f64
 }
@@ -136,14 +139,14 @@ fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1_000.0
 }
 
-/// The middle value; the lower one of an even number.
+/// Returns the median. For an even number of values, returns the lower of the middle two.
 fn median(values: &[f64]) -> f64 {
     median_of(values, |value| *value)
 }
 
-/// The middle one of a figure that each round has.
-fn median_of<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> f64 {
-    let mut sorted: Vec<f64> = rounds.iter().map(figure).collect();
+/// Returns the median of `value` over all rounds.
+fn median_of<T>(rounds: &[T], value: impl Fn(&T) -> f64) -> f64 {
+    let mut sorted: Vec<f64> = rounds.iter().map(value).collect();
     sorted.sort_by(f64::total_cmp);
     sorted.get(sorted.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
 }
@@ -153,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_median_is_a_value_that_was_measured() {
+    fn median_is_a_measured_value() {
         assert_eq!(median(&[3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(&[4.0, 1.0]), 1.0);
         assert_eq!(median(&[]), 0.0);

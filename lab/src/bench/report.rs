@@ -1,4 +1,4 @@
-//! How figures are printed: for people as they come, or nothing at all where one JSON object is wanted at the end.
+//! Prints benchmark results as they become available. With `--json`, these functions print nothing.
 
 use serde_json::Value;
 
@@ -6,44 +6,47 @@ use crate::bench::Ground;
 use crate::print;
 
 impl Ground<'_> {
-    /// What the figures depend on, and what makes them worthless.
-    pub(super) fn introduce(&self, about: &Value) {
-        let text = |name: &str| about[name].as_str().unwrap_or("?").to_owned();
+    /// Prints the environment, with a warning for anything that invalidates the results.
+    pub(super) fn introduce(&self, environment: &Value) {
+        let text = |name: &str| environment[name].as_str().unwrap_or("?").to_owned();
         self.line(&format!(
             "outboxd {} ({} build) · nats-server {}, {} · {} cores · files in {}",
             text("outboxd"),
             text("build"),
             text("nats_server"),
             text("server_words"),
-            about["cores"],
+            environment["cores"],
             text("folder")
         ));
-        if about["build"] == "debug" {
-            self.line("a debug build: measure with `cargo run --release -- bench`");
+        if environment["build"] == "debug" {
+            self.line("warning: this is a debug build; use `cargo run --release -- bench` for meaningful results");
         }
-        if about["folder_in_memory"] == true {
-            self.line("the folder has no disk below it, so a sync costs nothing: set TMPDIR to a folder on a disk");
+        if environment["folder_in_memory"] == true {
+            self.line(
+                "warning: the files are on an in-memory file system, where fsync is free; set TMPDIR to a directory \
+                 on disk",
+            );
         }
     }
 
-    /// What is measured next.
+    /// Prints the heading of a benchmark.
     pub(super) fn heading(&self, text: &str) {
         self.line(&format!("\n{text}"));
     }
 
-    /// The same, where the figures depend on the servers.
+    /// Prints the heading of a benchmark whose results depend on the server profile.
     pub(super) fn heading_on_servers(&self, text: &str) {
         self.heading(&format!("{text}, {}", self.options.server.words()));
     }
 
-    /// A figure, in columns.
+    /// Prints one result, aligned in columns.
     pub(super) fn figure(&self, name: &str, value: &str, note: &str) {
         self.line(format!("  {name:<34}{value:>14}   {note}").trim_end());
     }
 
-    /// A figure that has a goal (the notes name both), and whether it was reached.
-    pub(super) fn goal(&self, name: &str, value: &str, goal: &str, reached: bool) {
-        self.figure(name, value, &format!("goal: {goal}{}", if reached { ", reached" } else { ", MISSED" }));
+    /// Prints a result with its target and whether the target was met.
+    pub(super) fn goal(&self, name: &str, value: &str, target: &str, is_met: bool) {
+        self.figure(name, value, &format!("target: {target} ({})", if is_met { "met" } else { "MISSED" }));
     }
 
     fn line(&self, text: &str) {
@@ -53,12 +56,12 @@ impl Ground<'_> {
     }
 }
 
-/// A rate for people.
+/// Formats a rate in events per second.
 pub(super) fn per_second(events: f64) -> String {
     format!("{} ev/s", grouped(events))
 }
 
-/// 41234.5 -> "41,234".
+/// Rounds to an integer and adds thousands separators, as in "41,234".
 pub(super) fn grouped(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();

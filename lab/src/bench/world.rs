@@ -1,4 +1,4 @@
-//! Where the measurements take place: servers with the settings that were asked for, a node, a folder.
+//! The shared context of a benchmark run, and the servers, node and directory that each measurement gets.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,19 +14,19 @@ use crate::stream::Client;
 use crate::workdir::{Workdir, settle_disk};
 use crate::{Trouble, cluster, finder, wait};
 
-/// How the servers of a bench keep what they ack.
+/// The durability and replication of the benchmark's nats-servers.
 #[derive(Clone, Copy, Debug)]
 pub enum Setting {
-    /// One server with its defaults: it syncs every two minutes.
+    /// One server with the default configuration, which syncs every two minutes.
     Default,
     /// One server that syncs before each ack (`sync_interval: always`).
     Always,
-    /// Three servers, each message on all of them.
+    /// Three servers with a replica on each.
     R3,
 }
 
 impl Setting {
-    /// The name in the JSON.
+    /// Returns the name used in the JSON output.
     fn name(self) -> &'static str {
         match self {
             Self::Default => "default",
@@ -35,7 +35,7 @@ impl Setting {
         }
     }
 
-    /// For people.
+    /// Returns the description used in headings and in the `server_words` JSON field.
     pub(super) fn words(self) -> &'static str {
         match self {
             Self::Default => "R1",
@@ -44,21 +44,21 @@ impl Setting {
         }
     }
 
-    fn start(self, folder: &Path) -> Result<Servers, Trouble> {
+    fn start(self, dir: &Path) -> Result<Servers, Trouble> {
         let always = Plan { jetstream: "sync_interval: always".to_owned(), ..Plan::default() };
         Ok(Servers(match self {
-            Self::Default => vec![NatsServer::start(folder)?],
-            Self::Always => vec![NatsServer::start_as(folder, always)?],
-            Self::R3 => cluster::start(folder)?,
+            Self::Default => vec![NatsServer::start(dir)?],
+            Self::Always => vec![NatsServer::start_as(dir, always)?],
+            Self::R3 => cluster::start(dir)?,
         }))
     }
 }
 
-/// The servers of one run: each has every message.
+/// The servers of one measurement. Each has a replica of the stream.
 pub(super) struct Servers(Vec<NatsServer>);
 
 impl Servers {
-    /// Where a client connects that needs one address only.
+    /// Returns the URL of the first server.
     pub(super) fn url(&self) -> String {
         self.0[0].url()
     }
@@ -67,13 +67,13 @@ impl Servers {
         self.0.iter().map(NatsServer::url).collect()
     }
 
-    /// CPU seconds of all servers together.
+    /// Returns the total CPU seconds of all servers.
     pub(super) fn cpu_seconds(&self) -> Result<f64, Trouble> {
         self.0.iter().map(NatsServer::cpu_seconds).sum()
     }
 }
 
-/// Where the measurements take place.
+/// The state shared by all benchmarks of a run.
 pub(super) struct Ground<'a> {
     pub(super) options: &'a BenchOptions,
     pub(super) folder: Workdir,
@@ -85,7 +85,7 @@ impl<'a> Ground<'a> {
         Ok(Self { options, folder: Workdir::new("bench")?, executable: crate::this_executable()? })
     }
 
-    /// What the figures depend on.
+    /// Describes the build and the machine, for the `about` object of the JSON output.
     pub(super) fn about(&self, server: &Path) -> Value {
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         json!({
@@ -100,32 +100,32 @@ impl<'a> Ground<'a> {
         })
     }
 
-    /// A world of its own for one run: servers without a stream, a node without a daemon, a folder that goes with it.
+    /// Starts servers and initializes a node in a new directory. Does not create the stream or start the daemon.
     pub(super) fn world(&self, name: &str) -> Result<BenchWorld, Trouble> {
-        let folder = self.folder.inner(name)?;
-        let nats = self.options.server.start(&folder.path().join("nats"))?;
-        let mut node = Node::new(&self.executable, folder.path(), "plant-a", &nats.url())?;
+        let dir = self.folder.inner(name)?;
+        let nats = self.options.server.start(&dir.path().join("nats"))?;
+        let mut node = Node::new(&self.executable, dir.path(), "plant-a", &nats.url())?;
         node.set("log.format", "text").set("nats.urls", nats.urls());
         node.set("stream.replicas", nats.0.len() as i64);
         node.write_config()?;
         node.init(&["--example"])?;
-        Ok(BenchWorld { node, nats, ledger: Ledger::default(), folder })
+        Ok(BenchWorld { node, nats, ledger: Ledger::default(), folder: dir })
     }
 
-    /// A world without a node: servers with an empty stream, and a client of them.
+    /// Starts servers with an empty stream and connects a client, for measuring a baseline.
     pub(super) fn raw(&self) -> Result<(Servers, Client, Workdir), Trouble> {
-        let folder = self.folder.inner("raw")?;
-        let nats = self.options.server.start(&folder.path().join("nats"))?;
+        let dir = self.folder.inner("raw")?;
+        let nats = self.options.server.start(&dir.path().join("nats"))?;
         let client = Client::connect(&nats.url())?;
         client.create_stream("EVENTS", &["events.>"], |config| {
             config.num_replicas = nats.0.len();
             config.allow_atomic_publish = true;
         })?;
-        Ok((nats, client, folder))
+        Ok((nats, client, dir))
     }
 }
 
-/// Node and server end before the folder goes.
+/// The resources of one measurement. `dir` is declared last so that the processes exit before it is removed.
 pub(super) struct BenchWorld {
     pub(super) node: Node,
     pub(super) nats: Servers,
@@ -138,12 +138,12 @@ impl BenchWorld {
         Application::open(&self.node.database(), &self.folder.path().join("committed"), &self.ledger)
     }
 
-    /// An application that begins to commit one event of the usual size a transaction.
-    pub(super) fn neighbour(&self, name: &str, every: Duration) -> Result<Producer, Trouble> {
-        Ok(Producer::start(self.application()?, Generator::new(name, 50).sized(PAYLOAD), 1, every))
+    /// Starts an application that commits one event of the standard size per `interval`.
+    pub(super) fn neighbour(&self, name: &str, interval: Duration) -> Result<Producer, Trouble> {
+        Ok(Producer::start(self.application()?, Generator::new(name, 50).sized(PAYLOAD), 1, interval))
     }
 
-    /// Commits a backlog of events of the usual size, 1,000 a transaction.
+    /// Commits a backlog of events of the standard size, 1,000 per transaction.
     pub(super) fn fill(&self, events: usize, aggregates: usize) -> Result<(), Trouble> {
         self.fill_with(&mut Generator::new("asset", aggregates).sized(PAYLOAD), events)
     }
@@ -162,9 +162,9 @@ impl BenchWorld {
     }
 }
 
-/// Whether a folder lies in a file system without a disk, where a sync costs nothing.
-fn in_memory(folder: &Path) -> bool {
+/// Returns whether `dir` is on an in-memory file system, where syncing is free.
+fn in_memory(dir: &Path) -> bool {
     const TMPFS: u64 = 0x0102_1994;
     const RAMFS: u64 = 0x8584_58f6;
-    rustix::fs::statfs(folder).is_ok_and(|fs| [TMPFS, RAMFS].contains(&(fs.f_type as u64)))
+    rustix::fs::statfs(dir).is_ok_and(|fs| [TMPFS, RAMFS].contains(&(fs.f_type as u64)))
 }

@@ -1,4 +1,4 @@
-//! The closing proof: what was committed against what the stream holds and what node b applied.
+//! The demo's final check, which compares the committed events with the stream and with the effects at node b.
 
 use std::time::Duration;
 
@@ -9,22 +9,22 @@ use crate::proof::Proof;
 use crate::{Trouble, ensure, wait};
 
 impl Scene {
-    /// A last event, an orderly stop, the table. Answers whether all of it holds.
-    pub(super) fn close(&mut self, stage: &mut Stage) -> Result<bool, Trouble> {
-        stage.act("The proof");
+    /// Sends a last event, stops the daemons and prints the summary table. Returns whether all checks passed.
+    pub(super) fn close(&mut self, console: &mut Stage) -> Result<bool, Trouble> {
+        console.act("Verification");
         let inbox_duplicates = self.b.status()?["inbox"]["duplicates"].as_u64().unwrap_or(0);
-        stage.step("a last event, then SIGTERM", || {
+        console.step("sending a last event and stopping the daemons", || {
             self.commit(&[NewEvent::asset("last-evt-1", "last", 1, "Last")])?;
             self.rest()?;
-            let bound = Duration::from_secs(30);
-            let (a, b) = (self.a.stop(bound)?, self.b.stop(bound)?);
-            ensure(a.success() && b.success(), || format!("SIGTERM ended the daemons with {a} and {b}"))?;
-            Ok("a fresh event passed; both daemons drained and ended with exit code 0")
+            let timeout = Duration::from_secs(30);
+            let (a, b) = (self.a.stop(timeout)?, self.b.stop(timeout)?);
+            ensure(a.success() && b.success(), || format!("the daemons did not stop cleanly on SIGTERM ({a}, {b})"))?;
+            Ok("a last event was delivered; both daemons exited with code 0 on SIGTERM")
         })?;
         wait::interrupted()?;
 
         let messages = self.client()?.messages(STREAM)?;
-        let proof = Proof::of(&self.ledger, &messages);
+        let report = Proof::of(&self.ledger, &messages);
         let steady: Vec<_> = messages.into_iter().filter(|m| m.header("ce-id").starts_with("steady-")).collect();
         let steady = Proof::of(&self.ledger, &steady);
         let (a, b) = (self.a.database(), self.b.database());
@@ -37,39 +37,39 @@ impl Scene {
         let same = application::text(&a, DIGEST)? == application::text(&b, DIGEST)?;
         let assets = application::number(&b, "SELECT count(*) FROM assets")?;
 
-        let owed = proof.committed as i64;
-        let stopped = (self.caught + inbox_duplicates) as i64;
-        let all = |n: i64| (n.to_string(), Some(n == owed));
+        let expected = report.committed as i64;
+        let suppressed = (self.caught + inbox_duplicates) as i64;
+        let all = |n: i64| (n.to_string(), Some(n == expected));
         let any = |n: i64| (n.to_string(), Some(n > 0));
         let none = |n: usize| (n.to_string(), Some(n == 0));
         let rows: Vec<Row> = vec![
-            ("committed", any(owed), "events in transactions of node a"),
-            ("published", all(published), "with the stream sequence of their ack"),
-            ("in the stream", all(proof.stored as i64), "read back, payloads compared byte by byte"),
-            ("applied once", all(applied), "effects at node b"),
-            ("lost", none(proof.lost.len()), ""),
-            ("out of order", none(proof.out_of_order.len()), "within an aggregate, in the stream"),
-            ("stored twice", none(proof.twice.len()), ""),
+            ("committed", any(expected), "events written at plant-a"),
+            ("published", all(published), "marked in the outbox with their stream sequence"),
+            ("in the stream", all(report.stored as i64), "read back and compared byte by byte"),
+            ("applied once", all(applied), "at plant-b"),
+            ("lost", none(report.lost.len()), ""),
+            ("out of order", none(report.out_of_order.len()), "per aggregate, in the stream"),
+            ("stored twice", none(report.twice.len()), ""),
             ("applied twice", none((effects - applied).max(0) as usize), ""),
-            ("altered or unknown", none(proof.altered.len() + proof.unissued.len()), ""),
-            ("equal assets", (assets.to_string(), Some(same)), "both databases, row by row"),
+            ("altered or unknown", none(report.altered.len() + report.unissued.len()), ""),
+            ("identical assets", (assets.to_string(), Some(same)), "both databases compared row by row"),
             ("kill -9", (self.kills.to_string(), None), ""),
-            ("duplicates stopped", any(stopped), "stored but not noted at a kill, or delivered again"),
-            ("commit to stream, p50", (millis(steady.latency(0.50)), None), "at 200 transactions a second"),
+            ("duplicates stopped", any(suppressed), "stored but not yet recorded at a kill, or redelivered"),
+            ("commit to stream, p50", (millis(steady.latency(0.50)), None), "at 200 transactions per second"),
             ("commit to stream, p95", (millis(steady.latency(0.95)), None), ""),
         ];
-        stage.line("");
-        for (name, (value, good), note) in &rows {
-            stage.row(name, value, *good, note);
+        console.line("");
+        for (name, (value, passed), note) in &rows {
+            console.row(name, value, *passed, note);
         }
-        if !proof.holds() {
-            stage.quote(&proof.to_string());
+        if !report.holds() {
+            console.quote(&report.to_string());
         }
-        Ok(proof.holds() && rows.iter().all(|(_, (_, good), _)| *good != Some(false)))
+        Ok(report.holds() && rows.iter().all(|(_, (_, passed), _)| *passed != Some(false)))
     }
 }
 
-/// Name, value and whether it is as it must be (`None`: no claim), note.
+/// A name, a value with the result of its check (`None` if informational), and a note.
 type Row = (&'static str, (String, Option<bool>), &'static str);
 
 fn millis(d: Duration) -> String {

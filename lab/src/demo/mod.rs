@@ -1,7 +1,7 @@
-//! `outboxd demo`: the whole flow on this machine with real parts: a nats-server of its own, two daemons, two SQLite
-//! files, an application; processes are killed and the broker is taken away while it runs. It ends with a proof.
+//! `outboxd demo`: runs an application, two daemons with their own databases, and a nats-server on this machine.
 //!
-//! The exit code tells the truth: 0 only if nothing was lost, doubled, disordered or altered.
+//! The demo kills processes and stops the broker while events flow, and then verifies the result. It exits with 0 only
+//! if no event was lost, duplicated, reordered or altered.
 
 mod acts;
 mod closing;
@@ -16,66 +16,66 @@ use crate::{Trouble, finder, wait};
 use acts::Scene;
 use stage::Stage;
 
-/// How the demo is played.
+/// Options for [`run`].
 #[derive(Clone, Copy, Debug)]
 pub struct DemoOptions {
-    /// Fewer events and shorter outages: well under half a minute.
+    /// Use fewer events and shorter outages, to finish in well under 30 seconds.
     pub fast: bool,
-    /// The folder with databases, logs and configuration stays.
+    /// Keep the directory with the databases, logs and configuration.
     pub keep: bool,
 }
 
-/// Plays the demo. Exit code 0: its closing proof holds; 1: it does not, or something could not be played; 69: there is
-/// no nats-server and none could be fetched.
+/// Runs the demo. Returns the exit code: 0 if all checks pass, 69 if no nats-server is available, and 1 if a check or a
+/// step fails.
 pub fn run(options: DemoOptions) -> u8 {
-    let mut stage = Stage::new();
+    let mut console = Stage::new();
     wait::end_on_interrupt();
-    match play(&mut stage, options) {
+    match play(&mut console, options) {
         Ok(true) => 0,
         Ok(false) => 1,
-        Err(trouble) => {
-            stage.close(false, &format!("the demo could not be played to its end: {trouble}"));
-            if matches!(trouble, Trouble::NoServer(_)) { 69 } else { 1 }
+        Err(error) => {
+            console.close(false, &format!("the demo failed: {error}"));
+            if matches!(error, Trouble::NoServer(_)) { 69 } else { 1 }
         }
     }
 }
 
-fn play(stage: &mut Stage, options: DemoOptions) -> Result<bool, Trouble> {
-    let began = Instant::now();
-    stage.title(
+fn play(console: &mut Stage, options: DemoOptions) -> Result<bool, Trouble> {
+    let started = Instant::now();
+    console.title(
         "outboxd demo",
-        "what one SQLite transaction commits reaches NATS JetStream in order, and is applied once elsewhere",
+        "events committed in SQLite reach NATS JetStream in order and are applied once to a second database",
     );
-    stage.line(
+    console.line(
         "\n  plant-a.db ──commit──▶ outboxd ──publish──▶ JetStream ──▶ outboxd ──apply──▶ plant-b.db\
          \n                                                  └───────▶ plain NATS subscribers\n",
     );
-    // found, or fetched, before anything is promised
+    // Find the server first, so that a failed download is reported before any step starts.
     let server = finder::nats_server()?;
-    let mut folder = Workdir::new("demo")?;
+    let mut dir = Workdir::new("demo")?;
     if options.keep {
-        folder.keep();
+        dir.keep();
     }
-    let nats = NatsServer::start_with(&folder.path().join("nats"), acts::SMALL_MESSAGES)?;
-    stage.line(&format!("  nats-server  {} on port {}", finder::said_version(&server), nats.port()));
-    stage.line(&format!("  files        {}", folder.path().display()));
+    let nats = NatsServer::start_with(&dir.path().join("nats"), acts::SMALL_MESSAGES)?;
+    console.line(&format!("  nats-server  {} on port {}", finder::said_version(&server), nats.port()));
+    console.line(&format!("  files        {}", dir.path().display()));
 
-    let mut scene = Scene::new(&crate::this_executable()?, folder.path(), nats, options.fast)?;
-    scene.commit_and_roll_back(stage)?;
-    scene.relay_and_apply(stage)?;
-    scene.kill_between_ack_and_settle(stage)?;
-    scene.take_the_broker_away(stage)?;
-    scene.poison(stage)?;
-    scene.reload(stage)?;
-    let good = scene.close(stage)?;
-    if good {
-        stage.close(true, &format!("everything holds, after {:.0} s", began.elapsed().as_secs_f64()));
+    let mut demo = Scene::new(&crate::this_executable()?, dir.path(), nats, options.fast)?;
+    demo.commit_and_roll_back(console)?;
+    demo.relay_and_apply(console)?;
+    demo.kill_between_ack_and_settle(console)?;
+    demo.take_the_broker_away(console)?;
+    demo.poison(console)?;
+    demo.reload(console)?;
+    let passed = demo.close(console)?;
+    if passed {
+        console.close(true, &format!("all checks passed in {:.0} s", started.elapsed().as_secs_f64()));
     } else {
-        folder.keep();
-        stage.close(false, &format!("the proof does not hold; the files are kept in {}", folder.path().display()));
+        dir.keep();
+        console.close(false, &format!("some checks failed; the files are kept in {}", dir.path().display()));
     }
-    if good && options.keep {
-        stage.line(&format!("the files are in {}", folder.path().display()));
+    if passed && options.keep {
+        console.line(&format!("the files are kept in {}", dir.path().display()));
     }
-    Ok(good)
+    Ok(passed)
 }

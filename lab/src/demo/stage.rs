@@ -1,7 +1,7 @@
-//! What the person at the terminal sees: acts, steps that turn from "under way" to "done", a closing table.
+//! Terminal output for the demo: section headings, steps and the summary table.
 //!
-//! Colour and the moving line only on a terminal (and without `NO_COLOR`); elsewhere one plain line a step. A closed
-//! pipe is no reason to stop.
+//! On a terminal, a step shows a progress line that its result replaces, and colour is used unless `NO_COLOR` is set.
+//! Otherwise each step prints one plain line. Write errors such as a closed pipe are ignored.
 
 use std::fmt::Display;
 use std::io::{IsTerminal, stdout};
@@ -15,10 +15,10 @@ const GREEN: &str = "\x1b[32m";
 const RED: &str = "\x1b[31m";
 const CYAN: &str = "\x1b[36m";
 
-/// Below this a duration says nothing to a reader.
+/// Shorter step durations are not shown.
 const WORTH_TELLING: Duration = Duration::from_millis(100);
 
-/// The terminal, or whatever stands in its place.
+/// The demo's output on stdout.
 #[derive(Debug)]
 pub(super) struct Stage {
     live: bool,
@@ -37,7 +37,7 @@ impl Stage {
         self.line(&format!("{}\n{}", self.paint(BOLD, title), self.paint(DIM, subtitle)));
     }
 
-    /// A picture or an aside, as it stands.
+    /// Prints unstyled text, without trailing whitespace.
     pub(super) fn line(&self, text: &str) {
         let text: Vec<&str> = text.split('\n').map(str::trim_end).collect();
         print(&(text.join("\n") + "\n"));
@@ -49,57 +49,57 @@ impl Stage {
         self.line(&format!("\n{}  {}", self.paint(CYAN, &number), self.paint(BOLD, heading)));
     }
 
-    /// Does `work` while the terminal says what is under way, then says what came of it. `work` answers the line that
-    /// stays.
+    /// Runs `work` while showing `progress`, and then prints the line that `work` returns.
     pub(super) fn step<D: Display>(
         &self,
-        under_way: &str,
+        progress: &str,
         work: impl FnOnce() -> Result<D, Trouble>,
     ) -> Result<(), Trouble> {
         if self.live {
-            print(&format!("   {} {}", self.paint(DIM, "…"), self.paint(DIM, under_way)));
+            print(&format!("   {} {}", self.paint(DIM, "…"), self.paint(DIM, progress)));
         }
-        let begun = Instant::now();
-        let done = work();
+        let start = Instant::now();
+        let result = work();
         if self.live {
             print("\r\x1b[2K");
         }
-        match done {
+        match result {
             Ok(line) => {
-                let took = begun.elapsed();
-                let tail = if took >= WORTH_TELLING { format!("  {:.1} s", took.as_secs_f64()) } else { String::new() };
+                let elapsed = start.elapsed();
+                let tail =
+                    if elapsed >= WORTH_TELLING { format!("  {:.1} s", elapsed.as_secs_f64()) } else { String::new() };
                 self.line(&format!("   {} {line}{}", self.paint(GREEN, "✓"), self.paint(DIM, &tail)));
                 Ok(())
             }
-            Err(trouble) => {
-                self.line(&format!("   {} {under_way}", self.paint(RED, "✗")));
-                Err(trouble)
+            Err(error) => {
+                self.line(&format!("   {} {progress}", self.paint(RED, "✗")));
+                Err(error)
             }
         }
     }
 
-    /// What a program of the scene said, indented and quiet.
+    /// Prints another program's output, indented and dimmed.
     pub(super) fn quote(&self, text: &str) {
         for line in text.lines().filter(|l| !l.trim().is_empty()) {
             self.line(&format!("     {}", self.paint(DIM, line.trim_end())));
         }
     }
 
-    /// A row of the closing table: `good` is `None` for a figure that is neither.
-    pub(super) fn row(&self, name: &str, value: &str, good: Option<bool>, note: &str) {
-        let mark = match good {
+    /// Prints a row of the summary table. `passed` is `None` for informational rows.
+    pub(super) fn row(&self, name: &str, value: &str, passed: Option<bool>, note: &str) {
+        let mark = match passed {
             Some(true) => self.paint(GREEN, "✓"),
             Some(false) => self.paint(RED, "✗"),
             None => " ".to_owned(),
         };
         let value = format!("{value:>12}");
-        let value = if good == Some(false) { self.paint(RED, &value) } else { self.paint(BOLD, &value) };
+        let value = if passed == Some(false) { self.paint(RED, &value) } else { self.paint(BOLD, &value) };
         self.line(&format!("   {mark} {name:<34}{value}   {}", self.paint(DIM, note)));
     }
 
-    /// The last line.
-    pub(super) fn close(&self, good: bool, text: &str) {
-        self.line(&format!("\n{}", self.paint(if good { GREEN } else { RED }, text)));
+    /// Prints the final line.
+    pub(super) fn close(&self, passed: bool, text: &str) {
+        self.line(&format!("\n{}", self.paint(if passed { GREEN } else { RED }, text)));
     }
 
     fn paint(&self, code: &str, text: &str) -> String {
