@@ -1,7 +1,8 @@
-//! `cargo simulate`: the seeds of `tests/simulation`, as many as one likes. A bench, because these are built with all
-//! optimisations and are not part of `cargo test`.
+//! `cargo simulate`: runs the simulation in `tests/simulation` for any number of seeds.
+//!
+//! This is a bench target because those are built with optimizations and are not run by `cargo test`.
 
-#[allow(dead_code, unused_imports, reason = "its tests are built without their harness here")]
+#[allow(dead_code, unused_imports, reason = "its tests are compiled without a test harness here")]
 #[path = "../tests/simulation/main.rs"]
 mod simulation;
 

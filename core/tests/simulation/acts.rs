@@ -1,4 +1,5 @@
-//! What can happen at any effect: faults of the process, the network, the server, the clock and the disk, and people.
+//! Fault injection: failures of the process, network, server, clock and disk, and actions of applications and
+//! operators.
 
 use outboxd_core::event::Millis;
 use outboxd_core::message::Format;
@@ -10,22 +11,22 @@ use super::plan::{Commit, Draft, Pace};
 use super::plants::{self, Plant};
 use super::world::{AckFate, Event, World};
 
-/// See the module.
+/// A fault or action that can be injected at any effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Act {
-    // the process
+    // Process.
     Crash,
     CrashPublisher,
     Stop,
     Freeze,
     FreezeForLong,
-    // the network
+    // Network.
     CutLink,
     SilenceServer,
     LoseAck,
     DelayAck,
     RepeatAck,
-    // the stream and its server
+    // Stream and server.
     FillStream,
     RefuseSubject,
     RefuseForGood,
@@ -34,19 +35,19 @@ pub(crate) enum Act {
     MakeStreamAnew,
     ChangeStream,
     LoseLastMessages,
-    // the machine below
+    // Clock and disk.
     SetClockBack,
     SetClockForward,
     FillDisk,
     CutPower,
-    // the application
+    // Application.
     LockDatabase,
     DelayRead,
     WriteEvent,
     WriteKiller,
     RefuseRow,
     EmptyTables,
-    // operators
+    // Operator.
     Pause,
     ChangeSubject,
     ChangeFormat,
@@ -103,28 +104,28 @@ impl Act {
 }
 
 impl Act {
-    /// What belongs to it when it comes soon afterwards; anything may.
+    /// Returns the faults that are most likely to expose a bug when they follow this one.
     pub(crate) fn companions(self) -> &'static [Act] {
         match self {
-            // an event whose ack is missing would be another message now
+            // An unacknowledged event is then encoded differently when it is retried.
             Act::LoseAck | Act::DelayAck => &[Act::ChangeSubject, Act::ChangeFormat],
-            // an operator takes away what does not move
+            // An operator discards events that appear to be stuck.
             Act::Crash | Act::CutLink => &[Act::Discard],
-            // new rows get the numbers of old ones
+            // New rows reuse the sequence numbers of old ones.
             Act::EmptyTables | Act::Restore => &[Act::WriteEvent],
             _ => &Act::ALL,
         }
     }
 }
 
-/// What lasts until it is healed.
+/// A fault that stays in effect until it is healed.
 #[derive(Debug)]
 pub(crate) enum Trouble {
     Silence,
     FullStream,
     /// The stream does not cover the subjects of this aggregate.
     RefusedSubject(String),
-    /// Whoever sends this event crashes.
+    /// A daemon crashes whenever it publishes this event.
     Killer {
         id: String,
         aggregate: String,
@@ -134,12 +135,12 @@ pub(crate) enum Trouble {
     FullDisk,
     Paused,
     RefusedRows,
-    /// The database is to be replaced by this copy of it.
+    /// The database will be restored from this backup.
     Backup(Box<Connection>, Snapshot),
 }
 
 impl Trouble {
-    /// The aggregate that has to wait for its end.
+    /// Returns the aggregate that cannot be delivered until this fault is healed.
     pub(crate) fn aggregate(&self) -> Option<&str> {
         match self {
             Trouble::RefusedSubject(aggregate) | Trouble::Killer { aggregate, .. } => Some(aggregate),
@@ -149,10 +150,10 @@ impl Trouble {
 }
 
 impl World {
-    pub(crate) fn act(&mut self, act: Act, daemon: usize, life: u64) {
-        match act {
+    pub(crate) fn act(&mut self, fault: Act, daemon: usize, incarnation: u64) {
+        match fault {
             Act::Crash => self.crash(daemon),
-            Act::CrashPublisher => self.crash_publisher(daemon, life),
+            Act::CrashPublisher => self.crash_publisher(daemon, incarnation),
             Act::Stop => self.stop(daemon),
             Act::Freeze => self.freeze(daemon, 3_000),
             Act::FreezeForLong => {
@@ -181,7 +182,7 @@ impl World {
                     self.refuse(&aggregate);
                     self.troubles.lasting.push(Trouble::RefusedSubject(aggregate));
                 }
-                // all others are delivered by then, and nothing was acked for long when the next one comes
+                // By then all other events are delivered, so the next event follows a long period without acks.
                 self.suffer(Trouble::LongPause, 90_000);
             }
             Act::RefuseOddly => self.stream.odd_refusals = self.chance.within(1, 4) as u32,
@@ -190,7 +191,7 @@ impl World {
             Act::ChangeStream => self.change_stream(),
             Act::LoseLastMessages => {
                 self.stream.lose_last(self.chance.within(1, 5).unsigned_abs());
-                // the server was away, and what was on its way to it is lost
+                // The server crashed, so messages in transit to it are lost.
                 self.dead_connections = self.lives;
                 (0..self.daemons.len()).for_each(|daemon| self.cut(daemon));
             }
@@ -201,9 +202,9 @@ impl World {
                 self.suffer(Trouble::FullDisk, 3_000);
             }
             Act::CutPower => {
-                for one in 0..self.daemons.len() {
-                    if self.daemons[one].is_alive {
-                        self.crash(one);
+                for daemon in 0..self.daemons.len() {
+                    if self.daemons[daemon].is_alive {
+                        self.crash(daemon);
                     }
                 }
                 self.database.lose_power();
@@ -280,18 +281,18 @@ impl World {
         }
     }
 
-    fn suffer(&mut self, trouble: Trouble, longest: Millis) {
+    fn suffer(&mut self, active_fault: Trouble, max_duration: Millis) {
         self.troubles.open += 1;
-        let delay = self.chance.within(1, longest);
-        self.after(delay, Event::Heal(trouble));
+        let delay = self.chance.within(1, max_duration);
+        self.after(delay, Event::Heal(active_fault));
     }
 
-    pub(crate) fn heal(&mut self, trouble: Trouble) {
-        self.note(|| match &trouble {
+    pub(crate) fn heal(&mut self, active_fault: Trouble) {
+        self.note(|| match &active_fault {
             Trouble::Backup(..) => "-- the database is restored from a backup".into(),
-            over => format!("-- over: {over:?}"),
+            other => format!("-- healed: {other:?}"),
         });
-        match trouble {
+        match active_fault {
             Trouble::Silence => self.troubles.silent = false,
             Trouble::FullStream => {
                 self.stream.max_messages = None;
@@ -301,7 +302,7 @@ impl World {
                 self.stream.deaf_to.remove(&aggregate);
                 self.other_stream.deaf_to.remove(&aggregate);
             }
-            // somebody has fixed what it ran into
+            // Removing it from the list of persistent faults is enough.
             Trouble::Killer { .. } => {}
             Trouble::LongPause => {
                 self.write_event_of(4);
@@ -312,8 +313,8 @@ impl World {
                 self.troubles.refuse_next = false;
                 self.troubles.refused_rows.clear();
             }
-            Trouble::Backup(kept, snapshot) => {
-                self.database.restore(&kept);
+            Trouble::Backup(backup, snapshot) => {
+                self.database.restore(&backup);
                 self.ledger.go_back(&snapshot);
                 self.synced();
                 self.tell_of_commit();
@@ -326,21 +327,22 @@ impl World {
         self.other_stream.deaf_to.insert(aggregate.into());
     }
 
-    /// Whether the daemon crashes that sends this message.
+    /// Returns whether publishing this message crashes the daemon.
     pub(crate) fn kills(&self, msg_id: &str) -> bool {
-        let is_it = |trouble: &Trouble| matches!(trouble, Trouble::Killer { id, .. } if id == event_id(msg_id));
-        self.troubles.lasting.iter().any(is_it)
+        let matches_event =
+            |active_fault: &Trouble| matches!(active_fault, Trouble::Killer { id, .. } if id == event_id(msg_id));
+        self.troubles.lasting.iter().any(matches_event)
     }
 
     fn write_event_of(&mut self, aggregate: u8) -> String {
         let id = format!("e{}", self.next_event);
-        let draft = Draft { aggregate, delay: None, poison: None };
-        self.write_events(&Commit { at: self.now, events: vec![draft], rolls_back: false });
+        let planned = Draft { aggregate, delay: None, poison: None };
+        self.write_events(&Commit { at: self.now, events: vec![planned], rolls_back: false });
         id
     }
 
-    fn freeze(&mut self, daemon: usize, longest: Millis) {
-        let length = self.chance.within(longest / 2, longest);
+    fn freeze(&mut self, daemon: usize, max_duration: Millis) {
+        let length = self.chance.within(max_duration / 2, max_duration);
         self.daemons[daemon].frozen_until = Some(self.now + length);
     }
 
@@ -349,25 +351,27 @@ impl World {
         self.tell_of_pause();
     }
 
-    /// A daemon sees the pause in the database a little later; one that starts meanwhile reads it there.
+    /// Notifies the daemons of a pause or resume after a short delay. A daemon that starts in the meantime reads the
+    /// state from the database.
     fn tell_of_pause(&mut self) {
-        const LATER: Millis = 20;
+        const DELAY: Millis = 20;
         for daemon in 0..self.daemons.len() {
-            self.after(LATER, Event::Notice { daemon });
+            self.after(DELAY, Event::Notice { daemon });
         }
     }
 
-    /// A few events of these states.
-    fn some_events(&mut self, one: &str, other: &str) -> Vec<String> {
+    /// Returns up to three random events that have either status.
+    fn some_events(&mut self, status: &str, other_status: &str) -> Vec<String> {
         const SQL: &str = "SELECT event_id FROM outbox_events WHERE status IN (?1, ?2) ORDER BY seq";
         let mut statement = self.database.conn().prepare_cached(SQL).expect("the outbox");
-        let rows = statement.query_map([one, other], |row| row.get(0)).expect("events");
+        let rows = statement.query_map([status, other_status], |row| row.get(0)).expect("events");
         let ids: Vec<String> = rows.map(|id| id.expect("a text")).collect();
         drop(statement);
         ids.into_iter().filter(|_| self.chance.one_in(4)).take(3).collect()
     }
 
-    /// An operator changes what an event says. Only of a failed one: the relay may have read a pending one already.
+    /// Edits an event's payload as an operator would. The validation trigger allows this only for failed events,
+    /// because the relay may already have read a pending one.
     fn correct(&mut self, id: &str) {
         const SQL: &str = "UPDATE outbox_events SET payload_json = ?2 WHERE event_id = ?1";
         let payload = format!(r#"{{"id":"{id}","corrected":{}}}"#, self.now);
@@ -378,15 +382,15 @@ impl World {
             plants::set_guards(tx, true)?;
             Ok(changed?)
         });
-        self.note(|| format!("corrected {id}: {corrected:?}"));
+        self.note(|| format!("edited {id}: {corrected:?}"));
         if corrected.is_ok() {
             self.ledger.corrected(id, payload.into());
         }
     }
 
     fn replay(&mut self, ids: &[String]) {
-        let manner = replay::Manner { new_id: true, window: self.plan.duplicate_window, now: self.wall() };
-        let changed = self.database.write(|tx| replay::replay(tx, "operator", ids, manner)).expect("a replay");
+        let options = replay::Manner { new_id: true, window: self.plan.duplicate_window, now: self.wall() };
+        let changed = self.database.write(|tx| replay::replay(tx, "operator", ids, options)).expect("a replay");
         self.note(|| format!("replayed {changed:?}"));
         changed.done.iter().for_each(|id| self.ledger.replayed(id));
         self.synced();

@@ -1,6 +1,6 @@
-//! One source of chance for everything that a seed does.
+//! The simulation's seeded random number generator.
 
-/// SplitMix64: any seed is a good one, and two that are neighbours have nothing in common.
+/// SplitMix64. Every seed is usable, and consecutive seeds give uncorrelated sequences.
 #[derive(Clone, Debug)]
 pub(crate) struct Chance(u64);
 
@@ -17,7 +17,7 @@ impl Chance {
         z ^ (z >> 31)
     }
 
-    /// From `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub(crate) fn within(&mut self, low: i64, high: i64) -> i64 {
         low + (self.next() % (high - low + 1).unsigned_abs()).cast_signed()
     }
@@ -30,7 +30,7 @@ impl Chance {
         from[(self.next() % from.len() as u64) as usize]
     }
 
-    /// Uniform in `[0, 1)`.
+    /// Returns a uniformly distributed number in `[0, 1)`.
     pub(crate) fn draw(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }

@@ -1,6 +1,7 @@
-//! The database of a seed: the real schema and the real SQL on SQLite in memory. `now` and `random()` inside of SQL follow
-//! the clock and the chance of the seed.
-#![allow(unsafe_code, reason = "SQLite asks its VFS for the time, and a VFS is a struct of C")]
+//! The simulated database: the real schema and SQL on in-memory SQLite.
+//!
+//! In SQL, `'now'` and `random()` use the simulated clock and a seeded generator.
+#![allow(unsafe_code, reason = "SQLite gets the time from its VFS, which is a C struct")]
 
 use std::cell::{Cell, RefCell};
 use std::os::raw::c_int;
@@ -20,32 +21,32 @@ use super::chance::Chance;
 thread_local! {
     static NOW: Cell<Millis> = const { Cell::new(0) };
     static CHANCE: RefCell<Chance> = RefCell::new(Chance::new(0));
-    /// Each seed of this thread uses the same database, emptied. Its statements stay prepared: that is half of the work.
+    /// All seeds on a thread reuse one connection. That keeps its statements prepared, which halves the run time.
     static USED: Cell<Option<Connection>> = const { Cell::new(None) };
 }
 
-/// The Unix epoch in milliseconds of the Julian day, which SQLite counts in.
+/// The Unix epoch as a Julian day in milliseconds, the unit of SQLite's clock.
 const EPOCH: i64 = 210_866_760_000_000;
 
 unsafe extern "C" fn now(_: *mut ffi::sqlite3_vfs, out: *mut i64) -> c_int {
-    // SAFETY: SQLite gives a place for the answer.
+    // SAFETY: SQLite passes a valid pointer for the result.
     unsafe { *out = NOW.get() + EPOCH };
     ffi::SQLITE_OK
 }
 
-/// Registers SQLite's own VFS once more under another name, with another clock.
+/// Registers a copy of the default VFS that uses the simulated clock.
 fn register_clock() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // SAFETY: nothing of SQLite runs yet; the default VFS lives as long as the process, and its copy does too.
+        // SAFETY: SQLite is not in use yet. The default VFS and its leaked copy both live as long as the process.
         unsafe {
-            // its count of allocated bytes has a lock that all threads share
+            // Memory statistics take a global lock that all threads would contend for.
             ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0);
-            let own = Box::leak(Box::new(std::ptr::read(ffi::sqlite3_vfs_find(std::ptr::null()))));
-            own.zName = c"simulated".as_ptr();
-            own.pNext = std::ptr::null_mut();
-            own.xCurrentTimeInt64 = Some(now);
-            assert_eq!(ffi::sqlite3_vfs_register(own, 0), ffi::SQLITE_OK);
+            let vfs = Box::leak(Box::new(std::ptr::read(ffi::sqlite3_vfs_find(std::ptr::null()))));
+            vfs.zName = c"simulated".as_ptr();
+            vfs.pNext = std::ptr::null_mut();
+            vfs.xCurrentTimeInt64 = Some(now);
+            assert_eq!(ffi::sqlite3_vfs_register(vfs, 0), ffi::SQLITE_OK);
         }
     });
 }
@@ -53,48 +54,48 @@ fn register_clock() {
 fn open() -> Connection {
     register_clock();
     let conn = Connection::open_in_memory_with_flags_and_vfs(Default::default(), c"simulated").expect("memory");
-    connection::configure(&conn, Access::Write, &Settings::default()).expect("a connection like any of ours");
+    connection::configure(&conn, Access::Write, &Settings::default()).expect("the connection is configured");
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
-    let chance = || CHANCE.with_borrow_mut(Chance::next);
-    conn.create_scalar_function("random", 0, flags, move |_| Ok(chance().cast_signed())).expect("random()");
-    let blob = move |length: i64| (0..length).map(|_| chance() as u8).collect::<Vec<u8>>();
+    let random = || CHANCE.with_borrow_mut(Chance::next);
+    conn.create_scalar_function("random", 0, flags, move |_| Ok(random().cast_signed())).expect("random()");
+    let blob = move |length: i64| (0..length).map(|_| random() as u8).collect::<Vec<u8>>();
     conn.create_scalar_function("randomblob", 1, flags, move |ctx| Ok(blob(ctx.get(0)?))).expect("randomblob()");
     conn
 }
 
-/// A database with our tables.
+/// Creates a database with the outboxd schema.
 fn create() -> Connection {
     let mut conn = open();
     let tx = conn.transaction().expect("a transaction");
-    schema::create(&tx, SOURCE).expect("our tables");
-    tx.commit().expect("our tables");
+    schema::create(&tx, SOURCE).expect("the schema is created");
+    tx.commit().expect("the schema is committed");
     conn
 }
 
-/// The identity of the database.
+/// The source name of the database.
 pub(crate) const SOURCE: &str = "plant-a";
 
-/// See the module.
+/// An in-memory database that can simulate backups, restores and power loss.
 pub(crate) struct Database {
     conn: Option<Connection>,
-    /// What a power cut leaves.
+    /// The state at the last sync, which survives a power loss.
     disk: Option<Connection>,
 }
 
 impl Database {
-    /// Our tables, as they were made just now.
+    /// Returns a database in its freshly initialized state.
     pub(crate) fn new(seed: u64, now: Millis) -> Self {
         CHANCE.set(Chance::new(seed));
         Self::set_clock(now);
         let mut database = Self { conn: Some(USED.take().unwrap_or_else(create)), disk: None };
         database.empty();
-        database.write(|tx| schema::keep_meta(tx, SOURCE)).expect("the first settings");
+        database.write(|tx| schema::keep_meta(tx, SOURCE)).expect("the meta table is initialized");
         database
     }
 
-    /// Empties every table and counter, as the cleaner of a test suite does.
+    /// Empties every table and resets the counters, as a test suite's database cleaner would.
     pub(crate) fn empty(&mut self) {
-        // in this order the outbox comes before what its triggers write, and the counters come last
+        // Sorting by name clears the outbox before the tables that its triggers write to, and `sqlite_sequence` last.
         const TABLES: &str = "SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name";
         let emptied = self.write(|tx| {
             let mut statement = tx.prepare_cached(TABLES)?;
@@ -107,49 +108,49 @@ impl Database {
         emptied.expect("every table can be emptied");
     }
 
-    /// The wall clock of SQL.
+    /// Sets the system time that SQL sees.
     pub(crate) fn set_clock(now: Millis) {
         NOW.set(now);
     }
 
     pub(crate) fn conn(&self) -> &Connection {
-        self.conn.as_ref().expect("it is there until it is dropped")
+        self.conn.as_ref().expect("only taken on drop")
     }
 
-    /// One write transaction, like the writer's: nothing of it stays where it fails.
+    /// Runs `job` in a write transaction, which is rolled back on error.
     pub(crate) fn write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-        let conn = self.conn.as_mut().expect("it is there until it is dropped");
+        let conn = self.conn.as_mut().expect("only taken on drop");
         let tx = conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let answer = job(&tx)?;
+        let result = job(&tx)?;
         tx.commit()?;
-        Ok(answer)
+        Ok(result)
     }
 
-    /// A backup as `db backup` makes it.
+    /// Returns a backup like the one that `db backup` creates.
     pub(crate) fn backup(&self) -> Connection {
-        let mut kept = open();
-        copy(self.conn(), &mut kept);
-        rewound::mark_copy(&kept).expect("the mark of a copy");
-        kept
+        let mut backup = open();
+        copy(self.conn(), &mut backup);
+        rewound::mark_copy(&backup).expect("the backup is marked");
+        backup
     }
 
-    /// Everything that is committed is on disk now.
+    /// Makes all commits so far durable.
     pub(crate) fn sync(&mut self) {
         let mut disk = self.disk.take().unwrap_or_else(open);
         copy(self.conn(), &mut disk);
         self.disk = Some(disk);
     }
 
-    /// The power was cut: what was committed since the last sync is gone.
+    /// Simulates a power loss by reverting to the last sync.
     pub(crate) fn lose_power(&mut self) {
         let disk = self.disk.take().expect("it was synced before");
         self.restore(&disk);
         self.disk = Some(disk);
     }
 
-    /// The backup takes the place of the database, in place.
-    pub(crate) fn restore(&mut self, kept: &Connection) {
-        copy(kept, self.conn.as_mut().expect("it is there until it is dropped"));
+    /// Overwrites the database in place with a backup.
+    pub(crate) fn restore(&mut self, backup: &Connection) {
+        copy(backup, self.conn.as_mut().expect("only taken on drop"));
     }
 }
 
@@ -160,6 +161,6 @@ impl Drop for Database {
 }
 
 fn copy(from: &Connection, to: &mut Connection) {
-    let backup = Backup::new(from, to).expect("a copy begins");
-    assert_eq!(backup.step(-1).expect("a copy is made"), rusqlite::backup::StepResult::Done);
+    let backup = Backup::new(from, to).expect("the backup starts");
+    assert_eq!(backup.step(-1).expect("the backup completes"), rusqlite::backup::StepResult::Done);
 }

@@ -1,6 +1,7 @@
-//! What must hold, kept apart from the product: an entry for each event that was committed, and what became of it.
+//! The oracle: tracks the expected state of every committed event, independently of the relay, and checks the
+//! invariants.
 //!
-//! The names are those of the table in ARCHITECTURE.md. I6 is the inbox's and is not played here.
+//! The invariant numbers refer to the table in ARCHITECTURE.md. I6 concerns the inbox and is not simulated.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -14,62 +15,62 @@ use rusqlite::{Connection, OptionalExtension};
 
 use super::stream::Stream;
 
-/// A promise that was broken, with the facts.
+/// A violated invariant and a description of the violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Broken {
     pub(crate) promise: Promise,
     pub(crate) what: String,
 }
 
-/// What the relay promises.
+/// An invariant of the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Promise {
-    /// I1: a published row was acked: it carries the sequence of this very event.
+    /// I1: A published row has the stream sequence of an ack for that same event.
     Acked,
-    /// I2: a row is leased to one publisher at a time, and sent once at a time.
+    /// I2: A row is leased to at most one publisher and has at most one publish request in flight.
     OneLease,
-    /// I3: a settlement without the current epoch and the token of its lease changes nothing.
+    /// I3: A row update without the current epoch and the lease's token changes nothing.
     Fenced,
-    /// I4: `attempt_count` grows only by an outcome of the row's own.
+    /// I4: `attempt_count` increases only for results that are specific to the row.
     Counted,
-    /// I5: nothing overtakes an unsettled head.
+    /// I5: No event overtakes an earlier unfinished event of its aggregate.
     InOrder,
-    /// I7: `failed` implies a reason.
+    /// I7: A `failed` row has a reason.
     Reasoned,
-    /// I8: nothing is lost.
+    /// I8: No event is lost.
     Kept,
     /// The stream has one copy of each event, unless the server lost the first.
     OneCopy,
-    /// What is discarded never goes out after the answer.
+    /// An event is never published after its discard has succeeded.
     Discarded,
-    /// Nobody gets a lease while publishing is paused.
+    /// No lease is granted while publishing is paused.
     Paused,
-    /// Nothing is published that was not committed, and on disk.
+    /// An event is published only after its commit is durable.
     Committed,
-    /// When the faults end everything is delivered soon.
+    /// Once the faults end, every event is delivered within a time limit.
     Delivered,
 }
 
-/// An event that was committed.
+/// The expected state of a committed event.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) seq: Seq,
     pub(crate) aggregate: String,
-    /// What it said at first, and after each correction.
+    /// The original payload, followed by each edited version.
     payloads: Vec<Bytes>,
     scheduled: bool,
-    /// It can never be published.
+    /// Whether the event can never be published.
     poisoned: bool,
-    /// The database is to have it.
+    /// Whether the database should contain the event.
     state: State,
-    /// Times that an operator had it sent again.
+    /// How many times an operator has replayed the event.
     replays: usize,
-    /// Answers of the stream that were this event's own fault, since its count began.
+    /// Rejections by the stream that count as attempts, since the attempt count was last reset.
     refusals: i64,
     copies: Vec<Copy>,
 }
 
-/// A message that was stored.
+/// A copy of an event that a stream stored.
 #[derive(Debug, PartialEq, Eq)]
 struct Copy {
     stream: &'static str,
@@ -80,7 +81,8 @@ struct Copy {
 }
 
 impl Entry {
-    /// It can never be published, or the stream may have it with other words.
+    /// Returns whether a retry cannot help, because the event is poisoned or the stream may have it with another
+    /// payload.
     pub(crate) fn is_hopeless(&self) -> bool {
         self.poisoned || self.payloads.len() > 1
     }
@@ -90,27 +92,27 @@ impl Entry {
 pub(crate) enum State {
     Kept,
     Discarded,
-    /// The database went back to a time before it.
+    /// The event was lost when the database reverted to an earlier state.
     WentBack,
 }
 
-/// What a backup of the database knows: the state of each event, and how often it was refused.
+/// The state and rejection count of each event at the time of a backup or sync.
 pub(crate) type Snapshot = BTreeMap<String, (State, i64)>;
 
-/// See the module.
+/// The expected state of all events, and the first violation found.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     entries: BTreeMap<String, Entry>,
-    /// By aggregate: events that the stream has never had, less those that hold nobody.
+    /// For each aggregate, the events that have never been stored and that block their successors.
     to_come: BTreeMap<String, BTreeSet<Seq>>,
-    /// A failed event held nobody at some time (`on_failed = "skip"`): from then on its successors may pass it.
+    /// Whether `on_failed = "skip"` has ever been set. From then on, events may overtake a failed predecessor.
     skips: bool,
-    /// The publisher that has got each lease.
+    /// The incarnation of the publisher that holds each lease.
     lessees: BTreeMap<Token, u64>,
     pub(crate) broken: Option<Broken>,
 }
 
-/// A row as the database has it.
+/// A row of `outbox_events`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Row {
     event_id: String,
@@ -123,11 +125,11 @@ struct Row {
 }
 
 impl Ledger {
-    fn break_promise(&mut self, promise: Promise, what: String) {
-        self.broken.get_or_insert(Broken { promise, what });
+    fn break_promise(&mut self, invariant: Promise, detail: String) {
+        self.broken.get_or_insert(Broken { promise: invariant, what: detail });
     }
 
-    /// The application has committed an event.
+    /// Records an event that the application committed.
     pub(crate) fn committed(
         &mut self,
         id: String,
@@ -154,17 +156,17 @@ impl Ledger {
         self.entries.insert(id, entry);
     }
 
-    /// From now on what was refused, or will be, holds nobody.
+    /// Records that rejected events, past and future, no longer block their successors.
     pub(crate) fn begin_to_skip(&mut self) {
         self.skips = true;
         for entry in self.entries.values().filter(|entry| entry.refusals > 0 || entry.poisoned) {
-            if let Some(to_come) = self.to_come.get_mut(&entry.aggregate) {
-                to_come.remove(&entry.seq);
+            if let Some(unpublished) = self.to_come.get_mut(&entry.aggregate) {
+                unpublished.remove(&entry.seq);
             }
         }
     }
 
-    /// Somebody has changed what an event says.
+    /// Records that an event's payload was edited.
     pub(crate) fn corrected(&mut self, id: &str, payload: Bytes) {
         if let Some(entry) = self.entries.get_mut(id) {
             entry.payloads.push(payload);
@@ -182,13 +184,13 @@ impl Ledger {
     pub(crate) fn discarded(&mut self, id: &str) {
         if let Some(entry) = self.entries.get_mut(id) {
             entry.state = State::Discarded;
-            if let Some(to_come) = self.to_come.get_mut(&entry.aggregate) {
-                to_come.remove(&entry.seq);
+            if let Some(unpublished) = self.to_come.get_mut(&entry.aggregate) {
+                unpublished.remove(&entry.seq);
             }
         }
     }
 
-    /// An operator has put it back: the count of its attempts begins again.
+    /// Records an operator's retry, which resets the attempt count.
     pub(crate) fn retried(&mut self, id: &str) {
         if let Some(entry) = self.entries.get_mut(id) {
             entry.refusals = 0;
@@ -206,138 +208,147 @@ impl Ledger {
         self.entries.iter().map(|(id, entry)| (id.clone(), (entry.state, entry.refusals))).collect()
     }
 
-    /// The database was restored from the backup that was made with this snapshot. What comes back with it holds nobody: a later
-    /// one of its aggregate may be under way.
+    /// Records that the database was restored to the state of `snapshot`.
+    ///
+    /// Events that reappear do not block their successors, because a later event of the aggregate may already be in
+    /// flight.
     pub(crate) fn go_back(&mut self, snapshot: &Snapshot) {
         for (id, entry) in &mut self.entries {
-            let (state, refusals) = snapshot.get(id).copied().unwrap_or((State::WentBack, 0));
-            // the row counts them again, also where an operator has put it back since
-            (entry.state, entry.refusals) = (state, entry.refusals.max(refusals));
+            let (state, rejections) = snapshot.get(id).copied().unwrap_or((State::WentBack, 0));
+            // The restored row has its old attempt count, even if an operator has retried it since.
+            (entry.state, entry.refusals) = (state, entry.refusals.max(rejections));
             if entry.state != State::Kept
-                && let Some(to_come) = self.to_come.get_mut(&entry.aggregate)
+                && let Some(unpublished) = self.to_come.get_mut(&entry.aggregate)
             {
-                to_come.remove(&entry.seq);
+                unpublished.remove(&entry.seq);
             }
         }
     }
 
-    /// The power was cut, and this was on disk.
+    /// Records a power loss that reverted the database to `on_disk`, and checks that no lost event was published.
     pub(crate) fn lost_power(&mut self, on_disk: &Snapshot) {
-        let is_ghost = |(id, entry): &(&String, &Entry)| {
+        let is_phantom = |(id, entry): &(&String, &Entry)| {
             entry.state != State::WentBack && !entry.copies.is_empty() && !on_disk.contains_key(*id)
         };
-        if let Some(id) = self.entries.iter().find(is_ghost).map(|(id, _)| id.clone()) {
+        if let Some(id) = self.entries.iter().find(is_phantom).map(|(id, _)| id.clone()) {
             self.break_promise(Promise::Committed, format!("{id} was published before its commit was on disk"));
         }
         self.go_back(on_disk);
     }
 
-    /// A message is sent whose last try has not ended.
+    /// Reports that a message was published while its previous attempt was still in flight.
     pub(crate) fn sent_twice(&mut self, msg_id: &str) {
-        self.break_promise(Promise::OneLease, format!("{msg_id} is sent, and is on its way already"));
+        self.break_promise(Promise::OneLease, format!("{msg_id} was published while already in flight"));
     }
 
-    /// The stream has refused a message for what it is.
+    /// Records a rejection that counts as an attempt.
     pub(crate) fn refused(&mut self, msg_id: &str) {
         let skips = self.skips;
         let Some(entry) = self.entries.get_mut(event_id(msg_id)) else { return };
         entry.refusals += 1;
-        if skips && let Some(to_come) = self.to_come.get_mut(&entry.aggregate) {
-            to_come.remove(&entry.seq);
+        if skips && let Some(unpublished) = self.to_come.get_mut(&entry.aggregate) {
+            unpublished.remove(&entry.seq);
         }
     }
 
-    /// The stream has stored a message at this sequence.
+    /// Records and checks a message that the stream stored at `seq`.
     pub(crate) fn stored(&mut self, msg_id: &str, seq: u64, stream: &Stream) {
         let created = stream.state().created;
         let body = stream.get(seq).map(|message| message.body.clone()).unwrap_or_default();
         let copy = Copy { stream: stream.name, created, seq, body };
         let Some(entry) = self.entries.get_mut(event_id(msg_id)) else {
-            return self.break_promise(Promise::Committed, format!("{msg_id} was published and never committed"));
+            return self.break_promise(Promise::Committed, format!("{msg_id} was published but never committed"));
         };
-        // a server that lost its last messages gives their sequences again
-        let is_standing = |one: &&Copy| {
-            let stands = || stream.get(one.seq).is_some_and(|m| event_id(&m.msg_id) == event_id(msg_id));
-            one.created == copy.created && one.seq != seq && stands()
+        // A server that lost its last messages reuses their sequence numbers, so check that each copy still exists.
+        let is_live = |earlier_copy: &&Copy| {
+            let exists = || stream.get(earlier_copy.seq).is_some_and(|m| event_id(&m.msg_id) == event_id(msg_id));
+            earlier_copy.created == copy.created && earlier_copy.seq != seq && exists()
         };
-        let standing = entry.copies.iter().filter(is_standing).map(|one| one.seq).collect::<BTreeSet<_>>().len();
-        let (is_first, own, discarded) = (entry.copies.is_empty(), entry.seq, entry.state == State::Discarded);
+        let live_copies =
+            entry.copies.iter().filter(is_live).map(|earlier_copy| earlier_copy.seq).collect::<BTreeSet<_>>().len();
+        let (is_first, row_seq, discarded) = (entry.copies.is_empty(), entry.seq, entry.state == State::Discarded);
         let (allowed, aggregate) = (entry.replays, entry.aggregate.clone());
-        // the relay may have one in hand that the database has lost since
-        let has_place = is_first && !entry.scheduled && entry.state != State::WentBack;
+        // The relay may still publish an event that the database has since lost, so its order is not checked.
+        let is_ordered = is_first && !entry.scheduled && entry.state != State::WentBack;
         let is_same = entry.payloads.iter().any(|payload| carries(&copy.body, payload));
         if !entry.copies.contains(&copy) {
             entry.copies.push(copy);
         }
         if discarded {
-            self.break_promise(Promise::Discarded, format!("{msg_id} was discarded and is stored at {seq} now"));
+            self.break_promise(Promise::Discarded, format!("{msg_id} was stored at {seq} after it was discarded"));
         }
-        if standing > allowed {
-            self.break_promise(Promise::OneCopy, format!("{msg_id} is stored at {seq} and stood there already"));
+        if live_copies > allowed {
+            self.break_promise(
+                Promise::OneCopy,
+                format!("{msg_id} was stored at {seq}, but the stream already has a copy"),
+            );
         }
         if !is_same {
-            self.break_promise(Promise::Committed, format!("{msg_id} is stored at {seq} with another payload"));
+            self.break_promise(Promise::Committed, format!("{msg_id} was stored at {seq} with a different payload"));
         }
-        let to_come = self.to_come.entry(aggregate).or_default();
-        to_come.remove(&own);
-        if let Some(earlier) = to_come.first().copied().filter(|first| has_place && *first < own) {
-            let what =
-                format!("{msg_id} (row {own}) is stored at {seq}, and row {earlier} of its aggregate is to come");
-            self.break_promise(Promise::InOrder, what);
+        let unpublished = self.to_come.entry(aggregate).or_default();
+        unpublished.remove(&row_seq);
+        if let Some(earlier) = unpublished.first().copied().filter(|first| is_ordered && *first < row_seq) {
+            let detail =
+                format!("{msg_id} (row {row_seq}) was stored at {seq} before row {earlier} of the same aggregate");
+            self.break_promise(Promise::InOrder, detail);
         }
     }
 
-    /// A publisher has got these leases. A row that it has settled, or given back, stands in its lease until all of that are;
-    /// no row stands in the leases of two.
-    pub(crate) fn leased(&mut self, life: u64, grants: &[Grant], conn: &Connection) {
+    /// Records leases granted to a publisher, and checks that no row is leased to two publishers.
+    ///
+    /// A row can appear in two leases of the same publisher, because a finished or released row stays in its lease
+    /// until the whole lease ends.
+    pub(crate) fn leased(&mut self, incarnation: u64, grants: &[Grant], conn: &Connection) {
         let has_rows = grants.iter().any(|grant| !grant.seqs.is_empty());
         if has_rows && pause::read(conn).expect("a pause").is_some() {
-            self.break_promise(Promise::Paused, format!("publishing is paused, and there are new leases: {grants:?}"));
+            self.break_promise(Promise::Paused, format!("leases were granted while publishing is paused: {grants:?}"));
         }
-        self.lessees.extend(grants.iter().map(|grant| (grant.token, life)));
+        self.lessees.extend(grants.iter().map(|grant| (grant.token, incarnation)));
         let mut statement =
             conn.prepare_cached("SELECT token, seqs, leased_at FROM outboxd_leases").expect("the leases");
         let leases = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).expect("leases");
-        let mut held: BTreeMap<Seq, Option<u64>> = BTreeMap::new();
-        let mut twice = None;
+        let mut holders: BTreeMap<Seq, Option<u64>> = BTreeMap::new();
+        let mut conflict = None;
         for lease in leases {
             let (token, seqs, leased_at): (Token, String, Millis) = lease.expect("a lease");
-            let lessee = self.lessees.get(&token).copied();
-            let stands = |seq: &Seq| *held.entry(*seq).or_insert(lessee) != lessee;
-            twice = twice.or(lease::rows_of(conn, &seqs, leased_at).expect("its rows").into_iter().find(stands));
+            let holder = self.lessees.get(&token).copied();
+            let has_other_holder = |seq: &Seq| *holders.entry(*seq).or_insert(holder) != holder;
+            conflict = conflict
+                .or(lease::rows_of(conn, &seqs, leased_at).expect("its rows").into_iter().find(has_other_holder));
         }
-        if let Some(seq) = twice {
-            self.break_promise(Promise::OneLease, format!("row {seq} stands in the leases of two publishers"));
+        if let Some(seq) = conflict {
+            self.break_promise(Promise::OneLease, format!("row {seq} is leased to two publishers"));
         }
     }
 
-    /// The rows of a settlement before it is written, to be given to [`Ledger::check_settlement`] afterwards.
+    /// Reads the rows that `request` is about to update. Pass the result to [`Oracle::check_update`] afterwards.
     pub(crate) fn before_settlement(&self, conn: &Connection, request: &SettleRequest) -> Before {
-        let owner: Option<Epoch> = conn
+        let current_epoch: Option<Epoch> = conn
             .prepare_cached("SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = 'epoch'")
             .and_then(|mut s| s.query_row([], |row| row.get(0)).optional())
-            .expect("the owner");
+            .expect("the epoch");
         let mut lease = conn
             .prepare_cached("SELECT seqs, leased_at FROM outboxd_leases WHERE token = ?1 AND epoch = ?2")
             .expect("the table of leases");
         let mut leased: BTreeMap<i64, HashSet<Seq>> = BTreeMap::new();
-        let rows = request.settlements.iter().map(|one| {
-            let held = leased.entry(one.token).or_insert_with(|| {
+        let rows = request.settlements.iter().map(|update| {
+            let held = leased.entry(update.token).or_insert_with(|| {
                 let lease: Option<(String, Millis)> = lease
-                    .query_row([one.token, request.epoch], |row| Ok((row.get(0)?, row.get(1)?)))
+                    .query_row([update.token, request.epoch], |row| Ok((row.get(0)?, row.get(1)?)))
                     .optional()
                     .expect("a lease");
                 let rows =
                     |(seqs, leased_at): (String, Millis)| lease::rows_of(conn, &seqs, leased_at).expect("its rows");
                 lease.map(rows).unwrap_or_default().into_iter().collect()
             });
-            let may_change = owner == Some(request.epoch) && held.contains(&one.seq);
-            (one.seq, may_change, row(conn, one.seq))
+            let may_change = current_epoch == Some(request.epoch) && held.contains(&update.seq);
+            (update.seq, may_change, row(conn, update.seq))
         });
         Before(rows.collect())
     }
 
-    /// What a settlement has changed.
+    /// Checks the rows that were changed by recording results.
     pub(crate) fn check_settlement(&mut self, conn: &Connection, before: Before) {
         for (seq, may_change, before) in before.0 {
             let after = row(conn, seq);
@@ -345,8 +356,9 @@ impl Ledger {
                 continue;
             }
             if !may_change {
-                let what = format!("row {seq} was settled without a lease of the owner: {before:?} is {after:?} now");
-                self.break_promise(Promise::Fenced, what);
+                let detail =
+                    format!("row {seq} was updated without a lease of the current leader: {before:?} became {after:?}");
+                self.break_promise(Promise::Fenced, detail);
             }
             let Some(row) = after else { continue };
             self.check_row(seq, &row);
@@ -356,40 +368,43 @@ impl Ledger {
     fn check_row(&mut self, seq: Seq, row: &Row) {
         let Some(entry) = self.entries.get(&row.event_id) else { return };
         let is_published = row.status == "published";
-        // no subject can be made of a poisoned one: the stream never sees it; of a corrected one it may hold what was before
-        let own = entry.refusals + i64::from(is_published || entry.poisoned || entry.payloads.len() > 1);
-        if row.attempts > own {
-            let what = format!("row {seq} counts {} attempts and had {own} outcomes of its own", row.attempts);
-            return self.break_promise(Promise::Counted, what);
+        // One more attempt is allowed if the event was published, if it failed locally because it has no valid subject,
+        // or if it was edited and so collides with its earlier payload in the stream.
+        let max_attempts = entry.refusals + i64::from(is_published || entry.poisoned || entry.payloads.len() > 1);
+        if row.attempts > max_attempts {
+            let detail = format!("row {seq} has {} attempts, but at most {max_attempts} are expected", row.attempts);
+            return self.break_promise(Promise::Counted, detail);
         }
         if row.status == "failed" && row.reason.as_deref().unwrap_or_default().is_empty() {
             return self.break_promise(Promise::Reasoned, format!("row {seq} has failed without a reason"));
         }
-        let is_it = |copy: &Copy| {
-            let is_there = (Some(copy.stream), Some(copy.seq)) == (row.stream.as_deref(), row.stream_seq);
-            is_there && carries(&copy.body, row.payload.as_bytes())
+        let matches_row = |copy: &Copy| {
+            let is_same_position = (Some(copy.stream), Some(copy.seq)) == (row.stream.as_deref(), row.stream_seq);
+            is_same_position && carries(&copy.body, row.payload.as_bytes())
         };
-        if is_published && !entry.copies.iter().any(is_it) {
-            let what = format!("{row:?}, row {seq}, is published; these were stored: {:?}", entry.copies);
-            self.break_promise(Promise::Acked, what);
+        if is_published && !entry.copies.iter().any(matches_row) {
+            let detail =
+                format!("row {seq} is published without a matching copy: {row:?}; stored copies: {:?}", entry.copies);
+            self.break_promise(Promise::Acked, detail);
         }
     }
 
-    /// Every event that was committed is still there, or was discarded.
+    /// Checks at the end of a run that every committed event is still in the outbox, unless it was discarded or lost in
+    /// a restore.
     pub(crate) fn check_all(&mut self, conn: &Connection) {
-        let mut broken = None;
+        let mut problem = None;
         for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.state == State::Kept) {
             match row(conn, entry.seq) {
                 Some(row) if row.event_id == *id => {
                     if row.status == "published" && entry.copies.is_empty() {
-                        broken = Some(format!("{id} is published and never was in the stream"));
+                        problem = Some(format!("{id} is marked as published but was never stored"));
                     }
                 }
-                other => broken = Some(format!("{id} was row {}, where {other:?} stands now", entry.seq)),
+                other => problem = Some(format!("{id} should be row {}, but that row is {other:?}", entry.seq)),
             }
         }
-        if let Some(what) = broken {
-            self.break_promise(Promise::Kept, what);
+        if let Some(detail) = problem {
+            self.break_promise(Promise::Kept, detail);
         }
         let rows: Vec<Seq> =
             self.entries.values().filter(|entry| entry.state == State::Kept).map(|entry| entry.seq).collect();
@@ -400,17 +415,20 @@ impl Ledger {
         }
     }
 
-    /// Time is over, and something is not delivered.
+    /// Reports that events are still undelivered at the time limit.
     pub(crate) fn undelivered(&mut self, conn: &Connection, waited: i64) {
-        let open = self.entries.values().filter_map(|entry| Some((entry.seq, row(conn, entry.seq)?)));
-        let open: Vec<_> = open.filter(|(_, row)| row.status != "published").collect();
-        let what =
-            format!("{waited} ms after the last fault {} events are not delivered: {:?}", open.len(), open.first());
-        self.break_promise(Promise::Delivered, what);
+        let undelivered = self.entries.values().filter_map(|entry| Some((entry.seq, row(conn, entry.seq)?)));
+        let undelivered: Vec<_> = undelivered.filter(|(_, row)| row.status != "published").collect();
+        let detail = format!(
+            "{} events are undelivered {waited} ms after the last fault, first: {:?}",
+            undelivered.len(),
+            undelivered.first()
+        );
+        self.break_promise(Promise::Delivered, detail);
     }
 }
 
-/// Rows as they were: number, whether the settlement may change it, and the row.
+/// For each row: its sequence number, whether the update may change it, and its previous contents.
 pub(crate) struct Before(Vec<(Seq, bool, Option<Row>)>);
 
 fn row(conn: &Connection, seq: Seq) -> Option<Row> {
@@ -435,7 +453,7 @@ fn row(conn: &Connection, seq: Seq) -> Option<Row> {
     .expect("a row of the outbox")
 }
 
-/// `source:id`, or `source:id:r1` for a replay.
+/// Extracts the event ID from a message ID, which is `source:id`, or `source:id:r1` for a replay.
 pub(crate) fn event_id(msg_id: &str) -> &str {
     msg_id.split(':').nth(1).unwrap_or_default()
 }

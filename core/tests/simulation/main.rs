@@ -1,17 +1,29 @@
-//! The relay in a world of its own: the real machines of owner and publisher and the real SQL, against a model of the
-//! stream, with one clock and one seed.
+//! Deterministic simulation of the relay.
 //!
-//! ```text
-//! plan.rs   what a seed does, drawn beforehand     acts.rs    what can happen at any effect
-//! world.rs  the clock and the queue of events      relay.rs   daemons, and how effects are performed
-//! stream.rs the model of the stream                link.rs    a daemon's connection to it
-//! ledger.rs what must hold                         plants.rs  faults that are planted, to be found
-//! words.rs  the trace                              chance.rs, database.rs   nothing that a seed does not decide
-//! ```
+//! The real leader and publisher state machines and the real SQL run against a model of a JetStream stream. Time is
+//! simulated and all randomness comes from one seed. Faults are injected at the state machines' effects, an oracle
+//! checks the invariants, and a failing seed is shrunk to a minimal trace.
 //!
-//! `cargo test` plays a thousand seeds. `cargo simulate --seeds 100000` plays more and shows how often each act met each
-//! effect; `cargo simulate --seed 7` plays one again and prints its trace; `cargo simulate --plants` plays each planted fault
-//! until it is found. docs/simulation.md is the page for whoever reads the results.
+//! | module | content |
+//! |---|---|
+//! | `plan` | the workload and fault schedule generated from a seed |
+//! | `simulator` | the clock and the event queue |
+//! | `faults` | the faults and operator actions that can be injected |
+//! | `daemon` | simulated daemons, which perform the state machines' effects |
+//! | `connection` | a daemon's connection to the server |
+//! | `stream_model` | the model of the stream |
+//! | `database`, `rng` | deterministic SQLite and random numbers |
+//! | `oracle` | the expected state and the invariant checks |
+//! | `injected_bugs` | deliberate bugs that the simulation must detect |
+//! | `trace` | formatting of the trace |
+//!
+//! `cargo test` runs 1,000 seeds. Other ways to run it:
+//!
+//! - `cargo simulate --seeds 100000` runs more seeds and shows how often each fault was injected at each effect.
+//! - `cargo simulate --seed 7` replays one seed and prints its trace.
+//! - `cargo simulate --plants` runs seeds with each injected bug until the bug is detected.
+//!
+//! See docs/simulation.md for how to read the results.
 
 mod acts;
 mod chance;
@@ -34,107 +46,111 @@ use plan::{Kind, Parts, Plan};
 use plants::Plant;
 use world::World;
 
-/// Plays a plan and answers how the world was left.
-fn play(plan: &Plan, plant: Option<Plant>, traced: bool) -> World {
+/// Runs a plan and returns the final state.
+fn play(plan: &Plan, bug: Option<Plant>, traced: bool) -> World {
     let mut world = World::new(plan);
-    world.plant = plant;
+    world.plant = bug;
     world.trace = traced.then(Vec::new);
     world.play();
     world
 }
 
-/// Leaves out one part after the other, as long as the same promise is broken.
-fn shrink(plan: Plan, broken: &Broken) -> Plan {
-    let mut least = plan;
-    let mut length = least.parts().len() / 2;
-    while length > 0 {
-        let parts: Vec<usize> = least.parts().into_iter().collect();
+/// Shrinks a failing plan by removing ever smaller groups of steps, as long as the same invariant is violated.
+fn shrink(plan: Plan, violation: &Broken) -> Plan {
+    let mut smallest = plan;
+    let mut chunk_size = smallest.parts().len() / 2;
+    while chunk_size > 0 {
+        let parts: Vec<usize> = smallest.parts().into_iter().collect();
         let mut is_shorter = false;
-        for some in parts.chunks(length) {
-            let rest: BTreeSet<usize> = least.parts().into_iter().filter(|part| !some.contains(part)).collect();
-            let shorter = least.with_only(rest);
-            if play(&shorter, None, false).ledger.broken.is_some_and(|found| found.promise == broken.promise) {
-                (least, is_shorter) = (shorter, true);
+        for chunk in parts.chunks(chunk_size) {
+            let remaining: BTreeSet<usize> =
+                smallest.parts().into_iter().filter(|part| !chunk.contains(part)).collect();
+            let shorter = smallest.with_only(remaining);
+            if play(&shorter, None, false).ledger.broken.is_some_and(|found| found.promise == violation.promise) {
+                (smallest, is_shorter) = (shorter, true);
             }
         }
-        length = if is_shorter && length == 1 { 1 } else { length / 2 };
+        chunk_size = if is_shorter && chunk_size == 1 { 1 } else { chunk_size / 2 };
     }
-    least
+    smallest
 }
 
-/// What a person needs to know of a seed that failed.
-fn report(plan: Plan, broken: &Broken) -> String {
+/// Shrinks a failing plan and formats its trace, the violation and a command to reproduce it.
+fn report(plan: Plan, violation: &Broken) -> String {
     let seed = plan.seed;
-    let shortest = shrink(plan, broken);
+    let shortest = shrink(plan, violation);
     let world = play(&shortest, None, true);
     let trace = world.trace.unwrap_or_default();
     let parts = shortest.parts();
-    let again = format!("cargo simulate --seed {seed} --only {}", Parts(&parts));
-    let Broken { promise, what } = world.ledger.broken.as_ref().unwrap_or(broken);
-    format!("{}\n\nseed {seed} breaks the promise {promise:?}: {what}\nagain: {again}", trace.join("\n"))
+    let command = format!("cargo simulate --seed {seed} --only {}", Parts(&parts));
+    let Broken { promise: invariant, what: detail } = world.ledger.broken.as_ref().unwrap_or(violation);
+    format!(
+        "{}\n\nseed {seed} violates the invariant {invariant:?}: {detail}\nto reproduce: {command}",
+        trace.join("\n")
+    )
 }
 
-/// Plays many seeds on all cores; the first that fails, and how often each act met each effect.
-fn play_all(seeds: std::ops::Range<u64>, plant: Option<Plant>) -> (Option<(u64, Broken)>, Met) {
+/// Runs a range of seeds on all cores. Returns the first failure and the fault coverage.
+fn play_all(seeds: std::ops::Range<u64>, bug: Option<Plant>) -> (Option<(u64, Broken)>, Met) {
     let (next, threads) = (AtomicU64::new(seeds.start), std::thread::available_parallelism().map_or(1, usize::from));
     let worker = || {
-        let (mut failed, mut met) = (None, Met::new());
+        let (mut failed, mut coverage) = (None, Met::new());
         while failed.is_none() {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds.end {
                 break;
             }
-            let world = play(&Plan::new(seed), plant, false);
-            world.struck.iter().for_each(|pair| *met.entry(*pair).or_default() += 1);
-            if let Some(broken) = world.ledger.broken {
-                // nobody needs to look further
+            let world = play(&Plan::new(seed), bug, false);
+            world.struck.iter().for_each(|pair| *coverage.entry(*pair).or_default() += 1);
+            if let Some(violation) = world.ledger.broken {
+                // Stop the other workers.
                 next.store(seeds.end, Ordering::Relaxed);
-                failed = Some((seed, broken));
+                failed = Some((seed, violation));
             }
         }
-        (failed, met)
+        (failed, coverage)
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|_| scope.spawn(worker)).collect();
         let mut all = (None, Met::new());
         for thread in threads {
-            let (failed, met) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let (failed, coverage) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             all.0 = all.0.into_iter().chain(failed).min_by_key(|(seed, _)| *seed);
-            met.into_iter().for_each(|(pair, count)| *all.1.entry(pair).or_default() += count);
+            coverage.into_iter().for_each(|(pair, count)| *all.1.entry(pair).or_default() += count);
         }
         all
     })
 }
 
-/// How often each act met each effect.
+/// How often each fault was injected at each kind of effect, or between effects (`None`).
 type Met = BTreeMap<(Act, Option<Kind>), u64>;
 
-fn table(met: &Met) -> String {
+fn table(coverage: &Met) -> String {
     let kinds = || Kind::ALL.into_iter().map(Some).chain([None]);
     let mut text = format!("{:18}", "");
     let name = |kind: Option<Kind>| kind.map_or("between".into(), |kind| format!("{kind:?}"));
     kinds().for_each(|kind| text.push_str(&format!("{:>13}", name(kind))));
-    for act in Act::ALL {
-        text.push_str(&format!("\n{:18}", format!("{act:?}")));
-        let count = |kind| met.get(&(act, kind)).copied().unwrap_or(0);
+    for fault in Act::ALL {
+        text.push_str(&format!("\n{:18}", format!("{fault:?}")));
+        let count = |kind| coverage.get(&(fault, kind)).copied().unwrap_or(0);
         kinds().for_each(|kind| text.push_str(&format!("{:>13}", count(kind))));
     }
     text
 }
 
-/// How many seeds it takes until each planted fault is found.
+/// Prints how many seeds it takes to detect each injected bug.
 fn find_plants(seeds: u64) {
-    for (plant, promise) in Plant::ALL {
-        let found = match play_all(1..seeds + 1, Some(plant)).0 {
-            Some((seed, broken)) if broken.promise == promise => format!("{seed:>6}"),
-            Some((seed, broken)) => format!("{seed:>6}, as {broken:?}"),
-            None => format!("not within {seeds} seeds"),
+    for (bug, invariant) in Plant::ALL {
+        let found = match play_all(1..seeds + 1, Some(bug)).0 {
+            Some((seed, violation)) if violation.promise == invariant => format!("{seed:>6}"),
+            Some((seed, violation)) => format!("{seed:>6}, detected as {violation:?}"),
+            None => format!("not detected in {seeds} seeds"),
         };
-        println!("{:24}{:12}{found}", format!("{plant:?}"), format!("{promise:?}"));
+        println!("{:24}{:12}{found}", format!("{bug:?}"), format!("{invariant:?}"));
     }
 }
 
-/// `cargo simulate`.
+/// The entry point of `cargo simulate`.
 pub(crate) fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let value = |name: &str| {
@@ -151,7 +167,7 @@ pub(crate) fn main() {
         println!("{}", world.trace.unwrap_or_default().join("\n"));
         println!(
             "\nseed {seed}: {}",
-            world.ledger.broken.map_or("every promise holds".into(), |broken| format!("{broken:?}"))
+            world.ledger.broken.map_or("all invariants hold".into(), |violation| format!("{violation:?}"))
         );
         return;
     }
@@ -159,14 +175,14 @@ pub(crate) fn main() {
     if arguments.iter().any(|argument| argument == "--plants") {
         return find_plants(count);
     }
-    let begun = std::time::Instant::now();
-    let (failed, met) = play_all(first..first + count, None);
-    println!("{}", table(&met));
-    if let Some((seed, broken)) = failed {
-        println!("\n{}", report(Plan::new(seed), &broken));
+    let start = std::time::Instant::now();
+    let (failed, coverage) = play_all(first..first + count, None);
+    println!("{}", table(&coverage));
+    if let Some((seed, violation)) = failed {
+        println!("\n{}", report(Plan::new(seed), &violation));
         std::process::exit(1);
     }
-    println!("\n{count} seeds from {first} on keep every promise ({:.0?})", begun.elapsed());
+    println!("\nall invariants hold for {count} seeds starting at {first} ({:.0?})", start.elapsed());
 }
 
 #[cfg(test)]
@@ -174,32 +190,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thousand_seeds_keep_every_promise() {
+    fn invariants_hold_for_1000_seeds() {
         let (failed, _) = play_all(1..1_001, None);
-        if let Some((seed, broken)) = failed {
-            panic!("{}", report(Plan::new(seed), &broken));
+        if let Some((seed, violation)) = failed {
+            panic!("{}", report(Plan::new(seed), &violation));
         }
     }
 
-    /// The clock is set back, and the tables are emptied under two daemons. Both once counted to the same epoch.
+    /// In this seed the clock is set back and the tables are emptied while two daemons run, so that simply counting up
+    /// would give both the same epoch.
     #[test]
-    fn two_daemons_never_relay_under_one_epoch() {
-        let broken = play(&Plan::new(4_481_519), None, false).ledger.broken;
-        assert!(broken.is_none(), "{broken:?}");
+    fn two_daemons_never_share_an_epoch() {
+        let violation = play(&Plan::new(4_481_519), None, false).ledger.broken;
+        assert!(violation.is_none(), "{violation:?}");
     }
 
     #[test]
-    fn a_seed_has_the_same_trace_each_time() {
+    fn same_seed_produces_same_trace() {
         for seed in 1..21 {
-            let [one, other] = [1, 2].map(|_| play(&Plan::new(seed), None, true).trace.expect("it was asked for"));
-            let differs = one.iter().zip(&other).position(|(one, other)| one != other);
-            assert_eq!(differs.map(|at| (&one[at], &other[at])), None, "seed {seed}");
-            assert_eq!(one.len(), other.len(), "seed {seed}");
+            let [first, second] = [1, 2].map(|_| play(&Plan::new(seed), None, true).trace.expect("tracing is enabled"));
+            let differs = first.iter().zip(&second).position(|(first, second)| first != second);
+            assert_eq!(differs.map(|at| (&first[at], &second[at])), None, "seed {seed}");
+            assert_eq!(first.len(), second.len(), "seed {seed}");
         }
     }
 
     #[test]
-    fn every_seed_has_its_events_and_its_faults() {
+    fn every_seed_has_minimum_events_and_faults() {
         for seed in 1..101 {
             let world = play(&Plan::new(seed), None, false);
             assert!(world.ledger.events() >= plan::EVENTS, "seed {seed}: {} events", world.ledger.events());
@@ -208,11 +225,11 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_fault_is_found_for_each_promise() {
-        for (plant, promise) in Plant::ALL.into_iter().filter(|(plant, _)| !Plant::RARE.contains(plant)) {
-            let (failed, _) = play_all(1..1_001, Some(plant));
-            let (_, broken) = failed.unwrap_or_else(|| panic!("{plant:?} is not found"));
-            assert_eq!(broken.promise, promise, "{plant:?}: {}", broken.what);
+    fn injected_bugs_violate_expected_invariants() {
+        for (bug, invariant) in Plant::ALL.into_iter().filter(|(bug, _)| !Plant::RARE.contains(bug)) {
+            let (failed, _) = play_all(1..1_001, Some(bug));
+            let (_, violation) = failed.unwrap_or_else(|| panic!("{bug:?} was not detected"));
+            assert_eq!(violation.promise, invariant, "{bug:?}: {}", violation.what);
         }
     }
 }

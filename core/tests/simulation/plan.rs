@@ -1,5 +1,6 @@
-//! What a seed does: the settings, the transactions of the application, and the strikes. All of it is drawn before the first
-//! step, so that parts can be left out to find the shortest trace that still fails.
+//! The plan for one seed: the settings, the application's transactions and the faults to inject.
+//!
+//! The whole plan is generated before the run starts, so that shrinking can remove steps without changing the others.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +11,7 @@ use outboxd_core::relay::rules::MaxRate;
 use super::acts::Act;
 use super::chance::Chance;
 
-/// An effect of the machine, where a strike can fall.
+/// A kind of publisher effect at which a fault can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Read,
@@ -40,26 +41,27 @@ impl Kind {
     ];
 }
 
-/// Before an effect is performed, or when it was and nobody knows yet.
+/// Whether a fault is injected before an effect is performed, or after it but before its result is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Moment {
     Before,
     After,
 }
 
-/// Something happens.
+/// A fault and when to inject it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Strike {
     pub(crate) when: When,
     pub(crate) act: Act,
 }
 
-/// When a strike falls. One whose time has not come when everything is delivered falls on what comes then.
+/// When a fault is injected. If its trigger has not fired by the time all events are delivered, the simulator writes
+/// more events and relaxes the trigger.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum When {
     /// At the `nth` effect of a kind.
     At { kind: Kind, nth: u32, moment: Moment },
-    /// So long after the strike before it, whatever happens then: faults do most harm in pairs.
+    /// This long after the previous fault, regardless of effects. Faults do the most harm in pairs.
     SoonAfter(Millis),
 }
 
@@ -67,7 +69,7 @@ pub(crate) enum When {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Draft {
     pub(crate) aggregate: u8,
-    /// Not before so long after its commit.
+    /// How long after its commit the event becomes due, if it is scheduled.
     pub(crate) delay: Option<Millis>,
     pub(crate) poison: Option<Poison>,
 }
@@ -75,18 +77,16 @@ pub(crate) struct Draft {
 /// Why an event can never be published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Poison {
-    /// The stream takes no message of this size.
+    /// The message exceeds the stream's size limit.
     TooLarge,
-    /// No subject can be made of it.
+    /// The event's fields do not form a valid subject.
     NoSubject,
 }
 
-/// Many events at once.
+/// A transaction with many events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Burst {
-    /// Of one aggregate.
     Long,
-    /// Of many.
     Wide,
 }
 
@@ -98,10 +98,10 @@ pub(crate) struct Commit {
     pub(crate) rolls_back: bool,
 }
 
-/// How fast events may go out, as an operator sets it.
+/// The operator's settings for batching and rate limiting.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
-    /// New events wait so long for company.
+    /// How long new events wait for more to fill a batch.
     pub(crate) linger: Millis,
     pub(crate) max_rate: MaxRate,
 }
@@ -115,7 +115,7 @@ impl Pace {
     ];
 }
 
-/// See the module.
+/// Everything that is generated from a seed before the run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
@@ -123,93 +123,93 @@ pub(crate) struct Plan {
     pub(crate) lease: Millis,
     pub(crate) ack_wait: Millis,
     pub(crate) duplicate_window: Millis,
-    /// What the server needs for each publish, however many messages it has.
+    /// The server's processing time per publish request, regardless of its number of messages.
     pub(crate) service_time: Millis,
     pub(crate) hold: bool,
     pub(crate) pace: Pace,
     pub(crate) commits: Vec<Commit>,
     pub(crate) strikes: Vec<Strike>,
-    /// What is left of it, commits first; everything where it is `None`.
+    /// The steps that remain after shrinking, numbered as in [`Self::steps`]. `None` means all of them.
     pub(crate) only: Option<BTreeSet<usize>>,
 }
 
-/// Events that a seed commits at least.
+/// The minimum number of events that a seed commits.
 pub(crate) const EVENTS: usize = 30;
-/// Strikes that a seed has at least.
+/// The minimum number of faults that a seed injects.
 pub(crate) const STRIKES: i64 = 3;
 
 impl Plan {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut chance = Chance::new(seed);
+        let mut rng = Chance::new(seed);
         let (mut commits, mut events, mut at) = (Vec::new(), 0, 0);
-        let aggregates = chance.within(2, 6);
-        // enough for atomic batches: of one aggregate, or of many where the server needs long for each message
-        let burst = chance.pick(&[None, None, None, None, None, None, None, Some(Burst::Long), None, None, None, None]);
-        let burst = if chance.one_in(48) { Some(Burst::Wide) } else { burst };
-        let longest_gap = chance.pick(&[1_500, 1_500, 60]);
+        let aggregates = rng.within(2, 6);
+        // Bursts are large enough to trigger atomic batches, either of one aggregate or, with a slow server, of many.
+        let burst = rng.pick(&[None, None, None, None, None, None, None, Some(Burst::Long), None, None, None, None]);
+        let burst = if rng.one_in(48) { Some(Burst::Wide) } else { burst };
+        let longest_gap = rng.pick(&[1_500, 1_500, 60]);
         while events < EVENTS || commits.len() < 6 {
-            let longest = if chance.one_in(3) { 3 } else { longest_gap };
-            at += chance.within(0, longest);
-            let rolls_back = chance.one_in(8);
+            let longest = if rng.one_in(3) { 3 } else { longest_gap };
+            at += rng.within(0, longest);
+            let rolls_back = rng.one_in(8);
             let count = match burst.filter(|_| events == 0) {
-                None => chance.within(1, 5),
-                Some(Burst::Long) => chance.within(130, 260),
-                Some(Burst::Wide) => chance.within(300, 500),
+                None => rng.within(1, 5),
+                Some(Burst::Long) => rng.within(130, 260),
+                Some(Burst::Wide) => rng.within(300, 500),
             };
-            let aggregate = chance.within(1, aggregates) as u8;
-            let drafts: Vec<Draft> = (0..count)
+            let aggregate = rng.within(1, aggregates) as u8;
+            let planned_events: Vec<Draft> = (0..count)
                 .map(|number| Draft {
                     aggregate: match burst.filter(|_| count > 5) {
-                        None => chance.within(1, aggregates) as u8,
+                        None => rng.within(1, aggregates) as u8,
                         Some(Burst::Long) => aggregate,
                         Some(Burst::Wide) => (number % 250) as u8,
                     },
-                    delay: chance.one_in(12).then(|| chance.within(1, 20_000)),
-                    poison: chance.one_in(60).then(|| chance.pick(&[Poison::TooLarge, Poison::NoSubject])),
+                    delay: rng.one_in(12).then(|| rng.within(1, 20_000)),
+                    poison: rng.one_in(60).then(|| rng.pick(&[Poison::TooLarge, Poison::NoSubject])),
                 })
                 .collect();
-            events += if rolls_back { 0 } else { drafts.len() };
-            commits.push(Commit { at, events: drafts, rolls_back });
+            events += if rolls_back { 0 } else { planned_events.len() };
+            commits.push(Commit { at, events: planned_events, rolls_back });
         }
-        let mut strikes: Vec<Strike> = Vec::new();
-        for _ in 0..chance.within(STRIKES, 6) {
-            let kind = chance.pick(&Kind::ALL);
-            if let Some(act) = opening(kind) {
-                let nth = chance.within(1, 6) as u32;
-                strikes.push(Strike { when: When::At { kind: Kind::Ship, nth, moment: Moment::After }, act });
+        let mut faults: Vec<Strike> = Vec::new();
+        for _ in 0..rng.within(STRIKES, 6) {
+            let kind = rng.pick(&Kind::ALL);
+            if let Some(fault) = opening(kind) {
+                let nth = rng.within(1, 6) as u32;
+                faults.push(Strike { when: When::At { kind: Kind::Ship, nth, moment: Moment::After }, act: fault });
             }
-            let one = strike(kind, &mut chance);
-            strikes.push(one);
-            if chance.one_in(2) {
-                let longest = chance.pick(&[10, 100, 2_000]);
-                let acts = if chance.one_in(2) { one.act.companions() } else { &Act::ALL };
-                strikes.push(Strike { when: When::SoonAfter(chance.within(0, longest)), act: chance.pick(acts) });
+            let planned = strike(kind, &mut rng);
+            faults.push(planned);
+            if rng.one_in(2) {
+                let longest = rng.pick(&[10, 100, 2_000]);
+                let acts = if rng.one_in(2) { planned.act.companions() } else { &Act::ALL };
+                faults.push(Strike { when: When::SoonAfter(rng.within(0, longest)), act: rng.pick(acts) });
             }
         }
         Self {
             seed,
-            publishers: chance.pick(&[1, 1, 2]),
-            lease: chance.pick(&[4_000, 10_000, 30_000]),
-            ack_wait: chance.pick(&[1_000, 2_000, 3_000]),
-            duplicate_window: chance.pick(&[10_000, 30_000, 120_000]),
+            publishers: rng.pick(&[1, 1, 2]),
+            lease: rng.pick(&[4_000, 10_000, 30_000]),
+            ack_wait: rng.pick(&[1_000, 2_000, 3_000]),
+            duplicate_window: rng.pick(&[10_000, 30_000, 120_000]),
             service_time: if burst == Some(Burst::Wide) { 1 } else { 0 },
-            hold: !chance.one_in(4),
-            pace: if chance.one_in(4) { chance.pick(&Pace::ALL) } else { Pace::ALL[0] },
+            hold: !rng.one_in(4),
+            pace: if rng.one_in(4) { rng.pick(&Pace::ALL) } else { Pace::ALL[0] },
             commits,
-            strikes,
+            strikes: faults,
             only: None,
         }
     }
 
-    /// The same without everything else.
+    /// Returns a copy of the plan that has only the given steps.
     pub(crate) fn with_only(&self, only: BTreeSet<usize>) -> Self {
         Self { only: Some(only), ..self.clone() }
     }
 
-    /// Numbers of all parts: commits, then strikes.
+    /// Returns the numbers of the remaining steps. Commits are numbered first, then faults.
     pub(crate) fn parts(&self) -> BTreeSet<usize> {
         let all = 0..self.commits.len() + self.strikes.len();
-        all.filter(|part| self.has(*part)).collect()
+        all.filter(|step| self.has(*step)).collect()
     }
 
     pub(crate) fn has_commit(&self, index: usize) -> bool {
@@ -220,12 +220,12 @@ impl Plan {
         self.has(self.commits.len() + index)
     }
 
-    fn has(&self, part: usize) -> bool {
-        self.only.as_ref().is_none_or(|only| only.contains(&part))
+    fn has(&self, step: usize) -> bool {
+        self.only.as_ref().is_none_or(|only| only.contains(&step))
     }
 }
 
-/// Some effects are there only after something has happened to what is on its way.
+/// Returns the fault that must hit an in-flight request before an effect of this kind can occur.
 pub(crate) fn opening(kind: Kind) -> Option<Act> {
     match kind {
         Kind::Read | Kind::Take | Kind::Join | Kind::Lease | Kind::Settle | Kind::Ship => None,
@@ -236,24 +236,24 @@ pub(crate) fn opening(kind: Kind) -> Option<Act> {
     }
 }
 
-fn strike(kind: Kind, chance: &mut Chance) -> Strike {
-    let nth = if opening(kind).is_some() { 1 } else { chance.within(1, 6) as u32 };
-    let moment = chance.pick(&[Moment::Before, Moment::After]);
-    Strike { when: When::At { kind, nth, moment }, act: chance.pick(&Act::ALL) }
+fn strike(kind: Kind, rng: &mut Chance) -> Strike {
+    let nth = if opening(kind).is_some() { 1 } else { rng.within(1, 6) as u32 };
+    let phase = rng.pick(&[Moment::Before, Moment::After]);
+    Strike { when: When::At { kind, nth, moment: phase }, act: rng.pick(&Act::ALL) }
 }
 
-/// Numbers as the command line takes them: `0-3,7`.
+/// A set of step numbers in the command-line format, such as `0-3,7`.
 pub(crate) struct Parts<'a>(pub &'a BTreeSet<usize>);
 
 impl fmt::Display for Parts<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let numbers: Vec<i64> = self.0.iter().map(|part| *part as i64).collect();
+        let numbers: Vec<i64> = self.0.iter().map(|step| *step as i64).collect();
         f.write_str(&outboxd_core::outbox::lease::ranges(&numbers))
     }
 }
 
 impl Parts<'_> {
     pub(crate) fn parse(text: &str) -> BTreeSet<usize> {
-        outboxd_core::outbox::lease::parse_ranges(text).into_iter().filter_map(|part| part.try_into().ok()).collect()
+        outboxd_core::outbox::lease::parse_ranges(text).into_iter().filter_map(|step| step.try_into().ok()).collect()
     }
 }

@@ -1,5 +1,7 @@
-//! Faults that are planted from outside, to see that the simulation finds them: an answer that is changed on its way, a
-//! statement that asks for no lease. Nothing in the product knows of them.
+//! Deliberate bugs that verify that the simulation detects invariant violations.
+//!
+//! Each bug is injected from outside the product, by altering an input or effect or by running extra SQL. The product
+//! has no hooks for them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,62 +24,62 @@ use super::relay::Daemon;
 use super::stream::Stream;
 use super::world::World;
 
-/// A fault, named by what it does.
+/// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Plant {
-    /// A publish without an answer is taken for stored.
+    /// A publish request without a reply is treated as stored.
     BelievesSilence,
-    /// The leases of a take-over stay.
+    /// The previous leader's leases survive a failover.
     LeasesTwice,
-    /// A settlement is written although the owner is another one.
+    /// Results are recorded after another daemon has become the leader.
     AsksForNoToken,
-    /// A row that is given back in doubt counts one attempt more.
+    /// Releasing an in-doubt row counts as an attempt.
     CountsDoubts,
     /// Rows are read in the wrong order.
     ReadsBackwards,
-    /// The reason of a failure is not written.
+    /// A failed row has no `last_error`.
     GivesNoReason,
-    /// What is settled is removed.
+    /// Some rows are deleted when their result is recorded.
     ForgetsRows,
-    /// Whatever is looked for is not found.
+    /// Every lookup reports that the message is missing.
     FindsNothing,
-    /// An answer of the writer is lost.
+    /// A reply from the writer is lost.
     LosesAnswer,
-    /// A pause belongs to the process that was told: no lease asks for it, and no other daemon.
+    /// Only the daemon that was notified of a pause honours it. Leases and newly started daemons ignore it.
     LeasesInPause,
-    /// An operator's discard does not ask who has the event in hand.
+    /// A discard ignores leases.
     DiscardsWhatIsLeased,
-    /// A lease does not wait for the disk.
+    /// A lease is granted without syncing the database.
     SkipsBarrier,
-    /// The rows that can join an open lease are known to its publisher only.
+    /// Only the publisher, and not the database, knows which future rows belong to an open lease.
     HidesOpenLease,
 
-    // what the relay has done wrong once; docs/simulation.md has the whole list
-    /// While the stream refuses some subjects, nothing else is sent.
+    // The rest reproduce real bugs of the relay. See docs/simulation.md for the full list.
+    /// While the stream rejects some subjects, nothing else is published.
     StopsAtRefusal,
-    /// An event that crashes the daemon is not suspected of it.
+    /// Crashes are not counted against the events that were in flight.
     SuspectsNobody,
-    /// A crash is counted for every event in doubt, also where it was not in flight.
+    /// A crash is counted against every in-doubt event, even if it was not in flight.
     SuspectsEverybody,
-    /// Nobody asks whether the outbox is still the one that was read.
+    /// The relay does not check whether the outbox was emptied or restored since it was read.
     TrustsNumbers,
-    /// What stands in the stream is compared with what the rules of today would make.
+    /// A stored message is compared with the subject that the current configuration would give it.
     ComparesByRules,
-    /// A discard believes that in an outage nothing is on its way.
+    /// A discard assumes that nothing is in flight during an outage.
     DiscardsInOutage,
-    /// What a failed event holds stays held when `on_failed` changes to `skip`.
+    /// Events blocked by a failed event stay blocked when `on_failed` changes to `skip`.
     KeepsHolding,
     /// The payload of a pending event can be changed.
     CorrectsPending,
-    /// Whatever was acked is noted as stored in the stream that the configuration names now.
+    /// An ack is recorded with the currently configured stream instead of the one that stored the event.
     NamesConfiguredStream,
 }
 
 impl Plant {
-    /// These take more seeds than a test should play; `cargo simulate --plants` shows how many.
+    /// Bugs that take too many seeds to detect in a test. `cargo simulate --plants` shows how many.
     pub(crate) const RARE: [Plant; 2] = [Plant::TrustsNumbers, Plant::DiscardsInOutage];
 
-    /// Each with the promise that it breaks.
+    /// Every bug, with the invariant that it violates.
     pub(crate) const ALL: [(Plant, Promise); 22] = [
         (Plant::BelievesSilence, Promise::Acked),
         (Plant::LeasesTwice, Promise::OneLease),
@@ -104,10 +106,10 @@ impl Plant {
     ];
 }
 
-/// The leases of the owner before, where they are to stay.
-pub(crate) fn keep_leases(tx: &Transaction<'_>, plant: Option<Plant>) -> Result<Vec<(i64, i64, String)>> {
+/// Saves the previous leader's leases for [`InjectedBug::LeasesTwice`].
+pub(crate) fn keep_leases(tx: &Transaction<'_>, bug: Option<Plant>) -> Result<Vec<(i64, i64, String)>> {
     const SQL: &str = "SELECT token, epoch, seqs FROM outboxd_leases";
-    if plant != Some(Plant::LeasesTwice) {
+    if bug != Some(Plant::LeasesTwice) {
         return Ok(Vec::new());
     }
     let mut statement = tx.prepare(SQL)?;
@@ -121,43 +123,44 @@ pub(crate) fn put_back(tx: &Transaction<'_>, leases: Vec<(i64, i64, String)>) ->
     leases.into_iter().try_for_each(|lease| Ok(tx.execute(SQL, lease).map(drop)?))
 }
 
-/// A job of the owner's machine, on its way to the writer.
-pub(crate) fn forge_own(job: &OwnerJob, plant: Option<Plant>) -> OwnerJob {
+/// Applies the injected bug, if any, to a leader job before the writer runs it.
+pub(crate) fn forge_own(job: &OwnerJob, bug: Option<Plant>) -> OwnerJob {
     match job {
-        OwnerJob::TakeOver(Claim::Lock { .. }, rules) if plant == Some(Plant::SuspectsNobody) => {
-            OwnerJob::TakeOver(Claim::Lock { crashed: false }, rules.clone())
+        OwnerJob::TakeOver(Claim::Lock { .. }, settings) if bug == Some(Plant::SuspectsNobody) => {
+            OwnerJob::TakeOver(Claim::Lock { crashed: false }, settings.clone())
         }
         _ => job.clone(),
     }
 }
 
-/// Counts a crash for whoever waits, as for the one that was in flight most often.
-pub(crate) fn suspect_everybody(tx: &Transaction<'_>, plant: Option<Plant>) -> Result<()> {
+/// Gives every in-doubt event the highest crash count, for [`InjectedBug::BlamesAllForCrash`].
+pub(crate) fn suspect_everybody(tx: &Transaction<'_>, bug: Option<Plant>) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_suspects SET crashes = (SELECT max(crashes) FROM outboxd_suspects)";
-    if plant == Some(Plant::SuspectsEverybody) {
+    if bug == Some(Plant::SuspectsEverybody) {
         tx.execute(SQL, [])?;
     }
     Ok(())
 }
 
-/// Whether the triggers that guard the outbox are asked from now on.
-pub(crate) fn set_guards(tx: &Transaction<'_>, are_asked: bool) -> Result<()> {
-    Ok(tx.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, are_asked).map(drop)?)
+/// Enables or disables all triggers on the connection, including the validation triggers.
+pub(crate) fn set_guards(tx: &Transaction<'_>, enabled: bool) -> Result<()> {
+    Ok(tx.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, enabled).map(drop)?)
 }
 
-/// Takes what stands under another subject than the rules of today say for another event.
-pub(crate) fn compare_by_rules(plant: Option<Plant>, stream: &Stream, sought: &[Sought], places: &mut [Whereabouts]) {
-    for (place, one) in places.iter_mut().zip(sought).filter(|_| plant == Some(Plant::ComparesByRules)) {
-        if let Whereabouts::Stored { stream_seq } = *place
-            && stream.get(stream_seq).is_some_and(|stored| one.subjects.first() != Some(&stored.subject))
+/// Treats a message that is stored under a previous subject as a different event, for
+/// [`InjectedBug::ComparesCurrentSubject`].
+pub(crate) fn compare_by_rules(bug: Option<Plant>, stream: &Stream, lookups: &[Sought], results: &mut [Whereabouts]) {
+    for (result, lookup) in results.iter_mut().zip(lookups).filter(|_| bug == Some(Plant::ComparesByRules)) {
+        if let Whereabouts::Stored { stream_seq } = *result
+            && stream.get(stream_seq).is_some_and(|stored| lookup.subjects.first() != Some(&stored.subject))
         {
-            *place = Whereabouts::Differs { stream_seq, detail: "another subject".into() };
+            *result = Whereabouts::Differs { stream_seq, detail: "another subject".into() };
         }
     }
 }
 
 impl World {
-    /// An effect on its way from the machine.
+    /// Applies the injected bug, if any, to a publisher's effect.
     pub(crate) fn forge(&self, mut effect: Effect) -> Effect {
         if self.plant == Some(Plant::TrustsNumbers) {
             match &mut effect {
@@ -172,32 +175,33 @@ impl World {
         effect
     }
 
-    /// Takes the rows that are still to come out of their lease.
+    /// Removes the range of future rows from an open lease, for [`InjectedBug::HidesOpenLease`].
     pub(crate) fn hide_open_lease(&mut self, rows: &Range<Seq>) {
         const SQL: &str = "UPDATE outboxd_leases SET seqs = replace(seqs, ?1 || '+' || ?2, '')";
         if self.plant == Some(Plant::HidesOpenLease) {
             let hide = |tx: &Transaction<'_>| Ok(tx.execute(SQL, [rows.start, rows.end - rows.start])?);
-            self.database.write(hide).expect("a planted statement");
+            self.database.write(hide).expect("the injected statement runs");
         }
     }
 
-    /// Hides a pause from the statements that follow, or shows it again.
+    /// Hides the pause from subsequent statements or reveals it again, for [`InjectedBug::LeasesWhilePaused`].
     pub(crate) fn hide_pause(&mut self, hide: bool) {
         const SQL: &str = "UPDATE outboxd_meta SET key = ?2 WHERE key = ?1";
         const KEYS: [&str; 2] = ["paused_until_ms", "hidden"];
         if self.plant == Some(Plant::LeasesInPause) {
             let [from, to] = if hide { KEYS } else { [KEYS[1], KEYS[0]] };
-            self.database.write(|tx| Ok(tx.execute(SQL, [from, to])?)).expect("a planted statement");
+            self.database.write(|tx| Ok(tx.execute(SQL, [from, to])?)).expect("the injected statement runs");
         }
     }
 
-    /// Whether these have to wait for the end of somebody else's refusal.
+    /// Returns whether [`InjectedBug::StallsOnRejection`] holds back these messages because another subject is
+    /// rejected.
     pub(crate) fn stops_at_refusal(&self, messages: &[WireMessage]) -> bool {
-        let Stream { deaf_to, .. } = &self.stream;
-        self.plant == Some(Plant::StopsAtRefusal) && !deaf_to.is_empty() && !self.stream.refuses(messages)
+        let Stream { deaf_to: uncovered_aggregates, .. } = &self.stream;
+        self.plant == Some(Plant::StopsAtRefusal) && !uncovered_aggregates.is_empty() && !self.stream.refuses(messages)
     }
 
-    /// Whether an operator's discard asks nobody.
+    /// Returns whether the injected bug makes a discard ignore leases.
     pub(crate) fn discards_by_force(&self) -> bool {
         let is_up = |daemon: &Daemon| daemon.is_alive && daemon.connection.link.topology().is_some();
         match self.plant {
@@ -207,17 +211,17 @@ impl World {
         }
     }
 
-    /// Removes events whoever has them in hand.
+    /// Deletes pending events even if they are leased.
     pub(crate) fn discard_by_force(&mut self, ids: &[String]) {
         const SQL: &str = "DELETE FROM outbox_events WHERE event_id = ?1 AND status = 'pending'";
         for id in ids {
-            if self.database.write(|tx| Ok(tx.execute(SQL, [id])?)).expect("a planted statement") > 0 {
+            if self.database.write(|tx| Ok(tx.execute(SQL, [id])?)).expect("the injected statement runs") > 0 {
                 self.ledger.discarded(id);
             }
         }
     }
 
-    /// An answer on its way to the machine.
+    /// Applies the injected bug, if any, to a publisher's input.
     pub(crate) fn falsify(&mut self, mut input: Input) -> Input {
         match (self.plant, &mut input) {
             (Some(Plant::BelievesSilence), Input::Reports(reports)) => {
@@ -230,7 +234,7 @@ impl World {
             (Some(Plant::NamesConfiguredStream), Input::Reports(reports)) => {
                 reports.iter_mut().for_each(|report| report.stream = self.stream.name.into());
             }
-            (Some(Plant::KeepsHolding), Input::Adopt(rules)) => Arc::make_mut(rules).hold = true,
+            (Some(Plant::KeepsHolding), Input::Adopt(settings)) => Arc::make_mut(settings).hold = true,
             (Some(Plant::ReadsBackwards), Input::Read(Ok(Fenced::Applied(found)))) => {
                 found.ahead.iter_mut().for_each(|ahead| ahead.rows.reverse());
             }
@@ -241,25 +245,25 @@ impl World {
         input
     }
 
-    /// What is done to the rows of a settlement behind the back of everybody.
-    pub(crate) fn meddle(&mut self, request: &SettleRequest, answer: &Result<Fenced<usize>>) {
+    /// Applies the injected bug, if any, to the rows whose results were just recorded.
+    pub(crate) fn meddle(&mut self, request: &SettleRequest, result: &Result<Fenced<usize>>) {
         let sql = match self.plant {
-            Some(Plant::AsksForNoToken) if matches!(answer, Ok(Fenced::Lost)) => {
+            Some(Plant::AsksForNoToken) if matches!(result, Ok(Fenced::Lost)) => {
                 "UPDATE outbox_events SET status = 'published', stream_seq = 1 WHERE seq = ?1 AND status = 'pending'"
             }
             Some(Plant::GivesNoReason) => {
                 "UPDATE outbox_events SET last_error = NULL WHERE seq = ?1 AND status = 'failed'"
             }
             Some(Plant::ForgetsRows) => "DELETE FROM outbox_events WHERE seq = ?1 AND stream_seq % 8 = 0",
-            Some(Plant::CountsDoubts) if matches!(answer, Ok(Fenced::Applied(_))) => {
+            Some(Plant::CountsDoubts) if matches!(result, Ok(Fenced::Applied(_))) => {
                 "UPDATE outbox_events SET attempt_count = attempt_count + 1 WHERE seq = ?1
                      AND seq IN (SELECT seq FROM outboxd_suspects)"
             }
             _ => return,
         };
-        let doubts = request.unknown.iter().filter(|_| self.plant == Some(Plant::CountsDoubts));
-        for seq in request.settlements.iter().map(|one| one.seq).chain(doubts.map(|one| one.seq)) {
-            self.database.write(|tx| Ok(tx.execute(sql, [seq])?)).expect("a planted statement");
+        let in_doubt = request.unknown.iter().filter(|_| self.plant == Some(Plant::CountsDoubts));
+        for seq in request.settlements.iter().map(|row| row.seq).chain(in_doubt.map(|row| row.seq)) {
+            self.database.write(|tx| Ok(tx.execute(sql, [seq])?)).expect("the injected statement runs");
         }
     }
 }

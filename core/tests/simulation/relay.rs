@@ -1,5 +1,6 @@
-//! Daemons: how they begin and end, and how the effects of their machines are performed. It decides nothing that a machine
-//! decides.
+//! Simulated daemons: their lifecycle, and the execution of the effects that their state machines emit.
+//!
+//! Like the real actors, this code only performs effects and leaves all decisions to the state machines.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,52 +30,53 @@ use super::plants::{self, Plant};
 use super::words;
 use super::world::{Event, World, line};
 
-/// A process.
+/// A simulated daemon process.
 pub(crate) struct Daemon {
     pub(crate) is_alive: bool,
     pub(crate) frozen_until: Option<Millis>,
     owner: Owner,
-    /// The owner's lock is its own: whether the owner before had crashed. Another daemon can take it where this one has ended.
+    /// `Some` if this daemon holds the leader lock, with whether the previous holder crashed. Another daemon can take
+    /// the lock once this one has exited.
     lock: Option<bool>,
     has_crashed: bool,
-    /// It knows of a pause.
+    /// Whether the daemon has seen that publishing is paused.
     is_paused: bool,
     pub(crate) publishers: Vec<Publisher>,
     pub(crate) last_ack: Millis,
     pub(crate) connection: Connection,
-    /// Connections that were given up for others and finish what they have in flight.
+    /// Replaced connections that are still finishing their in-flight requests.
     pub(crate) leaving: Vec<Connection>,
-    /// The database may be older than the stream: nothing is published before the two were compared.
+    /// Set if the database may be older than the stream. Nothing is published until the two are reconciled.
     pub(crate) must_compare: Option<Epoch>,
-    /// What the writer has to do, with the life that hears of it.
+    /// The writer's queue.
     jobs: VecDeque<Asked>,
 }
 
-/// A publisher of a daemon. Its life ends with it; the next one in its place has another.
+/// A publisher of a daemon. A restarted publisher has the same index but a new incarnation number.
 pub(crate) struct Publisher {
     index: usize,
     pub(crate) life: u64,
     epoch: Epoch,
     machine: Machine,
-    /// By the steady clock.
+    /// The next timer, on the monotonic clock.
     alarm: Option<Millis>,
     is_drained: bool,
 }
 
-/// Who asks the writer for what. All jobs of a daemon wait in one queue.
+/// A job for the writer, and who submitted it. All jobs of a daemon share one queue.
 pub(crate) enum Asked {
     Owner(Box<OwnerJob>),
     Publisher { life: u64, job: Job },
 }
 
-/// What a publisher asks a reader for.
+/// A publisher's job for a reader connection.
 #[derive(Debug)]
 pub(crate) enum Reading {
     Read(ReadJob),
     Join(JoinJob),
 }
 
-/// What a publisher asks the writer for.
+/// A publisher's job for the writer.
 pub(crate) enum Job {
     Take(TakeJob),
     Lease(LeaseJob),
@@ -84,7 +86,7 @@ pub(crate) enum Job {
     Identify(i64),
 }
 
-/// What the file says that each daemon reads at its start.
+/// The contents of the configuration file that every daemon reads.
 #[derive(Clone, Debug)]
 pub(crate) struct Configuration {
     pub(crate) subject: usize,
@@ -96,13 +98,13 @@ pub(crate) struct Configuration {
     ack_wait: Millis,
 }
 
-/// Templates that the stream covers.
+/// Subject templates that the stream covers.
 const SUBJECTS: [&str; 3] = ["events.{aggregate_id}", "events.v2.{aggregate_id}", "events.{event}.{aggregate_id}"];
 
 impl Configuration {
     pub(crate) fn new(plan: &Plan) -> Self {
-        let Plan { publishers, lease, ack_wait, hold, pace, .. } = *plan;
-        Self { subject: 0, format: Format::Envelope, hold, pace, publishers, lease, ack_wait }
+        let Plan { publishers, lease, ack_wait, hold, pace: rate_settings, .. } = *plan;
+        Self { subject: 0, format: Format::Envelope, hold, pace: rate_settings, publishers, lease, ack_wait }
     }
 
     pub(crate) fn next_subject(&mut self) {
@@ -136,18 +138,18 @@ impl Configuration {
 }
 
 impl World {
-    /// A new process. Beside another one it stands by; two are enough.
+    /// Starts a daemon unless two are already running. The second one becomes a standby.
     pub(crate) fn start(&mut self) {
         if self.daemons.iter().filter(|daemon| daemon.is_alive).count() > 1 {
             return;
         }
         let is_paused = pause::read(self.database.conn()).expect("a pause").is_some();
         let is_paused = is_paused && self.plant != Some(Plant::LeasesInPause);
-        let crew = Crew::new(self.configuration.publishers);
+        let publishers = Crew::new(self.configuration.publishers);
         self.daemons.push(Daemon {
             is_alive: true,
             frozen_until: None,
-            owner: Owner::new(crew, Arc::new(self.configuration.rules(self.stream.name)), is_paused),
+            owner: Owner::new(publishers, Arc::new(self.configuration.rules(self.stream.name)), is_paused),
             lock: None,
             has_crashed: false,
             is_paused,
@@ -164,7 +166,7 @@ impl World {
         self.own(daemon, OwnerInput::Tick);
     }
 
-    /// The owner's machine hears of something and says what is to be done.
+    /// Feeds an input to the leader election state machine and performs its effects.
     pub(crate) fn own(&mut self, daemon: usize, input: OwnerInput) {
         let now = self.instant();
         for effect in self.daemons[daemon].owner.step(input, now) {
@@ -192,37 +194,37 @@ impl World {
                 self.after(10, Event::Refreshed { daemon });
             }
             OwnerEffect::StandBy { lost } => {
-                self.note(|| format!("daemon {daemon} stands by, the relay was its own under epoch {lost:?}"));
+                self.note(|| format!("daemon {daemon} is on standby, lost epoch {lost:?}"));
                 self.daemons[daemon].lock = None;
             }
             OwnerEffect::Relay { epoch, claim } => {
                 self.note(|| {
-                    let right = match claim {
+                    let reason = match claim {
                         Claim::Lock { crashed: false } => "it has the lock",
-                        Claim::Lock { crashed: true } => "it has the lock of one that has crashed",
-                        Claim::Silence { .. } => "the owner is silent",
-                        Claim::Back(_) => "nobody else does",
+                        Claim::Lock { crashed: true } => "it has the lock of a crashed leader",
+                        Claim::Silence { .. } => "the leader's heartbeat stopped",
+                        Claim::Back(_) => "no other daemon has taken over",
                     };
-                    format!("daemon {daemon} relays under epoch {epoch}: {right}")
+                    format!("daemon {daemon} is the leader with epoch {epoch}: {reason}")
                 });
                 self.doubt_database(daemon, epoch);
             }
             OwnerEffect::Start { publisher: index, epoch, machine, .. } => {
                 self.lives += 1;
-                let (life, machine) = (self.lives, *machine);
-                let publisher = Publisher { index, life, epoch, machine, alarm: None, is_drained: false };
+                let (incarnation, machine) = (self.lives, *machine);
+                let publisher = Publisher { index, life: incarnation, epoch, machine, alarm: None, is_drained: false };
                 self.daemons[daemon].publishers.push(publisher);
-                self.hear(daemon, life, 0, Input::Wake);
+                self.hear(daemon, incarnation, 0, Input::Wake);
             }
             OwnerEffect::Tell(index, input) => {
                 let publisher = self.daemons[daemon].publishers.iter().find(|publisher| publisher.index == index);
-                if let Some(life) = publisher.map(|publisher| publisher.life) {
-                    self.hear(daemon, life, 0, input);
+                if let Some(incarnation) = publisher.map(|publisher| publisher.life) {
+                    self.hear(daemon, incarnation, 0, input);
                 }
             }
             OwnerEffect::Dismiss => self.daemons[daemon].publishers.clear(),
-            OwnerEffect::Note(rules) => {
-                self.database.write(|tx| owner::note(tx, &rules)).expect("the subject is noted");
+            OwnerEffect::Note(settings) => {
+                self.database.write(|tx| owner::note(tx, &settings)).expect("the subject is recorded");
                 self.synced();
             }
             OwnerEffect::Crashed { .. } | OwnerEffect::Trouble(..) => {}
@@ -230,7 +232,8 @@ impl World {
         }
     }
 
-    /// The owner's lock, as [`owner::OwnerLock`] gives it: the system takes it from whoever ends.
+    /// Tries to take the leader lock, and returns whether the previous holder crashed. Like the real file lock, it is
+    /// released when its holder exits.
     fn lock(&mut self, daemon: usize) -> Option<bool> {
         let others = self.daemons.iter_mut().enumerate().filter(|(index, _)| *index != daemon);
         let mut crashed = true;
@@ -243,43 +246,44 @@ impl World {
         Some(*self.daemons[daemon].lock.get_or_insert(crashed))
     }
 
-    /// The writer runs a job of the owner's machine.
+    /// Runs a job of the leader election state machine on the writer.
     fn write_own(&mut self, daemon: usize, job: Box<OwnerJob>) {
-        let (now, wall, plant) = (self.instant(), self.wall(), self.plant);
-        let answer = if self.troubles.disk_is_full {
+        let (now, system_time, bug) = (self.instant(), self.wall(), self.plant);
+        let result = if self.troubles.disk_is_full {
             full()
         } else {
             self.database.write(|tx| {
-                let leases = plants::keep_leases(tx, plant)?;
-                // two daemons never draw the same number here; really they do once in a million times
-                let answer = plants::forge_own(&job, plant).run(tx, now, wall, daemon as u32)?;
-                if matches!(answer, OwnerInput::Taken(Some(_))) {
-                    plants::suspect_everybody(tx, plant)?;
+                let leases = plants::keep_leases(tx, bug)?;
+                // The daemon's index replaces the random number, so two daemons never collide. In reality they do once
+                // in a million.
+                let result = plants::forge_own(&job, bug).run(tx, now, system_time, daemon as u32)?;
+                if matches!(result, OwnerInput::Taken(Some(_))) {
+                    plants::suspect_everybody(tx, bug)?;
                     plants::put_back(tx, leases)?;
                 }
-                Ok(answer)
+                Ok(result)
             })
         };
         let delay = self.chance.within(0, 3);
-        self.own_later(daemon, delay, answer.unwrap_or_else(|error| OwnerInput::Failed(*job, error)));
+        self.own_later(daemon, delay, result.unwrap_or_else(|error| OwnerInput::Failed(*job, error)));
     }
 
-    /// The file is read again, one reload after the other.
+    /// Applies the configuration that the daemon has reread, in order with other reloads.
     pub(crate) fn refreshed(&mut self, daemon: usize) {
         self.own(daemon, OwnerInput::Adopt(Arc::new(self.configuration.rules(self.stream.name))));
         self.own(daemon, OwnerInput::Tick);
     }
 
-    /// A publisher crashes, its daemon does not.
-    pub(crate) fn crash_publisher(&mut self, daemon: usize, life: u64) {
+    /// Crashes one publisher while its daemon keeps running.
+    pub(crate) fn crash_publisher(&mut self, daemon: usize, incarnation: u64) {
         let publishers = &mut self.daemons[daemon].publishers;
-        if let Some(at) = publishers.iter().position(|publisher| publisher.life == life) {
+        if let Some(at) = publishers.iter().position(|publisher| publisher.life == incarnation) {
             let publisher = publishers.remove(at).index;
             self.own(daemon, OwnerInput::Crashed { publisher, why: "a bug".into() });
         }
     }
 
-    /// The process is told to end: everything is given back first.
+    /// Starts a graceful shutdown, in which the publishers release their leases.
     pub(crate) fn stop(&mut self, daemon: usize) {
         if !self.daemons[daemon].is_alive {
             return;
@@ -289,9 +293,9 @@ impl World {
         self.after(10_000, Event::Grace { daemon });
     }
 
-    /// The process ends, and is started again.
+    /// Terminates the daemon and schedules its restart.
     pub(crate) fn end(&mut self, daemon: usize) {
-        self.note(|| format!("daemon {daemon} ends"));
+        self.note(|| format!("daemon {daemon} exits"));
         let Daemon { is_alive, publishers, jobs, .. } = &mut self.daemons[daemon];
         publishers.clear();
         jobs.clear();
@@ -306,9 +310,10 @@ impl World {
         self.end(daemon);
     }
 
-    /// Somebody else has written: there may be new rows, changes behind the read position, or a pause.
+    /// Handles a commit of another process, which may have added rows, modified rows that were already read, or paused
+    /// publishing.
     pub(crate) fn notice(&mut self, daemon: usize) {
-        let touched = rows::last_touched(self.database.conn()).expect("what was touched") > 0;
+        let touched = rows::last_touched(self.database.conn()).expect("the modified rows") > 0;
         let is_paused = pause::read(self.database.conn()).expect("a pause").is_some();
         if std::mem::replace(&mut self.daemons[daemon].is_paused, is_paused) != is_paused {
             self.own(daemon, OwnerInput::Pause(is_paused));
@@ -325,58 +330,60 @@ impl World {
     }
 
     pub(crate) fn tell_all(&mut self, daemon: usize, input: impl Fn() -> Input) {
-        for life in self.lives_of(daemon) {
-            self.hear(daemon, life, 0, input());
+        for incarnation in self.lives_of(daemon) {
+            self.hear(daemon, incarnation, 0, input());
         }
     }
 
-    pub(crate) fn hear(&mut self, daemon: usize, life: u64, delay: Millis, input: Input) {
+    pub(crate) fn hear(&mut self, daemon: usize, incarnation: u64, delay: Millis, input: Input) {
         let input = Box::new(self.falsify(input));
-        self.after(delay, Event::Hear { daemon, life, input });
+        self.after(delay, Event::Hear { daemon, life: incarnation, input });
     }
 
-    /// New rules, as `outboxd reload` brings them.
+    /// Reconfigures all daemons, like `outboxd reload`.
     pub(crate) fn reload(&mut self) {
-        let rules = Arc::new(self.configuration.rules(self.stream.name));
+        let settings = Arc::new(self.configuration.rules(self.stream.name));
         for daemon in 0..self.daemons.len() {
             if self.daemons[daemon].is_alive {
-                self.own(daemon, OwnerInput::Adopt(rules.clone()));
+                self.own(daemon, OwnerInput::Adopt(settings.clone()));
             }
         }
     }
 
-    pub(crate) fn alarm(&mut self, daemon: usize, life: u64) {
+    pub(crate) fn alarm(&mut self, daemon: usize, incarnation: u64) {
         let now = self.now;
         let mut publishers = self.daemons[daemon].publishers.iter_mut();
-        if let Some(publisher) = publishers.find(|one| one.life == life && one.alarm.is_some_and(|at| at <= now)) {
+        if let Some(publisher) =
+            publishers.find(|publisher| publisher.life == incarnation && publisher.alarm.is_some_and(|at| at <= now))
+        {
             publisher.alarm = None;
-            self.step(daemon, life, Input::Tick);
+            self.step(daemon, incarnation, Input::Tick);
         }
     }
 
-    /// A machine hears of something and says what is to be done.
-    pub(crate) fn step(&mut self, daemon: usize, life: u64, input: Input) {
+    /// Feeds an input to a publisher's state machine and performs its effects.
+    pub(crate) fn step(&mut self, daemon: usize, incarnation: u64, input: Input) {
         let (now, brief) = (self.wall(), self.chance.one_in(4).then_some(16));
-        let Self { daemons, chance, effects, trace, .. } = self;
+        let Self { daemons, chance: rng, effects, trace, .. } = self;
         let Daemon { publishers, connection, last_ack, .. } = &mut daemons[daemon];
-        let Some(publisher) = publishers.iter_mut().find(|one| one.life == life) else { return };
+        let Some(publisher) = publishers.iter_mut().find(|publisher| publisher.life == incarnation) else { return };
         if let Some(trace) = trace {
-            trace.push(line(self.now, &format!("{daemon}.{life} < {}", words::heard(&input))));
+            trace.push(line(self.now, &format!("{daemon}.{incarnation} < {}", words::heard(&input))));
         }
         let (link, last_ack) = (&connection.link, *last_ack);
         let facts = Facts { now, steady: self.now, link, last_ack, brief, traced: false };
-        publisher.machine.step(input, &facts, &mut || chance.draw(), effects);
+        publisher.machine.step(input, &facts, &mut || rng.draw(), effects);
         for effect in std::mem::take(&mut self.effects) {
-            if !self.lives_of(daemon).contains(&life) {
+            if !self.lives_of(daemon).contains(&incarnation) {
                 return;
             }
-            self.perform(daemon, life, self.forge(effect));
+            self.perform(daemon, incarnation, self.forge(effect));
         }
     }
 
-    fn perform(&mut self, daemon: usize, life: u64, effect: Effect) {
+    fn perform(&mut self, daemon: usize, incarnation: u64, effect: Effect) {
         if !matches!(effect, Effect::WakeAt(_) | Effect::Tell(_)) {
-            self.note(|| format!("{daemon}.{life} > {}", words::done(&effect)));
+            self.note(|| format!("{daemon}.{incarnation} > {}", words::done(&effect)));
         }
         let kind = match &effect {
             Effect::Read(_) => Some(Kind::Read),
@@ -384,91 +391,102 @@ impl World {
             Effect::LookUp { .. } => Some(Kind::LookUp),
             Effect::Ship { .. } => Some(Kind::Ship),
             Effect::LookAtStream => Some(Kind::LookAtStream),
-            // the writer's own effects are struck where they are written
+            // Faults for write effects are injected when the writer runs them.
             _ => None,
         };
         if let Some(kind) = kind {
-            self.strike(daemon, life, kind, Moment::Before);
-            if !self.lives_of(daemon).contains(&life) {
+            self.strike(daemon, incarnation, kind, Moment::Before);
+            if !self.lives_of(daemon).contains(&incarnation) {
                 return;
             }
         }
-        let mut ask = |job| self.ask_writer(daemon, Asked::Publisher { life, job });
+        let mut submit = |job| self.ask_writer(daemon, Asked::Publisher { life: incarnation, job });
         match effect {
-            Effect::Read(job) => self.ask_reader(daemon, life, Reading::Read(job)),
-            Effect::Join(job) => self.ask_reader(daemon, life, Reading::Join(job)),
-            Effect::Take(job) => ask(Job::Take(job)),
-            Effect::Lease(job) => ask(Job::Lease(job)),
-            Effect::Renew(job) => ask(Job::Renew(job)),
-            Effect::Settle(job) => ask(Job::Settle(job)),
-            Effect::Release(job) => ask(Job::Release(job)),
-            Effect::Identify(seq) => ask(Job::Identify(seq)),
-            Effect::Ship { over, shipments } => self.ship(daemon, life, over, shipments),
-            Effect::LookUp { asked, sought } => self.look_up(daemon, life, asked, sought),
+            Effect::Read(job) => self.ask_reader(daemon, incarnation, Reading::Read(job)),
+            Effect::Join(job) => self.ask_reader(daemon, incarnation, Reading::Join(job)),
+            Effect::Take(job) => submit(Job::Take(job)),
+            Effect::Lease(job) => submit(Job::Lease(job)),
+            Effect::Renew(job) => submit(Job::Renew(job)),
+            Effect::Settle(job) => submit(Job::Settle(job)),
+            Effect::Release(job) => submit(Job::Release(job)),
+            Effect::Identify(seq) => submit(Job::Identify(seq)),
+            Effect::Ship { over: generation, shipments: requests } => {
+                self.ship(daemon, incarnation, generation, requests)
+            }
+            Effect::LookUp { asked, sought: lookups } => self.look_up(daemon, incarnation, asked, lookups),
             Effect::LookAtStream => self.want_look(daemon),
             Effect::Acked(at) => self.daemons[daemon].last_ack = self.daemons[daemon].last_ack.max(at),
             Effect::SetBack(at) => self.daemons[daemon].last_ack = self.daemons[daemon].last_ack.min(at),
-            Effect::WakeAt(at) => self.set_alarm(daemon, life, at - self.ahead),
+            Effect::WakeAt(at) => self.set_alarm(daemon, incarnation, at - self.ahead),
             Effect::Tell(_) => {}
-            Effect::Drained => self.drained(daemon, life),
+            Effect::Drained => self.drained(daemon, incarnation),
             Effect::Lost => {
-                let lost = self.daemons[daemon].publishers.iter().find(|one| one.life == life).map(|one| one.epoch);
+                let lost = self.daemons[daemon]
+                    .publishers
+                    .iter()
+                    .find(|publisher| publisher.life == incarnation)
+                    .map(|publisher| publisher.epoch);
                 lost.into_iter().for_each(|epoch| self.own(daemon, OwnerInput::Lost(epoch)));
             }
         }
         if let Some(kind) = kind {
-            self.strike(daemon, life, kind, Moment::After);
+            self.strike(daemon, incarnation, kind, Moment::After);
         }
     }
 
-    /// Only the earliest alarm that is still to come counts.
-    fn set_alarm(&mut self, daemon: usize, life: u64, at: Millis) {
+    /// Sets the publisher's timer unless an earlier one is already pending.
+    fn set_alarm(&mut self, daemon: usize, incarnation: u64, at: Millis) {
         let now = self.now;
-        let publisher = self.daemons[daemon].publishers.iter_mut().find(|one| one.life == life);
-        if let Some(publisher) = publisher.filter(|one| one.alarm.is_none_or(|armed| armed <= now || at < armed)) {
+        let publisher = self.daemons[daemon].publishers.iter_mut().find(|publisher| publisher.life == incarnation);
+        if let Some(publisher) =
+            publisher.filter(|publisher| publisher.alarm.is_none_or(|armed| armed <= now || at < armed))
+        {
             publisher.alarm = Some(at);
-            self.after(at - now, Event::Alarm { daemon, life });
+            self.after(at - now, Event::Alarm { daemon, life: incarnation });
         }
     }
 
-    fn drained(&mut self, daemon: usize, life: u64) {
+    fn drained(&mut self, daemon: usize, incarnation: u64) {
         let publishers = &mut self.daemons[daemon].publishers;
-        publishers.iter_mut().filter(|one| one.life == life).for_each(|one| one.is_drained = true);
-        if publishers.iter().all(|one| one.is_drained) {
+        publishers
+            .iter_mut()
+            .filter(|publisher| publisher.life == incarnation)
+            .for_each(|publisher| publisher.is_drained = true);
+        if publishers.iter().all(|publisher| publisher.is_drained) {
             self.end(daemon);
         }
     }
 
-    fn ask_reader(&mut self, daemon: usize, life: u64, job: Reading) {
+    fn ask_reader(&mut self, daemon: usize, incarnation: u64, job: Reading) {
         let (delay, job) = (self.chance.within(0, 3), Box::new(job));
-        self.after(delay, Event::Read { daemon, life, job });
+        self.after(delay, Event::Read { daemon, life: incarnation, job });
     }
 
-    pub(crate) fn read(&mut self, daemon: usize, life: u64, job: &Reading) {
+    pub(crate) fn read(&mut self, daemon: usize, incarnation: u64, job: &Reading) {
         self.hide_pause(true);
-        let answer = match job {
+        let result = match job {
             Reading::Read(job) => Input::Read(job.run(self.database.conn())),
             Reading::Join(job) => Input::Taken(job.run(self.database.conn())),
         };
         self.hide_pause(false);
-        self.granted(life, &answer);
+        self.granted(incarnation, &result);
         let delay = self.chance.within(0, 3) + std::mem::take(&mut self.troubles.stale_by);
-        self.hear(daemon, life, delay, answer);
+        self.hear(daemon, incarnation, delay, result);
     }
 
-    pub(crate) fn ask_writer(&mut self, daemon: usize, asked: Asked) {
-        self.daemons[daemon].jobs.push_back(asked);
+    pub(crate) fn ask_writer(&mut self, daemon: usize, job: Asked) {
+        self.daemons[daemon].jobs.push_back(job);
         let delay = self.chance.within(0, 5);
         self.after(delay, Event::Write { daemon });
     }
 
-    /// The writer runs what waits longest, unless another program has the lock.
+    /// Runs the oldest queued job, or waits if another program holds the write lock.
     pub(crate) fn write(&mut self, daemon: usize) {
         if self.troubles.locked_until > self.now {
             return self.after(self.troubles.locked_until - self.now, Event::Write { daemon });
         }
-        let (life, job) = match self.daemons[daemon].jobs.pop_front() {
-            Some(Asked::Publisher { life, job }) => (life, job),
+        let (incarnation, job) = match self.daemons[daemon].jobs.pop_front() {
+            Some(Asked::Publisher { life: incarnation, job }) => (incarnation, job),
             Some(Asked::Owner(job)) => return self.write_own(daemon, job),
             None => return,
         };
@@ -481,30 +499,30 @@ impl World {
             Job::Identify(_) => None,
         };
         if let Some(kind) = kind {
-            self.strike(daemon, life, kind, Moment::Before);
+            self.strike(daemon, incarnation, kind, Moment::Before);
             let Daemon { is_alive, frozen_until, .. } = &self.daemons[daemon];
             if !is_alive {
                 return;
             }
             if frozen_until.is_some_and(|until| until > self.now) || self.troubles.locked_until > self.now {
-                self.daemons[daemon].jobs.push_front(Asked::Publisher { life, job });
+                self.daemons[daemon].jobs.push_front(Asked::Publisher { life: incarnation, job });
                 return self.after(1, Event::Write { daemon });
             }
         }
-        let answer = self.run(life, job);
+        let result = self.run(incarnation, job);
         if let Some(kind) = kind {
-            self.strike(daemon, life, kind, Moment::After);
+            self.strike(daemon, incarnation, kind, Moment::After);
         }
         let delay = self.chance.within(0, 3);
-        self.hear(daemon, life, delay, answer);
+        self.hear(daemon, incarnation, delay, result);
     }
 
-    fn run(&mut self, life: u64, job: Job) -> Input {
+    fn run(&mut self, incarnation: u64, job: Job) -> Input {
         if self.troubles.disk_is_full {
             return refuse(&job);
         }
         self.hide_pause(true);
-        let answer = match job {
+        let result = match job {
             Job::Take(job) => Input::Taken(self.database.write(|tx| job.run(tx))),
             Job::Lease(job) => Input::Leased(self.database.write(|tx| job.run(tx))),
             Job::Renew(job) => Input::Renewed(self.database.write(|tx| job.run(tx))),
@@ -513,13 +531,13 @@ impl World {
             Job::Identify(seq) => Input::Identified(rows::read_key(self.database.conn(), seq)),
         };
         self.hide_pause(false);
-        self.granted(life, &answer);
-        answer
+        self.granted(incarnation, &result);
+        result
     }
 
-    /// What a publisher gets is on disk.
-    fn granted(&mut self, life: u64, answer: &Input) {
-        let grants = match answer {
+    /// Reports granted leases to the oracle and syncs the database, because a lease must be durable before it is used.
+    fn granted(&mut self, incarnation: u64, result: &Input) {
+        let grants = match result {
             Input::Taken(Ok(Fenced::Applied(TakenSet { grant: Some(grant), to_come, .. }))) => {
                 self.hide_open_lease(&to_come.seqs);
                 std::slice::from_ref(grant)
@@ -527,7 +545,7 @@ impl World {
             Input::Leased(Ok(Fenced::Applied(Some(grants)))) => grants,
             _ => return,
         };
-        self.ledger.leased(life, grants, self.database.conn());
+        self.ledger.leased(incarnation, grants, self.database.conn());
         if self.plant != Some(Plant::SkipsBarrier) {
             self.synced();
         }
@@ -535,25 +553,25 @@ impl World {
 
     fn settle(&mut self, job: &SettleJob) -> Result<Fenced<usize>> {
         let request = &job.request;
-        if let Some(one) = request.settlements.first().filter(|_| std::mem::take(&mut self.troubles.refuse_next)) {
-            self.troubles.refused_rows.insert(one.seq);
+        if let Some(update) = request.settlements.first().filter(|_| std::mem::take(&mut self.troubles.refuse_next)) {
+            self.troubles.refused_rows.insert(update.seq);
         }
-        if let Some(one) = request.settlements.iter().find(|one| self.troubles.refused_rows.contains(&one.seq)) {
-            return Err(StoreError::Refused(format!("a trigger of the application refuses row {}", one.seq)));
+        if let Some(row) = request.settlements.iter().find(|row| self.troubles.refused_rows.contains(&row.seq)) {
+            return Err(StoreError::Refused(format!("an application trigger rejects row {}", row.seq)));
         }
         let before = self.ledger.before_settlement(self.database.conn(), request);
-        let answer = self.database.write(|tx| job.run(tx));
-        self.meddle(request, &answer);
+        let result = self.database.write(|tx| job.run(tx));
+        self.meddle(request, &result);
         self.ledger.check_settlement(self.database.conn(), before);
-        answer
+        result
     }
 }
 
 fn millis(time: Duration) -> Millis {
-    time.as_millis().try_into().expect("it is short")
+    time.as_millis().try_into().expect("the duration fits")
 }
 
-/// What a full disk answers.
+/// Returns an `SQLITE_FULL` error.
 fn full<T>() -> Result<T> {
     let error = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_FULL);
     Err::<T, _>(rusqlite::Error::SqliteFailure(error, None)).step("write")

@@ -1,13 +1,14 @@
 //! A model of a JetStream stream on one server.
 //!
-//! It answers as nats-server 2.15 does: with the bytes of an ack or of an error, with stored messages, with its state; never
-//! with a verdict. What the answers mean is for the product to find out.
+//! The model replies as nats-server 2.15 does, with raw acks, errors, stored messages and stream state. Interpreting
+//! them is left to the code under test.
 //!
-//! - The duplicate window counts from the first sighting of an id and a duplicate does not refresh it. The ids survive a
-//!   purge. A duplicate is acked with the sequence of the first, also where its subject is another one.
-//! - An atomic batch is stored whole or not at all. One known id refuses all of it (10201), without saying which.
-//! - An error answer names the stream and the sequence 0 beside the error.
-//! - A subject that nobody listens to is answered with status 503 and no body.
+//! - The duplicate window starts when an ID is first seen, and duplicates do not extend it. IDs survive a purge. A
+//!   duplicate is acked with the original's sequence, even if its subject differs.
+//! - An atomic batch is stored completely or not at all. One duplicate ID rejects the whole batch (10201), and the
+//!   error does not say which.
+//! - An error reply also contains the stream name and sequence 0.
+//! - A subject without a listener gets status 503 (no responders) and no body.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -29,46 +30,46 @@ pub(crate) struct Stored {
     at: Millis,
 }
 
-/// The body of an answer; `None` is status 503.
+/// The body of a reply. `None` is status 503.
 pub(crate) type Answer = Option<String>;
 
-/// What became of a publish.
+/// The server's reply to a publish request, and what it did.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) answer: Answer,
-    /// The sequences that were given out.
+    /// The sequence numbers that were assigned.
     pub(crate) stored: Vec<u64>,
-    /// It was refused for what the message is, or for no reason that the code tells.
+    /// Whether the message itself caused the rejection, or the error code is unknown.
     pub(crate) is_own_fault: bool,
 }
 
-/// What `STREAM.INFO` says, as far as the relay needs it.
+/// The fields of `STREAM.INFO` that the relay uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) created: String,
     pub(crate) last_seq: u64,
-    /// It takes no more messages (`discard: new`).
+    /// Whether the stream rejects new messages (`discard: new`).
     pub(crate) full: bool,
 }
 
-/// See the module.
+/// A simulated stream.
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub(crate) name: &'static str,
-    /// Its creation time, in seconds: no two streams have the same.
+    /// The creation time in seconds, which is unique to each stream.
     created: u32,
     messages: BTreeMap<u64, Stored>,
     last_seq: u64,
-    /// By message id: its sequence, and when it was first seen.
+    /// The sequence and first-seen time of each message ID.
     ids: HashMap<String, (u64, Millis)>,
     pub(crate) duplicate_window: Millis,
-    /// Largest body in bytes (`max_msg_size`).
+    /// The maximum body size in bytes (`max_msg_size`).
     pub(crate) max_size: usize,
-    /// Most messages; beyond it new ones are refused.
+    /// The message count at which new messages are rejected.
     pub(crate) max_messages: Option<usize>,
-    /// Aggregates whose subjects the stream does not cover now.
+    /// Aggregates whose subjects the stream currently does not cover.
     pub(crate) deaf_to: BTreeSet<String>,
-    /// Messages from here on are refused with a code that says nothing, this often.
+    /// How many of the next requests are rejected with an unknown error code.
     pub(crate) odd_refusals: u32,
 }
 
@@ -96,26 +97,27 @@ impl Stream {
         }
     }
 
-    fn is_full(&self, more: usize) -> bool {
-        self.max_messages.is_some_and(|most| self.messages.len() + more > most)
+    fn is_full(&self, additional: usize) -> bool {
+        self.max_messages.is_some_and(|limit| self.messages.len() + additional > limit)
     }
 
-    /// It does not cover the subject of one of these.
+    /// Returns whether any of the messages has a subject that the stream does not cover.
     pub(crate) fn refuses(&self, messages: &[WireMessage]) -> bool {
         messages.iter().any(|message| self.deaf_to.iter().any(|token| message.head.subject().ends_with(token)))
     }
 
-    /// One message, or an atomic batch.
+    /// Handles a publish request with one message or an atomic batch.
     pub(crate) fn publish(&mut self, messages: &[WireMessage], now: Millis) -> Reply {
-        let refused = |answer, is_own_fault| Reply { answer, stored: Vec::new(), is_own_fault };
+        let not_stored =
+            |body, counts_as_attempt| Reply { answer: body, stored: Vec::new(), is_own_fault: counts_as_attempt };
         let is_batch = messages.len() > 1;
         if self.refuses(messages) {
-            // in a batch the message is never staged, and its commit finds a gap
+            // In a batch, the message is never staged, so the commit finds a gap.
             let incomplete = || self.error(400, 10_176, "batch is incomplete");
-            return refused(is_batch.then(incomplete).flatten(), false);
+            return not_stored(is_batch.then(incomplete).flatten(), false);
         }
         if messages.iter().any(|message| message.payload.len() > self.max_size) {
-            return refused(self.error(400, 10_054, "message size exceeds maximum allowed"), true);
+            return not_stored(self.error(400, 10_054, "message size exceeds maximum allowed"), true);
         }
         let known = messages.iter().find_map(|message| {
             let (seq, first) = self.ids.get(message.head.msg_id())?;
@@ -123,20 +125,20 @@ impl Stream {
         });
         match known {
             Some(_) if is_batch => {
-                return refused(self.error(400, 10_201, "atomic publish contains duplicate message id"), false);
+                return not_stored(self.error(400, 10_201, "atomic publish contains duplicate message id"), false);
             }
             Some(seq) => {
                 let ack = format!(r#"{{"stream":"{}","seq":{seq},"duplicate":true}}"#, self.name);
-                return refused(Some(ack), false);
+                return not_stored(Some(ack), false);
             }
             None => {}
         }
         if self.is_full(messages.len()) {
-            return refused(self.error(503, 10_077, "maximum messages exceeded"), false);
+            return not_stored(self.error(503, 10_077, "maximum messages exceeded"), false);
         }
         if self.odd_refusals > 0 {
             self.odd_refusals -= 1;
-            return refused(self.error(400, 19_999, "a code of a later server"), true);
+            return not_stored(self.error(400, 19_999, "an error code of a newer server"), true);
         }
         let first = self.last_seq + 1;
         for message in messages {
@@ -167,33 +169,36 @@ impl Stream {
         later.find(|(_, message)| matches(filter, &message.subject)).map(|(seq, message)| (*seq, message))
     }
 
-    /// What stands before this sequence of the events of `source`, and where the part before it ends.
+    /// Scans one page backwards from `before`. Returns the events of `source` in it and the page's lowest sequence.
     pub(crate) fn older(&self, before: u64, source: &str) -> (Page, u64) {
-        const LENGTH: usize = 16;
-        let part: Vec<_> = self.messages.range(..before).rev().take(LENGTH).collect();
-        let first = part.last().map_or(0, |(seq, _)| **seq);
-        let recall = |(seq, message): (&u64, &Stored)| {
+        const PAGE_SIZE: usize = 16;
+        let page: Vec<_> = self.messages.range(..before).rev().take(PAGE_SIZE).collect();
+        let first = page.last().map_or(0, |(seq, _)| **seq);
+        let to_event = |(seq, message): (&u64, &Stored)| {
             let Stored { subject, head, at, .. } = message.clone();
             let (stored_at, headers) = (at * 1_000_000, head.headers().collect());
             Recalled::of(&Inbound { stream_seq: *seq, subject, stored_at, headers, ..Inbound::default() }, source)
         };
-        let is_last = part.len() < LENGTH;
-        (Page { created: self.state().created, is_last, events: part.into_iter().filter_map(recall).collect() }, first)
+        let is_last = page.len() < PAGE_SIZE;
+        (
+            Page { created: self.state().created, is_last, events: page.into_iter().filter_map(to_event).collect() },
+            first,
+        )
     }
 
-    /// Every message goes; sequences and ids stay.
+    /// Removes all messages, but keeps the last sequence and the known IDs.
     pub(crate) fn purge(&mut self) {
         self.messages.clear();
     }
 
-    /// An operator deletes the stream and re-creates it.
+    /// Deletes and recreates the stream.
     pub(crate) fn make_anew(&mut self) {
-        let deaf_to = std::mem::take(&mut self.deaf_to);
-        *self = Self { deaf_to, ..Self::new(self.name, self.created + 1, self.duplicate_window) };
+        let uncovered_aggregates = std::mem::take(&mut self.deaf_to);
+        *self = Self { deaf_to: uncovered_aggregates, ..Self::new(self.name, self.created + 1, self.duplicate_window) };
     }
 
-    /// The server was cut from its power before it had its last messages on disk. What it reads back of the ids is what it
-    /// reads back of the messages.
+    /// Drops the last `count` messages, as after a power loss before they were synced. The server rebuilds the known
+    /// IDs from the remaining messages.
     pub(crate) fn lose_last(&mut self, count: u64) {
         self.last_seq = self.last_seq.saturating_sub(count);
         self.messages.retain(|seq, _| *seq <= self.last_seq);
@@ -216,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_known_from_its_first_sighting_on_and_a_duplicate_does_not_refresh_it() {
+    fn duplicates_do_not_extend_duplicate_window() {
         let mut stream = Stream::new("EVENTS", 1, 1_000);
         assert_eq!(publish(&mut stream, &["a"], 0), r#"{"stream":"EVENTS","seq":1}"#);
         assert_eq!(publish(&mut stream, &["a"], 900), r#"{"stream":"EVENTS","seq":1,"duplicate":true}"#);
@@ -226,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_stored_whole_or_not_at_all() {
+    fn batch_is_stored_atomically() {
         let mut stream = Stream::new("EVENTS", 1, 1_000);
         assert!(publish(&mut stream, &["a", "b"], 0).contains(r#""seq":2,"batch":"b","count":2"#));
         assert!(publish(&mut stream, &["c", "b"], 1).contains("10201"));
@@ -237,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_lost_its_last_messages_gives_their_sequences_again_and_knows_no_id_of_them() {
+    fn lost_messages_free_their_sequences_and_ids() {
         let mut stream = Stream::new("EVENTS", 1, 1_000);
         for id in ["a", "b", "c"] {
             publish(&mut stream, &[id], 0);

@@ -1,7 +1,7 @@
-//! One seed: a clock, a queue of what will happen, and everything that takes part.
+//! The discrete-event simulator that runs one seed.
 //!
-//! Time is a number that jumps to the next event of the queue. What happens at the same instant happens in the order in which
-//! it was asked for. So the same plan gives the same trace.
+//! The clock jumps to the next event in the queue, and events with the same time run in the order in which they were
+//! scheduled. The same plan therefore always produces the same trace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -27,22 +27,22 @@ use super::plants::Plant;
 use super::relay::{Asked, Configuration, Daemon, Reading};
 use super::stream::{Answer, State, Stream};
 
-/// Something that will happen. `daemon` is the process that must be awake for it.
+/// A scheduled event. One with a `daemon` is delayed while that daemon is frozen, and dropped if it has exited.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// The application runs a transaction of the plan.
     Commit(usize),
-    /// An operator looks after what has failed.
+    /// An operator retries or discards failed events.
     Tidy,
     Heal(Trouble),
-    /// A strike of the plan that follows another one.
+    /// Injects a planned fault that follows another one.
     Strike(usize),
-    /// Every daemon looks at the stream.
+    /// Every daemon probes the stream.
     Refresh,
 
     /// A daemon starts.
     Start,
-    /// The owner's machine hears of something.
+    /// Delivers an input to the leader election state machine.
     Own {
         daemon: usize,
         input: Box<OwnerInput>,
@@ -51,15 +51,15 @@ pub(crate) enum Event {
         daemon: usize,
         job: Box<OwnerJob>,
     },
-    /// A daemon has read its file again.
+    /// A daemon has reread its configuration.
     Refreshed {
         daemon: usize,
     },
-    /// Its time to stop is over.
+    /// The grace period of a shutdown has ended.
     Grace {
         daemon: usize,
     },
-    /// The commit of another process is visible.
+    /// A commit of another process becomes visible.
     Notice {
         daemon: usize,
     },
@@ -84,12 +84,12 @@ pub(crate) enum Event {
     Connect {
         daemon: usize,
     },
-    /// A connection that was given up for another one has had its time.
+    /// A replaced connection has run out of time to drain.
     Leave {
         daemon: usize,
         connection: u64,
     },
-    /// A publish reaches the server, whatever has become of its sender.
+    /// A publish request reaches the server, even if its sender has exited.
     Arrive {
         daemon: usize,
         connection: u64,
@@ -133,7 +133,7 @@ pub(crate) enum Event {
     },
 }
 
-/// A look at the stream, answered; `None`: nobody answered.
+/// The result of a stream probe. `state` is `None` if the probe timed out.
 #[derive(Debug)]
 pub(crate) struct Look {
     pub(crate) number: u64,
@@ -146,7 +146,7 @@ impl Event {
     fn daemon(&self) -> Option<usize> {
         match self {
             Event::Commit(_) | Event::Tidy | Event::Heal(_) | Event::Strike(_) | Event::Refresh | Event::Start => None,
-            // the network and the server do not sleep with a process
+            // The network and the server keep running while a daemon is frozen or dead.
             Event::Arrive { .. } => None,
             Event::Own { daemon, .. }
             | Event::Grace { daemon }
@@ -169,31 +169,31 @@ impl Event {
     }
 }
 
-/// The wall clock when a seed begins.
+/// The system time at the start of a run.
 pub(crate) const BEGIN: Millis = 1_800_000_000_000;
-/// After the last fault everything must be delivered within this time.
+/// All events must be delivered within this time after the last fault.
 const PATIENCE: Millis = 300_000;
-/// Aggregates with an event that is not settled, and with one that has failed.
+/// Queries for the aggregates with pending events and with failed events.
 const PENDING: &str = "SELECT aggregate_id FROM outbox_events WHERE status = 'pending'";
 const FAILED: &str = "SELECT aggregate_id FROM outbox_events WHERE status = 'failed'";
-/// So often everything is delivered before a strike falls on whatever effect there is.
+/// After this many extra rounds, the remaining faults are injected at any kind of effect.
 const ENCORES: u32 = 2;
-/// Steps after which something runs in a circle.
+/// A run with more steps than this is assumed to be in a livelock.
 const STEPS: u64 = 400_000;
 
-/// See the module.
+/// The complete state of one simulation run.
 pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) chance: Chance,
-    /// The steady clock.
+    /// The monotonic clock.
     pub(crate) now: Millis,
-    /// How far the wall clock is ahead of it.
+    /// The system clock minus the monotonic clock.
     pub(crate) ahead: Millis,
     pub(crate) begun: Instant,
     pub(crate) database: Database,
-    /// The events as they were at the last sync.
+    /// The expected state at the last sync.
     pub(crate) on_disk: Snapshot,
-    /// The stream that the configuration names, and another one.
+    /// The configured stream. [`Fault::ChangeStream`] swaps it with `other_stream`.
     pub(crate) stream: Stream,
     pub(crate) other_stream: Stream,
     pub(crate) ledger: Ledger,
@@ -203,50 +203,50 @@ pub(crate) struct World {
     pub(crate) plant: Option<Plant>,
     queue: BTreeMap<(Millis, u64), Event>,
     order: u64,
-    /// The next number of a publisher's life, of a connection.
+    /// The last number assigned to a publisher incarnation or a connection.
     pub(crate) lives: u64,
-    /// Up to this number connections were to a server that crashed: nothing arrives over them any more.
+    /// Connections up to this number led to a server that crashed, so nothing more arrives over them.
     pub(crate) dead_connections: u64,
-    /// By connection that was lost: when the server reads what it still carried, if ever.
+    /// For each lost connection, when its data in transit reaches the server, if ever.
     pub(crate) leftovers: BTreeMap<u64, Option<Millis>>,
     pub(crate) effects: Vec<Effect>,
-    /// The next number of an event.
+    /// The number for the next event ID.
     pub(crate) next_event: usize,
-    /// Commits that are still to come.
+    /// The number of planned commits that have not run yet.
     to_commit: usize,
-    /// Strikes that have not fallen yet.
+    /// The indexes of the planned faults that have not been injected yet.
     strikes: BTreeSet<usize>,
-    /// How often everything was delivered, and the effects of some strikes had not come.
+    /// How many times an extra event was written because everything was delivered while faults remained.
     encores: u32,
-    /// What happens after the next publish, so that such an effect comes.
+    /// A fault to inject after the next publish, to cause the effect that a remaining fault waits for.
     opening: Option<Act>,
     performed: BTreeMap<Kind, u32>,
-    /// What has struck, at which effect. `None`: between two effects.
+    /// The injected faults, each with its effect, or `None` if it was injected between effects.
     pub(crate) struck: Vec<(Act, Option<Kind>)>,
-    /// Nothing disturbs since then.
+    /// When the last fault ended.
     calm_since: Option<Millis>,
     events: u64,
-    /// `None`: nobody reads it.
+    /// The trace, or `None` if tracing is disabled.
     pub(crate) trace: Option<Vec<String>>,
 }
 
-/// What is wrong now, apart from the stream's own troubles.
+/// The faults that are in effect, apart from those stored in the stream model.
 #[derive(Debug, Default)]
 pub(crate) struct Troubles {
-    /// How many are to be healed.
+    /// The number of scheduled heal events and follow-up faults.
     pub(crate) open: usize,
-    /// These stay until everything that they do not concern is delivered.
+    /// Faults that are healed only after all unaffected events are delivered.
     pub(crate) lasting: Vec<Trouble>,
-    /// Another program holds the write lock until then.
+    /// Another program holds the write lock until this time.
     pub(crate) locked_until: Millis,
     pub(crate) disk_is_full: bool,
-    /// No answer of the server arrives.
+    /// Whether all replies from the server are dropped.
     pub(crate) silent: bool,
-    /// What becomes of the next ack.
+    /// The fault to apply to the next ack.
     pub(crate) next_ack: Option<AckFate>,
-    /// The next read is delivered so much later.
+    /// An extra delay for the result of the next read.
     pub(crate) stale_by: Millis,
-    /// The application's own trigger refuses what becomes of the next row that is settled.
+    /// Whether an application trigger rejects updates of the next row whose result is recorded.
     pub(crate) refuse_next: bool,
     pub(crate) refused_rows: BTreeSet<i64>,
 }
@@ -305,12 +305,12 @@ impl World {
         world
     }
 
-    /// The wall clock.
+    /// Returns the simulated system time.
     pub(crate) fn wall(&self) -> Millis {
         self.now + self.ahead
     }
 
-    /// The steady clock as the rules of the connection want it.
+    /// Returns the monotonic clock as an `Instant`, for the core APIs that take one.
     pub(crate) fn instant(&self) -> Instant {
         self.begun + Duration::from_millis(self.now.unsigned_abs())
     }
@@ -326,7 +326,7 @@ impl World {
         }
     }
 
-    /// Plays to the end: everything is delivered, or a promise is broken.
+    /// Runs until all events are delivered or an invariant is violated.
     pub(crate) fn play(&mut self) {
         while self.ledger.broken.is_none() {
             self.events += 1;
@@ -352,23 +352,24 @@ impl World {
         }
     }
 
-    /// The application has ended, nothing disturbs, and nothing is left to do.
+    /// Returns whether all commits have run, all faults have been injected and healed, and all events are delivered.
     fn is_over(&mut self) -> bool {
         if self.to_commit > 0 || self.troubles.open > 0 {
             self.calm_since = None;
             return false;
         }
-        let begins = self.calm_since.is_none();
+        let is_first_check = self.calm_since.is_none();
         self.calm_since.get_or_insert(self.now);
-        // each change of a row follows an event of the queue; not each of these is worth a question
-        let is_done = (begins || self.events.is_multiple_of(8)) && !self.has_open(PENDING) && !self.has_open(FAILED);
-        if is_done && let Some(trouble) = self.troubles.lasting.pop() {
-            self.heal(trouble);
+        // Querying the database after every step would be slow, so only every eighth step checks.
+        let is_done =
+            (is_first_check || self.events.is_multiple_of(8)) && !self.has_open(PENDING) && !self.has_open(FAILED);
+        if is_done && let Some(active_fault) = self.troubles.lasting.pop() {
+            self.heal(active_fault);
             self.calm_since = None;
             return false;
         }
         if is_done && let Some(first) = self.strikes.first() {
-            // they need an effect to fall on
+            // The remaining faults need an effect to be injected at, so write another event.
             self.encores += 1;
             if let When::At { kind, .. } = self.plan.strikes[*first].when {
                 self.opening = plan::opening(kind);
@@ -380,9 +381,9 @@ impl World {
         is_done
     }
 
-    /// Something of these is not delivered, and nothing that lasts keeps it.
+    /// Returns whether `sql` finds an aggregate that is not blocked by a persistent fault.
     fn has_open(&self, sql: &str) -> bool {
-        let may_wait = |id: &str| self.troubles.lasting.iter().any(|trouble| trouble.aggregate() == Some(id));
+        let may_wait = |id: &str| self.troubles.lasting.iter().any(|active_fault| active_fault.aggregate() == Some(id));
         let mut statement = self.database.conn().prepare_cached(sql).expect("the outbox");
         let mut rows = statement.query([]).expect("the outbox");
         while let Some(row) = rows.next().expect("a row") {
@@ -397,15 +398,15 @@ impl World {
         match event {
             Event::Commit(index) => self.commit(index),
             Event::Tidy => self.tidy(),
-            Event::Heal(trouble) => {
+            Event::Heal(active_fault) => {
                 self.troubles.open -= 1;
-                self.heal(trouble);
+                self.heal(active_fault);
             }
             Event::Strike(index) => {
                 self.troubles.open -= 1;
                 let daemon = self.daemons.iter().position(|daemon| daemon.is_alive).unwrap_or(0);
-                let life = self.lives_of(daemon).first().copied().unwrap_or(0);
-                self.fall(index, daemon, life, None);
+                let incarnation = self.lives_of(daemon).first().copied().unwrap_or(0);
+                self.fall(index, daemon, incarnation, None);
             }
             Event::Refresh => self.refresh(),
             Event::Start => self.start(),
@@ -414,10 +415,10 @@ impl World {
             Event::Refreshed { daemon } => self.refreshed(daemon),
             Event::Grace { daemon } => self.end(daemon),
             Event::Notice { daemon } => self.notice(daemon),
-            Event::Hear { daemon, life, input } => self.step(daemon, life, *input),
-            Event::Alarm { daemon, life } => self.alarm(daemon, life),
+            Event::Hear { daemon, life: incarnation, input } => self.step(daemon, incarnation, *input),
+            Event::Alarm { daemon, life: incarnation } => self.alarm(daemon, incarnation),
             Event::Write { daemon } => self.write(daemon),
-            Event::Read { daemon, life, job } => self.read(daemon, life, &job),
+            Event::Read { daemon, life: incarnation, job } => self.read(daemon, incarnation, &job),
             Event::Connect { daemon } => self.connect(daemon),
             Event::Leave { daemon, connection } => self.leave(daemon, connection),
             Event::Arrive { daemon, connection, stream, id, messages } => {
@@ -426,43 +427,46 @@ impl World {
             Event::Answer { daemon, connection, id, body } => self.on_answer(daemon, connection, id, body.as_deref()),
             Event::Expire { daemon, connection, id } => self.expire(daemon, connection, id),
             Event::Look { daemon, connection } => self.look(daemon, connection),
-            Event::Looked { daemon, connection, look } => self.on_looked(daemon, connection, look),
-            Event::ReadBack { daemon, connection, id, seq, as_ } => self.read_back(daemon, connection, id, seq, as_),
-            Event::Search { daemon, connection, life, asked, sought } => {
-                self.search(daemon, connection, life, asked, &sought);
+            Event::Looked { daemon, connection, look: probe } => self.on_looked(daemon, connection, probe),
+            Event::ReadBack { daemon, connection, id, seq, as_: duplicate } => {
+                self.read_back(daemon, connection, id, seq, duplicate)
+            }
+            Event::Search { daemon, connection, life: incarnation, asked: requests, sought: lookups } => {
+                self.search(daemon, connection, incarnation, requests, &lookups);
             }
         }
     }
 
-    /// An effect is about to be performed, or was: whatever the plan has for this moment happens now.
-    pub(crate) fn strike(&mut self, daemon: usize, life: u64, kind: Kind, moment: Moment) {
-        if moment == Moment::Before {
+    /// Injects the fault, if any, that the plan has for this phase of this effect.
+    pub(crate) fn strike(&mut self, daemon: usize, incarnation: u64, kind: Kind, phase: Moment) {
+        if phase == Moment::Before {
             *self.performed.entry(kind).or_default() += 1;
         }
         let count = self.performed.get(&kind).copied().unwrap_or(0);
-        if let Some(act) = self.opening.take_if(|_| (kind, moment) == (Kind::Ship, Moment::After)) {
-            self.note(|| format!("-- {act:?}, to bring about what the plan waits for"));
-            return self.act(act, daemon, life);
+        if let Some(fault) = self.opening.take_if(|_| (kind, phase) == (Kind::Ship, Moment::After)) {
+            self.note(|| format!("-- {fault:?}, to trigger the effect that the next fault needs"));
+            return self.act(fault, daemon, incarnation);
         }
         let is_due = |index: &usize| match self.plan.strikes[*index].when {
-            When::At { kind: on, nth, moment: then } => {
-                let is_it = if self.encores == 0 { (on, nth) == (kind, count) } else { on == kind };
-                then == moment && (is_it || self.encores > ENCORES)
+            When::At { kind: planned_kind, nth, moment: planned_phase } => {
+                let is_match =
+                    if self.encores == 0 { (planned_kind, nth) == (kind, count) } else { planned_kind == kind };
+                planned_phase == phase && (is_match || self.encores > ENCORES)
             }
-            // only where the strike before it was left out: else that one brings it about
+            // Normally the previous fault schedules this one. This covers plans from which shrinking removed it.
             When::SoonAfter(_) => self.encores > 0 && !self.strikes.contains(&(index - 1)),
         };
         if let Some(index) = self.strikes.iter().copied().find(is_due) {
             self.strikes.remove(&index);
-            self.fall(index, daemon, life, Some(kind));
+            self.fall(index, daemon, incarnation, Some(kind));
         }
     }
 
-    /// A strike falls, and the one that follows it is under way.
-    fn fall(&mut self, index: usize, daemon: usize, life: u64, kind: Option<Kind>) {
-        let act = self.plan.strikes[index].act;
-        self.struck.push((act, kind));
-        self.note(|| format!("-- {act:?} at {kind:?} of daemon {daemon}"));
+    /// Injects a planned fault and schedules its follow-up, if it has one.
+    fn fall(&mut self, index: usize, daemon: usize, incarnation: u64, kind: Option<Kind>) {
+        let fault = self.plan.strikes[index].act;
+        self.struck.push((fault, kind));
+        self.note(|| format!("-- {fault:?} at {kind:?} of daemon {daemon}"));
         let next = index + 1;
         if let Some(When::SoonAfter(delay)) = self.plan.strikes.get(next).map(|next| next.when)
             && self.strikes.remove(&next)
@@ -471,7 +475,7 @@ impl World {
             self.after(delay, Event::Strike(next));
         }
         self.calm_since = None;
-        self.act(act, daemon, life);
+        self.act(fault, daemon, incarnation);
     }
 
     /// Runs a transaction of the plan.
@@ -487,26 +491,26 @@ impl World {
         }
     }
 
-    /// The application writes events.
+    /// Runs an application transaction that inserts events.
     pub(crate) fn write_events(&mut self, commit: &Commit) {
         let (now, first) = (self.wall(), self.next_event);
         self.next_event += commit.events.len();
         let result = self.database.write(|tx| {
             let mut rows = Vec::new();
-            for (number, draft) in commit.events.iter().enumerate() {
-                rows.push(write_event(tx, draft, &format!("e{}", first + number), now)?);
+            for (number, planned) in commit.events.iter().enumerate() {
+                rows.push(write_event(tx, planned, &format!("e{}", first + number), now)?);
             }
-            // the error rolls everything back
+            // Returning an error rolls the transaction back.
             if commit.rolls_back { Err(StoreError::Refused(String::new())) } else { Ok(rows) }
         });
         match result {
             Ok(rows) => {
                 self.note(|| {
-                    let one = |row: &Written| format!("{} {}/{:.9}", row.seq, row.id, row.aggregate);
-                    format!("committed {}", rows.iter().map(one).collect::<Vec<_>>().join(", "))
+                    let format_row = |row: &Written| format!("{} {}/{:.9}", row.seq, row.id, row.aggregate);
+                    format!("committed {}", rows.iter().map(format_row).collect::<Vec<_>>().join(", "))
                 });
-                for Written { id, seq, aggregate, payload, draft } in rows {
-                    let (scheduled, poisoned) = (draft.delay.is_some(), draft.poison.is_some());
+                for Written { id, seq, aggregate, payload, draft: planned } in rows {
+                    let (scheduled, poisoned) = (planned.delay.is_some(), planned.poison.is_some());
                     self.ledger.committed(id, seq, aggregate, payload, scheduled, poisoned);
                 }
                 self.tell_of_commit();
@@ -516,7 +520,7 @@ impl World {
         }
     }
 
-    /// A commit has waited for the disk: a lease, and what an operator has ordered. The application's own do not.
+    /// Makes the database durable. Leases and operator commands sync, but the application's commits do not.
     pub(crate) fn synced(&mut self) {
         if self.plan.strikes.iter().any(|strike| strike.act == Act::CutPower) {
             self.database.sync();
@@ -524,7 +528,7 @@ impl World {
         }
     }
 
-    /// Every daemon sees that somebody else has written.
+    /// Notifies every daemon of a commit by another process.
     pub(crate) fn tell_of_commit(&mut self) {
         for daemon in 0..self.daemons.len() {
             if self.daemons[daemon].is_alive {
@@ -534,8 +538,9 @@ impl World {
         }
     }
 
-    /// What can never be published is discarded, what has failed for another reason is tried again. Where failed events hold
-    /// nobody, their turn comes when all others are delivered. A pause that came back with a backup ends.
+    /// Acts as an operator: discards failed events that can never be published, retries the others, and ends any pause
+    /// that a restore brought back. If failed events do not block their successors, it waits until all other events are
+    /// delivered.
     fn tidy(&mut self) {
         self.after(5_000, Event::Tidy);
         if self.calm_since.is_none() || self.troubles.locked_until > self.now {
@@ -584,10 +589,10 @@ impl World {
     }
 }
 
-/// A line of the trace.
+/// Formats a line of the trace.
 pub(crate) fn line(now: Millis, text: &str) -> String {
-    const LONGEST: usize = 400;
-    format!("{now:>7} {}", text.chars().take(LONGEST).collect::<String>())
+    const MAX_CHARS: usize = 400;
+    format!("{now:>7} {}", text.chars().take(MAX_CHARS).collect::<String>())
 }
 
 struct Written {
@@ -600,7 +605,7 @@ struct Written {
 
 fn write_event(
     tx: &rusqlite::Transaction<'_>,
-    draft: &Draft,
+    planned: &Draft,
     id: &str,
     now: Millis,
 ) -> outboxd_core::sqlite::error::Result<Written> {
@@ -608,17 +613,17 @@ fn write_event(
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json, available_at) VALUES (?1, 'order', ?2, ?3, 'order.changed', 1, ?4,
         coalesce(?5, strftime('%Y-%m-%d %H:%M:%f', 'now')))";
-    let aggregate = match draft.poison {
-        // no subject is so long
-        Some(Poison::NoSubject) => format!("a{}{}", draft.aggregate, "x".repeat(1_100)),
-        Some(Poison::TooLarge) | None => format!("a{}", draft.aggregate),
+    let aggregate = match planned.poison {
+        // This exceeds the maximum subject length.
+        Some(Poison::NoSubject) => format!("a{}{}", planned.aggregate, "x".repeat(1_100)),
+        Some(Poison::TooLarge) | None => format!("a{}", planned.aggregate),
     };
-    let filler = if draft.poison == Some(Poison::TooLarge) { 5_000 } else { 0 };
-    let payload = format!(r#"{{"id":"{id}","filler":"{}"}}"#, "x".repeat(filler));
+    let padding = if planned.poison == Some(Poison::TooLarge) { 5_000 } else { 0 };
+    let payload = format!(r#"{{"id":"{id}","filler":"{}"}}"#, "x".repeat(padding));
     let version = insert::next_version(tx, "order", &aggregate)?;
-    let due = draft.delay.map(|delay| time::text(now + delay));
+    let due = planned.delay.map(|delay| time::text(now + delay));
     tx.prepare_cached(SQL)
         .and_then(|mut s| s.execute((id, &aggregate, version, &payload, due)))
         .step("write an event")?;
-    Ok(Written { id: id.into(), seq: tx.last_insert_rowid(), aggregate, payload: payload.into(), draft: *draft })
+    Ok(Written { id: id.into(), seq: tx.last_insert_rowid(), aggregate, payload: payload.into(), draft: *planned })
 }
