@@ -1,4 +1,7 @@
-//! What a session does about the answers to its publishes. What they mean is decided by `outboxd_core::relay::answers`.
+//! Handles the server's replies to publish requests.
+//!
+//! `outboxd_core` decides what a reply means. This module acts on that decision: it completes the request, reads the
+//! stored message for comparison, or schedules a stream check.
 
 use tokio::time::Instant;
 
@@ -11,12 +14,12 @@ use outboxd_core::relay::answers::{Ack, Answer, Compared, Proof};
 use outboxd_core::relay::codes::{self, ApiError};
 use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
 
-/// An ack that cannot be believed before the stream's last sequence is known.
+/// An ack that cannot be validated until the stream's last sequence is known.
 pub(super) struct OpenAck {
     id: u64,
     seq: u64,
     duplicate: Duplicate,
-    /// Number of the last look that had begun: it may have seen the stream before this message was stored.
+    /// The latest stream check that had started when the ack arrived. It may predate the stored message.
     look: u64,
 }
 
@@ -24,8 +27,8 @@ impl Session {
     pub(super) fn on_ack(&mut self, message: &async_nats::Message, now: Instant) {
         let Some(id) = self.dispatch.id_of(&message.subject) else { return };
         let ack = Ack::parse(&message.payload).filter(|_| message.payload.len() <= limits::ACK);
-        let Some(count) = self.dispatch.flight(id).map(|flight| flight.count) else {
-            // its fate is known: this is a second ack, or one that took too long
+        let Some(count) = self.dispatch.flight(id).map(|request| request.count) else {
+            // The request has already completed, so this ack is repeated or late.
             if let Some(ack) = &ack {
                 self.note_copy(ack);
             }
@@ -38,20 +41,21 @@ impl Session {
             return;
         }
         let Some(ack) = ack else {
-            return self.note(id, "a plain responder on the subject answered, JetStream did not".into());
+            return self.note(id, "the reply came from a core NATS subscriber, not from JetStream".into());
         };
         match ack.read(&self.settings.stream.name, count, &self.belief, self.dispatch.sent(), now.into_std()) {
             Answer::Stored => self.stored(id, ack.seq, Duplicate::No, now),
-            Answer::Compare(as_) => self.compare(id, ack.seq, as_),
-            Answer::Refused(error, outcome) => self.on_refusal(id, &error, outcome),
-            Answer::NotIt(note) => {
-                self.note(id, note);
+            Answer::Compare(duplicate) => self.compare(id, ack.seq, duplicate),
+            Answer::Refused(error, result) => self.on_refusal(id, &error, result),
+            Answer::NotIt(detail) => {
+                self.note(id, detail);
                 self.note_copy(&ack);
             }
         }
     }
 
-    /// A stream of the same name behind a leaf node stores what we publish: it is told with the next look at ours.
+    /// Detects that a stream of the same name behind a leaf node also stores our events. The next stream check reports
+    /// it.
     fn note_copy(&mut self, ack: &Ack<'_>) {
         if self.copied.is_none() && ack.is_copy(&self.settings.stream.name, &self.belief) {
             self.copied = Some(ack.domain.to_string());
@@ -59,15 +63,15 @@ impl Session {
         }
     }
 
-    /// Remembers what was seen instead of an ack; the flight goes on waiting.
-    fn note(&mut self, id: u64, note: String) {
-        if let Some(flight) = self.dispatch.flight(id) {
-            flight.note = Some(note);
+    /// Records what arrived instead of a valid ack. The request stays in flight.
+    fn note(&mut self, id: u64, detail: String) {
+        if let Some(request) = self.dispatch.flight(id) {
+            request.note = Some(detail);
         }
     }
 
     fn stored(&mut self, id: u64, seq: u64, duplicate: Duplicate, now: Instant) {
-        let Some(count) = self.dispatch.flight(id).map(|flight| flight.count) else { return };
+        let Some(count) = self.dispatch.flight(id).map(|request| request.count) else { return };
         if duplicate == Duplicate::No {
             self.belief.stored(count, seq);
         }
@@ -77,52 +81,54 @@ impl Session {
         self.dispatch.land(id, Outcome::Stored { stream_seq: seq, duplicate });
     }
 
-    fn on_refusal(&mut self, id: u64, error: &ApiError, mut outcome: Outcome) {
-        // perhaps the stream takes no batches any more
-        if outcome == Outcome::RunRefused && error.err_code != codes::KNOWN_ID_IN_BATCH {
+    fn on_refusal(&mut self, id: u64, error: &ApiError, mut result: Outcome) {
+        // The stream may no longer allow atomic batches.
+        if result == Outcome::RunRefused && error.err_code != codes::KNOWN_ID_IN_BATCH {
             self.looks.want();
         }
-        if let Outcome::Refused { class, detail, .. } = &mut outcome
-            && let Some(why) = self.too_large(id, error)
+        if let Outcome::Refused { class, detail, .. } = &mut result
+            && let Some(reason) = self.too_large(id, error)
         {
-            (*class, *detail) = (Class::Row, why);
+            (*class, *detail) = (Class::Row, reason);
         }
-        let is_outage = matches!(outcome, Outcome::Refused { class: Class::Outage, .. });
-        self.dispatch.land(id, outcome);
+        let is_outage = matches!(result, Outcome::Refused { class: Class::Outage, .. });
+        self.dispatch.land(id, result);
         if is_outage {
             if error.is_out_of_room() {
                 self.trial.on_refusal(Instant::now());
             }
-            self.unusable(format!("stream {} refuses everything: {error}", self.settings.stream.name));
+            self.unusable(format!("stream {} rejects all messages: {error}", self.settings.stream.name));
         }
     }
 
-    /// The server says neither how large the message is nor how large it may be. One that is larger than the whole stream may
-    /// be is refused as if the stream were full.
+    /// Describes a rejection that was caused by the message size, since the server reports neither the size nor the
+    /// limit.
+    ///
+    /// A message that exceeds the stream's `max_bytes` is rejected with the same error as for a full stream.
     fn too_large(&mut self, id: u64, error: &ApiError) -> Option<String> {
-        let (size, count) = self.dispatch.flight(id).map(|flight| (flight.size.payload, flight.count))?;
+        let (size, count) = self.dispatch.flight(id).map(|request| (request.size.payload, request.count))?;
         let (limit, code) = (self.max_message, error.err_code);
         let limit = if code == codes::MESSAGE_TOO_LARGE || (code == codes::STORE_FAILED && count == 1 && size > limit) {
-            format!("the stream takes {limit} bytes (max_msg_size, max_bytes)")
+            format!("the stream's limit is {limit} bytes (max_msg_size, max_bytes)")
         } else if error.is_too_large_for_store() {
-            format!("a stream with file storage takes {} MiB, subject included", FILE_STORE_RECORD >> 20)
+            format!("the limit for file storage is {} MiB, including the subject", FILE_STORE_RECORD >> 20)
         } else {
             return None;
         };
-        Some(format!("too large: {size} bytes with its headers, and {limit}"))
+        Some(format!("too large: {size} bytes including headers; {limit}"))
     }
 
-    /// Reads back what stands at the sequence of an ack that is a duplicate's, or that does not fit.
+    /// Starts reading the message at the sequence of a duplicate or implausible ack, to compare it with what was sent.
     fn compare(&mut self, id: u64, seq: u64, as_: Duplicate) {
-        let Some(flight) = self.dispatch.flight(id).filter(|flight| flight.doubtful < limits::DOUBTFUL_ACKS) else {
+        let Some(request) = self.dispatch.flight(id).filter(|request| request.doubtful < limits::DOUBTFUL_ACKS) else {
             return;
         };
-        flight.doubtful += 1;
-        let (kept, api, readers) = (flight.kept.clone(), self.api.clone(), self.readers.clone());
+        request.doubtful += 1;
+        let (message, api, readers) = (request.kept.clone(), self.api.clone(), self.readers.clone());
         let nats = self.settings.nats.clone();
         self.asked.push(Box::pin(async move {
             let _permit = readers.acquire().await;
-            let result = readback::compare_stored(api, nats, seq, &kept).await;
+            let result = readback::compare_stored(api, nats, seq, &message).await;
             Learned::Compared { id, seq, as_, result }
         }));
     }
@@ -135,30 +141,33 @@ impl Session {
                 self.trial.on_answer(Instant::now());
                 self.dispatch.land(id, Outcome::Collision { stream_seq: seq, detail });
             }
-            Ok(Proof::None) => self.note(id, format!("an ack named sequence {seq}, which holds another message")),
-            Err(fault) => {
+            Ok(Proof::None) => self.note(id, format!("the ack refers to sequence {seq}, which holds another message")),
+            Err(error) => {
                 self.looks.want();
-                self.note(id, format!("an ack named sequence {seq}, which cannot be read: {fault}"));
+                self.note(id, format!("the ack refers to sequence {seq}, which cannot be read: {error}"));
             }
         }
     }
 
-    /// Decides the acks that are older than look number `look`, which saw the stream end at `last_seq`.
-    pub(super) fn settle_open_acks(&mut self, look: u64, last_seq: u64) {
-        let ripe: Vec<OpenAck> = self.open_acks.extract_if(.., |ack| ack.look < look).collect();
-        for OpenAck { id, seq, duplicate, .. } in ripe {
+    /// Resolves the acks that arrived before stream check `check` started. That check found the stream ending at
+    /// `last_seq`.
+    pub(super) fn settle_open_acks(&mut self, check: u64, last_seq: u64) {
+        let ready: Vec<OpenAck> = self.open_acks.extract_if(.., |ack| ack.look < check).collect();
+        for OpenAck { id, seq, duplicate, .. } in ready {
             if self.belief.confirms(seq, duplicate, last_seq) {
                 self.stored(id, seq, duplicate, Instant::now());
             } else {
-                let note = format!("an ack named sequence {seq}, which the stream (last {last_seq}) cannot have given");
+                let note = format!(
+                    "the ack refers to sequence {seq}, which is impossible for a stream that ends at {last_seq}"
+                );
                 self.note(id, note);
             }
         }
     }
 
-    /// Decides the flights to which nobody listened, where look number `look` began after that.
-    pub(super) fn settle_unheard(&mut self, look: u64, usable: bool) {
-        for (id, _) in self.unheard.extract_if(|_, before| *before < look) {
+    /// Completes the requests that got a "no responders" status before stream check `check` started.
+    pub(super) fn settle_unheard(&mut self, check: u64, usable: bool) {
+        for (id, _) in self.unheard.extract_if(|_, before| *before < check) {
             self.dispatch.land(id, codes::no_responders(usable));
         }
         if !self.unheard.is_empty() {

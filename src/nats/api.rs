@@ -1,6 +1,7 @@
-//! The one client of the JetStream API: a request, its answer by a shape of our own, and what stands in the way of one.
+//! The JetStream API client.
 //!
-//! A field or value that a later server adds does not break an answer. What is asked of a durable stands in `durable.rs`.
+//! Responses are deserialized into our own minimal types, so fields and values added by later server versions do not
+//! break them. Requests about the durable consumer are in `consume::durable`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,31 +26,31 @@ use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::inbox::raw;
 use outboxd_core::relay::codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
 
-/// Longest wait for an answer of the API: above it JetStream counts as silent.
+/// Timeout of an API request.
 pub(super) const ANSWER: Duration = Duration::from_secs(2);
 
 const KIB: usize = 1_024;
 
-/// Begins the subjects of the API where no domain is named.
+/// The API subject prefix if no domain is configured.
 const NO_DOMAIN: &str = "$JS.API";
 
 const MSG_GET: &str = "STREAM.MSG.GET";
 
-/// Why a request to the API gave nothing; `what` names the request.
+/// A failed API request. `what` names the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ApiFault {
-    #[error("JetStream does not answer ({what}, waited {ANSWER:?})")]
+    #[error("JetStream does not respond ({what}, waited {ANSWER:?})")]
     Silent { what: &'static str },
-    /// Status 503: nobody listens to the API. `why` says what to look at.
+    /// Status 503: nothing is subscribed to the API subject. `why` lists the likely causes.
     #[error("{why} ({what})")]
     Absent { what: &'static str, why: String },
-    #[error("JetStream refuses {what}: {error}")]
+    #[error("JetStream rejected {what}: {error}")]
     Refused { what: &'static str, error: ApiError },
     #[error("{denied}")]
     Denied { denied: Denied },
-    #[error("the answer to {what} is not JetStream's: {detail}")]
+    #[error("invalid JetStream response to {what}: {detail}")]
     Garbled { what: &'static str, detail: String },
-    #[error("the connection is gone ({what}: {detail})")]
+    #[error("the connection was lost ({what}: {detail})")]
     Lost { what: &'static str, detail: String },
     /// Reading the stream stopped before it had a result.
     #[error("{why}")]
@@ -57,21 +58,21 @@ pub(super) enum ApiFault {
 }
 
 impl ApiFault {
-    /// The precise code of a refusal, 0 for the rest.
+    /// Returns the JetStream `err_code` of a rejection, or 0 for other errors.
     pub(super) fn code(&self) -> u32 {
         if let ApiFault::Refused { error, .. } = self { error.err_code } else { 0 }
     }
 }
 
-/// `None` where the answer is a refusal with this code, which says that there is no such thing.
-pub(super) fn unless<T>(missing: u32, answer: Result<T, ApiFault>) -> Result<Option<T>, ApiFault> {
-    match answer {
-        Err(fault) if fault.code() == missing => Ok(None),
-        answer => answer.map(Some),
+/// Maps a rejection with the "not found" code `missing` to `None`.
+pub(super) fn unless<T>(missing: u32, response: Result<T, ApiFault>) -> Result<Option<T>, ApiFault> {
+    match response {
+        Err(error) if error.code() == missing => Ok(None),
+        response => response.map(Some),
     }
 }
 
-/// The API of one domain, seen from one stream.
+/// A client for the JetStream API of one domain, bound to one stream.
 #[derive(Clone, Debug)]
 pub(super) struct Api {
     pub(super) client: Client,
@@ -79,9 +80,9 @@ pub(super) struct Api {
     pub(super) prefix: String,
     /// Name of the stream.
     pub(super) stream: String,
-    /// Domain of the stream; empty where there is none, or where it is not known.
+    /// The stream's domain. Empty if it has none or it is unknown.
     pub(super) domain: String,
-    /// Of what may be read back now, in KiB.
+    /// Limits the memory used by concurrent reads of stored messages. One permit is one KiB.
     room: Arc<Semaphore>,
     /// What the readers of this stream share.
     pub(super) readers: Arc<reader::ReaderState>,
@@ -90,7 +91,7 @@ pub(super) struct Api {
 }
 
 impl Api {
-    /// `domain` empty: the domain of the server that we are connected to.
+    /// Creates a client. An empty `domain` selects the domain of the connected server.
     pub(super) fn new(client: Client, denials: Denials, domain: &str, stream: &str) -> Self {
         let prefix = if domain.is_empty() { NO_DOMAIN.to_owned() } else { format!("$JS.{domain}.API") };
         let domain =
@@ -100,57 +101,57 @@ impl Api {
         Self { client, denials, prefix, stream: stream.to_owned(), domain, room, readers, lookups }
     }
 
-    /// The API of another stream in the same domain.
+    /// Returns a client for another stream in the same domain.
     pub(super) fn of_stream(&self, name: &str) -> Self {
         Self { stream: name.to_owned(), readers: Arc::default(), lookups: Arc::default(), ..self.clone() }
     }
 
-    /// This API over another connection.
+    /// Returns a client for the same stream that uses another connection.
     pub(super) fn over(&self, client: Client, denials: Denials) -> Self {
         Self { client, denials, ..self.clone() }
     }
 
-    /// `{prefix}.{verb}.{stream}`.
-    pub(super) fn subject(&self, verb: &str) -> String {
-        format!("{}.{verb}.{}", self.prefix, self.stream)
+    /// Returns `{prefix}.{operation}.{stream}`.
+    pub(super) fn subject(&self, operation: &str) -> String {
+        format!("{}.{operation}.{}", self.prefix, self.stream)
     }
 
-    /// Waits until `bytes` more may be read back.
+    /// Reserves `bytes` of the read budget, waiting until they are available.
     pub(super) async fn room(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         let kib = bytes.min(limits::READ_BACK).div_ceil(KIB);
-        // never closed
+        // The semaphore is never closed.
         self.room.acquire_many(u32::try_from(kib).unwrap_or(u32::MAX)).await.ok()
     }
 
-    /// Asks a verb about the stream and reads the answer as `T`.
-    pub(super) async fn ask<T: DeserializeOwned>(&self, verb: &'static str, body: Bytes) -> Result<T, ApiFault> {
-        self.request(verb, self.subject(verb), body).await
+    /// Sends a request about the stream and decodes the response.
+    pub(super) async fn ask<T: DeserializeOwned>(&self, operation: &'static str, body: Bytes) -> Result<T, ApiFault> {
+        self.request(operation, self.subject(operation), body).await
     }
 
-    /// The same on any subject of the API; `what` names the request to people.
+    /// Sends a request to any API subject and decodes the response. `what` names the request in errors.
     pub(super) async fn request<T: DeserializeOwned>(
         &self,
         what: &'static str,
         subject: String,
         body: Bytes,
     ) -> Result<T, ApiFault> {
-        let answer = self.send(what, subject, body).await?;
-        let size = answer.payload.len();
+        let response = self.send(what, subject, body).await?;
+        let size = response.payload.len();
         if size > limits::API_ANSWER && what != MSG_GET {
-            return Err(ApiFault::Garbled { what, detail: format!("it has {size} bytes") });
+            return Err(ApiFault::Garbled { what, detail: format!("too large ({size} bytes)") });
         }
-        decode(what, &answer.payload)
+        decode(what, &response.payload)
     }
 
-    /// Sends a request and returns the answer as it arrives.
+    /// Sends a request and returns the raw response.
     pub(super) async fn send(&self, what: &'static str, subject: String, body: Bytes) -> Result<Message, ApiFault> {
         let request = Request::new().payload(body).timeout(Some(ANSWER));
         let denied = self.denials.watch(&subject);
-        let answer = tokio::select! {
-            answer = self.client.send_request(subject, request) => answer,
+        let response = tokio::select! {
+            response = self.client.send_request(subject, request) => response,
             denied = denied => return Err(ApiFault::Denied { denied }),
         };
-        answer.map_err(|error| match error.kind() {
+        response.map_err(|error| match error.kind() {
             RequestErrorKind::TimedOut => ApiFault::Silent { what },
             RequestErrorKind::NoResponders => self.absent(what),
             RequestErrorKind::InvalidSubject | RequestErrorKind::MaxPayloadExceeded | RequestErrorKind::Other => {
@@ -159,7 +160,8 @@ impl Api {
         })
     }
 
-    /// Sends a request that has several answers. The caller knows which is the last; each must arrive within [`ANSWER`].
+    /// Sends a request that has several responses, each of which must arrive within [`API_TIMEOUT`]. The caller detects
+    /// the last one.
     pub(super) async fn send_for_many(
         &self,
         what: &'static str,
@@ -168,30 +170,32 @@ impl Api {
     ) -> Result<impl Stream<Item = Result<Message, ApiFault>> + Send, ApiFault> {
         let lost = move |error: &dyn std::fmt::Display| ApiFault::Lost { what, detail: error.to_string() };
         let inbox = self.client.new_inbox();
-        let answers = self.client.subscribe(inbox.clone()).await.map_err(|error| lost(&error))?;
+        let responses = self.client.subscribe(inbox.clone()).await.map_err(|error| lost(&error))?;
         let denied = Box::pin(self.denials.watch(&subject));
         self.client.publish_with_reply(subject, inbox, body).await.map_err(|error| lost(&error))?;
-        Ok(stream::unfold((answers, denied), move |(mut answers, mut denied)| async move {
-            let answer = tokio::select! {
-                answer = tokio::time::timeout(ANSWER, answers.next()) => match answer {
-                    Ok(Some(answer)) if is_no_responders(&answer) => Err(self.absent(what)),
-                    Ok(Some(answer)) => Ok(answer),
-                    Ok(None) => Err(lost(&"no more answers")),
+        Ok(stream::unfold((responses, denied), move |(mut responses, mut denied)| async move {
+            let response = tokio::select! {
+                response = tokio::time::timeout(ANSWER, responses.next()) => match response {
+                    Ok(Some(response)) if is_no_responders(&response) => Err(self.absent(what)),
+                    Ok(Some(response)) => Ok(response),
+                    Ok(None) => Err(lost(&"the subscription was closed")),
                     Err(_) => Err(ApiFault::Silent { what }),
                 },
                 denied = &mut denied => Err(ApiFault::Denied { denied }),
             };
-            Some((answer, (answers, denied)))
+            Some((response, (responses, denied)))
         }))
     }
 
     fn absent(&self, what: &'static str) -> ApiFault {
         let why = match self.prefix.as_str() {
             NO_DOMAIN => {
-                "no JetStream: it is off on the server (after a full disk until a restart) or for this account".into()
+                "no JetStream: it is disabled for this account or on the server (a full disk disables it until the \
+                 server restarts)"
+                    .into()
             }
             _ => format!(
-                "JetStream domain {} does not answer: the leaf node connection to it may be cut, or no server has a \
+                "JetStream domain {} does not respond: its leaf node connection may be down, or no server has a \
                  domain of this name",
                 self.domain
             ),
@@ -199,37 +203,39 @@ impl Api {
         ApiFault::Absent { what, why }
     }
 
-    /// `STREAM.INFO`, answered by the stream's leader.
+    /// Requests `STREAM.INFO` from the stream's leader.
     pub(super) async fn info(&self) -> Result<StreamInfo, ApiFault> {
         self.ask("STREAM.INFO", Bytes::new()).await
     }
 
-    /// The same; `None` where there is no such stream.
+    /// Requests `STREAM.INFO`, and returns `None` if the stream does not exist.
     pub(super) async fn find(&self) -> Result<Option<StreamInfo>, ApiFault> {
         unless(STREAM_NOT_FOUND, self.info().await)
     }
 
-    /// Asks the stream's leader for one message; `request` is the body of `STREAM.MSG.GET`. Call it through a
-    /// [`reader::Reader`], because the answer can be too large for a leaf node connection.
+    /// Reads one message from the stream's leader. `request` is the body of `STREAM.MSG.GET`.
+    ///
+    /// Call this only through a `StreamReader`, because the response can be too large for a leaf node connection.
     pub(super) async fn stored(&self, request: Value) -> Result<Option<Inbound>, ApiFault> {
-        let _room = self.room(self.client.max_payload()).await;
-        let got = match unless(NO_MESSAGE_FOUND, self.ask::<Got>(MSG_GET, request.to_string().into()).await) {
-            // the answer of servers before 2.10 to a sequence that is deleted
+        let _permit = self.room(self.client.max_payload()).await;
+        let found = match unless(NO_MESSAGE_FOUND, self.ask::<Got>(MSG_GET, request.to_string().into()).await) {
+            // Servers before 2.10 respond this way to a deleted sequence.
             Err(ApiFault::Refused { error, .. }) if error.code == 404 && error.err_code == 0 => None,
-            answer => answer?,
+            response => response?,
         };
-        let no_base64 = || ApiFault::Garbled { what: MSG_GET, detail: "a message that is no base64".into() };
-        got.map(|got| got.message.inbound().ok_or_else(no_base64)).transpose()
+        let invalid_base64 = || ApiFault::Garbled { what: MSG_GET, detail: "the message is not valid base64".into() };
+        found.map(|found| found.message.inbound().ok_or_else(invalid_base64)).transpose()
     }
 }
 
-/// A stored message can carry the same status, but it has a reply subject (from a consumer) or a sequence (from a direct get).
-fn is_no_responders(answer: &Message) -> bool {
-    let has_sequence = || answer.headers.as_ref().is_some_and(|headers| headers.get("Nats-Sequence").is_some());
-    answer.status == Some(StatusCode::NO_RESPONDERS) && answer.reply.is_none() && !has_sequence()
+/// Returns whether this is a "no responders" status. A stored message can carry the same status, but it also has a
+/// reply subject (from a consumer) or a sequence header (from a direct get).
+fn is_no_responders(response: &Message) -> bool {
+    let has_sequence = || response.headers.as_ref().is_some_and(|headers| headers.get("Nats-Sequence").is_some());
+    response.status == Some(StatusCode::NO_RESPONDERS) && response.reply.is_none() && !has_sequence()
 }
 
-/// The answer of `STREAM.MSG.GET`.
+/// The response to `STREAM.MSG.GET`.
 #[derive(Deserialize)]
 struct Got {
     message: Stored,
@@ -248,7 +254,7 @@ struct Stored {
 }
 
 impl Stored {
-    /// `None` where it is not base64.
+    /// Decodes the message. Returns `None` if it is not valid base64.
     fn inbound(self) -> Option<Inbound> {
         let (headers, unreadable) = raw::headers(&BASE64.decode(&self.hdrs).ok()?);
         Some(Inbound {
@@ -268,47 +274,47 @@ struct Refusal {
 }
 
 fn decode<T: DeserializeOwned>(what: &'static str, payload: &[u8]) -> Result<T, ApiFault> {
-    // looked for first: a shape in which nothing is required would read a refusal as its defaults
+    // Check for an error first, because a type without required fields would decode it as its defaults.
     if let Ok(Refusal { error }) = serde_json::from_slice(payload) {
         return Err(ApiFault::Refused { what, error });
     }
     serde_json::from_slice(payload).map_err(|error| ApiFault::Garbled { what, detail: error.to_string() })
 }
 
-/// A time in RFC 3339 as nanoseconds since 1970, or 0 if it is invalid.
+/// Converts an RFC 3339 time to nanoseconds since the Unix epoch, or 0 if it is invalid.
 pub(super) fn unix_nanos(time: &str) -> i64 {
     time.parse::<jiff::Timestamp>().ok().and_then(|time| i64::try_from(time.as_nanosecond()).ok()).unwrap_or(0)
 }
 
-/// A duration as the API writes it.
+/// Converts a duration to nanoseconds, the API's unit.
 pub(super) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The part of `STREAM.INFO` that we judge by.
+/// The fields of `STREAM.INFO` that outboxd uses.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub(super) struct StreamInfo {
     pub(super) config: StreamConfig,
     /// RFC 3339, as the server writes it.
     pub(super) created: String,
     pub(super) state: StreamState,
-    /// Empty where there is none; the answer to `STREAM.CREATE` may not tell it.
+    /// Empty if there is no domain. The response to `STREAM.CREATE` may omit it.
     #[serde(default)]
     pub(super) domain: String,
-    /// The server's clock when it answered, RFC 3339; empty before 2.10.
+    /// The server's time of the response, in RFC 3339. Empty before nats-server 2.10.
     #[serde(default)]
     pub(super) ts: String,
     #[serde(default)]
     pub(super) cluster: Cluster,
 }
 
-/// The servers that hold the stream, as the one that answered sees them.
+/// The servers that host the stream, as seen by the responding server.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct Cluster {
-    /// Empty for a server that is in no cluster.
+    /// Empty if the server is not clustered.
     pub(super) name: String,
-    /// Empty where there is none: then a follower answers, and lists itself among the replicas.
+    /// Empty if there is no leader. A follower then responds and lists itself among the replicas.
     pub(super) leader: String,
     pub(super) replicas: Vec<Replica>,
 }
@@ -320,7 +326,7 @@ pub(super) struct Replica {
     pub(super) current: bool,
 }
 
-/// Numbers are as on the wire: nanoseconds for durations, -1 or 0 for "no limit".
+/// The stream configuration in wire units: durations are nanoseconds, and -1 or 0 means unlimited.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct StreamConfig {
@@ -364,14 +370,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_a_value_a_refusal_or_garbage() {
+    fn decode_distinguishes_values_errors_and_garbage() {
         let ok =
             br#"{"type":"x","config":{"name":"E","later":1},"created":"2026-01-01T00:00:00Z","state":{"last_seq":7}}"#;
         let info: StreamInfo = decode("", ok).unwrap();
         assert_eq!((info.config.name.as_str(), info.state.last_seq), ("E", 7));
-        let refused = br#"{"type":"x","error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
-        assert_eq!(decode::<StreamInfo>("", refused).unwrap_err().code(), 10_059);
-        assert_eq!(decode::<StreamState>("", refused).unwrap_err().code(), 10_059, "not the defaults of a shape");
+        let rejected = br#"{"type":"x","error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
+        assert_eq!(decode::<StreamInfo>("", rejected).unwrap_err().code(), 10_059);
+        assert_eq!(
+            decode::<StreamState>("", rejected).unwrap_err().code(),
+            10_059,
+            "an error must not decode as default values"
+        );
         for bytes in [&b"hello"[..], b"{}", b"", b"[]", b"null"] {
             assert!(matches!(decode::<StreamInfo>("", bytes), Err(ApiFault::Garbled { .. })), "{bytes:?}");
         }

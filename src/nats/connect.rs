@@ -1,10 +1,11 @@
-//! One connection to NATS from the configuration: addresses, credentials, TLS.
+//! Opens a NATS connection with the configured addresses, credentials and TLS settings.
 //!
-//! Every file is read again at each connect, so that rotated secrets and certificates are taken without a restart.
-//! The client never reconnects by itself: commands in its queue would be sent after the reconnect, long after their
-//! outcome was reported as unknown. A lost connection is dropped with its runtime, and a new one is made.
+//! Files are read again for every connection, so rotated secrets and certificates take effect without a restart.
 //!
-//! Invariants: no secret is ever part of an error or a log line.
+//! The client's automatic reconnect is disabled, because it would send queued commands long after their result was
+//! reported as unknown. Instead, a lost connection is dropped together with its runtime and a new one is opened.
+//!
+//! Secrets never appear in errors or log messages.
 
 mod files;
 pub(super) mod probe;
@@ -25,34 +26,33 @@ use crate::limits;
 use crate::nats::denied::{self, Denied};
 pub(super) use files::Secrets;
 
-/// Longest wait for one address: TCP, TLS, INFO and the answer to CONNECT.
+/// Timeout for one address, covering TCP, TLS, INFO and the reply to CONNECT.
 const CONNECT: Duration = Duration::from_secs(5);
 
-/// Longest wait for the system's resolver: it asks again after 5 s, and may go on for minutes.
+/// Timeout for name resolution. The system resolver retries after 5 s and may keep trying for minutes.
 const LOOK_UP: Duration = Duration::from_secs(6);
 
-/// Refusals that wait for those who ask.
+/// Capacity of the channel that broadcasts permission errors to pending requests.
 const DENIALS: usize = 64;
 
-/// Commands that the client may hold before they are written to the socket.
+/// How many commands the client buffers before they are written to the socket.
 const QUEUE: usize = 4_096;
 
-/// Why there is no connection.
+/// A failed connection attempt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct DialError {
-    /// The server refused the credentials, or one side does not believe the other's certificate: trying often is pointless, and
-    /// looks like an attack.
+    /// The credentials or a certificate were rejected. Frequent retries would be useless and look like an attack.
     pub refused: bool,
     pub reason: String,
 }
 
-/// Something is wrong before any server has judged the credentials.
+/// Returns an error that is not an authentication failure.
 fn fault(reason: String) -> DialError {
     DialError { refused: false, reason }
 }
 
-/// What the client notices once it is connected: a lost connection, errors of the server, lame duck mode.
+/// Events of an established connection: disconnects, server errors and lame duck mode.
 pub(super) struct Events {
     pub(super) heard: mpsc::UnboundedReceiver<Event>,
     pub(super) denials: Denials,
@@ -60,11 +60,11 @@ pub(super) struct Events {
     handshake: Duration,
 }
 
-/// What the server does not allow on one connection.
+/// The permission errors that the server has reported on one connection.
 #[derive(Clone, Debug)]
 pub(super) struct Denials {
     heard: broadcast::Sender<Denied>,
-    /// No answer can arrive, on any request.
+    /// Set if the reply inbox is denied, in which case no request can get a response.
     pub(super) answers: Arc<OnceLock<Denied>>,
     any: Arc<AtomicBool>,
 }
@@ -74,7 +74,7 @@ impl Denials {
         Self { heard: broadcast::Sender::new(DENIALS), answers: Arc::default(), any: Arc::default() }
     }
 
-    /// Whether there was one.
+    /// Returns whether any permission error has occurred.
     pub(super) fn any(&self) -> bool {
         self.any.load(Ordering::Relaxed)
     }
@@ -84,11 +84,12 @@ impl Denials {
         if matches!(denied, Denied::Answers(_)) {
             self.answers.get_or_init(|| denied.clone());
         }
-        // nobody listens while nothing is asked
+        // There are no receivers unless a request is pending.
         let _ = self.heard.send(denied);
     }
 
-    /// Resolves when the server refuses what is published to `subject` from now on, or the answer to it; else never.
+    /// Resolves when the server denies a subsequent publish to `subject` or denies the reply inbox. Stays pending
+    /// otherwise.
     pub(super) fn watch(&self, subject: &str) -> impl Future<Output = Denied> + use<> {
         let (mut heard, answers, subject) = (self.heard.subscribe(), self.answers.clone(), subject.to_owned());
         async move {
@@ -107,59 +108,65 @@ impl Denials {
     }
 }
 
-/// A connection and what the client notices on it, or why there is none.
+/// The result of a connection attempt.
 pub(super) type Dialled = Result<(Client, Events), DialError>;
 
-/// Connects once, to the first of the addresses that answers.
+/// Connects to the first address that responds, without retrying.
 pub(super) async fn dial(nats: &Nats, name: &str) -> Dialled {
     dial_with(nats, &Secrets::read(nats)?, name).await
 }
 
-/// The same for a subject to which anybody may publish: of messages that come faster than they are read, few are kept.
+/// Like [`dial`], but with small subscription buffers, for a subject that any client can flood.
 pub(super) async fn dial_for_signs(nats: &Nats, name: &str) -> Dialled {
     dial_as(nats, &Secrets::read(nats)?, name, |options| options.subscription_capacity(limits::SIGNS_UNREAD)).await
 }
 
-/// The same with credentials that were read before.
+/// Like [`dial`], but with secrets that have already been read.
 pub(super) async fn dial_with(nats: &Nats, secrets: &Secrets, name: &str) -> Dialled {
     dial_as(nats, secrets, name, |options| options).await
 }
 
-async fn dial_as(nats: &Nats, secrets: &Secrets, name: &str, change: fn(ConnectOptions) -> ConnectOptions) -> Dialled {
-    let look_up = |address: ServerAddr| async move {
+async fn dial_as(
+    nats: &Nats,
+    secrets: &Secrets,
+    name: &str,
+    customize: fn(ConnectOptions) -> ConnectOptions,
+) -> Dialled {
+    let resolve = |address: ServerAddr| async move {
         drop(address.socket_addrs().await);
         address
     };
     let connect = |addresses: Vec<ServerAddr>| async move {
-        let mut reading = 0;
+        let mut candidate = 0;
         loop {
             let (sink, heard) = mpsc::unbounded_channel();
             let (denials, connected) = (Denials::new(), Arc::new(AtomicBool::new(false)));
-            let options = change(options(nats, name, sink, denials.clone(), connected.clone()));
+            let options = customize(options(nats, name, sink, denials.clone(), connected.clone()));
             let mut copies = Vec::new();
-            let options = with_tls(with_login(options, nats, secrets, reading)?, nats, secrets, &mut copies)?;
-            let begun = Instant::now();
+            let options = with_tls(with_login(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
+            let started = Instant::now();
             match options.connect(addresses.as_slice()).await {
                 Ok(client) => {
-                    // nothing can run between the connect and this line: the first reconnect attempt sees it
+                    // Nothing can run between the connect and this store, so the first reconnect attempt sees it.
                     connected.store(true, Ordering::SeqCst);
-                    return Ok((client, Events { heard, denials, handshake: begun.elapsed() }));
+                    return Ok((client, Events { heard, denials, handshake: started.elapsed() }));
                 }
-                Err(error) if denied::is_refusal(error.kind()) && reading + 1 < secrets.readings() => reading += 1,
+                Err(error) if denied::is_refusal(error.kind()) && candidate + 1 < secrets.readings() => candidate += 1,
                 Err(error) => return Err(explain(&error, nats)),
             }
         }
     };
-    let silence = || Err(fault(format!("{} does not resolve within {LOOK_UP:?}", nats.urls.join(", "))));
-    first(addresses(&nats.urls)?, look_up, connect).await.unwrap_or_else(silence)
+    let dns_timeout = || Err(fault(format!("{} does not resolve within {LOOK_UP:?}", nats.urls.join(", "))));
+    first(addresses(&nats.urls)?, resolve, connect).await.unwrap_or_else(dns_timeout)
 }
 
-/// Connects to the addresses in the order in which the system's resolver answers for their names: the client would wait for
-/// it without a limit, and try no other address meanwhile. That a name does not exist is an answer, for the client to tell.
-/// `None` where there is no answer in time.
+/// Tries the addresses in the order in which their names resolve. Returns `None` if none resolves in time.
+///
+/// The client itself would wait for the resolver indefinitely without trying other addresses. A failed resolution
+/// counts as resolved, so that the client reports the error.
 async fn first<T, L, C>(
     addresses: Vec<ServerAddr>,
-    look_up: impl Fn(ServerAddr) -> L,
+    resolve: impl Fn(ServerAddr) -> L,
     connect: impl Fn(Vec<ServerAddr>) -> C,
 ) -> Option<Result<T, DialError>>
 where
@@ -167,9 +174,9 @@ where
     C: Future<Output = Result<T, DialError>>,
 {
     let count = addresses.len();
-    let look_ups: FuturesUnordered<_> = addresses.into_iter().map(look_up).collect();
-    let (mut answered, mut last) = (look_ups.ready_chunks(count), None);
-    while let Ok(Some(addresses)) = timeout(LOOK_UP, answered.next()).await {
+    let lookups: FuturesUnordered<_> = addresses.into_iter().map(resolve).collect();
+    let (mut resolved, mut last) = (lookups.ready_chunks(count), None);
+    while let Ok(Some(addresses)) = timeout(LOOK_UP, resolved.next()).await {
         last = Some(connect(addresses).await);
         if matches!(last, Some(Ok(_))) {
             break;
@@ -203,31 +210,31 @@ fn options(
             {
                 denials.note(denied);
             }
-            // a flood makes one of these for each message that is dropped, and nobody asks for them
+            // A flood produces one of these for every dropped message, and nothing uses them.
             if !matches!(event, Event::SlowConsumer(_)) {
-                // the receiver is gone where nobody wants to know
+                // The receiver may have been dropped.
                 let _ = events.send(event);
             }
             std::future::ready(())
         })
         .reconnect_delay_callback(move |_| {
-            // it goes from address to address at once, but a connection that is lost stays lost
+            // Try the next address immediately while connecting, but never reconnect afterwards.
             if connected.load(Ordering::SeqCst) { Duration::from_secs(u64::from(u32::MAX)) } else { Duration::ZERO }
         })
 }
 
-/// `reading` selects among the readings of the password or token.
+/// Adds the credentials. `candidate` selects one of the possible values of the password or token.
 fn with_login(
     mut options: ConnectOptions,
     nats: &Nats,
     secrets: &Secrets,
-    reading: usize,
+    candidate: usize,
 ) -> Result<ConnectOptions, DialError> {
-    if let Some(token) = secrets.token.get(reading) {
+    if let Some(token) = secrets.token.get(candidate) {
         options = options.token(token.clone());
     }
     if !nats.user.is_empty() {
-        let password = secrets.password.get(reading).cloned().unwrap_or_default();
+        let password = secrets.password.get(candidate).cloned().unwrap_or_default();
         options = options.user_and_password(nats.user.clone(), password);
     }
     if let Some(seed) = &secrets.nkey_seed {
@@ -240,7 +247,7 @@ fn with_login(
     Ok(options)
 }
 
-/// `copies` receives files that must stay open until the client has connected.
+/// Adds the TLS settings. `copies` receives files that must stay open until the client has connected.
 fn with_tls(
     mut options: ConnectOptions,
     nats: &Nats,
@@ -256,19 +263,19 @@ fn with_tls(
         }
         (None, None) => {}
         (Some(_), None) | (None, Some(_)) => {
-            return Err(fault("nats.tls.cert_file and nats.tls.key_file belong together: set both or none".into()));
+            return Err(fault("nats.tls.cert_file and nats.tls.key_file must be set together".into()));
         }
     }
     Ok(if nats.tls.first { options.tls_first().require_tls(true) } else { options })
 }
 
-/// An error of the client in words, with what to look at.
+/// Converts a client error to a message that names the addresses and the cause.
 fn explain(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
     let urls = nats.urls.join(", ");
     let mut causes = String::new();
     for cause in std::iter::successors(std::error::Error::source(error), |&cause| cause.source()) {
         let text = cause.to_string();
-        // the client wraps the same words more than once
+        // The client repeats the same text at several levels of the error chain.
         if !causes.contains(&text) {
             causes.push_str(": ");
             causes.push_str(&text);
@@ -276,18 +283,18 @@ fn explain(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
     }
     let reason = match error.kind() {
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
-            format!("{urls} refuses the credentials of [nats]{causes}")
+            format!("{urls} refuses the credentials in [nats]{causes}")
         }
         ConnectErrorKind::Dns => format!("{urls} does not resolve{causes}"),
-        ConnectErrorKind::TimedOut => format!("{urls} does not answer within {CONNECT:?}"),
+        ConnectErrorKind::TimedOut => format!("{urls} does not respond within {CONNECT:?}"),
         ConnectErrorKind::Tls => format!("TLS with {urls} failed{causes}"),
-        ConnectErrorKind::ServerParse => format!("nats.urls {urls} cannot be read{causes}"),
+        ConnectErrorKind::ServerParse => format!("nats.urls {urls} is invalid{causes}"),
         ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => format!("cannot connect to {urls}{causes}"),
     };
-    // one side does not believe the other's certificate: a handshake is expensive on a metered line
+    // Back off after certificate errors too, because TLS handshakes are expensive on a metered link.
     let alert = causes.to_lowercase();
-    let is_unbelieved = ["certificate", "unknownca"].iter().any(|word| alert.contains(word));
-    DialError { refused: is_unbelieved || denied::is_refusal(error.kind()), reason }
+    let is_certificate_error = ["certificate", "unknownca"].iter().any(|word| alert.contains(word));
+    DialError { refused: is_certificate_error || denied::is_refusal(error.kind()), reason }
 }
 
 #[cfg(test)]
@@ -295,8 +302,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_that_is_not_answered_for_holds_up_no_other_address() {
-        let look_up = |address: ServerAddr| async move {
+    async fn slow_dns_does_not_delay_other_addresses() {
+        let resolve = |address: ServerAddr| async move {
             match address.host() {
                 "silent" => std::future::pending().await,
                 "slow" => tokio::time::sleep(LOOK_UP / 2).await,
@@ -304,28 +311,28 @@ mod tests {
             }
             address
         };
-        let away = || DialError { refused: false, reason: "away".into() };
+        let unreachable = || DialError { refused: false, reason: "away".into() };
         let connect = |addresses: Vec<ServerAddr>| async move {
             match addresses[0].host() {
-                "away" => Err(away()),
+                "away" => Err(unreachable()),
                 host => Ok(host.to_owned()),
             }
         };
         let dial = async |urls: &[&str]| {
             let urls: Vec<String> = urls.iter().map(|url| (*url).to_owned()).collect();
-            first(addresses(&urls).unwrap(), look_up, connect).await
+            first(addresses(&urls).unwrap(), resolve, connect).await
         };
-        let begin = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         assert_eq!(dial(&["silent", "here"]).await, Some(Ok("here".into())));
-        assert_eq!(begin.elapsed(), Duration::ZERO);
-        assert_eq!(dial(&["away", "slow"]).await, Some(Ok("slow".into())), "the only server that is there");
-        assert_eq!(dial(&["silent", "away"]).await, Some(Err(away())));
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        assert_eq!(dial(&["away", "slow"]).await, Some(Ok("slow".into())), "the only reachable server");
+        assert_eq!(dial(&["silent", "away"]).await, Some(Err(unreachable())));
         assert_eq!(dial(&["silent"]).await, None);
-        assert_eq!(begin.elapsed(), LOOK_UP / 2 + 2 * LOOK_UP);
+        assert_eq!(started.elapsed(), LOOK_UP / 2 + 2 * LOOK_UP);
     }
 
     #[test]
-    fn addresses_are_read_one_by_one() {
+    fn parses_addresses_and_rejects_an_empty_list() {
         assert_eq!(addresses(&["nats://a:4222".into(), "tls://b".into()]).map(|a| a.len()), Ok(2));
         assert!(addresses(&[]).is_err());
     }

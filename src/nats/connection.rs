@@ -1,8 +1,10 @@
-//! Keeps a connection to NATS: one follows the other until it is told to end.
+//! The reconnect loop, which runs a [`ConnectionHandler`] on one connection after another until shutdown.
 //!
-//! Publishing and each inbox have a connection and a thread of their own, because a message whose headers the client cannot
-//! parse ends the client that reads it. Each connection has a runtime of its own, which is dropped with it: with the client's
-//! task goes every command that it had not written, so that nothing is sent after its outcome was reported as unknown.
+//! Publishing and each inbox have their own connection and thread, because a message with unparsable headers terminates
+//! the client that reads it.
+//!
+//! Each connection also has its own runtime. Dropping the runtime drops the client's task and every command that it has
+//! not written, so nothing is sent after its result was reported as unknown.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -20,46 +22,48 @@ use crate::limits;
 use crate::nats::connect::{self, DialError, Dialled, Events, Secrets};
 use crate::telemetry::progress::Heart;
 
-/// An attempt to connect that takes longer is joined by another.
+/// If a connection attempt takes longer than this, another one starts in parallel.
 const COMPANY: Duration = Duration::from_secs(1);
 
-/// Wait after a refusal, doubled up to the longest: a server may take it for an attack.
+/// The initial delay after a rejection. It doubles up to the maximum, because a server may treat rapid retries as an
+/// attack.
 const REFUSED: Duration = Duration::from_secs(1);
 const REFUSED_CAP: Duration = Duration::from_secs(30);
 
-/// What a connection is kept for.
+/// The user of the connections that [`run`] opens.
 pub(super) trait Work {
-    /// How to connect, as it is configured now, and the name by which the server knows the connection.
+    /// Returns the current connection settings and the client name to show to the server.
     fn target(&mut self) -> (Nats, String);
 
-    /// Resolves when the target is another one.
+    /// Resolves when the target changes.
     async fn changed(&self);
 
     /// Uses a connection until it ends.
     async fn run(&mut self, client: Client, events: Events) -> End;
 
-    /// Nothing flows, and why.
+    /// Reports why there is no working connection.
     fn tell(&self, reason: String);
 }
 
-/// How a connection ended, or why there is none.
+/// How a session ended, or why it could not start.
 #[derive(Debug)]
 pub(super) enum End {
-    /// As asked; everything on its way was answered for.
+    /// Shutdown was requested, and all in-flight work has been reported.
     Stopped,
-    /// Another one is wanted at once.
+    /// A new connection should be opened immediately.
     Again,
-    /// It worked, and does not any more.
+    /// A working connection was lost.
     Lost { reason: String },
-    /// It did not get as far as working. `refused`: trying often is pointless.
+    /// The session could not start or continue. If `rejected`, retries back off.
     Down { refused: bool, reason: String },
 }
 
-/// How the work is told to end.
+/// The shutdown signals of a connection thread.
 #[derive(Clone)]
 pub(super) struct Stop {
+    /// Stop immediately.
     pub(super) now: CancellationToken,
-    /// Take nothing more, and finish what is on its way. `now` is this too.
+    /// Accept no new work and finish what is in flight. Also cancelled by `abort`.
     pub(super) finish: CancellationToken,
 }
 
@@ -70,72 +74,70 @@ impl Stop {
     }
 }
 
-/// Keeps a connection for `work` until it is told to end. `heart` beats as long as the thread is alive.
-pub(super) fn keep(work: &mut impl Work, stop: &Stop, heart: Option<&Heart>) {
-    let mut pace = Pace::new();
+/// Connects and runs `handler` repeatedly until shutdown. Sends heartbeats for as long as the thread is alive.
+pub(super) fn keep(handler: &mut impl Work, stop: &Stop, heartbeat: Option<&Heart>) {
+    let mut schedule = Pace::new();
     while !stop.finish.is_cancelled() {
         let end = match Builder::new_current_thread().enable_all().max_blocking_threads(4).build() {
             Ok(runtime) => {
-                let life = async {
+                let session = async {
                     tokio::select! {
-                        end = one_connection(work, stop, &mut pace) => end,
+                        end = one_connection(handler, stop, &mut schedule) => end,
                         () = stop.now.cancelled() => End::Stopped,
-                        never = pulse(heart) => match never {},
+                        never = pulse(heartbeat) => match never {},
                     }
                 };
-                // whatever the work does, another connection follows
-                let end = catch_unwind(AssertUnwindSafe(|| runtime.block_on(life)));
-                // a name look-up that hangs in the system's resolver must not hold us
+                // Reconnect even if the handler panics.
+                let end = catch_unwind(AssertUnwindSafe(|| runtime.block_on(session)));
+                // Do not wait for a DNS lookup that hangs in the system resolver.
                 runtime.shutdown_background();
-                end.unwrap_or_else(|_| down("a defect in the session, see the log".into()))
+                end.unwrap_or_else(|_| down("the session panicked; see the log".into()))
             }
             Err(error) => {
                 std::thread::sleep(limits::PROBE);
                 down(format!("cannot start a runtime: {error}"))
             }
         };
-        pace.follow(end, work);
+        schedule.follow(end, handler);
     }
 }
 
-/// It did not get as far as working, and may the next time.
+/// Returns a failure that is retried at the normal interval.
 pub(super) fn down(reason: String) -> End {
     End::Down { refused: false, reason }
 }
 
-async fn pulse(heart: Option<&Heart>) -> Infallible {
-    match heart {
-        Some(heart) => heart.pulse().await,
+async fn pulse(heartbeat: Option<&Heart>) -> Infallible {
+    match heartbeat {
+        Some(heartbeat) => heartbeat.pulse().await,
         None => pending().await,
     }
 }
 
-/// From the wait for its time to its end.
-async fn one_connection(work: &mut impl Work, stop: &Stop, pace: &mut Pace) -> End {
-    let (nats, name) = work.target();
+/// Waits for the next attempt, connects, and runs the handler until the session ends.
+async fn one_connection(handler: &mut impl Work, stop: &Stop, schedule: &mut Pace) -> End {
+    let (nats, name) = handler.target();
     let connected = tokio::select! {
-        connected = pace.connect(&nats, &name) => connected,
-        // it may be the cure
-        () = work.changed() => return End::Again,
+        connected = schedule.connect(&nats, &name) => connected,
+        // The new settings may fix the problem.
+        () = handler.changed() => return End::Again,
         () = stop.finish.cancelled() => return End::Stopped,
     };
     match connected {
-        Ok((client, events)) => work.run(client, events).await,
+        Ok((client, events)) => handler.run(client, events).await,
         Err(DialError { refused, reason }) => End::Down { refused, reason },
     }
 }
 
-/// When to connect.
+/// Decides when to attempt the next connection.
 struct Pace {
-    /// The last attempt.
     began: Instant,
-    /// What the files of credentials held then.
+    /// The contents of the credential files at the last attempt.
     secrets: Option<Secrets>,
-    /// Refusals in a row.
+    /// Consecutive rejections.
     refusals: u32,
-    /// Attempts since it worked.
+    /// Consecutive failed attempts.
     attempts: u64,
-    /// The next attempt.
     next: Instant,
 }
 
@@ -145,8 +147,8 @@ impl Pace {
         Self { began: now, secrets: None, refusals: 0, attempts: 0, next: now }
     }
 
-    /// Tells how a connection ended, and decides when the next attempt begins.
-    fn follow(&mut self, end: End, work: &impl Work) {
+    /// Reports how a session ended and schedules the next attempt.
+    fn follow(&mut self, end: End, handler: &impl Work) {
         self.attempts = if matches!(end, End::Down { .. }) { self.attempts + 1 } else { 0 };
         let (refused, reason) = match end {
             End::Stopped | End::Again => {
@@ -156,13 +158,15 @@ impl Pace {
             End::Lost { reason } => (false, reason),
             End::Down { refused, reason } => (refused, reason),
         };
-        work.tell(reason);
+        handler.tell(reason);
         self.refusals = if refused { self.refusals.saturating_add(1) } else { 0 };
         self.next = self.began + apart(self.refusals).max(limits::probe(self.attempts));
     }
 
-    /// Connects when it is time. While the network is away a lost packet is repeated at ever longer intervals, so an attempt
-    /// that hangs gets company each second: the outage is over with the first that comes through.
+    /// Waits until the next attempt is due, then connects.
+    ///
+    /// During a network outage TCP retransmits at growing intervals, so one pending attempt would notice the recovery
+    /// late. Another attempt therefore starts every second, and the first to finish wins.
     async fn connect(&mut self, nats: &Nats, name: &str) -> Dialled {
         self.wait(nats).await;
         self.began = Instant::now();
@@ -176,7 +180,7 @@ impl Pace {
         }
     }
 
-    /// Until the next attempt, or until a file of credentials holds something else.
+    /// Sleeps until the next attempt is due or a credential file changes.
     async fn wait(&self, nats: &Nats) {
         while Instant::now() < self.next {
             sleep_until(self.next.min(Instant::now() + limits::PROBE)).await;
@@ -187,11 +191,11 @@ impl Pace {
     }
 }
 
-/// The time from one attempt to connect to the next, after this many refusals in a row.
-fn apart(refusals: u32) -> Duration {
-    match refusals {
+/// Returns the delay between attempts after this many consecutive rejections.
+fn apart(rejections: u32) -> Duration {
+    match rejections {
         0 => limits::PROBE,
-        _ => (REFUSED * 2u32.pow((refusals - 1).min(8))).min(REFUSED_CAP),
+        _ => (REFUSED * 2u32.pow((rejections - 1).min(8))).min(REFUSED_CAP),
     }
 }
 
@@ -202,15 +206,16 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    /// Work for a server that never says a word. It has another target at once, and is told to end with that.
-    struct Mute {
+    /// A handler for a server that never responds. Its target changes immediately, and the second target requests
+    /// shutdown.
+    struct ChangingHandler {
         nats: Nats,
         stop: Stop,
         targets: u32,
-        told: RefCell<Vec<String>>,
+        reasons: RefCell<Vec<String>>,
     }
 
-    impl Work for Mute {
+    impl Work for ChangingHandler {
         fn target(&mut self) -> (Nats, String) {
             self.targets += 1;
             if self.targets > 1 {
@@ -230,24 +235,24 @@ mod tests {
         }
 
         fn tell(&self, reason: String) {
-            self.told.borrow_mut().push(reason);
+            self.reasons.borrow_mut().push(reason);
         }
     }
 
     #[test]
-    fn an_attempt_that_hangs_holds_up_neither_other_settings_nor_the_end() {
-        // the kernel takes the connection
+    fn pending_attempt_does_not_block_reconfiguration_or_shutdown() {
+        // The kernel accepts the connection, but nothing responds.
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("nats://{}", server.local_addr().unwrap());
         let nats = Nats { urls: vec![url], ..Config::default().nats };
         let stop = Stop::new();
-        let mut work = Mute { nats, stop: stop.clone(), targets: 0, told: RefCell::default() };
-        keep(&mut work, &stop, None);
-        assert_eq!((work.targets, work.told.take()), (2, vec![]), "nobody waited for the attempt to fail");
+        let mut handler = ChangingHandler { nats, stop: stop.clone(), targets: 0, reasons: RefCell::default() };
+        keep(&mut handler, &stop, None);
+        assert_eq!((handler.targets, handler.reasons.take()), (2, vec![]), "must not wait for the attempt to fail");
     }
 
     #[test]
-    fn only_refusals_in_a_row_make_the_pause_longer() {
+    fn only_consecutive_rejections_increase_the_delay() {
         assert_eq!(apart(0), limits::PROBE);
         let seconds: Vec<u64> = (1..9).map(|n| apart(n).as_secs()).collect();
         assert_eq!(seconds, [1, 2, 4, 8, 16, 30, 30, 30]);

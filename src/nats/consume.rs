@@ -1,9 +1,10 @@
-//! The pulling side of the inbox: a durable pull consumer, kept alive for ever.
+//! Consumes a stream for an inbox, using a durable pull consumer.
 //!
-//! Hostile messages can end its connection, and never touch the relay's (`connection.rs`). A session that ends is followed by
-//! the next, which starts where the database is (`consume_plan.rs`), and reads around what the client cannot parse.
+//! Each inbox has its own connection, so a malformed message that breaks it does not affect the relay. When a session
+//! ends, the next one starts at the position recorded in the database (see `plan`) and reads any messages that the
+//! client cannot parse directly from the stream.
 //!
-//! States are told on the board: `inbox_connected`, and `inbox_reason` where it does not flow.
+//! The state appears in the status as `inbox_connected` and, while no messages can be received, `inbox_reason`.
 
 use std::sync::Arc;
 
@@ -20,23 +21,23 @@ use crate::nats::consume_session::{self, History};
 use crate::ports::{Inlet, NOT_CONNECTED_YET, Source, Tap};
 use crate::telemetry::board::Board;
 
-/// What a tap is made from. Of `inbox` only what concerns the pulling counts.
+/// Settings of a subscription. Only the fields of `inbox` that affect pulling are used.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PullSettings {
     pub nats: Nats,
     pub inbox: Inbox,
-    /// Identity of the database, by which a durable knows its own.
+    /// The database's source ID, which marks the durable consumer as belonging to it.
     pub source: String,
-    /// This daemon owns the database while it pulls: whoever else pulls from the durable does so by mistake.
+    /// This daemon is the leader while it pulls, so any other client of the durable consumer is there by mistake.
     pub owns: bool,
 }
 
 impl PullSettings {
-    /// Without what is the consumer actor's alone, so that its change begins no new session.
+    /// Resets the fields that only the consumer actor uses, so that changing them does not restart the session.
     pub(crate) fn of_pulling(self) -> Self {
         let Inbox { enabled, stream, domain, durable, filter_subjects, deliver, batch, ack_wait, .. } = self.inbox;
-        let rest = Config::default().inbox;
-        let inbox = Inbox { enabled, stream, domain, durable, filter_subjects, deliver, batch, ack_wait, ..rest };
+        let defaults = Config::default().inbox;
+        let inbox = Inbox { enabled, stream, domain, durable, filter_subjects, deliver, batch, ack_wait, ..defaults };
         Self { inbox, ..self }
     }
 }
@@ -52,8 +53,8 @@ impl JetStreamSource {
         Self { settings: watch::Sender::new(Arc::new(settings.of_pulling())), board }
     }
 
-    /// Open taps begin a new session with these settings, at the position of the database. Equal settings change
-    /// nothing.
+    /// Restarts open subscriptions with these settings, at the database's position. Does nothing if the settings are
+    /// unchanged.
     pub fn adopt(&self, settings: PullSettings) {
         let settings = settings.of_pulling();
         if **self.settings.borrow() != settings {
@@ -61,7 +62,7 @@ impl JetStreamSource {
         }
     }
 
-    /// The same, but a new session begins in any case: a file that the settings name holds something else.
+    /// Restarts open subscriptions even if the settings are unchanged, because a credential file has changed.
     pub fn renew(&self, settings: PullSettings) {
         self.settings.send_replace(Arc::new(settings.of_pulling()));
     }
@@ -73,20 +74,20 @@ impl Source for JetStreamSource {
         let closed = CancellationToken::new();
         let closing = closed.clone().drop_guard();
         let durable = self.settings.borrow().inbox.durable.clone();
-        self.board.inbox(&durable, |facts| facts.reason = NOT_CONNECTED_YET.into());
+        self.board.inbox(&durable, |status| status.reason = NOT_CONNECTED_YET.into());
         let (settings, newest) = (self.settings.borrow().clone(), self.settings.subscribe());
         let context = Context { inlet, settings, newest, board: self.board.clone(), stop: stop.finish.clone() };
-        let mut consuming = Consuming { context, history: History::default() };
-        let (ends, board, name) = (stop.clone(), self.board.clone(), durable.clone());
+        let mut handler = Consuming { context, history: History::default() };
+        let (shutdown, board, name) = (stop.clone(), self.board.clone(), durable.clone());
         let work = move || {
-            let heart = board.loops().register(&format!("inbox {name}"), limits::STALL);
-            connection::keep(&mut consuming, &ends, Some(&heart));
-            heart.retire();
-            board.inbox(&name, |facts| facts.connected = false);
+            let heartbeat = board.loops().register(&format!("inbox {name}"), limits::STALL);
+            connection::keep(&mut handler, &shutdown, Some(&heartbeat));
+            heartbeat.retire();
+            board.inbox(&name, |status| status.connected = false);
             drop(closing);
         };
         if let Err(error) = std::thread::Builder::new().name("outboxd-inbox".into()).spawn(work) {
-            self.board.inbox(&durable, |facts| facts.reason = format!("no thread for the inbox: {error}"));
+            self.board.inbox(&durable, |status| status.reason = format!("cannot start the inbox thread: {error}"));
         }
         Box::new(Pull { stop, closed })
     }
@@ -94,7 +95,7 @@ impl Source for JetStreamSource {
 
 struct Pull {
     stop: Stop,
-    /// Cancelled when the thread is gone, whatever ended it.
+    /// Cancelled when the thread exits for any reason.
     closed: CancellationToken,
 }
 
@@ -114,44 +115,44 @@ impl Drop for Pull {
     }
 }
 
-/// What every session of one tap has.
+/// State shared by all sessions of one subscription.
 pub(super) struct Context {
     pub(super) inlet: Arc<dyn Inlet>,
-    /// Those of the connection that is made or used now.
+    /// The settings of the current connection.
     pub(super) settings: Arc<PullSettings>,
     newest: watch::Receiver<Arc<PullSettings>>,
     board: Board,
-    /// Pull nothing more, finish what is on its way.
+    /// Cancelled to stop pulling and finish the batches in progress.
     pub(super) stop: CancellationToken,
 }
 
 impl Context {
-    /// Resolves when other settings are in force.
+    /// Resolves when the settings change.
     pub(super) async fn changed(&self) {
         if self.newest.clone().changed().await.is_err() {
-            // nobody is left who could change them
+            // The sender is gone, so the settings can no longer change.
             std::future::pending().await
         }
     }
 
-    /// Tells that messages flow, or why they do not. One log line a change.
+    /// Updates the inbox status, and logs it if it has changed.
     pub(super) fn tell(&self, connected: bool, reason: &str) {
         let durable = &self.settings.inbox.durable;
-        let changed = self.board.inbox(durable, |facts| {
-            let changed = facts.connected != connected || facts.reason != reason;
-            facts.connected = connected;
-            facts.reason = reason.to_owned();
+        let changed = self.board.inbox(durable, |status| {
+            let changed = status.connected != connected || status.reason != reason;
+            status.connected = connected;
+            status.reason = reason.to_owned();
             changed
         });
         match (changed, connected) {
             (false, _) => {}
             (true, true) => tracing::info!(durable, "inbox: pulling"),
-            (true, false) => tracing::warn!(durable, reason, "inbox: not pulling, trying again for ever"),
+            (true, false) => tracing::warn!(durable, reason, "inbox: not pulling, retrying indefinitely"),
         }
     }
 }
 
-/// What the thread of a tap does with its connections.
+/// Runs a consume session on each connection of the inbox thread.
 struct Consuming {
     context: Context,
     history: History,
@@ -173,12 +174,12 @@ impl Work for Consuming {
         let end = consume_session::run(&self.context, &mut self.history, client, events).await;
         let progressed = std::mem::take(&mut self.history.progressed);
         let End::Lost { reason } = end else { return end };
-        // the client ends in more than one way over a message that it cannot parse: an error, a panic, silence
+        // An unparsable message can end the client with an error, a panic or silence, so suspect one after any loss.
         self.history.broken = true;
         if !progressed {
             return End::Lost { reason };
         }
-        // a stream may hold many of them: after a session that got further the next one begins at once
+        // A stream may contain many such messages. If the session made progress, reconnect without delay.
         self.tell(reason);
         End::Again
     }
@@ -193,17 +194,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_that_is_the_consumers_alone_begins_no_new_session() {
+    fn actor_only_settings_do_not_restart_the_session() {
         let Config { nats, inbox, .. } = Config::default();
         let settings = |inbox| PullSettings { nats: nats.clone(), inbox, source: "hub".into(), owns: true };
         let source = JetStreamSource::new(settings(inbox.clone()), Board::default());
-        let mut seen = source.settings.subscribe();
+        let mut receiver = source.settings.subscribe();
         source.adopt(settings(Inbox { max_deliver: 3, ..inbox.clone() }));
-        assert!(!seen.has_changed().unwrap());
+        assert!(!receiver.has_changed().unwrap());
         source.adopt(settings(Inbox { batch: 3, ..inbox.clone() }));
-        assert!(seen.has_changed().unwrap());
-        assert_eq!(seen.borrow_and_update().inbox.batch, 3);
+        assert!(receiver.has_changed().unwrap());
+        assert_eq!(receiver.borrow_and_update().inbox.batch, 3);
         source.renew(settings(Inbox { batch: 3, ..inbox }));
-        assert!(seen.has_changed().unwrap(), "a new password under the old name");
+        assert!(receiver.has_changed().unwrap(), "the password file may have changed");
     }
 }

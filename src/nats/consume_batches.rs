@@ -1,4 +1,4 @@
-//! Messages between the server and the inbox: collected while a batch commits, handed over, answered for.
+//! Groups delivered messages into batches and tracks each batch until the inbox returns its result.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use crate::limits;
 use crate::ports::{Answer, Receipt};
 use outboxd_core::inbox::identity::Inbound;
 
-/// Batches that may be with the inbox: one that commits, one that waits for it.
+/// How many batches the inbox may hold: one that is committing and one that waits.
 const AT_THE_INBOX: usize = 2;
-/// Of one batch; one message is always handed over.
+/// The size limit of a batch. A single larger message forms a batch by itself.
 const BYTES: usize = limits::INBOX_BATCH_BYTES;
 
-/// Where messages are acked, in their order.
+/// The ack subjects of a batch, in delivery order.
 struct Replies {
     to: Vec<Subject>,
-    /// When they were delivered, or their last progress ack.
+    /// The time of delivery or of the last progress ack.
     touched: Instant,
 }
 
 impl Replies {
-    /// Those that need a progress ack now.
+    /// Returns the subjects if they are due for a progress ack, and restarts the timer.
     fn touch(&mut self, now: Instant, age: Duration) -> &[Subject] {
         if now.duration_since(self.touched) < age {
             return &[];
@@ -34,12 +34,13 @@ impl Replies {
     }
 }
 
+/// Messages that were delivered and are not yet acked.
 pub(super) struct Batches {
     collected: Vec<Inbound>,
     replies: Replies,
-    /// Of what is collected.
+    /// The total size of `collected`.
     bytes: usize,
-    /// Batches that are with the inbox, by the tickets of their receipts.
+    /// The batches that the inbox holds, by batch ID.
     open: VecDeque<(u64, Replies)>,
     tickets: u64,
     answers: mpsc::UnboundedSender<Answer>,
@@ -73,21 +74,22 @@ impl Batches {
         self.collected.len()
     }
 
-    /// Whether as many bytes are collected as one batch may have: then nothing more is asked for.
+    /// Returns whether a full batch's worth of bytes is collected, in which case pulling pauses.
     pub(super) fn is_heavy(&self) -> bool {
         self.bytes >= BYTES
     }
 
-    /// Whether the inbox gets a batch now: all there is where it is idle, whole batches where it is busy.
-    pub(super) fn is_due(&self, most: usize) -> bool {
-        let is_full = self.collected.len() >= most || self.is_heavy();
+    /// Returns whether a batch should be delivered. An idle inbox gets whatever is collected, a busy one only full
+    /// batches.
+    pub(super) fn is_due(&self, limit: usize) -> bool {
+        let is_full = self.collected.len() >= limit || self.is_heavy();
         !self.collected.is_empty() && (self.open.is_empty() || is_full) && self.open.len() < AT_THE_INBOX
     }
 
-    /// The next batch, where one [is due](Self::is_due), with the receipt that the inbox answers by.
-    pub(super) fn hand_over(&mut self, most: usize) -> (Vec<Inbound>, Receipt) {
+    /// Removes the next batch and returns it with the receipt through which the inbox reports its result.
+    pub(super) fn hand_over(&mut self, limit: usize) -> (Vec<Inbound>, Receipt) {
         let (mut count, mut bytes) = (0, 0);
-        for message in self.collected.iter().take(most) {
+        for message in self.collected.iter().take(limit) {
             bytes += message.bytes();
             if count > 0 && bytes > BYTES {
                 break;
@@ -102,29 +104,29 @@ impl Batches {
         (messages, Receipt::new(self.tickets, self.answers.clone()))
     }
 
-    /// The inbox has answered for everything that it got.
+    /// Returns whether the inbox has reported the results of all batches.
     pub(super) fn is_answered(&self) -> bool {
         self.open.is_empty()
     }
 
-    /// The next answer of the inbox; pending for ever while it owes none.
+    /// Waits for the next batch result. Stays pending while no batch is open.
     pub(super) async fn answer(&mut self) -> Answer {
-        self.answered.recv().await.expect("this holds a sender itself")
+        self.answered.recv().await.expect("the buffer holds a sender")
     }
 
-    /// Where the messages of an answered batch are acked.
-    pub(super) fn close(&mut self, ticket: u64) -> Option<Vec<Subject>> {
-        let at = self.open.iter().position(|(open, _)| *open == ticket)?;
-        self.open.remove(at).map(|(_, replies)| replies.to)
+    /// Removes a finished batch and returns its ack subjects.
+    pub(super) fn close(&mut self, batch_id: u64) -> Option<Vec<Subject>> {
+        let index = self.open.iter().position(|(open, _)| *open == batch_id)?;
+        self.open.remove(index).map(|(_, replies)| replies.to)
     }
 
-    /// The messages that are here for so long that the server has to hear of them.
+    /// Returns the ack subjects of messages that have gone `age` without a progress ack.
     pub(super) fn touch(&mut self, now: Instant, age: Duration) -> Vec<Subject> {
         let open = self.open.iter_mut().map(|(_, replies)| replies);
         open.chain([&mut self.replies]).flat_map(|replies| replies.touch(now, age)).cloned().collect()
     }
 
-    /// Forgets what was not handed over, and answers where it is given back.
+    /// Discards the messages that were not delivered to the inbox and returns their ack subjects.
     pub(super) fn give_back(&mut self) -> Vec<Subject> {
         self.collected.clear();
         self.bytes = 0;
@@ -155,12 +157,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_busy_inbox_gets_whole_batches_and_not_more_than_two() {
+    async fn busy_inbox_gets_at_most_two_full_batches() {
         let mut batches = batches(5, Instant::now());
         assert!(batches.is_due(2));
         let (first, receipt) = batches.hand_over(2);
         assert_eq!(first.len(), 2);
-        assert!(!batches.is_due(9), "it is busy, and there is no whole batch");
+        assert!(!batches.is_due(9), "the inbox is busy and the batch is not full");
         let (_, second) = batches.hand_over(2);
         assert!(!batches.is_due(1));
 
@@ -169,12 +171,12 @@ mod tests {
         assert_eq!(batches.close(1).unwrap(), ["reply.1".into(), "reply.2".into()]);
         assert_eq!(batches.close(1), None);
         drop(second);
-        assert_eq!(batches.answer().await, (2, None), "a receipt that is dropped is an answer");
+        assert_eq!(batches.answer().await, (2, None), "dropping a receipt reports a result");
         assert_eq!(batches.give_back(), ["reply.5".into()]);
     }
 
     #[tokio::test]
-    async fn large_messages_make_small_batches() {
+    async fn large_messages_reduce_the_batch_size() {
         let mut batches = batches(9, Instant::now());
         batches.collected.iter_mut().for_each(|message| message.payload = vec![b' '; BYTES / 3].into());
         batches.bytes = batches.collected.iter().map(Inbound::bytes).sum();
@@ -184,11 +186,11 @@ mod tests {
         batches.collected[0].payload = vec![b' '; BYTES * 2].into();
         batches.bytes = batches.collected.iter().map(Inbound::bytes).sum();
         let (second, _receipt) = batches.hand_over(9);
-        assert_eq!((second.len(), batches.collected()), (1, 6), "alone");
+        assert_eq!((second.len(), batches.collected()), (1, 6), "an oversized message forms its own batch");
     }
 
     #[tokio::test]
-    async fn what_is_here_for_long_is_told_once_an_age() {
+    async fn progress_acks_are_due_once_per_interval() {
         let (now, age) = (Instant::now(), Duration::from_secs(10));
         let mut batches = batches(3, now);
         let _receipt = batches.hand_over(1);

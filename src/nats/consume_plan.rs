@@ -1,11 +1,11 @@
-//! Where a durable starts, decided from what the database and the server say. Pure.
+//! Decides where a durable consumer starts, given the state of the database and the server. Performs no I/O.
 //!
-//! Rules: the database's settled sequence is the position; a consumer that does not stand exactly there is re-created at
-//! the sequence after it, so that what was in flight comes again at once and in order. A stream that was re-created
-//! starts at its beginning whatever `deliver` says, because nobody knows what it has got meanwhile. Settings that the
-//! server can change are changed, others are refused with field, old and new value.
-//!
-//! Limits and a pause belong to the consumer's administrator: an update or a re-creation keeps them.
+//! - The position recorded in the database is authoritative. A consumer at any other position is re-created just after
+//!   it, so that messages that were in flight are redelivered immediately and in order.
+//! - A re-created stream is consumed from its beginning regardless of `inbox.deliver`, because it may have received
+//!   messages in the meantime.
+//! - Settings that the server can update are updated. Other changes are rejected with the field and both values.
+//! - Limits and pauses belong to the consumer's administrator, and survive updates and re-creation.
 
 mod consumer_limits;
 
@@ -22,10 +22,10 @@ pub(super) use consumer_limits::{PullLimits, lower_to_limit};
 use outboxd_core::inbox::progress::{Position, Seen};
 use outboxd_core::subject::matches;
 
-/// Key in the consumer's metadata under which `inbox.deliver` of its first start is kept.
+/// The consumer metadata key that records the original `inbox.deliver`.
 const DELIVER: &str = "outboxd.deliver";
 
-/// Key for the identity of the database that the durable belongs to.
+/// The consumer metadata key that records the source ID of the owning database.
 const SOURCE: &str = "outboxd.source";
 
 impl StreamInfo {
@@ -33,32 +33,35 @@ impl StreamInfo {
         self.config.retention == "workqueue"
     }
 
-    /// Whether a durable with these filters takes every message of this stream. A sequence that it does not deliver is then
-    /// a message that the stream has dropped.
+    /// Returns whether these filters match every message of the stream. If so, a sequence that is not delivered must
+    /// have been removed from the stream.
     pub(super) fn is_covered_by(&self, filters: &[String]) -> bool {
-        // a `>` in the subject stands for several tokens, and `matches` sees one
-        let takes = |subject: &String| {
+        // A `>` in the stream's subject stands for several tokens, but `matches` treats it as one.
+        let is_covered = |subject: &String| {
             filters.iter().any(|filter| matches(filter, subject) && (filter.ends_with('>') || !subject.ends_with('>')))
         };
-        self.config.retention == "limits" && !self.config.subjects.is_empty() && self.config.subjects.iter().all(takes)
+        self.config.retention == "limits"
+            && !self.config.subjects.is_empty()
+            && self.config.subjects.iter().all(is_covered)
     }
 
-    /// A message stays until somebody has acked it.
+    /// Returns whether the stream keeps each message until it is acked.
     pub(super) fn keeps_what_is_unacked(&self) -> bool {
         self.is_queue() || self.lives_by_interest()
     }
 
-    /// Deleting the only consumer of such a stream deletes the messages that it has not acked.
+    /// Returns whether retention is by interest. Deleting the only consumer of such a stream deletes its unacked
+    /// messages.
     pub(super) fn lives_by_interest(&self) -> bool {
         self.config.retention == "interest"
     }
 }
 
-/// The part of `CONSUMER.INFO` that matters here.
+/// The fields of `CONSUMER.INFO` that outboxd uses.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ConsumerFacts {
-    /// Another one of the same name has another time.
+    /// The creation time, which distinguishes consumers of the same name.
     pub(super) created: String,
     pub(super) config: ConsumerConfig,
     pub(super) delivered: Sequences,
@@ -106,25 +109,25 @@ pub(super) struct ConsumerConfig {
 }
 
 impl ConsumerConfig {
-    /// Its filter subjects; empty if it takes every subject.
+    /// Returns the filter subjects. Empty if the consumer matches every subject.
     pub(super) fn filters(&self) -> Vec<String> {
         let single = Some(&self.filter_subject).filter(|filter| !filter.is_empty());
         self.filter_subjects.iter().chain(single).cloned().collect()
     }
 }
 
-/// How to end the pause of an inbox's consumer.
+/// Returns a hint on how to resume the inbox's paused consumer.
 pub(super) fn resume_advice(inbox: &Inbox) -> String {
-    format!("`nats consumer resume {} {}` ends the pause earlier", inbox.stream, inbox.durable)
+    format!("run `nats consumer resume {} {}` to resume it earlier", inbox.stream, inbox.durable)
 }
 
 impl ConsumerFacts {
-    /// The end of its pause, if it is paused.
+    /// Returns when the pause ends, if the consumer is paused.
     pub(super) fn paused_until(&self) -> Option<&str> {
         self.config.pause_until.as_deref().filter(|_| self.paused)
     }
 
-    /// The sequences of the stream among which its unacked messages lie; `None` where it has none.
+    /// Returns the range of stream sequences that contains the unacked messages, if there are any.
     pub(super) fn unacked(&self) -> Option<RangeInclusive<u64>> {
         (self.num_ack_pending > 0).then(|| self.ack_floor.stream_seq.saturating_add(1)..=self.delivered.stream_seq)
     }
@@ -133,26 +136,26 @@ impl ConsumerFacts {
 /// What to do before the first pull.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Plan {
-    /// To be recorded before anything else.
+    /// The position to record in the database before anything else.
     pub(super) establish: Option<Position>,
-    /// The last settled sequence: a consumer that is made begins behind it.
+    /// The last processed sequence. A new consumer starts after it.
     pub(super) floor: u64,
-    /// The consumer does not stand there: delete it and make it again. Any other one goes on, and what it has unacked, which
-    /// was ours, is given back to come first.
+    /// The consumer is at another position and must be deleted and re-created. A consumer that is kept has its unacked
+    /// messages nak'ed instead, so that they are redelivered first.
     pub(super) recreate: bool,
     /// Settings of the existing consumer that have to be changed.
     pub(super) update: Vec<&'static str>,
-    /// Something that a person should know.
+    /// A warning for the operator.
     pub(super) note: Option<String>,
 }
 
-/// Messages that may be unacked before the server stops to deliver: more than are on their way.
+/// Returns the `max_ack_pending` to request, which is more than a session ever has in flight.
 pub(super) fn max_ack_pending(batch: usize) -> i64 {
     i64::try_from(batch.saturating_mul(8)).unwrap_or(i64::MAX).max(DEFAULT_ACK_PENDING)
 }
 
-/// The configuration of the consumer, as the API takes it. A work queue begins with what is left of it, and the server
-/// takes no other start there.
+/// Returns the consumer configuration for the API. On a work queue the server only allows starting at the first
+/// remaining message.
 pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, floor: u64) -> Value {
     let ack_pending = max_ack_pending(inbox.batch);
     let mut config = json!({
@@ -186,7 +189,7 @@ fn deliver(deliver: Deliver) -> &'static str {
     }
 }
 
-/// Decides. The error is a refusal for a person: nothing is changed.
+/// Decides how to start. On error, returns a message for the operator, and nothing must be changed.
 pub(super) fn plan(
     inbox: &Inbox,
     source: &str,
@@ -196,19 +199,20 @@ pub(super) fn plan(
 ) -> Result<Plan, String> {
     if stream.is_queue() && inbox.deliver == Deliver::New {
         return Err(format!(
-            "stream {} is a work queue, where inbox.deliver = \"new\" would throw away what waits in it: take \"all\"",
+            "stream {} is a work queue, so inbox.deliver = \"new\" would discard the messages waiting in it; set it \
+             to \"all\"",
             inbox.stream
         ));
     }
     let mut update = consumer.map_or(Ok(Vec::new()), |consumer| changes(inbox, &consumer.config))?;
-    // servers before 2.10 keep no metadata
+    // Servers before 2.10 do not store metadata.
     if let Some(consumer) = consumer.filter(|c| !c.config.metadata.is_empty()) {
         match consumer.config.metadata.get(SOURCE) {
             Some(owner) if owner == source => {}
             Some(owner) if consumer.num_waiting > 0 || position.is_none() => {
                 return Err(format!(
-                    "durable {} on stream {} belongs to another database ({owner}): each of the two would get a part \
-                     of the events; give this one an inbox.durable of its own",
+                    "durable {} on stream {} belongs to another database ({owner}), and each would receive only some \
+                     of the events; set a different inbox.durable for this database",
                     inbox.durable, inbox.stream
                 ));
             }
@@ -220,14 +224,15 @@ pub(super) fn plan(
         (Some(p), _) if p.stream_created != stream.created => (
             0,
             Some(format!(
-                "stream {} was re-created ({}, before: {}): starting at its beginning",
+                "stream {} was re-created ({}, previously {}); starting at its beginning",
                 inbox.stream, stream.created, p.stream_created
             )),
         ),
         (Some(p), _) if p.settled_seq > stream.state.last_seq => (
             stream.state.last_seq,
             Some(format!(
-                "stream {} went back to sequence {}, {} was settled already: going on behind its end",
+                "stream {} was rolled back to sequence {}, but {} was already processed; continuing after its last \
+                 message",
                 inbox.stream, stream.state.last_seq, p.settled_seq
             )),
         ),
@@ -235,7 +240,7 @@ pub(super) fn plan(
         (None, Some(consumer)) => (
             consumer.ack_floor.stream_seq,
             Some(format!(
-                "durable {} is new to this database, the server has it at sequence {}: going on there",
+                "durable {} is new to this database; continuing at its position on the server, sequence {}",
                 inbox.durable, consumer.ack_floor.stream_seq
             )),
         ),
@@ -245,53 +250,57 @@ pub(super) fn plan(
         },
     };
     let seen = known.filter(|p| p.stream_created == stream.created).map_or_else(Seen::default, |p| p.seen);
-    let wanted =
+    let target =
         Position { stream: inbox.stream.clone(), stream_created: stream.created.clone(), settled_seq: floor, seen };
-    let establish = (position != Some(&wanted)).then_some(wanted);
-    let is_there = |c: &ConsumerFacts| c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == floor;
-    let recreate = consumer.is_some_and(|consumer| !is_there(consumer) && !stream.lives_by_interest());
+    let establish = (position != Some(&target)).then_some(target);
+    let is_at_position = |c: &ConsumerFacts| c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == floor;
+    let recreate = consumer.is_some_and(|consumer| !is_at_position(consumer) && !stream.lives_by_interest());
     Ok(Plan { establish, floor, recreate, update, note })
 }
 
-/// What has to be changed at the existing consumer, or why it cannot be used.
-fn changes(inbox: &Inbox, have: &ConsumerConfig) -> Result<Vec<&'static str>, String> {
+/// Returns the settings of the existing consumer that need an update, or the reason why it cannot be used.
+fn changes(inbox: &Inbox, current: &ConsumerConfig) -> Result<Vec<&'static str>, String> {
     let durable = &inbox.durable;
-    let refuse = |field: &str, old: &str, new: &str| {
+    let reject = |field: &str, old: &str, new: &str| {
         Err(format!(
-            "durable {durable} on stream {}: {field} is {old} and cannot become {new}; its position is kept: restore \
-             the value, or take another inbox.durable with inbox.name = \"{}\", so that it knows what it has processed",
+            "durable {durable} on stream {}: {field} is {old} and cannot be changed to {new}; its position is \
+             unchanged. Restore the value, or choose another inbox.durable and set inbox.name = \"{}\" to keep the \
+             record of processed events",
             inbox.stream,
             inbox.name()
         ))
     };
-    if !have.deliver_subject.is_empty() {
-        return refuse("deliver_subject", &format!("{:?} (a push consumer)", have.deliver_subject), "empty (pull)");
+    if !current.deliver_subject.is_empty() {
+        return reject("deliver_subject", &format!("{:?} (a push consumer)", current.deliver_subject), "empty (pull)");
     }
-    if have.ack_policy != "explicit" {
-        return refuse("ack_policy", &have.ack_policy, "explicit");
+    if current.ack_policy != "explicit" {
+        return reject("ack_policy", &current.ack_policy, "explicit");
     }
-    let was = match have.metadata.get(DELIVER) {
-        Some(was) => Some(was.as_str()),
-        None => Some(have.deliver_policy.as_str()).filter(|policy| matches!(*policy, "all" | "new")),
+    let previous = match current.metadata.get(DELIVER) {
+        Some(previous) => Some(previous.as_str()),
+        None => Some(current.deliver_policy.as_str()).filter(|policy| matches!(*policy, "all" | "new")),
     };
-    let wanted = deliver(inbox.deliver);
-    if let Some(was) = was.filter(|was| *was != wanted) {
-        return refuse("inbox.deliver", &format!("{was:?}"), &format!("{wanted:?}"));
+    let requested = deliver(inbox.deliver);
+    if let Some(previous) = previous.filter(|previous| *previous != requested) {
+        return reject("inbox.deliver", &format!("{previous:?}"), &format!("{requested:?}"));
     }
-    let mut old = have.filters();
+    let mut old = current.filters();
     let mut new = inbox.filter_subjects.clone();
     old.sort();
     new.sort();
     if old != new {
-        return refuse("inbox.filter_subjects", &format!("{old:?}"), &format!("{new:?}"));
+        return reject("inbox.filter_subjects", &format!("{old:?}"), &format!("{new:?}"));
     }
     let differs = [
-        ("ack_wait", have.ack_wait != nanos(inbox.ack_wait)),
-        ("max_ack_pending", have.ack_pending_limit().is_none() && have.max_ack_pending != max_ack_pending(inbox.batch)),
-        ("max_deliver", have.max_deliver != -1),
-        ("backoff", !have.backoff.is_empty()),
-        ("headers_only", have.headers_only),
-        ("priority_groups", !have.priority_groups.is_empty()),
+        ("ack_wait", current.ack_wait != nanos(inbox.ack_wait)),
+        (
+            "max_ack_pending",
+            current.ack_pending_limit().is_none() && current.max_ack_pending != max_ack_pending(inbox.batch),
+        ),
+        ("max_deliver", current.max_deliver != -1),
+        ("backoff", !current.backoff.is_empty()),
+        ("headers_only", current.headers_only),
+        ("priority_groups", !current.priority_groups.is_empty()),
     ];
     Ok(differs.into_iter().filter_map(|(field, differs)| differs.then_some(field)).collect())
 }
@@ -334,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_durable_starts_where_deliver_says_and_records_it_first() {
+    fn new_consumer_starts_at_deliver_policy_and_records_it() {
         let all = plan(&inbox(), "hub", &stream(100), None, None).unwrap();
         assert_eq!((all.floor, all.establish), (4, Some(at(4))));
         let new = Inbox { deliver: Deliver::New, ..inbox() };
@@ -343,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_consumer_is_made_again_where_the_database_is() {
+    fn lost_consumer_is_recreated_at_the_database_position() {
         for deliver in [Deliver::All, Deliver::New] {
             let inbox = Inbox { deliver, ..inbox() };
             let p = plan(&inbox, "hub", &stream(100), Some(&at(42)), None).unwrap();
@@ -352,34 +361,34 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_that_stands_elsewhere_is_made_again_and_one_at_rest_is_resumed() {
+    fn consumer_is_resumed_only_at_the_database_position() {
         let start = |c: ConsumerFacts| {
             let p = plan(&inbox(), "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap();
             (p.floor, p.recreate)
         };
         assert_eq!(start(consumer(42, 42, 0, 0)), (42, false));
         assert_eq!(start(consumer(40, 40, 0, 0)), (42, true), "its acks were lost");
-        assert_eq!(start(consumer(60, 42, 18, 0)), (42, true), "in flight when we died");
+        assert_eq!(start(consumer(60, 42, 18, 0)), (42, true), "messages were in flight at the crash");
         assert_eq!(start(consumer(60, 60, 0, 0)), (42, true), "the database was restored");
     }
 
     #[test]
-    fn a_stream_that_was_made_again_or_went_back_is_noticed() {
-        let mut again = stream(10);
-        again.created = "t2".into();
+    fn recreated_or_rolled_back_stream_is_detected() {
+        let mut recreated = stream(10);
+        recreated.created = "t2".into();
         for deliver in [Deliver::All, Deliver::New] {
             let inbox = Inbox { deliver, ..inbox() };
-            let p = plan(&inbox, "hub", &again, Some(&at(42)), None).unwrap();
+            let p = plan(&inbox, "hub", &recreated, Some(&at(42)), None).unwrap();
             assert_eq!(p.floor, 0);
             assert_eq!(p.establish.map(|e| (e.stream_created, e.settled_seq)), Some(("t2".into(), 0)));
             assert!(p.note.is_some_and(|n| n.contains("re-created")));
         }
-        let back = plan(&inbox(), "hub", &stream(30), Some(&at(42)), None).unwrap();
-        assert_eq!((back.floor, back.establish), (30, Some(at(30))));
+        let rolled_back = plan(&inbox(), "hub", &stream(30), Some(&at(42)), None).unwrap();
+        assert_eq!((rolled_back.floor, rolled_back.establish), (30, Some(at(30))));
     }
 
     #[test]
-    fn a_durable_that_only_the_server_knows_goes_on_there() {
+    fn consumer_unknown_to_the_database_keeps_its_position() {
         let p = plan(&inbox(), "hub", &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
         assert_eq!((p.floor, p.recreate, p.establish), (60, false, Some(at(60))));
         let moved = Position { stream: "OTHER".into(), ..at(7) };
@@ -387,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_whose_end_would_delete_messages_goes_on_and_a_queue_begins_with_what_is_left() {
+    fn interest_consumer_is_kept_and_work_queue_starts_at_first_message() {
         let mut interest = stream(100);
         interest.config.retention = "interest".into();
         let c = consumer(60, 50, 10, 0);
@@ -403,35 +412,35 @@ mod tests {
     }
 
     #[test]
-    fn a_durable_for_all_of_a_stream_is_told_from_one_for_a_part() {
-        let is_whole = |subjects: &[&str], filters: &[&str]| {
+    fn detects_whether_filters_cover_the_stream() {
+        let is_covered = |subjects: &[&str], filters: &[&str]| {
             let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
             let mut stream = stream(9);
             stream.config.subjects = texts(subjects);
             stream.is_covered_by(&texts(filters))
         };
-        assert!(is_whole(&["events.>"], &["events.>"]) && is_whole(&["a.*", "b.c"], &["b.>", "a.*"]));
-        assert!(is_whole(&["events.*.x"], &["events.>"]));
+        assert!(is_covered(&["events.>"], &["events.>"]) && is_covered(&["a.*", "b.c"], &["b.>", "a.*"]));
+        assert!(is_covered(&["events.*.x"], &["events.>"]));
         for (subjects, filters) in [
             (&["events.>"][..], &["events.a.>"][..]),
             (&["events.>"], &["events.*"]),
             (&["a", "b"], &["a"]),
             (&[], &[">"]),
         ] {
-            assert!(!is_whole(subjects, filters), "{subjects:?} {filters:?}");
+            assert!(!is_covered(subjects, filters), "{subjects:?} {filters:?}");
         }
     }
 
     #[test]
     fn max_ack_pending_follows_the_batch_only_while_outboxd_has_set_it() {
         let after = |asked_for_batch, max_ack_pending, batch| {
-            let mut have = consumer(42, 42, 0, 0);
+            let mut current = consumer(42, 42, 0, 0);
             let config = consumer_config(&Inbox { batch: asked_for_batch, ..inbox() }, "hub", &stream(0), 0);
-            have.config = ConsumerConfig { max_ack_pending, ..serde_json::from_value(config).unwrap() };
+            current.config = ConsumerConfig { max_ack_pending, ..serde_json::from_value(config).unwrap() };
             let inbox = Inbox { batch, ..inbox() };
             let mut config = consumer_config(&inbox, "hub", &stream(0), 0);
-            have.config.carry_over(&mut config);
-            let update = plan(&inbox, "hub", &stream(100), Some(&at(42)), Some(&have)).unwrap().update;
+            current.config.carry_over(&mut config);
+            let update = plan(&inbox, "hub", &stream(100), Some(&at(42)), Some(&current)).unwrap().update;
             (config["max_ack_pending"].as_i64().unwrap(), !update.is_empty())
         };
         assert_eq!(after(2_000, 16_000, 4_000), (32_000, true));
@@ -440,28 +449,28 @@ mod tests {
     }
 
     #[test]
-    fn allowed_settings_are_changed_and_others_refused_with_old_and_new_value() {
+    fn mutable_settings_are_updated_and_others_rejected() {
         let c = consumer(42, 42, 0, 0);
         let slow = Inbox { ack_wait: Duration::from_secs(9), batch: 4_000, ..inbox() };
         let p = plan(&slow, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap();
         assert_eq!(p.update, ["ack_wait", "max_ack_pending"]);
 
         let new = Inbox { deliver: Deliver::New, ..inbox() };
-        let refusal = plan(&new, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
-        assert!(refusal.contains("inbox.deliver is \"all\" and cannot become \"new\""), "{refusal}");
+        let error = plan(&new, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
+        assert!(error.contains("inbox.deliver is \"all\" and cannot be changed to \"new\""), "{error}");
 
         let other = Inbox { filter_subjects: vec!["events.a.>".into(), "events.b.>".into()], ..inbox() };
-        let refusal = plan(&other, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
+        let error = plan(&other, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
         assert!(
-            refusal.contains("inbox.filter_subjects is [\"events.>\"] and cannot become [\"events.a.>\""),
-            "{refusal}"
+            error.contains("inbox.filter_subjects is [\"events.>\"] and cannot be changed to [\"events.a.>\""),
+            "{error}"
         );
 
         let theirs = plan(&inbox(), "other", &stream(100), None, Some(&consumer(42, 42, 0, 1))).unwrap_err();
         assert!(theirs.contains("belongs to another database (hub)"), "{theirs}");
-        assert!(plan(&inbox(), "other", &stream(100), None, Some(&c)).is_err(), "it would skip what the other has had");
-        let heir = plan(&inbox(), "other", &stream(100), Some(&at(42)), Some(&c)).unwrap();
-        assert_eq!(heir.update, ["metadata"], "nobody pulls: it changes hands");
+        assert!(plan(&inbox(), "other", &stream(100), None, Some(&c)).is_err(), "it would skip the other's messages");
+        let successor = plan(&inbox(), "other", &stream(100), Some(&at(42)), Some(&c)).unwrap();
+        assert_eq!(successor.update, ["metadata"], "an idle consumer is taken over");
 
         let mut push = consumer(42, 42, 0, 0);
         push.config.deliver_subject = "x".into();

@@ -1,10 +1,10 @@
-//! The pulling itself: requests to the server, batches for the inbox, its answers told to the broker.
+//! The pull loop: requests messages, passes them to the inbox in batches, and acks them.
 //!
-//! Bounds: two batches are with the inbox at most, three more are collected or asked for. A batch that takes long is kept
-//! alive at the server by progress acks. Silence longer than two heartbeats is looked into.
+//! The inbox holds at most two batches, and at most three more are collected or requested. Progress acks prevent the
+//! redelivery of slow batches. After two missed heartbeats, the session checks that the consumer still exists.
 //!
-//! An idle session reads the consumer's state every few seconds, because the server does not notify clients of a pause.
-//! A refused request makes it read the consumer's limits again. If those do not explain the refusal, the session ends.
+//! An idle session polls the consumer's state every few seconds, because the server does not notify clients of a pause.
+//! After a rejected request it reads the consumer's limits again, and ends if they do not explain the rejection.
 
 mod requests;
 
@@ -34,28 +34,28 @@ use requests::Requests;
 
 /// Interval at which the consumer's state is read while no messages arrive.
 const POLL: Duration = Duration::from_secs(5);
-/// Silence that is looked into.
+/// The consumer is checked if nothing arrives for this long.
 const SILENCE: Duration = Duration::from_secs(11);
-/// An ack whose arrival was not confirmed by then is looked into.
+/// The consumer is checked if an ack is not confirmed within this time.
 const CONFIRM: Duration = Duration::from_secs(10);
-/// Longest wait for the client to take what is sent.
+/// How long to wait for space in the client's send queue.
 const SEND: Duration = Duration::from_secs(10);
-/// Looks in vain, one after the other, that end the session: within twice the silence.
+/// This many consecutive failed checks end the session, which takes at most twice the silence timeout.
 const MISSES: u32 = 2;
-/// Longest time between two looks at the clock.
+/// Bounds of the timer interval.
 const TICK: Duration = Duration::from_secs(1);
 const SHORTEST_TICK: Duration = Duration::from_millis(50);
 
-/// What was heard of the server.
+/// Tracks whether the server is still responding.
 struct Signs {
     last: Instant,
-    /// Looks in vain since then.
+    /// Failed checks since `last_received`.
     misses: u32,
-    /// The last error that it sent, in words.
+    /// The server's last error, formatted as a suffix for our own message.
     complaint: String,
 }
 
-/// One session that pulls.
+/// The state of the pull loop on one connection.
 pub(super) struct Pulling<'a> {
     context: &'a Context,
     durable: Durable,
@@ -66,13 +66,13 @@ pub(super) struct Pulling<'a> {
     requests: Requests,
     signs: Signs,
     batches: Batches,
-    /// Acks whose arrival the server has not confirmed: the ticket of their batch, and until when it has to.
+    /// The batch ID and deadline of each ack that the server has not confirmed yet.
     confirmations: VecDeque<(u64, Instant)>,
-    /// The board says that messages flow.
+    /// Whether the status shows the inbox as connected.
     flows: bool,
     paused: bool,
     next_poll: Instant,
-    /// Why the server refused a request that was within the known limits.
+    /// The server's reason for rejecting a request that was within the known limits.
     refusal: Option<String>,
 }
 
@@ -82,12 +82,12 @@ fn lost(reason: impl Into<String>) -> End {
     End::Lost { reason: reason.into() }
 }
 
-/// Ends the session over a refused pull request. The next one starts after a growing delay.
+/// Ends the session because a pull request was rejected. The next session starts after a backoff.
 fn refused(description: &str) -> End {
-    End::Down { refused: true, reason: format!("the server refuses pull requests: {description}") }
+    End::Down { refused: true, reason: format!("the server rejects pull requests: {description}") }
 }
 
-/// The client's task has ended, whatever it ended over.
+/// Ends the session because the client's task has exited.
 fn cut_off(history: &History) -> End {
     lost(format!("the connection was lost{}", history.blind))
 }
@@ -123,13 +123,13 @@ impl<'a> Pulling<'a> {
         })
     }
 
-    /// Pulls until it has to end; `Ok` where it was told to.
+    /// Pulls until the session ends. Returns `Ok` if it was asked to stop.
     pub(super) async fn run(&mut self, history: &mut History) -> Step {
         let mut tick = tokio::time::interval(self.beat());
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.pull().await?;
-        // messages flow once the server has taken a request: a message or a heartbeat shows that, or the consumer says so.
-        // Its word does not count where a message breaks each connection and cannot be read around
+        // The inbox counts as connected once the server has accepted a request, as shown by a message, a heartbeat or
+        // `num_waiting`. Ignore `num_waiting` if an unparsable message may be breaking every connection.
         if let Ok(Some(consumer)) = self.durable.info().await {
             self.observe(&consumer);
             if history.blind.is_empty() && consumer.num_waiting > 0 {
@@ -139,7 +139,7 @@ impl<'a> Pulling<'a> {
         loop {
             self.adapt().await?;
             self.hand_over().await?;
-            // read before the pull, so that a delay that ends in between still wakes the loop
+            // Read this before pulling, so that a delay that ends in between still wakes the loop.
             let not_before = self.requests.not_before();
             let is_delayed = not_before > Instant::now();
             self.pull().await?;
@@ -150,7 +150,7 @@ impl<'a> Pulling<'a> {
                     self.finish(history).await?;
                     return Err(End::Again);
                 }
-                (ticket, fates) = self.batches.answer() => self.answer(ticket, fates, history).await?,
+                (batch_id, dispositions) = self.batches.answer() => self.answer(batch_id, dispositions, history).await?,
                 message = self.messages.next() => {
                     let Some(message) = message else { return Err(cut_off(history)) };
                     self.take(message)?;
@@ -169,7 +169,7 @@ impl<'a> Pulling<'a> {
         }
     }
 
-    /// Takes the limits and the pause from the consumer's state, and returns whether the limits have changed.
+    /// Applies the consumer's current limits and pause. Returns whether the limits have changed.
     fn observe(&mut self, consumer: &ConsumerFacts) -> bool {
         let inbox = &self.context.settings.inbox;
         let was_paused = std::mem::replace(&mut self.paused, consumer.paused);
@@ -187,23 +187,23 @@ impl<'a> Pulling<'a> {
         changed
     }
 
-    /// After a refused request, continues under the consumer's new limits or ends the session.
+    /// After a rejected request, continues under the consumer's new limits or ends the session.
     async fn adapt(&mut self) -> Step {
         let Some(description) = self.refusal.take() else { return Ok(()) };
         match self.durable.info().await {
             Ok(Some(consumer)) if self.observe(&consumer) => Ok(()),
             Ok(Some(_)) => Err(refused(&description)),
             Ok(None) => Err(lost("the consumer was deleted")),
-            Err(fault) => Err(lost(fault.to_string())),
+            Err(error) => Err(lost(error.to_string())),
         }
     }
 
-    /// Between two looks at the clock: a short `ack_wait` needs them often.
+    /// Returns the timer interval. A short `ack_wait` needs frequent progress acks.
     fn beat(&self) -> Duration {
         TICK.min(self.context.settings.inbox.ack_wait / 6).max(SHORTEST_TICK)
     }
 
-    /// What arrived already, without waiting, up to a batch.
+    /// Handles the messages that have already arrived, up to a full batch.
     fn take_ready(&mut self) -> Step {
         while self.batches.collected() < self.context.settings.inbox.batch
             && let Some(Some(message)) = self.messages.next().now_or_never()
@@ -216,19 +216,19 @@ impl<'a> Pulling<'a> {
     fn take(&mut self, mut message: Message) -> Step {
         let now = Instant::now();
         (self.signs.last, self.signs.misses) = (now, 0);
-        // a message of the stream is told by its reply subject, whatever status a publisher wrote into it
+        // Identify deliveries by their reply subject, because a publisher can put any status into a message.
         let reply = message.reply.take();
-        let place = reply.as_ref().and_then(|reply| deliveries::parse(reply));
-        let (Some(place), Some(reply)) = (place, reply) else { return self.status(&message) };
+        let metadata = reply.as_ref().and_then(|reply| deliveries::parse(reply));
+        let (Some(metadata), Some(reply)) = (metadata, reply) else { return self.status(&message) };
         (self.paused, self.next_poll) = (false, now + POLL);
         self.flows();
         self.requests.delivered(message.length);
-        if !self.ready.deliveries.follows(place) {
-            return Err(lost("a delivery was lost or went to another client; going on at the settled position"));
+        if !self.ready.deliveries.follows(metadata) {
+            return Err(lost("a delivery was lost or went to another client; resuming at the recorded position"));
         }
         let inbound = Inbound {
-            stream_seq: place.stream_seq,
-            stored_at: place.stored_at,
+            stream_seq: metadata.stream_seq,
+            stored_at: metadata.stored_at,
             subject: message.subject.to_string(),
             headers: headers(message.headers.as_ref()),
             payload: message.payload,
@@ -238,39 +238,41 @@ impl<'a> Pulling<'a> {
         Ok(())
     }
 
-    /// What the server says about our requests and acks.
+    /// Handles the server's replies to pull requests and acks.
     fn status(&mut self, message: &Message) -> Step {
         let description = message.description.as_deref().unwrap_or_default();
-        // what an ended request had left
-        let left = |name: &str| message.headers.as_ref()?.get(name)?.as_str().parse::<usize>().ok();
+        // An ended request reports its remaining messages and bytes in headers.
+        let remaining = |name: &str| message.headers.as_ref()?.get(name)?.as_str().parse::<usize>().ok();
         let subject = message.subject.strip_prefix(self.inbox.as_str()).unwrap_or_default();
         match message.status.map(|status| status.as_u16()) {
-            // an ack of an ack
+            // The confirmation of an ack.
             None => {
                 if let Some(number) = subject.strip_prefix(".a.").and_then(|number| number.parse::<u64>().ok()) {
                     self.confirmations.retain(|(waiting, _)| *waiting > number);
                 }
             }
-            // a heartbeat; a request that got all it asked for
+            // A heartbeat, or a request that was filled.
             Some(100) => self.flows(),
             Some(409) if description.contains("Batch Completed") => {}
             Some(503) => {
-                return Err(lost("the consumer is gone, or JetStream is off: nobody takes its acks and requests"));
+                return Err(lost(
+                    "no responders for acks and pull requests: the consumer was deleted or JetStream is disabled",
+                ));
             }
             Some(409) if description.contains("Consumer Deleted") => return Err(lost("the consumer was deleted")),
-            // expired
+            // The request has expired.
             Some(408) => {
-                self.requests.ended(left("Nats-Pending-Messages"));
+                self.requests.ended(remaining("Nats-Pending-Messages"));
                 self.flows();
             }
             Some(409) if description.contains("Exceeds MaxBytes") => {
-                self.requests.out_of_bytes(left("Nats-Pending-Messages"), left("Nats-Pending-Bytes"));
+                self.requests.out_of_bytes(remaining("Nats-Pending-Messages"), remaining("Nats-Pending-Bytes"));
             }
             Some(409) if description.contains("Leadership Change") || description.contains("Server Shutdown") => {
                 tracing::debug!(description, "inbox: the server ended a pull request");
-                self.requests.ended(left("Nats-Pending-Messages"));
+                self.requests.ended(remaining("Nats-Pending-Messages"));
             }
-            // MaxRequestBatch, MaxRequestMaxBytes, MaxRequestExpires, MaxWaiting
+            // One of MaxRequestBatch, MaxRequestMaxBytes, MaxRequestExpires and MaxWaiting.
             Some(409) if description.starts_with("Exceeded") => {
                 if self.requests.refused(subject.strip_prefix(".p.").unwrap_or_default()) {
                     self.refusal = Some(description.to_owned());
@@ -285,12 +287,12 @@ impl<'a> Pulling<'a> {
         match event {
             Some(Event::Disconnected | Event::Closed) | None => Err(cut_off(history)),
             Some(Event::ServerError(error)) => {
-                tracing::warn!(%error, "inbox: the server complains");
+                tracing::warn!(%error, "inbox: the server reported an error");
                 let text = error.to_string();
                 if let Some(denied) = Denied::of(&text) {
                     return Err(End::Down { refused: true, reason: denied.to_string() });
                 }
-                self.signs.complaint = format!(" (it says: {text})");
+                self.signs.complaint = format!(" (server error: {text})");
                 Ok(())
             }
             Some(
@@ -303,7 +305,7 @@ impl<'a> Pulling<'a> {
         }
     }
 
-    /// Looks, where sequences were skipped, whether the consumer is still the one that this session began with.
+    /// If sequences were skipped, checks that the consumer has not been re-created since the session started.
     async fn confirm(&mut self) -> Step {
         let ready = &mut self.ready;
         if !std::mem::take(&mut ready.deliveries.skipped) {
@@ -311,16 +313,16 @@ impl<'a> Pulling<'a> {
         }
         match self.durable.info().await {
             Ok(Some(consumer)) if consumer.created == ready.consumer_created => Ok(()),
-            Ok(_) => Err(lost("another client has re-created the consumer; going on at the settled position")),
-            Err(fault) => Err(lost(fault.to_string())),
+            Ok(_) => Err(lost("another client has re-created the consumer; resuming at the recorded position")),
+            Err(error) => Err(lost(error.to_string())),
         }
     }
 
-    /// Gives collected messages to the inbox.
+    /// Passes the batches that are ready to the inbox.
     async fn hand_over(&mut self) -> Step {
         let batch = self.context.settings.inbox.batch;
         while self.batches.is_due(batch) {
-            // once for what is written together, not for each message
+            // Check once per batch rather than once per message.
             self.confirm().await?;
             let (messages, receipt) = self.batches.hand_over(batch);
             let ready = &mut self.ready;
@@ -337,7 +339,7 @@ impl<'a> Pulling<'a> {
         Ok(())
     }
 
-    /// Asks for more.
+    /// Sends a pull request if one is due.
     async fn pull(&mut self) -> Step {
         let (batch, now) = (self.context.settings.inbox.batch, Instant::now());
         if self.batches.is_heavy() {
@@ -346,7 +348,7 @@ impl<'a> Pulling<'a> {
         let was_open = self.requests.is_open();
         let Some(request) = self.requests.next(batch, self.batches.collected(), now) else { return Ok(()) };
         if !was_open {
-            // nothing was asked for until now: nothing could be heard
+            // No request was open, so the silence so far was expected.
             self.signs.last = now;
         }
         let send = self.durable.api.client.publish_with_reply(
@@ -357,27 +359,27 @@ impl<'a> Pulling<'a> {
         sent(send).await
     }
 
-    /// The inbox has answered for a batch: tells the broker.
-    async fn answer(&mut self, ticket: u64, fates: Option<Vec<Fate>>, history: &mut History) -> Step {
-        let Some(replies) = self.batches.close(ticket) else { return Ok(()) };
-        let Some(fates) = fates else { return Err(lost(LOST_BATCH)) };
+    /// Acks or terminates the messages of a batch according to the inbox's result.
+    async fn answer(&mut self, batch_id: u64, dispositions: Option<Vec<Fate>>, history: &mut History) -> Step {
+        let Some(replies) = self.batches.close(batch_id) else { return Ok(()) };
+        let Some(dispositions) = dispositions else { return Err(lost(LOST_BATCH)) };
         history.progressed = true;
         let last = replies.len().saturating_sub(1);
-        let confirm = format!("{}.a.{ticket}", self.inbox);
+        let confirm = format!("{}.a.{batch_id}", self.inbox);
         let client = &self.durable.api.client;
-        let tell = async {
-            for (index, (reply, fate)) in replies.into_iter().zip(&fates).enumerate() {
+        let send = async {
+            for (index, (reply, disposition)) in replies.into_iter().zip(&dispositions).enumerate() {
                 if index == last {
-                    // the server takes acks in their order: this answer confirms those before it
-                    client.publish_with_reply(reply, confirm.clone(), ack(fate)).await?;
+                    // The server processes acks in order, so the reply to the last one confirms them all.
+                    client.publish_with_reply(reply, confirm.clone(), ack(disposition)).await?;
                 } else {
-                    client.publish(reply, ack(fate)).await?;
+                    client.publish(reply, ack(disposition)).await?;
                 }
             }
             Ok::<(), async_nats::PublishError>(())
         };
-        sent(tell).await?;
-        self.confirmations.push_back((ticket, Instant::now() + CONFIRM));
+        sent(send).await?;
+        self.confirmations.push_back((batch_id, Instant::now() + CONFIRM));
         Ok(())
     }
 
@@ -390,7 +392,7 @@ impl<'a> Pulling<'a> {
             self.look(silent).await?;
         } else if now >= self.next_poll {
             self.next_poll = now + POLL;
-            // a failure that lasts is also noticed as silence
+            // A persistent failure is also detected as silence.
             if let Ok(Some(consumer)) = self.durable.info().await {
                 self.observe(&consumer);
             }
@@ -399,26 +401,26 @@ impl<'a> Pulling<'a> {
         Ok(())
     }
 
-    /// Progress acks for everything that is here for long.
+    /// Sends progress acks for the messages that have been pending for a third of `ack_wait`.
     async fn keep_alive(&mut self, now: Instant) -> Step {
         let replies = self.batches.touch(now, self.context.settings.inbox.ack_wait / 3);
         self.say("+WPI", replies).await
     }
 
-    /// Tells the broker the same about each of these messages.
-    async fn say(&self, word: &'static str, replies: Vec<Subject>) -> Step {
+    /// Sends the same ack payload to each subject.
+    async fn say(&self, payload: &'static str, replies: Vec<Subject>) -> Step {
         sent(async {
             for reply in replies {
-                self.durable.api.client.publish(reply, word.into()).await?;
+                self.durable.api.client.publish(reply, payload.into()).await?;
             }
             Ok::<(), async_nats::PublishError>(())
         })
         .await
     }
 
-    /// Looks whether the consumer is there.
+    /// Checks that the consumer still exists and that the server responds.
     async fn look(&mut self, silent: bool) -> Step {
-        let miss = match self.durable.info().await {
+        let reason = match self.durable.info().await {
             Ok(Some(consumer)) if silent => {
                 self.requests.ended(None);
                 match consumer.config.pull_limits.waiting().filter(|max| consumer.num_waiting >= *max as u64) {
@@ -430,42 +432,42 @@ impl<'a> Pulling<'a> {
             }
             Ok(Some(_)) => return Ok(()),
             Ok(None) => return Err(lost("the consumer was deleted")),
-            Err(fault) => fault.to_string(),
+            Err(error) => error.to_string(),
         };
         self.signs.misses += 1;
-        if self.signs.misses >= MISSES { Err(lost(miss)) } else { Ok(()) }
+        if self.signs.misses >= MISSES { Err(lost(reason)) } else { Ok(()) }
     }
 
-    /// Pulls no more: waits for the inbox, tells the broker, and gives back what was not handed over.
+    /// Stops pulling, acks the batches that the inbox still holds, and naks the remaining messages.
     async fn finish(&mut self, history: &mut History) -> Step {
-        let beat = self.beat();
+        let interval = self.beat();
         while !self.batches.is_answered() {
             tokio::select! {
-                (ticket, fates) = self.batches.answer() => self.answer(ticket, fates, history).await?,
+                (batch_id, dispositions) = self.batches.answer() => self.answer(batch_id, dispositions, history).await?,
                 event = self.events.heard.recv() => self.event(event, history)?,
-                () = tokio::time::sleep(beat) => self.keep_alive(Instant::now()).await?,
+                () = tokio::time::sleep(interval) => self.keep_alive(Instant::now()).await?,
             }
         }
         let replies = self.batches.give_back();
         self.say("-NAK", replies).await?;
-        // a connection that does not flush loses acks only: their messages come again and are duplicates
+        // A failed flush only loses acks. Those messages are redelivered and deduplicated.
         let _ = tokio::time::timeout(SEND, self.durable.api.client.flush()).await;
         Ok(())
     }
 
-    /// Waits until the inbox has answered for everything, telling nobody.
+    /// Waits for the results of all open batches without acking them.
     pub(super) async fn await_answers(&mut self, history: &mut History) {
         while !self.batches.is_answered() {
-            let (ticket, fates) = self.batches.answer().await;
-            history.progressed |= fates.is_some();
-            self.batches.close(ticket);
+            let (batch_id, dispositions) = self.batches.answer().await;
+            history.progressed |= dispositions.is_some();
+            self.batches.close(batch_id);
         }
     }
 }
 
-/// The ack of the protocol (nats-architecture-and-design, ADR-13; `+TERM` with its reason since server 2.10.4).
-fn ack(fate: &Fate) -> Bytes {
-    match fate {
+/// Returns the ack payload as specified in NATS ADR-13. `+TERM` accepts a reason since nats-server 2.10.4.
+fn ack(disposition: &Fate) -> Bytes {
+    match disposition {
         Fate::Ack => Bytes::from_static(b"+ACK"),
         Fate::Terminate { reason } => format!("+TERM {reason}").into(),
     }
@@ -476,7 +478,7 @@ fn headers(map: Option<&HeaderMap>) -> Headers {
     fields.flat_map(|(name, values)| values.iter().map(move |value| (name, value))).collect()
 }
 
-/// A send that does not hang where the connection is gone and the client's queue is full.
+/// Runs a send with a timeout, because it would hang if the connection is lost while the client's queue is full.
 async fn sent<E: std::fmt::Display>(send: impl Future<Output = Result<(), E>>) -> Step {
     match tokio::time::timeout(SEND, send).await {
         Ok(Ok(())) => Ok(()),

@@ -1,8 +1,10 @@
-//! One session of a durable: decide where it starts, read around what the client cannot parse, pull.
+//! One session of a durable consumer: finds the start position, reads past unparsable messages, then pulls.
 //!
-//! Invariants: nothing is acked before the inbox has answered for it, and it answers after the commit · an ack is known
-//! to have arrived, or the consumer is looked at · what a session loses comes again, because the next one starts where
-//! the database is.
+//! Invariants:
+//!
+//! - A message is acked only after the inbox has committed it.
+//! - Every ack is either confirmed by the server or followed by a check of the consumer.
+//! - Messages that a session loses are redelivered, because the next session starts at the database's position.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,68 +26,68 @@ use outboxd_core::inbox::deliveries::Deliveries;
 use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::inbox::progress::{Position, Seen};
 
-/// Longest wait for the inbox to answer for what is on its way, after a connection was lost.
+/// How long to wait for the results of open batches after the connection was lost.
 const AFTERMATH: Duration = Duration::from_secs(5);
 
-/// What one session leaves to the next.
+/// State that carries over from one session to the next.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// The last session was lost: perhaps over a message that the client cannot parse.
+    /// The previous session lost its connection, possibly because of an unparsable message.
     pub(super) broken: bool,
-    /// The inbox has answered for messages since this was last looked at.
+    /// The inbox has processed messages since this flag was last reset.
     pub(super) progressed: bool,
-    /// Why such a message could not be read around, to be told where the connection breaks again.
+    /// Why the stream could not be read directly. Appended to the error if the connection breaks again.
     pub(super) blind: String,
-    /// The consumer that was deleted in order to be re-created, until its successor exists.
+    /// The configuration of a consumer that was deleted for re-creation, kept until its replacement exists.
     replaced: Option<ConsumerConfig>,
 }
 
 /// Runs one session to its end.
 pub(super) async fn run(context: &Context, history: &mut History, client: Client, mut events: Events) -> End {
     let durable = Durable::new(client, events.denials.clone(), &context.settings);
-    let mut preparation = Preparation { context, settings: &context.settings, durable, history };
-    let ready = match preparation.prepare().await {
+    let mut setup = Preparation { context, settings: &context.settings, durable, history };
+    let ready = match setup.prepare().await {
         Ok(ready) => ready,
         Err(end) => return with_complaint(end, &mut events),
     };
-    // complaints about what the preparation did without are dealt with
+    // Discard server errors from the setup, which has already worked around them.
     while let Ok(event) = events.heard.try_recv() {
         if matches!(event, Event::Disconnected | Event::Closed) {
             return End::Lost { reason: "the connection was lost".into() };
         }
     }
-    let mut pulling = match Pulling::start(context, preparation.durable, ready, events).await {
-        Ok(pulling) => pulling,
+    let mut session = match Pulling::start(context, setup.durable, ready, events).await {
+        Ok(session) => session,
         Err(end) => return end,
     };
-    let end = pulling.run(history).await.err().unwrap_or(End::Stopped);
+    let end = session.run(history).await.err().unwrap_or(End::Stopped);
     if matches!(end, End::Lost { .. } | End::Down { .. }) {
-        // what is at the inbox now decides where the next session starts
-        let _ = tokio::time::timeout(AFTERMATH, pulling.await_answers(history)).await;
+        // The batches that the inbox still holds determine where the next session starts.
+        let _ = tokio::time::timeout(AFTERMATH, session.await_answers(history)).await;
     }
     end
 }
 
-/// What a session knows when it begins to pull.
+/// The state from which the pull loop starts.
 pub(super) struct Ready {
     pub(super) stream: Arc<str>,
     pub(super) stream_created: Arc<str>,
-    /// The last message that the inbox has got.
+    /// The sequence of the last message passed to the inbox.
     pub(super) after: u64,
     /// See [`StreamInfo::is_covered_by`].
     pub(super) whole: bool,
     pub(super) deliveries: Deliveries,
-    /// When the consumer was made.
+    /// The consumer's creation time.
     pub(super) consumer_created: String,
     pub(super) limits: PullLimits,
 }
 
-/// Adds what the server has said beside a request that it did not answer.
+/// Appends the server's protocol errors to the reason, since they may explain why a request got no response.
 fn with_complaint(mut end: End, events: &mut Events) -> End {
     if let End::Down { refused: false, reason } = &mut end {
         while let Ok(event) = events.heard.try_recv() {
             if let Event::ServerError(error) = event {
-                *reason = format!("{reason} (the server says: {error})");
+                *reason = format!("{reason} (server error: {error})");
             }
         }
     }
@@ -98,7 +100,8 @@ impl From<ApiFault> for End {
     }
 }
 
-/// A consumer configuration that the server rejects, for example above `max_consumers`, is retried after a growing delay.
+/// Converts an error from creating or updating the consumer. A configuration that the server rejects, for example
+/// because of `max_consumers`, is retried with backoff.
 fn not_configured(fault: ApiFault) -> End {
     match fault {
         ApiFault::Refused { ref error, .. } if error.code == 400 => {
@@ -109,7 +112,7 @@ fn not_configured(fault: ApiFault) -> End {
 }
 
 fn no_position(reason: String) -> End {
-    down(format!("the database does not give the position of the inbox: {reason}"))
+    down(format!("cannot read or record the inbox position in the database: {reason}"))
 }
 
 struct Preparation<'a> {
@@ -120,10 +123,10 @@ struct Preparation<'a> {
 }
 
 impl Preparation<'_> {
-    /// Everything before the first pull.
+    /// Brings the database position and the consumer into agreement before the first pull.
     async fn prepare(&mut self) -> Result<Ready, End> {
         if self.history.broken {
-            // reading the stream directly would bypass a pause
+            // Reading the stream directly would bypass a pause.
             if !matches!(self.durable.info().await, Ok(Some(consumer)) if consumer.paused) {
                 self.read_around().await?;
             }
@@ -142,9 +145,9 @@ impl Preparation<'_> {
             self.history.replaced = consumer.as_ref().map(|consumer| consumer.config.clone());
             match self.durable.delete().await {
                 Ok(()) => consumer = None,
-                // not for this user: it goes on with what is unacked
+                // This user may not delete the consumer, so keep it and nak its unacked messages.
                 Err(fault @ (ApiFault::Refused { .. } | ApiFault::Denied { .. })) => {
-                    tracing::warn!(%fault, "inbox: the consumer cannot be re-created, going on with it as it is");
+                    tracing::warn!(%fault, "inbox: cannot re-create the consumer, using the existing one");
                 }
                 Err(fault) => return Err(fault.into()),
             }
@@ -177,8 +180,8 @@ impl Preparation<'_> {
         })
     }
 
-    /// What database and server say, once nobody else pulls from the durable. Where this daemon owns the database nobody
-    /// is waited for.
+    /// Returns the stream, the consumer and the start plan. Unless this daemon is the leader, first waits until no
+    /// other client pulls from the consumer.
     async fn find(&self) -> Result<(StreamInfo, Option<ConsumerFacts>, Plan), End> {
         loop {
             let stream = self.stream().await?;
@@ -192,11 +195,11 @@ impl Preparation<'_> {
             let mut plan = consume_plan::plan(inbox, source, &stream, position.as_ref(), consumer.as_ref())
                 .map_err(|reason| End::Down { refused: true, reason })?;
             if *owns || consumer.as_ref().is_none_or(|consumer| consumer.num_waiting == 0) {
-                // one that was moved back is recorded, too
+                // A position that was moved back must be recorded too.
                 plan.establish = plan.establish.or(position.filter(|position| recorded.as_ref() != Some(position)));
                 return Ok((stream, consumer, plan));
             }
-            self.context.tell(false, &format!("another daemon pulls from the durable; {STANDING_BY}"));
+            self.context.tell(false, &format!("another daemon is pulling from the durable consumer; {STANDING_BY}"));
             tokio::select! {
                 () = self.context.stop.cancelled() => return Err(End::Stopped),
                 () = self.context.changed() => return Err(End::Again),
@@ -210,8 +213,8 @@ impl Preparation<'_> {
         found.ok_or_else(|| down(format!("stream {} does not exist", self.settings.inbox.stream)))
     }
 
-    /// The position, moved back where the stream has lost messages that were settled, and has given their numbers to
-    /// others: after a power cut of a server that syncs lazily, or where it was restored from a backup.
+    /// Returns the position, moved back if the stream has lost processed messages and reused their sequences. This
+    /// happens when a server that syncs lazily loses power, or when it is restored from a backup.
     async fn intact(&self, stream: &StreamInfo, mut position: Position) -> Result<Position, End> {
         let Seen { stream_seq: seen, stored_at } = position.seen;
         if seen == 0 || position.stream != self.settings.inbox.stream || position.stream_created != stream.created {
@@ -219,17 +222,17 @@ impl Preparation<'_> {
         }
         let reader = Reader::new(Arc::new(self.durable.api.clone()), self.settings.nats.clone(), stream.clone());
         match reader.first(seen, ">").await.map(|found| found.map(|entry| entry.message)) {
-            // the message itself; or it has expired, and what follows is younger
+            // Either this is the same message, or that one has expired and this is a later one.
             Ok(Some(next)) if next.stream_seq != seen || next.stored_at == stored_at => return Ok(position),
             Ok(None) if stream.state.last_seq >= seen => return Ok(position),
             Ok(Some(_) | None) => {}
             Err(fault @ ApiFault::Lost { .. }) => return Err(fault.into()),
             Err(fault) => {
-                tracing::debug!(%fault, "inbox: cannot look whether the stream is the one that was read");
+                tracing::debug!(%fault, "inbox: cannot check whether the stream has lost messages");
                 return Ok(position);
             }
         }
-        // the first message that is younger than the newest one that was seen
+        // Binary search for the first message that is newer than the newest one seen.
         let (mut low, mut high) = (stream.state.first_seq.max(1), stream.state.last_seq.saturating_add(1));
         while low < high {
             let middle = low + (high - low) / 2;
@@ -244,7 +247,7 @@ impl Preparation<'_> {
                 stream = self.settings.inbox.stream,
                 settled = position.settled_seq,
                 going_on_after = last_old,
-                "inbox: the stream has lost messages and given their numbers to others"
+                "inbox: the stream has lost messages and reused their sequence numbers"
             );
             position.settled_seq = last_old;
         }
@@ -252,29 +255,29 @@ impl Preparation<'_> {
         Ok(position)
     }
 
-    /// After a lost connection: reads the stream itself, one message after the other, until what comes next is nothing that
-    /// the client cannot parse.
+    /// After a lost connection, reads batches directly from the stream until one contains no unparsable message.
     async fn read_around(&mut self) -> Result<(), End> {
         let stream = self.stream().await?;
-        while let Some(floor) = self.settled(&stream).await? {
-            let window = match self.window(floor).await {
-                Ok(window) => window,
+        while let Some(after) = self.settled(&stream).await? {
+            let batch = match self.window(after).await {
+                Ok(batch) => batch,
                 Err(fault @ ApiFault::Lost { .. }) => return Err(fault.into()),
                 Err(fault) => {
-                    // not for this user: then only a connection that breaks again is one that breaks over a message
-                    self.history.blind =
-                        format!(", perhaps over a message that cannot be parsed, and around it: {fault}");
+                    // This user may be unable to read the stream. Mention that only if the connection breaks again.
+                    self.history.blind = format!(
+                        ", possibly because of an unparsable message; reading the stream directly failed: {fault}"
+                    );
                     return Ok(());
                 }
             };
             self.history.blind.clear();
-            let culprit = window.iter().rev().find(|message| breaks_the_client(message)).map(|m| m.stream_seq);
-            if !window.is_empty() {
-                self.deliver_read(&stream, floor, window).await?;
+            let unparsable = batch.iter().rev().find(|message| breaks_the_client(message)).map(|m| m.stream_seq);
+            if !batch.is_empty() {
+                self.deliver_read(&stream, after, batch).await?;
             }
-            let Some(seq) = culprit else { return Ok(()) };
+            let Some(seq) = unparsable else { return Ok(()) };
             let stream = &self.settings.inbox.stream;
-            tracing::warn!(stream, seq, "inbox: read around a message that the client cannot parse");
+            tracing::warn!(stream, seq, "inbox: read a message directly because the client cannot parse it");
             if self.context.stop.is_cancelled() {
                 return Err(End::Stopped);
             }
@@ -282,38 +285,39 @@ impl Preparation<'_> {
         Ok(())
     }
 
-    /// Up to where everything of this stream is settled; `None` for a durable without a position here, or of another
-    /// stream, which is for the plan.
+    /// Returns the sequence up to which this stream is processed. Returns `None` if the database has no position for
+    /// it, which the start plan handles.
     async fn settled(&self, stream: &StreamInfo) -> Result<Option<u64>, End> {
         let position = self.context.inlet.position().await.map_err(no_position)?;
-        let is_here = |p: &Position| p.stream == self.settings.inbox.stream && p.stream_created == stream.created;
-        Ok(position.filter(is_here).map(|position| position.settled_seq))
+        let is_same_stream =
+            |p: &Position| p.stream == self.settings.inbox.stream && p.stream_created == stream.created;
+        Ok(position.filter(is_same_stream).map(|position| position.settled_seq))
     }
 
-    /// Acks what is settled and was delivered all the same: a stream that keeps what is not acked would deliver it again,
-    /// for ever where the client cannot parse it.
+    /// Acks pending messages that the database has already processed. A stream that retains messages until they are
+    /// acked would otherwise redeliver an unparsable one forever.
     async fn ack_settled(&self) -> Result<(), End> {
         let stream = self.stream().await?;
-        let Some(settled) = self.settled(&stream).await?.filter(|_| stream.keeps_what_is_unacked()) else {
+        let Some(acked) = self.settled(&stream).await?.filter(|_| stream.keeps_what_is_unacked()) else {
             return Ok(());
         };
         let consumer = self.durable.info().await?;
         let Some(unacked) = consumer.as_ref().and_then(ConsumerFacts::unacked) else { return Ok(()) };
         let (first, last) = unacked.into_inner();
-        if let Err(fault) = self.durable.ack(first..=last.min(settled)).await {
-            tracing::debug!(%fault, "inbox: what is settled may be delivered again");
+        if let Err(fault) = self.durable.ack(first..=last.min(acked)).await {
+            tracing::debug!(%fault, "inbox: processed messages may be redelivered");
         }
         Ok(())
     }
 
-    /// Up to a batch of messages above `floor`.
-    async fn window(&self, floor: u64) -> Result<Vec<Inbound>, ApiFault> {
+    /// Reads up to one batch of messages with sequences above `after`.
+    async fn window(&self, after: u64) -> Result<Vec<Inbound>, ApiFault> {
         let inbox = &self.settings.inbox;
         let reader = Reader::open(Arc::new(self.durable.api.clone()), self.settings.nats.clone()).await?;
-        let mut window = Vec::new();
-        let mut next = floor.saturating_add(1);
+        let mut batch = Vec::new();
+        let mut next = after.saturating_add(1);
         let mut bytes = 0;
-        while window.len() < inbox.batch && bytes < limits::INBOX_BATCH_BYTES {
+        while batch.len() < inbox.batch && bytes < limits::INBOX_BATCH_BYTES {
             let mut first: Option<Inbound> = None;
             for filter in &inbox.filter_subjects {
                 if let Some(found) = reader.first_whole(next, filter).await?
@@ -325,32 +329,32 @@ impl Preparation<'_> {
             let Some(message) = first else { break };
             next = message.stream_seq.saturating_add(1);
             bytes += message.bytes();
-            window.push(message);
+            batch.push(message);
         }
-        Ok(window)
+        Ok(batch)
     }
 
-    async fn deliver_read(&mut self, stream: &StreamInfo, floor: u64, messages: Vec<Inbound>) -> Result<(), End> {
-        let (answers, mut answered) = mpsc::unbounded_channel();
+    async fn deliver_read(&mut self, stream: &StreamInfo, after: u64, messages: Vec<Inbound>) -> Result<(), End> {
+        let (sender, mut results) = mpsc::unbounded_channel();
         self.context.inlet.deliver(Delivery {
             stream: self.settings.inbox.stream.as_str().into(),
             stream_created: stream.created.as_str().into(),
-            after: floor,
+            after: after,
             whole: stream.is_covered_by(&self.settings.inbox.filter_subjects),
             messages,
-            receipt: Receipt::new(0, answers),
+            receipt: Receipt::new(0, sender),
         });
-        let Some((_, Some(_))) = answered.recv().await else { return Err(down(LOST_BATCH.into())) };
+        let Some((_, Some(_))) = results.recv().await else { return Err(down(LOST_BATCH.into())) };
         self.history.progressed = true;
         Ok(())
     }
 }
 
-/// The client reads the subject from a line of text, which it splits where Unicode has a blank.
+/// Returns whether the client would fail to parse the message. It splits the control line at any Unicode whitespace.
 fn breaks_the_client(message: &Inbound) -> bool {
-    let is_odd = |c: char| c.is_whitespace() || c == char::REPLACEMENT_CHARACTER;
-    message.unreadable.is_some() || message.subject.contains(is_odd)
+    let is_illegal = |c: char| c.is_whitespace() || c == char::REPLACEMENT_CHARACTER;
+    message.unreadable.is_some() || message.subject.contains(is_illegal)
 }
 
-/// The consumer actor ended with a batch, or the database refused it as a whole.
-pub(super) const LOST_BATCH: &str = "the inbox could not take a batch; it comes again";
+/// The reason given when the consumer actor exits while holding a batch, or the database rejects the whole batch.
+pub(super) const LOST_BATCH: &str = "the inbox could not process a batch; it will be redelivered";

@@ -1,48 +1,51 @@
-//! What a server says in an error line of its own: credentials that it refuses, subjects that a user may not use.
+//! Recognises authentication and permission errors in the server's `-ERR` messages.
 //!
-//! Answers of JetStream are read by `outboxd_core::relay::codes`.
+//! JetStream API errors are classified in `outboxd_core`.
 
 use async_nats::ConnectErrorKind;
 
-/// Whether a failed connect means "these credentials are refused", which backs off beyond a second.
+/// Returns whether a connection failed because of its credentials, in which case retries back off.
 pub(super) fn is_refusal(kind: ConnectErrorKind) -> bool {
     matches!(kind, ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation)
 }
 
-/// What the user of a connection may not do, as the server says it beside a request that it then never answers.
+/// A permissions violation. The server reports it separately and never responds to the offending request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Denied {
-    #[error("the user of [nats] may not publish to {0}")]
+    #[error("the user in [nats] may not publish to {0}")]
     Publish(String),
-    /// Not to be subscribed to, or not to be named as a reply: then no ack can ever arrive.
-    #[error("the user of [nats] may not subscribe to {0}, where answers come: allow it, or set nats.inbox_prefix")]
+    /// The inbox may not be subscribed to or used as a reply subject, so no ack can arrive.
+    #[error(
+        "the user in [nats] may not subscribe to {0}, which is used for replies: allow it, or set nats.inbox_prefix"
+    )]
     Answers(String),
 }
 
-/// Length of a NUID, by which the client makes its inboxes unique.
+/// The length of the NUID token that makes the client's inboxes unique.
 const TOKEN: usize = 22;
 
 impl Denied {
-    /// `None` where the server complains of something else.
+    /// Parses a server error. Returns `None` if it is not a permissions violation.
     pub(super) fn of(error: &str) -> Option<Self> {
         if let Some(subject) = quoted_after(error, "Permissions Violation for Publish to ") {
             return Some(Self::Publish(subject));
         }
         let inbox = quoted_after(error, "Permissions Violation for Subscription to ");
         let reply = || quoted_after(error, "Permissions Violation for Publish with Reply of ");
-        // the client makes a new token for each connection, so the user needs the right for all of them
+        // The token differs for each connection, so report the wildcard that the user needs.
         let is_shared = |token: &&str| {
             let token = token.trim_end_matches('.');
             token.len() != TOKEN || token.contains(|c: char| !c.is_ascii_alphanumeric())
         };
-        let all = |inbox: String| inbox.split_inclusive('.').take_while(is_shared).chain([">"]).collect();
-        inbox.or_else(reply).map(all).map(Self::Answers)
+        let wildcard = |inbox: String| inbox.split_inclusive('.').take_while(is_shared).chain([">"]).collect();
+        inbox.or_else(reply).map(wildcard).map(Self::Answers)
     }
 }
 
 fn quoted_after(text: &str, prefix: &str) -> Option<String> {
     let at = text.to_ascii_lowercase().find(&prefix.to_ascii_lowercase())?;
-    // for what a subject can hold, Go quotes as JSON does; what follows the quotes is not read
+    // Go's quoting matches JSON's for the characters that a subject can contain. Text after the closing quote is
+    // ignored.
     serde_json::Deserializer::from_str(text.get(at + prefix.len()..)?).into_iter().next()?.ok()
 }
 
@@ -51,17 +54,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_violation_names_its_subject() {
+    fn parses_the_subject_of_a_violation() {
         let publish = |subject: &str| Some(Denied::Publish(subject.into()));
-        let answers = |subject: &str| Some(Denied::Answers(subject.into()));
+        let inbox = |subject: &str| Some(Denied::Answers(subject.into()));
         for (text, denied) in [
             (r#"Permissions Violation for Publish to "events.a.b""#, publish("events.a.b")),
             (r#"nats: permissions violation for publish to "E.x""#, publish("E.x")),
             (r#"Permissions Violation for Publish to "a.\"q\\""#, publish(r#"a."q\"#)),
-            (r#"Permissions Violation for Subscription to "_INBOX.Nf6sDLUhBE5vY1gWZ2mQ3x.*""#, answers("_INBOX.>")),
+            (r#"Permissions Violation for Subscription to "_INBOX.Nf6sDLUhBE5vY1gWZ2mQ3x.*""#, inbox("_INBOX.>")),
             (
                 r#"Permissions Violation for Publish with Reply of "_INBOX.a.Nf6sDLUhBE5vY1gWZ2mQ3x""#,
-                answers("_INBOX.a.>"),
+                inbox("_INBOX.a.>"),
             ),
             (r#"Permissions Violation for Publish to "cut"#, None),
             ("Authorization Violation", None),
@@ -71,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn only_refused_credentials_back_off() {
+    fn only_auth_failures_back_off() {
         assert!(is_refusal(ConnectErrorKind::AuthorizationViolation));
         assert!(!is_refusal(ConnectErrorKind::Io));
         assert!(!is_refusal(ConnectErrorKind::Tls));

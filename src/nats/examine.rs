@@ -1,7 +1,7 @@
-//! What `doctor` learns from NATS: the stream as the relay judges it, whether we may publish, the durable of the inbox.
+//! NATS diagnostics for `doctor`: the stream, the permission to publish, and the inbox's durable consumer.
 //!
-//! Invariant: nothing is changed, stored or delivered. The trial message asks the server to trace it only (ADR-41 of
-//! NATS, servers from 2.11 on).
+//! Nothing is changed, stored or delivered. The test message uses the trace-only mode of NATS ADR-41, which requires
+//! nats-server 2.11.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,50 +27,52 @@ use outboxd_core::inbox::progress::Position;
 use outboxd_core::relay::belief::is_elsewhere;
 use outboxd_core::time;
 
-/// Longest wait for what a trial message meets on its way, also behind a leaf node.
+/// How long to wait for the trace events of a test message, including those from behind a leaf node.
 const TRIAL: Duration = Duration::from_secs(2);
 
-/// The stream of the relay.
+/// The state of the stream that the relay publishes to.
 #[derive(Clone, Debug)]
 pub struct StreamExam {
-    /// As the relay sees it.
+    /// The result of the relay's own stream check.
     pub seen: StreamView,
-    /// How much of its tightest limit a stream that refuses more has used, 0 to 1; `None` where it refuses nothing.
+    /// The used fraction of the tightest limit, from 0 to 1. `None` if the stream never rejects messages for being
+    /// full.
     pub used: Option<f64>,
-    /// The server's clock when it answered.
+    /// The server's time of the response.
     pub now: Option<Millis>,
     /// The consumers' filters, if retention is by interest and they do not cover all subjects of the relay.
     pub partial_interest: Option<Vec<String>>,
-    /// Streams that listen on the destination of this stream's `republish`. They refuse the relay's events.
+    /// Streams that listen on the destination of this stream's `republish`. They reject the relay's events.
     pub republished_to: Vec<String>,
 }
 
-/// What became of a message that was sent to be traced and not to be stored.
+/// What would have happened to a trace-only message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrialPublish {
-    /// Whether our stream would have stored it, and the other domains whose stream of the same name would have too.
+    /// Whether our stream would have stored it, and the other domains in which a stream of the same name would have.
     Stored { here: bool, copies: Vec<String> },
-    /// Our stream would have acknowledged and dropped it: retention is by interest, and no consumer takes the subject.
+    /// Our stream would have acked and dropped it, because retention is by interest and no consumer matches the
+    /// subject.
     Dropped,
     /// It crosses into this account, where the trace ends unless the export has `allow_trace`.
     Imported { account: String },
-    /// It may be published; where it goes could not be seen.
+    /// Publishing is allowed, but the route could not be traced.
     Allowed,
     /// This user may not publish to the subject.
     Forbidden,
-    /// It could not be tried, and why.
+    /// The test could not be run, for the given reason.
     Untried(String),
 }
 
-/// The durable of the inbox.
+/// The state of the inbox's durable consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DurableExam {
     NoStream,
-    /// It cannot be used with these settings: field, old and new value.
+    /// The consumer conflicts with the settings. The message names the field and both values.
     Refused(String),
-    /// There is none; the daemon makes it.
+    /// The consumer does not exist, and the daemon will create it.
     Missing,
-    /// There is none, and the stream has reached its `max_consumers`.
+    /// The consumer does not exist, and the stream has reached `max_consumers`.
     NoRoom {
         max_consumers: usize,
     },
@@ -81,11 +83,11 @@ pub enum DurableExam {
     Usable {
         /// Settings that the daemon changes when it connects.
         update: Vec<&'static str>,
-        /// Messages of the stream behind the last settled one, those of other subjects included.
+        /// Stream messages after the last processed one, including those on other subjects.
         behind: u64,
         /// Delivered and not acked.
         unacked: u64,
-        /// Something that a person should know.
+        /// A warning for the operator.
         note: Option<String>,
         /// Name and value of each limit that the inbox adapts to.
         limits: Vec<String>,
@@ -95,13 +97,13 @@ pub enum DurableExam {
 }
 
 impl Inspector {
-    /// The stream that the relay publishes to; `None` where there is none.
+    /// Checks the stream that the relay publishes to. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// In words, with what is missing: JetStream, a permission, a leader.
+    /// Fails if JetStream is unavailable, a permission is missing, or the stream has no leader.
     pub async fn examine(&self, settings: &Settings) -> Result<Option<StreamExam>, NotRead> {
         let api = self.api(settings);
-        let found = api.find().await.map_err(|fault| NotRead(topology::explain(&fault, settings)))?;
+        let found = api.find().await.map_err(|error| NotRead(topology::explain(&error, settings)))?;
         let Some(info) = found else { return Ok(None) };
         Ok(Some(StreamExam {
             seen: topology::judge(&info, settings, &self.server(), false),
@@ -116,11 +118,13 @@ impl Inspector {
         Api::new(self.client.clone(), self.denials.clone(), &settings.stream.domain, &settings.stream.name)
     }
 
-    /// Sends a message to `subject` that the server traces, and neither stores nor delivers.
+    /// Publishes a message to `subject` that the server traces but neither stores nor delivers.
     pub async fn try_publish(&self, settings: &Settings, subject: &str) -> TrialPublish {
         let version = self.server().version;
         if !topology::is_from(&version, [2, 11, 0]) {
-            return TrialPublish::Untried(format!("nats-server {version} knows no trial messages; 2.11 does"));
+            return TrialPublish::Untried(format!(
+                "nats-server {version} does not support message tracing, which requires 2.11"
+            ));
         }
         let (api, denied) = (self.api(settings), self.denials.watch(subject));
         tokio::select! {
@@ -129,53 +133,55 @@ impl Inspector {
                 Denied::Publish(_) => TrialPublish::Forbidden,
                 Denied::Answers(_) => TrialPublish::Untried(denied.to_string()),
             },
-            trial = self.trace(&api, subject) => trial.unwrap_or_else(TrialPublish::Untried),
+            result = self.trace(&api, subject) => result.unwrap_or_else(TrialPublish::Untried),
         }
     }
 
-    /// Where such a message goes, as far as the servers on its way tell. The error says why it was not tried.
+    /// Sends the test message and collects the trace events of the servers on its route.
     async fn trace(&self, api: &Api, subject: &str) -> Result<TrialPublish, String> {
-        let (inbox, mut route) = (self.client.new_inbox(), Route::new(api));
-        let unheard = self.denials.watch(&inbox);
+        let (inbox, mut collector) = (self.client.new_inbox(), Route::new(api));
+        let inbox_denied = self.denials.watch(&inbox);
         let listening = async {
             let mut traces = self.client.subscribe(inbox.clone()).await.map_err(|e| e.to_string())?;
             self.send_trial(subject, inbox.clone()).await?;
-            while !route.is_whole() {
+            while !collector.is_whole() {
                 let trace = traces.next().await.ok_or("the connection was lost")?;
-                route.add(&serde_json::from_slice(&trace.payload).map_err(|e| e.to_string())?);
+                collector.add(&serde_json::from_slice(&trace.payload).map_err(|e| e.to_string())?);
             }
             Ok::<_, String>(())
         };
         tokio::select! {
-            heard = tokio::time::timeout(TRIAL, listening) => match heard {
+            result = tokio::time::timeout(TRIAL, listening) => match result {
                 Ok(Err(reason)) => Err(reason),
-                // a server on the way tells nothing
-                Err(_) if !route.here => Ok(TrialPublish::Allowed),
-                Ok(Ok(())) | Err(_) => Ok(route.trial()),
+                // A server on the route did not report.
+                Err(_) if !collector.here => Ok(TrialPublish::Allowed),
+                Ok(Ok(())) | Err(_) => Ok(collector.trial()),
             },
-            // a user who may publish to its events and the API alone: the trace goes where it may, and is not heard
-            _ = unheard => {
+            // This user may only publish to its event subjects and the API. Direct the trace to an allowed subject,
+            // which at least tests the permission.
+            _ = inbox_denied => {
                 self.send_trial(subject, api.subject("STREAM.INFO")).await?;
-                // the server answers in order: a complaint about the trial comes first
-                api.info().await.map_err(|fault| fault.to_string())?;
+                // The server replies in order, so a permission error for the test message arrives before this response.
+                api.info().await.map_err(|error| error.to_string())?;
                 Ok(TrialPublish::Allowed)
             }
         }
     }
 
-    async fn send_trial(&self, subject: &str, traced_to: String) -> Result<(), String> {
+    async fn send_trial(&self, subject: &str, destination: String) -> Result<(), String> {
         let mut headers = HeaderMap::new();
-        headers.insert("Nats-Trace-Dest", traced_to.as_str());
+        headers.insert("Nats-Trace-Dest", destination.as_str());
         headers.insert("Nats-Trace-Only", "true");
         let sent = self.client.publish_with_headers(subject.to_owned(), headers, Bytes::from_static(b"{}")).await;
         sent.map_err(|e| e.to_string())?;
         self.client.flush().await.map_err(|e| e.to_string())
     }
 
-    /// The durable of the inbox as the daemon would find it now. `position` is what the database has recorded.
+    /// Checks the inbox's durable consumer as the daemon would at startup. `position` is the one recorded in the
+    /// database.
     ///
     /// # Errors
-    /// The stream or the consumer cannot be read, in words.
+    /// Fails if the stream or the consumer cannot be read.
     pub async fn durable(&self, settings: PullSettings, position: Option<&Position>) -> Result<DurableExam, NotRead> {
         let settings = Arc::new(settings);
         let durable = Durable::new(self.client.clone(), self.denials.clone(), &settings);
@@ -183,7 +189,7 @@ impl Inspector {
         let consumer = durable.info().await?;
         let plan = match consume_plan::plan(&settings.inbox, &settings.source, &stream, position, consumer.as_ref()) {
             Ok(plan) => plan,
-            Err(refusal) => return Ok(DurableExam::Refused(refusal)),
+            Err(reason) => return Ok(DurableExam::Refused(reason)),
         };
         let Some(consumer) = consumer else {
             return Ok(match usize::try_from(stream.config.max_consumers) {
@@ -207,30 +213,30 @@ impl Inspector {
         })
     }
 
-    /// Sequence and message id of the stream's newest messages, at most `count`.
+    /// Returns the sequence and message ID of up to `count` of the newest messages.
     ///
     /// # Errors
-    /// The stream cannot be read back, in words.
+    /// Fails if the stream cannot be read.
     pub async fn newest(&self, settings: &Settings, last_seq: u64, count: u64) -> Result<Vec<(u64, String)>, NotRead> {
         let from = last_seq.saturating_sub(count).saturating_add(1).max(1);
         let reader = Reader::open(Arc::new(self.api(settings)), self.nats.clone()).await?;
         let mut newest = Vec::new();
-        let each =
+        let on_entry =
             |Entry { message, .. }| newest.extend(msg_id(&message).map(|id| (message.stream_seq, id.to_owned())));
-        reader.scan(from..=last_seq, each).await?;
+        reader.scan(from..=last_seq, on_entry).await?;
         newest.sort_unstable();
         Ok(newest)
     }
 }
 
-/// See [`StreamExam::partial_interest`]. Also `None` if this user may not list the consumers.
+/// Computes [`StreamDiagnostics::partial_interest`]. Also returns `None` if this user may not list the consumers.
 async fn partial_interest(api: &Api, info: &StreamInfo, settings: &Settings) -> Option<Vec<String>> {
     #[derive(Deserialize)]
     struct Page {
         total: usize,
         consumers: Vec<ConsumerFacts>,
     }
-    // filters apply to transformed subjects, which the relay's template does not describe
+    // Filters apply to transformed subjects, which the relay's template does not describe.
     if !info.lives_by_interest() || info.state.consumer_count == 0 || info.config.subject_transform.is_some() {
         return None;
     }
@@ -251,7 +257,8 @@ async fn partial_interest(api: &Api, info: &StreamInfo, settings: &Settings) -> 
     }
 }
 
-/// See [`StreamExam::republished_to`]. `None` if there are none, or if this user may not list the streams.
+/// Computes [`StreamDiagnostics::republished_to`]. Returns `None` if there are none or this user may not list the
+/// streams.
 async fn republished_to(api: &Api, info: &StreamInfo) -> Option<Vec<String>> {
     #[derive(Deserialize)]
     struct Names {
@@ -259,7 +266,7 @@ async fn republished_to(api: &Api, info: &StreamInfo) -> Option<Vec<String>> {
     }
     const WHAT: &str = "STREAM.NAMES";
     let destination = info.config.republish.as_ref()?["dest"].as_str()?;
-    // `$1` and `{{wildcard(1)}}` stand for tokens of the original subject
+    // `$1` and `{{wildcard(1)}}` are replaced with tokens of the original subject.
     let is_variable =
         |token: &str| token.contains("{{") || token.strip_prefix('$').is_some_and(|n| n.parse::<u8>().is_ok());
     let tokens: Vec<&str> = destination.split('.').map(|token| if is_variable(token) { "*" } else { token }).collect();
@@ -268,22 +275,22 @@ async fn republished_to(api: &Api, info: &StreamInfo) -> Option<Vec<String>> {
     names.streams
 }
 
-/// How full the tightest limit is at which the stream refuses messages.
+/// Returns the used fraction of the tightest limit at which the stream rejects messages.
 fn used(info: &StreamInfo) -> Option<f64> {
     let (config, state) = (&info.config, &info.state);
-    let share = |is: u64, max: i64| (max > 0).then(|| is as f64 / max as f64);
-    let shares = [share(state.messages, config.max_msgs), share(state.bytes, config.max_bytes)];
-    if config.discard == "new" { shares.into_iter().flatten().reduce(f64::max) } else { None }
+    let fraction = |used: u64, max: i64| (max > 0).then(|| used as f64 / max as f64);
+    let fractions = [fraction(state.messages, config.max_msgs), fraction(state.bytes, config.max_bytes)];
+    if config.discard == "new" { fractions.into_iter().flatten().reduce(f64::max) } else { None }
 }
 
-/// The way of a trial message through clusters and leaf nodes. Its servers tell their parts in any order.
+/// Reconstructs the route of a test message from the trace events of its servers, which arrive in any order.
 struct Route<'a> {
     api: &'a Api,
-    /// Numbers of the servers that it was sent on to, as NATS gives them (`1.2`); the first server has none.
+    /// The hop IDs, such as `1.2`, of the servers that the message was forwarded to. The first server's ID is empty.
     sent_to: BTreeSet<String>,
     heard_of: BTreeSet<String>,
     here: bool,
-    /// Our stream has no consumer for the subject, and keeps only what has one.
+    /// Our stream has interest retention and no consumer for the subject.
     dropped: bool,
     copies: BTreeSet<String>,
     /// The last account that it crossed into.
@@ -304,18 +311,18 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// Takes what one server tells of the message: an event has `hop` where it went on to another server, and `stream` where
-    /// JetStream would have stored it.
+    /// Adds one server's trace. An event has `hop` if the message was forwarded, and `stream` if JetStream would have
+    /// stored it.
     fn add(&mut self, trace: &Value) {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         self.heard_of.insert(text(&trace["request"]["header"]["Nats-Trace-Hop"][0]));
         for event in trace["events"].as_array().into_iter().flatten() {
             self.sent_to.extend(event["hop"].as_str().map(str::to_owned));
-            // a service import or a stream export
+            // A service import or a stream export.
             if event["type"] == "si" || event["type"] == "se" {
                 self.account = Some(text(&event["acc"]));
             }
-            // a stream of another name refuses our events, because they name their stream
+            // Other streams reject our events because of their `Nats-Expected-Stream` header.
             if event["stream"] == self.api.stream {
                 let domain = text(&trace["server"]["domain"]);
                 if is_elsewhere(&self.api.domain, &domain) {

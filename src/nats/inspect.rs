@@ -1,4 +1,4 @@
-//! A command's connection: it looks at server and stream, and changes nothing.
+//! A read-only NATS connection for CLI commands.
 
 use std::sync::Arc;
 
@@ -9,44 +9,44 @@ use crate::nats::api::{Api, ApiFault};
 use crate::nats::connect::{self, Denials, DialError};
 use crate::nats::reader::Reader;
 
-/// A connection that was made once and is not made again.
+/// A connection for inspecting the server and its streams. It does not reconnect.
 pub struct Inspector {
     pub(super) client: Client,
     pub(super) nats: Nats,
     pub(super) denials: Denials,
 }
 
-/// The stream could not be read: a reason for people.
+/// The stream could not be read. Holds a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NotRead(pub String);
 
 impl From<ApiFault> for NotRead {
-    fn from(fault: ApiFault) -> Self {
-        Self(format!("the stream cannot be read: {fault}"))
+    fn from(error: ApiFault) -> Self {
+        Self(format!("the stream cannot be read: {error}"))
     }
 }
 
 impl Inspector {
-    /// Connects to the first address that answers.
+    /// Connects to the first address that responds.
     pub async fn connect(nats: &Nats) -> Result<Self, DialError> {
         let (client, events) = connect::dial(nats, "outboxd (command)").await?;
         Ok(Self { client, nats: nats.clone(), denials: events.denials })
     }
 
-    /// What the connected server says of itself.
+    /// Returns the INFO of the connected server.
     pub fn server(&self) -> ServerInfo {
         self.client.server_info()
     }
 
-    /// A reader of a stream, or `None` if there is no such stream.
+    /// Returns a reader for a stream, or `None` if the stream does not exist.
     pub(super) async fn reader(&self, stream: &str, domain: &str) -> Result<Option<Reader>, NotRead> {
         let api = Arc::new(Api::new(self.client.clone(), self.denials.clone(), domain, stream));
-        let info = api.find().await.map_err(|fault| NotRead(format!("stream {stream}: {fault}")))?;
+        let info = api.find().await.map_err(|error| NotRead(format!("stream {stream}: {error}")))?;
         Ok(info.map(|info| Reader::new(api, self.nats.clone(), info)))
     }
 
-    /// Whether the server has refused something to the user of this connection.
+    /// Returns whether the server has reported a permissions violation on this connection.
     pub fn is_denied(&self) -> bool {
         self.denials.any()
     }

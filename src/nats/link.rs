@@ -1,7 +1,7 @@
-//! The link of the relay: the thread whose connection is for publishing, and the state that everybody watches.
+//! The publishing thread and the connection state that it reports.
 //!
-//! While the configuration changes, two links exist: the new one takes over when it is connected, the old one finishes what
-//! it has in flight.
+//! Two workers exist during a reconfiguration. The new one takes over once it has connected and checked the stream, and
+//! the old one finishes its in-flight requests. Only the active worker can change the shared state.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,10 +22,10 @@ use crate::ports::{Clock, Link, Topology};
 use outboxd_core::event::Millis;
 use outboxd_core::relay::protocol_limits::ProtocolLimits;
 
-/// Told once how the first look of a link went that wants to take over.
+/// Receives the result of the first stream check of a worker that is trying to take over.
 pub(super) type FirstLook = oneshot::Sender<Result<(), String>>;
 
-/// What all links and outlets of one broker share.
+/// State shared by all workers and senders of one broker.
 pub(super) struct Shared {
     pub(super) link: watch::Sender<Link>,
     clock: Arc<dyn Clock>,
@@ -34,7 +34,7 @@ pub(super) struct Shared {
     slot: Mutex<Slot>,
 }
 
-/// Who speaks for the broker now.
+/// The active worker and the state that it has reported.
 #[derive(Default)]
 pub(super) struct Slot {
     owner: u64,
@@ -42,23 +42,23 @@ pub(super) struct Slot {
     pub(super) findings: Vec<Finding>,
     /// `None` while publishing works.
     outage: Option<Ongoing>,
-    /// Publishes that got no answer in time, since the start.
+    /// Publish requests that have timed out since startup.
     pub(super) expired: u64,
 }
 
-/// Publishing does not work, for whatever reasons, one after the other; or it is not proven yet that it does again.
+/// An outage, which may have several consecutive causes. It lasts until the recovery is confirmed.
 struct Ongoing {
     since: Millis,
-    /// Reasons that were told, each once. None: nobody has heard of it.
+    /// The messages logged so far, to avoid repeating them. Empty if the outage was never logged.
     told: Vec<String>,
-    /// Since when publishing is allowed again, to see whether anything is taken.
+    /// When publishing resumed on probation.
     trial: Option<Millis>,
 }
 
-/// Reason of a link that was told to end.
+/// The reason reported after a requested shutdown.
 pub(super) const STOPPED: &str = "stopped";
 
-/// Reasons for one outage that are told; further ones would be repetitions in other words.
+/// How many different reasons are logged for one outage. Further ones are unlikely to add information.
 const REASONS: usize = 8;
 
 impl Shared {
@@ -74,57 +74,60 @@ impl Shared {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands a command to the session that is connected now; `None` where there is none.
+    /// Sends a command to the current session. Returns `None` if there is none.
     pub(super) fn send(&self, command: Command) -> Option<()> {
         let session = self.slot().session.clone()?;
         session.send(command).ok()
     }
 
-    /// Wakes nobody where the link is as it was. The slot is locked meanwhile.
+    /// Updates the connection state, notifying watchers only if it has changed. The caller must hold the slot's lock.
     fn set(&self, link: Link) {
         if *self.link.borrow() != link {
             self.link.send_replace(link);
         }
     }
 
-    /// Publishing works, as is proven now. Tells it where something else was told, or where it is another stream.
-    fn works(&self, slot: &mut Slot, topology: &Topology, is_other: bool) {
-        let where_ = format!("stream {} of nats-server {}", topology.stream, topology.server_version);
+    /// Ends the outage, if any. Logs a message if the outage was logged or the target stream has changed.
+    fn works(&self, slot: &mut Slot, topology: &Topology, target_changed: bool) {
+        let destination = format!("stream {} of nats-server {}", topology.stream, topology.server_version);
         match slot.outage.take() {
             Some(Ongoing { since, told, trial }) if !told.is_empty() => {
                 let millis = trial.unwrap_or_else(|| self.clock.now()).saturating_sub(since);
                 let lasted = Duration::from_millis(u64::try_from(millis).unwrap_or(0));
                 let lasted = humantime::format_duration(lasted);
-                tracing::info!(target: "outboxd::nats", "publishing again after {lasted}, to {where_}");
+                tracing::info!(target: "outboxd::nats", "publishing again after {lasted}, to {destination}");
             }
-            None if !is_other => {}
-            Some(_) | None => tracing::info!(target: "outboxd::nats", "publishing to {where_}"),
+            None if !target_changed => {}
+            Some(_) | None => tracing::info!(target: "outboxd::nats", "publishing to {destination}"),
         }
     }
 }
 
-/// A session's voice: heard only while its link speaks for the broker.
+/// Reports a session's state. Reports are ignored unless the session's worker is the active one.
 #[derive(Clone)]
 pub(super) struct Owner {
     shared: Arc<Shared>,
     id: u64,
-    /// Of its connection.
+    /// The generation of the session's connection.
     pub(super) generation: u64,
     session: mpsc::UnboundedSender<Command>,
-    /// Until the first look of a link that wants to take over.
+    /// Present until the first stream check of a worker that is trying to take over.
     first: Arc<Mutex<Option<FirstLook>>>,
 }
 
 impl Owner {
-    /// Whether somebody waited for it: who no longer does has taken it for failed.
+    /// Sends the takeover result and returns whether it was received. A caller that has stopped waiting considers the
+    /// takeover failed.
     fn tell_first(&self, result: Result<(), String>) -> bool {
-        let first = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
-        first.is_some_and(|first| first.send(result).is_ok())
+        let takeover = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
+        takeover.is_some_and(|takeover| takeover.send(result).is_ok())
     }
 
-    /// Publishing can work. `on_trial`: the store refused the last time, or nothing was acked, and only a publish can tell
-    /// whether that is over. Until [`Owner::proven`] it is not.
-    pub(super) fn up(&self, seen: StreamView, on_trial: bool) {
+    /// Reports that publishing is possible.
+    ///
+    /// If `on_trial` is set, the stream last rejected messages or acked nothing, and only a publish can show whether it
+    /// has recovered. The outage then lasts until [`StateReporter::confirm_recovery`].
+    pub(super) fn up(&self, view: StreamView, on_trial: bool) {
         let mut slot = self.shared.slot();
         if slot.owner != self.id {
             if !self.tell_first(Ok(())) {
@@ -132,35 +135,35 @@ impl Owner {
             }
             slot.owner = self.id;
         }
-        if seen.made {
-            tracing::info!(target: "outboxd::nats", stream = %seen.topology.stream, "created the stream");
+        if view.made {
+            tracing::info!(target: "outboxd::nats", stream = %view.topology.stream, "created the stream");
         }
-        for finding in &seen.findings {
+        for finding in &view.findings {
             if !slot.findings.contains(finding) {
-                tracing::warn!(target: "outboxd::nats", stream = %seen.topology.stream, "{finding}");
+                tracing::warn!(target: "outboxd::nats", stream = %view.topology.stream, "{finding}");
             }
         }
         slot.session = Some(self.session.clone());
-        slot.findings = seen.findings;
-        if self.is_as_told(&seen.topology) {
+        slot.findings = view.findings;
+        if self.is_as_told(&view.topology) {
             return;
         }
-        let told = self.shared.link.borrow().clone();
-        let on_trial = if on_trial { told.outage() } else { None };
+        let previous = self.shared.link.borrow().clone();
+        let on_trial = if on_trial { previous.outage() } else { None };
         if on_trial.is_some()
             && let Some(outage) = &mut slot.outage
         {
             outage.trial.get_or_insert_with(|| self.shared.clock.now());
         } else {
-            let is_other = told.topology().is_none_or(|was| {
-                (&was.stream, &was.server_version) != (&seen.topology.stream, &seen.topology.server_version)
+            let target_changed = previous.topology().is_none_or(|old| {
+                (&old.stream, &old.server_version) != (&view.topology.stream, &view.topology.server_version)
             });
-            self.shared.works(&mut slot, &seen.topology, is_other);
+            self.shared.works(&mut slot, &view.topology, target_changed);
         }
-        self.shared.set(Link::Up { generation: self.generation, topology: Arc::new(seen.topology), on_trial });
+        self.shared.set(Link::Up { generation: self.generation, topology: Arc::new(view.topology), on_trial });
     }
 
-    /// Something was acked on trial, or nothing went wrong for long enough: the outage is over.
+    /// Ends the outage, because a message was acked or the probation passed without a failure.
     pub(super) fn proven(&self) {
         let mut slot = self.shared.slot();
         let link = self.shared.link.borrow().clone();
@@ -172,11 +175,11 @@ impl Owner {
         }
     }
 
-    /// A last sequence that has grown is no change of state: nobody needs to wake up for it.
-    fn is_as_told(&self, seen: &Topology) -> bool {
+    /// Returns whether the state is unchanged apart from the last sequence, which is not worth waking watchers for.
+    fn is_as_told(&self, view: &Topology) -> bool {
         match &*self.shared.link.borrow() {
             Link::Up { generation, topology, .. } if *generation == self.generation => {
-                Topology { last_seq: topology.last_seq, ..seen.clone() } == **topology
+                Topology { last_seq: topology.last_seq, ..view.clone() } == **topology
             }
             Link::Up { .. } | Link::Down { .. } | Link::Unusable { .. } => false,
         }
@@ -189,17 +192,17 @@ impl Owner {
         }
     }
 
-    /// There is a connection, but publishing cannot work.
+    /// Reports that the connection is up but publishing is impossible.
     pub(super) fn unusable(&self, reason: String) {
         self.fails(Some(self.session.clone()), reason);
     }
 
-    /// There is no connection, or it takes nothing more.
+    /// Reports that the connection is lost or accepts no more requests.
     pub(super) fn down(&self, reason: String) {
         self.fails(None, reason);
     }
 
-    /// Publishing does not work: the outage goes on, or one begins.
+    /// Starts or continues an outage.
     fn fails(&self, session: Option<mpsc::UnboundedSender<Command>>, reason: String) {
         let mut slot = self.shared.slot();
         if slot.owner != self.id {
@@ -208,7 +211,7 @@ impl Owner {
         }
         slot.session = session;
         let line = match slot.session {
-            Some(_) => format!("nats is connected, but publishing cannot work: {reason}"),
+            Some(_) => format!("nats is connected, but publishing is not possible: {reason}"),
             None => format!("nats is not connected: {reason}"),
         };
         let now = self.shared.clock.now();
@@ -234,15 +237,17 @@ impl Owner {
     }
 }
 
-/// A running link thread. Dropped it ends at once, unless it was retired.
+/// A handle to a publishing thread. Dropping it aborts the thread unless it is draining.
 pub(super) struct LinkThread {
     pub(super) settings: Arc<Settings>,
     stop: Stop,
 }
 
 impl LinkThread {
-    /// Starts a link that speaks for the broker at once. One with `first` takes over with its first good look at the stream,
-    /// or tells why it cannot, to be dropped then.
+    /// Spawns a worker.
+    ///
+    /// Without `first`, it becomes active immediately. Otherwise it takes over after its first successful stream check,
+    /// or sends the reason for its failure and must then be dropped.
     pub(super) fn start(shared: &Arc<Shared>, settings: Arc<Settings>, first: Option<FirstLook>) -> io::Result<Self> {
         let id = shared.next_owner.fetch_add(1, Ordering::Relaxed);
         if first.is_none() {
@@ -254,20 +259,21 @@ impl LinkThread {
         let (session, _) = mpsc::unbounded_channel();
         let first = Arc::new(Mutex::new(first));
         let owner = Owner { shared: shared.clone(), id, generation: 0, session, first };
-        let mut link = Publishing { owner, settings, retire: stop.finish.clone(), limits: ProtocolLimits::default() };
+        let mut handler =
+            Publishing { owner, settings, retire: stop.finish.clone(), limits: ProtocolLimits::default() };
         std::thread::Builder::new().name("outboxd-nats".into()).spawn(move || {
-            connection::keep(&mut link, &stop, None);
-            link.tell(STOPPED.into());
+            connection::keep(&mut handler, &stop, None);
+            handler.tell(STOPPED.into());
         })?;
         Ok(thread)
     }
 
-    /// Takes nothing more, finishes what is in flight, ends.
+    /// Stops accepting requests, finishes those in flight, and exits.
     pub(super) fn retire(&self) {
         self.stop.finish.cancel();
     }
 
-    /// Ends at once; what is in flight is reported as unknown.
+    /// Exits immediately. In-flight requests are reported as unknown.
     pub(super) fn stop(&self) {
         self.stop.now.cancel();
     }
@@ -281,9 +287,9 @@ impl Drop for LinkThread {
     }
 }
 
-/// What a link thread does with its connections.
+/// Runs a publish session on each connection of a worker.
 struct Publishing {
-    /// With the latest session.
+    /// The reporter for the latest session.
     owner: Owner,
     settings: Arc<Settings>,
     retire: CancellationToken,
@@ -295,7 +301,7 @@ impl Work for Publishing {
         (self.settings.nats.clone(), "outboxd".into())
     }
 
-    /// Other settings come with another link.
+    /// Never resolves, because new settings get a new worker.
     async fn changed(&self) {
         std::future::pending().await
     }

@@ -1,11 +1,13 @@
-//! Two relays that publish under one source: a copied machine, or a database that was copied and is in use twice.
+//! Detects two relays that publish under the same source, such as a cloned machine or a copied database.
 //!
-//! Their events have the same identity to consumers, so versions of an aggregate exist twice, and an inbox that skips its
-//! own events skips the other's too. Nobody notices from inside. So every relay that is at work says so now and then on a
-//! core subject of its source, and hears who else does. It is a courtesy: without the right to use that subject, or
-//! without a connection, nothing is said and nothing depends on it.
+//! Consumers cannot tell their events apart, so aggregate versions occur twice, and an inbox that skips its own events
+//! also skips the other relay's. Neither database shows the problem. Each active relay therefore announces itself
+//! periodically on a core NATS subject derived from its source, and listens for other relays.
 //!
-//! The connection is another one than the relay's: anybody may publish to that subject, also what ends the client.
+//! Detection is best effort. Without a connection or permission for the subject it does nothing, and nothing depends on
+//! it.
+//!
+//! It uses a separate connection, because any client can publish a message to that subject that terminates ours.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -22,58 +24,63 @@ use crate::nats::{JetStream, connect};
 use crate::ports::Link;
 use outboxd_core::subject;
 
-/// First tokens of the subject; the source follows as one token.
+/// The source is appended as one token.
 const SUBJECT: &str = "_OUTBOXD.relay.";
 
-/// Pause between two signs, and the short one after a start and after a stranger was heard, so that both know soon.
+/// The interval between announcements. The fast one applies after startup and after a new peer appears, so that both
+/// sides detect each other quickly.
 const PACE: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(2);
 const SOON_SIGNS: u32 = 4;
 
-/// Signs of a stranger before it counts: one may be the last of an owner that has just been relieved.
+/// How many announcements a peer must send before it is reported. A single one may come from a leader that was just
+/// replaced.
 const BELIEVED: u32 = 2;
 
-/// The server has refused the subject: it is not used again by this process.
+/// The server denied access to the subject, so this process stops using it.
 struct Forbidden;
 
-/// A relay at work, as it tells others.
+/// The message with which an active relay announces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sign {
-    /// Of the process; made at its start.
+    /// Identifies the process. Generated at startup.
     pub instance: String,
-    /// Name of its machine, for people.
+    /// The host name, for display.
     pub host: String,
 }
 
-/// Who was heard, by the instance: the host, how many signs, and when the last one came.
+/// The host, announcement count and last announcement time of each peer, by instance.
 #[derive(Debug, Default)]
 struct Heard(HashMap<String, (String, u32, Instant)>);
 
 impl Heard {
-    /// Whether this one is new. Anybody can send signs: of more than [`limits::SIGNS`] relays none is remembered.
-    fn note(&mut self, sign: Sign, now: Instant) -> bool {
-        if self.0.len() >= limits::SIGNS && !self.0.contains_key(&sign.instance) {
+    /// Records an announcement and returns whether the peer is new. Any client can send announcements, so the number of
+    /// tracked peers is limited.
+    fn note(&mut self, announcement: Sign, now: Instant) -> bool {
+        if self.0.len() >= limits::SIGNS && !self.0.contains_key(&announcement.instance) {
             return false;
         }
-        let (_, signs, last) = self.0.entry(sign.instance).or_insert((sign.host, 0, now));
-        (*signs, *last) = (signs.saturating_add(1), now);
-        *signs == 1
+        let (_, count, last) = self.0.entry(announcement.instance).or_insert((announcement.host, 0, now));
+        (*count, *last) = (count.saturating_add(1), now);
+        *count == 1
     }
 
-    /// The machine of another relay that is at work. Who stands by hears the owner of its own database, and forgets it: it
-    /// may be gone a moment later.
+    /// Returns the host of another active relay, if there is one.
+    ///
+    /// A standby forgets all peers, because it receives the announcements of its own database's leader, which it may
+    /// replace at any moment.
     fn other(&mut self, now: Instant, active: bool) -> Option<String> {
         self.0.retain(|_, (_, _, last)| active && now - *last < PACE * 3);
-        self.0.values().find(|(_, signs, _)| *signs >= BELIEVED).map(|(host, _, _)| host.clone())
+        self.0.values().find(|(_, count, _)| *count >= BELIEVED).map(|(host, _, _)| host.clone())
     }
 }
 
-/// Says that we relay for `source` while `active` is true, and reports another one that does, or that it is gone. Ends
-/// with `stop`.
+/// Announces this relay while `active` returns true, and calls `report` with the host of any other relay for `source`.
+/// Runs until `stop` is cancelled.
 pub async fn attend(
     broker: &JetStream,
     source: &str,
-    me: Sign,
+    own: Sign,
     active: impl Fn() -> bool,
     report: impl Fn(Option<String>),
     stop: CancellationToken,
@@ -82,9 +89,9 @@ pub async fn attend(
     let mut subject = SUBJECT.to_owned();
     subject::encode_token(source, &mut subject);
     let rounds = async {
-        // with the relay's link away there is nobody to talk to
+        // Do not try to connect while the relay itself is disconnected.
         while link.wait_for(Link::is_connected).await.is_ok() {
-            if let Err(Forbidden) = on_connection(&broker.nats(), &subject, &me, &active, &report).await {
+            if let Err(Forbidden) = on_connection(&broker.nats(), &subject, &own, &active, &report).await {
                 return;
             }
             sleep(SOON).await;
@@ -93,36 +100,36 @@ pub async fn attend(
     stop.run_until_cancelled(rounds).await;
 }
 
-/// Does so on one connection, until it ends.
+/// Announces and listens on one connection until it is closed.
 async fn on_connection(
     nats: &Nats,
     subject: &str,
-    me: &Sign,
+    own: &Sign,
     active: &impl Fn() -> bool,
     report: &impl Fn(Option<String>),
 ) -> Result<(), Forbidden> {
     let Ok((client, mut events)) = connect::dial_for_signs(nats, "outboxd presence").await else { return Ok(()) };
     let mut forbidden = std::pin::pin!(events.denials.watch(subject));
-    let (Ok(sign), Ok(mut others)) = (serde_json::to_vec(me), client.subscribe(subject.to_owned()).await) else {
+    let (Ok(payload), Ok(mut others)) = (serde_json::to_vec(own), client.subscribe(subject.to_owned()).await) else {
         return Ok(());
     };
-    let (mut heard, mut soon) = (Heard::default(), SOON_SIGNS);
+    let (mut peers, mut fast_rounds) = (Heard::default(), SOON_SIGNS);
     loop {
         if active() {
-            // a queue that is full while the link is down would hold us for ever
-            let said = timeout(SOON, client.publish(subject.to_owned(), sign.clone().into())).await;
-            if !matches!(said, Ok(Ok(()))) {
+            // If the client's queue fills up during an outage, the publish would block forever.
+            let sent = timeout(SOON, client.publish(subject.to_owned(), payload.clone().into())).await;
+            if !matches!(sent, Ok(Ok(()))) {
                 return Ok(());
             }
         }
-        soon = soon.saturating_sub(1);
-        let until = Instant::now() + if soon > 0 { SOON } else { PACE };
+        fast_rounds = fast_rounds.saturating_sub(1);
+        let until = Instant::now() + if fast_rounds > 0 { SOON } else { PACE };
         loop {
             tokio::select! {
                 message = others.next() => {
                     let Some(message) = message else { return Ok(()) };
-                    if other(&message.payload, me).is_some_and(|other| heard.note(other, Instant::now())) {
-                        soon = SOON_SIGNS;
+                    if other(&message.payload, own).is_some_and(|other| peers.note(other, Instant::now())) {
+                        fast_rounds = SOON_SIGNS;
                         break;
                     }
                 }
@@ -135,54 +142,57 @@ async fn on_connection(
                 () = sleep_until(until) => break,
             }
         }
-        report(heard.other(Instant::now(), active()));
+        report(peers.other(Instant::now(), active()));
     }
 }
 
-/// The sign of another relay.
-fn other(payload: &[u8], me: &Sign) -> Option<Sign> {
+/// Parses an announcement, ignoring our own.
+fn other(payload: &[u8], own: &Sign) -> Option<Sign> {
     if payload.len() > limits::SIGN {
         return None;
     }
-    serde_json::from_slice(payload).ok().filter(|other: &Sign| other.instance != me.instance)
+    serde_json::from_slice(payload).ok().filter(|other: &Sign| other.instance != own.instance)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn sign(instance: &str) -> Sign {
+    fn announcement(instance: &str) -> Sign {
         Sign { instance: instance.into(), host: "edge-7".into() }
     }
 
     #[test]
-    fn a_stranger_counts_from_its_second_sign_and_is_forgotten_when_it_is_silent() {
-        let (mut heard, start) = (Heard::default(), Instant::now());
-        assert!(heard.note(sign("a"), start));
-        assert_eq!(heard.other(start, true), None);
-        assert!(!heard.note(sign("a"), start + SOON));
-        assert_eq!(heard.other(start + SOON, true).as_deref(), Some("edge-7"));
-        assert_eq!(heard.other(start + PACE * 4, true), None);
+    fn peer_is_reported_after_two_announcements_and_expires() {
+        let (mut peers, start) = (Heard::default(), Instant::now());
+        assert!(peers.note(announcement("a"), start));
+        assert_eq!(peers.other(start, true), None);
+        assert!(!peers.note(announcement("a"), start + SOON));
+        assert_eq!(peers.other(start + SOON, true).as_deref(), Some("edge-7"));
+        assert_eq!(peers.other(start + PACE * 4, true), None);
     }
 
     #[test]
-    fn the_owner_before_is_no_stranger_to_the_standby_that_takes_over() {
-        let (mut heard, now) = (Heard::default(), Instant::now());
+    fn previous_leader_is_not_reported_after_failover() {
+        let (mut peers, now) = (Heard::default(), Instant::now());
         for _ in 0..BELIEVED {
-            heard.note(sign("owner"), now);
+            peers.note(announcement("owner"), now);
         }
-        assert_eq!(heard.other(now, false), None);
-        assert_eq!(heard.other(now + SOON, true), None, "it was relieved");
+        assert_eq!(peers.other(now, false), None);
+        assert_eq!(peers.other(now + SOON, true), None, "the leader was replaced");
     }
 
     #[test]
-    fn strangers_are_remembered_up_to_a_number_and_long_signs_not_at_all() {
-        let (mut heard, now) = (Heard::default(), Instant::now());
-        let new = (0..100_000).filter(|n| heard.note(sign(&n.to_string()), now)).count();
-        assert_eq!((new, heard.0.len()), (limits::SIGNS, limits::SIGNS));
-        assert!(heard.other(now + PACE * 4, true).is_none() && heard.note(sign("later"), now + PACE * 4), "room again");
+    fn peer_count_and_announcement_size_are_limited() {
+        let (mut peers, now) = (Heard::default(), Instant::now());
+        let new = (0..100_000).filter(|n| peers.note(announcement(&n.to_string()), now)).count();
+        assert_eq!((new, peers.0.len()), (limits::SIGNS, limits::SIGNS));
+        assert!(
+            peers.other(now + PACE * 4, true).is_none() && peers.note(announcement("later"), now + PACE * 4),
+            "expired peers free their slots"
+        );
         let payload = |host: &str| serde_json::to_vec(&Sign { instance: "a".into(), host: host.into() }).unwrap();
-        assert!(other(&payload(&"h".repeat(255)), &sign("b")).is_some(), "the longest name of a host");
-        assert!(other(&payload(&"h".repeat(limits::SIGN)), &sign("b")).is_none());
+        assert!(other(&payload(&"h".repeat(255)), &announcement("b")).is_some(), "the longest valid host name");
+        assert!(other(&payload(&"h".repeat(limits::SIGN)), &announcement("b")).is_none());
     }
 }

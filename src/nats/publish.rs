@@ -1,9 +1,13 @@
-//! What is on its way: shipments that wait for the client, publishes that wait for their ack, reports that go home.
+//! The publish pipeline of one connection: queued requests, in-flight requests and their completions.
 //!
-//! Invariants: every ticket is reported exactly once: a [`Consignment`] or [`Dispatch`] that is dropped, for whatever
-//! reason, reports what it still holds. Ids of flights are never used twice on a connection, and the ack inbox belongs
-//! to one connection: a late ack finds nothing. At most [`RUNS`] atomic batches are taken at a time; what comes above is
-//! to be sent one by one, which is faster than waiting: the server stages each batch in files of its own.
+//! Invariants:
+//!
+//! - Every request is completed exactly once. Dropping a [`Submission`] or [`Pipeline`] completes the requests that it
+//!   still holds.
+//! - In-flight IDs are never reused on a connection, and each connection has its own ack inbox, so a late ack cannot
+//!   match another request.
+//! - At most [`MAX_ATOMIC_BATCHES`] atomic batches are accepted at a time. Further ones are rejected and sent as single
+//!   messages. That is faster than waiting, because the server stages each batch in separate files.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -28,17 +32,17 @@ use outboxd_core::relay::protocol_limits::{Limit, ProtocolLimits, WireSize};
 use outboxd_core::relay::stream::Messages;
 use outboxd_core::relay::under_way::UnderWay;
 
-/// Atomic batches in flight. The server takes 50 a stream, and other daemons may share it.
+/// The limit on atomic batches in flight. The server allows 50 per stream, which other daemons may share.
 const RUNS: usize = 24;
 
-/// Messages handed to the client at a time, before its own task gets the thread to write them.
+/// How many messages are passed to the client before yielding to its task, which writes them.
 const SLICE: usize = 64;
 
 /// The largest record of a file store in bytes. A record has the subject, the headers, the body and [`RECORD_OVERHEAD`].
 pub(super) const FILE_STORE_RECORD: usize = 32 << 20;
 const RECORD_OVERHEAD: usize = 34;
 
-/// Shipments of one outlet; what is not taken out is reported as not sent.
+/// Publish requests from one sender. Those that remain when it is dropped are reported as not sent.
 pub(super) struct Consignment {
     pub(super) sink: ReportSink,
     pub(super) shipments: std::vec::IntoIter<Shipment>,
@@ -54,30 +58,30 @@ impl Drop for Consignment {
     }
 }
 
-/// What a duplicate is compared with.
+/// The parts of a sent message that are needed to compare it with a stored one.
 #[derive(Clone, Debug)]
 pub(super) struct Kept {
     pub(super) head: Head,
     pub(super) event: Bytes,
 }
 
-/// A shipment that the client has not taken whole yet.
+/// A request whose messages have not all been passed to the client.
 struct Parcel {
     sink: ReportSink,
     ticket: u64,
     messages: <Messages as IntoIterator>::IntoIter,
-    /// Messages that it began with.
+    /// The total number of messages.
     count: usize,
-    /// The name of its atomic batch, where it is a run.
+    /// The ID of the atomic batch, if the request has more than one message.
     batch_id: Option<String>,
-    /// The largest sizes among the messages that the client has taken.
+    /// The largest sizes among the messages passed to the client so far.
     size: WireSize,
     expires: Instant,
 }
 
 impl Parcel {
-    /// One of its messages is at fault. Nothing of a run is stored without its commit, so each is sent by itself and only
-    /// the faulty one pays.
+    /// Returns the result for a request with an invalid message. An uncommitted batch stores nothing, so its messages
+    /// are retried singly and only the invalid one fails.
     fn fault(&self, detail: String) -> Outcome {
         match self.batch_id {
             Some(_) => Outcome::RunRefused,
@@ -85,39 +89,40 @@ impl Parcel {
         }
     }
 
-    /// One of its messages exceeds a limit of the server. A single message fails only after the limit is confirmed.
+    /// Returns the result for a request with a message above a server limit. A single message fails only after the
+    /// limit is confirmed.
     fn oversized(&self, detail: String) -> Handed {
         if self.count == 1 { Handed::Oversized(self.fault(detail)) } else { Handed::Refused(self.fault(detail)) }
     }
 }
 
-/// A publish that waits for its ack.
+/// A request that is waiting for its ack.
 pub(super) struct Flight {
     sink: ReportSink,
     ticket: u64,
-    /// The order of sending is the order of expiry.
+    /// Requests expire in the order in which they were sent.
     expires: Instant,
-    /// The last message of a run.
+    /// The message, or the last message of a batch.
     pub(super) kept: Kept,
-    /// Messages: 1, or the length of the run.
+    /// The number of messages.
     pub(super) count: usize,
     /// The largest sizes among its messages.
     pub(super) size: WireSize,
-    /// What was seen that is no answer yet: told if none comes.
+    /// What arrived instead of a valid ack. Included in the error if the request times out.
     pub(super) note: Option<String>,
-    /// Answers that were looked into, because they could not be believed as they were.
+    /// How many acks for this request have required reading the stream.
     pub(super) doubtful: u32,
 }
 
-/// Everything on its way over one connection.
+/// All unfinished publish requests of one connection.
 pub(super) struct Dispatch {
-    /// `_INBOX.xyz.`: a flight's id follows.
+    /// The prefix of reply subjects, such as `_INBOX.xyz.`. The in-flight ID is appended.
     inbox: String,
     stream: Arc<str>,
     /// The line that names the stream, with its end.
     stream_line: String,
     ack_wait: Duration,
-    /// Messages ever sent, and of these the ones that were reported.
+    /// The number of messages sent, and how many of those have completed.
     sent: u64,
     settled: u64,
     singles: VecDeque<Parcel>,
@@ -127,25 +132,25 @@ pub(super) struct Dispatch {
     pub(super) limits: ProtocolLimits,
     /// The largest sizes that were stored over this connection.
     largest_stored: WireSize,
-    /// Not sent because of a limit that may have been raised since: see [`Dispatch::settle_oversized`].
+    /// Requests held back by a limit that may have been raised. See [`Pipeline::resolve_oversized`].
     oversized: Vec<(ReportSink, Landed)>,
-    /// The latest flight that was stored just now.
+    /// The highest in-flight ID that was acked as newly stored.
     stored: u64,
-    /// The reports of this turn.
+    /// The completions of the current turn, grouped by sender.
     home: Vec<(ReportSink, Vec<Landed>)>,
 }
 
-/// What becomes of a ticket.
+/// A request ID and its result.
 type Landed = (u64, Outcome);
 
-/// How far [`Dispatch::pump`] came.
+/// Why [`Pipeline::send_queued`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pumped {
-    /// Nothing more can go now.
+    /// Nothing more can be sent at the moment.
     Idle,
-    /// A slice went; there is more.
+    /// The limit for one turn was reached, and more may be queued.
     More,
-    /// The client's queue is full; the task is woken when there is room.
+    /// The client's queue is full. The task is woken when there is space.
     Full,
 }
 
@@ -184,80 +189,81 @@ impl Dispatch {
         self.settled
     }
 
-    /// Takes shipments over; they are sent by [`Dispatch::pump`].
-    pub(super) fn accept(&mut self, mut consignment: Consignment, now: Instant) {
+    /// Queues requests for [`Pipeline::send_queued`].
+    pub(super) fn accept(&mut self, mut submission: Consignment, now: Instant) {
         let expires = now + self.ack_wait;
-        for Shipment { ticket, messages } in consignment.shipments.by_ref() {
+        for Shipment { ticket, messages } in submission.shipments.by_ref() {
             let count = messages.len();
-            let is_run = count > 1;
-            if is_run && self.runs_flying + self.runs.len() >= RUNS {
-                push(&mut self.home, &consignment.sink, (ticket, Outcome::RunRefused));
+            let is_batch = count > 1;
+            if is_batch && self.runs_flying + self.runs.len() >= RUNS {
+                push(&mut self.home, &submission.sink, (ticket, Outcome::RunRefused));
                 continue;
             }
-            let queue = if is_run { &mut self.runs } else { &mut self.singles };
+            let queue = if is_batch { &mut self.runs } else { &mut self.singles };
             queue.push_back(Parcel {
-                sink: consignment.sink.clone(),
+                sink: submission.sink.clone(),
                 ticket,
                 messages: messages.into_iter(),
                 count,
-                batch_id: is_run.then(batch_id),
+                batch_id: is_batch.then(batch_id),
                 size: WireSize::default(),
                 expires,
             });
         }
     }
 
-    /// Hands up to a slice of messages to the client, single ones first come first served, runs within their ceiling.
+    /// Passes up to [`MESSAGES_PER_TURN`] messages to the client. Single messages and batches are each sent in FIFO
+    /// order.
     pub(super) fn pump(&mut self, client: &mut Client, cx: &mut Context<'_>, now: Instant) -> Pumped {
         for _ in 0..SLICE {
-            let run_goes_on = self.runs.front().is_some_and(|parcel| parcel.messages.len() < parcel.count);
-            let run_may_start = self.runs_flying < RUNS && !self.runs.is_empty();
-            // a run that has begun goes on; new ones take turns with single messages
-            let from_runs = run_goes_on
-                || (run_may_start && (self.singles.is_empty() || self.flights.next_number().is_multiple_of(2)));
-            let queue = if from_runs { &mut self.runs } else { &mut self.singles };
-            let Some(mut parcel) = queue.pop_front() else { return Pumped::Idle };
+            let batch_started = self.runs.front().is_some_and(|request| request.messages.len() < request.count);
+            let batch_may_start = self.runs_flying < RUNS && !self.runs.is_empty();
+            // A batch that has started is finished first. New batches alternate with single messages.
+            let from_batches = batch_started
+                || (batch_may_start && (self.singles.is_empty() || self.flights.next_number().is_multiple_of(2)));
+            let queue = if from_batches { &mut self.runs } else { &mut self.singles };
+            let Some(mut request) = queue.pop_front() else { return Pumped::Idle };
             let Poll::Ready(ready) = Pin::new(&mut *client).poll_ready(cx) else {
-                queue.push_front(parcel);
+                queue.push_front(request);
                 return Pumped::Full;
             };
-            let handed = match ready {
-                Ok(()) => self.send_next(&mut parcel, client, now),
+            let result = match ready {
+                Ok(()) => self.send_next(&mut request, client, now),
                 Err(_) => Handed::Refused(Outcome::NotSent),
             };
-            match handed {
-                Handed::Done if parcel.messages.len() == 0 => {}
-                Handed::Done => self.runs.push_front(parcel),
-                Handed::Refused(outcome) => push(&mut self.home, &parcel.sink, (parcel.ticket, outcome)),
-                Handed::Oversized(outcome) => self.oversized.push((parcel.sink, (parcel.ticket, outcome))),
+            match result {
+                Handed::Done if request.messages.len() == 0 => {}
+                Handed::Done => self.runs.push_front(request),
+                Handed::Refused(outcome) => push(&mut self.home, &request.sink, (request.ticket, outcome)),
+                Handed::Oversized(outcome) => self.oversized.push((request.sink, (request.ticket, outcome))),
             }
         }
         Pumped::More
     }
 
-    /// Sends the next message of a parcel; with the last one it becomes a flight.
-    fn send_next(&mut self, parcel: &mut Parcel, client: &mut Client, now: Instant) -> Handed {
-        let Some(Message { head, payload, event }) = parcel.messages.next() else { return Handed::Done };
-        let last = parcel.messages.len() == 0;
+    /// Sends the next message of a request. After the last one, the request is in flight.
+    fn send_next(&mut self, request: &mut Parcel, client: &mut Client, now: Instant) -> Handed {
+        let Some(Message { head, payload, event }) = request.messages.next() else { return Handed::Done };
+        let last = request.messages.len() == 0;
         let id = self.flights.next_number();
-        let (header_bytes, headers) = match self.headers(&head, parcel).and_then(|b| Ok((b.wire_len(), b.into_map()?)))
+        let (header_bytes, headers) = match self.headers(&head, request).and_then(|b| Ok((b.wire_len(), b.into_map()?)))
         {
             Ok(headers) => headers,
-            Err(detail) => return Handed::Refused(parcel.fault(detail)),
+            Err(detail) => return Handed::Refused(request.fault(detail)),
         };
         let kept = Kept { head, event };
         let subject = kept.head.subject();
         if subject.is_empty() || !all_bytes(subject, |b| b != b' ' && !b.is_ascii_control()) {
             let detail = format!("illegal subject {subject:?}");
-            return Handed::Refused(parcel.fault(detail));
+            return Handed::Refused(request.fault(detail));
         }
         let reply = last.then(|| [self.inbox.as_str(), itoa::Buffer::new().format(id)].concat());
         let size = WireSize::new(subject, reply.as_deref(), header_bytes, payload.len());
         if let Some(detail) = self.limits.violation(size) {
-            return parcel.oversized(detail);
+            return request.oversized(detail);
         }
-        // The server stages a batch before it stores it. Sent by itself, such a message gets a plain refusal.
-        if parcel.count > 1 && subject.len() + size.payload + RECORD_OVERHEAD > FILE_STORE_RECORD {
+        // The server stages a batch before storing it. Sent singly, such a message gets an ordinary rejection.
+        if request.count > 1 && subject.len() + size.payload + RECORD_OVERHEAD > FILE_STORE_RECORD {
             return Handed::Refused(Outcome::RunRefused);
         }
         let outbound =
@@ -265,32 +271,32 @@ impl Dispatch {
         if let Err(error) = Pin::new(client).start_send(outbound) {
             let detail = detail(&error);
             return match error.kind() {
-                // checked against the server's max_payload, headers included: the server would drop the connection
+                // The client checks `max_payload`, including headers, because the server would close the connection.
                 PublishErrorKind::MaxPayloadExceeded => {
-                    parcel.oversized(format!("too large for the max_payload of the server: {detail}"))
+                    request.oversized(format!("too large for the max_payload of the server: {detail}"))
                 }
-                PublishErrorKind::InvalidSubject => Handed::Refused(parcel.fault(detail)),
-                // the client's task is gone: nothing was queued
+                PublishErrorKind::InvalidSubject => Handed::Refused(request.fault(detail)),
+                // The client's task has exited, so nothing was queued.
                 PublishErrorKind::Send => Handed::Refused(Outcome::NotSent),
             };
         }
-        parcel.size = parcel.size.max(size);
+        request.size = request.size.max(size);
         if last {
-            let (count, size) = (parcel.count, parcel.size);
+            let (count, size) = (request.count, request.size);
             self.runs_flying += usize::from(count > 1);
             self.sent += count as u64;
-            let (sink, ticket, expires) = (parcel.sink.clone(), parcel.ticket, now + self.ack_wait);
+            let (sink, ticket, expires) = (request.sink.clone(), request.ticket, now + self.ack_wait);
             self.flights.add(Flight { sink, ticket, expires, kept, count, size, note: None, doubtful: 0 });
         }
         Handed::Done
     }
 
-    /// Messages wait for the word whether the limit that they exceed still holds.
+    /// Returns whether any requests are waiting for a size limit to be confirmed.
     pub(super) fn has_oversized(&self) -> bool {
         !self.oversized.is_empty()
     }
 
-    /// Reports what was too large: as refused, or as not sent where the limit is another one by now.
+    /// Completes the oversized requests: as rejected if the limit still holds, and otherwise as not sent.
     pub(super) fn settle_oversized(&mut self, still_holds: bool) {
         for (sink, (ticket, outcome)) in std::mem::take(&mut self.oversized) {
             push(&mut self.home, &sink, (ticket, if still_holds { outcome } else { Outcome::NotSent }));
@@ -299,13 +305,13 @@ impl Dispatch {
 
     /// The whole header block of the message that was taken from a parcel last: its id, the stream that must take it, its
     /// place in a run, its own lines.
-    fn headers(&self, head: &Head, parcel: &Parcel) -> Result<Block, String> {
+    fn headers(&self, head: &Head, request: &Parcel) -> Result<Block, String> {
         let mut block = Block::new(NATS_MESSAGE_ID, head.msg_id(), self.stream_line.len() + head.lines().len())?;
         block.lines(&self.stream_line);
-        if let Some(batch_id) = &parcel.batch_id {
-            let left = parcel.messages.len();
+        if let Some(batch_id) = &request.batch_id {
+            let left = request.messages.len();
             block.line(BATCH_ID, batch_id);
-            block.line(BATCH_SEQUENCE, &(parcel.count - left).to_string());
+            block.line(BATCH_SEQUENCE, &(request.count - left).to_string());
             if left == 0 {
                 block.line(BATCH_COMMIT, "1");
             }
@@ -314,7 +320,7 @@ impl Dispatch {
         Ok(block)
     }
 
-    /// The id of the flight that a reply belongs to.
+    /// Returns the in-flight ID in a reply subject.
     pub(super) fn id_of(&self, reply: &str) -> Option<u64> {
         reply.strip_prefix(self.inbox.as_str())?.parse().ok()
     }
@@ -323,43 +329,44 @@ impl Dispatch {
         self.flights.get_mut(id)
     }
 
-    /// Ends a flight with its outcome; nothing happens where it has ended before.
+    /// Completes an in-flight request. Does nothing if it has already completed.
     pub(super) fn land(&mut self, id: u64, outcome: Outcome) {
-        if let Some(flight) = self.flights.remove(id) {
-            // other answers overtake what the server has yet to store
+        if let Some(request) = self.flights.remove(id) {
+            // Only these acks arrive in order. Other replies can overtake messages that the server has yet to store.
             if let Outcome::Stored { duplicate: Duplicate::No, .. } = outcome {
                 self.stored = self.stored.max(id);
-                self.largest_stored = self.largest_stored.max(flight.size);
+                self.largest_stored = self.largest_stored.max(request.size);
             }
-            self.runs_flying -= usize::from(flight.count > 1);
-            self.settled += flight.count as u64;
-            push(&mut self.home, &flight.sink, (flight.ticket, outcome));
+            self.runs_flying -= usize::from(request.count > 1);
+            self.settled += request.count as u64;
+            push(&mut self.home, &request.sink, (request.ticket, outcome));
         }
     }
 
-    /// Ends every flight to this subject, to which we may not publish any more.
+    /// Completes all in-flight requests on a subject for which the server has denied permission.
     pub(super) fn land_forbidden(&mut self, subject: &str) {
-        let there = self.flights.iter().filter(|(_, flight)| flight.kept.head.subject() == subject);
-        let there: Vec<(u64, usize)> = there.map(|(id, flight)| (id, flight.count)).collect();
-        let alone = there.len() == 1;
-        for (id, count) in there {
-            let is_run = count > 1;
-            self.land(id, if is_run && alone { Outcome::RunRefused } else { codes::forbidden(subject, alone) });
+        let matching = self.flights.iter().filter(|(_, request)| request.kept.head.subject() == subject);
+        let matching: Vec<(u64, usize)> = matching.map(|(id, request)| (id, request.count)).collect();
+        let is_only = matching.len() == 1;
+        for (id, count) in matching {
+            let is_batch = count > 1;
+            self.land(id, if is_batch && is_only { Outcome::RunRefused } else { codes::forbidden(subject, is_only) });
         }
     }
 
-    /// Reports what got no answer in time; returns how many flights that were. `heard`: when the last message was stored.
-    pub(super) fn expire(&mut self, now: Instant, heard: Instant) -> usize {
+    /// Completes the requests that have timed out, and returns how many of them were in flight. `last_ack` is the time
+    /// of the latest ack.
+    pub(super) fn expire(&mut self, now: Instant, last_ack: Instant) -> usize {
         let mut expired = 0;
-        while let Some((_, id)) = self.first_expiry(heard).filter(|(at, _)| *at <= now) {
+        while let Some((_, id)) = self.first_expiry(last_ack).filter(|(at, _)| *at <= now) {
             expired += 1;
             let outcome = Outcome::Unknown { detail: self.silence(id) };
             self.land(id, outcome);
         }
         for queue in [&mut self.singles, &mut self.runs] {
-            // the client never took the last message of these: a run without its commit is not stored
-            while let Some(parcel) = queue.pop_front_if(|parcel| parcel.expires <= now) {
-                push(&mut self.home, &parcel.sink, (parcel.ticket, Outcome::NotSent));
+            // The last message of these requests was never sent, and an uncommitted batch is not stored.
+            while let Some(request) = queue.pop_front_if(|request| request.expires <= now) {
+                push(&mut self.home, &request.sink, (request.ticket, Outcome::NotSent));
             }
         }
         expired
@@ -373,42 +380,44 @@ impl Dispatch {
         }
     }
 
-    /// The first flight without an answer, and when that counts as missed. Messages are stored in the order of sending: where no
-    /// later one is, this one may still be in the queue of a slow line or disk, as long as others are stored.
-    fn first_expiry(&self, heard: Instant) -> Option<(Instant, u64)> {
+    /// Returns the deadline and ID of the oldest in-flight request.
+    ///
+    /// Messages are stored in the order in which they were sent. Unless a later one has been stored, this one may still
+    /// be queued behind a slow link or disk, so its deadline is extended while acks keep arriving.
+    fn first_expiry(&self, last_ack: Instant) -> Option<(Instant, u64)> {
         let (id, &Flight { expires: at, .. }) = self.flights.iter().next()?;
-        Some((if id < self.stored { at } else { at.max(heard + self.ack_wait) }, id))
+        Some((if id < self.stored { at } else { at.max(last_ack + self.ack_wait) }, id))
     }
 
-    /// When [`Dispatch::expire`] has something to do.
-    pub(super) fn next_expiry(&self, heard: Instant) -> Option<Instant> {
-        let first = self.first_expiry(heard).map(|(at, _)| at);
+    /// Returns when [`Pipeline::expire`] should be called next.
+    pub(super) fn next_expiry(&self, last_ack: Instant) -> Option<Instant> {
+        let first = self.first_expiry(last_ack).map(|(at, _)| at);
         let queues = [&self.singles, &self.runs].into_iter().filter_map(|q| q.front()).map(|p| p.expires);
         queues.chain(first).min()
     }
 
-    /// Nothing that waits for the client is sent any more.
+    /// Completes all queued requests as not sent.
     pub(super) fn give_back_unsent(&mut self) {
         self.settle_oversized(false);
-        for parcel in self.singles.drain(..).chain(self.runs.drain(..)) {
-            push(&mut self.home, &parcel.sink, (parcel.ticket, Outcome::NotSent));
+        for request in self.singles.drain(..).chain(self.runs.drain(..)) {
+            push(&mut self.home, &request.sink, (request.ticket, Outcome::NotSent));
         }
     }
 
-    /// The connection was lost, perhaps because of a message that is still unanswered. `named` is the limit in the server's
-    /// last error.
+    /// Records the sizes of unacked messages after a connection loss, since one of them may have caused it. `named` is
+    /// the limit in the server's last error.
     pub(super) fn suspect_unanswered(&mut self, named: Option<Limit>) {
-        let begun = self.runs.front().filter(|run| run.messages.len() < run.count).map(|run| run.size);
-        let unanswered: Vec<WireSize> = self.flights.iter().map(|(_, flight)| flight.size).chain(begun).collect();
+        let started = self.runs.front().filter(|batch| batch.messages.len() < batch.count).map(|batch| batch.size);
+        let unanswered: Vec<WireSize> = self.flights.iter().map(|(_, request)| request.size).chain(started).collect();
         self.limits.on_connection_lost(named, self.largest_stored, &unanswered);
     }
 
-    /// The connection is gone: what was sent may be stored or not.
-    pub(super) fn abandon(&mut self, why: &str) {
+    /// Completes all requests after the connection has closed. The results of in-flight requests are unknown.
+    pub(super) fn abandon(&mut self, reason: &str) {
         self.give_back_unsent();
-        for flight in self.flights.drain() {
-            let outcome = Outcome::Unknown { detail: format!("the connection was lost before the ack: {why}") };
-            push(&mut self.home, &flight.sink, (flight.ticket, outcome));
+        for request in self.flights.drain() {
+            let outcome = Outcome::Unknown { detail: format!("the connection was lost before the ack: {reason}") };
+            push(&mut self.home, &request.sink, (request.ticket, outcome));
         }
         self.runs_flying = 0;
         self.flush();
@@ -418,11 +427,11 @@ impl Dispatch {
         self.flights.is_empty() && self.singles.is_empty() && self.runs.is_empty() && self.oversized.is_empty()
     }
 
-    /// Sends the reports of this turn home, one group an outlet.
+    /// Delivers this turn's completions, with one call per sender.
     pub(super) fn flush(&mut self) {
-        for (sink, fates) in self.home.drain(..) {
+        for (sink, results) in self.home.drain(..) {
             let report = |(ticket, outcome)| Report { ticket, outcome, stream: self.stream.clone() };
-            sink(fates.into_iter().map(report).collect());
+            sink(results.into_iter().map(report).collect());
         }
     }
 }
@@ -433,19 +442,19 @@ impl Drop for Dispatch {
     }
 }
 
-fn push(home: &mut Vec<(ReportSink, Vec<Landed>)>, sink: &ReportSink, fate: Landed) {
-    match home.iter_mut().find(|(d, _)| Arc::ptr_eq(d, sink)) {
-        Some((_, fates)) => fates.push(fate),
-        None => home.push((sink.clone(), vec![fate])),
+fn push(completions: &mut Vec<(ReportSink, Vec<Landed>)>, sink: &ReportSink, completion: Landed) {
+    match completions.iter_mut().find(|(d, _)| Arc::ptr_eq(d, sink)) {
+        Some((_, results)) => results.push(completion),
+        None => completions.push((sink.clone(), vec![completion])),
     }
 }
 
-/// What the client says of a publish that it did not take. Its errors repeat their cause: the cause alone says it once.
+/// Returns the cause of a client error. The error's own message would repeat it.
 fn detail(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// A name that no other batch has: at most 64 characters are allowed.
+/// Returns a unique batch ID. The server allows at most 64 characters.
 fn batch_id() -> String {
     uuid::Uuid::now_v7().simple().to_string()
 }
@@ -458,24 +467,24 @@ mod tests {
 
     const WAIT: Duration = Duration::from_secs(5);
 
-    /// Flights to these subjects, and what is reported of them.
-    fn flying(subjects: &[&str], sent: Instant) -> (Dispatch, mpsc::UnboundedReceiver<Vec<Report>>) {
-        let (told, reports) = mpsc::unbounded_channel();
-        let sink: ReportSink = Arc::new(move |group| drop(told.send(group)));
-        let mut dispatch = Dispatch::new("_INBOX.a.".into(), "EVENTS", WAIT, ProtocolLimits::default());
+    /// Returns a pipeline with one in-flight request per subject, and the receiver of its completions.
+    fn in_flight(subjects: &[&str], sent: Instant) -> (Dispatch, mpsc::UnboundedReceiver<Vec<Report>>) {
+        let (sender, reports) = mpsc::unbounded_channel();
+        let sink: ReportSink = Arc::new(move |group| drop(sender.send(group)));
+        let mut pipeline = Dispatch::new("_INBOX.a.".into(), "EVENTS", WAIT, ProtocolLimits::default());
         for (ticket, subject) in (0..).zip(subjects) {
             let kept = Kept { head: Head::new(subject, "a:1", 0), event: Bytes::new() };
             let (sink, expires, size) = (sink.clone(), sent + WAIT, WireSize::default());
-            dispatch.flights.add(Flight { sink, ticket, expires, kept, count: 1, size, note: None, doubtful: 0 });
+            pipeline.flights.add(Flight { sink, ticket, expires, kept, count: 1, size, note: None, doubtful: 0 });
         }
-        (dispatch, reports)
+        (pipeline, reports)
     }
 
-    /// The classes of the refusals of flights to these subjects once `s` is forbidden.
+    /// Denies the subject `s` and returns the rejection class of each completed request.
     fn forbid(subjects: &[&'static str]) -> Vec<(u64, Class)> {
-        let (mut dispatch, mut reports) = flying(subjects, Instant::now());
-        dispatch.land_forbidden("s");
-        dispatch.flush();
+        let (mut pipeline, mut reports) = in_flight(subjects, Instant::now());
+        pipeline.land_forbidden("s");
+        pipeline.flush();
         let reports = reports.try_recv().expect("reported");
         let class = |report: Report| match report.outcome {
             Outcome::Refused { class, .. } => (report.ticket, class),
@@ -487,24 +496,24 @@ mod tests {
     }
 
     #[test]
-    fn a_forbidden_subject_says_for_sure_only_what_became_of_a_single_message() {
+    fn permission_error_is_conclusive_only_for_a_single_request() {
         assert_eq!(forbid(&["s", "t"]), [(0, Class::Subject)]);
         assert_eq!(forbid(&["s", "t", "s"]), [(0, Class::Forbidden), (2, Class::Forbidden)]);
     }
 
     #[test]
-    fn an_answer_is_missed_where_a_later_one_came_or_none_comes_any_more() {
-        let (begun, second) = (Instant::now(), Duration::from_secs(1));
-        let (mut dispatch, _reports) = flying(&["a", "b", "c", "d"], begun);
+    fn request_times_out_if_overtaken_or_if_acks_stop() {
+        let (started, second) = (Instant::now(), Duration::from_secs(1));
+        let (mut pipeline, _reports) = in_flight(&["a", "b", "c", "d"], started);
         let stored = || Outcome::Stored { stream_seq: 1, duplicate: Duplicate::No };
-        // a slow line: the others are still in its queue
-        dispatch.land(1, stored());
-        let (heard, late) = (begun + 4 * second, begun + 6 * second);
-        assert_eq!((dispatch.expire(late, heard), dispatch.next_expiry(heard)), (0, Some(heard + WAIT)));
-        // the answer to the second was lost
-        dispatch.land(3, stored());
-        assert_eq!((dispatch.next_expiry(late), dispatch.expire(late, late)), (Some(begun + WAIT), 1));
-        assert_eq!(dispatch.expire(late + WAIT, late), 1, "nothing is heard any more");
-        assert!(dispatch.is_empty());
+        // On a slow link, the other messages are still queued.
+        pipeline.land(1, stored());
+        let (last_ack, late) = (started + 4 * second, started + 6 * second);
+        assert_eq!((pipeline.expire(late, last_ack), pipeline.next_expiry(last_ack)), (0, Some(last_ack + WAIT)));
+        // The ack for the second request was lost.
+        pipeline.land(3, stored());
+        assert_eq!((pipeline.next_expiry(late), pipeline.expire(late, late)), (Some(started + WAIT), 1));
+        assert_eq!(pipeline.expire(late + WAIT, late), 1, "no more acks arrive");
+        assert!(pipeline.is_empty());
     }
 }

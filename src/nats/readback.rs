@@ -1,5 +1,7 @@
-//! Resolves uncertain outcomes by reading the stream: what a duplicate ack stands for, and whether a message whose ack was
-//! lost is stored. `outboxd_core::relay::search` decides what a lookup reads.
+//! Resolves uncertain publish results by reading the stream.
+//!
+//! [`compare_stored`] checks which message a duplicate ack refers to. [`look_up`] finds out whether a message whose ack
+//! was lost is stored. The `Search` state machine in `outboxd_core` decides what a lookup reads.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -24,34 +26,34 @@ const INDEX_IDLE: Duration = Duration::from_secs(600);
 /// If more messages than this remain to be read, the expected subjects are tried first.
 const LONG_SCAN: u64 = 20_000;
 
-/// Messages that are read under each expected subject.
+/// How many messages are read on each expected subject.
 const PER_SUBJECT: usize = 16;
 
 /// Upper bound of the headers that publishing adds to those of an event.
 const ADDED_HEADERS: usize = 512;
 
-/// What the lookups in one stream on one connection share.
+/// State shared by the lookups in one stream on one connection.
 #[derive(Debug, Default)]
 pub(super) struct LookupState {
-    /// With the time of its last use.
+    /// The cached index and the time of its last use.
     index: Mutex<Option<(Arc<Mutex<Index>>, Instant)>>,
     /// Held while a page is read into the index, so that concurrent lookups do not read it twice.
     turn: tokio::sync::Mutex<()>,
 }
 
 impl LookupState {
-    /// The highest sequence that a lookup has read.
+    /// Returns the highest sequence that a lookup has read.
     fn highest(&self) -> u64 {
         lock(&self.index).as_ref().map_or(0, |(index, _)| lock(index).highest())
     }
 
-    /// The index for a lookup: the current one if it is still valid, or else a new one.
-    fn index(&self, created: &str, was_truncated: bool, sought: &[Sought]) -> Arc<Mutex<Index>> {
+    /// Returns the cached index if it is still valid for these requests, or else a new one.
+    fn index(&self, created: &str, was_truncated: bool, requests: &[Sought]) -> Arc<Mutex<Index>> {
         let mut slot = lock(&self.index);
         let current = slot.take().filter(|(index, used)| {
-            !was_truncated && used.elapsed() < INDEX_IDLE && lock(index).serves(created, sought)
+            !was_truncated && used.elapsed() < INDEX_IDLE && lock(index).serves(created, requests)
         });
-        let index = current.map_or_else(|| Arc::new(Mutex::new(Index::new(created, sought))), |(index, _)| index);
+        let index = current.map_or_else(|| Arc::new(Mutex::new(Index::new(created, requests))), |(index, _)| index);
         slot.insert((index, Instant::now())).0.clone()
     }
 }
@@ -64,37 +66,38 @@ pub(super) async fn compare_stored(api: Arc<Api>, nats: Nats, seq: u64, sent: &K
     Ok(Compared::of(stored.as_ref().map(|stored| (msg_id(stored), &*stored.payload)), sent.head.msg_id(), &sent.event))
 }
 
-/// Looks for messages in the stream, within the time that a publisher can wait.
+/// Looks up messages in the stream, within the time that a publisher can wait.
 ///
-/// Messages that are stored after the lookup began are not waited for. The connection that could still deliver one is
-/// closed by then, or it is this one, whose commands the server takes in order; the duplicate window covers the rest.
-pub(super) async fn look_up(api: Arc<Api>, nats: Nats, sought: Vec<Sought>) -> Result<Found, Unreadable> {
+/// Messages stored after the lookup started are ignored. Any connection that could still deliver one is either closed
+/// by then or is this one, whose commands the server processes in order. The duplicate window covers the remaining
+/// cases.
+pub(super) async fn look_up(api: Arc<Api>, nats: Nats, requests: Vec<Sought>) -> Result<Found, Unreadable> {
     let stream = api.stream.as_str().into();
-    let places = search(api, nats, &sought, Some(LOOK_UP)).await.map_err(|fault| Unreadable(fault.to_string()))?;
+    let places = search(api, nats, &requests, Some(LOOK_UP)).await.map_err(|error| Unreadable(error.to_string()))?;
     Ok(Found { stream, places })
 }
 
-/// Returns where each sought message is stored, in order.
+/// Returns the lookup result for each request, in order.
 pub(super) async fn search(
     api: Arc<Api>,
     nats: Nats,
-    sought: &[Sought],
+    requests: &[Sought],
     limit: Option<Duration>,
 ) -> Result<Vec<Whereabouts>, ApiFault> {
-    if sought.is_empty() {
+    if requests.is_empty() {
         return Ok(Vec::new());
     }
     // Taken before STREAM.INFO, because a concurrent lookup may read beyond the end that it reports.
     let highest = api.lookups.highest();
     let reader = Reader::open(api, nats).await?;
     let (created, last) = (&reader.info.created, reader.info.state.last_seq);
-    let index = reader.api.lookups.index(created, last < highest, sought);
-    let mut search = Search::new(created, last, sought);
+    let index = reader.api.lookups.index(created, last < highest, requests);
+    let mut search = Search::new(created, last, requests);
     search.resume(&mut lock(&index));
     let result = tokio::time::timeout(limit.unwrap_or(Duration::MAX), run(&reader, &mut search, &index)).await;
-    let fault = match result {
+    let error = match result {
         Ok(Ok(())) => return Ok(search.into_places()),
-        Ok(Err(fault)) => fault,
+        Ok(Err(error)) => error,
         Err(_) => {
             let next = search.next().unwrap_or(last);
             ApiFault::Incomplete {
@@ -103,37 +106,37 @@ pub(super) async fn search(
         }
     };
     search.suspend(&mut lock(&index));
-    Err(fault)
+    Err(error)
 }
 
 async fn run(reader: &Reader, search: &mut Search<'_>, index: &Mutex<Index>) -> Result<(), ApiFault> {
     // Across a leaf node connection each subject would need a consumer of its own.
     let mut may_try_subjects = !reader.is_limited();
     loop {
-        let turn = reader.api.lookups.turn.lock().await;
+        let guard = reader.api.lookups.turn.lock().await;
         let step = search.step(&lock(index));
         match step {
             Step::Done => return Ok(()),
             Step::Fetch(locations) => {
-                drop(turn);
+                drop(guard);
                 fetch(reader, search, locations).await?;
             }
             Step::Scan(gap) if may_try_subjects && gap.end() - gap.start() > LONG_SCAN => {
-                drop(turn);
+                drop(guard);
                 may_try_subjects = false;
                 // Only a shortcut: it must leave time for the scan, which also finds whatever this misses.
                 let _ = tokio::time::timeout(LOOK_UP / 4, try_subjects(reader, search)).await;
             }
             Step::Scan(gap) => {
                 lock(index).make_room();
-                let each = |Entry { message, size, has_payload }| {
+                let on_entry = |Entry { message, size, has_payload }| {
                     let Some(id) = msg_id(&message) else { return };
                     lock(index).record(id, Location { stream_seq: message.stream_seq, size });
                     if has_payload {
                         compare(search, &message);
                     }
                 };
-                let next = reader.page(gap.clone(), each).await?;
+                let next = reader.page(gap.clone(), on_entry).await?;
                 lock(index).cover(*gap.start()..next);
             }
         }
@@ -154,7 +157,7 @@ async fn fetch(reader: &Reader, search: &mut Search<'_>, locations: Vec<Location
     Ok(())
 }
 
-/// Reads the first messages under each subject that a sought message was published to.
+/// Reads the first few messages on each subject that a requested message was published to.
 async fn try_subjects(reader: &Reader, search: &mut Search<'_>) -> Result<(), ApiFault> {
     let subjects = search.subjects();
     let search = &Mutex::new(search);

@@ -1,5 +1,5 @@
-//! What a stream still knows of the events of one source, the newest first: for a database that may be older than the
-//! stream.
+//! Scans a stream backwards for the events of one source, to reconcile a database that may have been restored from a
+//! backup.
 
 use std::sync::Arc;
 
@@ -8,24 +8,24 @@ use crate::nats::inspect::{Inspector, NotRead};
 use crate::nats::reader::Reader;
 use outboxd_core::relay::recalled::{Page, Recalled};
 
-/// Sequences of the first page. A database that is in order is told by the newest message, so it is small; the pages after
-/// it grow up to the longest.
+/// The number of sequences in the first page. It is small because the newest message usually shows that the database is
+/// up to date. Later pages grow up to the maximum.
 const FIRST: u64 = 32;
 const LONGEST: u64 = 256;
 
-/// A stream that is read from its end towards its beginning.
+/// Reads a stream page by page, newest first.
 pub struct Recall {
     reader: Reader,
-    /// Everything above was read.
+    /// The highest sequence that has not been read yet.
     last: u64,
     length: u64,
 }
 
 impl JetStream {
-    /// The stream that is published to, as it is now.
+    /// Starts a reverse scan of the stream that the relay publishes to.
     ///
     /// # Errors
-    /// There is no connection, or the stream cannot be read.
+    /// Fails if there is no connection or the stream cannot be read.
     pub async fn recall(&self) -> Result<Recall, NotRead> {
         let api = self.api().await.ok_or_else(|| NotRead("the connection was lost".into()))?;
         Ok(Recall::begin(Reader::open(api, self.nats()).await?))
@@ -33,10 +33,10 @@ impl JetStream {
 }
 
 impl Inspector {
-    /// The same for a command; `None` where there is no such stream.
+    /// Starts a reverse scan of a stream. Returns `None` if the stream does not exist.
     ///
     /// # Errors
-    /// The stream cannot be read.
+    /// Fails if the stream cannot be read.
     pub async fn recall(&self, stream: &str, domain: &str) -> Result<Option<Recall>, NotRead> {
         Ok(self.reader(stream, domain).await?.map(Recall::begin))
     }
@@ -47,21 +47,21 @@ impl Recall {
         Self { last: reader.info.state.last_seq, reader, length: FIRST }
     }
 
-    /// Another stream; `None` where it cannot be read, or does not exist.
+    /// Starts a scan of another stream in the same domain. Returns `None` if it does not exist or cannot be read.
     pub async fn of_stream(&self, name: &str) -> Option<Self> {
         let api = Arc::new(self.reader.api.of_stream(name));
         Reader::open(api, self.reader.nats.clone()).await.ok().map(Self::begin)
     }
 
-    /// Name of the stream.
+    /// Returns the name of the stream.
     pub fn stream(&self) -> &str {
         &self.reader.api.stream
     }
 
-    /// The next older part of the stream, with what is of `source` in it.
+    /// Reads the next older page and returns its events from `source`.
     ///
     /// # Errors
-    /// The stream cannot be read now; the same part comes again.
+    /// Fails if the stream cannot be read. The next call retries the same page.
     pub async fn older(&mut self, source: &str) -> Result<Page, NotRead> {
         let info = &self.reader.info;
         let first = info.state.first_seq.max(1);

@@ -1,11 +1,13 @@
-//! One connection from its first look at the stream to its end: the only place that knows whether publishing works.
+//! The event loop of one publishing connection, which decides whether publishing is possible.
 //!
-//! A session is a task on a runtime of its own. Whatever wakes it, a turn drains what is ready (bounded), hands a
-//! slice of messages to the client, lets overdue flights expire, and sends the reports of the turn home as one group
-//! an outlet.
+//! A session is a task on its own runtime. Each turn of the loop handles a bounded number of ready inputs, expires
+//! overdue requests, passes some queued messages to the client, and delivers the turn's completions grouped by sender.
 //!
-//! Invariants: nothing is sent before `STREAM.INFO` was read on this connection · an ack is believed only where its
-//! stream, domain and sequence can be true · the end of a session reports every open ticket, whatever ended it.
+//! Invariants:
+//!
+//! - Nothing is published before `STREAM.INFO` has been read on this connection.
+//! - An ack is accepted only if its stream, domain and sequence are plausible.
+//! - However a session ends, it completes every open request.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -41,7 +43,7 @@ use outboxd_core::relay::belief::Belief;
 use outboxd_core::relay::decide::Duplicate;
 use outboxd_core::relay::protocol_limits::{Limit, ProtocolLimits};
 
-/// What outlets and the daemon ask of a session.
+/// A command from a publisher or the daemon.
 pub(super) enum Command {
     Ship {
         over: u64,
@@ -49,40 +51,41 @@ pub(super) enum Command {
     },
     LookUp(Vec<Sought>, oneshot::Sender<Result<Found, Unreadable>>),
     Suspect,
-    /// The way to the server, for what is no publish.
+    /// Requests a client for reading the stream over this connection.
     Api(oneshot::Sender<Arc<Api>>),
 }
 
-/// Acks, commands and events taken in one turn.
+/// How many acks, and how many commands, are handled in one turn.
 const TURN: usize = 256;
 
-/// How often an idle session makes sure that it is still connected: the client may drop an event under a flood.
+/// How often an idle session checks its connection, because the client may drop the disconnect event under load.
 const CHECK: Duration = Duration::from_millis(500);
 
-/// Duplicates read back at the same time.
+/// The limit on concurrent reads for comparing duplicates.
 const READERS: usize = 64;
 
-/// Looks, four a second, after which a connection that hears no answers is replaced.
+/// A connection whose reply inbox is denied is replaced after this many stream checks, at four per second.
 const DEAF: u64 = 40;
 
-/// The answer to something that the session has asked for beside its turns.
+/// The result of one of the session's background tasks.
 pub(super) enum Learned {
     Looked(Box<Look>),
     Compared { id: u64, seq: u64, as_: Duplicate, result: Result<Compared, ApiFault> },
     Limits(CurrentLimits),
 }
 
-/// A look at the stream that has ended.
+/// A finished stream check.
 pub(super) struct Look {
-    /// From 1, in the order of their beginnings.
+    /// Checks are numbered from 1 in the order in which they start.
     number: u64,
-    /// Settled messages when it began.
+    /// The number of completed messages when the check started.
     settled: u64,
-    /// The highest sequence that was known then.
+    /// The highest known stream sequence when the check started.
     known: u64,
     result: Result<StreamView, String>,
 }
 
+/// The state of one publishing connection.
 pub(super) struct Session {
     pub(super) owner: Owner,
     pub(super) settings: Arc<Settings>,
@@ -96,51 +99,52 @@ pub(super) struct Session {
     /// Another domain in which a stream of this name stores our events too.
     pub(super) copied: Option<String>,
     asking_limit: bool,
-    /// Largest message of the stream in bytes, headers included, as of the latest look.
+    /// The stream's message size limit in bytes, including headers, as of the latest check.
     pub(super) max_message: usize,
-    /// Flights that nobody listened to, with the number of the last look before, until a later one tells why.
+    /// Maps requests that got a "no responders" status to the latest check at that time. A later check determines the
+    /// cause.
     pub(super) unheard: HashMap<u64, u64>,
     pub(super) open_acks: Vec<OpenAck>,
     pub(super) readers: Arc<Semaphore>,
-    /// What is asked for now; it ends with the session.
+    /// Background tasks, which are cancelled when the session ends.
     pub(super) asked: FuturesUnordered<BoxFuture<'static, Learned>>,
     pumped: Pumped,
     last_error: Option<String>,
-    /// It ends when everything in flight is answered, or then.
+    /// Set while draining. The session ends when nothing is in flight, or at this deadline.
     leave_by: Option<Instant>,
 }
 
-/// The ends of a session that wake it.
+/// The inputs that wake a session.
 pub(super) struct Inlets {
     pub(super) commands: mpsc::UnboundedReceiver<Command>,
     pub(super) events: Events,
-    /// Finish what is in flight, then end.
+    /// Cancelled to finish the in-flight requests and stop.
     pub(super) retire: CancellationToken,
 }
 
 impl Session {
-    /// Runs until the connection ends; every ticket is reported when it returns. `limits` is updated with what the
-    /// connection has shown.
+    /// Runs until the connection ends, and completes every request before returning. Updates `limits` with what was
+    /// learned on this connection.
     pub(super) async fn run(
         client: Client,
         owner: Owner,
         settings: Arc<Settings>,
-        mut inlets: Inlets,
+        mut inputs: Inlets,
         limits: &mut ProtocolLimits,
     ) -> End {
         let inbox = format!("{}.", client.new_inbox());
         let subscribed = client.subscribe(format!("{inbox}*")).await;
-        let denials = inlets.events.denials.clone();
+        let denials = inputs.events.denials.clone();
         let api = Api::new(client.clone(), denials, &settings.stream.domain, &settings.stream.name);
         let mut session = Self::new(api, owner, settings, inbox, std::mem::take(limits));
         let end = match subscribed {
-            Ok(mut acks) => session.turns(&mut inlets, &mut acks).await,
+            Ok(mut acks) => session.turns(&mut inputs, &mut acks).await,
             Err(error) => End::Lost { reason: error.to_string() },
         };
         if let End::Lost { reason } = &end {
             session.dispatch.suspect_unanswered(Limit::named_by(reason));
         }
-        session.close(&mut inlets.commands, &end).await;
+        session.close(&mut inputs.commands, &end).await;
         *limits = std::mem::take(&mut session.dispatch.limits);
         end
     }
@@ -171,15 +175,15 @@ impl Session {
         }
     }
 
-    async fn turns(&mut self, inlets: &mut Inlets, acks: &mut Subscriber) -> End {
+    async fn turns(&mut self, inputs: &mut Inlets, acks: &mut Subscriber) -> End {
         let timer = sleep(Duration::ZERO);
         tokio::pin!(timer);
         loop {
-            let Inlets { commands, events, retire } = &mut *inlets;
+            let Inlets { commands, events, retire } = &mut *inputs;
             tokio::select! {
                 biased;
                 Some(event) = events.heard.recv() => self.on_event(event),
-                Some(done) = self.asked.next() => self.on_learned(done),
+                Some(result) = self.asked.next() => self.on_learned(result),
                 ack = acks.next() => match ack {
                     Some(ack) => self.on_ack(&ack, Instant::now()),
                     None => return self.lost(),
@@ -192,8 +196,8 @@ impl Session {
                 _ = poll_fn(|cx| Pin::new(&mut self.client).poll_ready(cx)), if self.pumped == Pumped::Full => {}
                 () = tokio::task::yield_now(), if self.pumped == Pumped::More => {}
             }
-            self.drain(inlets, acks);
-            if let Some(end) = self.turn(inlets).await {
+            self.drain(inputs, acks);
+            if let Some(end) = self.turn(inputs).await {
                 return end;
             }
             let wake = self.next_wake();
@@ -203,29 +207,29 @@ impl Session {
         }
     }
 
-    /// Takes what else is ready, so that one wake-up serves many.
-    fn drain(&mut self, inlets: &mut Inlets, acks: &mut Subscriber) {
+    /// Handles other inputs that are ready, so that one wake-up serves many.
+    fn drain(&mut self, inputs: &mut Inlets, acks: &mut Subscriber) {
         let now = Instant::now();
         for _ in 0..TURN {
             let Some(Some(ack)) = acks.next().now_or_never() else { break };
             self.on_ack(&ack, now);
         }
-        while let Some(Some(done)) = self.asked.next().now_or_never() {
-            self.on_learned(done);
+        while let Some(Some(result)) = self.asked.next().now_or_never() {
+            self.on_learned(result);
         }
         for _ in 0..TURN {
-            let Ok(command) = inlets.commands.try_recv() else { break };
+            let Ok(command) = inputs.commands.try_recv() else { break };
             self.on_command(command);
         }
     }
 
-    /// What every turn ends with. Answers how the session ends, where it ends now.
-    async fn turn(&mut self, inlets: &mut Inlets) -> Option<End> {
+    /// Performs the work that follows every wake-up. Returns `Some` if the session ends.
+    async fn turn(&mut self, inputs: &mut Inlets) -> Option<End> {
         let now = Instant::now();
         if matches!(self.client.connection_state(), async_nats::connection::State::Disconnected) {
             return Some(self.lost());
         }
-        // before anything is sent: this process may have been frozen, and its lease with it
+        // Expire before sending, because this process may have been suspended until after its lease ran out.
         let expired = self.dispatch.expire(now, self.trial.last_ack());
         if expired > 0 {
             self.on_silence(expired, now);
@@ -233,15 +237,15 @@ impl Session {
         if self.trial.is_over(now) {
             self.owner.proven();
         }
-        // the client's queue is asked without tokio's budget: "full" must mean full
+        // Bypass Tokio's cooperative budget, so that `Pending` really means that the client's queue is full.
         self.pumped = unconstrained(poll_fn(|cx| Poll::Ready(self.dispatch.pump(&mut self.client, cx, now)))).await;
         self.look_if_due(now);
         self.ask_limits(now);
         self.dispatch.flush();
-        let leave_by = self.leave_by?;
-        let is_done = self.dispatch.is_empty() && inlets.commands.is_empty();
-        let end = if inlets.retire.is_cancelled() { End::Stopped } else { End::Again };
-        (is_done || leave_by <= now).then_some(end)
+        let deadline = self.leave_by?;
+        let is_done = self.dispatch.is_empty() && inputs.commands.is_empty();
+        let end = if inputs.retire.is_cancelled() { End::Stopped } else { End::Again };
+        (is_done || deadline <= now).then_some(end)
     }
 
     fn lost(&self) -> End {
@@ -260,17 +264,17 @@ impl Session {
             Command::Ship { over, consignment } if self.standing == Standing::Up && self.owner.generation == over => {
                 self.dispatch.accept(consignment, Instant::now());
             }
-            // dropped, and thereby reported as not sent
+            // Dropping the submission reports its requests as not sent.
             Command::Ship { .. } => {}
-            Command::LookUp(sought, reply) => {
-                let found = readback::look_up(self.api.clone(), self.settings.nats.clone(), sought);
+            Command::LookUp(requests, reply) => {
+                let lookup = readback::look_up(self.api.clone(), self.settings.nats.clone(), requests);
                 tokio::spawn(async move {
-                    // the asker may be gone
-                    let _ = reply.send(found.await);
+                    // The caller may have stopped waiting.
+                    let _ = reply.send(lookup.await);
                 });
             }
             Command::Suspect => self.looks.want(),
-            // the asker may be gone
+            // The caller may have stopped waiting.
             Command::Api(reply) => drop(reply.send(self.api.clone())),
         }
     }
@@ -285,21 +289,21 @@ impl Session {
             Event::ServerError(error) => self.last_error = Some(error.to_string()),
             Event::LameDuckMode => self.leave("the server is shutting down (lame duck mode)"),
             Event::ClientError(error) => self.last_error = Some(error.to_string()),
-            // the state itself is asked in every turn
+            // The connection state is polled in every turn.
             Event::Connected | Event::Disconnected | Event::Draining | Event::Closed | Event::SlowConsumer(_) => {}
         }
     }
 
-    fn on_learned(&mut self, learned: Learned) {
-        match learned {
-            Learned::Looked(look) => self.on_look(*look),
+    fn on_learned(&mut self, result: Learned) {
+        match result {
+            Learned::Looked(check) => self.on_look(*check),
             Learned::Compared { id, seq, as_, result } => self.on_compared(id, seq, as_, result),
             Learned::Limits(current) => self.on_limits(current),
         }
     }
 
-    /// The known limits may have been raised since. Before events fail for them, another connection checks: one for all
-    /// events that come within a moment.
+    /// Confirms the known size limits on a new connection before failing oversized events, since the limits may have
+    /// been raised. Events that arrive close together share one check.
     fn ask_limits(&mut self, now: Instant) {
         if self.asking_limit || !self.dispatch.has_oversized() {
             return;
@@ -308,7 +312,7 @@ impl Session {
             return self.dispatch.settle_oversized(true);
         };
         self.asking_limit = true;
-        // whether a server answers or not, a ticket is reported in time
+        // The time limit ensures that the requests complete even if no server responds.
         let current = probe::current_limits(self.settings.nats.clone(), probes, self.settings.ack_wait);
         self.asked.push(Box::pin(async move {
             sleep(limits::PROBE).await;
@@ -324,11 +328,11 @@ impl Session {
         }
         self.dispatch.settle_oversized(!changed);
         if changed {
-            self.leave("the server's size limits have changed; connecting again");
+            self.leave("the server's size limits have changed; reconnecting");
         }
     }
 
-    /// Takes nothing more, and ends when everything in flight is answered.
+    /// Stops accepting requests, so that the session ends once those in flight have completed.
     fn leave(&mut self, reason: &str) {
         self.standing = Standing::Leaving;
         self.dispatch.give_back_unsent();
@@ -358,20 +362,21 @@ impl Session {
             return;
         }
         match result {
-            Ok(seen) if self.belief.is_cut(&seen.topology.created, seen.topology.last_seq, known) => {
-                // everybody who counts on its sequences begins again with the next connection
-                self.leave(&format!("stream {} has lost its last messages; connecting again", seen.topology.stream));
+            Ok(view) if self.belief.is_cut(&view.topology.created, view.topology.last_seq, known) => {
+                // A new connection generation makes the publishers discard the sequences that they rely on.
+                self.leave(&format!("stream {} has lost its last messages; reconnecting", view.topology.stream));
             }
-            Ok(seen) => self.on_seen(seen, number, settled),
-            // the API is slow perhaps, and publishing works
+            Ok(view) => self.on_seen(view, number, settled),
+            // Acks are still arriving, so the API may just be slow.
             Err(_) if self.standing == Standing::Up && self.trial.was_answered_since(&self.looks) => self.looks.want(),
             Err(reason) => {
                 let reason = match &self.last_error {
-                    Some(error) => format!("{reason}; the server said: {error}"),
+                    Some(error) => format!("{reason}; server error: {error}"),
                     None => reason,
                 };
                 self.unusable(reason);
-                // also where the user may hear them by now: the server has forgotten the subscription that it refused
+                // The server does not restore a denied subscription when the permission is granted, so only a new
+                // connection can recover.
                 if number >= DEAF && self.api.denials.answers.get().is_some() {
                     self.leave_by = Some(Instant::now());
                 }
@@ -380,28 +385,28 @@ impl Session {
         self.settle_unheard(number, self.standing == Standing::Up);
     }
 
-    fn on_seen(&mut self, mut seen: StreamView, number: u64, settled: u64) {
+    fn on_seen(&mut self, mut view: StreamView, number: u64, settled: u64) {
         let now = Instant::now();
-        seen.findings.extend(self.copied.as_deref().map(|other| topology::copied(&self.api.domain, other)));
-        let last_seq = seen.topology.last_seq;
-        self.belief.learn(&seen.topology.created, last_seq, settled, now.into_std());
-        self.belief.learn_domain(seen.domain.take());
-        self.max_message = seen.topology.max_message;
-        self.trial.see(seen.size);
+        view.findings.extend(self.copied.as_deref().map(|other| topology::copied(&self.api.domain, other)));
+        let last_seq = view.topology.last_seq;
+        self.belief.learn(&view.topology.created, last_seq, settled, now.into_std());
+        self.belief.learn_domain(view.domain.take());
+        self.max_message = view.topology.max_message;
+        self.trial.see(view.size);
         self.settle_open_acks(number, last_seq);
         if self.standing == Standing::Leaving {
             return;
         }
-        if let Some(reason) = seen.obstacle() {
-            self.owner.findings(seen.findings);
+        if let Some(reason) = view.obstacle() {
+            self.owner.findings(view.findings);
             self.unusable(reason);
         } else if self.trial.allow(now, self.settings.ack_wait) {
             (self.last_error, self.standing) = (None, Standing::Up);
-            self.owner.up(seen, self.trial.is_on());
+            self.owner.up(view, self.trial.is_on());
         }
     }
 
-    /// Publishes without an answer: perhaps those subjects, perhaps the whole of JetStream.
+    /// Handles ack timeouts, which may affect only some subjects or all of JetStream.
     fn on_silence(&mut self, expired: usize, now: Instant) {
         self.looks.want();
         self.owner.note_expired(expired);
@@ -421,19 +426,19 @@ impl Session {
         self.owner.unusable(reason);
     }
 
-    /// Reports everything that is left; nothing can be handed to this session afterwards.
+    /// Completes all remaining requests and stops accepting commands.
     async fn close(&mut self, commands: &mut mpsc::UnboundedReceiver<Command>, end: &End) {
         let reason = match end {
             End::Lost { reason } | End::Down { reason, .. } => reason.clone(),
-            End::Again => "another connection was asked for".into(),
+            End::Again => "reconnecting".into(),
             End::Stopped => link::STOPPED.into(),
         };
-        // a session that connects again has told its reason when it began to leave
+        // A session that reconnects has already reported its reason when it started draining.
         if !matches!(end, End::Again) {
             self.owner.down(reason.clone());
         }
         commands.close();
-        // what is left is dropped: shipments report themselves as not sent, look-ups as unreadable
+        // Dropping the remaining commands reports publish requests as not sent and lookups as failed.
         while commands.recv().await.is_some() {}
         self.dispatch.abandon(&reason);
     }

@@ -1,4 +1,4 @@
-//! Whether publishing works, as far as a session knows. Looks at the stream tell a part of it, answers to publishes the rest.
+//! Tracks whether a session can publish, based on stream checks (`STREAM.INFO`) and on the replies to publish requests.
 
 use std::time::Duration;
 
@@ -7,44 +7,44 @@ use tokio::time::Instant;
 use crate::limits;
 use crate::nats::topology::Size;
 
-/// How often the stream is looked at while all is well, so that a change of its settings is noticed.
+/// The interval between stream checks while publishing works, which detect configuration changes.
 const REFRESH: Duration = Duration::from_secs(30);
 
-/// Looks under way at once, while nothing works: as many as begin until the first is given up.
+/// The limit on concurrent checks during an outage. This many can start before the first one times out.
 const MOST: usize = 8;
 
-/// Shortest time between two looks: suspicion may come with every event.
+/// The shortest interval between checks, since every event may request one.
 const APART: Duration = Duration::from_millis(100);
 
-/// The same while an ack waits to be believed.
+/// The shortest interval between checks while an ack awaits validation.
 const APART_FOR_ACKS: Duration = Duration::from_millis(2);
 
-/// How long a store that refused is left alone while its numbers stay the same. Then a publish tries it: room can be
-/// made by others too (another stream of the account, the disk).
+/// How long to wait before retrying a full stream whose size has not changed. Space can also be freed elsewhere, in
+/// another stream of the account or on the disk.
 const STILL_FULL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// Before the first look.
+    /// The first stream check has not finished.
     New,
     Up,
     Unusable,
-    /// Takes nothing more and waits for what is in flight.
+    /// The session accepts no new requests and waits for those in flight.
     Leaving,
 }
 
-/// Looks at the stream. They have numbers, from 1, in the order of their beginnings.
+/// Schedules stream checks, which are numbered from 1 in the order in which they start.
 #[derive(Default)]
 pub(super) struct Looks {
-    /// The last one that began.
+    /// The number of the latest check.
     last: u64,
     began: Option<Instant>,
-    /// While nothing works another one begins beside one that is not answered, because a stream without a leader stays
-    /// silent and a new leader answers at once.
+    /// During an outage checks may overlap, because a stream without a leader does not respond, while a new leader
+    /// responds immediately.
     under_way: usize,
-    /// The last one while publishing worked.
+    /// The latest check that started while publishing worked.
     well: u64,
-    /// The last one that saw the stream.
+    /// The latest check that succeeded.
     seen: u64,
     wanted: bool,
 }
@@ -54,55 +54,56 @@ impl Looks {
         self.last
     }
 
-    /// Something happened that only the stream itself can explain.
+    /// Requests an early check.
     pub(super) fn want(&mut self) {
         self.wanted = true;
     }
 
-    /// When the next one begins; `None` where one that is under way has to end first.
-    pub(super) fn due(&self, standing: Standing, acks_wait: bool, now: Instant) -> Option<Instant> {
-        let (most, usual) = match standing {
+    /// Returns when the next check is due, or `None` if a running check must finish first.
+    pub(super) fn due(&self, state: Standing, has_unconfirmed_acks: bool, now: Instant) -> Option<Instant> {
+        let (limit, default_interval) = match state {
             Standing::New | Standing::Unusable => (MOST, limits::probe(self.last - self.well)),
             Standing::Up | Standing::Leaving => (1, REFRESH),
         };
-        let apart = match (acks_wait, self.wanted) {
+        let interval = match (has_unconfirmed_acks, self.wanted) {
             (true, _) => APART_FOR_ACKS,
             (false, true) => APART,
-            (false, false) => usual,
+            (false, false) => default_interval,
         };
-        (self.under_way < most).then(|| self.began.map_or(now, |began| began + apart))
+        (self.under_way < limit).then(|| self.began.map_or(now, |started| started + interval))
     }
 
-    pub(super) fn begin(&mut self, standing: Standing, now: Instant) -> u64 {
+    pub(super) fn begin(&mut self, state: Standing, now: Instant) -> u64 {
         (self.wanted, self.began) = (false, Some(now));
         (self.under_way, self.last) = (self.under_way + 1, self.last + 1);
-        if standing == Standing::Up {
+        if state == Standing::Up {
             self.well = self.last;
         }
         self.last
     }
 
-    /// False where a later one has seen the stream already, and knows better.
-    pub(super) fn end(&mut self, number: u64, saw: bool) -> bool {
+    /// Records the end of a check. Returns `false` if its result is stale because a later check has already succeeded.
+    pub(super) fn end(&mut self, number: u64, succeeded: bool) -> bool {
         self.under_way -= 1;
-        let is_news = number >= self.seen;
-        if is_news && saw {
+        let is_current = number >= self.seen;
+        if is_current && succeeded {
             self.seen = number;
         }
-        is_news
+        is_current
     }
 }
 
-/// What the answers to publishes have shown: no look at a stream tells whether its store takes a message.
+/// Tracks the replies to publish requests, because a stream check cannot show whether the stream accepts messages.
+///
+/// After an outage that only a publish can prove to be over, publishing resumes on *probation*.
 pub(super) struct Trial {
     last_ack: Instant,
-    /// Nothing was acked for as long as an ack may take.
+    /// Nothing was acked for `ack_wait`.
     silent: bool,
-    /// When the store refused, and its size then.
+    /// When the stream rejected a message for being full, and its size at that time.
     refused: Option<(Instant, Size)>,
     size: Option<Size>,
-    /// Publishing is allowed again only to see whether anything is taken: until the first ack, or until this instant where
-    /// nothing is missed.
+    /// The end of the probation, unless an ack or a failure ends it earlier.
     until: Option<Instant>,
 }
 
@@ -111,19 +112,19 @@ impl Trial {
         Self { last_ack: now, silent: false, refused: None, size: None, until: None }
     }
 
-    /// The contents and ceilings of the stream, as a look saw them.
+    /// Records the stream size from the latest check.
     pub(super) fn see(&mut self, size: Size) {
         self.size = Some(size);
     }
 
-    /// Whether publishing may go on after a look that found nothing against it. A trial begins where only a publish can tell.
+    /// Returns whether publishing may resume after a successful check, and starts a probation if needed.
     pub(super) fn allow(&mut self, now: Instant, ack_wait: Duration) -> bool {
-        let same = self.refused.filter(|(_, size)| Some(*size) == self.size);
-        if same.is_some_and(|(at, _)| now.duration_since(at) < STILL_FULL) {
+        let unchanged = self.refused.filter(|(_, size)| Some(*size) == self.size);
+        if unchanged.is_some_and(|(at, _)| now.duration_since(at) < STILL_FULL) {
             return false;
         }
-        if self.silent || same.is_some() {
-            // by then an event that is sent at once is acked or missed
+        if self.silent || unchanged.is_some() {
+            // By then, an event that is sent immediately has been acked or has timed out.
             self.until = Some(now + 2 * ack_wait);
         }
         (self.silent, self.refused) = (false, None);
@@ -134,7 +135,7 @@ impl Trial {
         self.until.is_some()
     }
 
-    /// True where a trial ends with it, and publishing is proven to work.
+    /// Records a stored message. Returns whether this ends a probation.
     pub(super) fn on_stored(&mut self, now: Instant) -> bool {
         self.on_answer(now);
         self.refused = None;
@@ -149,28 +150,28 @@ impl Trial {
         self.last_ack = now;
     }
 
-    /// Whether a publish was answered after the last look began.
-    pub(super) fn was_answered_since(&self, looks: &Looks) -> bool {
-        looks.began.is_some_and(|began| began < self.last_ack)
+    /// Returns whether a publish request got a reply after the latest check started.
+    pub(super) fn was_answered_since(&self, checks: &Looks) -> bool {
+        checks.began.is_some_and(|started| started < self.last_ack)
     }
 
     pub(super) fn on_refusal(&mut self, now: Instant) {
         self.refused = self.refused.or(self.size.map(|size| (now, size)));
     }
 
-    /// A publish got no answer. True where none got one for as long as an ack may take.
+    /// Records an ack timeout. Returns whether no request at all got a reply within `ack_wait`.
     pub(super) fn on_missed(&mut self, now: Instant, ack_wait: Duration) -> bool {
         let is_silent = now.duration_since(self.last_ack) >= ack_wait;
         self.silent |= is_silent;
         is_silent
     }
 
-    /// True where a trial ends by its time: nothing was missed.
+    /// Ends a probation that has run its full time without a failure, and returns whether it did.
     pub(super) fn is_over(&mut self, now: Instant) -> bool {
         self.until.take_if(|until| *until <= now).is_some()
     }
 
-    /// Publishing does not work.
+    /// Cancels the probation because publishing has failed again.
     pub(super) fn fail(&mut self) {
         self.until = None;
     }
@@ -187,57 +188,57 @@ mod tests {
     }
 
     #[test]
-    fn a_look_without_an_answer_says_nothing_where_publishes_are_answered_meanwhile() {
-        let (mut looks, now) = (Looks::default(), Instant::now());
-        let mut trial = Trial::new(now);
-        assert!(!trial.was_answered_since(&looks));
-        looks.begin(Standing::New, now);
-        assert!(!trial.was_answered_since(&looks), "the last answer was before it");
-        trial.on_answer(now + Duration::from_millis(1));
-        assert!(trial.was_answered_since(&looks));
+    fn detects_replies_after_the_latest_check_started() {
+        let (mut checks, now) = (Looks::default(), Instant::now());
+        let mut health = Trial::new(now);
+        assert!(!health.was_answered_since(&checks));
+        checks.begin(Standing::New, now);
+        assert!(!health.was_answered_since(&checks), "the last reply preceded the check");
+        health.on_answer(now + Duration::from_millis(1));
+        assert!(health.was_answered_since(&checks));
     }
 
     #[test]
-    fn while_nothing_works_a_look_that_is_not_answered_gets_company() {
-        let (mut looks, now) = (Looks::default(), Instant::now());
-        assert_eq!(looks.due(Standing::New, false, now), Some(now));
-        looks.begin(Standing::New, now);
-        assert_eq!(looks.due(Standing::New, false, now), Some(now + limits::PROBE));
-        assert_eq!(looks.due(Standing::Up, false, now), None);
-        looks.begin(Standing::New, now);
-        assert!(looks.end(2, true));
-        assert!(!looks.end(1, true), "a later one has seen the stream");
-        looks.want();
-        assert_eq!(looks.due(Standing::Up, false, now), Some(now + APART));
-        (looks.last, looks.wanted) = (240, false);
-        assert_eq!(looks.due(Standing::Unusable, false, now), Some(now + 4 * limits::PROBE), "a minute later");
+    fn checks_overlap_only_during_an_outage() {
+        let (mut checks, now) = (Looks::default(), Instant::now());
+        assert_eq!(checks.due(Standing::New, false, now), Some(now));
+        checks.begin(Standing::New, now);
+        assert_eq!(checks.due(Standing::New, false, now), Some(now + limits::PROBE));
+        assert_eq!(checks.due(Standing::Up, false, now), None);
+        checks.begin(Standing::New, now);
+        assert!(checks.end(2, true));
+        assert!(!checks.end(1, true), "a later check has succeeded");
+        checks.want();
+        assert_eq!(checks.due(Standing::Up, false, now), Some(now + APART));
+        (checks.last, checks.wanted) = (240, false);
+        assert_eq!(checks.due(Standing::Unusable, false, now), Some(now + 4 * limits::PROBE), "a minute later");
     }
 
     #[test]
-    fn a_store_that_refused_is_tried_when_its_size_changes_or_after_a_second() {
+    fn full_stream_is_retried_after_a_size_change_or_a_delay() {
         let now = Instant::now();
-        let mut trial = Trial::new(now);
-        trial.see(size(9));
-        trial.on_refusal(now);
-        assert!(!trial.allow(now, WAIT));
-        assert!(trial.allow(now + STILL_FULL, WAIT));
-        assert!(trial.is_on(), "the numbers are the same: only a publish can tell");
-        assert!(trial.on_stored(now + STILL_FULL) && !trial.is_on());
+        let mut health = Trial::new(now);
+        health.see(size(9));
+        health.on_refusal(now);
+        assert!(!health.allow(now, WAIT));
+        assert!(health.allow(now + STILL_FULL, WAIT));
+        assert!(health.is_on(), "the size is unchanged, so only a publish can confirm the recovery");
+        assert!(health.on_stored(now + STILL_FULL) && !health.is_on());
 
-        trial.on_refusal(now);
-        trial.see(size(8));
-        assert!(trial.allow(now, WAIT));
-        assert!(!trial.is_on(), "somebody has made room");
+        health.on_refusal(now);
+        health.see(size(8));
+        assert!(health.allow(now, WAIT));
+        assert!(!health.is_on(), "space was freed");
     }
 
     #[test]
-    fn after_silence_a_trial_ends_with_an_ack_or_with_its_time() {
+    fn probation_after_timeouts_ends_with_an_ack_or_expires() {
         let now = Instant::now();
-        let mut trial = Trial::new(now);
-        assert!(!trial.on_missed(now, WAIT), "others were acked a moment ago");
-        assert!(trial.on_missed(now + WAIT, WAIT));
-        assert!(trial.allow(now + WAIT, WAIT) && trial.is_on());
-        assert!(!trial.is_over(now + 2 * WAIT));
-        assert!(trial.is_over(now + 3 * WAIT) && !trial.is_on());
+        let mut health = Trial::new(now);
+        assert!(!health.on_missed(now, WAIT), "others were acked a moment ago");
+        assert!(health.on_missed(now + WAIT, WAIT));
+        assert!(health.allow(now + WAIT, WAIT) && health.is_on());
+        assert!(!health.is_over(now + 2 * WAIT));
+        assert!(health.is_over(now + 3 * WAIT) && !health.is_on());
     }
 }

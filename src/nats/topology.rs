@@ -1,7 +1,7 @@
-//! The stream: made where it is missing and we may, otherwise only judged; an operator's stream is never altered.
+//! Creates the stream if it is missing and validates its configuration. An existing stream is never modified.
 //!
-//! Everything that could make an ack a lie or an event vanish is a [`Finding`]: the fatal ones stop publishing until
-//! they are fixed (the stream is looked at again every second), the others are warnings for `doctor` and `status`.
+//! Every setting that could invalidate an ack or lose an event yields a [`StreamFinding`]. Fatal findings stop
+//! publishing until a later check finds them fixed. The others are warnings for `doctor` and `status`.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::nats::api::{ANSWER, Api, ApiFault, Cluster, StreamConfig, StreamInfo,
 use crate::ports::Topology;
 use outboxd_core::relay::codes::{INVALID_JSON, STREAM_NAME_EXISTS};
 
-/// How much a finding matters.
+/// The severity of a [`StreamFinding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     Warning,
@@ -24,16 +24,16 @@ pub enum Severity {
     Fatal,
 }
 
-/// One setting of the stream that is not as it should be.
+/// A problem with one setting of the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     pub severity: Severity,
-    /// Name of the setting as the `nats` command line and the JSON configuration call it.
+    /// The name of the setting in the `nats` CLI and the JSON configuration.
     pub field: &'static str,
     pub is: String,
-    /// Empty where no single value would be right.
+    /// Empty if there is no single correct value.
     pub should: String,
-    /// What to do.
+    /// How to fix the problem.
     pub fix: String,
 }
 
@@ -42,7 +42,7 @@ impl Finding {
         Self { severity, field, is: is.into(), should: should.into(), fix: fix.into() }
     }
 
-    /// What is wrong, without what to do.
+    /// Describes the problem without the fix.
     pub fn what(&self) -> String {
         match self.should.as_str() {
             "" => format!("{} is {}", self.field, self.is),
@@ -57,22 +57,22 @@ impl fmt::Display for Finding {
     }
 }
 
-/// A look at the stream that succeeded.
+/// The result of a successful stream check.
 #[derive(Clone, Debug)]
 pub struct StreamView {
     pub topology: Topology,
     pub findings: Vec<Finding>,
-    /// Why nothing can be stored now, where the numbers say so.
+    /// Why the stream cannot store messages at the moment, if its state shows that.
     pub full: Option<String>,
-    /// Messages and bytes, to tell whether anything has changed since a refusal.
+    /// Used to detect whether the stream has changed since it rejected a message.
     pub size: Size,
-    /// Empty where there is none; `None` where this look was not told.
+    /// Empty if there is no domain, and `None` if the response did not say.
     pub(super) domain: Option<String>,
-    /// It was made by this look.
+    /// This check created the stream.
     pub(super) made: bool,
 }
 
-/// Contents and ceilings of the stream.
+/// The size and the limits of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
     pub messages: u64,
@@ -82,7 +82,7 @@ pub struct Size {
 }
 
 impl StreamView {
-    /// The fatal findings and a full store, as one reason; `None` where publishing can work.
+    /// Combines the fatal findings and a full stream into one message. Returns `None` if publishing is possible.
     pub(super) fn obstacle(&self) -> Option<String> {
         let fatal = self.findings.iter().filter(|f| f.severity == Severity::Fatal).map(Finding::to_string);
         let all: Vec<String> = fatal.chain(self.full.clone()).collect();
@@ -90,9 +90,9 @@ impl StreamView {
     }
 }
 
-/// Looks at the stream, making it first where it is missing and `stream.manage` is `create`.
+/// Checks the stream, creating it first if it is missing and `stream.manage` is `create`.
 ///
-/// Errors are reasons for people; the link is unusable then, and asks again.
+/// The error is a message for the operator. The session stays unusable until a later check succeeds.
 pub(super) async fn look(api: &Api, settings: &Settings) -> Result<StreamView, String> {
     let (name, server) = (&settings.stream.name, api.client.server_info());
     if let Some(info) = api.find().await.map_err(|fault| explain(&fault, settings))? {
@@ -114,13 +114,13 @@ pub(super) async fn look(api: &Api, settings: &Settings) -> Result<StreamView, S
 
 async fn create(api: &Api, settings: &Settings, version: &str) -> Result<StreamInfo, ApiFault> {
     let atomic = takes_batches(version);
-    let made: Result<StreamInfo, ApiFault> = api.ask("STREAM.CREATE", blueprint(settings, atomic)).await;
-    match made {
-        // the server that answers for the stream's domain may be older than the one we are connected to
+    let result: Result<StreamInfo, ApiFault> = api.ask("STREAM.CREATE", blueprint(settings, atomic)).await;
+    match result {
+        // The server that hosts the stream's domain may be older than the connected one.
         Err(fault) if atomic && fault.code() == INVALID_JSON => {
             api.ask("STREAM.CREATE", blueprint(settings, false)).await
         }
-        // another node was faster
+        // Another daemon created the stream first.
         Err(fault) if fault.code() == STREAM_NAME_EXISTS => api.info().await,
         other => other,
     }
@@ -134,7 +134,7 @@ fn blueprint(settings: &Settings, atomic: bool) -> bytes::Bytes {
         "subjects": stream.subjects,
         "retention": "limits",
         "storage": "file",
-        // a full stream must stop us, not push out what nobody has read yet
+        // A full stream must reject new events rather than drop unread ones.
         "discard": "new",
         "num_replicas": stream.replicas,
         "max_age": nanos(stream.max_age),
@@ -152,53 +152,56 @@ fn blueprint(settings: &Settings, atomic: bool) -> bytes::Bytes {
     config.to_string().into()
 }
 
-/// The server refuses a duplicate window above the maximum age.
+/// Limits the duplicate window to `max_age`, because the server rejects a longer one.
 fn window_of(window: Duration, max_age: Duration) -> Duration {
     if max_age.is_zero() { window } else { window.min(max_age) }
 }
 
-/// Why the API gave nothing, and what to look at.
+/// Describes a failed stream request and its likely cause.
 pub(super) fn explain(fault: &ApiFault, settings: &Settings) -> String {
     let domain = &settings.stream.domain;
-    let where_ = if domain.is_empty() { String::new() } else { format!(" in domain {domain}") };
+    let location = if domain.is_empty() { String::new() } else { format!(" in domain {domain}") };
     match fault {
         ApiFault::Absent { why, .. } => why.clone(),
         ApiFault::Silent { .. } => {
-            format!("JetStream{where_} does not answer within {ANSWER:?}: it is stalled, or the stream has no leader")
+            format!(
+                "JetStream{location} does not respond within {ANSWER:?}: it is stalled, or the stream has no leader"
+            )
         }
         ApiFault::Denied { denied } => denied.to_string(),
-        ApiFault::Refused { error, .. } => format!("stream {}{where_} cannot be read: {error}", settings.stream.name),
+        ApiFault::Refused { error, .. } => format!("stream {}{location} cannot be read: {error}", settings.stream.name),
         _ => {
-            format!("stream {}{where_}: {fault}", settings.stream.name)
+            format!("stream {}{location}: {fault}", settings.stream.name)
         }
     }
 }
 
-/// Atomic batches whose messages carry ids: 2.12.1 and later.
+/// Returns whether the server accepts message IDs in atomic batches, which requires 2.12.1.
 fn takes_batches(version: &str) -> bool {
     is_from(version, [2, 12, 1])
 }
 
-/// Whether a server is of this version or a later one. One that cannot be read is not.
-pub(super) fn is_from(version: &str, first: [u64; 3]) -> bool {
+/// Returns whether `version` is at least `minimum`. An unparsable version is not.
+pub(super) fn is_from(version: &str, minimum: [u64; 3]) -> bool {
     let core = version.trim_start_matches('v').split(['-', '+']).next().unwrap_or_default();
     let numbers: Result<Vec<u64>, _> = core.split('.').take(3).map(str::parse::<u64>).collect();
-    numbers.is_ok_and(|numbers| numbers.len() == 3 && numbers.as_slice() >= first.as_slice())
+    numbers.is_ok_and(|numbers| numbers.len() == 3 && numbers.as_slice() >= minimum.as_slice())
 }
 
-/// The leader of the stream writes its own version there (since 2.11); it may sit behind a leaf node.
+/// Returns the version of the stream's leader, which may be behind a leaf node. Servers record it in the stream's
+/// metadata since 2.11. Falls back to the version of the connected server.
 pub(super) fn version_of_stream<'a>(config: &'a StreamConfig, server: &'a str) -> &'a str {
     config.metadata.get("_nats.ver").map_or(server, String::as_str)
 }
 
-/// Judges what `STREAM.INFO` said.
+/// Evaluates a `STREAM.INFO` response.
 pub(super) fn judge(info: &StreamInfo, settings: &Settings, server: &ServerInfo, made: bool) -> StreamView {
     let config = &info.config;
     let StreamState { messages, bytes, last_seq, .. } = info.state;
     let version = version_of_stream(config, &server.version);
     let atomic = config.allow_atomic && takes_batches(version);
-    let ceilings = [config.max_msg_size, config.max_bytes].into_iter().filter_map(|size| usize::try_from(size).ok());
-    let max_message = ceilings.filter(|size| *size > 0).fold(server.max_payload, usize::min);
+    let size_limits = [config.max_msg_size, config.max_bytes].into_iter().filter_map(|size| usize::try_from(size).ok());
+    let max_message = size_limits.filter(|size| *size > 0).fold(server.max_payload, usize::min);
     let topology = Topology {
         stream: config.name.as_str().into(),
         created: info.created.clone(),
@@ -210,7 +213,7 @@ pub(super) fn judge(info: &StreamInfo, settings: &Settings, server: &ServerInfo,
         server_version: version.to_owned(),
         replicas: config.num_replicas,
     };
-    // one that was made a moment ago elects its leader now
+    // A newly created stream is still electing its leader.
     let mut findings: Vec<Finding> = leaderless(&info.cluster).filter(|_| !made).into_iter().collect();
     obstacles(config, settings, &mut findings);
     doubts(config, settings, version, &mut findings);
@@ -224,7 +227,7 @@ pub(super) fn judge(info: &StreamInfo, settings: &Settings, server: &ServerInfo,
     }
 }
 
-/// The duration that the API writes as these nanoseconds.
+/// Converts the API's nanoseconds to a duration.
 pub(super) fn duration(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }
@@ -234,85 +237,85 @@ fn fullness(info: &StreamInfo) -> Option<String> {
     if config.discard != "new" {
         return None;
     }
-    let ceilings = [(state.messages, config.max_msgs, "messages"), (state.bytes, config.max_bytes, "bytes")];
-    let is_reached = |(is, max, _): &(u64, i64, &str)| u64::try_from(*max).is_ok_and(|max| max > 0 && *is >= max);
-    let (is, max, what) = ceilings.into_iter().find(is_reached)?;
-    Some(format!("full: {is} of {max} {what}, discard new"))
+    let size_limits = [(state.messages, config.max_msgs, "messages"), (state.bytes, config.max_bytes, "bytes")];
+    let is_reached = |(used, max, _): &(u64, i64, &str)| u64::try_from(*max).is_ok_and(|max| max > 0 && *used >= max);
+    let (used, max, unit) = size_limits.into_iter().find(is_reached)?;
+    Some(format!("full: {used} of {max} {unit}, discard new"))
 }
 
-/// A stream that keeps only what a consumer waits for acks the rest too, and throws it away.
+/// Detects a stream with interest retention and no consumer, which acks messages and discards them.
 fn no_interest(info: &StreamInfo) -> Option<String> {
     (info.config.retention == "interest" && info.state.consumer_count == 0).then(|| {
-        "retention is interest and there is no consumer, so that every event would vanish: create a consumer first"
+        "retention is interest and there is no consumer, so every event would be discarded: create a consumer first"
             .into()
     })
 }
 
-/// A stream without a leader takes nothing, and a follower still answers for it as if all were well.
+/// Detects a stream without a leader. It accepts no messages, although a follower still responds to `STREAM.INFO`.
 fn leaderless(cluster: &Cluster) -> Option<Finding> {
     if !cluster.leader.is_empty() || cluster.replicas.is_empty() {
         return None;
     }
-    let away: Vec<&str> = cluster.replicas.iter().filter(|r| !r.current).map(|r| r.name.as_str()).collect();
-    let (missing, all) = (away.len(), cluster.replicas.len());
-    let is = format!("missing, {missing} of {all} replicas are out of reach ({})", away.join(", "));
-    let fix =
-        "start nats-server there again; a leader is elected within seconds once more than half of the replicas run";
-    Some(Finding::new(Severity::Fatal, "leader", &is, "", fix))
+    let offline: Vec<&str> = cluster.replicas.iter().filter(|r| !r.current).map(|r| r.name.as_str()).collect();
+    let (missing, all) = (offline.len(), cluster.replicas.len());
+    let actual = format!("missing, {missing} of {all} replicas are unreachable ({})", offline.join(", "));
+    let fix = "restart nats-server on those hosts; a leader is elected within seconds once a majority of the replicas is \
+         running";
+    Some(Finding::new(Severity::Fatal, "leader", &actual, "", fix))
 }
 
-/// How sites behind leaf nodes are kept apart.
+/// Advice on separating sites that are connected through leaf nodes.
 pub const APART: &str = "leaf nodes share subjects: give each site its own with relay.subject = \
                          \"events.{source}.{aggregate_type}.{aggregate_id}.{event}\" and stream.subjects = \
                          [\"events.NAME.>\"], or let all publish to the hub's stream with stream.domain \
                          (docs/leaf-nodes.md)";
 
-/// A stream of the same name in another domain stores our events too.
+/// Returns the finding that a stream of the same name in another domain also stores our events.
 pub(super) fn copied(ours: &str, other: &str) -> Finding {
     let ours = if ours.is_empty() { "not set" } else { ours };
-    let is = format!("{ours}, and the stream of this name in {} stores the same events", in_words(other));
-    Finding::new(Severity::Warning, "domain", &is, "", APART)
+    let actual = format!("{ours}, and the stream of this name in {} stores the same events", in_words(other));
+    Finding::new(Severity::Warning, "domain", &actual, "", APART)
 }
 
-/// A domain as a reader knows it.
+/// Describes a domain for messages.
 pub fn in_words(domain: &str) -> String {
     if domain.is_empty() { "the JetStream without a domain".into() } else { format!("domain {domain}") }
 }
 
-/// What makes publishing impossible or its acks worthless.
-fn obstacles(config: &StreamConfig, settings: &Settings, found: &mut Vec<Finding>) {
-    let mut fatal = |field, is: &str, should: &str, fix: &str| {
-        found.push(Finding::new(Severity::Fatal, field, is, should, fix));
+/// Adds the settings that make publishing impossible or acks meaningless.
+fn obstacles(config: &StreamConfig, settings: &Settings, findings: &mut Vec<Finding>) {
+    let mut fatal = |field, actual: &str, expected: &str, fix: &str| {
+        findings.push(Finding::new(Severity::Fatal, field, actual, expected, fix));
     };
     let name = &config.name;
     if config.mirror.is_some() {
-        fatal("mirror", "set", "unset", "name the stream that it mirrors in stream.name");
+        fatal("mirror", "set", "unset", "set stream.name to the stream that it mirrors");
     } else if !(settings.covers)(&config.subjects) {
-        let should = format!("a set that covers {}", settings.subject);
+        let expected = format!("a set that covers {}", settings.subject);
         let fix = format!("nats stream edit {name} --subjects=..., or change relay.subject");
-        fatal("subjects", &format!("{:?}", config.subjects), &should, &fix);
+        fatal("subjects", &format!("{:?}", config.subjects), &expected, &fix);
     }
     if config.no_ack {
-        let fix = format!("nats stream edit {name} --ack: without acks nothing can ever be proven");
+        let fix = format!("nats stream edit {name} --ack: without acks, publishing cannot be confirmed");
         fatal("no_ack", "true", "false", &fix);
     }
     if config.sealed {
-        fatal("sealed", "true", "false", "a sealed stream takes nothing more: name another");
+        fatal("sealed", "true", "false", "a sealed stream accepts no messages; use another stream");
     }
     if config.allow_msg_counter {
-        fatal("allow_msg_counter", "true", "false", "name another stream: a counter stream takes no events");
+        fatal("allow_msg_counter", "true", "false", "a counter stream cannot store events; use another stream");
     }
 }
 
-/// What works, but not as well as its user may think.
-fn doubts(config: &StreamConfig, settings: &Settings, version: &str, found: &mut Vec<Finding>) {
-    let mut warn = |field, is: &str, should: &str, fix: &str| {
-        found.push(Finding::new(Severity::Warning, field, is, should, fix));
+/// Adds the settings that work but weaken the guarantees.
+fn doubts(config: &StreamConfig, settings: &Settings, version: &str, findings: &mut Vec<Finding>) {
+    let mut warn = |field, actual: &str, expected: &str, fix: &str| {
+        findings.push(Finding::new(Severity::Warning, field, actual, expected, fix));
     };
     let name = &config.name;
     if config.retention != "limits" {
-        let fix = "messages leave this stream when they are consumed, and their ids are forgotten at a restart: an event \
-                   that is sent again may be stored twice, and verify cannot find it";
+        let fix = "consumed messages are removed from this stream, and a server restart forgets their IDs, so a resent \
+             event may be stored twice and verify cannot find it";
         let dropped = match config.retention.as_str() {
             "interest" => "an event on a subject without a consumer is acknowledged and dropped; ",
             _ => "",
@@ -325,32 +328,35 @@ fn doubts(config: &StreamConfig, settings: &Settings, version: &str, found: &mut
         warn("persist_mode", "async", "default", fix);
     }
     if config.storage != "file" {
-        let fix = "a restart of the server loses what was acknowledged; make the stream with file storage";
+        let fix = "a server restart loses acknowledged events; create the stream with file storage";
         warn("storage", &config.storage, "file", fix);
     }
     let limited = config.max_msgs > 0 || config.max_bytes > 0;
     if limited && config.discard != "new" {
-        let fix =
-            format!("nats stream edit {name} --discard=new: at its limit the stream drops its oldest events, unread");
+        let fix = format!(
+            "nats stream edit {name} --discard=new: at its limit the stream drops its oldest events, even unread \
+                 ones"
+        );
         warn("discard", &config.discard, "new", &fix);
     }
     if config.max_msgs_per_subject > 0 {
-        let fix = format!("nats stream edit {name} --max-msgs-per-subject=-1, unless only the latest events count");
+        let fix = format!("nats stream edit {name} --max-msgs-per-subject=-1, unless only the latest events matter");
         warn("max_msgs_per_subject", &config.max_msgs_per_subject.to_string(), "-1", &fix);
     }
     if !limited && config.max_age <= 0 && config.max_msgs_per_subject <= 0 {
-        let is = "unlimited, and so are max_bytes and max_msgs: the stream grows until the disk is full";
+        let actual = "unlimited, and so are max_bytes and max_msgs: the stream grows until the disk is full";
         let fix = format!(
-            "nats stream edit {name} --max-age=30d, or --max-bytes=...; stream.max_age is for a stream that outboxd makes"
+            "nats stream edit {name} --max-age=30d, or --max-bytes=...; stream.max_age only applies when outboxd \
+             creates the stream"
         );
-        warn("max_age", is, "", &fix);
+        warn("max_age", actual, "", &fix);
     }
     let window = duration(config.duplicate_window);
     let needed = settings.lease + 2 * settings.ack_wait;
     if window <= needed {
-        let should = format!("more than lease + 2 x ack_wait = {}", humantime::format_duration(needed));
+        let expected = format!("more than lease + 2 x ack_wait = {}", humantime::format_duration(needed));
         let fix = format!("nats stream edit {name} --dupe-window=2m, or shorten relay.lease");
-        warn("duplicate_window", &humantime::format_duration(window).to_string(), &should, &fix);
+        warn("duplicate_window", &humantime::format_duration(window).to_string(), &expected, &fix);
     }
     let replicas = settings.stream.replicas;
     if config.num_replicas < replicas {

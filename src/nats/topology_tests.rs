@@ -1,4 +1,4 @@
-//! Judging a stream: one wrong setting, one finding.
+//! Tests that each wrong stream setting yields exactly one finding.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ fn server() -> ServerInfo {
     ServerInfo { version: "2.15.1".into(), max_payload: 1_048_576, ..ServerInfo::default() }
 }
 
-fn good() -> StreamInfo {
+fn valid_stream() -> StreamInfo {
     let config = StreamConfig {
         name: "EVENTS".into(),
         subjects: vec!["events.>".into()],
@@ -42,82 +42,85 @@ fn good() -> StreamInfo {
     StreamInfo { config, created: "2026-12-01T00:00:00.5Z".into(), state, domain, ts, cluster }
 }
 
-fn found(change: impl FnOnce(&mut StreamInfo)) -> Vec<(Severity, &'static str)> {
-    let mut info = good();
+fn findings(change: impl FnOnce(&mut StreamInfo)) -> Vec<(Severity, &'static str)> {
+    let mut info = valid_stream();
     change(&mut info);
     judge(&info, &settings(), &server(), false).findings.iter().map(|f| (f.severity, f.field)).collect()
 }
 
-/// As nats-server 2.15.1 answers after two of three servers were killed, and before.
+/// The responses come from nats-server 2.15.1, after and before two of three servers were killed.
 #[test]
-fn a_stream_without_a_leader_takes_nothing_and_names_the_missing_replicas() {
-    let judged = |cluster: &str| {
-        let info = StreamInfo { cluster: serde_json::from_str(cluster).unwrap(), ..good() };
+fn leaderless_stream_is_fatal_and_names_the_missing_replicas() {
+    let blocking_reason = |cluster: &str| {
+        let info = StreamInfo { cluster: serde_json::from_str(cluster).unwrap(), ..valid_stream() };
         judge(&info, &settings(), &server(), false).obstacle()
     };
     let lost = r#"{"name":"c","raft_group":"S-R3F-D6cvcYJC","replicas":[
         {"name":"s0","current":false,"active":0,"peer":"oOmETQrn"},{"name":"s1","current":false,"active":0,"peer":"k2My6qdB"},
         {"name":"s2","current":true,"active":2930984394,"peer":"noC8kOtg"}]}"#;
-    let obstacle = judged(lost).unwrap_or_default();
-    assert!(obstacle.contains("leader is missing, 2 of 3 replicas are out of reach (s0, s1)"), "{obstacle}");
+    let reason = blocking_reason(lost).unwrap_or_default();
+    assert!(reason.contains("leader is missing, 2 of 3 replicas are unreachable (s0, s1)"), "{reason}");
     let healthy = r#"{"name":"c","leader":"s2","replicas":[{"name":"s0","current":false,"active":0,"lag":1}]}"#;
-    assert_eq!((judged(healthy), judged(r#"{"name":"c","leader":"s0"}"#), judged("{}")), (None, None, None));
-}
-
-#[test]
-fn a_good_stream_has_no_finding() {
-    let seen = judge(&good(), &settings(), &server(), false);
-    assert_eq!(seen.findings, []);
-    assert_eq!(seen.obstacle(), None);
-    assert!(seen.topology.atomic);
-    assert_eq!(seen.topology.max_batch, 1_000);
-    assert_eq!(seen.topology.max_message, 1_048_576);
-    assert_eq!(seen.topology.duplicate_window, Duration::from_secs(120));
-    assert_eq!(seen.topology.created, "2026-12-01T00:00:00.5Z");
-}
-
-#[test]
-fn what_makes_acks_worthless_is_fatal() {
-    use Severity::Fatal;
-    assert_eq!(found(|i| i.config.no_ack = true), [(Fatal, "no_ack")]);
-    assert_eq!(found(|i| i.config.sealed = true), [(Fatal, "sealed")]);
-    assert_eq!(found(|i| i.config.subjects = vec!["orders.>".into()]), [(Fatal, "subjects")]);
-    assert_eq!(found(|i| i.config.mirror = Some(json!({"name": "E"}))), [(Fatal, "mirror")]);
-    assert_eq!(found(|i| i.config.allow_msg_counter = true), [(Fatal, "allow_msg_counter")]);
-}
-
-#[test]
-fn what_only_weakens_is_a_warning() {
-    use Severity::Warning;
-    assert_eq!(found(|i| i.config.retention = "interest".into()), [(Warning, "retention")]);
-    assert_eq!(found(|i| i.config.storage = "memory".into()), [(Warning, "storage")]);
-    assert_eq!(found(|i| i.config.persist_mode = "async".into()), [(Warning, "persist_mode")]);
-    assert_eq!(found(|i| i.config.persist_mode = "default".into()), []);
-    assert_eq!(found(|i| i.config.discard = "old".into()), [(Warning, "discard")]);
-    assert_eq!(found(|i| i.config.max_bytes = -1), [(Warning, "max_age")]);
-    assert_eq!(found(|i| i.config.max_msgs_per_subject = 1), [(Warning, "max_msgs_per_subject")]);
-    assert_eq!(found(|i| i.config.subject_transform = Some(json!({}))), [(Warning, "subject_transform")]);
-    // lease 30 s + 2 x ack_wait 5 s: forty seconds are not more than that
-    assert_eq!(found(|i| i.config.duplicate_window = 40_000_000_000), [(Warning, "duplicate_window")]);
-    assert_eq!(found(|i| i.config.duplicate_window = 40_000_000_001), []);
-}
-
-#[test]
-fn a_finding_says_field_value_wish_and_remedy() {
-    let mut info = good();
-    info.config.no_ack = true;
-    let seen = judge(&info, &settings(), &server(), false);
     assert_eq!(
-        seen.obstacle().unwrap_or_default(),
-        "stream EVENTS: no_ack is true, should be false: nats stream edit EVENTS --ack: without acks nothing can ever \
-         be proven"
+        (blocking_reason(healthy), blocking_reason(r#"{"name":"c","leader":"s0"}"#), blocking_reason("{}")),
+        (None, None, None)
     );
 }
 
 #[test]
-fn a_full_stream_is_an_obstacle_only_where_it_discards_new() {
+fn valid_stream_has_no_findings() {
+    let view = judge(&valid_stream(), &settings(), &server(), false);
+    assert_eq!(view.findings, []);
+    assert_eq!(view.obstacle(), None);
+    assert!(view.topology.atomic);
+    assert_eq!(view.topology.max_batch, 1_000);
+    assert_eq!(view.topology.max_message, 1_048_576);
+    assert_eq!(view.topology.duplicate_window, Duration::from_secs(120));
+    assert_eq!(view.topology.created, "2026-12-01T00:00:00.5Z");
+}
+
+#[test]
+fn settings_that_invalidate_acks_are_fatal() {
+    use Severity::Fatal;
+    assert_eq!(findings(|i| i.config.no_ack = true), [(Fatal, "no_ack")]);
+    assert_eq!(findings(|i| i.config.sealed = true), [(Fatal, "sealed")]);
+    assert_eq!(findings(|i| i.config.subjects = vec!["orders.>".into()]), [(Fatal, "subjects")]);
+    assert_eq!(findings(|i| i.config.mirror = Some(json!({"name": "E"}))), [(Fatal, "mirror")]);
+    assert_eq!(findings(|i| i.config.allow_msg_counter = true), [(Fatal, "allow_msg_counter")]);
+}
+
+#[test]
+fn settings_that_weaken_guarantees_are_warnings() {
+    use Severity::Warning;
+    assert_eq!(findings(|i| i.config.retention = "interest".into()), [(Warning, "retention")]);
+    assert_eq!(findings(|i| i.config.storage = "memory".into()), [(Warning, "storage")]);
+    assert_eq!(findings(|i| i.config.persist_mode = "async".into()), [(Warning, "persist_mode")]);
+    assert_eq!(findings(|i| i.config.persist_mode = "default".into()), []);
+    assert_eq!(findings(|i| i.config.discard = "old".into()), [(Warning, "discard")]);
+    assert_eq!(findings(|i| i.config.max_bytes = -1), [(Warning, "max_age")]);
+    assert_eq!(findings(|i| i.config.max_msgs_per_subject = 1), [(Warning, "max_msgs_per_subject")]);
+    assert_eq!(findings(|i| i.config.subject_transform = Some(json!({}))), [(Warning, "subject_transform")]);
+    // The window must exceed the 30 s lease plus twice the 5 s `ack_wait`.
+    assert_eq!(findings(|i| i.config.duplicate_window = 40_000_000_000), [(Warning, "duplicate_window")]);
+    assert_eq!(findings(|i| i.config.duplicate_window = 40_000_000_001), []);
+}
+
+#[test]
+fn finding_names_field_values_and_fix() {
+    let mut info = valid_stream();
+    info.config.no_ack = true;
+    let view = judge(&info, &settings(), &server(), false);
+    assert_eq!(
+        view.obstacle().unwrap_or_default(),
+        "stream EVENTS: no_ack is true, should be false: nats stream edit EVENTS --ack: without acks, publishing \
+         cannot be confirmed"
+    );
+}
+
+#[test]
+fn full_stream_blocks_publishing_only_with_discard_new() {
     let full = |discard: &str, messages, bytes, max_msgs, max_bytes| {
-        let mut info = good();
+        let mut info = valid_stream();
         info.config.discard = discard.into();
         info.config.max_msgs = max_msgs;
         info.config.max_bytes = max_bytes;
@@ -133,9 +136,9 @@ fn a_full_stream_is_an_obstacle_only_where_it_discards_new() {
 }
 
 #[test]
-fn batches_need_the_stream_and_its_leader() {
+fn atomic_batches_need_stream_and_server_support() {
     let atomic = |allow, version: &str| {
-        let mut info = good();
+        let mut info = valid_stream();
         info.config.allow_atomic = allow;
         info.config.metadata.insert("_nats.ver".into(), version.into());
         let topology = judge(&info, &settings(), &server(), false).topology;
@@ -145,16 +148,16 @@ fn batches_need_the_stream_and_its_leader() {
     };
     assert!(atomic(true, "2.12.1"));
     assert!(atomic(true, "2.15.0-beta.1"));
-    assert!(!atomic(true, "2.12.0"), "refuses Nats-Msg-Id in a batch");
+    assert!(!atomic(true, "2.12.0"), "rejects Nats-Msg-Id in a batch");
     assert!(!atomic(true, "2.9.10"));
     assert!(!atomic(true, "nonsense"));
     assert!(!atomic(false, "2.15.1"));
 }
 
 #[test]
-fn the_smaller_of_both_size_limits_counts() {
+fn smaller_size_limit_applies() {
     let max = |size| {
-        let mut info = good();
+        let mut info = valid_stream();
         info.config.max_msg_size = size;
         judge(&info, &settings(), &server(), false).topology.max_message
     };
@@ -165,7 +168,7 @@ fn the_smaller_of_both_size_limits_counts() {
 }
 
 #[test]
-fn the_window_of_a_new_stream_fits_its_age() {
+fn duplicate_window_is_clamped_to_max_age() {
     let mut s = settings();
     s.stream.max_age = Duration::from_secs(60);
     let config: serde_json::Value = serde_json::from_slice(&blueprint(&s, true)).unwrap();

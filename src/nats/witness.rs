@@ -1,4 +1,4 @@
-//! Checks whether a stream holds what the outbox says it holds.
+//! Verifies that a stream contains the events that the outbox records as published.
 //!
 //! Each event is first read at its recorded sequence. One that is not there is searched for in the whole stream before it
 //! is reported as missing.
@@ -17,167 +17,172 @@ use outboxd_core::event::Millis;
 use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::{message, time};
 
-/// Sequences of others between two of ours that are read along rather than skipped by another request.
+/// Gaps of up to this many sequences between two events are read through rather than skipped with another request.
 const GAP: u64 = 64;
 
-/// The same across a leaf node connection, where a request costs more and returns only headers.
+/// The gap limit across a leaf node connection, where requests are more expensive and return only headers.
 const LEAF_GAP: u64 = 1_024;
 
-/// A clock of the application may be this much behind the server's.
+/// How far the application's clock may lag behind the server's.
 const SKEW: Millis = 60_000;
 
-/// What a row of the outbox says of the stream.
+/// An event that the outbox records as published.
 #[derive(Clone, Debug)]
 pub struct Claim {
     pub stream_seq: u64,
     pub event_id: String,
-    /// Where it may stand, today's subject first, and under which message id.
+    /// The subjects that it may be stored on, the currently configured one first.
     pub subjects: Vec<String>,
     pub msg_id: String,
     pub payload: Bytes,
     pub published_at: Option<Millis>,
 }
 
-/// What the stream says of it.
+/// The result of verifying one event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Held {
-    /// It stands at its sequence, byte for byte.
+    /// The event is stored at its recorded sequence with the same payload.
     Same,
-    /// It stands at another sequence.
+    /// The event is stored at another sequence.
     Moved(u64),
-    /// The stream's own limits removed it.
+    /// The stream's retention policy or limits removed the event.
     Expired,
-    /// The message of this event has another payload.
+    /// The stored message has a different payload.
     Differs(String),
-    /// It is not in the stream; why that is known.
+    /// The event is not in the stream. Holds the evidence.
     Missing(String),
 }
 
-/// A claim by its place, and why it does not stand at its sequence.
+/// The index of an event that is not at its recorded sequence, and the reason.
 type Gone = (usize, String);
 
-/// The result of reading a claim's sequence, or why its event is not there.
+/// The result of reading an event's recorded sequence. The error says why the event is not there.
 type Verdict = Result<Held, String>;
 
-/// A stream that is asked about messages.
+/// Compares published events with a stream.
 pub struct Witness {
     reader: Reader,
 }
 
 impl Inspector {
-    /// A witness of a stream; `None` where there is no such stream.
+    /// Returns a verifier for a stream, or `None` if the stream does not exist.
     pub async fn witness(&self, stream: &str, domain: &str) -> Result<Option<Witness>, NotRead> {
         Ok(self.reader(stream, domain).await?.map(|reader| Witness { reader }))
     }
 }
 
 impl Witness {
-    /// For how long the stream remembers message ids.
+    /// Returns how long the stream remembers message IDs.
     pub fn duplicate_window(&self) -> Duration {
         topology::duration(self.reader.info.config.duplicate_window)
     }
 
-    /// Compares rows with the stream; one answer a claim, in the same order.
+    /// Returns one result per event, in the same order.
     ///
     /// # Errors
-    /// The stream cannot be read now: nothing is known.
-    pub async fn compare(&mut self, claims: &[Claim]) -> Result<Vec<Held>, NotRead> {
+    /// Fails without partial results if the stream cannot be read.
+    pub async fn compare(&mut self, events: &[Claim]) -> Result<Vec<Held>, NotRead> {
         self.reader.info = self.reader.api.info().await?;
-        let mut answers: Vec<Option<Held>> = vec![None; claims.len()];
-        let mut gone = Vec::new();
-        for (index, answer) in self.read_claimed(claims).await?.into_iter().enumerate() {
-            match answer {
-                Ok(held) => answers[index] = Some(held),
-                Err(why) => gone.push((index, why)),
+        let mut results: Vec<Option<Held>> = vec![None; events.len()];
+        let mut misplaced = Vec::new();
+        for (index, result) in self.read_claimed(events).await?.into_iter().enumerate() {
+            match result {
+                Ok(result) => results[index] = Some(result),
+                Err(reason) => misplaced.push((index, reason)),
             }
         }
-        if !gone.is_empty() {
-            self.search(claims, &gone, &mut answers).await?;
+        if !misplaced.is_empty() {
+            self.search(events, &misplaced, &mut results).await?;
         }
-        let unanswered = || Held::Missing("nothing answered for it".into());
-        Ok(answers.into_iter().map(|answer| answer.unwrap_or_else(unanswered)).collect())
+        let no_result = || Held::Missing("no result was returned for it".into());
+        Ok(results.into_iter().map(|result| result.unwrap_or_else(no_result)).collect())
     }
 
-    /// Compares each claim with the message at its sequence.
-    async fn read_claimed(&self, claims: &[Claim]) -> Result<Vec<Verdict>, ApiFault> {
+    /// Compares each event with the message at its recorded sequence.
+    async fn read_claimed(&self, events: &[Claim]) -> Result<Vec<Verdict>, ApiFault> {
         let (reader, state) = (&self.reader, &self.reader.info.state);
-        let absent = |claim: &Claim| match claim.stream_seq {
+        let absent = |event: &Claim| match event.stream_seq {
             seq if seq > state.last_seq => Err(format!("the stream ends at {}", state.last_seq)),
             seq if seq < state.first_seq => Err(format!("the stream begins at {}", state.first_seq)),
-            _ => Err("nothing stands at its sequence".into()),
+            _ => Err("no message is stored at its sequence".into()),
         };
-        let mut verdicts: Vec<Verdict> = claims.iter().map(absent).collect();
-        let mut wanted: Vec<(u64, usize)> = claims.iter().enumerate().map(|(i, c)| (c.stream_seq, i)).collect();
-        wanted.retain(|(seq, _)| (state.first_seq..=state.last_seq).contains(seq));
-        wanted.sort_unstable();
-        // Across a leaf node connection each run takes a consumer, and an account may allow few.
-        let (gap, width) = if reader.is_limited() { (LEAF_GAP, 1) } else { (GAP, reader.width()) };
-        let runs = wanted.chunk_by(|a, b| b.0 - a.0 <= gap);
-        let mut read = stream::iter(runs).map(|run| read_run(reader, run, claims)).buffer_unordered(width);
+        let mut checks: Vec<Verdict> = events.iter().map(absent).collect();
+        let mut sequences: Vec<(u64, usize)> = events.iter().enumerate().map(|(i, c)| (c.stream_seq, i)).collect();
+        sequences.retain(|(seq, _)| (state.first_seq..=state.last_seq).contains(seq));
+        sequences.sort_unstable();
+        // Across a leaf node connection each range needs a consumer, and the account may allow only a few.
+        let (gap, concurrency) = if reader.is_limited() { (LEAF_GAP, 1) } else { (GAP, reader.width()) };
+        let ranges = sequences.chunk_by(|a, b| b.0 - a.0 <= gap);
+        let mut read = stream::iter(ranges).map(|range| read_run(reader, range, events)).buffer_unordered(concurrency);
         while let Some(found) = read.try_next().await? {
-            found.into_iter().for_each(|(index, verdict)| verdicts[index] = verdict);
+            found.into_iter().for_each(|(index, check)| checks[index] = check);
         }
-        Ok(verdicts)
+        Ok(checks)
     }
 
-    /// Searches for the events that are not at their sequences, and tells lost from expired.
-    async fn search(&mut self, claims: &[Claim], gone: &[Gone], answers: &mut [Option<Held>]) -> Result<(), NotRead> {
+    /// Searches for the events that are not at their sequences, and distinguishes lost from expired ones.
+    async fn search(
+        &mut self,
+        events: &[Claim],
+        misplaced: &[Gone],
+        results: &mut [Option<Held>],
+    ) -> Result<(), NotRead> {
         self.reader.info = self.reader.api.info().await?;
-        let lost: Vec<&Gone> = gone.iter().filter(|(index, _)| !self.has_expired(&claims[*index])).collect();
-        let sought = lost.iter().map(|(index, _)| {
-            let claim = &claims[*index];
+        let lost: Vec<&Gone> = misplaced.iter().filter(|(index, _)| !self.has_expired(&events[*index])).collect();
+        let requests = lost.iter().map(|(index, _)| {
+            let event = &events[*index];
             Sought {
-                subjects: claim.subjects.clone(),
-                msg_id: claim.msg_id.clone(),
-                event: claim.payload.clone(),
+                subjects: event.subjects.clone(),
+                msg_id: event.msg_id.clone(),
+                event: event.payload.clone(),
                 floor: 0,
                 stream_created: String::new(),
             }
         });
-        let sought: Vec<Sought> = sought.collect();
-        let places = readback::search(self.reader.api.clone(), self.reader.nats.clone(), &sought, None).await?;
-        // all but the lost ones, whose answers follow
-        for (index, _) in gone {
-            answers[*index] = Some(Held::Expired);
+        let requests: Vec<Sought> = requests.collect();
+        let lookups = readback::search(self.reader.api.clone(), self.reader.nats.clone(), &requests, None).await?;
+        // The results of the lost events are overwritten below.
+        for (index, _) in misplaced {
+            results[*index] = Some(Held::Expired);
         }
-        for ((index, why), place) in lost.into_iter().zip(places) {
-            answers[*index] = Some(match place {
+        for ((index, reason), lookup) in lost.into_iter().zip(lookups) {
+            results[*index] = Some(match lookup {
                 Whereabouts::Stored { stream_seq } => Held::Moved(stream_seq),
                 Whereabouts::Differs { detail, .. } => Held::Differs(detail),
-                Whereabouts::Missing if self.was_replaced(&claims[*index]).await? => Held::Expired,
-                Whereabouts::Missing => Held::Missing(why.clone()),
+                Whereabouts::Missing if self.was_replaced(&events[*index]).await? => Held::Expired,
+                Whereabouts::Missing => Held::Missing(reason.clone()),
             });
         }
         Ok(())
     }
 
-    /// Whether the stream may have removed this one by itself: a queue removes what was acked, a stream with limits its
-    /// oldest messages.
-    fn has_expired(&self, claim: &Claim) -> bool {
+    /// Returns whether the stream may have removed the event itself, either after an ack (work queue or interest
+    /// retention) or because of its limits.
+    fn has_expired(&self, event: &Claim) -> bool {
         let StreamInfo { config, state, .. } = &self.reader.info;
         let limited =
             config.max_age > 0 || config.max_msgs > 0 || config.max_bytes > 0 || config.max_msgs_per_subject > 0;
         let is_queue = config.retention != "limits" && !config.retention.is_empty();
-        let may_be_acked = is_queue && claim.stream_seq <= state.last_seq;
-        let is_over_limit = limited && claim.stream_seq < state.first_seq;
-        self.took(claim) && (may_be_acked || is_over_limit)
+        let may_be_acked = is_queue && event.stream_seq <= state.last_seq;
+        let is_over_limit = limited && event.stream_seq < state.first_seq;
+        self.took(event) && (may_be_acked || is_over_limit)
     }
 
-    /// Whether the stream existed when the event was published: one that was made later never had it.
-    fn took(&self, claim: &Claim) -> bool {
-        match (time::parse(&self.reader.info.created), claim.published_at) {
+    /// Returns whether the stream existed when the event was published. A stream that was created later never had it.
+    fn took(&self, event: &Claim) -> bool {
+        match (time::parse(&self.reader.info.created), event.published_at) {
             (Some(created), Some(published)) => created <= published.saturating_add(SKEW),
             _ => true,
         }
     }
 
-    /// Whether a later message of its subject pushed it out (`max_msgs_per_subject`).
-    async fn was_replaced(&self, claim: &Claim) -> Result<bool, ApiFault> {
-        if self.reader.info.config.max_msgs_per_subject <= 0 || !self.took(claim) {
+    /// Returns whether a later message on the same subject displaced the event (`max_msgs_per_subject`).
+    async fn was_replaced(&self, event: &Claim) -> Result<bool, ApiFault> {
+        if self.reader.info.config.max_msgs_per_subject <= 0 || !self.took(event) {
             return Ok(false);
         }
-        for subject in &claim.subjects {
-            if self.reader.first(claim.stream_seq.saturating_add(1), subject).await?.is_some() {
+        for subject in &event.subjects {
+            if self.reader.first(event.stream_seq.saturating_add(1), subject).await?.is_some() {
                 return Ok(true);
             }
         }
@@ -185,38 +190,42 @@ impl Witness {
     }
 }
 
-/// Reads a sorted run of claimed sequences. Returns a verdict for each claim whose sequence holds a message.
-async fn read_run(reader: &Reader, run: &[(u64, usize)], claims: &[Claim]) -> Result<Vec<(usize, Verdict)>, ApiFault> {
-    let (mut verdicts, mut incomplete) = (Vec::new(), Vec::new());
-    let (Some(first), Some(last)) = (run.first(), run.last()) else { return Ok(verdicts) };
-    let each = |Entry { message, size, has_payload }| {
-        // more than one row can name a sequence
-        let at = run.partition_point(|(seq, _)| *seq < message.stream_seq);
-        for &(seq, index) in run[at..].iter().take_while(|(seq, _)| *seq == message.stream_seq) {
-            match judge(&claims[index], &message) {
+/// Reads a sorted range of recorded sequences. Returns a result for each event whose sequence holds a message.
+async fn read_run(
+    reader: &Reader,
+    range: &[(u64, usize)],
+    events: &[Claim],
+) -> Result<Vec<(usize, Verdict)>, ApiFault> {
+    let (mut checks, mut incomplete) = (Vec::new(), Vec::new());
+    let (Some(first), Some(last)) = (range.first(), range.last()) else { return Ok(checks) };
+    let on_entry = |Entry { message, size, has_payload }| {
+        // Several rows can record the same sequence.
+        let at = range.partition_point(|(seq, _)| *seq < message.stream_seq);
+        for &(seq, index) in range[at..].iter().take_while(|(seq, _)| *seq == message.stream_seq) {
+            match judge(&events[index], &message) {
                 Ok(_) if !has_payload => incomplete.push((index, seq, size)),
-                verdict => verdicts.push((index, verdict)),
+                check => checks.push((index, check)),
             }
         }
     };
-    reader.scan(first.0..=last.0, each).await?;
+    reader.scan(first.0..=last.0, on_entry).await?;
     let fetch = |(index, seq, size)| async move { Ok::<_, ApiFault>((index, reader.fetch(seq, size).await?)) };
     let mut fetched = stream::iter(incomplete).map(fetch).buffer_unordered(reader.width());
     while let Some((index, message)) = fetched.try_next().await? {
-        verdicts.extend(message.map(|message| (index, judge(&claims[index], &message))));
+        checks.extend(message.map(|message| (index, judge(&events[index], &message))));
     }
-    Ok(verdicts)
+    Ok(checks)
 }
 
-/// Compares a claim with the message at its sequence.
-fn judge(claim: &Claim, stored: &Inbound) -> Verdict {
+/// Compares an event with the message at its recorded sequence.
+fn judge(event: &Claim, stored: &Inbound) -> Verdict {
     let id = msg_id(stored);
-    if !id.is_some_and(|id| message::names_event(id, &claim.event_id)) {
-        return Err(format!("another message stands at its sequence ({})", id.unwrap_or("without id")));
+    if !id.is_some_and(|id| message::names_event(id, &event.event_id)) {
+        return Err(format!("another message is stored at its sequence ({})", id.unwrap_or("without id")));
     }
-    if message::carries(&stored.payload, &claim.payload) {
+    if message::carries(&stored.payload, &event.payload) {
         return Ok(Held::Same);
     }
-    let (theirs, ours) = (stored.payload.len(), claim.payload.len());
-    Ok(Held::Differs(format!("its payload has {theirs} bytes in the stream and {ours} in the outbox, and they differ")))
+    let (theirs, ours) = (stored.payload.len(), event.payload.len());
+    Ok(Held::Differs(format!("the payloads differ ({theirs} bytes in the stream, {ours} in the outbox)")))
 }

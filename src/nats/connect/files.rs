@@ -1,7 +1,9 @@
-//! Reads the credential and TLS files of `[nats]` as editors and shells save them: with a byte order mark, as UTF-16, with any
-//! line endings, or with stray white space.
+//! Reads the credential and TLS files of `[nats]`.
 //!
-//! Invariant: an error names the key and the file, and never quotes the contents.
+//! The files may have a byte order mark, UTF-16 encoding, any line endings or stray whitespace, as editors and shells
+//! produce them.
+//!
+//! Errors name the key and the file, and never quote the contents.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -16,12 +18,12 @@ use super::{DialError, fault};
 use crate::config::Nats;
 use outboxd_core::text;
 
-/// The contents of the files. Compared, never shown.
+/// The contents of the files. Deliberately not `Debug`, so that they cannot be logged.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(in crate::nats) struct Secrets {
-    /// The [`readings`] of the password file; empty if there is none.
+    /// The [`secret_candidates`] of the password file. Empty if none is configured.
     pub(super) password: Vec<String>,
-    /// The same for the token file.
+    /// The [`secret_candidates`] of the token file. Empty if none is configured.
     pub(super) token: Vec<String>,
     pub(super) nkey_seed: Option<String>,
     pub(super) credentials: Option<String>,
@@ -47,7 +49,7 @@ impl Secrets {
         })
     }
 
-    /// The number of readings of the password or token that can be tried.
+    /// Returns the number of password or token candidates to try.
     pub(super) fn readings(&self) -> usize {
         self.password.len().max(self.token.len())
     }
@@ -59,31 +61,32 @@ fn read<T>(
     parse: impl FnOnce(&Path, &[u8]) -> Result<T, String>,
 ) -> Result<Option<T>, DialError> {
     let Some(path) = path else { return Ok(None) };
-    let named = |cause: &dyn Display| fault(format!("nats.{key} {}: {cause}", path.display()));
-    let bytes = std::fs::read(path).map_err(|error| named(&error))?;
-    parse(path, &bytes).map(Some).map_err(|cause| named(&cause))
+    let file_error = |cause: &dyn Display| fault(format!("nats.{key} {}: {cause}", path.display()));
+    let bytes = std::fs::read(path).map_err(|error| file_error(&error))?;
+    parse(path, &bytes).map(Some).map_err(|cause| file_error(&cause))
 }
 
 fn not_empty(text: String) -> Result<String, String> {
     if text.is_empty() { Err("is empty".into()) } else { Ok(text) }
 }
 
-/// What a password or token file may mean, most likely first. White space and even a byte order mark can be part of a password,
-/// and only the server knows whether they are.
+/// Returns the possible values of a password or token file, most likely first. Whitespace and even a byte order mark
+/// can be part of a password, and only the server can tell whether they are.
 fn readings(bytes: &[u8]) -> Result<Vec<String>, String> {
     const LINE_END: [char; 2] = ['\r', '\n'];
     let decoded = text::decode(bytes).map_err(|error| error.to_string())?;
-    let mut readings = vec![not_empty(decoded.trim_end_matches(LINE_END).to_owned())?];
+    let mut candidates = vec![not_empty(decoded.trim_end_matches(LINE_END).to_owned())?];
     let verbatim = std::str::from_utf8(bytes).unwrap_or_default().trim_end_matches(LINE_END);
-    for reading in [decoded.trim(), verbatim] {
-        if !reading.is_empty() && !readings.iter().any(|known| known == reading) {
-            readings.push(reading.to_owned());
+    for candidate in [decoded.trim(), verbatim] {
+        if !candidate.is_empty() && !candidates.iter().any(|known| known == candidate) {
+            candidates.push(candidate.to_owned());
         }
     }
-    Ok(readings)
+    Ok(candidates)
 }
 
-/// The non-empty lines, trimmed, each ended by LF. Concatenated files have byte order marks in the middle.
+/// Returns the non-empty lines, trimmed and terminated by LF. Also strips the byte order marks that concatenating files
+/// leaves in the middle.
 fn trim_lines(text: &str) -> String {
     let lines = text.split(['\r', '\n']).map(|line| line.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}'));
     lines.filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect()
@@ -93,9 +96,9 @@ fn trim_lines(text: &str) -> String {
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Pem {
     path: PathBuf,
-    /// Its text, normalised.
+    /// The normalised contents.
     text: String,
-    /// Whether the client would miss something in the file itself.
+    /// Whether the client would miss a section if it parsed the original file.
     needs_copy: bool,
 }
 
@@ -109,25 +112,27 @@ impl Pem {
         Self::parse(path, bytes, &kinds, "unencrypted private key (-----BEGIN PRIVATE KEY-----)")
     }
 
-    fn parse(path: &Path, bytes: &[u8], kinds: &[SectionKind], wanted: &str) -> Result<Self, String> {
+    fn parse(path: &Path, bytes: &[u8], kinds: &[SectionKind], expected: &str) -> Result<Self, String> {
         let count = |pem: &[u8]| {
             let sections = <(SectionKind, Vec<u8>)>::pem_slice_iter(pem).map_while(Result::ok);
             sections.filter(|(kind, _)| kinds.contains(kind)).count()
         };
-        // the comments between the sections may be in any encoding
+        // Comments between the sections may be in any encoding.
         let decoded = text::decode(bytes);
         let text = trim_lines(&decoded.clone().unwrap_or_else(|_| String::from_utf8_lossy(bytes)));
         match (count(bytes), count(text.as_bytes())) {
             (0, 0) => {
                 let cause = decoded.err().map(|error| format!(": {error}")).unwrap_or_default();
-                Err(format!("contains no {wanted} in PEM format{cause}"))
+                Err(format!("contains no {expected} in PEM format{cause}"))
             }
             (as_saved, normalised) => Ok(Self { path: path.to_owned(), text, needs_copy: normalised > as_saved }),
         }
     }
 
-    /// A path for the client, which takes no contents. If the client cannot read the file itself, the path names a normalised
-    /// copy in memory, which is valid as long as `copies` holds it.
+    /// Returns a path for the client, which cannot take the contents directly.
+    ///
+    /// If the client cannot parse the original, the path refers to a normalised in-memory copy that stays valid as long
+    /// as `copies` holds it.
     pub(super) fn path(&self, copies: &mut Vec<File>) -> Result<PathBuf, DialError> {
         if !self.needs_copy {
             return Ok(self.path.clone());
@@ -156,7 +161,7 @@ mod tests {
     const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
 
     #[test]
-    fn a_password_is_tried_with_its_white_space_first() {
+    fn password_is_tried_with_whitespace_first() {
         let read = |text: &str| readings(text.as_bytes()).unwrap();
         assert_eq!(read("p w\r\n"), ["p w"]);
         assert_eq!(read(" p w \r\n"), [" p w ", "p w"]);
@@ -165,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_empty_or_undecodable_secret_names_key_and_file() {
+    fn secret_file_errors_name_key_and_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
         let nats = Nats { token_file: Some(path.clone()), ..Config::default().nats };
@@ -182,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pem_file_is_copied_only_if_the_client_would_miss_a_section() {
+    fn pem_file_is_copied_only_if_needed() {
         let needs_copy = |bytes: &[u8]| Pem::certificates(Path::new("ca.pem"), bytes).map(|pem| pem.needs_copy);
         assert_eq!(needs_copy(CERTIFICATE.as_bytes()), Ok(false));
         assert_eq!(needs_copy(CERTIFICATE.replace('\n', "\r\n").as_bytes()), Ok(false));
@@ -191,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_the_expected_section_says_what_is_missing() {
+    fn error_names_the_missing_pem_section() {
         let path = Path::new("file");
         let cause = Pem::private_key(path, CERTIFICATE.as_bytes()).err().unwrap();
         assert!(cause.starts_with("contains no unencrypted private key"), "{cause}");

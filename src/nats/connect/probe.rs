@@ -1,5 +1,4 @@
-//! Asks the server whether it accepts a message size, without sending a message. See
-//! [`outboxd_core::relay::protocol_limits`].
+//! Tests whether the server accepts a message size, without publishing a message. The results feed `ProtocolLimits`.
 //!
 //! The server checks both limits when it has read the control line of a publish. A probe sends only that line, so nothing is
 //! published, no permission is needed, and a slow link carries no filler. Above all, the client is not writing when the server
@@ -18,11 +17,12 @@ use super::{Events, dial};
 use crate::config::Nats;
 use outboxd_core::relay::protocol_limits::{Limit, Probe, ProbeResult};
 
-/// Silence for this long, plus twice the duration of the handshake, means that the server waits for the payload. If it was merely
-/// slow, the message is sent, the connection is lost, and the size is probed again.
+/// If the server is silent for this long plus twice the handshake duration, it is assumed to be waiting for the
+/// payload. If it was merely slow, the message is sent, the connection is lost, and the size is probed again.
 const SILENCE: Duration = Duration::from_millis(200);
 
-/// The payload size that a probe of the control line announces. The line ends and pings that follow do not complete it.
+/// The payload size announced by a control line probe. It is large enough that the line endings and pings that follow
+/// do not complete the message.
 const SMALL_PAYLOAD: &str = "64";
 
 /// Runs a probe on a fresh connection, which cannot be used afterwards.
@@ -32,8 +32,8 @@ pub(in crate::nats) async fn run(mut client: Client, mut events: Events, probe: 
     if client.send(OutboundMessage { subject, reply: None, payload: Bytes::new(), headers: None }).await.is_err() {
         return ProbeResult::Inconclusive;
     }
-    let patience = SILENCE + 2 * events.handshake;
-    let objection = async {
+    let time_limit = SILENCE + 2 * events.handshake;
+    let rejection = async {
         loop {
             match events.heard.recv().await {
                 Some(Event::ServerError(error)) if Limit::named_by(&error.to_string()) == Some(probe.limit) => {
@@ -44,10 +44,10 @@ pub(in crate::nats) async fn run(mut client: Client, mut events: Events, probe: 
             }
         }
     };
-    timeout(patience, objection).await.unwrap_or(ProbeResult::Accepted)
+    timeout(time_limit, rejection).await.unwrap_or(ProbeResult::Accepted)
 }
 
-/// The arguments of a `PUB` that has the size to be tested.
+/// Returns the arguments of a `PUB` command that has the size under test.
 fn arguments(Probe { limit, size }: Probe) -> String {
     match limit {
         Limit::Payload => format!("_ {size}"),
@@ -55,21 +55,21 @@ fn arguments(Probe { limit, size }: Probe) -> String {
     }
 }
 
-/// The limits of the server as new connections find them.
+/// The server's limits for new connections.
 #[derive(Debug, Default)]
 pub(in crate::nats) struct CurrentLimits {
-    /// From the server's greeting; `None` if there was no connection.
+    /// From the server's INFO. `None` if the connection failed.
     pub(in crate::nats) max_payload: Option<usize>,
     pub(in crate::nats) probed: Vec<(Probe, ProbeResult)>,
 }
 
-/// Reads `max_payload` and runs the probes, on connections of their own. Returns what is known after `patience`.
-pub(in crate::nats) async fn current_limits(nats: Nats, probes: Vec<Probe>, patience: Duration) -> CurrentLimits {
-    // A client whose connection was closed keeps its task and socket until its runtime ends, so this has a runtime of its own.
+/// Reads `max_payload` and runs each probe on its own connection. Returns partial results after `time_limit`.
+pub(in crate::nats) async fn current_limits(nats: Nats, probes: Vec<Probe>, time_limit: Duration) -> CurrentLimits {
+    // A disconnected client keeps its task and socket until its runtime shuts down, so use a separate runtime.
     let on_own_runtime = move || {
         let runtime = Builder::new_current_thread().enable_all().build().ok()?;
         let mut current = CurrentLimits::default();
-        runtime.block_on(async { timeout(patience, ask(&nats, &probes, &mut current)).await.ok() });
+        runtime.block_on(async { timeout(time_limit, ask(&nats, &probes, &mut current)).await.ok() });
         runtime.shutdown_background();
         Some(current)
     };
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_has_exactly_the_size_under_test() {
+    fn probe_has_exactly_the_size_under_test() {
         assert_eq!(arguments(Probe { limit: Limit::Payload, size: 65_537 }), "_ 65537");
         assert_eq!(arguments(Probe { limit: Limit::ControlLine, size: 10 }), "_______ 64");
     }

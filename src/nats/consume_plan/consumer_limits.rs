@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use crate::nats::consume_plan::ConsumerConfig;
 use outboxd_core::relay::codes::ApiError;
 
-/// Key for the `max_ack_pending` that outboxd asked for. If the consumer has another value, that value is a limit.
+/// The metadata key that records the `max_ack_pending` requested by outboxd. If the consumer has another value, that
+/// value is a limit.
 pub(super) const ACK_PENDING: &str = "outboxd.max_ack_pending";
 
 /// The smallest `max_ack_pending` that outboxd asks for.
@@ -50,25 +51,25 @@ impl PullLimits {
         positive(self.max_expires).map(Duration::from_nanos)
     }
 
-    /// The number of open requests, if it is limited to less than the server's default.
+    /// Returns the limit on open requests if it is below the server's default.
     pub(in crate::nats) fn waiting(&self) -> Option<usize> {
         positive(self.max_waiting).filter(|max| *max < DEFAULT_MAX_WAITING)
     }
 }
 
 impl ConsumerConfig {
-    /// `max_ack_pending`, if an administrator or a limit of the broker has set it rather than outboxd.
+    /// Returns `max_ack_pending` if it was set by an administrator or a broker limit rather than by outboxd.
     pub(super) fn ack_pending_limit(&self) -> Option<i64> {
-        let asked = self.metadata.get(ACK_PENDING).and_then(|asked| asked.parse().ok());
-        Some(self.max_ack_pending).filter(|max| *max != asked.unwrap_or(DEFAULT_ACK_PENDING))
+        let requested = self.metadata.get(ACK_PENDING).and_then(|requested| requested.parse().ok());
+        Some(self.max_ack_pending).filter(|max| *max != requested.unwrap_or(DEFAULT_ACK_PENDING))
     }
 
-    /// How long the server keeps the consumer while nobody pulls from it; `None` for ever.
+    /// Returns how long the server keeps the consumer without pull requests. `None` means indefinitely.
     pub(in crate::nats) fn inactive_threshold(&self) -> Option<Duration> {
         Some(Duration::from_nanos(self.inactive_threshold)).filter(|threshold| !threshold.is_zero())
     }
 
-    /// Name and value of each limit, for the log and `doctor`.
+    /// Returns the name and value of each limit, for the log and `doctor`.
     pub(in crate::nats) fn limits(&self) -> Vec<String> {
         let number = |limit: Option<usize>| limit.map(|limit| limit.to_string());
         let time = |limit: Option<Duration>| limit.map(|limit| humantime::format_duration(limit).to_string());
@@ -96,14 +97,14 @@ impl ConsumerConfig {
         config["inactive_threshold"] = json!(self.inactive_threshold);
         config["num_replicas"] = json!(self.num_replicas);
         config["mem_storage"] = json!(self.mem_storage);
-        // servers before 2.11 do not know the field
+        // Servers before 2.11 do not know this field.
         if let Some(until) = &self.pause_until {
             config["pause_until"] = json!(until);
         }
     }
 }
 
-/// Lowers the setting of `config` that the server has refused as above a limit, and returns whether another try makes sense.
+/// Lowers the setting that the server rejected for exceeding a limit. Returns whether to retry.
 ///
 /// The error is the only source for the limits of the server, and it names one limit at a time.
 pub(in crate::nats) fn lower_to_limit(config: &mut Value, error: &ApiError) -> bool {
@@ -112,7 +113,7 @@ pub(in crate::nats) fn lower_to_limit(config: &mut Value, error: &ApiError) -> b
             let named = error.description.rsplit(' ').next().and_then(|number| number.parse().ok());
             ("max_ack_pending", named.unwrap_or(0))
         }
-        // the server replaces zero with a value that it allows
+        // The server replaces zero with a value that it allows.
         BATCH_EXCEEDED => ("max_batch", 0),
         INACTIVE_THRESHOLD_EXCEEDED => ("inactive_threshold", 0),
         _ => return false,
@@ -129,14 +130,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_setting_is_lowered_once_for_each_limit() {
+    fn rejected_setting_is_lowered_once_per_limit() {
         let error = |err_code, text: &str| ApiError { code: 400, err_code, description: text.into() };
         let mut config = json!({ "max_ack_pending": 8_192, "max_batch": 500 });
         let ack_pending = error(10_121, "consumer max ack pending exceeds system limit of 100");
         let batch = error(10_125, "consumer max request batch exceeds server limit of 20");
         for error in [ack_pending, batch] {
             assert!(lower_to_limit(&mut config, &error));
-            assert!(!lower_to_limit(&mut config, &error), "the same refusal again");
+            assert!(!lower_to_limit(&mut config, &error), "the same rejection again");
         }
         assert!(!lower_to_limit(&mut config, &error(10_026, "maximum consumers limit reached")));
         assert_eq!(config, json!({ "max_ack_pending": 100, "max_batch": 0 }));

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::nats::api::nanos;
 use crate::nats::consume_plan::PullLimits;
 
-/// Longest life of a pull request. A revoked permission to pull is noticed at the next request.
+/// The longest expiry of a pull request. A revoked pull permission is only noticed at the next request.
 const EXPIRES: Duration = Duration::from_secs(20);
 /// Longest interval between the idle heartbeats of a request.
 const HEARTBEAT: Duration = Duration::from_secs(5);
@@ -18,7 +18,7 @@ const RETRY: Duration = Duration::from_millis(200);
 /// One pull request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Request {
-    /// Last tokens of its reply subject, by which [`Requests::refused`] identifies it.
+    /// The last tokens of the reply subject, which identify the request in [`PullRequests::on_rejected`].
     pub(super) tag: String,
     pub(super) body: Value,
 }
@@ -28,7 +28,7 @@ pub(super) struct Requests {
     limits: PullLimits,
     /// Number of times that `limits` has changed.
     generation: u64,
-    /// Most bytes of a request, unless the consumer allows fewer.
+    /// The byte limit of a request, unless the consumer's limit is lower.
     own_max_bytes: usize,
     /// Messages that were requested and have not arrived.
     credit: usize,
@@ -63,7 +63,7 @@ impl Requests {
         self.not_before
     }
 
-    /// Applies the consumer's current limits to later requests, and returns whether they have changed.
+    /// Applies the consumer's current limits to later requests. Returns whether they have changed.
     pub(super) fn set_limits(&mut self, limits: PullLimits) -> bool {
         let changed = std::mem::replace(&mut self.limits, limits) != limits;
         self.generation += u64::from(changed);
@@ -74,10 +74,11 @@ impl Requests {
         self.limits.bytes().map_or(self.own_max_bytes, |limit| limit.min(self.own_max_bytes))
     }
 
-    /// The request to send now, if any. `batch` is `inbox.batch`; `collected` messages have not been handed over yet.
+    /// Returns the request to send, if one is due. `batch` is `inbox.batch`, and `collected` counts the messages not
+    /// yet passed to the inbox.
     pub(super) fn next(&mut self, batch: usize, collected: usize, now: Instant) -> Option<Request> {
         if now.duration_since(self.last_sent) > EXPIRES + HEARTBEAT {
-            // every request has expired, even if its status message was lost
+            // Every request has expired by now, even if its status message was lost.
             self.credit = 0;
         }
         let size = if self.oversized { 1 } else { self.limits.batch().map_or(batch, |limit| limit.min(batch)) };
@@ -85,11 +86,11 @@ impl Requests {
         // Both can be accounted for only if requests do not overlap.
         let may_overlap = self.limits.waiting().is_none() && self.limits.bytes().is_none();
         let low_water = if may_overlap { size / 2 } else { 0 };
-        let room = (2 * batch).saturating_sub(collected + self.credit);
-        if self.credit > low_water || room == 0 || now < self.not_before {
+        let capacity = (2 * batch).saturating_sub(collected + self.credit);
+        if self.credit > low_water || capacity == 0 || now < self.not_before {
             return None;
         }
-        let count = room.min(size);
+        let count = capacity.min(size);
         let expires = self.limits.expires().map_or(EXPIRES, |limit| limit.min(EXPIRES));
         // An oversized message would block all later ones. It is requested alone, without a byte limit.
         let max_bytes = (!self.oversized).then(|| self.max_bytes());
@@ -104,26 +105,27 @@ impl Requests {
         Some(Request { tag: format!("{}.{count}", self.generation), body })
     }
 
-    /// A message has arrived. `bytes` counts subject, reply subject, headers and payload, as the server does.
+    /// Records a delivery. `bytes` counts subject, reply subject, headers and payload, as the server does.
     pub(super) fn delivered(&mut self, bytes: usize) {
         self.oversized = bytes > self.max_bytes();
         self.bytes_left = self.bytes_left.and_then(|left| left.checked_sub(bytes));
         self.credit = if self.bytes_left == Some(0) { 0 } else { self.credit.saturating_sub(1) };
     }
 
-    /// The server has ended a request that had `messages` left. `None` ends all open requests.
+    /// Records that the server ended a request with `messages` remaining. `None` ends all open requests.
     pub(super) fn ended(&mut self, messages: Option<usize>) {
         self.release(messages);
         self.not_before = self.last_sent + RETRY;
     }
 
-    /// The server has ended a request because the next message exceeds the `bytes` that it had left.
+    /// Records that the server ended a request because the next message exceeds its remaining `bytes`.
     pub(super) fn out_of_bytes(&mut self, messages: Option<usize>, bytes: Option<usize>) {
         self.release(messages);
         self.oversized |= bytes.is_none_or(|left| left >= self.max_bytes());
     }
 
-    /// The server has refused the request with this tag. Returns whether it was made under the current limits.
+    /// Records that the server rejected the request with this tag. Returns whether it was made under the current
+    /// limits.
     pub(super) fn refused(&mut self, tag: &str) -> bool {
         let parsed =
             tag.split_once('.').and_then(|(generation, count)| generation.parse().ok().zip(count.parse().ok()));
@@ -146,14 +148,14 @@ mod tests {
         serde_json::from_value(config).unwrap()
     }
 
-    /// Messages and bytes of the next request.
+    /// Returns the message and byte limits of the next request.
     fn next(requests: &mut Requests, now: Instant) -> Option<(u64, u64)> {
         let body = requests.next(BATCH, 0, now)?.body;
         body["batch"].as_u64().zip(body["max_bytes"].as_u64())
     }
 
     #[test]
-    fn a_request_stays_within_every_limit() {
+    fn request_stays_within_every_limit() {
         let now = Instant::now();
         let body = |config| Requests::new(limits(config), 8_000, now).next(BATCH, 0, now).unwrap().body;
         let (expires, heartbeat) = (nanos(EXPIRES), nanos(HEARTBEAT));
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_uses_exactly_its_bytes_is_over() {
+    fn request_ends_when_its_bytes_are_used_exactly() {
         let now = Instant::now();
         let mut requests = Requests::new(limits(json!({ "max_bytes": 1_000 })), 8_000, now);
         assert_eq!(next(&mut requests, now), Some((256, 1_000)));
@@ -209,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_or_expired_request_is_not_repeated_at_once() {
+    fn rejected_or_expired_request_is_retried_after_a_delay() {
         let now = Instant::now();
         let mut requests = Requests::new(PullLimits::default(), 8_000, now);
         let first = requests.next(BATCH, 0, now).unwrap();

@@ -1,7 +1,7 @@
-//! A second connection for stored messages.
+//! A second connection for reading stored messages.
 //!
-//! Direct gets and consumers deliver a message with the header block that its publisher sent, and the client drops its
-//! connection over a block that it cannot parse. That must not be the connection that publishes.
+//! Direct gets and consumers deliver a message with its original header block, and the client disconnects if it cannot
+//! parse one. That must not happen on the publishing connection.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -14,17 +14,17 @@ use crate::config::Nats;
 use crate::nats::api::{Api, ApiFault};
 use crate::nats::connect;
 
-/// How often a read that waits checks whether its connection is still open.
+/// How often a pending read checks that its connection is still open.
 const CHECK: Duration = Duration::from_millis(20);
 
-/// Connections that one reader opens at most.
+/// The maximum number of connections that one reader opens.
 const DIALS: usize = 32;
 
-/// The connection that the readers of a stream share. It closes with the last of them.
+/// The connection shared by the readers of a stream. It closes when the last reader is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Pool(Mutex<Weak<Api>>);
 
-/// One reader's hold on the connection, which is opened on first use and replaced when it breaks.
+/// One reader's reference to the shared connection, which is opened on first use and replaced when it breaks.
 #[derive(Default)]
 pub(super) struct Connection {
     held: Mutex<Option<Arc<Api>>>,
@@ -32,19 +32,19 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Returns `None` if there is no second connection, for instance because the account allows no more.
+    /// Returns the connection, or `None` if none can be opened, for example because of the account's connection limit.
     pub(super) async fn get(&self, pool: &Pool, api: &Api, nats: &Nats) -> Option<Arc<Api>> {
-        let mut held = self.held.lock().await;
+        let mut current = self.held.lock().await;
         let mut shared = pool.0.lock().await;
-        *held = shared.upgrade().filter(|api| is_open(api));
-        if held.is_none() && self.dials.fetch_add(1, Ordering::Relaxed) < DIALS {
-            *held = dial(api, nats).await.map(Arc::new);
-            match &*held {
+        *current = shared.upgrade().filter(|api| is_open(api));
+        if current.is_none() && self.dials.fetch_add(1, Ordering::Relaxed) < DIALS {
+            *current = dial(api, nats).await.map(Arc::new);
+            match &*current {
                 Some(new) => *shared = Arc::downgrade(new),
                 None => self.dials.store(DIALS, Ordering::Relaxed),
             }
         }
-        held.clone()
+        current.clone()
     }
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn while_open<T>(api: &Api, read: impl Future<Output = Result<T
         biased;
         result = read => result,
         () = broken => {
-            Err(ApiFault::Lost { what: "reading the stream", detail: "perhaps over headers that cannot be parsed".into() })
+            Err(ApiFault::Lost { what: "reading the stream", detail: "possibly because of unparsable headers".into() })
         }
     }
 }

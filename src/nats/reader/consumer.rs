@@ -1,4 +1,4 @@
-//! Reading with a temporary consumer: the only way to get a message at its stored size, or its headers alone.
+//! Reads through a temporary consumer, the only way to get a message at its stored size or to get only its headers.
 //!
 //! Each read creates a consumer, pulls once and deletes it. The consumer may run on a replica that lags, so the end of its
 //! messages does not prove the end of the stream.
@@ -41,7 +41,7 @@ struct Created {
     config: Limits,
 }
 
-/// What the account or the server imposes on a consumer.
+/// Limits that the account or the server imposes on a consumer.
 #[derive(Deserialize)]
 struct Limits {
     #[serde(default)]
@@ -78,28 +78,29 @@ impl Consumer {
         Ok(Self { name, content, available })
     }
 
-    /// Reads up to `most` messages into the page.
-    pub(super) async fn pull(&self, api: &Api, page: &mut Page<'_>, most: usize) -> Result<(), ApiFault> {
-        let count = page.remaining().min(most).min(self.available);
+    /// Reads up to `limit` messages into the page.
+    pub(super) async fn pull(&self, api: &Api, page: &mut Page<'_>, limit: usize) -> Result<(), ApiFault> {
+        let count = page.remaining().min(limit).min(self.available);
         if count == 0 {
             return Ok(());
         }
         // The server counts the subject and the reply subject too.
         let max_bytes = api.client.max_payload() + 2 * SUBJECT;
-        let _room = api.room(max_bytes).await;
+        let _permit = api.room(max_bytes).await;
         let request = json!({ "batch": count, "max_bytes": max_bytes, "no_wait": true }).to_string();
         let subject = format!("{}.{}", api.subject(NEXT), self.name);
-        let mut answers = pin!(api.send_for_many(NEXT, subject, request.into()).await?);
+        let mut responses = pin!(api.send_for_many(NEXT, subject, request.into()).await?);
         for number in (1..).take(count) {
-            let Some(answer) = answers.next().await.transpose()? else { break };
-            match self.parse(&answer, &api.stream) {
+            let Some(response) = responses.next().await.transpose()? else { break };
+            match self.parse(&response, &api.stream) {
                 Some((delivery, entry)) if delivery == number => page.push(entry),
-                // a delivery was lost on the way
+                // A delivery was lost.
                 Some(_) => break,
-                // no more messages
-                None if answer.status.is_some_and(|status| matches!(status.as_u16(), 404 | 408)) => break,
+                // There are no more messages.
+                None if response.status.is_some_and(|status| matches!(status.as_u16(), 404 | 408)) => break,
                 None => {
-                    let detail = answer.description.unwrap_or_else(|| "no delivery of our consumer".into());
+                    let detail =
+                        response.description.unwrap_or_else(|| "not a delivery from the temporary consumer".into());
                     return Err(ApiFault::Garbled { what: NEXT, detail });
                 }
             }
@@ -113,32 +114,32 @@ impl Consumer {
     pub(super) async fn delete(self, api: &Api) {
         let subject = format!("{}.{}", api.subject(DELETE), self.name);
         if let Err(fault) = api.request::<IgnoredAny>(DELETE, subject, Bytes::new()).await {
-            tracing::debug!(%fault, consumer = self.name, "leaving a temporary consumer to expire");
+            tracing::debug!(%fault, consumer = self.name, "cannot delete a temporary consumer, leaving it to expire");
         }
     }
 
-    /// Returns the consumer's sequence and the message, or `None` if this is no delivery of our consumer.
-    fn parse(&self, answer: &Message, stream: &str) -> Option<(u64, Entry)> {
+    /// Returns the consumer sequence and the message, or `None` if this is not a delivery from this consumer.
+    fn parse(&self, response: &Message, stream: &str) -> Option<(u64, Entry)> {
         // $JS.ACK[.<domain>.<account>].<stream>.<consumer>.<deliveries>.<stream seq>.<consumer seq>.<time>.<pending>
-        let reply = answer.reply.as_deref()?;
+        let reply = response.reply.as_deref()?;
         let (_, numbers) = reply.split_once(&format!(".{stream}.{}.", self.name))?;
         let mut numbers = numbers.split('.').skip(1).map(|number| number.parse::<u64>().ok());
         let (stream_seq, delivery, time) = (numbers.next()??, numbers.next()??, numbers.next()??);
         let (omitted, added) = match self.content {
             Content::Whole => (0, &[][..]),
             Content::Headers => {
-                (answer.headers.as_ref()?.get_last(PAYLOAD_SIZE)?.as_str().parse().ok()?, &[PAYLOAD_SIZE][..])
+                (response.headers.as_ref()?.get_last(PAYLOAD_SIZE)?.as_str().parse().ok()?, &[PAYLOAD_SIZE][..])
             }
         };
         let message = Inbound {
             stream_seq,
             stored_at: i64::try_from(time).ok()?,
-            subject: answer.subject.to_string(),
-            headers: answer.headers.as_ref().map(|headers| stored_headers(headers, added)).unwrap_or_default(),
-            payload: answer.payload.clone(),
+            subject: response.subject.to_string(),
+            headers: response.headers.as_ref().map(|headers| stored_headers(headers, added)).unwrap_or_default(),
+            payload: response.payload.clone(),
             unreadable: None,
         };
-        let size = answer.length.saturating_sub(reply.len()).saturating_add(omitted);
+        let size = response.length.saturating_sub(reply.len()).saturating_add(omitted);
         Some((delivery, Entry { message, size, has_payload: omitted == 0 }))
     }
 }

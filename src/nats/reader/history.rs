@@ -1,4 +1,4 @@
-//! What recent reads of a stream mean for the next one. Time is an argument.
+//! Adapts reads to recent timeouts and rejections. The caller supplies the time.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 /// Concurrent requests on a fast link.
 const WIDEST: usize = 64;
 
-/// How long it takes until something that failed is tried again.
+/// How long to wait before retrying a rejected consumer or a failing range.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// Timeouts in a row at one place that suggest a message which closes the leaf node connection.
+/// This many consecutive timeouts in one range suggest a message that closes the leaf node connection.
 const STRIKES: u32 = 4;
 
 #[derive(Debug)]
 pub(super) struct History {
     width: usize,
-    /// When a temporary consumer was last refused, and why.
+    /// When and why a temporary consumer was last rejected.
     refusal: Option<(Instant, String)>,
-    /// Where reads without a consumer keep timing out.
+    /// The range in which reads without a consumer keep timing out.
     suspect: Option<Suspect>,
 }
 
@@ -41,7 +41,7 @@ impl Default for History {
 }
 
 impl History {
-    /// How many requests to send at a time. On a slow link fewer answers arrive before their timeout.
+    /// Returns how many requests to send at a time. On a slow link, fewer responses arrive before their timeout.
     pub(super) fn width(&self) -> usize {
         self.width
     }
@@ -55,27 +55,27 @@ impl History {
         self.width = (self.width / 4).max(1);
     }
 
-    /// Returns whether this is the first refusal.
-    pub(super) fn consumer_refused(&mut self, why: String, now: Instant) -> bool {
-        self.refusal.replace((now, why)).is_none()
+    /// Records that a temporary consumer was rejected. Returns whether this is the first time.
+    pub(super) fn consumer_refused(&mut self, reason: String, now: Instant) -> bool {
+        self.refusal.replace((now, reason)).is_none()
     }
 
-    /// Why no temporary consumer should be requested now.
+    /// Returns the reason for a recent rejection, during which no temporary consumer should be requested.
     pub(super) fn refusal(&self, now: Instant) -> Option<&str> {
-        self.refusal.as_ref().filter(|(at, _)| now < *at + RETRY).map(|(_, why)| why.as_str())
+        self.refusal.as_ref().filter(|(at, _)| now < *at + RETRY).map(|(_, reason)| reason.as_str())
     }
 
-    /// Records the timeout of a read whose answer may have been too large for a leaf node connection.
+    /// Records the timeout of a read whose response may have been too large for a leaf node connection.
     pub(super) fn strike(&mut self, range: RangeInclusive<u64>, now: Instant) {
         let before = self.suspect.take().filter(|suspect| suspect.overlaps(&range));
         self.suspect = Some(Suspect { range, strikes: before.map_or(0, |suspect| suspect.strikes) + 1, at: now });
     }
 
-    /// Whether to leave this range alone for now, so that the connection stays up for other traffic.
+    /// Returns whether reads of this range are suspended, so that the connection stays up for other traffic.
     pub(super) fn is_suspended(&self, range: &RangeInclusive<u64>, now: Instant) -> bool {
-        let holds =
+        let applies =
             |suspect: &Suspect| suspect.overlaps(range) && suspect.strikes >= STRIKES && now < suspect.at + RETRY;
-        self.suspect.as_ref().is_some_and(holds)
+        self.suspect.as_ref().is_some_and(applies)
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_that_keeps_timing_out_is_read_once_a_minute() {
+    fn failing_range_is_read_once_a_minute() {
         let (mut history, now) = (History::default(), Instant::now());
         for shift in 0..u64::from(STRIKES) {
             assert!(!history.is_suspended(&(10..=40), now));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_consumer_is_reported_once_and_requested_again_later() {
+    fn rejected_consumer_is_reported_once_and_retried_later() {
         let (mut history, now) = (History::default(), Instant::now());
         assert!(history.consumer_refused("denied".into(), now));
         assert_eq!(history.refusal(now), Some("denied"));

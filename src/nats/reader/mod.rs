@@ -1,14 +1,15 @@
-//! Reads stored messages back from a stream, for every part of outboxd that needs to.
+//! Reads stored messages from a stream, for lookups, restores, verification and the inbox.
 //!
-//! A [`Reader`] skips no message, and returns none from another stream. It chooses between three ways to read:
+//! A [`StreamReader`] never skips a message or returns one from another stream. It chooses between three methods:
 //!
-//! | way | used | weakness |
+//! | method | used | drawback |
 //! |---|---|---|
-//! | `STREAM.MSG.GET` | by default, and to confirm the end of the stream | one message a request; base64 |
-//! | `DIRECT.GET` ([`direct`]) | for long ranges, and instead of a consumer | needs `allow_direct`; mirrors answer too |
-//! | a temporary [`consumer`] | across a leaf node connection ([`route`]), and for long ranges without batches | needs more permissions |
+//! | `STREAM.MSG.GET` | by default, and to confirm the end of the stream | one message per request, in base64 |
+//! | `DIRECT.GET` ([`direct`]) | for long ranges, and instead of a consumer | needs `allow_direct`; mirrors respond too |
+//! | a temporary [`consumer`] | across a leaf node connection ([`route`]), and for long ranges without batched gets | needs more permissions |
 //!
-//! Only the stream's leader answers `STREAM.MSG.GET`, so only it can say that there is no further message.
+//! Only the stream's leader responds to `STREAM.MSG.GET`, so only that method can prove that there are no more
+//! messages.
 
 mod connection;
 mod consumer;
@@ -38,29 +39,29 @@ use route::Route;
 /// Ranges up to this length are not worth a second connection.
 const SHORT: usize = 64;
 
-/// Longer ranges than this are worth a consumer if there are no batches.
+/// Ranges above this length are worth a consumer if batched gets are unavailable.
 const LONG: usize = 2_048;
 
-/// Messages of one page for each concurrent request that the link can take: from the leader, and as headers from a consumer.
+/// The page size per unit of concurrency, when reading from the leader and when reading headers from a consumer.
 const LEADER_PAGE: usize = 4;
 const CONSUMER_PAGE: usize = 64;
 
-/// Direct gets that are sent before the leader is asked, because a mirror answers about every second one.
+/// How many direct gets are tried before asking the leader. If there is a mirror, it responds to about half of them.
 const DIRECT_ATTEMPTS: usize = 4;
 
-/// How many times more often replicas are asked for a message that should exist.
+/// Multiplies the number of attempts for a message that is expected to exist.
 const INSISTENCE: usize = 4;
 
-/// Pause between two attempts, for a replica that lags.
+/// The delay between attempts, which lets a lagging replica catch up.
 const LAG: Duration = Duration::from_millis(25);
 
-/// How long [`Reader::recent`] reuses a `STREAM.INFO`.
+/// How long [`StreamReader::open_cached`] reuses a `STREAM.INFO`.
 const RECENT: Duration = Duration::from_secs(5);
 
 /// The error code of a cluster that has no leader at the moment.
 const CLUSTER_UNAVAILABLE: u32 = 10_008;
 
-/// What the readers of one stream on one connection share.
+/// State shared by the readers of one stream on one connection.
 #[derive(Debug, Default)]
 pub(super) struct ReaderState {
     pool: Pool,
@@ -68,7 +69,7 @@ pub(super) struct ReaderState {
     info: tokio::sync::Mutex<Option<(Instant, StreamInfo)>>,
 }
 
-/// A stream, as one `STREAM.INFO` described it.
+/// Reads a stream, based on one snapshot of its `STREAM.INFO`.
 pub(super) struct Reader {
     pub(super) api: Arc<Api>,
     pub(super) nats: Nats,
@@ -79,7 +80,7 @@ pub(super) struct Reader {
     direct_failed: AtomicBool,
 }
 
-/// A way to read that does not go to the leader.
+/// A read method that any replica can serve.
 #[derive(Clone, Copy)]
 enum Replica {
     Consumer(Content),
@@ -92,13 +93,13 @@ impl Reader {
         Self { api, nats, info, route, connection: Connection::default(), direct_failed: AtomicBool::new(false) }
     }
 
-    /// A reader of the stream as it is now.
+    /// Opens a reader with a fresh `STREAM.INFO`.
     pub(super) async fn open(api: Arc<Api>, nats: Nats) -> Result<Self, ApiFault> {
         let info = api.info().await?;
         Ok(Self::new(api, nats, info))
     }
 
-    /// A reader whose `info` may be a few seconds old, for callers that read one message each.
+    /// Opens a reader whose `info` may be a few seconds old, for callers that read a single message.
     pub(super) async fn recent(api: Arc<Api>, nats: Nats) -> Result<Self, ApiFault> {
         let mut cached = api.readers.info.lock().await;
         let info = match cached.as_ref().filter(|(at, _)| at.elapsed() < RECENT) {
@@ -109,12 +110,13 @@ impl Reader {
         Ok(Self::new(api, nats, info))
     }
 
-    /// Whether large answers may have to cross a leaf node connection. Each page then costs several round trips.
+    /// Returns whether large responses may have to cross a leaf node connection. Each page then costs several round
+    /// trips.
     pub(super) fn is_limited(&self) -> bool {
         self.route.is_limited()
     }
 
-    /// How many reads to run at a time.
+    /// Returns how many reads to run at a time.
     pub(super) fn width(&self) -> usize {
         self.history().width()
     }
@@ -132,7 +134,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Does the same for the start of the range, and returns the sequence at which to continue.
+    /// Like [`Self::scan`], but reads only the start of the range. Returns the sequence at which to continue.
     pub(super) async fn page(
         &self,
         range: RangeInclusive<u64>,
@@ -148,7 +150,7 @@ impl Reader {
         Ok(page.next)
     }
 
-    /// The first message at or above `from` whose subject matches `filter`, up to the last one in `info`.
+    /// Returns the first message from sequence `from` on whose subject matches `filter`, up to the last one in `info`.
     pub(super) async fn first(&self, from: u64, filter: &str) -> Result<Option<Entry>, ApiFault> {
         let mut found = None;
         let each = &mut |entry| found = Some(entry);
@@ -159,7 +161,7 @@ impl Reader {
         Ok(found)
     }
 
-    /// The same, always with its payload.
+    /// Like [`Self::first`], but always includes the payload.
     pub(super) async fn first_whole(&self, mut from: u64, filter: &str) -> Result<Option<Inbound>, ApiFault> {
         while let Some(Entry { message, size, has_payload }) = self.first(from, filter).await? {
             from = message.stream_seq.saturating_add(1);
@@ -171,14 +173,14 @@ impl Reader {
         Ok(None)
     }
 
-    /// The message at `seq`, which is expected to have about `size` bytes. `None` if there is none.
+    /// Returns the message at `seq`, if any. It is expected to have about `size` bytes.
     pub(super) async fn get(&self, seq: u64, size: usize) -> Result<Option<Inbound>, ApiFault> {
-        // Another message may be stored there, and a direct get has more room for a larger one.
+        // A different, larger message may be stored there, and a direct get leaves more headroom for it.
         if self.is_limited()
             && self.route.fits_direct(size)
             && let Some(api) = self.second_connection().await
         {
-            let _room = api.room(api.client.max_payload()).await;
+            let _permit = api.room(api.client.max_payload()).await;
             if let Ok(Some(entry)) = while_open(&api, direct::get(&api, json!({ "seq": seq }))).await {
                 return Ok(Some(entry.message));
             }
@@ -186,7 +188,8 @@ impl Reader {
         self.read_whole(seq, size).await
     }
 
-    /// The message at `seq`, with the size from its [`Entry`]. `None` if it was deleted since.
+    /// Returns the message at `seq`, given the size from its [`StreamEntry`]. Returns `None` if it has been deleted
+    /// since.
     pub(super) async fn fetch(&self, seq: u64, size: usize) -> Result<Option<Inbound>, ApiFault> {
         if !self.route.fits(size.saturating_sub(route::SUBJECT)) {
             let why =
@@ -217,7 +220,7 @@ impl Reader {
         Ok(found)
     }
 
-    /// Reads at least one sequence of the page.
+    /// Advances the page by at least one sequence.
     async fn read(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {
         let range = page.next..=page.last;
         let result = if self.is_limited() { self.read_limited(page).await } else { self.read_unlimited(page).await };
@@ -231,15 +234,15 @@ impl Reader {
 
     async fn read_unlimited(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {
         let start = page.next;
-        let ways = [
+        let methods = [
             (Replica::Direct, self.route.batches && page.remaining() > SHORT),
             (Replica::Consumer(Content::Headers), page.remaining() > LONG),
         ];
-        for (way, _) in ways.into_iter().filter(|(_, is_worthwhile)| *is_worthwhile) {
-            // These only save time: the leader can answer whatever they cannot.
-            match self.attempt(way, page).await {
+        for (method, _) in methods.into_iter().filter(|(_, is_worthwhile)| *is_worthwhile) {
+            // These methods are only optimisations. The leader serves whatever they cannot.
+            match self.attempt(method, page).await {
                 None | Some(Ok(()) | Err(ApiFault::Lost { .. })) => {}
-                Some(Err(fault)) => self.give_up(way, &fault),
+                Some(Err(error)) => self.give_up(method, &error),
             }
             if page.next > start {
                 return Ok(());
@@ -255,13 +258,13 @@ impl Reader {
             // If the replicas return nothing, the stream ends here or the client cannot parse the next message.
             return if page.next == start { self.read_leader_next(page).await } else { Ok(()) };
         }
-        // Nothing safe is left. What follows works unless a message is close to max_payload.
-        let doubt = || {
-            let what = format!("reads from sequence {start} get no answer");
-            self.too_large(&format!("{what}, perhaps because a message is too large for the leaf node connection"))
+        // No safe method is available. The remaining ones work unless a message is close to `max_payload`.
+        let timeout_error = || {
+            let what = format!("reads from sequence {start} time out");
+            self.too_large(&format!("{what}, possibly because a message is too large for the leaf node connection"))
         };
         if self.history().is_suspended(&range, Instant::now()) {
-            return Err(doubt());
+            return Err(timeout_error());
         }
         let result = match self.read_replica(Replica::Direct, page).await {
             Ok(_) if page.next == start => self.read_leader(page).await,
@@ -270,19 +273,19 @@ impl Reader {
         if let Err(ApiFault::Silent { .. }) = result {
             self.history().timed_out();
             self.history().strike(range, Instant::now());
-            return Err(doubt());
+            return Err(timeout_error());
         }
         result
     }
 
-    /// Tries to advance the page without the leader. Returns false if this way to read is not available.
-    async fn read_replica(&self, way: Replica, page: &mut Page<'_>) -> Result<bool, ApiFault> {
+    /// Tries to advance the page without the leader. Returns `false` if the method is unavailable.
+    async fn read_replica(&self, method: Replica, page: &mut Page<'_>) -> Result<bool, ApiFault> {
         let (start, state) = (page.next, &self.info.state);
         let should_exist = page.filter == ALL && state.messages > 0 && start <= state.last_seq;
-        let attempts = if matches!(way, Replica::Direct) { DIRECT_ATTEMPTS } else { 1 };
+        let attempts = if matches!(method, Replica::Direct) { DIRECT_ATTEMPTS } else { 1 };
         let (mut attempts, mut unanswered) = (if should_exist { attempts * INSISTENCE } else { attempts }, false);
         loop {
-            let Some(result) = self.attempt(way, page).await else { return Ok(false) };
+            let Some(result) = self.attempt(method, page).await else { return Ok(false) };
             match result {
                 _ if page.next > start => break,
                 Ok(()) if attempts > 1 => {
@@ -290,15 +293,15 @@ impl Reader {
                     tokio::time::sleep(LAG).await;
                 }
                 Ok(()) | Err(ApiFault::Lost { .. }) => break,
-                Err(fault) if fault.code() == CLUSTER_UNAVAILABLE => return Err(fault),
-                // Either the link is down, or the hub does not let this request through. STREAM.INFO tells which.
+                Err(error) if error.code() == CLUSTER_UNAVAILABLE => return Err(error),
+                // Either the leaf node connection is down or the hub blocks this request. `STREAM.INFO` shows which.
                 Err(ApiFault::Absent { .. } | ApiFault::Silent { what: consumer::CREATE }) if !unanswered => {
                     self.api.info().await?;
                     unanswered = true;
                 }
-                Err(fault @ ApiFault::Silent { what }) if what != consumer::CREATE => return Err(fault),
-                Err(fault) => {
-                    self.give_up(way, &fault);
+                Err(error @ ApiFault::Silent { what }) if what != consumer::CREATE => return Err(error),
+                Err(error) => {
+                    self.give_up(method, &error);
                     return Ok(false);
                 }
             }
@@ -306,37 +309,37 @@ impl Reader {
         Ok(true)
     }
 
-    /// Reads once. `None` if this way to read is known not to be available.
-    async fn attempt(&self, way: Replica, page: &mut Page<'_>) -> Option<Result<(), ApiFault>> {
-        let is_available = match way {
+    /// Makes one attempt. Returns `None` if the method is known to be unavailable.
+    async fn attempt(&self, method: Replica, page: &mut Page<'_>) -> Option<Result<(), ApiFault>> {
+        let is_available = match method {
             Replica::Direct => self.route.direct && !self.direct_failed.load(Ordering::Relaxed),
             Replica::Consumer(_) => self.route.consumers && self.history().refusal(Instant::now()).is_none(),
         };
         if !is_available {
             return None;
         }
-        let (api, width) = (self.second_connection().await?, self.width());
-        Some(match way {
+        let (api, concurrency) = (self.second_connection().await?, self.width());
+        Some(match method {
             Replica::Direct if self.route.batches && page.remaining() > 1 => {
                 while_open(&api, direct::read_batch(&api, page)).await
             }
-            Replica::Direct => while_open(&api, direct::read_singly(&api, page, width)).await,
+            Replica::Direct => while_open(&api, direct::read_singly(&api, page, concurrency)).await,
             Replica::Consumer(content) => match Consumer::create(&api, page.next, page.filter, content).await {
                 Ok(consumer) => {
-                    let result = while_open(&api, consumer.pull(&api, page, width * CONSUMER_PAGE)).await;
+                    let result = while_open(&api, consumer.pull(&api, page, concurrency * CONSUMER_PAGE)).await;
                     consumer.delete(&self.api).await;
                     result
                 }
-                Err(fault) => Err(fault),
+                Err(error) => Err(error),
             },
         })
     }
 
-    fn give_up(&self, way: Replica, fault: &ApiFault) {
-        match way {
+    fn give_up(&self, method: Replica, error: &ApiFault) {
+        match method {
             Replica::Direct => self.direct_failed.store(true, Ordering::Relaxed),
             Replica::Consumer(_) => {
-                if self.history().consumer_refused(fault.to_string(), Instant::now()) && self.is_limited() {
+                if self.history().consumer_refused(error.to_string(), Instant::now()) && self.is_limited() {
                     let risk = self.too_large("reading a large message back can close the leaf node connection");
                     tracing::warn!(stream = self.api.stream, "{risk}");
                 }
@@ -349,13 +352,13 @@ impl Reader {
         if !page.is_contiguous() {
             return self.read_leader_next(page).await;
         }
-        let width = self.width();
-        let end = page.next + page.remaining().min(width * LEADER_PAGE) as u64;
+        let concurrency = self.width();
+        let end = page.next + page.remaining().min(concurrency * LEADER_PAGE) as u64;
         let read = |seq: u64| self.api.stored(json!({ "seq": seq }));
-        let mut answers = stream::iter(page.next..end).map(read).buffer_unordered(width);
+        let mut responses = stream::iter(page.next..end).map(read).buffer_unordered(concurrency);
         let mut is_empty = true;
-        while let Some(answer) = answers.try_next().await? {
-            if let Some(message) = answer {
+        while let Some(response) = responses.try_next().await? {
+            if let Some(message) = response {
                 is_empty = false;
                 (page.each)(Entry::whole(message));
             }
@@ -377,10 +380,10 @@ impl Reader {
         Ok(())
     }
 
-    /// Adds to `what` why no temporary consumer is used, and the remedies.
+    /// Returns an error that extends `what` with the reason why no temporary consumer is used, and the remedies.
     fn too_large(&self, what: &str) -> ApiFault {
         let cause = match self.history().refusal(Instant::now()) {
-            Some(refusal) => refusal.to_owned(),
+            Some(reason) => reason.to_owned(),
             None if self.route.consumers => "there is no second connection to the server".to_owned(),
             None => format!("the stream has {} retention", self.info.config.retention),
         };

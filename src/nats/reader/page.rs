@@ -1,4 +1,4 @@
-//! What a read asks for and what it returns, whichever way the stream is read.
+//! The request and result types shared by all read methods.
 
 use async_nats::HeaderMap;
 
@@ -13,31 +13,32 @@ pub(in crate::nats) struct Entry {
     pub(in crate::nats) message: Inbound,
     /// Bytes of subject, headers and payload in the stream.
     pub(in crate::nats) size: usize,
-    /// If false, only the headers were read; `Reader::fetch` reads the rest.
+    /// If false, only the headers were read. `StreamReader::fetch` reads the payload.
     pub(in crate::nats) has_payload: bool,
 }
 
 impl Entry {
     pub(super) fn whole(message: Inbound) -> Self {
-        // ": " and a line end for each header, and the first and last line of the block
+        // Count ": " and a line ending for each header, plus the first and last line of the block.
         let framing = 4 * message.headers.iter().count() + "NATS/1.0\r\n\r\n".len();
         Self { size: message.bytes() + framing, message, has_payload: true }
     }
 }
 
-/// The id by which the server deduplicates a message.
+/// Returns the ID by which the server deduplicates a message.
 pub(in crate::nats) fn msg_id(message: &Inbound) -> Option<&str> {
     message.headers.iter().find(|(name, _)| *name == "Nats-Msg-Id").map(|(_, id)| id)
 }
 
-/// The headers as they are stored. The server appends its own, `added`, after any stored ones of the same names.
+/// Returns the headers as they are stored, without those in `added`. The server appends its own after any stored
+/// headers of the same name.
 pub(super) fn stored_headers(headers: &HeaderMap, added: &[&str]) -> Headers {
     let fields = headers.iter().flat_map(|(name, values)| {
         let name: &str = name.as_ref();
         let stored = values.len().saturating_sub(usize::from(added.contains(&name)));
         values[..stored].iter().map(move |value| (name, value.as_str()))
     });
-    // The map has no order, and `Headers` drops what exceeds its limit: the id must not be among that.
+    // The map is unordered and `Headers` drops whatever exceeds its limit, so put the ID first.
     let (id, others): (Vec<_>, Vec<_>) = fields.partition(|(name, _)| *name == "Nats-Msg-Id");
     id.into_iter().chain(others).collect()
 }
@@ -49,13 +50,13 @@ pub(super) struct Page<'a> {
     /// The last sequence of interest.
     pub(super) last: u64,
     pub(super) filter: &'a str,
-    /// How many more messages are wanted.
+    /// The maximum number of further messages.
     pub(super) limit: usize,
     pub(super) each: &'a mut (dyn FnMut(Entry) + Send),
 }
 
 impl Page<'_> {
-    /// Takes the next matching message, which also proves that none lies between `next` and it.
+    /// Accepts the next matching message, which also proves that there is none between `next` and it.
     pub(super) fn push(&mut self, entry: Entry) {
         let seq = entry.message.stream_seq;
         if (self.next..=self.last).contains(&seq) {
@@ -65,13 +66,13 @@ impl Page<'_> {
         self.next = self.next.max(seq.min(self.last).saturating_add(1));
     }
 
-    /// How many more messages can belong to this page.
+    /// Returns how many more messages can belong to this page.
     pub(super) fn remaining(&self) -> usize {
         let sequences = self.last.saturating_add(1).saturating_sub(self.next);
         usize::try_from(sequences).unwrap_or(usize::MAX).min(self.limit)
     }
 
-    /// Whether the next messages can be requested by their sequences, concurrently.
+    /// Returns whether the next messages can be requested concurrently by sequence.
     pub(super) fn is_contiguous(&self) -> bool {
         self.filter == ALL && self.limit > 1
     }

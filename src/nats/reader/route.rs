@@ -1,7 +1,7 @@
-//! Which ways of reading a stream are available, and which are safe.
+//! Determines which read methods are available and safe for a stream.
 //!
-//! A leaf node closes its connection to the hub when it receives a message above its `max_payload`. Client connections and
-//! the routes of a cluster have no such check. A stored message fits, but the API's answers are larger than the message:
+//! A leaf node closes its connection to the hub when it receives a message above its `max_payload`. Client connections
+//! and cluster routes have no such check. A stored message fits, but API responses are larger than the message:
 //! `STREAM.MSG.GET` by a third (base64), `DIRECT.GET` by a few headers. Only a consumer delivers it unchanged.
 
 use async_nats::ServerInfo;
@@ -21,13 +21,13 @@ pub(super) const SUBJECT: usize = 4_096;
 /// The path between the connected server and a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Route {
-    /// The largest answer in bytes, if it may have to cross a leaf node connection.
+    /// The largest response in bytes, if responses may have to cross a leaf node connection.
     limit: Option<usize>,
     /// Upper bound of the size of a stored message, with its subject.
     largest: usize,
-    /// The stream answers `DIRECT.GET`.
+    /// The stream supports `DIRECT.GET`.
     pub(super) direct: bool,
-    /// It also answers in batches (nats-server 2.11).
+    /// The stream supports batched direct gets (nats-server 2.11).
     pub(super) batches: bool,
     /// Reading with a consumer leaves the stream unchanged. Other retention policies remove what is consumed.
     pub(super) consumers: bool,
@@ -50,29 +50,29 @@ impl Route {
         }
     }
 
-    /// Whether `STREAM.MSG.GET` is unsafe for a message of unknown size.
+    /// Returns whether `STREAM.MSG.GET` is unsafe for a message of unknown size.
     pub(super) fn is_limited(&self) -> bool {
         !self.fits_json(self.largest)
     }
 
-    /// Whether `DIRECT.GET` is no safe alternative either.
+    /// Returns whether both `STREAM.MSG.GET` and `DIRECT.GET` are unsafe.
     pub(super) fn needs_consumer(&self) -> bool {
         self.is_limited() && !self.fits_direct(self.largest)
     }
 
-    /// Whether `STREAM.MSG.GET` can return a message of this size.
+    /// Returns whether `STREAM.MSG.GET` can return a message of this size.
     pub(super) fn fits_json(&self, size: usize) -> bool {
         self.fits(size.div_ceil(3).saturating_mul(4).saturating_add(JSON_OVERHEAD))
     }
 
-    /// Whether `DIRECT.GET` can.
+    /// Returns whether `DIRECT.GET` can return a message of this size.
     pub(super) fn fits_direct(&self, size: usize) -> bool {
         self.direct && self.fits(size.saturating_add(DIRECT_OVERHEAD))
     }
 
-    /// Whether an answer of this size can arrive.
-    pub(super) fn fits(&self, answer: usize) -> bool {
-        self.limit.is_none_or(|limit| answer <= limit)
+    /// Returns whether a response of this size can be received.
+    pub(super) fn fits(&self, response_size: usize) -> bool {
+        self.limit.is_none_or(|limit| response_size <= limit)
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_stream_in_the_cluster_of_the_connected_server_has_no_limit() {
+    fn only_a_stream_in_the_local_cluster_is_unlimited() {
         for (domain, cluster, is_limited) in [
             ("", json!({ "leader": "a" }), false),
             ("", json!({ "name": "site", "leader": "b" }), false),
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_limit_of_the_stream_makes_a_consumer_unnecessary() {
+    fn stream_size_limit_makes_a_consumer_unnecessary() {
         for (max_msg_size, allow_direct, needs_consumer) in [
             (-1, true, true),
             (1_048_576, true, true),
