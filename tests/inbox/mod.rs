@@ -1,4 +1,4 @@
-//! A hub on a real file: store, writer, consumer and source as the daemon puts them together, and a stream to feed it.
+//! Test fixtures: a hub (store, writer, consumer and source, wired as in the daemon) on a real database, and a stream.
 
 #![allow(dead_code, unreachable_pub)]
 
@@ -33,29 +33,29 @@ use outboxd_lab::server::NatsServer;
 
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Waits for a level and says what it was last.
-pub async fn eventually<T: PartialEq + std::fmt::Debug>(what: &str, wanted: T, mut look: impl FnMut() -> T) {
-    eventually_within(what, PATIENCE, wanted, &mut look).await;
+/// Polls until `probe` returns `expected`. On timeout, panics with the last value.
+pub async fn eventually<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, mut probe: impl FnMut() -> T) {
+    eventually_within(what, PATIENCE, expected, &mut probe).await;
 }
 
 pub async fn eventually_within<T: PartialEq + std::fmt::Debug>(
     what: &str,
-    bound: Duration,
-    wanted: T,
-    mut look: impl FnMut() -> T,
+    timeout: Duration,
+    expected: T,
+    mut probe: impl FnMut() -> T,
 ) {
-    let end = std::time::Instant::now() + bound;
+    let deadline = std::time::Instant::now() + timeout;
     loop {
-        let seen = look();
-        if seen == wanted {
+        let actual = probe();
+        if actual == expected {
             return;
         }
-        assert!(std::time::Instant::now() < end, "{what}: wanted {wanted:?}, last seen {seen:?}");
+        assert!(std::time::Instant::now() < deadline, "{what}: expected {expected:?}, last value {actual:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// The configuration of a hub: one durable, statements that count each event.
+/// Returns the configuration of a hub with one durable consumer and a handler that records each event.
 pub fn counting(url: &str) -> Config {
     let mut config = Config::default();
     config.nats.urls = vec![url.to_owned()];
@@ -67,7 +67,7 @@ pub fn counting(url: &str) -> Config {
     config
 }
 
-/// Fails for ever where a second effect of one event would be hidden by a constraint: it just counts.
+/// Records an effect. The table has no unique constraint, which would hide a second effect of the same event.
 pub const COUNT: &str =
     "INSERT INTO effects (event_id, aggregate_id, version) VALUES (:event_id, :aggregate_id, :aggregate_version)";
 
@@ -116,7 +116,7 @@ impl File {
         self.int("SELECT count(*) FROM effects")
     }
 
-    /// Events with more than one effect, and events whose effect came after that of a later version.
+    /// Returns the number of events with several effects, and the number applied after a later version.
     pub fn twice_and_disordered(&self) -> (i64, i64) {
         let twice = "SELECT count(*) FROM (SELECT 1 FROM effects GROUP BY event_id HAVING count(*) > 1)";
         let order = "SELECT count(*) FROM effects a WHERE EXISTS (SELECT 1 FROM effects b
@@ -129,7 +129,7 @@ impl File {
     }
 }
 
-/// What the pulling side needs of a configuration.
+/// Returns the pull settings for a configuration.
 pub fn settings(config: &Config) -> PullSettings {
     PullSettings { nats: config.nats.clone(), inbox: config.inbox.clone(), source: "hub".into(), owns: false }
 }
@@ -145,17 +145,17 @@ pub struct Hub {
 }
 
 impl Hub {
-    pub async fn start(file: &Path, config: &Config) -> Self {
-        Self::start_with(file, config, |source| source).await
+    pub async fn start(path: &Path, config: &Config) -> Self {
+        Self::start_with(path, config, |source| source).await
     }
 
-    /// With something between the stream and the consumer.
+    /// Starts a hub whose source is wrapped by `wrap`.
     pub async fn start_with(
-        file: &Path,
+        path: &Path,
         config: &Config,
         wrap: impl FnOnce(Arc<dyn Source>) -> Arc<dyn Source>,
     ) -> Self {
-        let store = Store::open(&StoreOptions::new(file)).await.unwrap();
+        let store = Store::open(&StoreOptions::new(path)).await.unwrap();
         let (board, metrics, clock) = (Board::default(), Metrics::new(), Arc::new(SystemClock));
         let args = WriterArgs {
             store: store.clone(),
@@ -165,12 +165,12 @@ impl Hub {
             durability: Durability { settle: Synchronous::Full, barrier: true },
         };
         let (writer, writer_task) = Actor::spawn(None, WriterActor, args).await.unwrap();
-        let seat = Writer::default();
-        seat.seat(writer.clone());
+        let handle = Writer::default();
+        handle.seat(writer.clone());
         let settings = settings(config);
         let source = Arc::new(JetStreamSource::new(settings, board.clone()));
         let args = ConsumerArgs {
-            tools: Tools { store, writer: seat, clock, board: board.clone(), metrics: metrics.clone() },
+            tools: Tools { store, writer: handle, clock, board: board.clone(), metrics: metrics.clone() },
             source: wrap(source.clone()),
             inbox: Arc::new(Inbox::new(config.inbox.rules("hub"))),
             owns: watch::channel(true).1,
@@ -179,7 +179,7 @@ impl Hub {
         Self { board, metrics, consumer, source, writer, tasks: vec![consumer_task, writer_task] }
     }
 
-    /// As the daemon stops: what is on its way is applied and acked.
+    /// Shuts down as the daemon does, applying and acking the batches in progress.
     pub async fn stop(self) {
         ractor::call_t!(self.consumer, ConsumerMsg::Quiesce, 20_000).unwrap();
         self.consumer.drain().unwrap();
@@ -187,7 +187,7 @@ impl Hub {
         self.ended().await;
     }
 
-    /// As kill -9 stops it: whatever is on its way is dropped.
+    /// Stops like `kill -9`, dropping the batches in progress.
     pub async fn crash(self) {
         self.consumer.kill();
         self.writer.kill();
@@ -196,7 +196,7 @@ impl Hub {
 
     async fn ended(self) {
         for task in self.tasks {
-            tokio::time::timeout(PATIENCE, task).await.expect("an actor does not end").unwrap();
+            tokio::time::timeout(PATIENCE, task).await.expect("an actor did not stop").unwrap();
         }
     }
 
@@ -220,7 +220,7 @@ impl Feed {
         Self::start_with("").await
     }
 
-    /// With more lines of server configuration.
+    /// Starts a server with additional configuration.
     pub async fn start_with(extra: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let server = NatsServer::start_with(folder.path(), extra).unwrap();
@@ -232,7 +232,7 @@ impl Feed {
     pub async fn client(&self) -> async_nats::Client {
         let options = async_nats::ConnectOptions::new().retry_on_initial_connect();
         let client = options.connect(self.server.url()).await.unwrap();
-        // what the server allows is known from then on
+        // After this round trip the client knows the server's limits.
         client.flush().await.unwrap();
         client
     }
@@ -259,7 +259,7 @@ impl Feed {
         self.js().await.delete_stream("EVENTS").await.unwrap();
     }
 
-    /// Publishes events with headers as a relay does, each awaited.
+    /// Publishes events with headers as a relay does, waiting for each ack.
     pub async fn publish(&self, events: &[Event]) {
         let js = self.js().await;
         for event in events {
@@ -271,13 +271,13 @@ impl Feed {
         }
     }
 
-    /// Publishes a body alone.
+    /// Publishes a body without headers.
     pub async fn publish_raw(&self, subject: &str, body: &[u8]) {
         let js = self.js().await;
         js.publish(subject.to_owned(), body.to_vec().into()).await.unwrap().await.unwrap();
     }
 
-    /// Publishes with any bytes as header block, as a hostile client does.
+    /// Publishes a message with arbitrary bytes as its header block.
     pub fn publish_block(&self, subject: &str, block: &[u8], body: &[u8]) {
         raw::publish_block(self.server.port(), subject, block, body);
     }
@@ -287,22 +287,22 @@ impl Feed {
         stream.consumer_info("hub").await.ok()
     }
 
-    /// Nothing is unacked and nothing is left: the rest after the work.
+    /// Waits until the consumer has no unacked or pending messages.
     pub async fn await_rest(&self) {
-        let end = std::time::Instant::now() + PATIENCE;
+        let deadline = std::time::Instant::now() + PATIENCE;
         loop {
             let info = self.consumer().await;
-            let rest = info.as_ref().map(|i| (i.num_ack_pending, i.num_pending));
-            if rest == Some((0, 0)) {
+            let counts = info.as_ref().map(|i| (i.num_ack_pending, i.num_pending));
+            if counts == Some((0, 0)) {
                 return;
             }
-            assert!(std::time::Instant::now() < end, "unacked and pending at rest: {rest:?}");
+            assert!(std::time::Instant::now() < deadline, "unacked and pending messages remain: {counts:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
-/// An event of the plant.
+/// A test event from the source `plant`.
 #[derive(Clone, Debug)]
 pub struct Event {
     pub id: String,
@@ -321,7 +321,7 @@ impl Event {
         }
     }
 
-    /// `count` events of each of `aggregates`, interleaved, from version `first`.
+    /// Returns `count` events for each of `aggregates` aggregates, interleaved, starting at version `first`.
     pub fn many(aggregates: usize, first: i64, count: i64) -> Vec<Self> {
         (first..first + count).flat_map(|v| (0..aggregates).map(move |a| Self::new(&format!("a{a}"), v))).collect()
     }

@@ -1,4 +1,5 @@
-//! Credentials and TLS on a real nats-server: every key of `[nats]`, wrong and right, and files that change.
+//! Authentication and TLS against a real nats-server: each key of `[nats]` with valid and invalid values, and files
+//! that change at runtime.
 
 mod account_limits;
 mod encodings;
@@ -16,53 +17,52 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose
 const TOKEN: &str = "authorization { token: \"s3cr3t-token\" }";
 const USER: &str = "authorization { user: app, password: \"s3cr3t-password\" }";
 
-fn flows(settings: Settings) {
-    let mut rig = Rig::up(settings);
-    assert_eq!(rig.send(1, message("a", "1", "{}")), stored(1));
+fn assert_publishes(settings: Settings) {
+    let mut fixture = Rig::up(settings);
+    assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
 }
 
-fn is_refused(settings: Settings) {
-    let rig = Rig::start(settings);
-    rig.await_down("refuses the credentials of [nats]");
-    let shown = format!("{:?}", rig.link());
+fn assert_rejected(settings: Settings) {
+    let fixture = Rig::start(settings);
+    fixture.await_down("refuses the credentials in [nats]");
+    let shown = format!("{:?}", fixture.link());
     assert!(!shown.contains("s3cr3t") && !shown.contains("wrong-one"), "a secret is shown: {shown}");
 }
 
 #[test]
-fn a_user_with_a_password_file() {
+fn authenticates_with_a_password_file() {
     let site = Site::with(USER);
     let mut settings = site.settings();
     settings.nats.user = "app".into();
     settings.nats.password_file = Some(site.file("password", "s3cr3t-password\n"));
-    flows(settings.clone());
+    assert_publishes(settings.clone());
     settings.nats.password_file = Some(site.file("wrong", "wrong-one\n"));
-    is_refused(settings);
-    is_refused(site.settings());
+    assert_rejected(settings);
+    assert_rejected(site.settings());
 }
 
 #[test]
-fn a_token_file() {
+fn authenticates_with_a_token_file() {
     let site = Site::with(TOKEN);
     let mut settings = site.settings();
     settings.nats.token_file = Some(site.file("token", "s3cr3t-token\n"));
-    flows(settings.clone());
+    assert_publishes(settings.clone());
     settings.nats.token_file = Some(site.file("wrong", "wrong-one"));
-    is_refused(settings);
+    assert_rejected(settings);
 }
 
 #[test]
-fn an_nkey_seed_file() {
-    // a pair made for this test alone
+fn authenticates_with_an_nkey_seed_file() {
     let (public, seed) = nkey();
     let site = Site::with(&format!("authorization {{ users: [ {{ nkey: {public} }} ] }}"));
     let mut settings = site.settings();
     settings.nats.nkey_seed_file = Some(site.file("seed", &format!("{seed}\n")));
-    flows(settings.clone());
+    assert_publishes(settings.clone());
     let (_, other) = nkey();
     settings.nats.nkey_seed_file = Some(site.file("other", &other));
-    is_refused(settings.clone());
+    assert_rejected(settings.clone());
     settings.nats.nkey_seed_file = Some(site.file("garbage", "no seed"));
-    is_refused(settings);
+    assert_rejected(settings);
 }
 
 const UNLIMITED: &str = r#""mem_storage":-1,"disk_storage":-1,"streams":-1,"consumer":-1"#;
@@ -81,7 +81,7 @@ impl Operator {
         Self { operator: nkeys::KeyPair::new_operator(), system, account, user: nkeys::KeyPair::new_user() }
     }
 
-    /// The server's configuration; `jetstream` has the JetStream limits of the account, as JSON members.
+    /// Returns the server configuration. `jetstream` holds the account's JetStream limits as JSON members.
     fn server(&self, jetstream: &str) -> String {
         let Self { operator, system, account, .. } = self;
         let operator_jwt = jwt(operator, operator, "operator", r#"{"type":"operator","version":2}"#);
@@ -98,7 +98,7 @@ impl Operator {
         )
     }
 
-    /// A credentials file for the user, issued by `account`, with this payload limit (-1: none).
+    /// Returns a credentials file for the user, issued by `account`. A `payload` limit of -1 means unlimited.
     fn credentials(&self, account: &nkeys::KeyPair, payload: i64) -> String {
         let claims = format!(r#"{{"type":"user","version":2,"subs":-1,"data":-1,"payload":{payload}}}"#);
         let (user_jwt, seed) = (jwt(account, &self.user, "user", &claims), self.user.seed().expect("a seed"));
@@ -108,7 +108,7 @@ impl Operator {
         )
     }
 
-    /// A running server, and the settings of its user.
+    /// Starts a server and returns it with the settings for its user.
     fn start(&self, jetstream: &str, payload: i64) -> (Site, Settings) {
         let site = Site::with(&self.server(jetstream));
         let mut settings = site.settings();
@@ -118,65 +118,65 @@ impl Operator {
 }
 
 #[test]
-fn a_credentials_file() {
+fn authenticates_with_a_credentials_file() {
     let keys = Operator::new();
     let (site, mut settings) = keys.start(UNLIMITED, -1);
-    flows(settings.clone());
+    assert_publishes(settings.clone());
     let path = site.file("broken.creds", "nothing of the kind");
     settings.nats.credentials_file = Some(path.clone());
-    let rig = Rig::start(settings.clone());
-    rig.await_down(&format!("nats.credentials_file {}", path.display()));
-    drop(rig);
+    let fixture = Rig::start(settings.clone());
+    fixture.await_down(&format!("nats.credentials_file {}", path.display()));
+    drop(fixture);
     let foreign = keys.credentials(&nkeys::KeyPair::new_account(), -1);
     settings.nats.credentials_file = Some(site.file("foreign.creds", &foreign));
-    is_refused(settings);
+    assert_rejected(settings);
 }
 
 #[test]
-fn a_password_that_is_put_right_is_taken_without_a_restart() {
+fn corrected_password_is_used_without_a_restart() {
     let site = Site::with(USER);
     let mut settings = site.settings();
     settings.nats.user = "app".into();
     settings.nats.password_file = Some(site.file("password", "wrong-one"));
-    let mut rig = Rig::start(settings);
-    rig.await_down("refuses the credentials");
-    // long enough for the pause between attempts to have grown
-    let refusals = || site.server.log().matches("authentication error").count();
-    wait::until("three refusals", SOON, || {
-        let seen = refusals();
-        if seen >= 3 { Ok(()) } else { Err(seen) }
+    let mut fixture = Rig::start(settings);
+    fixture.await_down("refuses the credentials");
+    // Wait until the delay between attempts has grown.
+    let rejections = || site.server.log().matches("authentication error").count();
+    wait::until("three rejections", SOON, || {
+        let count = rejections();
+        if count >= 3 { Ok(()) } else { Err(count) }
     })
-    .unwrap_or_else(|late| panic!("{late}"));
+    .unwrap_or_else(|timeout| panic!("{timeout}"));
     site.file("password", "s3cr3t-password");
-    rig.await_up();
-    assert_eq!(rig.send(1, message("a", "1", "{}")), stored(1));
-    assert!(refusals() <= 4, "it was tried {} times", refusals());
+    fixture.await_up();
+    assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
+    assert!(rejections() <= 4, "it was tried {} times", rejections());
 }
 
 #[test]
-fn a_secret_that_is_missing_is_named_and_then_taken() {
+fn missing_secret_file_is_reported_and_read_once_it_exists() {
     let site = Site::with(TOKEN);
     let path = site.path().join("token");
     let mut settings = site.settings();
     settings.nats.token_file = Some(path.clone());
-    let rig = Rig::start(settings);
-    rig.await_down(&format!("nats.token_file {}: ", path.display()));
+    let fixture = Rig::start(settings);
+    fixture.await_down(&format!("nats.token_file {}: ", path.display()));
     site.file("token", "s3cr3t-token");
-    rig.await_up();
+    fixture.await_up();
 }
 
 #[test]
-fn a_revoked_password_ends_the_link_and_the_new_one_is_read() {
+fn revoked_password_disconnects_until_the_file_is_updated() {
     let mut site = Site::with(USER);
     let mut settings = site.settings();
     settings.nats.user = "app".into();
     settings.nats.password_file = Some(site.file("password", "s3cr3t-password"));
-    let mut rig = Rig::up(settings);
+    let mut fixture = Rig::up(settings);
     site.server.reconfigure("authorization { user: app, password: \"s3cr3t-second\" }").expect("reloaded");
-    rig.await_down("");
+    fixture.await_down("");
     site.file("password", "s3cr3t-second");
-    rig.await_up();
-    assert_eq!(rig.send(1, message("a", "1", "{}")), stored(1));
+    fixture.await_up();
+    assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
 }
 
 #[test]
@@ -185,12 +185,12 @@ fn tls_with_a_private_ca() {
     let site = Site::with(&pki.server(false));
     let mut settings = site.settings();
     settings.nats.tls.ca_file = Some(pki.path("ca.pem"));
-    flows(settings.clone());
+    assert_publishes(settings.clone());
     let other = Pki::new();
     settings.nats.tls.ca_file = Some(other.path("ca.pem"));
-    let rig = Rig::start(settings.clone());
-    rig.await_down("certificate");
-    drop(rig);
+    let fixture = Rig::start(settings.clone());
+    fixture.await_down("certificate");
+    drop(fixture);
     settings.nats.tls.ca_file = Some(pki.path("absent.pem"));
     Rig::start(settings.clone()).await_down(&format!("nats.tls.ca_file {}", pki.path("absent.pem").display()));
     settings.nats.tls.ca_file = None;
@@ -198,23 +198,23 @@ fn tls_with_a_private_ca() {
 }
 
 #[test]
-fn a_certificate_that_is_not_believed_is_looked_at_ever_more_rarely() {
+fn untrusted_certificate_is_retried_with_backoff() {
     let (pki, other) = (Pki::new(), Pki::new());
     let site = Site::with(&pki.server(false));
     let proxy = Proxy::to(site.server.port());
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
     settings.nats.tls.ca_file = Some(other.path("ca.pem"));
-    let rig = Rig::start(settings);
-    rig.await_down("certificate");
+    let fixture = Rig::start(settings);
+    fixture.await_down("certificate");
     std::thread::sleep(Duration::from_secs(6));
-    // at 0, 1, 3 and 7 seconds
-    let tried = proxy.accepted();
-    assert!((2..=4).contains(&tried), "{tried} connections in six seconds: {:?}", rig.link());
-    std::fs::copy(pki.path("ca.pem"), other.path("ca.pem")).expect("the right one");
-    let begin = Instant::now();
-    rig.await_up();
-    assert!(begin.elapsed() < Duration::from_secs(4), "a new file is tried at once: {:?}", begin.elapsed());
+    // Attempts are made at 0, 1, 3 and 7 seconds.
+    let attempts = proxy.accepted();
+    assert!((2..=4).contains(&attempts), "{attempts} connections in six seconds: {:?}", fixture.link());
+    std::fs::copy(pki.path("ca.pem"), other.path("ca.pem")).expect("copied");
+    let started = Instant::now();
+    fixture.await_up();
+    assert!(started.elapsed() < Duration::from_secs(4), "a new file is tried at once: {:?}", started.elapsed());
 }
 
 #[test]
@@ -225,15 +225,15 @@ fn tls_with_a_client_certificate() {
     settings.nats.tls.ca_file = Some(pki.path("ca.pem"));
     settings.nats.tls.cert_file = Some(pki.path("client.pem"));
     settings.nats.tls.key_file = Some(pki.path("client.key"));
-    flows(settings.clone());
+    assert_publishes(settings.clone());
     settings.nats.tls.key_file = None;
-    Rig::start(settings.clone()).await_down("belong together");
+    Rig::start(settings.clone()).await_down("must be set together");
     settings.nats.tls.cert_file = None;
     Rig::start(settings).await_down("");
 }
 
 #[test]
-fn a_certificate_that_is_replaced_is_read_at_the_next_connect() {
+fn replaced_certificate_is_used_for_the_next_connection() {
     let pki = Pki::new();
     let mut site = Site::with(&pki.server(true));
     let other = Pki::new();
@@ -244,22 +244,23 @@ fn a_certificate_that_is_replaced_is_read_at_the_next_connect() {
     settings.nats.tls.ca_file = Some(site.path().join("ca.pem"));
     settings.nats.tls.cert_file = Some(site.path().join("client.pem"));
     settings.nats.tls.key_file = Some(site.path().join("client.key"));
-    let rig = Rig::start(settings);
-    rig.await_down("certificate");
+    let fixture = Rig::start(settings);
+    fixture.await_down("certificate");
     for name in ["ca.pem", "client.pem", "client.key"] {
         std::fs::copy(pki.path(name), site.path().join(name)).expect("copied");
     }
-    rig.await_up();
+    fixture.await_up();
     site.server.kill().expect("killed");
-    rig.await_down("");
+    fixture.await_down("");
     site.server.resume().expect("started");
-    rig.await_up();
+    fixture.await_up();
 }
 
 #[test]
-fn tls_before_the_first_word_of_the_server() {
+fn tls_handshake_first() {
     let pki = Pki::new();
-    // in this mode the server speaks first where the client is silent, which is how the lab greets it
+    // In this mode the server sends INFO first if the client stays silent, which the test server's readiness check
+    // relies on.
     let mut site = Site::with(&pki.server_with("handshake_first: \"300ms\""));
     let mut settings = site.settings();
     settings.nats.tls.ca_file = Some(pki.path("ca.pem"));
@@ -268,26 +269,26 @@ fn tls_before_the_first_word_of_the_server() {
         let log = site.server.log();
         if log.contains("Reloaded server configuration") { Ok(()) } else { Err(log) }
     })
-    .unwrap_or_else(|late| panic!("{late}"));
-    let rig = Rig::start(settings.clone());
-    rig.await_down("cannot connect");
-    drop(rig);
+    .unwrap_or_else(|timeout| panic!("{timeout}"));
+    let fixture = Rig::start(settings.clone());
+    fixture.await_down("cannot connect");
+    drop(fixture);
     settings.nats.tls.first = true;
-    flows(settings);
+    assert_publishes(settings);
 }
 
 #[test]
-fn a_user_that_may_not_do_enough_is_told_what_is_missing() {
+fn missing_permission_is_named() {
     let password = "password: \"s3cr3t-password\"";
-    for (permissions, words) in [
+    for (permissions, expected) in [
         (
             "publish: { deny: \"$JS.API.STREAM.INFO.>\" }",
-            "the user of [nats] may not publish to $JS.API.STREAM.INFO.EVENTS",
+            "the user in [nats] may not publish to $JS.API.STREAM.INFO.EVENTS",
         ),
-        ("subscribe: { deny: \"_INBOX.>\" }", "the user of [nats] may not subscribe to _INBOX."),
+        ("subscribe: { deny: \"_INBOX.>\" }", "the user in [nats] may not subscribe to _INBOX."),
         (
             "publish: { deny: \"$JS.API.STREAM.CREATE.>\" }",
-            "cannot be created: the user of [nats] may not publish to $JS.API.STREAM.CREATE.EVENTS",
+            "cannot be created: the user in [nats] may not publish to $JS.API.STREAM.CREATE.EVENTS",
         ),
     ] {
         let site = Site::with(&format!(
@@ -296,12 +297,12 @@ fn a_user_that_may_not_do_enough_is_told_what_is_missing() {
         let mut settings = site.settings();
         settings.nats.user = "app".into();
         settings.nats.password_file = Some(site.file("password", "s3cr3t-password"));
-        Rig::start(settings).await_unusable(words);
+        Rig::start(settings).await_unusable(expected);
     }
 }
 
 #[test]
-fn a_right_that_is_given_later_is_used_without_a_restart() {
+fn granted_permission_is_used_without_a_restart() {
     let user = |permissions: &str| {
         format!("authorization {{ users: [ {{ user: app, password: \"s3cr3t-password\"{permissions} }} ] }}")
     };
@@ -309,72 +310,72 @@ fn a_right_that_is_given_later_is_used_without_a_restart() {
     let mut settings = site.settings();
     settings.nats.user = "app".into();
     settings.nats.password_file = Some(site.file("password", "s3cr3t-password"));
-    let mut rig = Rig::start(settings);
-    rig.await_unusable("may not subscribe to _INBOX.");
+    let mut fixture = Rig::start(settings);
+    fixture.await_unusable("may not subscribe to _INBOX.");
     site.server.reconfigure(&user("")).expect("reloaded");
-    rig.await_up();
-    assert_eq!(rig.send(1, message("a", "1", "{}")), stored(1));
+    fixture.await_up();
+    assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
 }
 
 #[test]
-fn another_configuration_is_connected_first_and_swapped_then() {
+fn new_configuration_connects_before_it_takes_over() {
     let site = Site::with(TOKEN);
     let other = Site::with(USER);
     let mut settings = site.settings();
     settings.nats.token_file = Some(site.file("token", "s3cr3t-token"));
-    let mut rig = Rig::up(settings.clone());
-    assert_eq!(rig.send(1, message("a", "1", "{}")), stored(1));
-    let before = rig.link();
+    let mut fixture = Rig::up(settings.clone());
+    assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
+    let before = fixture.link();
     let mut wrong = other.settings();
     wrong.nats.user = "app".into();
     wrong.nats.password_file = Some(other.file("wrong", "wrong-one"));
-    let error = rig.reconfigure(wrong.clone()).expect_err("refused");
-    assert!(error.contains("refuses the credentials") && error.contains("the old one stays"), "{error}");
+    let error = fixture.reconfigure(wrong.clone()).expect_err("rejected");
+    assert!(error.contains("refuses the credentials") && error.contains("keeping the previous one"), "{error}");
     let mut no_stream = settings.clone();
     no_stream.stream.name = "OTHER".into();
     no_stream.stream.subjects = vec!["orders.>".into()];
-    let error = rig.reconfigure(no_stream).expect_err("refused");
+    let error = fixture.reconfigure(no_stream).expect_err("rejected");
     assert!(error.contains("subjects"), "{error}");
-    assert_eq!(rig.link(), before, "nothing has changed");
-    assert_eq!(rig.send(2, message("a", "2", "{}")), stored(2));
+    assert_eq!(fixture.link(), before, "nothing has changed");
+    assert_eq!(fixture.send(2, message("a", "2", "{}")), stored(2));
 
-    // in flight at the old server while the new one takes over
-    for ticket in 100..600 {
-        rig.ship(ticket, message("b", &ticket.to_string(), "{}"));
+    // These are in flight on the old server while the new connection takes over.
+    for request_id in 100..600 {
+        fixture.ship(request_id, message("b", &request_id.to_string(), "{}"));
     }
     let mut right = wrong;
     right.nats.password_file = Some(other.file("right", "s3cr3t-password"));
-    rig.reconfigure(right).expect("taken");
-    assert_eq!(rig.send(3, message("a", "3", "{}")), stored(1), "the first message of the other server");
-    rig.await_reports(503);
-    for ticket in 100..600 {
-        assert_eq!(rig.outcome(ticket), stored(ticket - 97), "the old link finishes what it had");
+    fixture.reconfigure(right).expect("applied");
+    assert_eq!(fixture.send(3, message("a", "3", "{}")), stored(1), "the first message of the other server");
+    fixture.await_reports(503);
+    for request_id in 100..600 {
+        assert_eq!(fixture.outcome(request_id), stored(request_id - 97), "the old connection finishes its requests");
     }
-    let Link::Up { generation, .. } = rig.link() else { panic!("{:?}", rig.link()) };
+    let Link::Up { generation, .. } = fixture.link() else { panic!("{:?}", fixture.link()) };
     assert!(generation > 1, "{generation}");
 }
 
-/// A fresh user key: public part and seed.
+/// Generates a user key and returns its public key and seed.
 fn nkey() -> (String, String) {
     let pair = nkeys::KeyPair::new_user();
     (pair.public_key(), pair.seed().expect("a seed"))
 }
 
-/// A JWT as NATS signs them (ed25519-nkey).
+/// Returns a JWT signed as NATS does it (ed25519-nkey).
 fn jwt(issuer: &nkeys::KeyPair, subject: &nkeys::KeyPair, name: &str, nats: &str) -> String {
-    let header = encode(br#"{"typ":"JWT","alg":"ed25519-nkey"}"#);
+    let header = base64_url(br#"{"typ":"JWT","alg":"ed25519-nkey"}"#);
     let claims = format!(
         r#"{{"jti":"{name}","iat":1700000000,"iss":"{}","name":"{name}","sub":"{}","nats":{nats}}}"#,
         issuer.public_key(),
         subject.public_key()
     );
-    let signed = format!("{header}.{}", encode(claims.as_bytes()));
+    let signed = format!("{header}.{}", base64_url(claims.as_bytes()));
     let signature = issuer.sign(signed.as_bytes()).expect("signed");
-    format!("{signed}.{}", encode(&signature))
+    format!("{signed}.{}", base64_url(&signature))
 }
 
-/// Base64 for URLs, without padding.
-fn encode(bytes: &[u8]) -> String {
+/// Encodes as URL-safe base64 without padding.
+fn base64_url(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let mut text = String::new();
     for chunk in bytes.chunks(3) {
@@ -386,14 +387,14 @@ fn encode(bytes: &[u8]) -> String {
     text
 }
 
-/// A private certificate authority with one server and one client, in a folder of its own.
+/// A private certificate authority with a server and a client certificate, in a temporary directory.
 struct Pki {
     dir: tempfile::TempDir,
 }
 
 impl Pki {
     fn new() -> Self {
-        let pki = Self { dir: tempfile::tempdir().expect("a folder") };
+        let pki = Self { dir: tempfile::tempdir().expect("a directory") };
         let key = KeyPair::generate().expect("a key");
         let mut ca = CertificateParams::new(vec![]).expect("parameters");
         ca.distinguished_name.push(DnType::CommonName, "test ca");
@@ -424,7 +425,7 @@ impl Pki {
         self.dir.path().join(name)
     }
 
-    /// The TLS block of a server; `verify` asks clients for a certificate.
+    /// Returns a server's TLS block. `verify` requires client certificates.
     fn server(&self, verify: bool) -> String {
         self.server_with(&format!("verify: {verify}"))
     }

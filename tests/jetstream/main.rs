@@ -1,4 +1,4 @@
-//! The broker on real nats-servers. What its tests share: a server, the broker on it, one outlet whose reports are counted.
+//! Tests the JetStream broker against real nats-servers. This file holds the shared fixtures.
 
 mod auth;
 mod domain;
@@ -29,10 +29,10 @@ use outboxd_lab::stream::Client;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
 
-/// Longest wait for anything that should come at once, on a machine that has much else to do.
+/// The timeout for anything that should happen immediately, allowing for a busy machine.
 pub(crate) const SOON: Duration = Duration::from_secs(60);
 
-/// The defaults of the product against this address; `ack_wait` is long, so that a slow machine is no time-out.
+/// Returns the default settings for this address, with a long `ack_wait` so that a slow machine causes no timeouts.
 pub(crate) fn settings(url: &str) -> Settings {
     let config = Config::default();
     let template = Template::parse(&config.relay.subject).expect("a template");
@@ -48,7 +48,7 @@ pub(crate) fn settings(url: &str) -> Settings {
     }
 }
 
-/// A broker with one outlet.
+/// A broker with one sender, whose results it collects.
 pub(crate) struct Rig {
     pub(crate) broker: JetStream,
     outlet: Box<dyn Outlet>,
@@ -66,48 +66,49 @@ impl Rig {
         Self { broker, outlet, reports, outcomes: BTreeMap::new(), runtime }
     }
 
-    /// A rig whose link is up.
+    /// Starts a broker and waits until it can publish.
     pub(crate) fn up(settings: Settings) -> Self {
-        let rig = Self::start(settings);
-        rig.await_up();
-        rig
+        let fixture = Self::start(settings);
+        fixture.await_up();
+        fixture
     }
 
     pub(crate) fn link(&self) -> Link {
         self.broker.link().borrow().clone()
     }
 
-    pub(crate) fn await_link(&self, what: &str, wanted: impl Fn(&Link) -> bool) -> Link {
+    pub(crate) fn await_link(&self, what: &str, predicate: impl Fn(&Link) -> bool) -> Link {
         wait::until(what, SOON, || {
             let link = self.link();
-            if wanted(&link) { Ok(link) } else { Err(format!("{link:?}")) }
+            if predicate(&link) { Ok(link) } else { Err(format!("{link:?}")) }
         })
-        .unwrap_or_else(|late| panic!("{late}"))
+        .unwrap_or_else(|timeout| panic!("{timeout}"))
     }
 
     pub(crate) fn await_up(&self) -> Arc<Topology> {
-        self.await_link("link up", |link| link.topology().is_some()).topology().expect("up").clone()
+        self.await_link("connected", |link| link.topology().is_some()).topology().expect("up").clone()
     }
 
-    /// Waits until publishing cannot work for a reason that contains these words: nothing is sent.
-    pub(crate) fn await_unusable(&self, words: &str) {
-        self.await_link(&format!("link unusable: {words}"), |link| match link {
-            Link::Unusable { reason, .. } => reason.contains(words),
+    /// Waits until the broker is connected but cannot publish, for a reason that contains `text`.
+    pub(crate) fn await_unusable(&self, text: &str) {
+        self.await_link(&format!("unusable: {text}"), |link| match link {
+            Link::Unusable { reason, .. } => reason.contains(text),
             Link::Down { .. } | Link::Up { .. } => false,
         });
     }
 
-    /// Waits until people are told of an outage with these words. Publishing may be tried again already.
-    pub(crate) fn await_outage(&self, words: &str) {
-        self.await_link(&format!("told of an outage: {words}"), |link| {
-            link.is_connected() && link.outage().is_some_and(|outage| outage.reason.contains(words))
+    /// Waits until an outage whose reason contains `text` is reported. Publishing may already have resumed on
+    /// probation.
+    pub(crate) fn await_outage(&self, text: &str) {
+        self.await_link(&format!("an outage: {text}"), |link| {
+            link.is_connected() && link.outage().is_some_and(|outage| outage.reason.contains(text))
         });
     }
 
-    /// Waits until there is no connection for a reason that contains these words.
-    pub(crate) fn await_down(&self, words: &str) {
-        self.await_link(&format!("link down: {words}"), |link| match link {
-            Link::Down { reason, .. } => reason.contains(words),
+    /// Waits until the broker is disconnected for a reason that contains `text`.
+    pub(crate) fn await_down(&self, text: &str) {
+        self.await_link(&format!("disconnected: {text}"), |link| match link {
+            Link::Down { reason, .. } => reason.contains(text),
             Link::Unusable { .. } | Link::Up { .. } => false,
         });
     }
@@ -120,60 +121,60 @@ impl Rig {
         self.ship_all(vec![Shipment { ticket, messages: messages.into() }]);
     }
 
-    pub(crate) fn ship_all(&mut self, shipments: Vec<Shipment>) {
+    pub(crate) fn ship_all(&mut self, requests: Vec<Shipment>) {
         let over = if let Link::Up { generation, .. } = self.link() { generation } else { 0 };
-        self.outlet.ship(over, shipments);
+        self.outlet.ship(over, requests);
     }
 
-    /// Takes the reports that have arrived; a ticket that is reported twice fails the test.
+    /// Collects the results that have arrived. Panics if a request completes twice.
     fn collect(&mut self) {
         while let Ok(group) = self.reports.try_recv() {
-            assert!(!group.is_empty(), "an empty group of reports");
+            assert!(!group.is_empty(), "an empty group of results");
             for Report { ticket, outcome, stream: _ } in group {
-                let before = self.outcomes.insert(ticket, outcome.clone());
-                assert!(before.is_none(), "ticket {ticket} reported twice: {before:?}, then {outcome:?}");
+                let previous = self.outcomes.insert(ticket, outcome.clone());
+                assert!(previous.is_none(), "request {ticket} completed twice: {previous:?}, then {outcome:?}");
             }
         }
     }
 
-    /// The fate of a ticket.
+    /// Waits for the result of a request.
     pub(crate) fn outcome(&mut self, ticket: u64) -> Outcome {
-        wait::until(format!("a report on ticket {ticket}"), SOON, || {
+        wait::until(format!("the result of request {ticket}"), SOON, || {
             self.collect();
             self.outcomes.get(&ticket).cloned().ok_or_else(|| format!("{:?}", self.outcomes.keys()))
         })
-        .unwrap_or_else(|late| panic!("{late}"))
+        .unwrap_or_else(|timeout| panic!("{timeout}"))
     }
 
-    /// All tickets reported so far.
+    /// Returns all results so far.
     pub(crate) fn outcomes(&mut self) -> &BTreeMap<u64, Outcome> {
         self.collect();
         &self.outcomes
     }
 
-    /// Waits until this many tickets are reported.
-    pub(crate) fn await_reports(&mut self, wanted: usize) -> &BTreeMap<u64, Outcome> {
-        wait::until(format!("{wanted} reports"), SOON, || {
+    /// Waits until `count` requests have completed.
+    pub(crate) fn await_reports(&mut self, count: usize) -> &BTreeMap<u64, Outcome> {
+        wait::until(format!("{count} results"), SOON, || {
             self.collect();
-            if self.outcomes.len() >= wanted { Ok(()) } else { Err(self.outcomes.len()) }
+            if self.outcomes.len() >= count { Ok(()) } else { Err(self.outcomes.len()) }
         })
-        .unwrap_or_else(|late| panic!("{late}"));
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
         &self.outcomes
     }
 
-    /// Sends one message and answers its outcome.
+    /// Publishes one message and returns its result.
     pub(crate) fn send(&mut self, ticket: u64, message: Message) -> Outcome {
         self.ship(ticket, message);
         self.outcome(ticket)
     }
 
-    /// Questions that name no stream are about the one of now.
-    pub(crate) fn look_up(&self, mut sought: Vec<Sought>) -> Result<Vec<Whereabouts>, Unreadable> {
+    /// Runs a lookup. Requests without a stream creation time refer to the current stream.
+    pub(crate) fn look_up(&self, mut requests: Vec<Sought>) -> Result<Vec<Whereabouts>, Unreadable> {
         if let Some(topology) = self.link().topology() {
-            let unnamed = sought.iter_mut().filter(|question| question.stream_created.is_empty());
-            unnamed.for_each(|question| question.stream_created.clone_from(&topology.created));
+            let unnamed = requests.iter_mut().filter(|request| request.stream_created.is_empty());
+            unnamed.for_each(|request| request.stream_created.clone_from(&topology.created));
         }
-        self.runtime.block_on(self.broker.look_up(sought)).map(|found| found.places)
+        self.runtime.block_on(self.broker.look_up(requests)).map(|found| found.places)
     }
 
     pub(crate) fn reconfigure(&self, settings: Settings) -> Result<(), String> {
@@ -181,7 +182,7 @@ impl Rig {
     }
 }
 
-/// A folder and a server in it. Fields drop in this order.
+/// A server and its directory. The server is declared first so that it is dropped first.
 pub(crate) struct Site {
     pub(crate) server: NatsServer,
     dir: Workdir,
@@ -192,14 +193,14 @@ impl Site {
         Self::with("")
     }
 
-    /// A server with more lines of configuration.
+    /// Starts a server with additional configuration.
     pub(crate) fn with(extra: &str) -> Self {
         Self::planned(Plan { extra: extra.to_owned(), ..Plan::default() })
     }
 
-    /// A server that is as the plan says.
+    /// Starts a server with these options.
     pub(crate) fn planned(plan: Plan) -> Self {
-        let dir = Workdir::new("jetstream").expect("a folder");
+        let dir = Workdir::new("jetstream").expect("a directory");
         let server = NatsServer::start_as(&dir.path().join("nats"), plan).expect("a nats-server");
         Self { server, dir }
     }
@@ -216,7 +217,7 @@ impl Site {
         Client::connect(&self.server.url()).expect("a client")
     }
 
-    /// The stream as an operator would make it, changed by `change`.
+    /// Creates the stream as an operator would, with the configuration adjusted by `change`.
     pub(crate) fn make_stream(&self, change: impl FnOnce(&mut async_nats::jetstream::stream::Config)) {
         self.client().create_stream("EVENTS", &["events.>"], change).expect("a stream");
     }
@@ -225,15 +226,15 @@ impl Site {
     /// re-created meanwhile has the old messages.
     pub(crate) fn delete_stream(&self) {
         self.client().delete_stream("EVENTS").expect("deleted");
-        let folder = self.path().join("nats/store/jetstream/$G/streams/EVENTS");
-        wait::until("the files of the stream are gone", SOON, || match folder.exists() {
-            true => Err(format!("{} is still there", folder.display())),
+        let dir = self.path().join("nats/store/jetstream/$G/streams/EVENTS");
+        wait::until("the files of the stream are gone", SOON, || match dir.exists() {
+            true => Err(format!("{} is still there", dir.display())),
             false => Ok(()),
         })
-        .unwrap_or_else(|late| panic!("{late}"));
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
     }
 
-    /// Writes a file beside the server and answers its path.
+    /// Writes a file in the server's directory and returns its path.
     pub(crate) fn file(&self, name: &str, contents: &str) -> std::path::PathBuf {
         let path = self.path().join(name);
         std::fs::write(&path, contents).expect("written");
@@ -241,7 +242,7 @@ impl Site {
     }
 }
 
-/// A message of aggregate `aggregate` with id `s:{id}`.
+/// Returns a message for `aggregate` with the ID `s:{id}`.
 pub(crate) fn message(aggregate: &str, id: &str, payload: &str) -> Message {
     let mut head = Head::new(&format!("events.asset.{aggregate}.updated"), &format!("s:{id}"), 0);
     head.push("ce-id", id).expect("a legal id");
@@ -264,10 +265,10 @@ pub(crate) fn stored(stream_seq: u64) -> Outcome {
     Outcome::Stored { stream_seq, duplicate: Duplicate::No }
 }
 
-/// The class, code and words of a refusal.
+/// Returns the class, code and detail of a rejection.
 pub(crate) fn refusal(outcome: &Outcome) -> (Class, u32, &str) {
     match outcome {
         Outcome::Refused { class, code, detail } => (*class, *code, detail.as_str()),
-        other => panic!("not refused: {other:?}"),
+        other => panic!("not rejected: {other:?}"),
     }
 }

@@ -1,4 +1,4 @@
-//! How soon an outage is over once its cause is gone: well within a second, whatever the cause was.
+//! Publishing resumes promptly once the cause of an outage is gone, without excessive connection attempts.
 
 mod lookup;
 
@@ -12,119 +12,119 @@ use outboxd_lab::server::Plan;
 use outboxd_lab::wait;
 
 #[test]
-fn an_outage_is_over_well_within_a_second_of_its_end() {
+fn reconnects_within_a_second_of_a_server_restart() {
     let mut site = Site::new();
-    let rig = Rig::up(site.settings());
+    let fixture = Rig::up(site.settings());
     let mut waits = Vec::new();
     for round in 0..7 {
-        if round % 2 == 0 { site.server.kill() } else { site.server.stop() }.expect("the broker goes");
-        rig.await_link("link down", |link| matches!(link, Link::Down { .. }));
-        // a different part of the pause between two probes each time
+        if round % 2 == 0 { site.server.kill() } else { site.server.stop() }.expect("stopped");
+        fixture.await_link("disconnected", |link| matches!(link, Link::Down { .. }));
+        // Restart at a different point of the retry interval each time.
         std::thread::sleep(Duration::from_millis(150 * round));
-        site.server.resume().expect("the broker is back");
-        let back = Instant::now();
-        rig.await_up();
-        waits.push(back.elapsed());
+        site.server.resume().expect("restarted");
+        let recovered_at = Instant::now();
+        fixture.await_up();
+        waits.push(recovered_at.elapsed());
     }
     waits.sort();
-    // the median: a busy machine may be late, a wait that is built in always is
+    // Use the median, because a busy machine delays some rounds while a built-in delay affects all of them.
     assert!(waits[3] < Duration::from_millis(600), "{waits:?}");
 }
 
 #[test]
-fn no_room_on_the_server_or_in_the_account_is_an_outage_until_others_make_some() {
+fn full_server_or_account_is_an_outage_until_space_is_freed() {
     let account = "accounts { A { jetstream { max_file: 300KB }, users: [ { user: a, password: a } ] } }\n\
                    no_auth_user: a";
-    for (jetstream, extra, wanted) in [("max_file_store: 300KB", "", 10_023), ("", account, 10_002)] {
+    for (jetstream, extra, code) in [("max_file_store: 300KB", "", 10_023), ("", account, 10_002)] {
         let site = Site::planned(Plan { jetstream: jetstream.into(), extra: extra.into(), ..Plan::default() });
-        let mut rig = Rig::up(site.settings());
-        assert_eq!(rig.send(0, message("a", "0", "{}")), stored(1));
+        let mut fixture = Rig::up(site.settings());
+        assert_eq!(fixture.send(0, message("a", "0", "{}")), stored(1));
         let client = site.client();
-        client.create_stream("OTHER", &["other.>"], |_| ()).expect("somebody else's stream");
+        client.create_stream("OTHER", &["other.>"], |_| ()).expect("another stream");
         for size in [100_000, 3_000, 10] {
             let payload = "x".repeat(size);
-            let refused = (0..100).find_map(|_| client.publish("other.x", &[], payload.as_bytes()).err());
-            assert!(refused.is_some(), "the server takes more than it may");
+            let error = (0..100).find_map(|_| client.publish("other.x", &[], payload.as_bytes()).err());
+            assert!(error.is_some(), "the server exceeded its storage limit");
         }
-        let outcome = rig.send(1, message("a", "1", "{}"));
-        assert_eq!((refusal(&outcome).0, refusal(&outcome).1), (Class::Outage, wanted), "{outcome:?}");
-        rig.await_outage("refuses everything");
+        let result = fixture.send(1, message("a", "1", "{}"));
+        assert_eq!((refusal(&result).0, refusal(&result).1), (Class::Outage, code), "{result:?}");
+        fixture.await_outage("rejects all messages");
         client.delete_stream("OTHER").expect("deleted");
-        let mut ticket = 1;
+        let mut request_id = 1;
         wait::until("published again", SOON, || {
-            ticket += 1;
-            match rig.send(ticket, message("a", "1", "{}")) {
+            request_id += 1;
+            match fixture.send(request_id, message("a", "1", "{}")) {
                 Outcome::Stored { stream_seq: 2, .. } => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         })
-        .unwrap_or_else(|late| panic!("{late}"));
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
     }
 }
 
 #[test]
-fn a_connection_that_hangs_since_the_network_was_away_delays_nothing() {
+fn hung_connection_attempt_does_not_delay_recovery() {
     let site = Site::new();
     let proxy = Proxy::to(site.server.port());
     proxy.swallow();
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
-    let rig = Rig::start(settings);
+    let fixture = Rig::start(settings);
     wait::until("an attempt to connect", SOON, || if proxy.accepted() > 0 { Ok(()) } else { Err("none") })
-        .unwrap_or_else(|late| panic!("{late}"));
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
     proxy.pass_from_now();
-    let back = Instant::now();
-    rig.await_up();
-    // the attempt that hangs is given up after five seconds
-    assert!(back.elapsed() < Duration::from_millis(3_500), "{:?}", back.elapsed());
+    let recovered_at = Instant::now();
+    fixture.await_up();
+    // The hung attempt only times out after five seconds.
+    assert!(recovered_at.elapsed() < Duration::from_millis(3_500), "{:?}", recovered_at.elapsed());
 }
 
 #[test]
-fn refused_credentials_are_tried_ever_more_rarely() {
+fn rejected_credentials_are_retried_with_backoff() {
     let site = Site::with("authorization { user: app, password: right }");
     let proxy = Proxy::to(site.server.port());
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
     settings.nats.user = "app".into();
     settings.nats.password_file = Some(site.file("pw", "wrong\n"));
-    let rig = Rig::start(settings);
-    rig.await_down("refuses the credentials");
+    let fixture = Rig::start(settings);
+    fixture.await_down("refuses the credentials");
     std::thread::sleep(Duration::from_secs(6));
-    // at 0, 1, 3 and 7 seconds
-    let tried = proxy.accepted();
-    assert!((2..=4).contains(&tried), "{tried} connections in six seconds");
+    // Attempts are made at 0, 1, 3 and 7 seconds.
+    let attempts = proxy.accepted();
+    assert!((2..=4).contains(&attempts), "{attempts} connections in six seconds");
     site.file("pw", "right\n");
-    rig.await_up();
+    fixture.await_up();
 }
 
 #[test]
-fn messages_that_are_too_large_make_few_connections() {
+fn oversized_messages_cause_few_connections() {
     let site = Site::new();
     let proxy = Proxy::to(site.server.port());
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
-    let mut rig = Rig::up(settings);
-    let (before, begin) = (proxy.accepted(), Instant::now());
-    for ticket in 0..10 {
-        let outcome = rig.send(ticket, message("a", &ticket.to_string(), &"x".repeat(2 << 20)));
-        assert_eq!(refusal(&outcome).0, Class::Row, "{outcome:?}");
+    let mut fixture = Rig::up(settings);
+    let (before, started) = (proxy.accepted(), Instant::now());
+    for request_id in 0..10 {
+        let result = fixture.send(request_id, message("a", &request_id.to_string(), &"x".repeat(2 << 20)));
+        assert_eq!(refusal(&result).0, Class::Row, "{result:?}");
     }
-    let (made, took) = (proxy.accepted() - before, begin.elapsed());
-    assert!(u128::from(made) <= 1 + took.as_millis() / 250, "{made} connections in {took:?}");
+    let (connections, elapsed) = (proxy.accepted() - before, started.elapsed());
+    assert!(u128::from(connections) <= 1 + elapsed.as_millis() / 250, "{connections} connections in {elapsed:?}");
 }
 
 #[test]
-fn a_message_that_is_too_large_is_told_in_time_where_no_server_answers() {
+fn oversized_message_fails_in_time_if_no_server_responds() {
     let site = Site::new();
     let proxies = [(); 3].map(|()| Proxy::to(site.server.port()));
     let mut settings = site.settings();
     settings.nats.urls = proxies.iter().map(Proxy::url).collect();
     settings.ack_wait = Duration::from_secs(1);
-    let mut rig = Rig::up(settings);
+    let mut fixture = Rig::up(settings);
     proxies.iter().for_each(Proxy::swallow);
-    let begin = Instant::now();
-    let outcome = rig.send(1, message("a", "1", &"x".repeat(2 << 20)));
-    assert_eq!(refusal(&outcome).0, Class::Row, "{outcome:?}");
-    // each of the three is given up after five seconds
-    assert!(begin.elapsed() < Duration::from_secs(10), "{:?}", begin.elapsed());
+    let started = Instant::now();
+    let result = fixture.send(1, message("a", "1", &"x".repeat(2 << 20)));
+    assert_eq!(refusal(&result).0, Class::Row, "{result:?}");
+    // Each of the three addresses would take five seconds to time out.
+    assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
 }

@@ -1,4 +1,4 @@
-//! Credential and TLS files as editors and shells save them.
+//! Credential and TLS files in the encodings that editors and shells produce.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use crate::{Rig, Site};
 use outboxd::nats::Settings;
 use outboxd::ports::Link;
 
-/// The ways in which `text` may end up in a file.
+/// Returns `text` in various encodings, line endings and paddings.
 fn saved_forms(text: &str) -> Vec<Vec<u8>> {
     let windows = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));
     let padded: String = text.lines().map(|line| format!(" \t{line} \n")).collect();
@@ -43,7 +43,7 @@ fn check_login(server: &str, secret: &str, key: fn(&mut Settings) -> &mut Option
 }
 
 #[test]
-fn a_token_a_password_and_a_seed() {
+fn token_password_and_seed_files_work_in_any_encoding() {
     check_login(TOKEN, "s3cr3t-token", |settings| &mut settings.nats.token_file);
     check_login(USER, "s3cr3t-password", |settings| {
         settings.nats.user = "app".into();
@@ -55,13 +55,13 @@ fn a_token_a_password_and_a_seed() {
 }
 
 #[test]
-fn a_credentials_file() {
+fn credentials_file_works_in_any_encoding() {
     let (site, settings) = Operator::new().start(UNLIMITED, -1);
     assert_every_form_connects(&settings, &site.path().join("app.creds"));
 }
 
 #[test]
-fn a_ca_a_certificate_and_a_key() {
+fn tls_files_work_in_any_encoding() {
     let pki = Pki::new();
     let site = Site::with(&pki.server(true));
     let mut settings = site.settings();
@@ -74,7 +74,7 @@ fn a_ca_a_certificate_and_a_key() {
 }
 
 #[test]
-fn white_space_and_a_byte_order_mark_can_be_part_of_a_password() {
+fn password_may_contain_whitespace_or_a_byte_order_mark() {
     for password in ["inner space", " edge spaces ", "\u{feff}marked"] {
         let site = Site::with(&format!("authorization {{ user: app, password: \"{password}\" }}"));
         let mut settings = site.settings();

@@ -1,4 +1,4 @@
-//! Reading messages back across a leaf node connection, which closes over anything above `max_payload`.
+//! Reading messages across a leaf node connection, which is closed by any message above `max_payload`.
 
 use async_nats::jetstream::stream::{Config, Source};
 
@@ -20,7 +20,7 @@ const LEAST_PRIVILEGE: &str = r#"permissions: { publish: [
     "events.>", "$JS.hub.API.STREAM.INFO.EVENTS", "$JS.hub.API.STREAM.MSG.GET.EVENTS", "$JS.hub.API.DIRECT.GET.EVENTS"
 ] }"#;
 
-/// Who is limited to [`LEAST_PRIVILEGE`].
+/// Which user is limited to [`LEAST_PRIVILEGE`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Restricted {
     Nobody,
@@ -30,16 +30,16 @@ enum Restricted {
     Leaf,
 }
 
-/// A hub with the stream, and a leaf node. The hub takes larger messages than the leaf node.
-struct Link {
+/// A hub that hosts the stream, and a leaf node with a lower `max_payload`.
+struct LeafSetup {
     hub: Site,
     leaf: Site,
     _stores: tempfile::TempDir,
 }
 
-impl Link {
+impl LeafSetup {
     fn new(restricted: Restricted, change: impl FnOnce(&mut Config)) -> Self {
-        let (port, stores) = (unused_port().expect("a port"), tempfile::tempdir().expect("a folder"));
+        let (port, stores) = (unused_port().expect("a port"), tempfile::tempdir().expect("a directory"));
         let users = |name: &str, who| {
             let permissions = if restricted == who { LEAST_PRIVILEGE } else { "" };
             format!(
@@ -69,18 +69,18 @@ impl Link {
         settings
     }
 
-    fn closures(&self) -> usize {
+    fn disconnects(&self) -> usize {
         self.leaf.server.log().matches("maximum payload exceeded").count()
     }
 
-    /// Looks for the messages, which are stored from sequence `first` on, and for one that was never sent.
+    /// Looks up the messages, which are stored from sequence `first` on, and one that was never sent.
     fn assert_found(&self, messages: &[Message], first: u64) {
-        let mut questions: Vec<_> = messages.iter().map(|message| sought(message, 0)).collect();
-        questions.push(sought(&message("a", "never", "{}"), 0));
+        let mut requests: Vec<_> = messages.iter().map(|message| sought(message, 0)).collect();
+        requests.push(sought(&message("a", "never", "{}"), 0));
         let found = (first..).take(messages.len()).map(|stream_seq| Whereabouts::Stored { stream_seq });
         let expected = found.chain([Whereabouts::Missing]).collect();
-        assert_eq!(Rig::up(self.settings()).look_up(questions), Ok(expected));
-        assert_eq!(self.closures(), 0);
+        assert_eq!(Rig::up(self.settings()).look_up(requests), Ok(expected));
+        assert_eq!(self.disconnects(), 0);
     }
 }
 
@@ -89,13 +89,13 @@ fn sized(id: &str, bytes: usize) -> Message {
 }
 
 /// Publishes to a stream that ends at `last`.
-fn publish(rig: &mut Rig, messages: &[Message], last: u64) {
+fn publish(fixture: &mut Rig, messages: &[Message], last: u64) {
     for (seq, message) in (last + 1..).zip(messages) {
-        assert_eq!(rig.send(seq, message.clone()), stored(seq));
+        assert_eq!(fixture.send(seq, message.clone()), stored(seq));
     }
 }
 
-/// The largest message that the leaf node accepts, give or take a few bytes.
+/// Returns the largest message that the leaf node accepts, give or take a few bytes.
 fn largest(id: &str) -> Message {
     sized(id, MAX_PAYLOAD - 110)
 }
@@ -103,40 +103,43 @@ fn largest(id: &str) -> Message {
 #[test]
 fn messages_up_to_max_payload_are_found_with_and_without_direct_gets() {
     for allow_direct in [true, false] {
-        let link = Link::new(Restricted::Nobody, |config| config.allow_direct = allow_direct);
-        // This one never has to cross the link.
-        link.hub.client().publish("events.asset.a.updated", &[], &[0; 4 * MAX_PAYLOAD]).expect("published");
+        let setup = LeafSetup::new(Restricted::Nobody, |config| config.allow_direct = allow_direct);
+        // This message must never cross the leaf node connection.
+        setup.hub.client().publish("events.asset.a.updated", &[], &[0; 4 * MAX_PAYLOAD]).expect("published");
         let messages = [sized("1", 10), sized("2", LARGE), largest("3"), sized("4", 0)];
-        publish(&mut Rig::up(link.settings()), &messages, 1);
-        link.assert_found(&messages, 2);
-        let consumers = link.hub.client().stream("EVENTS").expect("the stream").cached_info().state.consumer_count;
+        publish(&mut Rig::up(setup.settings()), &messages, 1);
+        setup.assert_found(&messages, 2);
+        let consumers = setup.hub.client().stream("EVENTS").expect("the stream").cached_info().state.consumer_count;
         assert_eq!(consumers, 0);
     }
 }
 
 #[test]
-fn the_duplicate_of_a_large_message_is_compared() {
+fn large_duplicate_is_compared() {
     for allow_direct in [true, false] {
-        let link = Link::new(Restricted::Nobody, |config| config.allow_direct = allow_direct);
-        let mut rig = Rig::up(link.settings());
+        let setup = LeafSetup::new(Restricted::Nobody, |config| config.allow_direct = allow_direct);
+        let mut fixture = Rig::up(setup.settings());
         let messages = [sized("1", LARGE), largest("2")];
-        publish(&mut rig, &messages, 0);
+        publish(&mut fixture, &messages, 0);
         for (stream_seq, message) in (1..).zip(messages) {
-            assert_eq!(rig.send(10 + stream_seq, message), Outcome::Stored { stream_seq, duplicate: Duplicate::Same });
+            assert_eq!(
+                fixture.send(10 + stream_seq, message),
+                Outcome::Stored { stream_seq, duplicate: Duplicate::Same }
+            );
         }
         let other = sized("1", if allow_direct { 10 } else { LARGE - 1 });
-        assert!(matches!(rig.send(20, other), Outcome::Collision { stream_seq: 1, .. }));
-        assert_eq!(link.closures(), 0);
+        assert!(matches!(fixture.send(20, other), Outcome::Collision { stream_seq: 1, .. }));
+        assert_eq!(setup.disconnects(), 0);
     }
 }
 
 #[test]
 fn without_permission_for_consumers_direct_gets_are_used_despite_a_mirror() {
     for restricted in [Restricted::Relay, Restricted::Leaf] {
-        let link = Link::new(restricted, |config| config.allow_direct = true);
+        let setup = LeafSetup::new(restricted, |config| config.allow_direct = true);
         let messages: Vec<_> = (0..8).map(|n| sized(&n.to_string(), LARGE)).collect();
-        publish(&mut Rig::up(link.settings()), &messages, 0);
-        let client = link.hub.client();
+        publish(&mut Rig::up(setup.settings()), &messages, 0);
+        let client = setup.hub.client();
         let created = client.create_stream("RECENT", &[], |config| {
             config.mirror = Some(Source { name: "EVENTS".into(), ..Source::default() });
             (config.max_messages, config.allow_direct, config.mirror_direct) = (1, true, true);
@@ -146,21 +149,21 @@ fn without_permission_for_consumers_direct_gets_are_used_despite_a_mirror() {
             let last = client.stream("RECENT").expect("the mirror").cached_info().state.last_sequence;
             if last == 8 { Ok(()) } else { Err(last) }
         })
-        .unwrap_or_else(|late| panic!("{late}"));
-        link.assert_found(&messages, 1);
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
+        setup.assert_found(&messages, 1);
     }
 }
 
 #[test]
 fn without_consumers_and_direct_gets_the_error_names_the_missing_permission() {
-    let link = Link::new(Restricted::Relay, |config| config.allow_direct = false);
-    let mut rig = Rig::up(link.settings());
+    let setup = LeafSetup::new(Restricted::Relay, |config| config.allow_direct = false);
+    let mut fixture = Rig::up(setup.settings());
     let messages = [sized("1", MAX_PAYLOAD / 2), sized("2", LARGE)];
-    publish(&mut rig, &messages[..1], 0);
-    link.assert_found(&messages[..1], 1);
+    publish(&mut fixture, &messages[..1], 0);
+    setup.assert_found(&messages[..1], 1);
 
-    publish(&mut rig, &messages[1..], 1);
-    let error = rig.look_up(vec![sought(&messages[1], 0)]).expect_err("it does not fit").to_string();
+    publish(&mut fixture, &messages[1..], 1);
+    let error = fixture.look_up(vec![sought(&messages[1], 0)]).expect_err("it does not fit").to_string();
     assert!(error.contains("too large for the leaf node connection"), "{error}");
     assert!(error.contains("may not publish to $JS.hub.API.CONSUMER.CREATE.EVENTS."), "{error}");
 }
@@ -169,14 +172,14 @@ fn without_consumers_and_direct_gets_the_error_names_the_missing_permission() {
 fn headers_that_the_client_cannot_parse_are_skipped() {
     use std::io::Write;
 
-    let link = Link::new(Restricted::Nobody, |config| config.allow_direct = true);
-    let client = link.hub.client();
+    let setup = LeafSetup::new(Restricted::Nobody, |config| config.allow_direct = true);
+    let client = setup.hub.client();
     let block = "NATS/1.0\r\nno colon here\r\n\r\n";
-    let mut socket = std::net::TcpStream::connect(("127.0.0.1", link.hub.server.port())).expect("connected");
+    let mut socket = std::net::TcpStream::connect(("127.0.0.1", setup.hub.server.port())).expect("connected");
     write!(socket, "CONNECT {{\"headers\":true}}\r\nHPUB events.x {0} {0}\r\n{block}\r\n", block.len()).expect("sent");
     wait::until("it is stored", SOON, || client.count("EVENTS").ok().filter(|count| *count == 1).ok_or("not yet"))
-        .unwrap_or_else(|late| panic!("{late}"));
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
     let messages = [largest("1")];
-    publish(&mut Rig::up(link.settings()), &messages, 1);
-    link.assert_found(&messages, 2);
+    publish(&mut Rig::up(setup.settings()), &messages, 1);
+    setup.assert_found(&messages, 2);
 }

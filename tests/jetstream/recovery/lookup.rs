@@ -1,4 +1,4 @@
-//! A lookup finds a stored message whatever its subject, and whoever else answers for the stream.
+//! Lookups find a stored message regardless of its subject and of mirrors that respond for the stream.
 
 use async_nats::jetstream::stream::Source;
 
@@ -7,29 +7,29 @@ use outboxd::ports::{Message, Whereabouts};
 use outboxd_lab::wait;
 
 /// Publishes `count` messages over `aggregates` subjects to an empty stream.
-fn publish(rig: &mut Rig, count: usize, aggregates: usize) -> Vec<Message> {
+fn publish(fixture: &mut Rig, count: usize, aggregates: usize) -> Vec<Message> {
     let nth = |n| message(&format!("a{}", n % aggregates), &format!("{n}"), &format!("{{\"n\":{n}}}"));
     let messages: Vec<Message> = (0..count).map(nth).collect();
-    for (ticket, message) in (0..).zip(&messages) {
-        rig.ship(ticket, message.clone());
+    for (request_id, message) in (0..).zip(&messages) {
+        fixture.ship(request_id, message.clone());
     }
-    rig.await_reports(count);
+    fixture.await_reports(count);
     messages
 }
 
-/// Looks for all the messages, which are stored from sequence `first` on, and for one that was never sent.
-fn assert_found(rig: &Rig, messages: &[Message], first: u64) {
-    let mut questions: Vec<_> = messages.iter().map(|message| sought(message, 0)).collect();
-    questions.push(sought(&message("a0", "never", "{}"), 0));
+/// Looks up the messages, which are stored from sequence `first` on, and one that was never sent.
+fn assert_found(fixture: &Rig, messages: &[Message], first: u64) {
+    let mut requests: Vec<_> = messages.iter().map(|message| sought(message, 0)).collect();
+    requests.push(sought(&message("a0", "never", "{}"), 0));
     // On a busy machine a long lookup reaches its time limit, and the next one continues it.
-    let mut places = wait::until("the lookup is done", SOON, || match rig.look_up(questions.clone()) {
+    let mut results = wait::until("the lookup is done", SOON, || match fixture.look_up(requests.clone()) {
         Err(error) if error.0.contains("will continue") => Err(error),
         result => Ok(result.expect("readable")),
     })
-    .unwrap_or_else(|late| panic!("{late}"));
-    assert_eq!(places.pop(), Some(Whereabouts::Missing));
-    for (stream_seq, place) in (first..).zip(places) {
-        assert_eq!(place, Whereabouts::Stored { stream_seq });
+    .unwrap_or_else(|timeout| panic!("{timeout}"));
+    assert_eq!(results.pop(), Some(Whereabouts::Missing));
+    for (stream_seq, result) in (first..).zip(results) {
+        assert_eq!(result, Whereabouts::Stored { stream_seq });
     }
 }
 
@@ -38,18 +38,18 @@ fn messages_are_found_under_a_subject_mapping() {
     for allow_direct in [true, false] {
         let site = Site::with(r#"mappings { "events.asset.*.*": "events.mapped.{{wildcard(2)}}.{{wildcard(1)}}" }"#);
         site.make_stream(|config| config.allow_direct = allow_direct);
-        let mut rig = Rig::up(site.settings());
-        let messages = publish(&mut rig, 200, 5);
+        let mut fixture = Rig::up(site.settings());
+        let messages = publish(&mut fixture, 200, 5);
         assert_eq!(site.client().messages("EVENTS").expect("readable")[0].subject, "events.mapped.updated.a0");
-        assert_found(&rig, &messages, 1);
+        assert_found(&fixture, &messages, 1);
     }
 }
 
 #[test]
-fn a_mirror_with_gaps_does_not_answer_for_the_stream() {
+fn mirror_with_gaps_does_not_hide_messages() {
     let site = Site::new();
-    let (mut rig, client) = (Rig::up(site.settings()), site.client());
-    let messages = publish(&mut rig, 2_000, 20);
+    let (mut fixture, client) = (Rig::up(site.settings()), site.client());
+    let messages = publish(&mut fixture, 2_000, 20);
     // The server picks one of the responders at random.
     for name in ["RECENT1", "RECENT2", "RECENT3"] {
         let created = client.create_stream(name, &[], |config| {
@@ -61,7 +61,7 @@ fn a_mirror_with_gaps_does_not_answer_for_the_stream() {
             let last = client.stream(name).expect("the mirror").cached_info().state.last_sequence;
             if last == 2_000 { Ok(()) } else { Err(last) }
         })
-        .unwrap_or_else(|late| panic!("{late}"));
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
     }
     for _ in 0..3 {
         assert_found(&Rig::up(site.settings()), &messages, 1);
@@ -69,9 +69,9 @@ fn a_mirror_with_gaps_does_not_answer_for_the_stream() {
 }
 
 #[test]
-fn stored_headers_are_not_taken_for_those_of_the_server() {
+fn stored_headers_are_not_mistaken_for_server_headers() {
     let site = Site::new();
-    let (mut rig, client) = (Rig::up(site.settings()), site.client());
+    let (mut fixture, client) = (Rig::up(site.settings()), site.client());
     let foreign = [
         ("Nats-Stream", "OTHER"),
         ("Nats-Subject", "elsewhere"),
@@ -83,25 +83,25 @@ fn stored_headers_are_not_taken_for_those_of_the_server() {
     for _ in 0..100 {
         client.publish("events.asset.a0.updated", &foreign, b"{}").expect("published");
     }
-    let messages = publish(&mut rig, 100, 1);
+    let messages = publish(&mut fixture, 100, 1);
     let leader_reads = client.listen("$JS.API.STREAM.MSG.GET.EVENTS").expect("a listener");
-    assert_found(&rig, &messages, 101);
+    assert_found(&fixture, &messages, 101);
     assert_eq!(leader_reads.count(), 0, "one batch covers the stream");
 }
 
 #[test]
-fn deleted_messages_neither_end_a_lookup_nor_hide_the_ones_after_them() {
+fn deleted_messages_do_not_end_a_lookup() {
     for allow_direct in [true, false] {
         let site = Site::new();
         site.make_stream(|config| config.allow_direct = allow_direct);
-        let (mut rig, client) = (Rig::up(site.settings()), site.client());
-        let messages = publish(&mut rig, 1_000, 1);
+        let (mut fixture, client) = (Rig::up(site.settings()), site.client());
+        let messages = publish(&mut fixture, 1_000, 1);
         let stream = client.stream("EVENTS").expect("the stream");
         for seq in (2..=900).chain(990..=1_000) {
             client.block_on(stream.delete_message(seq)).expect("deleted");
         }
-        assert_found(&rig, &messages[900..989], 901);
-        assert_eq!(rig.look_up(vec![sought(&messages[999], 0)]), Ok(vec![Whereabouts::Missing]));
+        assert_found(&fixture, &messages[900..989], 901);
+        assert_eq!(fixture.look_up(vec![sought(&messages[999], 0)]), Ok(vec![Whereabouts::Missing]));
     }
 }
 
@@ -109,30 +109,30 @@ fn deleted_messages_neither_end_a_lookup_nor_hide_the_ones_after_them() {
 fn later_lookups_read_only_what_is_new() {
     let site = Site::new();
     site.make_stream(|config| config.allow_direct = false);
-    let (mut rig, client) = (Rig::up(site.settings()), site.client());
-    let messages = publish(&mut rig, 300, 3);
+    let (mut fixture, client) = (Rig::up(site.settings()), site.client());
+    let messages = publish(&mut fixture, 300, 3);
     let late = message("a0", "late", "{}");
-    assert_eq!(rig.look_up(vec![sought(&late, 0)]), Ok(vec![Whereabouts::Missing]));
-    rig.send(300, late.clone());
+    assert_eq!(fixture.look_up(vec![sought(&late, 0)]), Ok(vec![Whereabouts::Missing]));
+    fixture.send(300, late.clone());
 
     let reads = client.listen("$JS.API.STREAM.MSG.GET.EVENTS").expect("a listener");
-    let places = rig.look_up(vec![sought(&late, 0), sought(&messages[150], 0)]);
-    assert_eq!(places, Ok(vec![Whereabouts::Stored { stream_seq: 301 }, Whereabouts::Stored { stream_seq: 151 }]));
+    let results = fixture.look_up(vec![sought(&late, 0), sought(&messages[150], 0)]);
+    assert_eq!(results, Ok(vec![Whereabouts::Stored { stream_seq: 301 }, Whereabouts::Stored { stream_seq: 151 }]));
     assert!(reads.count() <= 2, "{} reads", reads.count());
 }
 
 #[test]
-fn a_long_stream_is_searched_by_subject_first_and_then_as_a_whole() {
+fn long_stream_is_searched_by_subject_before_a_full_scan() {
     let site = Site::with(r#"mappings { "events.asset.mapped.*": "events.elsewhere.{{wildcard(1)}}" }"#);
-    let (mut rig, client) = (Rig::up(site.settings()), site.client());
-    publish(&mut rig, 21_000, 1);
+    let (mut fixture, client) = (Rig::up(site.settings()), site.client());
+    publish(&mut fixture, 21_000, 1);
     let (plain, mapped) = (message("plain", "x", "{}"), message("mapped", "y", "{}"));
-    rig.send(21_000, plain.clone());
-    rig.send(21_001, mapped.clone());
+    fixture.send(21_000, plain.clone());
+    fixture.send(21_001, mapped.clone());
 
     assert_found(&Rig::up(site.settings()), &[plain.clone(), mapped.clone()], 21_001);
     let batches = client.listen("$JS.API.DIRECT.GET.EVENTS").expect("a listener");
-    assert_eq!(rig.look_up(vec![sought(&plain, 0)]), Ok(vec![Whereabouts::Stored { stream_seq: 21_001 }]));
+    assert_eq!(fixture.look_up(vec![sought(&plain, 0)]), Ok(vec![Whereabouts::Stored { stream_seq: 21_001 }]));
     assert_eq!(batches.count(), 0);
 
     // Without batches, a consumer reads most of it.
