@@ -18,7 +18,6 @@
 
 mod answers;
 mod api;
-mod block;
 pub mod connect;
 mod connection;
 pub mod consume;
@@ -29,6 +28,7 @@ mod consume_session;
 mod denied;
 mod durable;
 pub mod examine;
+mod headers;
 pub mod inspect;
 mod link;
 pub mod presence;
