@@ -124,11 +124,10 @@ impl Session {
             return;
         };
         request.doubtful += 1;
-        let (message, api, readers) = (request.kept.clone(), self.api.clone(), self.readers.clone());
-        let nats = self.settings.nats.clone();
+        let (message, context, permits) = (request.kept.clone(), self.read_context.clone(), self.readers.clone());
         self.asked.push(Box::pin(async move {
-            let _permit = readers.acquire().await;
-            let result = readback::compare_stored(api, nats, seq, &message).await;
+            let _permit = permits.acquire().await;
+            let result = readback::compare_stored(context, seq, &message.head, &message.event).await;
             Learned::Compared { id, seq, as_, result }
         }));
     }

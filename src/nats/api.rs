@@ -21,7 +21,6 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::limits;
 use crate::nats::connect::Denials;
 use crate::nats::denied::Denied;
-use crate::nats::{readback, reader};
 use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::inbox::raw;
 use outboxd_core::relay::codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
@@ -84,10 +83,6 @@ pub(super) struct Api {
     pub(super) domain: String,
     /// Limits the memory used by concurrent reads of stored messages. One permit is one KiB.
     room: Arc<Semaphore>,
-    /// What the readers of this stream share.
-    pub(super) readers: Arc<reader::ReaderState>,
-    /// What its lookups share.
-    pub(super) lookups: Arc<readback::LookupState>,
 }
 
 impl Api {
@@ -97,13 +92,12 @@ impl Api {
         let domain =
             if domain.is_empty() { client.server_info().domain.unwrap_or_default() } else { domain.to_owned() };
         let room = Arc::new(Semaphore::new(limits::READ_BACK / KIB));
-        let (readers, lookups) = Default::default();
-        Self { client, denials, prefix, stream: stream.to_owned(), domain, room, readers, lookups }
+        Self { client, denials, prefix, stream: stream.to_owned(), domain, room }
     }
 
     /// Returns a client for another stream in the same domain.
     pub(super) fn of_stream(&self, name: &str) -> Self {
-        Self { stream: name.to_owned(), readers: Arc::default(), lookups: Arc::default(), ..self.clone() }
+        Self { stream: name.to_owned(), ..self.clone() }
     }
 
     /// Returns a client for the same stream that uses another connection.

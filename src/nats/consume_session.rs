@@ -20,7 +20,7 @@ use crate::nats::consume::{Context, PullSettings};
 use crate::nats::consume_plan::{self, ConsumerConfig, ConsumerFacts, Plan, PullLimits};
 use crate::nats::consume_pull::Pulling;
 use crate::nats::durable::Durable;
-use crate::nats::reader::Reader;
+use crate::nats::reader::{ReadContext, Reader};
 use crate::ports::{Delivery, Receipt, STANDING_BY};
 use outboxd_core::inbox::deliveries::Deliveries;
 use outboxd_core::inbox::identity::Inbound;
@@ -45,7 +45,8 @@ pub(super) struct History {
 /// Runs one session to its end.
 pub(super) async fn run(context: &Context, history: &mut History, client: Client, mut events: Events) -> End {
     let durable = Durable::new(client, events.denials.clone(), &context.settings);
-    let mut setup = Preparation { context, settings: &context.settings, durable, history };
+    let read_context = ReadContext::new(durable.api.clone(), context.settings.nats.clone());
+    let mut setup = Preparation { context, settings: &context.settings, durable, read_context, history };
     let ready = match setup.prepare().await {
         Ok(ready) => ready,
         Err(end) => return with_complaint(end, &mut events),
@@ -119,6 +120,7 @@ struct Preparation<'a> {
     context: &'a Context,
     settings: &'a PullSettings,
     durable: Durable,
+    read_context: Arc<ReadContext>,
     history: &'a mut History,
 }
 
@@ -220,7 +222,7 @@ impl Preparation<'_> {
         if seen == 0 || position.stream != self.settings.inbox.stream || position.stream_created != stream.created {
             return Ok(position);
         }
-        let reader = Reader::new(Arc::new(self.durable.api.clone()), self.settings.nats.clone(), stream.clone());
+        let reader = Reader::new(self.read_context.clone(), stream.clone());
         match reader.first(seen, ">").await.map(|found| found.map(|entry| entry.message)) {
             // Either this is the same message, or that one has expired and this is a later one.
             Ok(Some(next)) if next.stream_seq != seen || next.stored_at == stored_at => return Ok(position),
@@ -313,7 +315,7 @@ impl Preparation<'_> {
     /// Reads up to one batch of messages with sequences above `after`.
     async fn window(&self, after: u64) -> Result<Vec<Inbound>, ApiFault> {
         let inbox = &self.settings.inbox;
-        let reader = Reader::open(Arc::new(self.durable.api.clone()), self.settings.nats.clone()).await?;
+        let reader = Reader::open(self.read_context.clone()).await?;
         let mut batch = Vec::new();
         let mut next = after.saturating_add(1);
         let mut bytes = 0;

@@ -20,7 +20,7 @@ use crate::nats::consume_plan::{self, ConsumerFacts};
 use crate::nats::denied::Denied;
 use crate::nats::durable::Durable;
 use crate::nats::inspect::{Inspector, NotRead};
-use crate::nats::reader::{Entry, Reader, msg_id};
+use crate::nats::reader::{Entry, ReadContext, Reader, msg_id};
 use crate::nats::topology::{self, StreamView};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::progress::Position;
@@ -219,7 +219,7 @@ impl Inspector {
     /// Fails if the stream cannot be read.
     pub async fn newest(&self, settings: &Settings, last_seq: u64, count: u64) -> Result<Vec<(u64, String)>, NotRead> {
         let from = last_seq.saturating_sub(count).saturating_add(1).max(1);
-        let reader = Reader::open(Arc::new(self.api(settings)), self.nats.clone()).await?;
+        let reader = Reader::open(ReadContext::new(self.api(settings), self.nats.clone())).await?;
         let mut newest = Vec::new();
         let on_entry =
             |Entry { message, .. }| newest.extend(msg_id(&message).map(|id| (message.stream_seq, id.to_owned())));

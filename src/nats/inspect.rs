@@ -1,13 +1,10 @@
 //! A read-only NATS connection for CLI commands.
 
-use std::sync::Arc;
-
 use async_nats::{Client, ServerInfo};
 
 use crate::config::Nats;
-use crate::nats::api::{Api, ApiFault};
+use crate::nats::api::ApiFault;
 use crate::nats::connect::{self, Denials, DialError};
-use crate::nats::reader::Reader;
 
 /// A connection for inspecting the server and its streams. It does not reconnect.
 pub struct Inspector {
@@ -37,13 +34,6 @@ impl Inspector {
     /// Returns the INFO of the connected server.
     pub fn server(&self) -> ServerInfo {
         self.client.server_info()
-    }
-
-    /// Returns a reader for a stream, or `None` if the stream does not exist.
-    pub(super) async fn reader(&self, stream: &str, domain: &str) -> Result<Option<Reader>, NotRead> {
-        let api = Arc::new(Api::new(self.client.clone(), self.denials.clone(), domain, stream));
-        let info = api.find().await.map_err(|error| NotRead(format!("stream {stream}: {error}")))?;
-        Ok(info.map(|info| Reader::new(api, self.nats.clone(), info)))
     }
 
     /// Returns whether the server has reported a permissions violation on this connection.

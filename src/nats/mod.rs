@@ -50,9 +50,9 @@ use tokio::sync::{oneshot, watch};
 use crate::config::{Nats, Stream};
 use crate::ports::{Broker, Clock, Found, Link, Outlet, ReportSink, Shipment, Sought, Unreadable};
 
-use api::Api;
 use link::{LinkThread, Shared};
 use publish::Consignment;
+use reader::ReadContext;
 use session::Command;
 pub use topology::{Finding, Severity};
 
@@ -144,10 +144,10 @@ impl JetStream {
         self.thread.lock().unwrap_or_else(PoisonError::into_inner).settings.nats.clone()
     }
 
-    /// Returns the stream's API client on the current connection.
-    async fn api(&self) -> Option<Arc<Api>> {
+    /// Returns the context for reading the stream over the current connection.
+    async fn read_context(&self) -> Option<Arc<ReadContext>> {
         let (reply, response) = oneshot::channel();
-        self.shared.send(Command::Api(reply))?;
+        self.shared.send(Command::ReadContext(reply))?;
         response.await.ok()
     }
 

@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::config::Nats;
-use crate::nats::api::{Api, ApiFault};
-use crate::nats::publish::Kept;
-use crate::nats::reader::{Entry, Reader, msg_id};
+use crate::nats::api::ApiFault;
+use crate::nats::reader::{Entry, ReadContext, Reader, msg_id};
 use crate::ports::{Found, Sought, Unreadable, Whereabouts};
+use outboxd_core::head::Head;
 use outboxd_core::inbox::identity::Inbound;
 use outboxd_core::relay::answers::Compared;
 use outboxd_core::relay::search::{Index, Location, Search, Step};
@@ -59,11 +58,16 @@ impl LookupState {
 }
 
 /// Compares the message at the sequence of an ack, if there is one, with what was sent.
-pub(super) async fn compare_stored(api: Arc<Api>, nats: Nats, seq: u64, sent: &Kept) -> Result<Compared, ApiFault> {
+pub(super) async fn compare_stored(
+    context: Arc<ReadContext>,
+    seq: u64,
+    head: &Head,
+    event: &[u8],
+) -> Result<Compared, ApiFault> {
     // An upper bound: a structured CloudEvent repeats its headers in the body.
-    let size = sent.event.len() + 2 * sent.head.weight() + ADDED_HEADERS;
-    let stored = Reader::recent(api, nats).await?.get(seq, size).await?;
-    Ok(Compared::of(stored.as_ref().map(|stored| (msg_id(stored), &*stored.payload)), sent.head.msg_id(), &sent.event))
+    let size = event.len() + 2 * head.weight() + ADDED_HEADERS;
+    let stored = Reader::recent(context).await?.get(seq, size).await?;
+    Ok(Compared::of(stored.as_ref().map(|stored| (msg_id(stored), &*stored.payload)), head.msg_id(), event))
 }
 
 /// Looks up messages in the stream, within the time that a publisher can wait.
@@ -71,16 +75,15 @@ pub(super) async fn compare_stored(api: Arc<Api>, nats: Nats, seq: u64, sent: &K
 /// Messages stored after the lookup started are ignored. Any connection that could still deliver one is either closed
 /// by then or is this one, whose commands the server processes in order. The duplicate window covers the remaining
 /// cases.
-pub(super) async fn look_up(api: Arc<Api>, nats: Nats, requests: Vec<Sought>) -> Result<Found, Unreadable> {
-    let stream = api.stream.as_str().into();
-    let places = search(api, nats, &requests, Some(LOOK_UP)).await.map_err(|error| Unreadable(error.to_string()))?;
+pub(super) async fn look_up(context: Arc<ReadContext>, requests: Vec<Sought>) -> Result<Found, Unreadable> {
+    let stream = context.api.stream.as_str().into();
+    let places = search(context, &requests, Some(LOOK_UP)).await.map_err(|error| Unreadable(error.to_string()))?;
     Ok(Found { stream, places })
 }
 
 /// Returns the lookup result for each request, in order.
 pub(super) async fn search(
-    api: Arc<Api>,
-    nats: Nats,
+    context: Arc<ReadContext>,
     requests: &[Sought],
     limit: Option<Duration>,
 ) -> Result<Vec<Whereabouts>, ApiFault> {
@@ -88,10 +91,10 @@ pub(super) async fn search(
         return Ok(Vec::new());
     }
     // Taken before STREAM.INFO, because a concurrent lookup may read beyond the end that it reports.
-    let highest = api.lookups.highest();
-    let reader = Reader::open(api, nats).await?;
+    let highest = context.lookups.highest();
+    let reader = Reader::open(context).await?;
     let (created, last) = (&reader.info.created, reader.info.state.last_seq);
-    let index = reader.api.lookups.index(created, last < highest, requests);
+    let index = reader.context.lookups.index(created, last < highest, requests);
     let mut search = Search::new(created, last, requests);
     search.resume(&mut lock(&index));
     let result = tokio::time::timeout(limit.unwrap_or(Duration::MAX), run(&reader, &mut search, &index)).await;
@@ -113,7 +116,7 @@ async fn run(reader: &Reader, search: &mut Search<'_>, index: &Mutex<Index>) -> 
     // Across a leaf node connection each subject would need a consumer of its own.
     let mut may_try_subjects = !reader.is_limited();
     loop {
-        let guard = reader.api.lookups.turn.lock().await;
+        let guard = reader.context.lookups.turn.lock().await;
         let step = search.step(&lock(index));
         match step {
             Step::Done => return Ok(()),

@@ -1,11 +1,9 @@
 //! Scans a stream backwards for the events of one source, to reconcile a database that may have been restored from a
 //! backup.
 
-use std::sync::Arc;
-
 use crate::nats::JetStream;
 use crate::nats::inspect::{Inspector, NotRead};
-use crate::nats::reader::Reader;
+use crate::nats::reader::{ReadContext, Reader};
 use outboxd_core::relay::recalled::{Page, Recalled};
 
 /// The number of sequences in the first page. It is small because the newest message usually shows that the database is
@@ -27,8 +25,8 @@ impl JetStream {
     /// # Errors
     /// Fails if there is no connection or the stream cannot be read.
     pub async fn recall(&self) -> Result<Recall, NotRead> {
-        let api = self.api().await.ok_or_else(|| NotRead("the connection was lost".into()))?;
-        Ok(Recall::begin(Reader::open(api, self.nats()).await?))
+        let context = self.read_context().await.ok_or_else(|| NotRead("the connection was lost".into()))?;
+        Ok(Recall::begin(Reader::open(context).await?))
     }
 }
 
@@ -49,13 +47,13 @@ impl Recall {
 
     /// Starts a scan of another stream in the same domain. Returns `None` if it does not exist or cannot be read.
     pub async fn of_stream(&self, name: &str) -> Option<Self> {
-        let api = Arc::new(self.reader.api.of_stream(name));
-        Reader::open(api, self.reader.nats.clone()).await.ok().map(Self::begin)
+        let ReadContext { api, nats, .. } = &*self.reader.context;
+        Reader::open(ReadContext::new(api.of_stream(name), nats.clone())).await.ok().map(Self::begin)
     }
 
     /// Returns the name of the stream.
     pub fn stream(&self) -> &str {
-        &self.reader.api.stream
+        &self.reader.context.api.stream
     }
 
     /// Reads the next older page and returns its events from `source`.

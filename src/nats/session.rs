@@ -35,6 +35,7 @@ use crate::nats::denied::Denied;
 use crate::nats::link::{self, Owner};
 use crate::nats::publish::{Consignment, Dispatch, Pumped};
 use crate::nats::readback;
+use crate::nats::reader::ReadContext;
 use crate::nats::standing::{Looks, Standing, Trial};
 use crate::nats::topology::{self, StreamView};
 use crate::ports::{Found, Sought, Unreadable};
@@ -51,8 +52,8 @@ pub(super) enum Command {
     },
     LookUp(Vec<Sought>, oneshot::Sender<Result<Found, Unreadable>>),
     Suspect,
-    /// Requests a client for reading the stream over this connection.
-    Api(oneshot::Sender<Arc<Api>>),
+    /// Requests the context for reading the stream over this connection.
+    ReadContext(oneshot::Sender<Arc<ReadContext>>),
 }
 
 /// How many acks, and how many commands, are handled in one turn.
@@ -90,7 +91,8 @@ pub(super) struct Session {
     pub(super) owner: Owner,
     pub(super) settings: Arc<Settings>,
     client: Client,
-    pub(super) api: Arc<Api>,
+    api: Arc<Api>,
+    pub(super) read_context: Arc<ReadContext>,
     pub(super) dispatch: Dispatch,
     standing: Standing,
     pub(super) looks: Looks,
@@ -150,6 +152,7 @@ impl Session {
     }
 
     fn new(api: Api, owner: Owner, settings: Arc<Settings>, inbox: String, limits: ProtocolLimits) -> Self {
+        let read_context = ReadContext::new(api.clone(), settings.nats.clone());
         let (client, api) = (api.client.clone(), Arc::new(api));
         let now = Instant::now();
         Self {
@@ -162,6 +165,7 @@ impl Session {
             trial: Trial::new(now),
             belief: Belief::new(api.domain.clone(), now.into_std()),
             api,
+            read_context,
             copied: None,
             asking_limit: false,
             max_message: 0,
@@ -267,7 +271,7 @@ impl Session {
             // Dropping the submission reports its requests as not sent.
             Command::Ship { .. } => {}
             Command::LookUp(requests, reply) => {
-                let lookup = readback::look_up(self.api.clone(), self.settings.nats.clone(), requests);
+                let lookup = readback::look_up(self.read_context.clone(), requests);
                 tokio::spawn(async move {
                     // The caller may have stopped waiting.
                     let _ = reply.send(lookup.await);
@@ -275,7 +279,7 @@ impl Session {
             }
             Command::Suspect => self.looks.want(),
             // The caller may have stopped waiting.
-            Command::Api(reply) => drop(reply.send(self.api.clone())),
+            Command::ReadContext(reply) => drop(reply.send(self.read_context.clone())),
         }
     }
 

@@ -82,7 +82,7 @@ impl Witness {
     /// # Errors
     /// Fails without partial results if the stream cannot be read.
     pub async fn compare(&mut self, events: &[Claim]) -> Result<Vec<Held>, NotRead> {
-        self.reader.info = self.reader.api.info().await?;
+        self.reader.info = self.reader.context.api.info().await?;
         let mut results: Vec<Option<Held>> = vec![None; events.len()];
         let mut misplaced = Vec::new();
         for (index, result) in self.read_claimed(events).await?.into_iter().enumerate() {
@@ -127,7 +127,7 @@ impl Witness {
         misplaced: &[Gone],
         results: &mut [Option<Held>],
     ) -> Result<(), NotRead> {
-        self.reader.info = self.reader.api.info().await?;
+        self.reader.info = self.reader.context.api.info().await?;
         let lost: Vec<&Gone> = misplaced.iter().filter(|(index, _)| !self.has_expired(&events[*index])).collect();
         let requests = lost.iter().map(|(index, _)| {
             let event = &events[*index];
@@ -140,7 +140,7 @@ impl Witness {
             }
         });
         let requests: Vec<Sought> = requests.collect();
-        let lookups = readback::search(self.reader.api.clone(), self.reader.nats.clone(), &requests, None).await?;
+        let lookups = readback::search(self.reader.context.clone(), &requests, None).await?;
         // The results of the lost events are overwritten below.
         for (index, _) in misplaced {
             results[*index] = Some(Held::Expired);

@@ -28,6 +28,8 @@ use serde_json::json;
 
 use crate::config::Nats;
 use crate::nats::api::{Api, ApiFault, StreamInfo};
+use crate::nats::inspect::{Inspector, NotRead};
+use crate::nats::readback::LookupState;
 use connection::{Connection, Pool, while_open};
 use consumer::{Consumer, Content};
 use history::History;
@@ -62,17 +64,35 @@ const RECENT: Duration = Duration::from_secs(5);
 const CLUSTER_UNAVAILABLE: u32 = 10_008;
 
 /// State shared by the readers of one stream on one connection.
-#[derive(Debug, Default)]
-pub(super) struct ReaderState {
+pub(super) struct ReadContext {
+    pub(super) api: Api,
+    /// The settings for opening a second connection.
+    pub(super) nats: Nats,
+    pub(super) lookups: LookupState,
     pool: Pool,
     history: Mutex<History>,
     info: tokio::sync::Mutex<Option<(Instant, StreamInfo)>>,
 }
 
+impl ReadContext {
+    pub(super) fn new(api: Api, nats: Nats) -> Arc<Self> {
+        let (lookups, pool, history, info) = Default::default();
+        Arc::new(Self { api, nats, lookups, pool, history, info })
+    }
+}
+
+impl Inspector {
+    /// Returns a reader for a stream, or `None` if the stream does not exist.
+    pub(super) async fn reader(&self, stream: &str, domain: &str) -> Result<Option<Reader>, NotRead> {
+        let api = Api::new(self.client.clone(), self.denials.clone(), domain, stream);
+        let info = api.find().await.map_err(|error| NotRead(format!("stream {stream}: {error}")))?;
+        Ok(info.map(|info| Reader::new(ReadContext::new(api, self.nats.clone()), info)))
+    }
+}
+
 /// Reads a stream, based on one snapshot of its `STREAM.INFO`.
 pub(super) struct Reader {
-    pub(super) api: Arc<Api>,
-    pub(super) nats: Nats,
+    pub(super) context: Arc<ReadContext>,
     pub(super) info: StreamInfo,
     route: Route,
     connection: Connection,
@@ -88,26 +108,26 @@ enum Replica {
 }
 
 impl Reader {
-    pub(super) fn new(api: Arc<Api>, nats: Nats, info: StreamInfo) -> Self {
-        let route = Route::new(&info, &api.client.server_info());
-        Self { api, nats, info, route, connection: Connection::default(), direct_failed: AtomicBool::new(false) }
+    pub(super) fn new(context: Arc<ReadContext>, info: StreamInfo) -> Self {
+        let route = Route::new(&info, &context.api.client.server_info());
+        Self { context, info, route, connection: Connection::default(), direct_failed: AtomicBool::new(false) }
     }
 
     /// Opens a reader with a fresh `STREAM.INFO`.
-    pub(super) async fn open(api: Arc<Api>, nats: Nats) -> Result<Self, ApiFault> {
-        let info = api.info().await?;
-        Ok(Self::new(api, nats, info))
+    pub(super) async fn open(context: Arc<ReadContext>) -> Result<Self, ApiFault> {
+        let info = context.api.info().await?;
+        Ok(Self::new(context, info))
     }
 
     /// Opens a reader whose `info` may be a few seconds old, for callers that read a single message.
-    pub(super) async fn recent(api: Arc<Api>, nats: Nats) -> Result<Self, ApiFault> {
-        let mut cached = api.readers.info.lock().await;
+    pub(super) async fn recent(context: Arc<ReadContext>) -> Result<Self, ApiFault> {
+        let mut cached = context.info.lock().await;
         let info = match cached.as_ref().filter(|(at, _)| at.elapsed() < RECENT) {
             Some((_, info)) => info.clone(),
-            None => cached.insert((Instant::now(), api.info().await?)).1.clone(),
+            None => cached.insert((Instant::now(), context.api.info().await?)).1.clone(),
         };
         drop(cached);
-        Ok(Self::new(api, nats, info))
+        Ok(Self::new(context, info))
     }
 
     /// Returns whether large responses may have to cross a leaf node connection. Each page then costs several round
@@ -201,7 +221,7 @@ impl Reader {
 
     async fn read_whole(&self, seq: u64, size: usize) -> Result<Option<Inbound>, ApiFault> {
         if self.route.fits_json(size) {
-            return self.api.stored(json!({ "seq": seq })).await;
+            return self.context.api.stored(json!({ "seq": seq })).await;
         }
         let mut found = None;
         let each = &mut |entry: Entry| found = Some(entry.message);
@@ -215,7 +235,7 @@ impl Reader {
         }
         if page.next == seq {
             // No replica has it, so it was most likely deleted.
-            return self.api.stored(json!({ "seq": seq })).await;
+            return self.context.api.stored(json!({ "seq": seq })).await;
         }
         Ok(found)
     }
@@ -296,7 +316,7 @@ impl Reader {
                 Err(error) if error.code() == CLUSTER_UNAVAILABLE => return Err(error),
                 // Either the leaf node connection is down or the hub blocks this request. `STREAM.INFO` shows which.
                 Err(ApiFault::Absent { .. } | ApiFault::Silent { what: consumer::CREATE }) if !unanswered => {
-                    self.api.info().await?;
+                    self.context.api.info().await?;
                     unanswered = true;
                 }
                 Err(error @ ApiFault::Silent { what }) if what != consumer::CREATE => return Err(error),
@@ -327,7 +347,7 @@ impl Reader {
             Replica::Consumer(content) => match Consumer::create(&api, page.next, page.filter, content).await {
                 Ok(consumer) => {
                     let result = while_open(&api, consumer.pull(&api, page, concurrency * CONSUMER_PAGE)).await;
-                    consumer.delete(&self.api).await;
+                    consumer.delete(&self.context.api).await;
                     result
                 }
                 Err(error) => Err(error),
@@ -341,7 +361,7 @@ impl Reader {
             Replica::Consumer(_) => {
                 if self.history().consumer_refused(error.to_string(), Instant::now()) && self.is_limited() {
                     let risk = self.too_large("reading a large message back can close the leaf node connection");
-                    tracing::warn!(stream = self.api.stream, "{risk}");
+                    tracing::warn!(stream = self.context.api.stream, "{risk}");
                 }
             }
         }
@@ -354,7 +374,7 @@ impl Reader {
         }
         let concurrency = self.width();
         let end = page.next + page.remaining().min(concurrency * LEADER_PAGE) as u64;
-        let read = |seq: u64| self.api.stored(json!({ "seq": seq }));
+        let read = |seq: u64| self.context.api.stored(json!({ "seq": seq }));
         let mut responses = stream::iter(page.next..end).map(read).buffer_unordered(concurrency);
         let mut is_empty = true;
         while let Some(response) = responses.try_next().await? {
@@ -369,7 +389,7 @@ impl Reader {
     }
 
     async fn read_leader_next(&self, page: &mut Page<'_>) -> Result<(), ApiFault> {
-        match self.api.stored(json!({ "seq": page.next, "next_by_subj": page.filter })).await? {
+        match self.context.api.stored(json!({ "seq": page.next, "next_by_subj": page.filter })).await? {
             Some(message) if message.stream_seq < page.next => {
                 let detail = format!("asked for {} or later, got sequence {}", page.next, message.stream_seq);
                 return Err(ApiFault::Garbled { what: "STREAM.MSG.GET", detail });
@@ -395,10 +415,10 @@ impl Reader {
     }
 
     async fn second_connection(&self) -> Option<Arc<Api>> {
-        self.connection.get(&self.api.readers.pool, &self.api, &self.nats).await
+        self.connection.get(&self.context.pool, &self.context.api, &self.context.nats).await
     }
 
     fn history(&self) -> MutexGuard<'_, History> {
-        self.api.readers.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.context.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
