@@ -52,7 +52,7 @@ impl StreamInfo {
 
     /// Returns whether retention is by interest. Deleting the only consumer of such a stream deletes its unacked
     /// messages.
-    pub(super) fn lives_by_interest(&self) -> bool {
+    pub(in crate::nats) fn lives_by_interest(&self) -> bool {
         self.config.retention == "interest"
     }
 }
@@ -60,13 +60,13 @@ impl StreamInfo {
 /// The fields of `CONSUMER.INFO` that outboxd uses.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct ConsumerFacts {
+pub(in crate::nats) struct ConsumerFacts {
     /// The creation time, which distinguishes consumers of the same name.
     pub(super) created: String,
-    pub(super) config: ConsumerConfig,
+    pub(in crate::nats) config: ConsumerConfig,
     pub(super) delivered: Sequences,
     pub(super) ack_floor: Sequences,
-    pub(super) num_ack_pending: u64,
+    pub(in crate::nats) num_ack_pending: u64,
     pub(super) num_waiting: u64,
     pub(super) paused: bool,
 }
@@ -80,7 +80,7 @@ pub(super) struct Sequences {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct ConsumerConfig {
+pub(in crate::nats) struct ConsumerConfig {
     pub(super) deliver_subject: String,
     pub(super) deliver_policy: String,
     pub(super) opt_start_seq: Option<u64>,
@@ -110,20 +110,20 @@ pub(super) struct ConsumerConfig {
 
 impl ConsumerConfig {
     /// Returns the filter subjects. Empty if the consumer matches every subject.
-    pub(super) fn filters(&self) -> Vec<String> {
+    pub(in crate::nats) fn filters(&self) -> Vec<String> {
         let single = Some(&self.filter_subject).filter(|filter| !filter.is_empty());
         self.filter_subjects.iter().chain(single).cloned().collect()
     }
 }
 
 /// Returns a hint on how to resume the inbox's paused consumer.
-pub(super) fn resume_advice(inbox: &Inbox) -> String {
+pub(in crate::nats) fn resume_advice(inbox: &Inbox) -> String {
     format!("run `nats consumer resume {} {}` to resume it earlier", inbox.stream, inbox.durable)
 }
 
 impl ConsumerFacts {
     /// Returns when the pause ends, if the consumer is paused.
-    pub(super) fn paused_until(&self) -> Option<&str> {
+    pub(in crate::nats) fn paused_until(&self) -> Option<&str> {
         self.config.pause_until.as_deref().filter(|_| self.paused)
     }
 
@@ -135,18 +135,18 @@ impl ConsumerFacts {
 
 /// What to do before the first pull.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Plan {
+pub(in crate::nats) struct Plan {
     /// The position to record in the database before anything else.
     pub(super) establish: Option<Position>,
     /// The last processed sequence. A new consumer starts after it.
-    pub(super) floor: u64,
+    pub(in crate::nats) floor: u64,
     /// The consumer is at another position and must be deleted and re-created. A consumer that is kept has its unacked
     /// messages nak'ed instead, so that they are redelivered first.
     pub(super) recreate: bool,
     /// Settings of the existing consumer that have to be changed.
-    pub(super) update: Vec<&'static str>,
+    pub(in crate::nats) update: Vec<&'static str>,
     /// A warning for the operator.
-    pub(super) note: Option<String>,
+    pub(in crate::nats) note: Option<String>,
 }
 
 /// Returns the `max_ack_pending` to request, which is more than a session ever has in flight.
@@ -190,7 +190,7 @@ fn deliver(deliver: Deliver) -> &'static str {
 }
 
 /// Decides how to start. On error, returns a message for the operator, and nothing must be changed.
-pub(super) fn plan(
+pub(in crate::nats) fn plan(
     inbox: &Inbox,
     source: &str,
     stream: &StreamInfo,

@@ -341,7 +341,7 @@ impl Preparation<'_> {
         self.context.inlet.deliver(Delivery {
             stream: self.settings.inbox.stream.as_str().into(),
             stream_created: stream.created.as_str().into(),
-            after: after,
+            after,
             whole: stream.is_covered_by(&self.settings.inbox.filter_subjects),
             messages,
             receipt: Receipt::new(0, sender),

@@ -15,9 +15,9 @@ use crate::nats::consume_plan::{ConsumerConfig, ConsumerFacts, consumer_config, 
 use outboxd_core::relay::codes::CONSUMER_NOT_FOUND;
 
 /// A handle to a durable consumer, which may not exist yet.
-pub(super) struct Durable {
+pub(in crate::nats) struct Durable {
     /// The API client of its stream.
-    pub(super) api: Api,
+    pub(in crate::nats) api: Api,
     settings: Arc<PullSettings>,
 }
 
@@ -28,7 +28,7 @@ struct Deleted {
 }
 
 impl Durable {
-    pub(super) fn new(client: Client, denials: Denials, settings: &Arc<PullSettings>) -> Self {
+    pub(in crate::nats) fn new(client: Client, denials: Denials, settings: &Arc<PullSettings>) -> Self {
         let api = Api::new(client, denials, &settings.inbox.domain, &settings.inbox.stream);
         Self { api, settings: Arc::clone(settings) }
     }
@@ -39,7 +39,7 @@ impl Durable {
     }
 
     /// Returns the consumer's state, or `None` if it does not exist.
-    pub(super) async fn info(&self) -> Result<Option<ConsumerFacts>, ApiFault> {
+    pub(in crate::nats) async fn info(&self) -> Result<Option<ConsumerFacts>, ApiFault> {
         const WHAT: &str = "CONSUMER.INFO";
         api::unless(CONSUMER_NOT_FOUND, self.api.request(WHAT, self.subject(WHAT), Bytes::new()).await)
     }

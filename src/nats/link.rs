@@ -23,11 +23,11 @@ use outboxd_core::event::Millis;
 use outboxd_core::relay::protocol_limits::ProtocolLimits;
 
 /// Receives the result of the first stream check of a worker that is trying to take over.
-pub(super) type FirstLook = oneshot::Sender<Result<(), String>>;
+pub(in crate::nats) type FirstLook = oneshot::Sender<Result<(), String>>;
 
 /// State shared by all workers and senders of one broker.
-pub(super) struct Shared {
-    pub(super) link: watch::Sender<Link>,
+pub(in crate::nats) struct Shared {
+    pub(in crate::nats) link: watch::Sender<Link>,
     clock: Arc<dyn Clock>,
     generation: AtomicU64,
     next_owner: AtomicU64,
@@ -36,14 +36,14 @@ pub(super) struct Shared {
 
 /// The active worker and the state that it has reported.
 #[derive(Default)]
-pub(super) struct Slot {
+pub(in crate::nats) struct Slot {
     owner: u64,
     session: Option<mpsc::UnboundedSender<Command>>,
-    pub(super) findings: Vec<Finding>,
+    pub(in crate::nats) findings: Vec<Finding>,
     /// `None` while publishing works.
     outage: Option<Ongoing>,
     /// Publish requests that have timed out since startup.
-    pub(super) expired: u64,
+    pub(in crate::nats) expired: u64,
 }
 
 /// An outage, which may have several consecutive causes. It lasts until the recovery is confirmed.
@@ -62,7 +62,7 @@ pub(super) const STOPPED: &str = "stopped";
 const REASONS: usize = 8;
 
 impl Shared {
-    pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(in crate::nats) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         let since = clock.now();
         let link = watch::Sender::new(Link::Down { since, reason: "not connected yet".into() });
         let outage = Some(Ongoing { since, told: Vec::new(), trial: None });
@@ -70,12 +70,12 @@ impl Shared {
         Arc::new(Self { link, clock, generation: AtomicU64::new(0), next_owner: AtomicU64::new(1), slot })
     }
 
-    pub(super) fn slot(&self) -> MutexGuard<'_, Slot> {
+    pub(in crate::nats) fn slot(&self) -> MutexGuard<'_, Slot> {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a command to the current session. Returns `None` if there is none.
-    pub(super) fn send(&self, command: Command) -> Option<()> {
+    pub(in crate::nats) fn send(&self, command: Command) -> Option<()> {
         let session = self.slot().session.clone()?;
         session.send(command).ok()
     }
@@ -238,8 +238,8 @@ impl Owner {
 }
 
 /// A handle to a publishing thread. Dropping it aborts the thread unless it is draining.
-pub(super) struct LinkThread {
-    pub(super) settings: Arc<Settings>,
+pub(in crate::nats) struct LinkThread {
+    pub(in crate::nats) settings: Arc<Settings>,
     stop: Stop,
 }
 
@@ -248,7 +248,11 @@ impl LinkThread {
     ///
     /// Without `first`, it becomes active immediately. Otherwise it takes over after its first successful stream check,
     /// or sends the reason for its failure and must then be dropped.
-    pub(super) fn start(shared: &Arc<Shared>, settings: Arc<Settings>, first: Option<FirstLook>) -> io::Result<Self> {
+    pub(in crate::nats) fn start(
+        shared: &Arc<Shared>,
+        settings: Arc<Settings>,
+        first: Option<FirstLook>,
+    ) -> io::Result<Self> {
         let id = shared.next_owner.fetch_add(1, Ordering::Relaxed);
         if first.is_none() {
             let mut slot = shared.slot();
@@ -269,12 +273,12 @@ impl LinkThread {
     }
 
     /// Stops accepting requests, finishes those in flight, and exits.
-    pub(super) fn retire(&self) {
+    pub(in crate::nats) fn retire(&self) {
         self.stop.finish.cancel();
     }
 
     /// Exits immediately. In-flight requests are reported as unknown.
-    pub(super) fn stop(&self) {
+    pub(in crate::nats) fn stop(&self) {
         self.stop.now.cancel();
     }
 }

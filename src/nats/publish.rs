@@ -42,9 +42,9 @@ pub(super) const FILE_STORE_RECORD: usize = 32 << 20;
 const RECORD_OVERHEAD: usize = 34;
 
 /// Publish requests from one sender. Those that remain when it is dropped are reported as not sent.
-pub(super) struct Consignment {
-    pub(super) sink: ReportSink,
-    pub(super) shipments: std::vec::IntoIter<Shipment>,
+pub(in crate::nats) struct Consignment {
+    pub(in crate::nats) sink: ReportSink,
+    pub(in crate::nats) shipments: std::vec::IntoIter<Shipment>,
 }
 
 impl Drop for Consignment {

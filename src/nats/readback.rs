@@ -33,7 +33,7 @@ const ADDED_HEADERS: usize = 512;
 
 /// State shared by the lookups in one stream on one connection.
 #[derive(Debug, Default)]
-pub(super) struct LookupState {
+pub(in crate::nats) struct LookupState {
     /// The cached index and the time of its last use.
     index: Mutex<Option<(Arc<Mutex<Index>>, Instant)>>,
     /// Held while a page is read into the index, so that concurrent lookups do not read it twice.
@@ -58,7 +58,7 @@ impl LookupState {
 }
 
 /// Compares the message at the sequence of an ack, if there is one, with what was sent.
-pub(super) async fn compare_stored(
+pub(in crate::nats) async fn compare_stored(
     context: Arc<ReadContext>,
     seq: u64,
     head: &Head,
@@ -75,7 +75,7 @@ pub(super) async fn compare_stored(
 /// Messages stored after the lookup started are ignored. Any connection that could still deliver one is either closed
 /// by then or is this one, whose commands the server processes in order. The duplicate window covers the remaining
 /// cases.
-pub(super) async fn look_up(context: Arc<ReadContext>, requests: Vec<Sought>) -> Result<Found, Unreadable> {
+pub(in crate::nats) async fn look_up(context: Arc<ReadContext>, requests: Vec<Sought>) -> Result<Found, Unreadable> {
     let stream = context.api.stream.as_str().into();
     let places = search(context, &requests, Some(LOOK_UP)).await.map_err(|error| Unreadable(error.to_string()))?;
     Ok(Found { stream, places })

@@ -45,7 +45,7 @@ use outboxd_core::relay::decide::Duplicate;
 use outboxd_core::relay::protocol_limits::{Limit, ProtocolLimits};
 
 /// A command from a publisher or the daemon.
-pub(super) enum Command {
+pub(in crate::nats) enum Command {
     Ship {
         over: u64,
         consignment: Consignment,
