@@ -168,7 +168,7 @@ impl Broker for JetStream {
     }
 
     fn outlet(&self, sink: ReportSink) -> Box<dyn Outlet> {
-        Box::new(SessionOutlet { shared: self.shared.clone(), sink: sink })
+        Box::new(SessionOutlet { shared: self.shared.clone(), sink })
     }
 
     fn look_up(&self, requests: Vec<Sought>) -> BoxFuture<'static, Result<Found, Unreadable>> {
