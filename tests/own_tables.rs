@@ -1,4 +1,4 @@
-//! docs/own-tables.md, played with Python's sqlite3: the Debezium layout and an outbox table of another shape.
+//! docs/producing.md, played with Python's sqlite3: the Debezium layout and an outbox table of another shape.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use outboxd_core::schema::{self, upkeep};
 use rusqlite::Connection;
 
 fn block(language: &str, word: &str) -> String {
-    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/own-tables.md")).unwrap();
+    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/producing.md")).unwrap();
     let start = format!("```{language}\n");
     let found = page.split(&start).skip(1).map(|rest| rest.split("\n```").next().unwrap().to_owned());
     found.into_iter().find(|code| code.contains(word)).unwrap_or_else(|| panic!("no {language} block with {word}"))

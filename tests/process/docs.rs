@@ -180,7 +180,7 @@ fn the_guide_leads_from_the_installation_to_a_restored_backup() {
 fn the_other_pages_work_on_a_running_node() {
     let mut operator = Operator::new();
     READY.iter().for_each(|command| drop(operator.types(command)));
-    for name in ["docs/upgrade.md", "docs/security.md", "docs/sizing.md"] {
+    for name in ["docs/upgrade.md", "docs/security.md", "docs/performance.md"] {
         operator.plays(name);
     }
 }
@@ -202,7 +202,7 @@ fn the_commands_of_the_readme_work() {
 fn the_runbook_fixes_what_it_speaks_of() {
     let mut operator = Operator::with_trouble();
     operator.types("outboxd run");
-    operator.plays("docs/runbook.md");
+    operator.plays("docs/troubleshooting.md");
     let status: serde_json::Value = serde_json::from_str(&operator.types("outboxd status --json")).expect("JSON");
     assert_eq!((&status["outbox"]["failed"], &status["inbox"]["dead"]), (&0.into(), &0.into()), "{status}");
     let discarded = operator.types("outboxd audit --json");
@@ -272,11 +272,11 @@ fn the_permissions_that_the_page_on_security_names_are_enough_and_no_more() {
 
 #[test]
 fn every_alert_has_its_section_in_the_runbook() {
-    let (rules, runbook) = (page("monitoring/alerts.yml"), page("docs/runbook.md"));
+    let (rules, runbook) = (page("monitoring/alerts.yml"), page("docs/troubleshooting.md"));
     let alerts: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alerts.len() > 10, "{alerts:?}");
     for alert in alerts {
-        assert!(runbook.contains(&format!("\n## {alert}\n")), "docs/runbook.md has no section {alert}");
+        assert!(runbook.contains(&format!("\n## {alert}\n")), "docs/troubleshooting.md has no section {alert}");
     }
 }
 

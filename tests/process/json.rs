@@ -1,4 +1,4 @@
-//! docs/json.md: each example is compared with the real answer. Members stay and keep their type; new ones may come.
+//! docs/reference/json.md: each example is compared with the real answer. Members stay and keep their type; new ones may come.
 
 use serde_json::Value;
 
@@ -30,7 +30,7 @@ fn differences(documented: &Value, real: &Value, path: &str, found: &mut Vec<Str
 
 #[test]
 fn every_answer_has_the_shape_that_the_page_shows() {
-    let page = include_str!("../../docs/json.md");
+    let page = include_str!("../../docs/reference/json.md");
     let mut operator = Operator::with_trouble();
     operator.sql("CREATE TABLE orders (id INTEGER PRIMARY KEY, total REAL)");
     operator.types("outboxd run");

@@ -91,7 +91,7 @@ fn node_and_shop(world: &World) -> (Node, Shop) {
     let mut node = world.bare_node("plant-b");
     node.init(&[]).expect("db init");
     node.set("relay.enabled", false).set("inbox.enabled", true).set("inbox.max_deliver", 2);
-    let page = include_str!("../../docs/inbox.md");
+    let page = include_str!("../../docs/consuming.md");
     let secret = page.lines().find_map(|line| line.strip_prefix("$ (umask")).expect("a command");
     let made = Command::new("sh").args(["-c", &format!("(umask{secret}")]).current_dir(node.folder()).status();
     assert!(made.expect("sh").success());

@@ -28,7 +28,7 @@ const IMAGE: &str = "localhost/outboxd";
 const CARGO: &str = r#"#!/usr/bin/python3
 import os, shutil, sys
 assert sys.argv[1:-1] == ["install", "--locked", "--path", ".", "--root"], sys.argv
-for needed in ["Cargo.lock", ".cargo/config.toml", "src/main.rs", "core/src", "lab/nats.txt", "docs/codes.md"]:
+for needed in ["Cargo.lock", ".cargo/config.toml", "src/main.rs", "core/src", "lab/nats.txt", "docs/reference/codes.md"]:
     assert os.path.exists(needed), needed
 assert not os.path.exists("target")
 os.makedirs(sys.argv[-1] + "/bin", exist_ok=True)

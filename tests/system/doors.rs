@@ -120,7 +120,7 @@ fn halves<'a>(page: &'a str, heading: &str) -> (&'a str, &'a str) {
     page.split_at(page.find(&format!("\n## {heading}\n")).expect(heading))
 }
 
-/// The packages of docs/python.md, and its tools for migrations; pinned, so that a new version is met on purpose.
+/// The packages of docs/frameworks/python.md, and its tools for migrations; pinned, so that a new version is met on purpose.
 const PYTHON: [&str; 5] =
     ["alembic==1.20.1", "Flask-SQLAlchemy==3.1.1", "SQLAlchemy==2.1.10", "Django==5.2.20", "standardwebhooks==1.4.2"];
 
@@ -130,7 +130,7 @@ pub(crate) fn python() -> PathBuf {
 
 #[test]
 fn a_flask_shop_has_events_by_the_page_for_python() {
-    let page = include_str!("../../docs/python.md");
+    let page = include_str!("../../docs/frameworks/python.md");
     let mut reader = Reader::new(&python());
     reader.plays(halves(page, "Django").0);
     reader.await_events(&["order.created", "order.updated", "order.paid"]);
@@ -142,7 +142,7 @@ fn a_flask_shop_has_events_by_the_page_for_python() {
 #[test]
 fn a_django_project_has_events_by_the_page_for_python() {
     const MODEL: &str = "# shop/models.py\nfrom django.db import models\n\n\nclass Order(models.Model):\n    state = models.TextField()";
-    let page = include_str!("../../docs/python.md");
+    let page = include_str!("../../docs/frameworks/python.md");
     let mut reader = Reader::new(&python());
     // the project that exists
     reader.types("django-admin startproject mysite .");
@@ -162,7 +162,7 @@ fn a_shop_in_node_has_events_by_its_page() {
     for name in ["node_modules", "package.json"] {
         std::os::unix::fs::symlink(packages.join(name), reader.home().join(name)).expect("a link");
     }
-    reader.plays(include_str!("../../docs/node.md"));
+    reader.plays(include_str!("../../docs/frameworks/node.md"));
     reader.await_events(&["order.created", "order.updated", "order.paid"]);
 }
 
@@ -204,7 +204,7 @@ fn assert_receives(page: &str, name: &str, interpreter: &Path, prepare: impl FnO
 
 #[test]
 fn a_flask_application_takes_posted_events_by_its_page() {
-    assert_receives(include_str!("../../docs/python.md"), "receive.py", &python().join("python"), |_| ());
+    assert_receives(include_str!("../../docs/frameworks/python.md"), "receive.py", &python().join("python"), |_| ());
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn an_express_application_takes_posted_events_by_its_page() {
         assert!(done.expect("sh").success());
         std::os::unix::fs::symlink(&sqlite, home.join("node_modules/better-sqlite3")).expect("a link");
     });
-    assert_receives(include_str!("../../docs/node.md"), "receive.js", Path::new("node"), |folder| {
+    assert_receives(include_str!("../../docs/frameworks/node.md"), "receive.js", Path::new("node"), |folder| {
         std::os::unix::fs::symlink(packages.join("node_modules"), folder.join("node_modules")).expect("a link");
         std::fs::write(folder.join("package.json"), r#"{"type":"module"}"#).expect("written");
     });
@@ -226,7 +226,7 @@ fn an_express_application_takes_posted_events_by_its_page() {
 #[test]
 fn a_shop_in_go_has_events_by_its_page() {
     let mut reader = Reader::new(&go());
-    reader.plays(include_str!("../../docs/go.md"));
+    reader.plays(include_str!("../../docs/frameworks/go.md"));
     reader.await_events(&["order.created", "order.updated", "order.paid"]);
 }
 
@@ -253,7 +253,7 @@ fn a_shop_in_rails_has_events_by_its_page() {
     let table = "create_table(:orders) { |t| t.string :customer; t.string :state; t.timestamps }";
     reader.types(&format!("bin/rails runner 'ActiveRecord::Schema.define {{ {table} }}'"));
 
-    reader.plays(include_str!("../../docs/rails.md"));
+    reader.plays(include_str!("../../docs/frameworks/rails.md"));
     reader.await_events(&["order.created", "order.updated", "order.paid"]);
     let schema = reader.types("bin/rails runner 'ActiveRecord::SchemaDumper.dump'");
     assert!(schema.contains("orders") && !schema.contains("outbox") && !schema.contains("_events"), "{schema}");

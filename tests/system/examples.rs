@@ -156,10 +156,10 @@ fn every_language_sends_what_it_commits_and_every_consumer_applies_it_once() {
     assert_eq!(by_sql.status().expect("a status")["inbox"]["duplicates"], 1);
 }
 
-/// `docs/inbox.md`: producers that know nothing of outboxd, and what its inbox makes of them.
+/// `docs/consuming.md`: producers that know nothing of outboxd, and what its inbox makes of them.
 #[test]
 fn foreign_producers_are_understood() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/inbox.md")).expect("docs/inbox.md");
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/consuming.md")).expect("docs/consuming.md");
     let block = |start: &str| page.split(start).nth(1).and_then(|rest| rest.split("\n```").next()).expect("a block");
     let world = World::new();
     world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");

@@ -42,7 +42,7 @@ fn each_alert_is_tested_and_says_what_to_do_and_where_more_stands() {
     let tests = std::fs::read_to_string(format!("{FOLDER}/alerts_test.yml")).expect("alerts_test.yml");
     let alerts = values(&rules, "alert:");
     assert!(alerts.len() > 15, "{alerts:?}");
-    let links: Vec<String> = alerts.iter().map(|a| format!("docs/runbook.md#{}", a.to_lowercase())).collect();
+    let links: Vec<String> = alerts.iter().map(|a| format!("docs/troubleshooting.md#{}", a.to_lowercase())).collect();
     assert_eq!(values(&rules, "runbook_url:"), links);
     for annotation in ["summary:", "description:"] {
         assert_eq!(values(&rules, annotation).len(), alerts.len(), "{annotation}");

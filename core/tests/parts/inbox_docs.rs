@@ -1,4 +1,4 @@
-//! The examples of docs/inbox.md, played: a page that lies fails here.
+//! The examples of docs/consuming.md, played: a page that lies fails here.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -10,7 +10,7 @@ use outboxd_core::schema;
 use rusqlite::Connection;
 
 fn blocks(language: &str) -> Vec<String> {
-    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/inbox.md")).unwrap();
+    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/consuming.md")).unwrap();
     let start = format!("```{language}\n");
     let blocks = page.split(&start).skip(1).map(|rest| rest.split("\n```").next().unwrap().to_owned());
     blocks.collect()
