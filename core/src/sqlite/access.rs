@@ -1,9 +1,11 @@
-//! Who may use a database: what belongs to it is for the same users, and why this process may not write it is told with the
-//! file, its owner and the command that fixes it.
+//! File ownership and permissions of a database.
 //!
-//! SQLite says "attempt to write a readonly database" for all of it: a log that an administrator's shell left behind, a
-//! folder without the right to make files, a read-only mount. By stat and access(2); nothing is opened, since closing a
-//! file would drop SQLite's locks on it.
+//! Files that belong to a database are created for the same users as the database itself.
+//!
+//! SQLite reports "attempt to write a readonly database" for many causes: a -wal file left by an administrator's shell,
+//! a directory that is not writable, a read-only mount. [`diagnose_permissions`] names the file, its owner and the
+//! command that fixes it. It uses only stat(2) and access(2), because closing a descriptor would drop SQLite's locks on
+//! the file.
 
 use std::fs::File;
 use std::io;
@@ -15,47 +17,50 @@ use rustix::io::Errno;
 
 use crate::sqlite::connection::{folder, sidecar};
 
-/// Gives a file this owner, group and mode, by its descriptor: its name may be another file by now. Only root gives files
-/// away; what is meant for a group is not given to another one.
+/// Sets the owner, group and mode of an open file. Uses the descriptor because the path may have been replaced.
+///
+/// Only root can change the owner. If the group cannot be set either, the file becomes private, so that another group
+/// does not gain access.
 pub(crate) fn share(file: &File, (uid, gid): (u32, u32), mode: u32) -> io::Result<()> {
-    let was = file.metadata()?;
-    if (was.uid(), was.gid()) != (uid, gid) && fchown(file, Some(uid), Some(gid)).is_err() && was.gid() != gid {
-        // the group alone can be given by its members
+    let before = file.metadata()?;
+    if (before.uid(), before.gid()) != (uid, gid) && fchown(file, Some(uid), Some(gid)).is_err() && before.gid() != gid
+    {
+        // A member of the group can still change the group alone.
         let _ = fchown(file, None, Some(gid));
     }
-    let now = file.metadata()?;
-    let mode = if now.gid() == gid { mode } else { mode & 0o700 };
-    if now.mode() & 0o777 == mode { Ok(()) } else { file.set_permissions(std::fs::Permissions::from_mode(mode)) }
+    let after = file.metadata()?;
+    let mode = if after.gid() == gid { mode } else { mode & 0o700 };
+    if after.mode() & 0o777 == mode { Ok(()) } else { file.set_permissions(std::fs::Permissions::from_mode(mode)) }
 }
 
-/// Makes an empty file for a copy of a database, for those who may use the database and nobody else. On a file system
-/// without permissions, such as exFAT, the mount options decide instead.
+/// Creates an empty file for a backup, with the owner and permissions of `original`. On a file system without
+/// permissions, such as exFAT, the mount options decide instead.
 ///
 /// # Errors
-/// There is a file of this name, or none can be made.
-pub(crate) fn make_copy(file: &Path, of: &Path) -> io::Result<()> {
-    let like = std::fs::metadata(of)?;
+/// Fails if the file exists or cannot be created.
+pub(crate) fn make_copy(file: &Path, original: &Path) -> io::Result<()> {
+    let metadata = std::fs::metadata(original)?;
     // The original may be read-only, but the copy has yet to be written.
-    match share(&make(file)?, (like.uid(), like.gid()), like.mode() & 0o777 | 0o600) {
+    match share(&make(file)?, (metadata.uid(), metadata.gid()), metadata.mode() & 0o777 | 0o600) {
         Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) => Ok(()),
         other => other,
     }
 }
 
-/// Makes an empty file for a new database: for this user, and for the group that may write to the folder. What root
-/// makes in the folder of another user is that user's.
+/// Creates an empty file for a new database, accessible to the current user and, if the directory is group-writable, to
+/// its group. If the current user is root, the directory's owner becomes the file's owner.
 ///
 /// # Errors
-/// As [`make_copy`].
+/// Fails if the file exists or cannot be created.
 pub(crate) fn make_new(file: &Path) -> io::Result<()> {
-    let folder = std::fs::metadata(folder(file))?;
-    let made = make(file)?;
-    let maker = made.metadata()?.uid();
-    let owner = if maker == 0 { folder.uid() } else { maker };
-    match folder.mode() & 0o020 {
-        0 if owner == maker => Ok(()),
-        0 => share(&made, (owner, folder.gid()), 0o600),
-        _ => share(&made, (owner, folder.gid()), 0o660),
+    let dir = std::fs::metadata(folder(file))?;
+    let created = make(file)?;
+    let creator = created.metadata()?.uid();
+    let owner = if creator == 0 { dir.uid() } else { creator };
+    match dir.mode() & 0o020 {
+        0 if owner == creator => Ok(()),
+        0 => share(&created, (owner, dir.gid()), 0o600),
+        _ => share(&created, (owner, dir.gid()), 0o660),
     }
 }
 
@@ -63,56 +68,59 @@ fn make(file: &Path) -> io::Result<File> {
     File::options().write(true).create_new(true).mode(0o600).open(file)
 }
 
-/// The first of the database, its folder and its sidecars that this process cannot use as SQLite needs it, in words.
-/// `None` where all of them can be used.
+/// Checks the database's directory, the database and its sidecar files, and explains the first one that this process
+/// cannot access as SQLite requires. Returns `None` if all are accessible.
 pub fn hindrance(database: &Path) -> Option<String> {
-    // a relative path does not tell which folder keeps us out
+    // A relative path would hide an inaccessible ancestor directory.
     let database = &std::path::absolute(database).unwrap_or_else(|_| database.into());
-    let to_make_files = Access::WRITE_OK | Access::EXEC_OK;
-    let to_write = Access::READ_OK | Access::WRITE_OK;
-    lacks(folder(database), to_make_files, "write to this folder, where SQLite keeps the -wal and the -shm", None)
-        .or_else(|| lacks(database, to_write, "read and write it", None))
+    let create_files = Access::WRITE_OK | Access::EXEC_OK;
+    let read_write = Access::READ_OK | Access::WRITE_OK;
+    lacks(folder(database), create_files, "write to this directory, where SQLite creates the -wal and -shm files", None)
+        .or_else(|| lacks(database, read_write, "read and write it", None))
         .or_else(|| {
-            let left = ["-wal", "-shm"].map(|suffix| sidecar(database, suffix));
-            left.iter().find_map(|file| lacks(file, to_write, "read and write it", Some(database)))
+            let sidecars = ["-wal", "-shm"].map(|suffix| sidecar(database, suffix));
+            sidecars.iter().find_map(|file| lacks(file, read_write, "read and write it", Some(database)))
         })
 }
 
-fn lacks(path: &Path, wanted: Access, what: &str, like: Option<&Path>) -> Option<String> {
-    let refusal = rustix::fs::access(path, wanted).err()?;
+fn lacks(path: &Path, required: Access, action: &str, reference: Option<&Path>) -> Option<String> {
+    let errno = rustix::fs::access(path, required).err()?;
     let shown = path.display();
-    match refusal {
+    match errno {
         Errno::ROFS => Some(format!(
-            "{shown} is on a file system that is mounted read-only; keep the database where this program can write, in a \
-             container on a volume"
+            "{shown} is on a read-only file system; move the database to a writable location (in a container, a \
+             volume)"
         )),
         Errno::ACCESS | Errno::PERM => {
-            // a folder on the way to it keeps us out
-            let Ok(found) = std::fs::metadata(path) else {
+            // If stat fails too, an ancestor directory is inaccessible.
+            let Ok(metadata) = std::fs::metadata(path) else {
                 return lacks(path.parent()?, Access::EXEC_OK, "enter it", None);
             };
             let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             let (users, groups) = (Names::read("/etc/passwd"), Names::read("/etc/group"));
-            let us = format!("{} (uid {uid}, gid {gid})", users.name(uid));
-            let (owner, group, mode) = (users.name(found.uid()), groups.name(found.gid()), found.mode() & 0o7777);
-            let whose = format!("{shown} belongs to {owner}:{group} with mode {mode:04o}");
-            let fix = match like {
-                Some(like) => {
-                    let like = like.display();
-                    format!("`chown --reference={like} {shown} && chmod --reference={like} {shown}` fixes it")
+            let user = format!("{} (uid {uid}, gid {gid})", users.name(uid));
+            let (owner, group, mode) =
+                (users.name(metadata.uid()), groups.name(metadata.gid()), metadata.mode() & 0o7777);
+            let ownership = format!("{shown} belongs to {owner}:{group} with mode {mode:04o}");
+            let fix = match reference {
+                Some(reference) => {
+                    let reference = reference.display();
+                    format!(
+                        "fix it with `chown --reference={reference} {shown} && chmod --reference={reference} {shown}`"
+                    )
                 }
                 None if mode == 0 => {
-                    "if systemd hides it, `ProtectHome=no` and `ReadWritePaths=FOLDER` in a drop-in give it back".into()
+                    "if systemd hides it, set `ProtectHome=no` and `ReadWritePaths=DIRECTORY` in a drop-in".into()
                 }
-                None if wanted == Access::EXEC_OK => format!("`chmod a+x {shown}` lets everybody pass"),
+                None if required == Access::EXEC_OK => format!("allow access with `chmod a+x {shown}`"),
                 None => format!(
-                    "give it to that user, or to a group of that user with `chmod g+rwX {shown}`, or run this program as its \
-                     owner, in a container by `--user`"
+                    "make that user its owner, or assign it to one of the user's groups and run `chmod g+rwX \
+                     {shown}`, or run outboxd as its owner (in a container, with `--user`)"
                 ),
             };
-            Some(format!("{whose}, and {us} must be able to {what}; {fix}"))
+            Some(format!("{ownership}, and {user} must be able to {action}; {fix}"))
         }
-        // it is not there, or cannot be judged: SQLite's own words have to do
+        // The file is missing or the cause is unknown, so the caller reports SQLite's own error.
         _ => None,
     }
 }
@@ -169,28 +177,28 @@ mod tests {
     }
 
     #[test]
-    fn a_database_and_its_copies_are_for_those_who_use_it() {
+    fn new_databases_and_backups_inherit_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let set = |path: &Path, mode| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
         let mode = |path: &Path| std::fs::metadata(path).unwrap().mode() & 0o777;
-        for (folder, wanted) in [(0o700, 0o600), (0o755, 0o600), (0o2770, 0o660)] {
-            let place = dir.path().join(format!("{folder:o}"));
-            std::fs::create_dir(&place).unwrap();
-            set(&place, folder);
-            let path = place.join("a.db");
+        for (dir_mode, expected) in [(0o700, 0o600), (0o755, 0o600), (0o2770, 0o660)] {
+            let parent = dir.path().join(format!("{dir_mode:o}"));
+            std::fs::create_dir(&parent).unwrap();
+            set(&parent, dir_mode);
+            let path = parent.join("a.db");
             crate::schema::init(&path, "test", false).unwrap();
-            assert_eq!(mode(&path), wanted, "in a folder of mode {folder:o}");
-            for chosen in [0o600, 0o640, 0o664] {
-                set(&path, chosen);
-                let copy = place.join(format!("{chosen:o}.db"));
+            assert_eq!(mode(&path), expected, "directory mode {dir_mode:o}");
+            for file_mode in [0o600, 0o640, 0o664] {
+                set(&path, file_mode);
+                let copy = parent.join(format!("{file_mode:o}.db"));
                 crate::schema::upkeep::backup(&path, &copy).unwrap();
-                assert_eq!(mode(&copy), chosen);
+                assert_eq!(mode(&copy), file_mode);
             }
         }
     }
 
     #[test]
-    fn nothing_is_in_the_way_of_a_file_of_our_own_and_a_missing_one_is_not_judged() {
+    fn accessible_or_missing_file_has_no_diagnosis() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         assert_eq!(hindrance(&path), None);

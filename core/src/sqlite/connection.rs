@@ -1,8 +1,13 @@
-//! Opening the database file: never creating it by accident, never on a file that would lose data.
+//! Opens and configures SQLite connections.
 //!
-//! Invariants: only [`Access::Create`] makes a file · every connection has the busy handler of this file, mmap off and
-//! `synchronous=FULL` until somebody says otherwise · a connection that writes is in WAL mode · foreign keys that the
-//! application declared are enforced.
+//! Files on which SQLite could lose data, such as those on a network file system, are rejected.
+//!
+//! # Invariants
+//!
+//! - Only [`Access::Create`] creates a file.
+//! - Every connection starts with this module's busy handler, mmap disabled and `synchronous=FULL`.
+//! - A connection that [`open`] returns for writing is in WAL mode.
+//! - The application's foreign keys are enforced.
 
 use std::cell::{Cell, RefCell};
 use std::os::unix::ffi::OsStrExt;
@@ -17,14 +22,14 @@ use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 use crate::sqlite::access;
 use crate::sqlite::error::{Fault, Result, Step, StoreError};
 
-/// What a connection may do.
+/// The access mode of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Reads only; the file must exist.
+    /// Read-only. The file must exist.
     Read,
-    /// Reads and writes; the file must exist.
+    /// Read-write. The file must exist.
     Write,
-    /// Like [`Access::Write`], and makes the file where there is none.
+    /// Read-write. The file is created if it does not exist.
     Create,
 }
 
@@ -34,7 +39,7 @@ pub enum Synchronous {
     /// A commit is on disk when it returns.
     #[default]
     Full,
-    /// A commit survives a crash of the process, not a power cut.
+    /// A commit survives a process crash, but not a power failure.
     Normal,
 }
 
@@ -68,14 +73,14 @@ fn may_checkpoint(path: &Path) -> bool {
     !files.iter().filter_map(|file| Identity::of(file)).any(|file| Some(file) == Identity::of(path))
 }
 
-/// A new connection, and what had to be done to the file to use it, in words for the log.
+/// A new connection, with log messages about the file, such as its conversion to WAL mode.
 #[derive(Debug)]
 pub struct Opened {
     pub conn: Connection,
     pub notes: Vec<String>,
 }
 
-/// Which file stands at a path: device and inode.
+/// Identifies a file by device and inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub dev: u64,
@@ -83,77 +88,78 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// By `stat`, which does not touch SQLite's locks. `None` where nothing is there.
+    /// Returns the identity of the file at `path`, or `None` if there is none. Uses `stat`, which does not affect
+    /// SQLite's locks.
     pub fn of(path: &Path) -> Option<Self> {
         std::fs::metadata(path).ok().map(|m| Self { dev: m.dev(), ino: m.ino() })
     }
 }
 
-/// The path of a sidecar: `suffix` is `-wal` or `-shm`.
+/// Appends `suffix` to the path, to name a sidecar file such as the `-wal` or `-shm`.
 pub fn sidecar(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     PathBuf::from(name)
 }
 
-/// The folder that a file is in.
+/// Returns the directory that contains `path`.
 pub fn folder(path: &Path) -> &Path {
     path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// What changes for other programs when a file goes to WAL mode (sqlite.org/wal.html, section 1: the disadvantages).
+/// How WAL mode affects other programs (see the disadvantages in sqlite.org/wal.html, section 1).
 const WAL_CAVEATS: &str = "WAL mode is stored in the file. While the daemon runs, an application that sets another \
     journal_mode fails with \"database is locked\": remove that setting. A transaction over ATTACHed databases is atomic \
     only within each file, so keep the outbox and the application's tables in one file.";
 
-/// Opens the database at `path`.
+/// Opens the database at `path`, and converts it to WAL mode unless `access` is read-only.
 ///
 /// # Errors
-/// [`StoreError::NoFile`], [`StoreError::NotADatabase`], [`StoreError::Unsuitable`] (network file system, hard link, a file
-/// that is mounted alone, a rollback journal that cannot be converted now), [`StoreError::ReadOnly`],
-/// [`StoreError::Denied`], ...
+/// Returns [`StoreError::Unsuitable`] for a file on a network file system, with several hard links, mounted without its
+/// directory, or in rollback-journal mode and in use. Other common errors are [`StoreError::NoFile`],
+/// [`StoreError::NotADatabase`], [`StoreError::ReadOnly`] and [`StoreError::Denied`].
 pub fn open(path: &Path, access: Access, settings: &Settings) -> Result<Opened> {
     let existed = Identity::of(path);
     let conn = open_as_it_is(path, access, settings)?;
     let mut notes = Vec::from_iter(caution(path));
     if access != Access::Read && to_wal(&conn, path).map_err(|e| e.of_file(path))? && existed.is_some() {
         notes.push(format!(
-            "{} was in rollback-journal mode and is now in WAL mode; transactions over ATTACHed databases are atomic in each \
-             file alone from now on",
+            "{} was in rollback-journal mode and is now in WAL mode; transactions over ATTACHed databases are now \
+             atomic only within each file",
             path.display()
         ));
     }
     Ok(Opened { conn, notes })
 }
 
-/// What a person should know before [`open`] turns a file to WAL mode; `None` where it has nothing to turn.
+/// Returns a notice for the user if [`open`] would convert the file to WAL mode.
 ///
 /// # Errors
-/// The same as those of [`open`].
+/// See [`open`].
 pub fn switch_ahead(path: &Path) -> Result<Option<String>> {
     if Identity::of(path).is_none() {
         return Ok(None);
     }
     let conn = open_as_it_is(path, Access::Read, &Settings::default())?;
-    let ahead = || format!("{} goes to WAL mode, which outboxd needs. {WAL_CAVEATS}", path.display());
-    Ok((!is_wal(&conn)?).then(ahead))
+    let notice = || format!("{} will be converted to WAL mode, which outboxd requires. {WAL_CAVEATS}", path.display());
+    Ok((!is_wal(&conn)?).then(notice))
 }
 
-/// Like [`open`], in the journal mode that the file has.
+/// Like [`open`], but leaves the journal mode unchanged.
 pub fn open_as_it_is(path: &Path, access: Access, settings: &Settings) -> Result<Connection> {
     let existed = Identity::of(path);
     match existed {
         Some(_) => suitable(path)?,
         None if access != Access::Create => return Err(StoreError::unseen(path)),
         None if !folder(path).is_dir() => {
-            let why = "its directory does not exist; make it first".into();
+            let why = "its directory does not exist; create it first".into();
             return Err(match StoreError::unseen(path) {
                 StoreError::NoFile { path } => StoreError::Unsuitable { path, why },
-                closed => closed,
+                inaccessible => inaccessible,
             });
         }
         None => {
-            // where it cannot be made SQLite says why
+            // If this fails, opening the connection reports the cause.
             let _ = access::make_new(path);
         }
     }
@@ -173,7 +179,7 @@ pub(crate) fn connect(path: &Path, access: Access, settings: &Settings) -> Resul
         configure(&conn, access, &settings).map(|()| conn)
     };
     match connect(access) {
-        // a program died in the middle of a transaction; a connection that may write takes it back, as any other would
+        // Another process crashed during a transaction. Recovery needs a writable connection.
         Err(StoreError::ReadOnly(fault)) if access == Access::Read && needs_recovery(&fault) => {
             connect(Access::Write).and_then(|_| connect(access))
         }
@@ -182,22 +188,22 @@ pub(crate) fn connect(path: &Path, access: Access, settings: &Settings) -> Resul
     .map_err(|e| e.of_file(path))
 }
 
-/// Takes the write lock.
+/// Begins an IMMEDIATE transaction, which takes the write lock.
 ///
 /// # Errors
-/// [`StoreError::Busy`], and why this user may not write.
+/// Returns [`StoreError::Busy`] on timeout, or a permission error.
 pub fn begin<'a>(conn: &'a mut Connection, path: &Path) -> Result<Transaction<'a>> {
-    let begun = conn.transaction_with_behavior(TransactionBehavior::Immediate).step("take the write lock");
-    begun.map_err(|e| e.of_file(path))
+    let result = conn.transaction_with_behavior(TransactionBehavior::Immediate).step("acquire the write lock");
+    result.map_err(|e| e.of_file(path))
 }
 
-/// `SQLITE_READONLY_RECOVERY` or `SQLITE_READONLY_ROLLBACK`.
+/// Returns whether the error is `SQLITE_READONLY_RECOVERY` or `SQLITE_READONLY_ROLLBACK`.
 fn needs_recovery(fault: &Fault) -> bool {
     use rusqlite::ffi::{SQLITE_READONLY_RECOVERY, SQLITE_READONLY_ROLLBACK};
     matches!(fault.cause.sqlite_extended_error_code(), Some(SQLITE_READONLY_RECOVERY | SQLITE_READONLY_ROLLBACK))
 }
 
-/// The `file:` URI of a path. Its mode overrules the flags of an open, which by default would make a missing file.
+/// Returns the `file:` URI for a path. Its `mode` overrides the default open flags, which would create a missing file.
 pub fn uri(path: &Path, access: Access) -> String {
     let mut uri = String::from(if path.is_absolute() { "file://" } else { "file:" });
     for byte in path.as_os_str().as_bytes() {
@@ -214,13 +220,13 @@ pub fn uri(path: &Path, access: Access) -> String {
     uri
 }
 
-/// Settings that every connection of ours has; also for connections that a pool has opened.
+/// Applies the settings that all our connections share, including those opened by a pool.
 pub fn configure(conn: &Connection, access: Access, settings: &Settings) -> Result<()> {
-    const STEP: &str = "set the connection up";
+    const STEP: &str = "configure the connection";
     set_patience(settings.busy_timeout);
     conn.busy_handler(Some(wait_for_lock)).step(STEP)?;
     conn.set_prepared_statement_cache_capacity(128);
-    // without it SQLite compiles a statement with `LIMIT ?` again each time that it runs
+    // Without the query planner stability guarantee, SQLite recompiles a statement with `LIMIT ?` on every execution.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).step(STEP)?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, !settings.autocheckpoint).step(STEP)?;
     crate::sqlite::math::register(conn).step(STEP)?;
@@ -233,23 +239,23 @@ pub fn configure(conn: &Connection, access: Access, settings: &Settings) -> Resu
     set_synchronous(conn, Synchronous::Full)?;
     crate::outbox::rows::register(conn)?;
     crate::sqlite::span::register(conn)?;
-    // the first read of the file: here a file that is no database is told apart
+    // This read detects a file that is not a database.
     conn.query_row("PRAGMA schema_version", [], |_| Ok(())).step("read the database")
 }
 
-/// For a connection that reads beside a busy writer. Each commit empties its cache, so a large one would only take new memory for
-/// each page of a backlog.
+/// Shrinks the page cache of a connection that reads alongside a busy writer. Every commit invalidates the cache, so a
+/// large one would only allocate new memory for each page of a backlog.
 pub fn cache_little(conn: &Connection) -> Result<()> {
-    conn.execute_batch("PRAGMA cache_size = 64").step("set the connection up")
+    conn.execute_batch("PRAGMA cache_size = 64").step("configure the connection")
 }
 
-/// Sets the durability of the commits that follow. Not inside a transaction: SQLite ignores it there.
+/// Sets the durability of subsequent commits. Must be called outside a transaction, or it has no effect.
 pub fn set_synchronous(conn: &Connection, level: Synchronous) -> Result<()> {
     let sql = match level {
         Synchronous::Full => "PRAGMA synchronous = FULL",
         Synchronous::Normal => "PRAGMA synchronous = NORMAL",
     };
-    conn.execute_batch(sql).step("set the durability of commits")
+    conn.execute_batch(sql).step("set PRAGMA synchronous")
 }
 
 fn is_wal(conn: &Connection) -> Result<bool> {
@@ -257,7 +263,7 @@ fn is_wal(conn: &Connection) -> Result<bool> {
     Ok(mode.eq_ignore_ascii_case("wal"))
 }
 
-/// Makes sure that the file is in WAL mode; true where it had to be converted.
+/// Converts the database to WAL mode if necessary. Returns whether it was converted.
 fn to_wal(conn: &Connection, path: &Path) -> Result<bool> {
     if is_wal(conn)? {
         return Ok(false);
@@ -265,19 +271,21 @@ fn to_wal(conn: &Connection, path: &Path) -> Result<bool> {
     let unsuitable = |why: &str| StoreError::Unsuitable { path: path.into(), why: why.into() };
     match conn
         .query_row("PRAGMA journal_mode = WAL", [], |r| r.get::<_, String>(0))
-        .step("convert the file to WAL mode")
+        .step("convert the database to WAL mode")
     {
-        Ok(now) if now.eq_ignore_ascii_case("wal") => Ok(true),
-        Ok(_) => Err(unsuitable("its file system has no shared memory, which WAL mode needs; move it to a local disk")),
+        Ok(mode) if mode.eq_ignore_ascii_case("wal") => Ok(true),
+        Ok(_) => Err(unsuitable(
+            "its file system does not support the shared memory that WAL mode requires; move it to a local disk",
+        )),
         Err(StoreError::Busy(_)) => Err(unsuitable(
-            "it is in rollback-journal mode and in use, so it cannot be converted now; stop the programs that hold it \
-             open for a moment, or run `PRAGMA journal_mode=WAL` in one of them",
+            "it is in rollback-journal mode and in use, so it cannot be converted to WAL mode; briefly stop the \
+             programs that have it open, or run `PRAGMA journal_mode=WAL` in one of them",
         )),
         Err(other) => Err(other),
     }
 }
 
-/// Refuses a file whose locks or whose write-ahead log would not be shared by all who write it.
+/// Rejects a file whose locks or WAL would not be shared by all its writers.
 fn suitable(path: &Path) -> Result<()> {
     let unsuitable = |why: String| Err(StoreError::Unsuitable { path: path.into(), why });
     let Ok(meta) = std::fs::metadata(path) else {
@@ -288,59 +296,60 @@ fn suitable(path: &Path) -> Result<()> {
     }
     if meta.nlink() > 1 {
         return unsuitable(format!(
-            "it has {} hard links, and a program that opens it under another name would use another write-ahead log; \
-             keep one name (a symbolic link is fine)",
+            "it has {} hard links, and a program that opens it under another name would use a different WAL; remove \
+             the extra links (a symbolic link is fine)",
             meta.nlink()
         ));
     }
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     if std::fs::canonicalize(path).is_ok_and(|path| is_mount_point(&mounts, &path)) {
         return unsuitable(
-            "it is mounted alone, without its folder, so programs on the other side of the mount use another write-ahead \
-             log; mount the folder (`-v /srv/data:/data`, not `-v /srv/data/app.db:/data/app.db`)"
+            "it is mounted without its directory, so programs on the other side of the mount use a different WAL; \
+             mount the directory (`-v /srv/data:/data`, not `-v /srv/data/app.db:/data/app.db`)"
                 .into(),
         );
     }
     if let Some(kind) = file_system(path).and_then(network_file_system) {
         return unsuitable(format!(
-            "it is on a network file system ({kind}), where locks and shared memory do not hold; move it to a local disk"
+            "it is on a network file system ({kind}), where locks and shared memory are unreliable; move it to a \
+             local disk"
         ));
     }
     Ok(())
 }
 
-/// Whether something is mounted at this very path, by the text of proc_pid_mountinfo(5): the fifth field of a line, in
-/// which blanks and backslashes are octal.
+/// Returns whether `path` is a mount point. `mounts` is in the format of proc_pid_mountinfo(5): the mount point is the
+/// fifth field, with white space and backslashes escaped in octal.
 fn is_mount_point(mounts: &str, path: &Path) -> bool {
-    let mut written = Vec::new();
+    let mut escaped = Vec::new();
     for byte in path.as_os_str().as_bytes() {
         match byte {
-            b' ' | b'\t' | b'\n' | b'\\' => written.extend(format!("\\{byte:03o}").bytes()),
-            _ => written.push(*byte),
+            b' ' | b'\t' | b'\n' | b'\\' => escaped.extend(format!("\\{byte:03o}").bytes()),
+            _ => escaped.push(*byte),
         }
     }
-    mounts.lines().any(|line| line.split(' ').nth(4).is_some_and(|at| at.as_bytes() == written))
+    mounts.lines().any(|line| line.split(' ').nth(4).is_some_and(|at| at.as_bytes() == escaped))
 }
 
-/// The magic number of the file system below a path.
+/// Returns the statfs(2) magic number of the file system that contains `path`.
 fn file_system(path: &Path) -> Option<u64> {
     rustix::fs::statfs(path).ok().map(|s| s.f_type as u64 & 0xffff_ffff)
 }
 
-/// What a person should know of the place of a database that works as long as only this machine uses it.
+/// Returns a warning if the database is on a file system that is only safe while no other machine uses it.
 pub fn caution(path: &Path) -> Option<String> {
-    // virtiofs has the number of FUSE too
+    // virtiofs shares its magic number with FUSE.
     let shared = file_system(path) == Some(0x6573_5546);
     shared.then(|| {
         format!(
-            "{} is on FUSE or virtiofs, where locks and shared memory hold within this machine only; nothing on the host \
-             or on another machine may use the file meanwhile, and a local disk is safer",
+            "{} is on FUSE or virtiofs, where locks and shared memory work only within this machine; do not use the \
+             file from the host or another machine at the same time, and prefer a local disk",
             path.display()
         )
     })
 }
 
-/// By the magic numbers of statfs(2).
+/// Returns the name of the network file system with this statfs(2) magic number.
 fn network_file_system(magic: u64) -> Option<&'static str> {
     Some(match magic {
         0x6969 => "NFS",
@@ -352,43 +361,48 @@ fn network_file_system(magic: u64) -> Option<&'static str> {
         0x564c => "NCP",
         0x0116_1970 => "GFS2",
         0x7461_636f => "OCFS2",
-        0x0102_1997 => "9p, a folder of the host",
+        0x0102_1997 => "9p, a directory shared by the host",
         _ => return None,
     })
 }
 
 thread_local! {
-    /// How long this thread waits for a foreign lock, and since when it does.
-    static PATIENCE: Cell<Duration> = const { Cell::new(Duration::from_secs(5)) };
+    /// How long this thread waits for another connection's lock.
+    static BUSY_TIMEOUT: Cell<Duration> = const { Cell::new(Duration::from_secs(5)) };
     static WAITING_SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
-    /// Time does not count while this says so.
-    static EXCUSE: RefCell<Option<Excuse>> = const { RefCell::new(None) };
+    /// While this returns true, waiting does not count towards the timeout.
+    static EXEMPTION: RefCell<Option<Excuse>> = const { RefCell::new(None) };
 }
 
-/// Why a wait costs nobody anything now.
+/// Returns true while waiting for a lock blocks no other process, and so does not count towards the busy timeout.
 pub type Excuse = Box<dyn Fn() -> bool>;
 
-/// How long statements that run on this thread wait for a lock from now on. The handler of SQLite is a plain function,
-/// so its limit lives with the thread: whoever runs a closure on a worker thread sets it there first.
+/// Sets the busy timeout for statements that run on this thread.
+///
+/// The busy handler is a plain function, so the timeout is thread-local. Code that runs on a worker thread must set it
+/// there first.
 pub fn set_patience(limit: Duration) {
-    PATIENCE.set(limit);
-    EXCUSE.take();
+    BUSY_TIMEOUT.set(limit);
+    EXEMPTION.take();
 }
 
-/// The same, not counting the time during which `excuse` holds. Until the next [`set_patience`] on this thread.
-pub fn set_patience_but(limit: Duration, excuse: Excuse) {
-    PATIENCE.set(limit);
-    EXCUSE.set(Some(excuse));
+/// Like [`set_busy_timeout`], but restarts the timeout whenever `exemption` returns true. Applies until the next call
+/// to [`set_busy_timeout`] on this thread.
+pub fn set_patience_but(limit: Duration, exemption: Excuse) {
+    BUSY_TIMEOUT.set(limit);
+    EXEMPTION.set(Some(exemption));
 }
 
-/// SQLite's default handler backs off to 100 ms and starves beside a busy writer (1 turn in 4.8 s where this one had
-/// 296); after a while the sleep grows a little, so that a lock held for minutes costs no CPU.
+/// Polls for the lock at short intervals.
+///
+/// SQLite's default handler backs off to 100 ms and starves next to a busy writer: it got the lock once in 4.8 s,
+/// against 296 times for this one. The interval still grows a little, so that a lock held for minutes costs little CPU.
 fn wait_for_lock(calls: i32) -> bool {
-    if calls == 0 || EXCUSE.with_borrow(|excuse| excuse.as_ref().is_some_and(|holds| holds())) {
+    if calls == 0 || EXEMPTION.with_borrow(|exemption| exemption.as_ref().is_some_and(|applies| applies())) {
         WAITING_SINCE.set(Some(Instant::now()));
     }
     let waited = WAITING_SINCE.get().map_or(Duration::ZERO, |since| since.elapsed());
-    if waited >= PATIENCE.get() {
+    if waited >= BUSY_TIMEOUT.get() {
         return false;
     }
     std::thread::sleep(Duration::from_micros(match calls {
@@ -399,22 +413,22 @@ fn wait_for_lock(calls: i32) -> bool {
     true
 }
 
-/// Does `work`, and ends it once it has taken longer than `limit`; `None` then.
+/// Runs `work`, interrupting its statements after `limit`. Returns `None` if it was interrupted.
 pub(crate) fn within<T>(
     conn: &Connection,
     limit: Option<Duration>,
     work: impl FnOnce() -> Result<T>,
 ) -> Result<Option<T>> {
-    // of SQLite's machine, between two looks at the clock: a fraction of a millisecond
-    const STEPS: i32 = 10_000;
-    const STEP: &str = "bound the time of a search";
+    // The number of VM instructions between clock checks, which take a fraction of a millisecond.
+    const INSTRUCTIONS: i32 = 10_000;
+    const STEP: &str = "set a time limit for a query";
     let Some(limit) = limit else { return work().map(Some) };
-    let begun = Instant::now();
-    conn.progress_handler(STEPS, Some(move || begun.elapsed() > limit)).step(STEP)?;
-    let done = work();
+    let started = Instant::now();
+    conn.progress_handler(INSTRUCTIONS, Some(move || started.elapsed() > limit)).step(STEP)?;
+    let result = work();
     conn.progress_handler(0, None::<fn() -> bool>).step(STEP)?;
-    let code = done.as_ref().err().and_then(StoreError::fault).and_then(|fault| fault.cause.sqlite_error_code());
-    if code == Some(ErrorCode::OperationInterrupted) { Ok(None) } else { done.map(Some) }
+    let code = result.as_ref().err().and_then(StoreError::fault).and_then(|fault| fault.cause.sqlite_error_code());
+    if code == Some(ErrorCode::OperationInterrupted) { Ok(None) } else { result.map(Some) }
 }
 
 #[cfg(test)]
@@ -432,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_with_a_limit_is_compiled_once() {
+    fn statement_with_limit_is_compiled_once() {
         let dir = dir();
         let conn = try_open(&dir.path().join("a.db"), Access::Create).unwrap().conn;
         let mut statement = conn.prepare("SELECT name FROM sqlite_schema LIMIT ?1").unwrap();
@@ -443,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_file_is_not_created() {
+    fn missing_file_is_not_created() {
         let dir = dir();
         let path = dir.path().join("no.db");
         for access in [Access::Read, Access::Write] {
@@ -453,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_directory_is_told_and_not_made() {
+    fn missing_directory_is_reported_and_not_created() {
         let dir = dir();
         let path = dir.path().join("no/such/a.db");
         let error = try_open(&path, Access::Create).unwrap_err();
@@ -462,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_with_odd_characters_is_opened_as_it_stands() {
+    fn special_characters_in_path_are_escaped() {
         let dir = dir();
         let path = dir.path().join("a b?mode=memory#100%é.db");
         try_open(&path, Access::Create).unwrap().conn.execute_batch("CREATE TABLE t (a)").unwrap();
@@ -472,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_database_is_told() {
+    fn non_database_file_is_rejected() {
         let dir = dir();
         let path = dir.path().join("text.db");
         std::fs::write(
@@ -487,12 +501,12 @@ mod tests {
     }
 
     #[test]
-    fn a_rollback_journal_is_converted_and_said() {
+    fn rollback_journal_is_converted_with_a_notice() {
         let dir = dir();
         let path = dir.path().join("old.db");
         Connection::open(&path).unwrap().execute_batch("CREATE TABLE t (a)").unwrap();
-        let ahead = switch_ahead(&path).unwrap();
-        assert!(ahead.is_some_and(|text| text.contains("goes to WAL mode") && text.contains("ATTACH")));
+        let notice = switch_ahead(&path).unwrap();
+        assert!(notice.is_some_and(|text| text.contains("will be converted to WAL mode") && text.contains("ATTACH")));
         let opened = try_open(&path, Access::Write).unwrap();
         assert_eq!(opened.notes.len(), 1, "{:?}", opened.notes);
         assert_eq!(switch_ahead(&path).unwrap(), None);
@@ -503,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollback_journal_in_use_is_refused_with_what_to_do() {
+    fn rollback_journal_in_use_is_rejected() {
         let dir = dir();
         let path = dir.path().join("old.db");
         let other = Connection::open(&path).unwrap();
@@ -513,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn hard_links_and_directories_are_refused() {
+    fn hard_links_and_directories_are_rejected() {
         let dir = dir();
         let path = dir.path().join("a.db");
         drop(try_open(&path, Access::Create).unwrap());
@@ -524,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_of_the_file_alone_is_told_from_one_of_its_folder() {
+    fn file_mount_is_distinguished_from_directory_mount() {
         let mounts = "36 35 98:0 / / rw,noatime master:1 - ext4 /dev/root rw\n\
                       37 36 98:0 /srv/data /data rw - ext4 /dev/root rw\n\
                       38 36 98:0 /srv/my\\040app.db /my\\040data/app.db rw - ext4 /dev/root rw\n";
@@ -535,20 +549,20 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_waited_for_as_long_as_asked_and_no_longer() {
+    fn busy_handler_honors_the_timeout() {
         let dir = dir();
         let path = dir.path().join("a.db");
         let one = try_open(&path, Access::Create).unwrap().conn;
         one.execute_batch("BEGIN IMMEDIATE").unwrap();
         let two = try_open(&path, Access::Write).unwrap().conn;
-        let began = Instant::now();
+        let started = Instant::now();
         let error = two.execute_batch("BEGIN IMMEDIATE").step("begin").unwrap_err();
         assert!(matches!(error, StoreError::Busy(_)), "{error:?}");
-        assert!((50..3_000).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+        assert!((50..3_000).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
     }
 
     #[test]
-    fn a_reader_cannot_write() {
+    fn read_only_connection_cannot_write() {
         let dir = dir();
         let path = dir.path().join("a.db");
         let _writer = try_open(&path, Access::Create).unwrap();

@@ -1,4 +1,4 @@
-//! Work on the file without a daemon: one connection, one transaction, gone afterwards. For the command line.
+//! Database access for subcommands that run without a daemon. Each call uses a short-lived connection.
 
 use std::path::Path;
 
@@ -8,33 +8,33 @@ use crate::schema::upgrade;
 use crate::sqlite::connection::{self, Access, Settings};
 use crate::sqlite::error::{Result, Step};
 
-/// Opens a file that has our tables, to read it.
+/// Opens an initialized database read-only.
 ///
 /// # Errors
-/// Those of [`connection::open`] and [`upgrade::prepare_to_read`].
+/// See [`connection::open`] and [`upgrade::prepare_to_read`].
 pub fn open(path: &Path) -> Result<Connection> {
     let conn = connection::open(path, Access::Read, &Settings::default())?.conn;
     upgrade::prepare_to_read(&conn, path)?;
     Ok(conn)
 }
 
-/// Reads from a file that has our tables.
+/// Runs `job` on a read-only connection to an initialized database.
 ///
 /// # Errors
-/// Those of [`open`] and the job.
+/// Returns the errors of [`open`] and of `job`.
 pub fn read<T>(path: &Path, job: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
     job(&open(path)?)
 }
 
-/// Changes a file that has our tables in one transaction, on disk when this returns. An error of the job undoes all.
+/// Runs `job` in one durable transaction on an initialized database. Rolls back if `job` fails.
 ///
 /// # Errors
-/// Those of [`connection::open`], [`upgrade::prepare_to_write`], the job and the commit.
+/// Returns the errors of [`connection::open`], [`upgrade::prepare_to_write`], `job` and the commit.
 pub fn change<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
     let mut conn = connection::open(path, Access::Write, &Settings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     let tx = connection::begin(&mut conn, path)?;
-    let answer = job(&tx)?;
-    tx.commit().step("commit the change")?;
-    Ok(answer)
+    let output = job(&tx)?;
+    tx.commit().step("commit the transaction")?;
+    Ok(output)
 }

@@ -1,7 +1,8 @@
-//! Errors of the store: the step and the cause apart, classified so that the caller can decide.
+//! Database errors, classified so that callers can decide how to react.
 //!
-//! `Display` says what happened, to which file, and what to do; the cause is in `source()` and is not repeated.
-//! An error is cheap to clone, because one failed commit is the answer to every job of its group.
+//! `Display` says what happened, to which file, and what to do. The underlying cause is available from `source()` and
+//! is not repeated. Errors are cheap to clone, because a failed group commit returns the same error to each of its
+//! jobs.
 
 use std::any::Any;
 use std::path::{Path, PathBuf};
@@ -9,92 +10,92 @@ use std::sync::Arc;
 
 use rusqlite::ErrorCode;
 
-/// What SQLite said (this is its text), and at which step.
+/// A SQLite error and the operation that caused it. Displays as SQLite's message.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{cause}")]
 pub struct Fault {
-    /// What was being done, as a phrase: `lease a batch`.
+    /// The operation, as a verb phrase such as `lease a batch`.
     pub step: &'static str,
     pub cause: Arc<rusqlite::Error>,
 }
 
-/// Everything that a function of the store can answer besides its value.
+/// An error from a database operation.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process holds the lock for longer than `busy_timeout`. Nothing was written; try again.
-    #[error("cannot {}: another process holds the lock of the database", .0.step)]
+    /// Another process held the lock for longer than `busy_timeout`. Nothing was written, and the caller may retry.
+    #[error("cannot {}: the database is locked by another process", .0.step)]
     Busy(#[source] Fault),
     /// The disk or the quota is full. SQLite rolled the transaction back.
-    #[error("cannot {}: the disk is full; free some space, nothing else is needed", .0.step)]
+    #[error("cannot {}: the disk is full; free some space, no repair is needed", .0.step)]
     Full(#[source] Fault),
-    /// The file is damaged. Stop writing.
-    #[error("cannot {}: the database is damaged; stop its writers and run `outboxd db check`", .0.step)]
+    /// The database is corrupt and must not be written.
+    #[error("cannot {}: the database is corrupt; stop all writers and run `outboxd db check`", .0.step)]
     Corrupt(#[source] Fault),
     /// The file, its directory or its file system cannot be written by this user.
-    #[error("cannot {}: the database cannot be written by this user; check owner and mode of the file, of its -wal and -shm, and of the directory", .0.step)]
+    #[error("cannot {}: the database is not writable by this user; check the owner and mode of the file, its -wal and -shm files, and its directory", .0.step)]
     ReadOnly(#[source] Fault),
     /// The file or its directory cannot be opened by this user.
-    #[error("cannot {}: the database cannot be opened by this user; check owner and mode of the file and of its directory", .0.step)]
+    #[error("cannot {}: the database cannot be opened by this user; check the owner and mode of the file and its directory", .0.step)]
     Denied(#[source] Fault),
     /// The operating system failed to read or write.
     #[error("cannot {}: reading or writing the file failed", .0.step)]
     Io(#[source] Fault),
-    /// A constraint or a guard of the schema refused the row.
-    #[error("cannot {}: the database refuses it", .0.step)]
+    /// A constraint or a validation trigger rejected the row.
+    #[error("cannot {}: rejected by a constraint or trigger", .0.step)]
     Constraint(#[source] Fault),
-    /// Anything else that SQLite said.
+    /// Any other SQLite error.
     #[error("cannot {}", .0.step)]
     Sqlite(#[source] Fault),
 
-    #[error("there is no database at {}; `outboxd db init` makes one", path.display())]
+    #[error("there is no database at {}; create one with `outboxd db init`", path.display())]
     NoFile { path: PathBuf },
     #[error("{} is not a SQLite database", path.display())]
     NotADatabase { path: PathBuf },
-    /// Another file stands at the path, or the write-ahead log under it was changed or removed.
+    /// The path names a different file, or the WAL was replaced or removed.
     #[error("{} was replaced or removed while it was in use; nothing more is written to the old file", path.display())]
     Replaced { path: PathBuf },
-    /// The disk did not take what is committed already: whether it ever will be there nobody can tell any more.
-    #[error("the write-ahead log of {} cannot be synced to its disk ({why}); look at the disk", path.display())]
+    /// Syncing committed transactions failed, so their durability is unknown.
+    #[error("cannot sync the WAL of {} to disk ({why}); check the disk", path.display())]
     Unsynced { path: PathBuf, why: String },
-    /// This user may not write the database, its folder or one of its sidecars; the text names it and what fixes it.
+    /// This user cannot write the database, its directory or a sidecar file. The message names the file and the fix.
     #[error("{why}")]
     NoAccess { why: String },
-    /// The file is of a kind that cannot be used safely.
+    /// The file cannot be used safely.
     #[error("{} cannot be used: {why}", path.display())]
     Unsuitable { path: PathBuf, why: String },
-    #[error("{} has no tables of outboxd; `outboxd db init` makes them", path.display())]
+    #[error("{} has no outboxd tables; create them with `outboxd db init`", path.display())]
     NoTables { path: PathBuf },
-    #[error("{} has the classic outbox tables; `outboxd db migrate` takes them over, rows kept", path.display())]
+    #[error("{} has classic outbox tables; convert them with `outboxd db migrate`, which keeps all rows", path.display())]
     Classic { path: PathBuf },
-    /// A table with a name of ours that is neither ours nor the classic one.
-    #[error("{} has a table {table} of another kind: {why}", path.display())]
+    /// A table has one of our names, but neither our layout nor the classic one.
+    #[error("{} has an incompatible table {table}: {why}", path.display())]
     Foreign { path: PathBuf, table: String, why: String },
-    #[error("{} has schema version {found}, older than {known} of this program; `outboxd db migrate` brings it up", path.display())]
+    #[error("{} has schema version {found}, older than this outboxd's version {known}; upgrade it with `outboxd db migrate`", path.display())]
     Older { path: PathBuf, found: i64, known: i64 },
-    #[error("{} has schema version {found}, newer than {known} of this program; {}", path.display(), downgrade(path, *known))]
+    #[error("{} has schema version {found}, newer than this outboxd's version {known}; {}", path.display(), downgrade(path, *known))]
     Newer { path: PathBuf, found: i64, known: i64 },
-    /// `outboxd maintenance` has the database. `pid` is its process, if known.
-    #[error("the database is closed for `outboxd maintenance`{}; try again when that has ended", process(*pid))]
+    /// `outboxd maintenance` has locked the database. `pid` is its process, if known.
+    #[error("the database is closed for `outboxd maintenance`{}; try again when it has finished", process(*pid))]
     Maintenance { pid: Option<i32> },
 
-    /// The request is refused for a reason of its own; nothing was written.
+    /// The request was rejected. Nothing was written.
     #[error("{0}")]
     Refused(String),
-    /// What was asked for is not there.
+    /// The requested item does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// Somebody else changed it first; nothing was written.
+    /// A concurrent change came first. Nothing was written.
     #[error("{0}")]
     Conflict(String),
-    /// A job panicked or its connection could not be had: a bug, or a runtime that is shutting down.
+    /// A job panicked or got no connection, because of a bug or because the runtime is shutting down.
     #[error("the database worker stopped: {0}")]
     Crashed(String),
 }
 
-/// `Result` of the store.
+/// The result of a database operation.
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
-/// Returns where an upgrade from schema `version` saves its copy of the database.
+/// Returns the path of the backup that an upgrade from schema `version` saves.
 pub(crate) fn upgrade_copy(database: &Path, version: i64) -> PathBuf {
     super::connection::sidecar(database, &format!(".schema-{version}.bak"))
 }
@@ -103,24 +104,25 @@ fn process(pid: Option<i32>) -> String {
     pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
 }
 
-/// The advice for a database that a later release has upgraded. It names a copy only if there is one.
+/// Returns advice for a database that a later release has upgraded. Mentions the backup only if it exists.
 fn downgrade(database: &Path, version: i64) -> String {
     let copy = upgrade_copy(database, version);
     if !copy.exists() {
         return "install the outboxd that wrote it, or a later one".into();
     }
     format!(
-        "install the newer outboxd again, or restore the copy from before the upgrade: `outboxd db restore {}`",
+        "reinstall the newer outboxd, or restore the backup from before the upgrade: `outboxd db restore {}`",
         copy.display()
     )
 }
 
 impl StoreError {
-    /// Classifies an error of SQLite that happened at `step` (a phrase that continues "cannot ...").
+    /// Classifies a SQLite error. `step` is a verb phrase that completes "cannot ...".
     pub fn at(step: &'static str, cause: rusqlite::Error) -> Self {
         use ErrorCode as Code;
         let class: fn(Fault) -> Self = match cause.sqlite_error_code() {
-            // a search index of the application does not fit its table: the file is sound
+            // A virtual table of the application, such as a full-text index, is inconsistent. The file itself is
+            // intact.
             Some(_) if cause.sqlite_extended_error_code() == Some(rusqlite::ffi::SQLITE_CORRUPT_VTAB) => Self::Sqlite,
             Some(Code::DatabaseBusy | Code::DatabaseLocked | Code::FileLockingProtocolFailed) => Self::Busy,
             Some(Code::DiskFull) => Self::Full,
@@ -129,18 +131,18 @@ impl StoreError {
             Some(Code::CannotOpen | Code::PermissionDenied | Code::AuthorizationForStatementDenied) => Self::Denied,
             Some(Code::SystemIoFailure) => Self::Io,
             Some(Code::ConstraintViolation) => Self::Constraint,
-            // the enum of rusqlite is not exhaustive; what is new there is an error without a class here
+            // rusqlite's enum is non-exhaustive.
             Some(_) | None => Self::Sqlite,
         };
         class(Fault { step, cause: Arc::new(cause) })
     }
 
-    /// A job has panicked.
+    /// Converts the payload of a job's panic.
     pub fn panicked(panic: &(dyn Any + Send)) -> Self {
-        Self::Crashed(panic_text(panic).unwrap_or("a panic without a text").to_owned())
+        Self::Crashed(panic_text(panic).unwrap_or("panic without a message").to_owned())
     }
 
-    /// Nothing is seen at a path: it is missing, or this user may not look.
+    /// Returns the error for a path that cannot be found: the file is missing, or this user has no access to it.
     pub fn unseen(path: &Path) -> Self {
         let is_missing = matches!(std::fs::metadata(path), Err(e) if e.kind() == std::io::ErrorKind::NotFound);
         match crate::sqlite::access::hindrance(path).filter(|_| !is_missing) {
@@ -149,21 +151,21 @@ impl StoreError {
         }
     }
 
-    /// The same error with the file named, where the cause is the file as a whole.
+    /// Refines an error that concerns the whole file, using its path.
     pub fn of_file(self, path: &Path) -> Self {
         match &self {
             Self::Corrupt(fault) if fault.cause.sqlite_error_code() == Some(ErrorCode::NotADatabase) => {
                 Self::NotADatabase { path: path.into() }
             }
             Self::Denied(_) | Self::ReadOnly(_) => match crate::sqlite::access::hindrance(path) {
-                // also where the file is missing: then this is why it cannot be made
+                // If the file is missing, this explains why it cannot be created.
                 Some(why) => Self::NoAccess { why },
                 None if matches!(std::fs::metadata(path), Err(e) if e.kind() == std::io::ErrorKind::NotFound) => {
                     Self::NoFile { path: path.into() }
                 }
                 None => self,
             },
-            // there is no room for the shared memory of the log
+            // There is no space for the -shm file.
             Self::Io(fault)
                 if fault.cause.sqlite_extended_error_code() == Some(rusqlite::ffi::SQLITE_IOERR_SHMSIZE) =>
             {
@@ -173,19 +175,19 @@ impl StoreError {
         }
     }
 
-    /// The file itself cannot be trusted any more: stop publishing, reopen or exit.
+    /// Returns whether the file can no longer be trusted. The caller must stop publishing, then reopen it or exit.
     pub fn is_fatal(&self) -> bool {
         let is_gone = matches!(self, Self::Replaced { .. } | Self::NoFile { .. } | Self::Unsynced { .. });
         is_gone || self.is_damage()
     }
 
-    /// The content of the file is damaged: no later try reads or writes it rightly.
+    /// Returns whether the file is corrupt, so that retrying cannot help.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Corrupt(_) | Self::NotADatabase { .. })
     }
 
-    /// The file cannot be written now, whatever is written: a full disk, a lost right, a failing disk. Whoever waits
-    /// loses nothing.
+    /// Returns whether all writes fail for now, for example because of a full disk, missing permissions or an I/O
+    /// error. The caller can wait and retry without losing data.
     pub fn is_outage(&self) -> bool {
         matches!(
             self,
@@ -198,8 +200,8 @@ impl StoreError {
         )
     }
 
-    /// The change of a row is refused for the sake of that row, by a trigger or a constraint of the application: another
-    /// row may pass. What does not even compile is refused to all of them.
+    /// Returns whether a trigger or constraint of the application rejected a particular row, so that other rows may
+    /// still succeed. A statement that fails to compile does not count, because it fails for every row.
     pub fn is_refusal(&self) -> bool {
         match self {
             Self::Constraint(_) | Self::Refused(_) => true,
@@ -208,12 +210,12 @@ impl StoreError {
         }
     }
 
-    /// The fault below, where SQLite was the one to refuse.
+    /// Returns the underlying SQLite error, if any.
     pub fn fault(&self) -> Option<&Fault> {
         std::error::Error::source(self)?.downcast_ref()
     }
 
-    /// The text of a guard of ours (`RAISE(ABORT, '...')`) or of a constraint, for a person.
+    /// Returns the message of the violated constraint or validation trigger (`RAISE(ABORT, '...')`).
     pub fn refusal(&self) -> Option<String> {
         match self {
             Self::Constraint(fault) => Some(fault.to_string()),
@@ -222,16 +224,16 @@ impl StoreError {
     }
 }
 
-/// An error without a step of its own: the caller gives one with [`Step::step`] where it helps.
+/// Uses a generic description of the operation. Prefer [`Step::step`].
 impl From<rusqlite::Error> for StoreError {
     fn from(cause: rusqlite::Error) -> Self {
-        Self::at("use the database", cause)
+        Self::at("access the database", cause)
     }
 }
 
-/// Names the step that failed.
+/// Adds the failed operation to a rusqlite error.
 pub trait Step<T> {
-    /// `step` continues the sentence "cannot ...".
+    /// Classifies the error. `step` is a verb phrase that completes "cannot ...", and is shown to users.
     fn step(self, step: &'static str) -> Result<T>;
 }
 
@@ -241,13 +243,13 @@ impl<T> Step<T> for rusqlite::Result<T> {
     }
 }
 
-/// What a panic says; `None` where that is no text.
+/// Returns the message of a panic, if its payload is a string.
 pub fn panic_text(panic: &(dyn Any + Send)) -> Option<&str> {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
 }
 
-/// The chain of an error as one line: `a: b: c`.
+/// Formats an error and its sources on one line: `a: b: c`.
 pub fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     let all = std::iter::successors(Some(error), |&error| error.source());
     all.map(ToString::to_string).collect::<Vec<_>>().join(": ")
@@ -259,7 +261,7 @@ mod tests {
     use rusqlite::Connection;
 
     #[test]
-    fn a_constraint_is_told_with_the_text_of_its_guard() {
+    fn constraint_error_includes_the_trigger_message() {
         let conn = Connection::open_in_memory().unwrap();
         conn.execute_batch(
             "CREATE TABLE t (a); CREATE TRIGGER g BEFORE INSERT ON t BEGIN SELECT RAISE(ABORT, 'not this one'); END",
@@ -267,11 +269,11 @@ mod tests {
         .unwrap();
         let error = conn.execute("INSERT INTO t VALUES (1)", []).step("insert").unwrap_err();
         assert_eq!(error.refusal().as_deref(), Some("not this one"));
-        assert_eq!(chain(&error), "cannot insert: the database refuses it: not this one");
+        assert_eq!(chain(&error), "cannot insert: rejected by a constraint or trigger: not this one");
     }
 
     #[test]
-    fn a_locked_database_is_busy_and_transient() {
+    fn locked_database_is_busy_and_not_fatal() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         let (one, two) = (Connection::open(&path).unwrap(), Connection::open(&path).unwrap());

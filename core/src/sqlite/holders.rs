@@ -1,7 +1,8 @@
-//! Whose process stands in the way: the numbers behind "the database is locked" and "the log cannot be reset".
+//! Finds the processes that hold SQLite's locks, for example to explain "database is locked" or a WAL that keeps
+//! growing.
 //!
-//! In WAL mode SQLite's locks are POSIX locks on bytes of the -shm, so the kernel names their owners (`F_GETLK`). Asking
-//! takes no lock.
+//! In WAL mode, SQLite's locks are POSIX locks on bytes of the -shm file, so `F_GETLK` reports their holders without
+//! taking a lock.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -13,16 +14,15 @@ use rustix::process::{Flock, FlockType, fcntl_getlk};
 use crate::sqlite::wal::index::{Header, READ_MARKS};
 use crate::sqlite::writes::yielding::Locks;
 
-/// Bytes of the -shm that are locks: SQLite's WAL format (sqlite.org/walformat.html, section 2.3.1), stable since 3.7.0.
+/// Offsets of the locks in the -shm file (sqlite.org/walformat.html, section 2.3.1), stable since SQLite 3.7.0.
 const WRITER: u64 = 120;
 const CHECKPOINTER: u64 = 121;
-/// Read marks 0 to 4: the states of the database that are being read. Mark 0 is the file without its log, into which
-/// nothing may be written back as long as somebody reads it.
+/// The locks of read marks 0 to 4, each of which pins a snapshot. Readers of mark 0 ignore the WAL and block
+/// checkpoints.
 const FIRST_READER: u64 = 123;
 const READERS: u64 = READ_MARKS as u64;
-/// Bytes of the database itself that a connection in WAL mode keeps locked until it ends (sqlite.org/lockingv3.html; in the
-/// source `SHARED_FIRST` and `SHARED_SIZE`).
-const OPEN: u64 = 0x4000_0002;
+/// The range of the database file that a WAL-mode connection keeps locked until it closes (sqlite.org/lockingv3.html).
+const SHARED_FIRST: u64 = 0x4000_0002;
 const OPENS: u64 = 510;
 
 /// Returns a descriptor that stays open until the file is deleted: closing any descriptor of a file drops all POSIX locks that
@@ -30,9 +30,10 @@ const OPENS: u64 = 510;
 pub(super) fn keep_open(path: &Path) -> Option<Arc<File>> {
     static OPEN: Mutex<Vec<Arc<File>>> = Mutex::new(Vec::new());
     let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
-    open.retain(|file| !file.metadata().is_ok_and(|found| found.nlink() == 0));
-    let wanted = std::fs::metadata(path).map(|wanted| (wanted.dev(), wanted.ino())).ok()?;
-    if let Some(file) = open.iter().find(|file| file.metadata().is_ok_and(|found| (found.dev(), found.ino()) == wanted))
+    open.retain(|file| !file.metadata().is_ok_and(|metadata| metadata.nlink() == 0));
+    let identity = std::fs::metadata(path).map(|identity| (identity.dev(), identity.ino())).ok()?;
+    if let Some(file) =
+        open.iter().find(|file| file.metadata().is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == identity))
     {
         return Some(file.clone());
     }
@@ -41,58 +42,59 @@ pub(super) fn keep_open(path: &Path) -> Option<Arc<File>> {
     Some(file)
 }
 
-/// Whether another process has this WAL-mode database open. Takes no lock and is cheap enough to call before each transaction.
+/// Returns whether another process has this WAL-mode database open. Takes no lock and is cheap enough to call before
+/// each transaction.
 pub fn is_open_elsewhere(database: &Path) -> bool {
-    Holders::of(database).held(FlockType::WriteLock, OPEN, OPENS).is_some()
+    Holders::of(database).held(FlockType::WriteLock, SHARED_FIRST, OPENS).is_some()
 }
 
-/// Looks at the locks of one database.
+/// Queries the locks that other processes hold on one file.
 #[derive(Clone, Debug)]
 pub struct Holders(Option<Arc<File>>);
 
 impl Holders {
-    /// Of the -shm, which exists while a connection is open.
+    /// Inspects `file`, which is usually the -shm. That file exists while any connection is open.
     pub fn of(file: &Path) -> Self {
         Self(keep_open(file))
     }
 
-    /// Who holds the write lock, where it is another process: `process 4711 (sqlite3)`.
+    /// Describes the other process that holds the write lock, such as `process 4711 (sqlite3)`.
     pub fn writer(&self) -> Option<String> {
         self.who(FlockType::ReadLock, WRITER, 1)
     }
 
-    /// Another process that reads an old state, one of them.
+    /// Describes one of the other processes that hold a snapshot.
     pub fn reader(&self) -> Option<String> {
         self.who(FlockType::WriteLock, FIRST_READER, READERS)
     }
 
-    /// Another process that has the database open; for a look at the database itself instead of its -shm.
+    /// Describes another process that has the database open. The inspected file must be the database, not its -shm.
     pub fn user(&self) -> Option<String> {
-        self.who(FlockType::WriteLock, OPEN, OPENS)
+        self.who(FlockType::WriteLock, SHARED_FIRST, OPENS)
     }
 
-    /// Another process holds the write lock.
+    /// Returns whether another process holds the write lock.
     pub fn is_writing(&self) -> bool {
         self.held(FlockType::ReadLock, WRITER, 1).is_some()
     }
 
-    /// Another process holds the write lock or is running a checkpoint.
+    /// Returns whether another process holds the write lock or is running a checkpoint.
     pub fn is_writing_or_checkpointing(&self) -> bool {
         self.held(FlockType::ReadLock, WRITER, CHECKPOINTER - WRITER + 1).is_some()
     }
 
-    /// The header of the WAL index; that of an empty WAL if it cannot be read.
+    /// Returns the header of the WAL index, or that of an empty WAL if it cannot be read.
     pub fn header(&self) -> Header {
         let mut bytes = [0; Header::SIZE];
         let is_read = self.0.as_ref().is_some_and(|file| file.read_exact_at(&mut bytes, 0).is_ok());
         if is_read { Header::parse(&bytes) } else { Header::default() }
     }
 
-    /// Which snapshots other processes are reading, and whether one of them is writing.
+    /// Returns which snapshots other processes are reading, and whether one of them is writing.
     pub fn locks(&self) -> Locks {
         let mut held = [false; READ_MARKS];
         if self.held(FlockType::WriteLock, FIRST_READER, READERS).is_some() {
-            // an exclusive lock on a mark belongs to a checkpoint, not to a reader
+            // An exclusive lock on a mark belongs to a checkpoint, not to a reader.
             let is_shared = |lock: Flock| lock.typ == FlockType::ReadLock;
             held = std::array::from_fn(|mark| {
                 self.held(FlockType::WriteLock, FIRST_READER + mark as u64, 1).is_some_and(is_shared)
@@ -106,19 +108,19 @@ impl Holders {
         locks
     }
 
-    fn held(&self, wanted: FlockType, start: u64, length: u64) -> Option<Flock> {
-        let mut lock = Flock::from(wanted);
+    fn held(&self, kind: FlockType, start: u64, length: u64) -> Option<Flock> {
+        let mut lock = Flock::from(kind);
         (lock.start, lock.length) = (start, length);
         fcntl_getlk(&**self.0.as_ref()?, &lock).ok()?
     }
 
-    fn who(&self, wanted: FlockType, start: u64, length: u64) -> Option<String> {
-        // the kernel has no number for a process outside of our container
-        let Some(pid) = self.held(wanted, start, length)?.pid else {
+    fn who(&self, kind: FlockType, start: u64, length: u64) -> Option<String> {
+        // The kernel reports no PID for a process in another PID namespace.
+        let Some(pid) = self.held(kind, start, length)?.pid else {
             return Some("a process in another container".into());
         };
         let pid = pid.as_raw_nonzero();
-        // the service's sandbox hides the names of other users' processes
+        // The systemd sandbox hides the names of other users' processes.
         Some(match std::fs::read_to_string(format!("/proc/{pid}/comm")) {
             Ok(name) => format!("process {pid} ({})", name.trim()),
             Err(_) => format!("process {pid}"),

@@ -14,7 +14,7 @@ use crate::sqlite::statements::Statements;
 
 const STEP: &str = "check the database";
 
-/// The most problems that are reported.
+/// The maximum number of problems reported.
 const MAX_PROBLEMS: usize = 20;
 
 /// How thorough a check is.
@@ -108,20 +108,20 @@ impl Report {
     fn fill(&mut self, conn: &Connection, depth: Depth) -> Result<()> {
         let whole = attempt(run(conn, depth, None))?;
         let is_clean = whole.as_ref().is_ok_and(Vec::is_empty);
-        let of_virtual_tables = self.check_virtual_tables(conn, (!is_clean).then_some(depth))?;
+        let virtual_table_lines = self.check_virtual_tables(conn, (!is_clean).then_some(depth))?;
         let inexact = tables_with_logarithms(conn)?;
         match whole {
             // Only the check of the whole file finds pages that nothing uses. Its lines about pages start with asterisks.
             Ok(lines) if is_clean || inexact.is_empty() || lines[0].starts_with("***") => {
-                self.damage.extend(lines.into_iter().filter(|line| !of_virtual_tables.contains(line)));
+                self.damage.extend(lines.into_iter().filter(|line| !virtual_table_lines.contains(line)));
             }
             _ => self.check_each_table(conn, depth, &inexact)?,
         }
         Ok(())
     }
 
-    /// Notes the virtual tables that cannot be opened, which SQLite's check skips. With `depth` it checks the others, and returns
-    /// the lines that they add to the check of the whole file.
+    /// Records the virtual tables that cannot be opened, which SQLite's check skips. With `depth` it checks the others,
+    /// and returns the lines that they add to the check of the whole file.
     fn check_virtual_tables(&mut self, conn: &Connection, depth: Option<Depth>) -> Result<Vec<String>> {
         const SQL: &str = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0 ORDER BY name";
         let tables: Vec<(String, String)> = conn.list(SQL, [], |row| row.try_into()).step(STEP)?;
@@ -139,7 +139,7 @@ impl Report {
             all_lines.extend(checked.iter().flatten().cloned());
             match checked.map(|lines| lines.join("; ")) {
                 Ok(detail) if detail.is_empty() => {}
-                // SQLite says "unable to validate" of a contentless FTS4 table.
+                // SQLite reports "unable to validate" for a contentless FTS4 table.
                 Ok(detail) if !detail.starts_with("unable to validate") => {
                     let has_external_content =
                         tokens(&sql).windows(2).any(|pair| pair[0].is_name("content") && pair[1].text == "=");
@@ -200,11 +200,11 @@ impl Report {
     /// Verifies that each index of the table that is not partial has one entry for each row.
     fn compare_counts(&mut self, conn: &Connection, table: &str, cells: &HashMap<String, Cells>) -> Result<()> {
         const INDEXES: &str = "SELECT name FROM pragma_index_list(?1) WHERE NOT partial";
-        let Some(of_table) = cells.get(table).filter(|_| self.damage.is_empty()) else { return Ok(()) };
+        let Some(table_cells) = cells.get(table).filter(|_| self.damage.is_empty()) else { return Ok(()) };
         let indexes: Vec<String> = conn.list(INDEXES, [table], |row| row.get(0)).step(STEP)?;
         // The primary key of a WITHOUT ROWID table has no b-tree of its own.
         let has_rowid = indexes.iter().all(|index| cells.contains_key(index));
-        let rows = if has_rowid { of_table.in_leaves } else { of_table.all };
+        let rows = if has_rowid { table_cells.in_leaves } else { table_cells.all };
         for index in indexes {
             if let Some(entries) = cells.get(&index).map(|cells| cells.all).filter(|entries| *entries != rows) {
                 self.damage.push(format!("index {index} has {entries} entries for {rows} rows"));

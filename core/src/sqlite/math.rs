@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn an_untrusted_schema_can_use_them_everywhere() {
+    fn functions_are_allowed_in_an_untrusted_schema() {
         let conn = connection();
         conn.execute_batch(
             "PRAGMA trusted_schema = OFF;

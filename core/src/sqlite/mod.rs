@@ -1,7 +1,8 @@
-//! SQLite itself: how a file is opened, who holds its locks, how large its log is, what an error means.
+//! The SQLite layer: connections, errors, locks and the WAL.
 //!
-//! Nothing else in a process may open the database, its -wal or its -shm: whoever closes one of them by other means than
-//! SQLite drops the locks that SQLite holds in the whole process, and another program writes into an open transaction.
+//! No other code in the process may open the database or its -wal and -shm files. Closing any descriptor of a file
+//! drops all POSIX locks that the process holds on it, which would let another program write during an open
+//! transaction.
 
 pub mod access;
 pub mod connection;

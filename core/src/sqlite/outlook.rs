@@ -1,59 +1,59 @@
-//! When the disk will be full, if it goes on filling up as it does now.
+//! Predicts when the disk will be full at the current rate.
 //!
-//! Looks at what is left and not at what the outbox writes: other programs fill the same disk. Pure: instants and sizes
-//! come in.
+//! The forecast uses free space, not what the outbox writes, because other programs fill the same disk. It performs no
+//! I/O: the caller supplies times and sizes.
 
 use std::collections::VecDeque;
 
 use crate::event::Millis;
 
-/// How far back is looked for a trend: slow ones need an hour.
+/// How long samples are kept. A slow trend takes an hour to show.
 const WINDOW: Millis = 3_600_000;
-/// The pace is that of the last minutes: a copy that has ended fills nothing up, and an outage that has just begun
-/// fills more than the mean of the hour.
+/// The period over which the rate is measured. It is short, so that a finished file copy stops counting and a recent
+/// outage is not diluted by the hourly mean.
 const RECENT: Millis = 600_000;
-/// Less than a minute says nothing.
+/// The shortest period that gives a meaningful rate.
 const LEAST: Millis = 60_000;
-/// From here on a pace is trusted over days.
+/// The history required for forecasts of more than two hours.
 const TRUSTED: Millis = 600_000;
-/// What comes and goes without a trend, in bytes.
+/// The change in bytes below which there is no trend.
 const NOISE: u64 = 16 << 20;
 
 const HOUR: Millis = 3_600_000;
 const DAY: Millis = 24 * HOUR;
 
-/// What was left on the disk in the last hour.
+/// Samples of the free disk space over the last hour.
 #[derive(Clone, Debug, Default)]
 pub struct Outlook(VecDeque<(Millis, u64)>);
 
 impl Outlook {
-    /// `left` bytes can still be written, as of `now`. A clock that went back begins again.
-    pub fn note(&mut self, now: Millis, left: u64) {
+    /// Records that `free` bytes were available at `now`. Discards the history if the clock went backwards.
+    pub fn note(&mut self, now: Millis, free: u64) {
         if self.0.back().is_some_and(|(at, _)| *at > now) {
             self.0.clear();
         }
-        self.0.push_back((now, left));
+        self.0.push_back((now, free));
         while self.0.front().is_some_and(|(at, _)| now - at > WINDOW) {
             self.0.pop_front();
         }
     }
 
-    /// Milliseconds from the last note until nothing is left; `None` where the disk does not fill up, or is not known
-    /// for long enough. A short look back is trusted for a short look ahead.
+    /// Returns the milliseconds from the last sample until the disk is full, or `None` if there is no trend or too
+    /// little history. A short history only yields short-term forecasts.
     pub fn full_in(&self) -> Option<Millis> {
-        let (&(began, first), &(now, left)) = (self.0.front()?, self.0.back()?);
-        // on a small disk less is a trend
-        let is_trend = first.saturating_sub(left) >= NOISE.min(first / 20).max(1);
+        let (&(started, first), &(now, free)) = (self.0.front()?, self.0.back()?);
+        // A small disk has a lower threshold.
+        let is_trend = first.saturating_sub(free) >= NOISE.min(first / 20).max(1);
         let &(since, before) = self.0.iter().find(|(at, _)| now - at <= RECENT)?;
-        let (span, lost) = (now - since, before.saturating_sub(left));
-        if span < LEAST || lost == 0 || !is_trend {
+        let (span, consumed) = (now - since, before.saturating_sub(free));
+        if span < LEAST || consumed == 0 || !is_trend {
             return None;
         }
-        let full_in = (left as f64 / lost as f64 * span as f64) as Millis;
-        (now - began >= TRUSTED || full_in < 2 * HOUR).then_some(full_in)
+        let full_in = (free as f64 / consumed as f64 * span as f64) as Millis;
+        (now - started >= TRUSTED || full_in < 2 * HOUR).then_some(full_in)
     }
 
-    /// Whether a person should know now: three days are a weekend.
+    /// Returns whether the disk will be full within three days, which is enough notice to cover a weekend.
     pub fn is_alarming(&self) -> bool {
         self.full_in().is_some_and(|left| left < 3 * DAY)
     }
@@ -65,43 +65,43 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// A disk that loses `each` bytes a minute, for so many minutes.
-    fn after(minutes: i64, start: u64, each: u64) -> Outlook {
-        let mut outlook = Outlook::default();
+    /// Simulates a disk that loses `per_minute` bytes each minute.
+    fn after(minutes: i64, start: u64, per_minute: u64) -> Outlook {
+        let mut forecast = Outlook::default();
         for minute in 0..=minutes {
-            outlook.note(minute * 60_000, start - each * minute.unsigned_abs());
+            forecast.note(minute * 60_000, start - per_minute * minute.unsigned_abs());
         }
-        outlook
+        forecast
     }
 
     #[test]
-    fn the_pace_of_the_last_hour_tells_when_the_disk_is_full() {
-        let outlook = after(100, 10 * GIB, 20 << 20);
-        let hours = outlook.full_in().unwrap() as f64 / HOUR as f64;
-        // 10 GiB less 100 x 20 MiB are left, at 1,200 MiB an hour
+    fn forecast_extrapolates_a_steady_rate() {
+        let forecast = after(100, 10 * GIB, 20 << 20);
+        let hours = forecast.full_in().unwrap() as f64 / HOUR as f64;
+        // 10 GiB minus 100 x 20 MiB remain, at 1,200 MiB per hour.
         assert!((6.8..6.9).contains(&hours), "{hours}");
-        assert!(outlook.is_alarming());
+        assert!(forecast.is_alarming());
     }
 
     #[test]
-    fn the_pace_is_the_one_of_now() {
-        let mut outlook = after(50, 100 * GIB, 0);
+    fn forecast_uses_the_recent_rate() {
+        let mut forecast = after(50, 100 * GIB, 0);
         let mut left = 100 * GIB;
         for minute in 51..=62 {
             left -= GIB;
-            outlook.note(minute * 60_000, left);
+            forecast.note(minute * 60_000, left);
         }
-        assert_eq!(outlook.full_in(), Some(88 * 60_000), "an outage that began twelve minutes ago");
+        assert_eq!(forecast.full_in(), Some(88 * 60_000), "an outage that began twelve minutes ago");
         for minute in 63..=73 {
-            outlook.note(minute * 60_000, left);
+            forecast.note(minute * 60_000, left);
         }
-        assert_eq!(outlook.full_in(), None, "it is over");
+        assert_eq!(forecast.full_in(), None, "the outage has ended");
     }
 
     #[test]
-    fn a_disk_that_does_not_fill_up_foresees_nothing() {
+    fn no_forecast_without_a_trend() {
         assert_eq!(after(100, 10 * GIB, 0).full_in(), None);
-        // 60 x 100 KiB come and go
+        // 60 x 100 KiB is below the noise threshold.
         assert_eq!(after(100, 10 * GIB, 100 << 10).full_in(), None);
         let mut grows = Outlook::default();
         (0..100).for_each(|n| grows.note(n * 60_000, GIB + n.unsigned_abs()));
@@ -110,27 +110,27 @@ mod tests {
     }
 
     #[test]
-    fn a_short_look_back_alarms_only_where_it_is_urgent() {
-        // five minutes at 20 MiB: 8 hours left, which may have been a copy
+    fn short_history_alarms_only_when_urgent() {
+        // Five minutes at 20 MiB leave 8 hours, but that may have been a file copy.
         assert!(!after(5, 10 * GIB, 20 << 20).is_alarming());
         assert!(after(5, 10 * GIB, 200 << 20).is_alarming());
         assert_eq!(after(0, GIB, 0).full_in(), None);
     }
 
     #[test]
-    fn on_a_small_disk_little_is_a_trend_and_a_full_one_is_full_now() {
-        let mut outlook = Outlook::default();
-        outlook.note(0, 20 << 20);
-        outlook.note(60_000, 10 << 20);
-        assert_eq!(outlook.full_in(), Some(60_000));
-        outlook.note(120_000, 0);
-        assert_eq!(outlook.full_in(), Some(0));
+    fn small_disk_has_a_lower_threshold() {
+        let mut forecast = Outlook::default();
+        forecast.note(0, 20 << 20);
+        forecast.note(60_000, 10 << 20);
+        assert_eq!(forecast.full_in(), Some(60_000));
+        forecast.note(120_000, 0);
+        assert_eq!(forecast.full_in(), Some(0));
     }
 
     #[test]
-    fn a_clock_that_goes_back_begins_again() {
-        let mut outlook = after(100, 10 * GIB, 20 << 20);
-        outlook.note(0, GIB);
-        assert_eq!(outlook.full_in(), None);
+    fn backwards_clock_resets_the_history() {
+        let mut forecast = after(100, 10 * GIB, 20 << 20);
+        forecast.note(0, GIB);
+        assert_eq!(forecast.full_in(), None);
     }
 }

@@ -1,13 +1,13 @@
-//! Reading stored SQL just enough: tokens, so that a name in a string or a comment is not taken for a name. Pure.
+//! A minimal SQL tokenizer for inspecting stored DDL, so that text in strings and comments is not mistaken for a name.
 
 use std::borrow::Cow;
 
-/// One token of a statement and where it stands.
+/// A token and its position in the statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Token<'a> {
     /// As written, quotes included.
     pub(crate) text: &'a str,
-    /// Byte offset behind its last character.
+    /// The byte offset just past the token.
     pub(crate) end: usize,
 }
 
@@ -27,7 +27,7 @@ impl Token<'_> {
     }
 }
 
-/// The tokens of a statement, without blanks and comments.
+/// Tokenizes a statement, skipping white space and comments.
 pub(crate) fn tokens(sql: &str) -> Vec<Token<'_>> {
     let b = sql.as_bytes();
     let mut found = Vec::new();
@@ -66,7 +66,7 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token<'_>> {
     found
 }
 
-/// Behind the closing quote; a doubled quote is one of the text.
+/// Returns the offset just past the closing quote. A doubled quote is an escape.
 fn closing(b: &[u8], start: usize, quote: u8) -> usize {
     let mut at = start + 1;
     while at < b.len() {
@@ -100,13 +100,13 @@ pub(crate) fn unquoted(text: &str) -> Cow<'_, str> {
     bare(text).into()
 }
 
-/// Whether a statement names this table or column.
+/// Returns whether a statement refers to this table or column.
 pub(crate) fn mentions(sql: &str, name: &str) -> bool {
     let tokens = tokens(sql);
     tokens.iter().any(|token| token.is_name(name)) || table_positions(&tokens).any(|token| token.spells(name))
 }
 
-/// Yields the tokens that stand where SQLite expects a table, such as `'t'` in `SELECT 'a' FROM 't'`.
+/// Yields the tokens at positions where SQLite expects a table, such as `'t'` in `SELECT 'a' FROM 't'`.
 fn table_positions<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = &'a Token<'a>> {
     const BEFORE_TABLE: &[&str] =
         &["join", "into", "update", "references", "in", ".", "abort", "fail", "ignore", "replace", "rollback"];
@@ -133,15 +133,16 @@ fn table_positions<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = &'a Toke
     })
 }
 
-/// How often a keyword stands in a statement.
+/// Counts the occurrences of a keyword in a statement.
 pub(crate) fn count(sql: &str, keyword: &str) -> usize {
     tokens(sql).iter().filter(|t| t.text.eq_ignore_ascii_case(keyword)).count()
 }
 
-/// `REFERENCES parent` without a column becomes `REFERENCES parent (column)`; `None` where there is no such reference.
+/// Rewrites each `REFERENCES parent` without a column list to `REFERENCES parent(column)`. Returns `None` if there is
+/// no such reference.
 pub(crate) fn name_parent_column(sql: &str, parent: &str, column: &str) -> Option<String> {
     let (found, mut edited) = (tokens(sql), sql.to_owned());
-    // from the end, so that what is inserted moves no offset that is still needed
+    // Iterate in reverse, so that an insertion does not move the remaining offsets.
     for (at, pair) in found.windows(2).enumerate().rev() {
         let has_column = found.get(at + 2).is_some_and(|next| next.text == "(");
         if pair[0].text.eq_ignore_ascii_case("references") && pair[1].spells(parent) && !has_column {
@@ -151,12 +152,12 @@ pub(crate) fn name_parent_column(sql: &str, parent: &str, column: &str) -> Optio
     (edited != sql).then_some(edited)
 }
 
-/// An identifier, quoted.
+/// Quotes an identifier.
 pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// A stored statement in a form that can be compared: one blank between tokens, no quotes around plain names.
+/// Normalizes a statement for comparison: one space between tokens, and no double quotes around names.
 pub(crate) fn normal(sql: &str) -> String {
     let words: Vec<&str> =
         tokens(sql).iter().map(|t| if t.text.starts_with('"') { bare(t.text) } else { t.text }).collect();
@@ -169,7 +170,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn names_in_strings_and_comments_are_no_names() {
+    fn strings_and_comments_are_not_mentions() {
         assert!(mentions("SELECT * FROM \"OutBox_Events\" e", "outbox_events"));
         assert!(mentions("select [outbox_events].x", "outbox_events"));
         for sql in [
@@ -206,41 +207,41 @@ mod tests {
     }
 
     #[test]
-    fn a_doubled_quote_is_part_of_the_name() {
+    fn doubled_quote_is_part_of_the_name() {
         assert!(mentions(&format!("DELETE FROM {}", quote("a\"b")), "a\"b"));
         assert!(mentions("DELETE FROM `a``b`", "a`b"));
     }
 
     #[test]
-    fn a_byte_order_mark_and_a_vertical_tab_are_white_space() {
+    fn byte_order_mark_and_vertical_tab_are_white_space() {
         assert_eq!(normal("\u{feff}SELECT \u{b}a FROM \u{feff}t"), "SELECT a FROM t");
         assert_eq!(tokens(":\u{feff}a")[1].text, "\u{feff}a");
     }
 
     #[test]
-    fn a_reference_without_a_column_is_given_one() {
+    fn implicit_parent_column_is_made_explicit() {
         let sql = "CREATE TABLE n (e TEXT REFERENCES outbox_events ON DELETE CASCADE, f REFERENCES \"outbox_events\", \
                    g REFERENCES outbox_events (event_id), h REFERENCES other, i DEFAULT 'references outbox_events')";
-        let want = "CREATE TABLE n (e TEXT REFERENCES outbox_events(event_id) ON DELETE CASCADE, f REFERENCES \"outbox_events\"(event_id), \
+        let expected = "CREATE TABLE n (e TEXT REFERENCES outbox_events(event_id) ON DELETE CASCADE, f REFERENCES \"outbox_events\"(event_id), \
                     g REFERENCES outbox_events (event_id), h REFERENCES other, i DEFAULT 'references outbox_events')";
-        assert_eq!(name_parent_column(sql, "outbox_events", "event_id").as_deref(), Some(want));
-        assert_eq!(name_parent_column(want, "outbox_events", "event_id"), None);
+        assert_eq!(name_parent_column(sql, "outbox_events", "event_id").as_deref(), Some(expected));
+        assert_eq!(name_parent_column(expected, "outbox_events", "event_id"), None);
     }
 
     #[test]
-    fn a_renamed_table_compares_equal() {
+    fn normalization_ignores_quotes_and_white_space() {
         assert_eq!(normal("CREATE TABLE \"t\" (a,\n  b)"), normal("CREATE TABLE t (a, b)"));
         assert_ne!(normal("CREATE TABLE t (a DEFAULT 'x')"), normal("CREATE TABLE t (a DEFAULT 'y')"));
     }
 
     proptest! {
         #[test]
-        fn no_text_makes_it_panic(sql in "\\PC{0,60}") {
+        fn arbitrary_text_does_not_panic(sql in "\\PC{0,60}") {
             let _ = name_parent_column(&sql, "outbox_events", "event_id");
         }
 
         #[test]
-        fn no_broken_quotes_make_it_panic(sql in "[a'\"`\\[\\]/*\\- \né]{0,20}") {
+        fn unbalanced_quotes_do_not_panic(sql in "[a'\"`\\[\\]/*\\- \né]{0,20}") {
             let _ = normal(&sql);
         }
     }

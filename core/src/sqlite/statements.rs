@@ -1,25 +1,24 @@
-//! One call for one statement. SQLite compiles its text at the first call on a connection, and it is kept for the next ones.
+//! Shorthands for running statements through a connection's prepared statement cache.
 
 use rusqlite::{Connection, OptionalExtension, Params, Result, Row};
 
-/// For the statements of this program, most of which run again and again. With `|r| r.try_into()` as `read` a row becomes a
-/// tuple of its columns.
+/// Prepares, caches and runs a statement in one call. Pass `|r| r.try_into()` as `read` to get each row as a tuple.
 ///
-/// Each call looks for the compiled statement, which costs a little. So a loop over many rows prepares it once, by itself.
+/// Each call pays for a cache lookup, so a loop over many rows should prepare its statement once instead.
 pub trait Statements {
-    /// Answers how many rows have changed.
+    /// Executes a statement and returns the number of changed rows.
     fn change(&self, sql: &str, values: impl Params) -> Result<usize>;
 
-    /// Whether there is a row.
+    /// Returns whether the query yields a row.
     fn exists(&self, sql: &str, values: impl Params) -> Result<bool>;
 
-    /// The one row of a statement that always has one.
+    /// Returns the first row of a query that always yields one.
     fn one<T>(&self, sql: &str, values: impl Params, read: impl FnOnce(&Row<'_>) -> Result<T>) -> Result<T>;
 
-    /// The first row; `None` where there is none.
+    /// Returns the first row, if any.
     fn find<T>(&self, sql: &str, values: impl Params, read: impl FnOnce(&Row<'_>) -> Result<T>) -> Result<Option<T>>;
 
-    /// All rows.
+    /// Returns all rows.
     fn list<T>(&self, sql: &str, values: impl Params, read: impl FnMut(&Row<'_>) -> Result<T>) -> Result<Vec<T>>;
 }
 

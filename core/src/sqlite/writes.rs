@@ -1,6 +1,10 @@
-//! Who writes to the database: the daemon itself, so that whoever watches the log for others is not kept awake by us, and
-//! others, so that we hold the lock for shorter and leave it alone for longer. And whether what others wrote has been read:
-//! before that nobody needs to hear of more.
+//! Tracks who is writing to the database.
+//!
+//! The writer, the WAL watcher and the relay share one [`WriteTracker`], which serves three purposes:
+//!
+//! - The WAL watcher can ignore the daemon's own commits.
+//! - While another process is writing, the relay holds the write lock for shorter periods and leaves longer gaps.
+//! - The watcher sends no further notification until the relay has begun to read after the previous one.
 
 pub mod yielder;
 pub mod yielding;
@@ -10,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::event::Seq;
 
-/// The daemon's own write transactions, at most one at a time, and the last sign of others.
+/// The daemon's own write transactions and the recent activity of other processes.
 #[derive(Debug, Default)]
 pub struct Writes {
     state: Mutex<State>,
@@ -20,38 +24,40 @@ pub struct Writes {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Two where the log is cut while a transaction waits for the lock.
+    /// Our writes in progress: at most one, or two if the WAL is truncated while a transaction waits for the lock.
     under_way: usize,
-    /// Those of them that whoever watches the log hears.
+    /// The writes in progress that the WAL watcher is notified of.
     heard: usize,
-    /// The log was cut: to the writer that looks like a commit of others.
+    /// Whether we truncated the WAL, which looks like an external commit to the writer.
     cut: bool,
-    /// How many of ours have begun that are heard.
+    /// The number of watched writes started so far.
     begun: u64,
     others_at: Option<Instant>,
-    /// Since when the writer has been waiting for the lock.
+    /// When the writer began to wait for the lock.
     waiting_since: Option<Instant>,
-    /// The relay was told of new rows and has not read since.
+    /// Whether the relay was notified of new rows and has not read since.
     unread: bool,
-    /// How long the relay holds the lock for each row that it changes; zero: not known yet.
+    /// The average time that the relay holds the lock per changed row, or zero if unknown.
     row: Duration,
-    /// The number of the newest event at the relay's last transaction.
+    /// The `seq` of the newest event at the relay's last transaction.
     end: Option<Seq>,
-    /// Rows that the relay has changed lately beyond [`FASTER`] for each new event.
+    /// The rows that the relay changed recently, minus [`OUTRUN_FACTOR`] for each new event.
     lead: i64,
 }
 
-/// Beside others the relay holds the lock about as long: whoever finds it taken sleeps for a millisecond at first, then
-/// for two, five, ten, and should find it free the second time.
+/// How long the relay aims to hold the lock while another process is writing. SQLite's default busy handler sleeps for
+/// 1, 2, 5 and 10 ms, and should succeed at its first retry.
 const BRIEF: Duration = Duration::from_micros(500);
-/// Rows that the relay changes at a time beside others: a commit for fewer costs more than the rows.
+/// The bounds on rows per transaction while another process is writing. With fewer rows, the commit costs more than the
+/// rows.
 const ROWS: std::ops::RangeInclusive<u64> = 16..=128;
-/// A relay that is so many times as fast as new events come can afford to give way further.
+/// A relay that is this many times faster than new events arrive can afford to yield more.
 const FASTER: i64 = 4;
-/// Rows of a lead, or of a lag, that are remembered.
+/// The bound on the accumulated lead or lag, in rows.
 const LEAD: i64 = 1_000;
 
-/// A transaction of ours under way: as long as it has the lock, whatever is written to the log is ours.
+/// Marks one of our writes as in progress until dropped. While it holds the write lock, every change to the WAL is
+/// ours.
 #[derive(Debug)]
 pub struct OwnWrite<'a> {
     writes: &'a Writes,
@@ -59,25 +65,26 @@ pub struct OwnWrite<'a> {
 }
 
 impl Writes {
-    /// Others are taken to write for as long as this after a commit of theirs.
+    /// How long after an external commit another process still counts as writing.
     pub const LATELY: Duration = Duration::from_secs(1);
 
-    /// The writer asks for the lock, for the first time or again.
+    /// Records that the writer is waiting for the lock. A retry keeps the original start time.
     pub fn wait_for_lock(&self) {
         self.state().waiting_since.get_or_insert_with(Instant::now);
     }
 
-    /// Another process does not keep the writer from the lock any more.
+    /// Records that the writer is no longer blocked by another process.
     pub fn lock_was_free(&self) {
         self.state().waiting_since = None;
     }
 
-    /// Since when the writer has been waiting for the lock; `None` where it is not.
+    /// Returns when the writer began to wait for the lock, if it is waiting.
     pub fn waiting_since(&self) -> Option<Instant> {
         self.state().waiting_since
     }
 
-    /// A transaction of ours has begun: every commit of others before it is visible. `is_heard`: by whoever watches the log.
+    /// Records the start of one of our transactions, at which point all earlier external commits are visible.
+    /// `is_watched` is true if the WAL watcher is notified of its writes.
     pub fn begin(&self, is_heard: bool) -> OwnWrite<'_> {
         let mut state = self.state();
         state.under_way += 1;
@@ -86,52 +93,52 @@ impl Writes {
         OwnWrite { writes: self, is_heard }
     }
 
-    /// The log is being cut, by us.
+    /// Records that we are truncating the WAL.
     pub fn cut(&self) -> OwnWrite<'_> {
         self.state().cut = true;
         self.begin(true)
     }
 
-    /// A transaction of ours is under way beside the cut.
+    /// Returns whether one of our transactions is in progress in addition to the truncation.
     pub fn beside_cut(&self) -> bool {
         self.state().under_way > 1
     }
 
-    /// Whether the log was cut since this was asked last.
+    /// Returns whether the WAL was truncated since the last call.
     pub fn was_cut(&self) -> bool {
         std::mem::take(&mut self.state().cut)
     }
 
-    /// Waits until none of ours is under way that is heard, `longest` at most; answers how many have begun, and whether they
-    /// are over.
-    pub fn wait(&self, longest: Duration) -> (u64, bool) {
-        let waited = self.over.wait_timeout_while(self.state(), longest, |state| state.heard > 0);
+    /// Waits up to `timeout` until no watched write is in progress. Returns how many have started so far, and whether
+    /// all have finished.
+    pub fn wait(&self, timeout: Duration) -> (u64, bool) {
+        let waited = self.over.wait_timeout_while(self.state(), timeout, |state| state.heard > 0);
         let state = waited.unwrap_or_else(PoisonError::into_inner).0;
         (state.begun, state.heard == 0)
     }
 
-    /// A commit of another process was seen.
+    /// Records a commit by another process.
     pub fn note_others(&self) {
         self.state().others_at = Some(Instant::now());
     }
 
-    /// Whether another process has written within the last second.
+    /// Returns whether another process has committed within the last second.
     pub fn others_write(&self) -> bool {
         self.state().others_at.is_some_and(|at| at.elapsed() < Self::LATELY)
     }
 
-    /// The relay has held the lock for as long, and changed so many rows.
+    /// Records that the relay held the lock for `hold` to change `rows` rows.
     pub fn note_hold(&self, rows: u64, hold: Duration) {
-        // of a few rows it is mostly the commit
+        // With few rows, the commit dominates the time.
         if rows >= *ROWS.start() {
             let mut state = self.state();
-            let (row, known) = (hold.div_f64(rows as f64), state.row);
-            // a mean that follows slowly, and hardly at all when the disk stalls once
-            state.row = if known.is_zero() { row } else { (known * 7 + row.min(known * 4)) / 8 };
+            let (sample, average) = (hold.div_f64(rows as f64), state.row);
+            // A moving average. The sample is capped so that a single disk stall has little effect.
+            state.row = if average.is_zero() { sample } else { (average * 7 + sample.min(average * 4)) / 8 };
         }
     }
 
-    /// The relay has changed so many rows of an outbox that ends at `end`.
+    /// Records that the relay changed `rows` rows, and that the newest event is `end`.
     pub fn note_progress(&self, rows: u64, end: Seq) {
         let mut state = self.state();
         let new = end.saturating_sub(state.end.replace(end).unwrap_or(end)).max(0);
@@ -139,33 +146,33 @@ impl Writes {
         state.lead = lead.clamp(-LEAD, LEAD);
     }
 
-    /// Another process writes, and the relay drains a backlog much faster than new events come.
+    /// Returns whether another process is writing while the relay drains a backlog much faster than new events arrive.
     pub fn outruns_others(&self) -> bool {
         self.others_write() && self.state().lead > 0
     }
 
-    /// Where another process has written within the last second: how many rows the relay may change at a time.
+    /// Returns how many rows the relay may change per transaction, or `None` if no other process is writing.
     pub fn brief(&self) -> Option<usize> {
         let row = self.state().row;
         let rows = BRIEF.as_nanos().checked_div(row.as_nanos()).map_or(*ROWS.end(), |rows| rows as u64);
         self.others_write().then_some(rows.clamp(*ROWS.start(), *ROWS.end()) as usize)
     }
 
-    /// The relay is being told of new rows.
+    /// Records that the relay is being notified of new rows.
     pub fn told(&self) {
         self.state().unread = true;
     }
 
-    /// A read of the relay begins: it finds everything that is visible by now.
+    /// Records that the relay is starting a read, which sees everything committed so far.
     pub fn read_begins(&self) {
         if std::mem::take(&mut self.state().unread) {
             self.read.notify_all();
         }
     }
 
-    /// Waits until the relay has begun to read since it was told, `longest` at most.
-    pub fn wait_for_read(&self, longest: Duration) {
-        drop(self.read.wait_timeout_while(self.state(), longest, |state| state.unread));
+    /// Waits up to `timeout` until the relay has started a read since it was last notified.
+    pub fn wait_for_read(&self, timeout: Duration) {
+        drop(self.read.wait_timeout_while(self.state(), timeout, |state| state.unread));
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -190,22 +197,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_goes_on_after_the_write_or_its_patience() {
+    fn wait_ends_with_the_write_or_the_timeout() {
         let writes = Writes::default();
-        let unheard = writes.begin(false);
-        assert_eq!(writes.wait(Duration::from_secs(60)), (0, true), "nobody writes who is heard");
-        drop(unheard);
+        let unwatched = writes.begin(false);
+        assert_eq!(writes.wait(Duration::from_secs(60)), (0, true), "no watched write is in progress");
+        drop(unwatched);
         let own = writes.begin(true);
-        assert_eq!(writes.wait(Duration::from_millis(1)), (1, false), "it still writes");
+        assert_eq!(writes.wait(Duration::from_millis(1)), (1, false), "the write is still in progress");
         std::thread::scope(|scope| {
-            let waits = scope.spawn(|| writes.wait(Duration::from_secs(60)));
+            let waiter = scope.spawn(|| writes.wait(Duration::from_secs(60)));
             drop(own);
-            assert_eq!(waits.join().expect("no panic"), (1, true));
+            assert_eq!(waiter.join().expect("no panic"), (1, true));
         });
     }
 
     #[test]
-    fn others_are_remembered_and_our_own_writes_are_none_of_theirs() {
+    fn own_writes_are_not_external() {
         let writes = Writes::default();
         drop(writes.begin(false));
         assert!(!writes.others_write());
@@ -214,10 +221,10 @@ mod tests {
     }
 
     #[test]
-    fn the_relay_outruns_others_only_while_it_is_several_times_as_fast() {
+    fn relay_outruns_only_while_several_times_faster() {
         let (writes, mut end) = (Writes::default(), 1_000_000);
         writes.note_progress(100, end);
-        assert!(!writes.outruns_others(), "it is alone");
+        assert!(!writes.outruns_others(), "no other process is writing");
         let mut outruns = |transactions, new_events| {
             for _ in 0..transactions {
                 end += new_events;
@@ -229,18 +236,18 @@ mod tests {
         assert!(outruns(1_000, 10));
         assert!(!outruns(10, 50), "a long lead is soon forgotten");
         assert!(!outruns(1, 1_000_000));
-        assert!(outruns(20, 10), "and so is an import");
+        assert!(outruns(20, 10), "a bulk import is soon forgotten too");
     }
 
     #[test]
-    fn beside_others_the_relay_changes_as_many_rows_as_hold_the_lock_briefly() {
+    fn row_limit_follows_the_measured_hold_time() {
         let (writes, ms) = (Writes::default(), Duration::from_millis(1));
         writes.note_hold(100, ms);
-        assert_eq!(writes.brief(), None, "it is alone");
+        assert_eq!(writes.brief(), None, "no other process is writing");
         writes.note_others();
         assert_eq!(writes.brief(), Some(50));
         writes.note_hold(1, 100 * ms);
-        assert_eq!(writes.brief(), Some(50), "a single row says nothing");
+        assert_eq!(writes.brief(), Some(50), "a single row is not a useful sample");
         (0..50).for_each(|_| writes.note_hold(100, 20 * ms));
         assert_eq!(writes.brief(), Some(16), "a slow disk");
         (0..50).for_each(|_| writes.note_hold(1_000, ms));

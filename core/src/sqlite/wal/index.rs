@@ -6,7 +6,7 @@
 /// Number of read marks, each with its own lock.
 pub const READ_MARKS: usize = 5;
 
-/// See the module.
+/// The parsed fields of the header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     /// Counts commits, and wraps around.
@@ -33,14 +33,14 @@ impl Header {
         Self { commits: word(8), frames: word(16), checkpointed: word(96), page_size, marks }
     }
 
-    /// Bytes of pages in the WAL. The file itself keeps its size when the WAL restarts.
+    /// Returns the bytes of pages in the WAL. The file itself keeps its size when the WAL restarts.
     pub fn bytes(&self) -> u64 {
         u64::from(self.frames) * u64::from(self.page_size)
     }
 
-    /// Whether the readers that hold this mark see the latest commit.
+    /// Returns whether the readers that hold this mark see the latest commit.
     pub fn is_current(&self, mark: usize) -> bool {
-        // readers of mark 0 ignore the WAL, and block checkpoints for as long as they read
+        // Readers of mark 0 ignore the WAL, and block checkpoints for as long as they read.
         let end = if mark == 0 { self.checkpointed } else { self.marks[mark] };
         end == self.frames
     }
@@ -54,7 +54,7 @@ mod tests {
     use crate::sqlite::holders::Holders;
 
     #[test]
-    fn the_header_agrees_with_sqlite() {
+    fn header_agrees_with_sqlite() {
         for page_size in [4_096, 65_536] {
             let dir = tempfile::tempdir().unwrap();
             let conn = Connection::open(dir.path().join("a.db")).unwrap();

@@ -1,4 +1,4 @@
-//! Runs write transactions in the gaps between the transactions of other processes, as [`Policy`] decides.
+//! Runs write transactions in the gaps between the transactions of other processes, as [`YieldPolicy`] decides.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -45,7 +45,7 @@ impl Yielder {
     /// next step of a migration would fail.
     ///
     /// # Errors
-    /// Those of `BEGIN IMMEDIATE`.
+    /// Fails if `BEGIN IMMEDIATE` fails.
     pub fn begin<'a>(&self, conn: &'a Connection) -> Result<Transaction<'a>> {
         self.begin_reporting(conn, || ())
     }
@@ -53,23 +53,23 @@ impl Yielder {
     /// Like [`Yielder::begin`], and calls `on_yield` before each pause.
     ///
     /// # Errors
-    /// Those of `BEGIN IMMEDIATE`.
+    /// Fails if `BEGIN IMMEDIATE` fails.
     pub fn begin_reporting<'a>(&self, conn: &'a Connection, on_yield: impl Fn()) -> Result<Transaction<'a>> {
         let started = Instant::now();
         loop {
             if self.may_write() {
                 let tx =
                     Transaction::new_unchecked(conn, TransactionBehavior::Immediate).step("begin a transaction")?;
-                // unlike a query, this pragma does not load the schema
+                // Unlike a query, this pragma does not load the schema.
                 let version = tx.one("PRAGMA schema_version", [], |r| r.get(0)).step("begin a transaction")?;
                 if self.parsed_schema.swap(version, Ordering::Relaxed) != version && started.elapsed() < LONGEST_DELAY {
                     drop(tx);
-                    // a schema that cannot be loaded fails the caller's own statements
+                    // If the schema cannot be loaded, the caller's own statements report the error.
                     let _ = conn.exists("SELECT 1 FROM sqlite_master", []);
                     on_yield();
                     continue;
                 }
-                // the busy handler may have waited, and the last writer may be reading again
+                // The busy handler may have waited, and the last writer may be reading again.
                 if self.may_write() {
                     return Ok(tx);
                 }
@@ -79,10 +79,11 @@ impl Yielder {
         }
     }
 
-    /// False if another process has begun to read meanwhile. The caller then rolls back and calls [`Yielder::begin`] again.
+    /// Returns false if another process has begun to read meanwhile. The caller then rolls back and calls
+    /// [`Yielder::begin`] again.
     ///
     /// # Errors
-    /// The WAL cannot be written.
+    /// Fails if the WAL cannot be written.
     pub fn may_commit(&self, tx: &Transaction<'_>) -> Result<bool> {
         if self.has_deferred_writer() && self.holders.locks().current == 0 {
             // A reader that begins between the check and the end of the commit fails. This leaves one frame for the commit.
@@ -90,23 +91,23 @@ impl Yielder {
         }
         let may_commit = self.policy().before_commit(self.holders.locks(), Instant::now()) == Decision::Proceed;
         if !may_commit {
-            // rolling back a schema change discards the parsed schema
+            // Rolling back a schema change discards the parsed schema.
             self.parsed_schema.store(UNKNOWN_SCHEMA, Ordering::Relaxed);
         }
         Ok(may_commit)
     }
 
-    /// The transaction has committed or failed.
+    /// Records that the transaction has committed or failed.
     pub fn finish(&self) {
         self.policy().finish(self.holders.header().commits);
     }
 
-    /// See [`Policy::schema_changed`].
+    /// See [`YieldPolicy::schema_changed`].
     pub fn schema_changed(&self) {
         self.policy().schema_changed(Instant::now());
     }
 
-    /// See [`Policy::has_deferred_writer`].
+    /// See [`YieldPolicy::has_deferred_writer`].
     pub fn has_deferred_writer(&self) -> bool {
         self.policy().has_deferred_writer()
     }
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_schema_is_parsed_without_the_write_lock() {
+    fn changed_schema_is_parsed_without_the_write_lock() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().canonicalize().unwrap().join("app.db");
         let [ours, theirs] = [(); 2].map(|()| Connection::open(&path).unwrap());

@@ -33,7 +33,7 @@ const EVIDENCE: i64 = BASE + 5_000;
 const REFILL: i64 = 20;
 const EXPIRY: i64 = 1_000;
 const REWARD: i64 = 10;
-/// Factor by which the refill level falls after a wait in vain, and rises after a write in a gap.
+/// The factor by which the refill level falls after a futile wait, and rises after a write in a gap.
 const STEP: i64 = 4;
 /// One request often runs several transactions in a row. A gap is trusted only this long after a deferred writer's commit.
 const QUIET: Duration = Duration::from_millis(2);
@@ -55,11 +55,11 @@ pub struct Locks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     Proceed,
-    /// Release the write lock if it is held, and ask again shortly.
+    /// Release the write lock if it is held, and check again shortly.
     Yield,
 }
 
-/// See the module.
+/// The waiting budget and the state of the current write.
 #[derive(Debug)]
 pub struct Policy {
     budget: i64,
@@ -72,7 +72,7 @@ pub struct Policy {
     write: Option<Write>,
 }
 
-/// A write between its first question and [`Policy::finish`].
+/// A write between its first check and [`YieldPolicy::finish`].
 #[derive(Debug)]
 struct Write {
     decided_at: Instant,
@@ -82,7 +82,7 @@ struct Write {
     readers: Option<Readers>,
     /// The time spent waiting for a reader that then committed.
     useful: i64,
-    /// It no longer yields.
+    /// Whether the write has stopped yielding.
     gave_up: bool,
 }
 
@@ -107,17 +107,17 @@ impl Policy {
         }
     }
 
-    /// Whether another process has recently written in a transaction that began with a read.
+    /// Returns whether another process has recently written in a transaction that began with a read.
     pub fn has_deferred_writer(&self) -> bool {
         self.budget > EVIDENCE
     }
 
-    /// Another process has changed the schema.
+    /// Records that another process has changed the schema.
     pub fn schema_changed(&mut self, now: Instant) {
         (self.grace, self.grace_until) = (GRACE, now + GRACE_LASTS);
     }
 
-    /// Asked before the write lock is taken, and again once it is held.
+    /// Decides whether to write. Called before the write lock is taken, and again once it is held.
     pub fn before_write(&mut self, locks: Locks, now: Instant) -> Decision {
         let mut write = self.resume(now);
         // The busy handler waits for a writer. That is not charged, because the write would have to wait in any case.
@@ -129,7 +129,7 @@ impl Policy {
         self.decide(write)
     }
 
-    /// Asked before COMMIT. The work that a rollback discards is charged like a wait.
+    /// Decides whether to commit. The work that a rollback discards is charged like a wait.
     pub fn before_commit(&mut self, locks: Locks, now: Instant) -> Decision {
         let started = self.write.as_ref().map_or(now, |write| write.decided_at);
         let mut write = self.resume(now);
@@ -141,7 +141,7 @@ impl Policy {
         self.decide(write)
     }
 
-    /// The write has committed or failed. `snapshot` is the latest one now.
+    /// Records that the write has committed or failed. `snapshot` is the latest snapshot afterwards.
     pub fn finish(&mut self, snapshot: u32) {
         self.latest = Some((snapshot, None));
         let Some(write) = self.write.take() else { return };
@@ -180,7 +180,7 @@ impl Policy {
         match write.readers {
             Some(readers) if readers.snapshot == locks.snapshot => waited = readers.waited,
             Some(readers) if readers.marks & locks.stale == 0 => write.useful = readers.waited,
-            // Somebody else committed while they read, so the application does not rely on being the only writer.
+            // Another process committed while they read, so the application does not rely on being the only writer.
             Some(_) => write.gave_up = !self.has_deferred_writer(),
             None => {}
         }
@@ -202,10 +202,10 @@ impl Policy {
     }
 
     fn charge(&mut self, write: &mut Write, time: i64) {
-        let of_grace = time.min(self.grace);
+        let from_grace = time.min(self.grace);
         write.delay += time;
-        self.grace -= of_grace;
-        self.budget = (self.budget - (time - of_grace)).max(-MAX_DEBT);
+        self.grace -= from_grace;
+        self.budget = (self.budget - (time - from_grace)).max(-MAX_DEBT);
     }
 
     fn refill(&mut self, now: Instant) {

@@ -1,4 +1,4 @@
-//! The policy beside models of other processes. A model maps the time in microseconds to their locks.
+//! Tests the policy against models of other processes. A model maps the time in microseconds to their locks.
 
 use super::*;
 
@@ -73,7 +73,7 @@ fn pool(length: u64, percent: u64) -> impl Fn(u64) -> Locks {
 }
 
 #[test]
-fn a_reader_of_an_old_snapshot_is_ignored() {
+fn reader_of_an_old_snapshot_is_ignored() {
     assert_eq!(Writer::new().drain(|_| Locks { stale: 0b10, ..Locks::default() }), 0);
 }
 
@@ -102,7 +102,7 @@ fn no_commit_lands_in_a_deferred_transaction_even_during_a_drain() {
 }
 
 #[test]
-fn a_write_is_rolled_back_when_a_reader_begins_before_the_commit() {
+fn write_rolls_back_when_a_reader_begins_before_commit() {
     let mut writer = Writer::new();
     let delay = writer.write(30 * MS - HOLD / 2, deferred(10 * MS, 20 * MS));
     assert_eq!((writer.rollbacks, writer.conflicts), (1, 0));
@@ -110,7 +110,7 @@ fn a_write_is_rolled_back_when_a_reader_begins_before_the_commit() {
 }
 
 #[test]
-fn a_known_deferred_writer_gets_a_quiet_period_after_its_commit_and_is_forgotten_in_time() {
+fn deferred_writer_gets_a_quiet_period_until_forgotten() {
     let (mut writer, application) = (Writer::new(), deferred(10 * MS, 20 * MS));
     assert_eq!(writer.write(0, &application), 10 * MS);
     writer.now = 40 * MS;
@@ -121,7 +121,7 @@ fn a_known_deferred_writer_gets_a_quiet_period_after_its_commit_and_is_forgotten
 }
 
 #[test]
-fn a_write_waits_a_quarter_of_a_second_at_most_or_one_second_for_a_known_deferred_writer() {
+fn wait_is_bounded_by_the_budget() {
     assert_eq!(Writer::new().write(0, pool(MS, 100)), 250 * MS);
     let mut writer = Writer::new();
     writer.write(0, deferred(200 * MS, 200 * MS));
@@ -140,7 +140,7 @@ fn readers_that_never_write_cost_about_a_twentieth_of_the_time() {
 }
 
 #[test]
-fn commits_of_another_writer_earn_a_pool_of_readers_little() {
+fn unrelated_commits_barely_increase_the_budget() {
     for percent in [50, 90, 100] {
         let others = |now| Locks { snapshot: (now / (5 * MS)) as u32, ..pool(50, percent)(now) };
         let share = Writer::new().drain(others);
@@ -149,7 +149,7 @@ fn commits_of_another_writer_earn_a_pool_of_readers_little() {
 }
 
 #[test]
-fn a_wait_ends_when_the_readers_outlive_another_commit() {
+fn wait_ends_when_readers_outlive_another_commit() {
     let others = |now| {
         let snapshot = u32::from(now >= 5 * MS);
         Locks { snapshot, current: 0b10 << snapshot, stale: 0b10 * snapshot as u8, is_writing: false }
@@ -158,7 +158,7 @@ fn a_wait_ends_when_the_readers_outlive_another_commit() {
 }
 
 #[test]
-fn a_saturated_pool_soon_stops_delaying_single_writes_and_yielding_resumes_after_it() {
+fn yielding_stops_for_a_saturated_pool_and_resumes_later() {
     let mut writer = Writer::new();
     let delays = [0; 6].map(|_| writer.write(10_000 * MS, pool(MS, 100)).div_ceil(MS));
     assert_eq!(delays, [250, 63, 16, 4, 1, 1]);
@@ -179,7 +179,7 @@ fn transactions_without_gaps_do_not_starve_the_writer() {
 }
 
 #[test]
-fn a_schema_change_extends_the_wait_for_a_while() {
+fn schema_change_temporarily_extends_the_wait() {
     for (pause, delay) in [(9_000 * MS, 5_250 * MS), (10_000 * MS, 250 * MS)] {
         let mut writer = Writer::new();
         writer.policy.schema_changed(writer.start);
