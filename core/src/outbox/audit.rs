@@ -1,4 +1,4 @@
-//! Who changed what, when: one row a change by an operator.
+//! The audit log, which has one row for each change made by an operator.
 
 use rusqlite::{Connection, Row};
 use serde::Serialize;
@@ -18,23 +18,23 @@ pub struct Change {
     pub detail: String,
 }
 
-/// Writes a row in the caller's transaction, so that the change and its record commit together.
+/// Writes an entry in the caller's transaction, so that it commits together with the change.
 pub fn write(tx: &Connection, actor: &str, verb: &str, target: &str, detail: &str) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_audit (at, actor, verb, target, detail)
         VALUES (strftime('%Y-%m-%d %H:%M:%f', 'now'), ?1, ?2, ?3, ?4)";
     let actor = if actor.is_empty() { "unknown" } else { actor };
-    tx.prepare_cached(SQL).and_then(|mut s| s.insert((actor, verb, target, detail))).step("write the audit row")?;
+    tx.prepare_cached(SQL).and_then(|mut s| s.insert((actor, verb, target, detail))).step("write the audit log")?;
     Ok(())
 }
 
-/// The newest changes, newest first. What was discarded stands in the detail whole, with its payload.
+/// Returns the latest entries, newest first. The detail of a discard contains the whole event, including its payload.
 pub fn list(conn: &Connection, limit: u32) -> Result<Vec<Change>> {
     const SQL: &str = "SELECT id, at, actor, verb, target, coalesce(detail, '') FROM outboxd_audit
         ORDER BY id DESC LIMIT ?1";
-    conn.list(SQL, [limit], change).step("read the audit rows")
+    conn.list(SQL, [limit], change).step("read the audit log")
 }
 
-/// Reads a change from columns that stand in the order of its members.
+/// Reads an entry from a row whose columns are in the order of the struct's fields.
 pub(crate) fn change(row: &Row<'_>) -> rusqlite::Result<Change> {
     Ok(Change {
         id: row.get(0)?,

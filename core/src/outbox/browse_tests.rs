@@ -1,13 +1,13 @@
-//! The dashboard's reads on a real file.
+//! Tests the dashboard's queries against a database file.
 
 use super::*;
 use crate::outbox::operate;
 use crate::schema;
 
 const NOW: Millis = 1_800_000_000_000;
-const SOON: Duration = Duration::from_secs(10);
+const LONG_LIMIT: Duration = Duration::from_secs(10);
 
-/// Two aggregates: `a` with a failed event and two that wait behind it, `b` with one that waits for nothing.
+/// Creates two aggregates: `a` has a failed event that blocks two others, and `b` has one pending event.
 fn outbox() -> (tempfile::TempDir, Connection) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.db");
@@ -28,10 +28,10 @@ fn outbox() -> (tempfile::TempDir, Connection) {
 }
 
 #[test]
-fn a_failed_event_tells_how_many_wait_behind_it_and_they_tell_for_whom() {
+fn failed_event_and_blocked_events_refer_to_each_other() {
     let (_dir, conn) = outbox();
     let filter = Filter { status: Some("failed".into()), ..Filter::default() };
-    let found = list(&conn, &filter, 10, SOON, NOW).unwrap();
+    let found = list(&conn, &filter, 10, LONG_LIMIT, NOW).unwrap();
     assert_eq!(found.next, None);
     let shown: Vec<_> = found.events.iter().map(|e| (e.line.event_id.as_str(), e.waiting)).collect();
     assert_eq!(shown, [("a1", 2)]);
@@ -39,15 +39,15 @@ fn a_failed_event_tells_how_many_wait_behind_it_and_they_tell_for_whom() {
     assert_eq!(behind("a3"), Some(("a1".into(), "failed".into())));
     assert_eq!((behind("a1"), behind("b1")), (None, None));
     conn.execute("UPDATE outbox_events SET holds = 0 WHERE event_id = 'a1'", []).unwrap();
-    assert_eq!(list(&conn, &filter, 10, SOON, NOW).unwrap().events[0].waiting, 0);
+    assert_eq!(list(&conn, &filter, 10, LONG_LIMIT, NOW).unwrap().events[0].waiting, 0);
     assert_eq!(behind("a3"), Some(("a2".into(), "pending".into())));
 }
 
-/// Searches again and again until there are no more events; what was found, and how many searches it took.
-fn found(conn: &Connection, mut filter: Filter, limit_time: Duration) -> (Vec<String>, u32) {
+/// Repeats a search until it is complete. Returns the event IDs and the number of searches.
+fn search_all(conn: &Connection, mut filter: Filter, time_limit: Duration) -> (Vec<String>, u32) {
     let (mut ids, mut searches) = (Vec::new(), 0);
     loop {
-        let found = list(conn, &filter, 10, limit_time, NOW).unwrap();
+        let found = list(conn, &filter, 10, time_limit, NOW).unwrap();
         ids.extend(found.events.into_iter().map(|event| event.line.event_id));
         searches += 1;
         let Some(next) = found.next else { return (ids, searches) };
@@ -66,20 +66,23 @@ fn insert_many(conn: &Connection) {
 }
 
 #[test]
-fn a_search_ends_in_time_and_goes_on_from_there_until_it_has_found_all() {
+fn search_stops_at_the_time_limit_and_resumes() {
     let (_dir, conn) = outbox();
     insert_many(&conn);
     let filter = Filter { event_type: Some("asset.moved".into()), ..Filter::default() };
     let ended = list(&conn, &filter, 10, Duration::ZERO, NOW).unwrap();
-    assert!(ended.events.is_empty() && ended.next.is_some_and(|next| next.seq > 30_000), "it begins with the newest");
-    let (ids, searches) = found(&conn, filter.clone(), Duration::from_micros(200));
+    assert!(
+        ended.events.is_empty() && ended.next.is_some_and(|next| next.seq > 30_000),
+        "the search starts with the newest event"
+    );
+    let (ids, searches) = search_all(&conn, filter.clone(), Duration::from_micros(200));
     assert_eq!(ids, ["b1", "a3", "a2", "a1"]);
     assert!(searches > 1);
-    assert_eq!(found(&conn, filter, SOON), (ids, 1));
+    assert_eq!(search_all(&conn, filter, LONG_LIMIT), (ids, 1));
 }
 
 #[test]
-fn a_failed_event_is_shown_once_it_is_known_what_waits_behind_it() {
+fn failed_event_is_listed_once_its_blocked_events_are_counted() {
     let (_dir, conn) = outbox();
     insert_many(&conn);
     conn.execute_batch(
@@ -88,15 +91,15 @@ fn a_failed_event_is_shown_once_it_is_known_what_waits_behind_it() {
     )
     .unwrap();
     let filter = Filter { status: Some("failed".into()), ..Filter::default() };
-    // to look through 20,000 events behind each takes longer
-    let (ids, searches) = found(&conn, filter.clone(), Duration::from_millis(1));
+    // Scanning the 20,000 later events of each aggregate exceeds the time limit.
+    let (ids, searches) = search_all(&conn, filter.clone(), Duration::from_millis(1));
     assert_eq!(ids, ["n1", "n2"]);
     assert!(searches > 1);
-    assert_eq!(found(&conn, filter, SOON), (ids, 1));
+    assert_eq!(search_all(&conn, filter, LONG_LIMIT), (ids, 1));
 }
 
 #[test]
-fn payloads_are_only_in_what_is_asked_for_them() {
+fn only_the_payload_query_returns_payloads() {
     let (_dir, mut conn) = outbox();
     let shown = serde_json::to_string(&event(&conn, "b1", NOW).unwrap()).unwrap();
     assert!(shown.contains("\"payload_bytes\":12") && !shown.contains("secret"), "{shown}");
@@ -108,8 +111,8 @@ fn payloads_are_only_in_what_is_asked_for_them() {
     operate::discard(&tx, "uid 7", &["a2".into()], "made in error", false).unwrap();
     tx.commit().unwrap();
     let changes = changes(&conn, 10).unwrap();
-    let told: Vec<_> = changes.iter().map(|c| (c.verb.as_str(), c.target.as_str(), c.detail.as_str())).collect();
-    assert_eq!(told, [("events discard", "a2", "made in error"), ("events retry", "a1", "1 events")]);
+    let entries: Vec<_> = changes.iter().map(|c| (c.verb.as_str(), c.target.as_str(), c.detail.as_str())).collect();
+    assert_eq!(entries, [("events discard", "a2", "made in error"), ("events retry", "a1", "1 events")]);
     let operated = event(&conn, "a1", NOW).unwrap().unwrap().operated;
     assert_eq!(operated.iter().map(|c| c.actor.as_str()).collect::<Vec<_>>(), ["uid 0"]);
 }

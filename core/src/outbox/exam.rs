@@ -1,6 +1,4 @@
-//! What `doctor` learns from the database beside its checks: counts, the write-ahead log, growth, the newest event.
-//!
-//! Reads only, by SQLite and by stat.
+//! Read-only database diagnostics for `doctor`: counts, WAL usage, growth and the newest event.
 
 use std::path::Path;
 
@@ -17,35 +15,36 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
 use crate::time;
 
-/// What a database says of itself.
+/// The diagnostics of one database.
 #[derive(Clone, Debug)]
 pub struct Exam {
     pub counts: Counts,
     pub sizes: Sizes,
     pub log: Option<Log>,
-    /// Bytes a day by which the outbox grows while nothing is removed; `None` where there are too few events to tell.
+    /// The growth of the outbox in bytes per day, ignoring retention. `None` if there are too few events to estimate
+    /// it.
     pub growth: Option<f64>,
-    /// The newest event: its fields make a subject to try, its time shows an application's clock.
+    /// The newest event. Its fields provide a sample subject, and its time shows the application's clock.
     pub newest: Option<Outgoing>,
-    /// No application has a table in the file: its business rows are in another one.
+    /// Whether the database has no application tables, which suggests that the business data is in another file.
     pub alone: bool,
-    /// Where the durables that were asked for stand, in their order.
+    /// The position of each requested durable consumer, in the order requested.
     pub positions: Vec<Option<Position>>,
 }
 
-/// The write-ahead log.
+/// How much of the WAL is in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Log {
-    /// Bytes that hold commits; the file keeps the size that it once had.
+    /// The bytes that hold commits. The file itself may be larger, because it does not shrink.
     pub used: u64,
-    /// Of these, what a checkpoint has copied into the database.
+    /// The part of `used` that has been checkpointed.
     pub copied: u64,
 }
 
-/// Examines a file with our tables. `durables` are the inboxes'.
+/// Collects the diagnostics of an initialized database. `durables` are the durable consumers of the inboxes.
 ///
 /// # Errors
-/// Those of reading; a missing index among them.
+/// Fails if a query fails, for example because an index is missing.
 pub fn examine(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -> Result<Exam> {
     Ok(Exam {
         counts: figures::counts(conn, now)?,
@@ -58,30 +57,30 @@ pub fn examine(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -
     })
 }
 
-/// Asked without a checkpoint (SQLite 3.51 and later, which is what we bring).
+/// Reads the WAL usage without checkpointing. This needs SQLite 3.51, and the bundled version is newer.
 fn log(conn: &Connection) -> Result<Option<Log>> {
-    const STEP: &str = "look at the write-ahead log";
+    const STEP: &str = "inspect the WAL";
     let page: i64 = conn.query_row("PRAGMA page_size", [], |r| r.get(0)).step(STEP)?;
     let (frames, copied): (i64, i64) =
         conn.query_row("PRAGMA wal_checkpoint = NOOP", [], |r| Ok((r.get(1)?, r.get(2)?))).step(STEP)?;
-    // -1: the file is not in WAL mode
+    // The counts are -1 if the database is not in WAL mode.
     let bytes = |frames: i64| u64::try_from(frames.saturating_mul(page)).ok();
     Ok(bytes(frames).zip(bytes(copied)).map(|(used, copied)| Log { used, copied }))
 }
 
 fn alone(conn: &Connection) -> Result<bool> {
     const SQL: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'";
-    let names: Vec<String> = conn.list(SQL, [], |r| r.get(0)).step("look for business tables")?;
+    let names: Vec<String> = conn.list(SQL, [], |r| r.get(0)).step("list the application's tables")?;
     Ok(names.iter().all(|name| dependents::is_ours(name)))
 }
 
-/// Events by which the rate is judged.
+/// The number of recent events from which the rate is estimated.
 const RECENT: Seq = 20_000;
 
-/// What a row costs beside its payload: its columns, its entries in the indexes, room in half-full pages.
+/// The bytes that a row needs besides its payload: other columns, index entries and unused space in pages.
 const AROUND: f64 = 400.0;
 
-/// From the time that the newest events took to come in, and the size of some of them.
+/// Estimates bytes per day from the arrival rate and the average size of recent events.
 fn growth(conn: &Connection, now: Millis) -> Result<Option<f64>> {
     const FIRST: &str = "SELECT created_at, (SELECT max(seq) FROM outbox_events) - seq + 1 FROM outbox_events
         WHERE seq > (SELECT max(seq) FROM outbox_events) - ?1 ORDER BY seq LIMIT 1";
@@ -91,39 +90,40 @@ fn growth(conn: &Connection, now: Millis) -> Result<Option<f64>> {
     let first: Option<(Option<Millis>, i64)> =
         conn.find(FIRST, [RECENT], |r| Ok((time::parse(&text(r, 0)?), r.get(1)?))).step(STEP)?;
     let Some((Some(since), events)) = first else { return Ok(None) };
-    // a burst of a few minutes says nothing about a day
-    const SHORTEST: Millis = 3_600_000;
+    // A burst of a few minutes cannot be extrapolated to a day.
+    const MIN_SPAN: Millis = 3_600_000;
     let span = now.saturating_sub(since);
-    if span < SHORTEST || events < 10 {
+    if span < MIN_SPAN || events < 10 {
         return Ok(None);
     }
     let size: f64 = conn.query_row(SIZE, [], |r| r.get(0)).step(STEP)?;
     Ok(Some(events as f64 * (size + AROUND) / (span as f64 / 86_400_000.0)))
 }
 
-/// Of messages that the stream holds under our name, as sequence and event id: those that no row of ours explains. A row
-/// that the retention has removed explains all that stands before the oldest one left.
-pub fn strangers(conn: &Connection, seen: &[(u64, String)]) -> Result<Vec<String>> {
+/// Returns the IDs of messages that carry our source but match no row. `messages` holds stream sequences and event IDs.
+///
+/// Messages that precede the oldest remaining row are skipped, because retention may have removed their rows.
+pub fn strangers(conn: &Connection, messages: &[(u64, String)]) -> Result<Vec<String>> {
     const OLDEST: &str =
         "SELECT stream_seq FROM outbox_events WHERE typeof(stream_seq) = 'integer' ORDER BY seq LIMIT 1";
-    const EVER: &str = "SELECT 1 FROM sqlite_sequence WHERE name = 'outbox_events' AND seq > 0";
+    const EVER_USED: &str = "SELECT 1 FROM sqlite_sequence WHERE name = 'outbox_events' AND seq > 0";
     const KNOWN: &str = "SELECT 1 FROM outbox_events WHERE event_id IN (?1, ?2)";
-    const STEP: &str = "compare the newest messages of the stream";
+    const STEP: &str = "compare the stream's newest messages with the outbox";
     let oldest: Option<i64> = conn.find(OLDEST, [], |r| r.get(0)).step(STEP)?;
     let from = match oldest {
         Some(oldest) => oldest.unsigned_abs(),
-        // all of it may have been ours once
-        None if conn.exists(EVER, []).step(STEP)? => return Ok(Vec::new()),
+        // Retention may have removed the rows of all of them.
+        None if conn.exists(EVER_USED, []).step(STEP)? => return Ok(Vec::new()),
         None => 0,
     };
     let mut known = conn.prepare(KNOWN).step(STEP)?;
-    let mut strange = Vec::new();
-    for (_, event_id) in seen.iter().filter(|(seq, _)| *seq > from) {
-        // a replay has its number behind the id
-        let first = event_id.rsplit_once(":r").map_or(event_id.as_str(), |(first, _)| first);
-        if !known.exists((event_id, first)).step(STEP)? {
-            strange.push(event_id.clone());
+    let mut unknown = Vec::new();
+    for (_, event_id) in messages.iter().filter(|(seq, _)| *seq > from) {
+        // The ID of a replay has the replay number as a suffix.
+        let original_id = event_id.rsplit_once(":r").map_or(event_id.as_str(), |(original_id, _)| original_id);
+        if !known.exists((event_id, original_id)).step(STEP)? {
+            unknown.push(event_id.clone());
         }
     }
-    Ok(strange)
+    Ok(unknown)
 }

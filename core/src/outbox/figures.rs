@@ -1,7 +1,7 @@
-//! What the command line, the page and the metrics show of the outbox: counts, lists, one event whole. Reads only.
+//! Read-only statistics and event queries for the CLI, the dashboard and metrics.
 //!
-//! Invariants: what status asks for is bounded in cost by the backlog, never by the history; only [`published`] walks
-//! the whole table.
+//! The cost of the status queries is bounded by the backlog, not by the number of published events. The exception is
+//! [`count_published`], which scans the whole table.
 
 mod captures;
 
@@ -23,79 +23,79 @@ use crate::sqlite::statements::Statements;
 use crate::{schema, time};
 pub use captures::{Captures, Withheld};
 
-/// All that the database and its files tell of themselves. Status, metrics and the library show these fields under their
-/// names here.
+/// Statistics of the database and its files. Status, metrics and the library expose these fields under the same names.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Figures {
     pub path: String,
     pub counts: Counts,
-    /// May be a minute old.
+    /// The number of published rows. May be up to a minute old.
     pub published: u64,
     pub sizes: Sizes,
     pub captures: Captures,
-    /// The views, triggers and indexes of ours that are missing, as a list for messages.
+    /// Our missing views, triggers and indexes, formatted for a message.
     pub missing: String,
 }
 
-/// What the tables tell, as it is now.
+/// Current row counts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Counts {
     pub source: String,
     pub outbox: OutboxCounts,
-    /// Rows under leases that have not run out, whoever holds them.
+    /// The number of rows under unexpired leases, whichever daemon holds them.
     pub leased: u64,
     pub inbox: InboxCounts,
     pub inbox_stored: u64,
     pub durables: Vec<DurableCounts>,
-    /// Paused by an operator: until this instant, or until `resume` where it is [`Millis::MAX`].
+    /// When an operator's pause ends. [`Millis::MAX`] means that it lasts until `resume`.
     pub paused_until: Option<Millis>,
 }
 
-/// Events that are not published.
+/// Counts of unpublished events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OutboxCounts {
     pub pending: u64,
-    /// Of their payloads; an estimate from the oldest and the newest where there are thousands.
+    /// The total payload size. For a large backlog it is estimated from the oldest and newest events.
     pub pending_bytes: u64,
     pub failed: u64,
-    /// Of the oldest event that is due, from max(created_at, available_at); 0 where there is none. One behind a failed event
-    /// of its aggregate, or behind one that is tried again, does not count.
+    /// The age of the oldest due event, from max(created_at, available_at), or 0 if there is none. Events behind a
+    /// failed or retrying event of their aggregate do not count.
     pub oldest_pending_age_seconds: f64,
-    /// Aggregates with a pending event behind a failed one that holds them.
+    /// The number of aggregates with a pending event that is blocked by a failed one.
     pub held_aggregates: u64,
 }
 
-/// What became of inbound events since the database began.
+/// Counts of inbound events since the database was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InboxCounts {
     pub processed: u64,
     pub duplicates: u64,
-    /// Without an effect, because a later state was there already.
+    /// Events that had no effect because a later version was already applied.
     pub stale: u64,
-    /// Dropped by the stream before they were delivered.
+    /// Messages that the stream dropped before delivering them.
     pub missed: u64,
-    /// Dead letters that lie there now.
+    /// The current number of dead letters.
     pub dead: u64,
-    /// Those of them without their content: there are too many to keep more than subject, sequence and reason.
+    /// Dead letters of which only the subject, sequence and reason are kept, because there are too many.
     pub emptied: u64,
 }
 
-/// What is on record of one durable of the inbox.
+/// The position and counts of one durable consumer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DurableCounts {
     pub durable: String,
     pub stream: String,
-    /// Everything up to this sequence of the stream is settled.
+    /// The acknowledged position: all messages up to this stream sequence have been handled.
     pub settled_seq: u64,
     #[serde(flatten)]
     pub inbox: InboxCounts,
 }
 
 impl Figures {
-    /// Reads all of them; `published` counts the published rows, by [`published`] or from memory.
+    /// Reads all statistics. `published` supplies the number of published rows, from [`count_published`] or from a
+    /// cache.
     pub fn read(conn: &Connection, path: &Path, now: Millis, published: impl FnOnce() -> Result<u64>) -> Result<Self> {
         let missing = repair::describe(&repair::missing(conn)?);
         // The counts use `INDEXED BY`, which fails without the index.
@@ -106,20 +106,20 @@ impl Figures {
             other => other,
         };
         let (published, counts) = (published().map_err(explain)?, counts(conn, now).map_err(explain)?);
-        // The other figures are still of use if a migration tool has dropped the table of captures.
+        // The other statistics are still useful if a migration tool has dropped the table of captures.
         let captures = Captures::read(conn).unwrap_or_default();
         Ok(Self { path: path.display().to_string(), counts, published, sizes: sizes(path), captures, missing })
     }
 }
 
-/// Counts for status. Walks the partial indexes of pending and failed rows, not the table.
+/// Returns the counts for `status`. Scans the partial indexes of pending and failed rows, not the table.
 pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
     const STORED: &str = "SELECT count(*) FROM inbox_events WHERE state = 'stored'";
     const STEP: &str = "count the events";
     let tx = conn.unchecked_transaction().step(STEP)?;
     let letters = dead_letters(&tx).step(STEP)?;
     let durables = durables(&tx, &letters).step(STEP)?;
-    let sum = |of: fn(&InboxCounts) -> u64| durables.iter().map(|durable| of(&durable.inbox)).sum();
+    let sum = |field: fn(&InboxCounts) -> u64| durables.iter().map(|durable| field(&durable.inbox)).sum();
     Ok(Counts {
         source: schema::meta_get(&tx, "source")?.unwrap_or_default(),
         outbox: outbox(&tx, now).step(STEP)?,
@@ -129,7 +129,7 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
             duplicates: sum(|inbox| inbox.duplicates),
             stale: sum(|inbox| inbox.stale),
             missed: sum(|inbox| inbox.missed),
-            // a durable without a position may have some too
+            // A durable consumer without a recorded position can have dead letters too.
             dead: letters.values().map(|letters| letters.dead).sum(),
             emptied: letters.values().map(|letters| letters.emptied).sum(),
         },
@@ -150,7 +150,7 @@ fn outbox(conn: &Connection, now: Millis) -> rusqlite::Result<OutboxCounts> {
     })
 }
 
-/// The answer to a `SELECT count(*)`.
+/// Runs a `SELECT count(*)`.
 fn count(conn: &Connection, sql: &str) -> rusqlite::Result<u64> {
     conn.one(sql, [], |row| unsigned(row, 0))
 }
@@ -159,7 +159,7 @@ fn unsigned(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
     row.get::<_, i64>(column).map(i64::unsigned_abs)
 }
 
-/// Dead letters by their durable. Materialized, because SQLite would sort the payloads too.
+/// Counts dead letters per durable consumer. The CTE is materialized so that SQLite does not sort the payloads.
 fn dead_letters(conn: &Connection) -> rusqlite::Result<HashMap<String, InboxCounts>> {
     const SQL: &str = "WITH letters AS MATERIALIZED (
             SELECT durable, headers_json IS ?1 AS is_emptied FROM inbox_events WHERE state = 'dead')
@@ -191,8 +191,8 @@ fn durables(conn: &Connection, letters: &HashMap<String, InboxCounts>) -> rusqli
     conn.list(SQL, [], read)
 }
 
-/// Exact up to twice [`EXACT`] events. Of more, those at either end are added up, and stand for the ones between them. Of a
-/// large payload only its length is read.
+/// Returns the total payload size of the pending events. It is exact up to twice [`SAMPLE_SIZE`] events, and
+/// extrapolated from both ends of a larger backlog. Only the length of a large payload is read.
 fn pending_bytes(conn: &Connection, pending: u64) -> rusqlite::Result<u64> {
     const ENDS: &str = "SELECT count(*), coalesce(sum(octet_length(payload_json)), 0) FROM outbox_events WHERE seq IN (
         SELECT seq FROM (SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
@@ -200,20 +200,21 @@ fn pending_bytes(conn: &Connection, pending: u64) -> rusqlite::Result<u64> {
         UNION SELECT seq FROM (SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
             WHERE status = 'pending' ORDER BY seq DESC LIMIT ?1))";
     let ends = |row: &Row<'_>| Ok((unsigned(row, 0)?, unsigned(row, 1)?));
-    let (looked_at, bytes) = conn.one(ENDS, [EXACT], ends)?;
-    if looked_at >= pending {
+    let (scanned, bytes) = conn.one(ENDS, [EXACT], ends)?;
+    if scanned >= pending {
         return Ok(bytes);
     }
-    Ok((bytes as f64 / looked_at.max(1) as f64 * pending as f64) as u64)
+    Ok((bytes as f64 / scanned.max(1) as f64 * pending as f64) as u64)
 }
 
-/// Payloads that are measured at either end of the backlog: about a millisecond for each thousand.
+/// The number of payloads measured at each end of the backlog. A thousand take about a millisecond.
 const EXACT: i64 = 1_000;
 
 const PENDING: &str = "SELECT count(*) FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'";
 const FAILED: &str = "SELECT count(*) FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'";
 
-/// The newest rows of an aggregate are looked at first, where the held ones are; at most 10,000 failed rows.
+/// Counts blocked aggregates among at most 10,000 failed rows. Scans each aggregate from its newest row, where blocked
+/// rows are.
 const HELD: &str = "SELECT count(*) FROM (
     SELECT aggregate_type, aggregate_id, min(seq) AS head FROM (
         SELECT aggregate_type, aggregate_id, seq FROM outbox_events INDEXED BY outboxd_failed
@@ -223,8 +224,8 @@ const HELD: &str = "SELECT count(*) FROM (
         WHERE event.aggregate_type = held.aggregate_type AND event.aggregate_id = held.aggregate_id
         ORDER BY aggregate_version DESC) WHERE status = 'pending' AND seq > held.head)";
 
-/// Published rows that are in the table now. Walks an index of the whole table: about a second for ten million rows, so
-/// ask once a minute.
+/// Counts the published rows. Scans an index of the whole table, which takes about a second for ten million rows, so
+/// callers should cache the result for a minute.
 pub fn published(conn: &Connection) -> Result<u64> {
     const STEP: &str = "count the published events";
     let tx = conn.unchecked_transaction().step(STEP)?;
@@ -232,14 +233,15 @@ pub fn published(conn: &Connection) -> Result<u64> {
     Ok(count("SELECT count(*) FROM outbox_events")?.saturating_sub(count(PENDING)? + count(FAILED)?))
 }
 
-/// Since when the oldest due event has been due. Who waits behind another event of its aggregate is not late by itself:
-/// behind a failed one it waits for a person, and behind one that is tried again that one counts. So a single event that
-/// cannot pass neither looks like an outage nor hides one.
+/// Returns when the oldest due event became due.
 ///
-/// Rows are inserted in about the order of their times, so the first one that was due from the start ends the search; at
-/// the head there may be many that are not due.
+/// Events behind a failed event are skipped, because they wait for an operator. Behind a retrying event, only that
+/// event counts. A single stuck event therefore neither looks like an outage nor hides one.
+///
+/// Rows are inserted roughly in time order, so the search ends at the first row that was due on insertion. It may be
+/// preceded by many rows that are not due.
 fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>> {
-    const FREE: &str = "SELECT available_at, created_at, attempt_count, aggregate_type, aggregate_id
+    const UNBLOCKED: &str = "SELECT available_at, created_at, attempt_count, aggregate_type, aggregate_id
         FROM outbox_events AS event INDEXED BY idx_outbox_delivery
         WHERE status = 'pending' AND NOT EXISTS (SELECT 1 FROM outbox_events AS head INDEXED BY outboxd_failed
             WHERE head.status = 'failed' AND head.aggregate_type = event.aggregate_type
@@ -247,83 +249,85 @@ fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>
     const HEAD: usize = 10_000;
     let mut retried = HashSet::new();
     let mut oldest: Option<Millis> = None;
-    let head = format!("{FREE} ORDER BY seq LIMIT {HEAD}");
-    let behind = format!("{FREE} AND available_at <= created_at ORDER BY seq");
+    let head = format!("{UNBLOCKED} ORDER BY seq LIMIT {HEAD}");
+    let behind = format!("{UNBLOCKED} AND available_at <= created_at ORDER BY seq");
     for sql in [head, behind] {
         let mut statement = conn.prepare_cached(&sql)?;
-        let (mut rows, mut looked_at) = (statement.query([])?, 0);
+        let (mut rows, mut scanned) = (statement.query([])?, 0);
         while let Some(row) = rows.next()? {
-            looked_at += 1;
-            let (since, from_the_start) = due_since(row)?;
+            scanned += 1;
+            let (since, due_on_insert) = due_since(row)?;
             if !retried.is_empty() && retried.contains(&key(row, 3)?) {
                 continue;
             }
-            if !from_the_start && number(row, 2)?.is_some_and(|attempts| attempts > 0) {
+            if !due_on_insert && number(row, 2)?.is_some_and(|attempts| attempts > 0) {
                 retried.insert(key(row, 3)?);
             }
             if since <= now {
                 oldest = Some(oldest.map_or(since, |o| o.min(since)));
-                if from_the_start {
+                if due_on_insert {
                     return Ok(oldest);
                 }
             }
         }
-        if oldest.is_some() || looked_at < HEAD {
+        if oldest.is_some() || scanned < HEAD {
             break;
         }
     }
     Ok(oldest)
 }
 
-/// max(created_at, available_at), and whether it was due from the start. A time that cannot be read is long past.
+/// Returns max(created_at, available_at), and whether the row was due on insertion. An invalid time counts as long
+/// past.
 fn due_since(row: &Row<'_>) -> rusqlite::Result<(Millis, bool)> {
     let (available, created) = (instant(row, 0)?.unwrap_or(0), instant(row, 1)?.unwrap_or(0));
     Ok((available.max(created), available <= created))
 }
 
-/// Sizes of the file, by stat.
+/// The sizes of the database's files and of their file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sizes {
     pub bytes: u64,
     pub wal_bytes: u64,
     pub disk_free_bytes: Option<u64>,
-    /// Size of the whole disk.
+    /// The capacity of the file system.
     pub disk_bytes: Option<u64>,
 }
 
 impl Sizes {
-    /// Whether so little is free that the application may soon be refused: less than 1 GiB, and less than a tenth of the
-    /// disk. A small partition is not short of space all its life.
+    /// Returns whether the application's writes may soon fail: less than 1 GiB and less than a tenth of the disk are
+    /// free. The second condition keeps a small partition from always counting as low.
     pub fn is_disk_low(&self) -> bool {
-        const LITTLE: u64 = 1 << 30;
-        self.disk_free_bytes.is_some_and(|free| free < LITTLE && self.disk_bytes.is_none_or(|all| free < all / 10))
+        const LOW_BYTES: u64 = 1 << 30;
+        self.disk_free_bytes
+            .is_some_and(|free| free < LOW_BYTES && self.disk_bytes.is_none_or(|total| free < total / 10))
     }
 }
 
-/// Sizes of the database, its write-ahead log, and the space left beside them.
+/// Returns the sizes of the database and its WAL, and the free disk space.
 pub fn sizes(path: &Path) -> Sizes {
-    let of = |path: &Path| std::fs::metadata(path).map_or(0, |m| m.len());
+    let size_of_file = |path: &Path| std::fs::metadata(path).map_or(0, |m| m.len());
     let disk = rustix::fs::statvfs(path).ok();
     Sizes {
-        bytes: of(path),
-        wal_bytes: of(&connection::sidecar(path, "-wal")),
+        bytes: size_of_file(path),
+        wal_bytes: size_of_file(&connection::sidecar(path, "-wal")),
         disk_free_bytes: disk.as_ref().map(|s| s.f_bavail.saturating_mul(s.f_frsize)),
         disk_bytes: disk.as_ref().map(|s| s.f_blocks.saturating_mul(s.f_frsize)),
     }
 }
 
-/// Bytes that can still be written beside the database: on its disk, in its own free pages, and in its log, which is
-/// used again and again. `None` where the file system does not tell.
+/// Returns the bytes available to the database: free disk space, its free pages, and its WAL, which is reused. Returns
+/// `None` if the file system does not report free space.
 pub fn bytes_left(conn: &Connection, path: &Path) -> Result<Option<u64>> {
     let pragma = |sql: &str| conn.query_row(sql, [], |row| unsigned(row, 0));
-    let free = pragma("PRAGMA freelist_count").step("read the free pages")?;
-    let page = pragma("PRAGMA page_size").step("read the size of a page")?;
+    let free = pragma("PRAGMA freelist_count").step("count the free pages")?;
+    let page = pragma("PRAGMA page_size").step("read the page size")?;
     let Sizes { wal_bytes, disk_free_bytes, .. } = sizes(path);
     Ok(disk_free_bytes.map(|disk| disk + free * page + wal_bytes))
 }
 
-/// Which events are listed. Every field narrows.
+/// Selects the events to list. An event must match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     /// `pending`, `published` or `failed`.
@@ -331,25 +335,25 @@ pub struct Filter {
     /// Type and id.
     pub aggregate: Option<(String, String)>,
     pub event_type: Option<String>,
-    /// Created at this instant or later.
+    /// Created at or after this time.
     pub created_since: Option<Millis>,
-    /// Created before this instant.
+    /// Created before this time.
     pub created_before: Option<Millis>,
-    /// Behind this event in the order of the list: the next page.
+    /// Resumes the list after this event.
     pub after: Option<Seq>,
 }
 
 impl Filter {
     fn admits(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
-        for (wanted, column) in [(&self.event_type, EVENT_TYPE), (&self.status, STATUS)] {
-            if wanted.is_some() && wanted.as_deref() != row.get_ref(column)?.as_str().ok() {
+        for (expected, column) in [(&self.event_type, EVENT_TYPE), (&self.status, STATUS)] {
+            if expected.is_some() && expected.as_deref() != row.get_ref(column)?.as_str().ok() {
                 return Ok(false);
             }
         }
         if self.created_since.is_none() && self.created_before.is_none() {
             return Ok(true);
         }
-        // a time that cannot be read is no reason to hide an event
+        // An invalid time must not hide an event.
         let Some(at) = instant(row, CREATED_AT)? else { return Ok(true) };
         Ok(self.created_since.is_none_or(|since| at >= since) && self.created_before.is_none_or(|before| at < before))
     }
@@ -374,7 +378,7 @@ pub struct EventLine {
     pub last_error: Option<String>,
 }
 
-/// How far a search came. It goes on with this `seq` as [`Filter::after`].
+/// The position of a search. To resume, pass `seq` as [`EventFilter::after`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Place {
     pub seq: Seq,
@@ -382,26 +386,26 @@ pub struct Place {
     pub created_at: String,
 }
 
-/// Events that pass the filter: of pending and failed ones the oldest, else the newest first.
+/// Lists the events that match `filter`. Pending and failed events are listed oldest first, all others newest first.
 pub fn list(conn: &Connection, filter: &Filter, limit: u32) -> Result<Vec<EventLine>> {
     search(conn, filter, limit, || false).map(|(lines, _)| lines)
 }
 
-/// [`list`], which ends early when `is_over` says so. The place is `None` when there are no more events.
+/// Like [`list`], but stops early when `should_stop` returns true. The cursor is `None` if there are no more events.
 ///
-/// There is no index on types and times, and times need not grow with `seq`. So a search may have to look at every event.
-/// SQLite filters only by what has an index. The rest is filtered here, row by row, so that the place is always known. Each
-/// call looks at one event at least.
+/// Types and times are not indexed, and times need not grow with `seq`, so a search may have to scan every event.
+/// SQLite filters only on indexed columns. The rest is filtered here, row by row, so that the position is always known.
+/// Each call scans at least one event.
 pub(crate) fn search(
     conn: &Connection,
     filter: &Filter,
     limit: u32,
-    is_over: impl Fn() -> bool,
+    should_stop: impl Fn() -> bool,
 ) -> Result<(Vec<EventLine>, Option<Place>)> {
     const STEP: &str = "list the events";
     let status = filter.status.as_deref();
     let mut from = String::from(match status {
-        // the literal lets SQLite use the partial index
+        // The literal lets SQLite use the partial index.
         Some("failed") => "outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'",
         Some("pending") if filter.aggregate.is_none() => {
             "outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'"
@@ -415,14 +419,14 @@ pub(crate) fn search(
         from += " AND aggregate_type = ? AND aggregate_id = ?";
         values.extend([kind as &dyn ToSql, id as &dyn ToSql]);
     }
-    // pending and failed events stand in the order in which they wait, the others with the newest first
+    // Pending and failed events are listed in queue order.
     let is_oldest_first = matches!(status, Some("pending" | "failed"));
-    let (behind, order) = if is_oldest_first { (" AND seq > ?", "ASC") } else { (" AND seq < ?", "DESC") };
+    let (resume, order) = if is_oldest_first { (" AND seq > ?", "ASC") } else { (" AND seq < ?", "DESC") };
     if let Some(after) = &filter.after {
-        from += behind;
+        from += resume;
         values.push(after);
     }
-    // neither index is in the order of `seq`. So SQLite sorts the numbers, which is faster than to sort whole rows
+    // Neither index is ordered by `seq`. Sorting only the `seq` values is faster than sorting whole rows.
     if status == Some("failed") || filter.aggregate.is_some() {
         from = format!("outbox_events WHERE seq IN (SELECT seq FROM {from})");
     }
@@ -434,7 +438,7 @@ pub(crate) fn search(
         if lines.len() < limit as usize && filter.admits(row).step(STEP)? {
             lines.push(line(row).step(STEP)?);
         }
-        if lines.len() >= limit as usize || is_over() {
+        if lines.len() >= limit as usize || should_stop() {
             let (seq, created_at) = (row.get(0).step(STEP)?, text(row, CREATED_AT).step(STEP)?.into_owned());
             return Ok((lines, Some(Place { seq, created_at })));
         }
@@ -442,17 +446,17 @@ pub(crate) fn search(
     Ok((lines, None))
 }
 
-/// Events behind `after`, oldest first, at most `limit`.
+/// Returns up to `limit` events after `after`, oldest first.
 pub fn newer(conn: &Connection, after: Seq, limit: u32) -> Result<Vec<EventLine>> {
     let sql = format!("SELECT {LINE} FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2");
     conn.list(&sql, (after, limit), line).step("list the new events")
 }
 
-/// The columns that [`line`] reads, in its order.
+/// The columns that [`read_summary`] reads, in order.
 const LINE: &str = "seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type, status, attempt_count,
     created_at, available_at, published_at, stream, stream_seq, last_error";
 
-/// Places among them.
+/// Indexes into [`SUMMARY_COLUMNS`].
 const EVENT_TYPE: usize = 5;
 const STATUS: usize = 6;
 const CREATED_AT: usize = 8;
@@ -476,7 +480,7 @@ fn line(row: &Row<'_>) -> rusqlite::Result<EventLine> {
     })
 }
 
-/// One event whole, with what the relay knows of it.
+/// A complete event with its delivery state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct EventWhole {
     #[serde(flatten)]
@@ -484,29 +488,29 @@ pub struct EventWhole {
     pub schema_version: i64,
     pub headers_json: Option<String>,
     pub payload_json: String,
-    /// The payload was bound as a BLOB.
+    /// Whether the payload was bound as a BLOB.
     pub payload_is_blob: bool,
     #[serde(skip)]
     pub payload_bytes: i64,
-    /// Since when it fails, UTC.
+    /// The time of its first failure, in UTC.
     pub failing_since: Option<String>,
-    /// A failed row that keeps its aggregate.
+    /// Whether the row blocks its aggregate while it is failed.
     pub holds: bool,
-    /// Token of the lease that it is under now.
+    /// The token of its current lease.
     pub lease: Option<i64>,
-    /// When that lease runs out, UTC.
+    /// When that lease expires, in UTC.
     pub lease_expires_at: Option<String>,
-    /// Crashes during which it was in flight.
+    /// The number of crashes during which it was in flight.
     pub crashes: i64,
 }
 
-/// An event by its id; `None` where there is none.
+/// Looks up an event by its ID.
 pub fn show(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventWhole>> {
     const LEASES: &str = "SELECT token, expires_at, seqs, leased_at FROM outboxd_leases WHERE expires_at > ?1";
     const STEP: &str = "read the event";
     let sql = format!(
         "SELECT {LINE}, schema_version, headers_json, CASE WHEN octet_length(payload_json) > 67108864
-                THEN 'not shown: no message can carry that much' ELSE payload_json END, failing_since, holds,
+             THEN 'not shown: the payload is larger than 64 MiB' ELSE payload_json END, failing_since, holds,
             coalesce((SELECT crashes FROM outboxd_suspects s WHERE s.seq = e.seq), 0), octet_length(payload_json)
         FROM outbox_events e WHERE event_id = ?1"
     );

@@ -1,7 +1,10 @@
-//! Events that come from a producer that cannot open the file: the insert of an application, with its answer in words.
+//! Inserts events for producers that cannot open the database themselves.
 //!
-//! Invariants: the columns say what the payload says · the guards of the schema decide, nothing is decided twice · a
-//! refused event leaves the transaction as it was.
+//! # Invariants
+//!
+//! - The columns agree with the envelope in the payload.
+//! - Validation is left to the schema's triggers and is not duplicated here.
+//! - A rejected event leaves the transaction unchanged.
 
 use rusqlite::{Connection, params};
 
@@ -12,40 +15,40 @@ use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 
-/// What a producer may say about an event beside its envelope.
+/// Options that accompany an event's envelope.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Extras {
     pub headers_json: Option<String>,
-    /// A time in a form of the contract.
+    /// A time in one of the forms that [`crate::time`] accepts.
     pub available_at: Option<String>,
-    /// Largest message that can be sent now, in bytes; `None` where nobody knows. Checked by `submit`.
+    /// The current maximum message size in bytes, if known. Checked by [`super::submit`].
     pub largest: Option<usize>,
 }
 
-/// What became of one event.
+/// The result of inserting one event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Enqueued {
     Created,
-    /// The identical event is there.
+    /// An identical event already exists.
     Exists,
-    /// Another event has its id.
+    /// A different event has the same ID.
     KnownId {
         what: String,
     },
-    /// Another event has its version of the aggregate.
+    /// A different event has the same aggregate version.
     KnownVersion {
         what: String,
     },
-    /// A guard or a constraint of the file refuses it.
+    /// A validation trigger or a constraint rejected the event.
     Refused {
         what: String,
     },
 }
 
-/// Inserts one event, in the transaction that is open.
+/// Inserts one event in the open transaction.
 ///
 /// # Errors
-/// What concerns the file and not the event; the transaction cannot go on then.
+/// Returns a database error, after which the transaction cannot continue. A rejected event is not an error.
 pub fn enqueue(tx: &Connection, event: &NewEvent, extras: &Extras) -> Result<Enqueued> {
     match insert(tx, event, extras).step("insert an event") {
         Ok(1..) => Ok(Enqueued::Created),
@@ -60,10 +63,10 @@ pub fn enqueue(tx: &Connection, event: &NewEvent, extras: &Extras) -> Result<Enq
 }
 
 fn insert(tx: &Connection, event: &NewEvent, extras: &Extras) -> rusqlite::Result<usize> {
-    const SEVEN: &str =
+    const REQUIRED_COLUMNS: &str =
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
-    // the payload was read as UTF-8
+    // The payload was already validated as UTF-8.
     let payload = String::from_utf8_lossy(&event.payload);
     let values = params![
         event.event_id,
@@ -77,8 +80,8 @@ fn insert(tx: &Connection, event: &NewEvent, extras: &Extras) -> rusqlite::Resul
         extras.available_at,
     ];
     if extras.headers_json.is_none() && extras.available_at.is_none() {
-        // the seven columns alone pass the guard without a closer look
-        return tx.change(SEVEN, &values[..7]);
+        // A row with only the required columns takes the validation trigger's fast path.
+        return tx.change(REQUIRED_COLUMNS, &values[..7]);
     }
     tx.change(INSERT, values)
 }
@@ -86,9 +89,10 @@ fn insert(tx: &Connection, event: &NewEvent, extras: &Extras) -> rusqlite::Resul
 fn known_id(tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
     const SQL: &str = "SELECT aggregate_type || '/' || aggregate_id || ' version ' || aggregate_version
         FROM outbox_events WHERE event_id = ?1";
-    let known = tx.find(SQL, [&event.event_id], |r| Ok(rows::text(r, 0)?.into_owned())).step("read a known event")?;
-    let whose = known.map(|known| format!(", of {known}")).unwrap_or_default();
-    Ok(Enqueued::KnownId { what: format!("a different event has the id {}{whose}", event.event_id) })
+    let known =
+        tx.find(SQL, [&event.event_id], |r| Ok(rows::text(r, 0)?.into_owned())).step("read the conflicting event")?;
+    let details = known.map(|known| format!(" ({known})")).unwrap_or_default();
+    Ok(Enqueued::KnownId { what: format!("a different event has the id {}{details}", event.event_id) })
 }
 
 fn known_version(tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
@@ -97,17 +101,19 @@ fn known_version(tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
         FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version = ?3";
     let NewEvent { aggregate_type, aggregate_id, aggregate_version, .. } = event;
     let version = (aggregate_type, aggregate_id, aggregate_version);
-    let known: Option<(String, i64)> =
-        tx.find(SQL, version, |r| Ok((rows::text(r, 0)?.into_owned(), r.get(1)?))).step("read a known event")?;
-    let which = known.map(|(id, latest)| format!(": event {id}; the latest is version {latest}")).unwrap_or_default();
-    let what = format!("a different event has version {aggregate_version} of {aggregate_type}/{aggregate_id}{which}");
+    let known: Option<(String, i64)> = tx
+        .find(SQL, version, |r| Ok((rows::text(r, 0)?.into_owned(), r.get(1)?)))
+        .step("read the conflicting event")?;
+    let details = known.map(|(id, latest)| format!(": event {id}; the latest is version {latest}")).unwrap_or_default();
+    let what = format!("a different event has version {aggregate_version} of {aggregate_type}/{aggregate_id}{details}");
     Ok(Enqueued::KnownVersion { what })
 }
 
-/// The next version of an aggregate, from the counter of `outboxd_emit`: it never goes back when old events are pruned.
+/// Allocates the next version of an aggregate from the counter that `outboxd_emit` uses, which survives the pruning of
+/// old events.
 ///
 /// # Errors
-/// What concerns the file.
+/// Returns a database error.
 pub fn next_version(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -> Result<i64> {
     const SQL: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version)
         SELECT ?1, ?2, 1 + coalesce((SELECT max(aggregate_version) FROM outbox_events
@@ -117,27 +123,28 @@ pub fn next_version(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -
             SET version = 1 + max(excluded.version - 1, CASE WHEN version < ?4 THEN version ELSE 0 END)
         RETURNING version";
     let bound = (aggregate_type, aggregate_id, limits::VERSION_FOLLOWED, limits::VERSION);
-    tx.one(SQL, bound, |r| r.get(0)).step("count the version of an aggregate")
+    tx.one(SQL, bound, |r| r.get(0)).step("allocate an aggregate version")
 }
 
-/// Does `work` in the transaction that is open; nothing of it stays where it ends with an error.
+/// Runs `work` in a savepoint of the open transaction, and rolls back to it if `work` fails.
 ///
 /// # Errors
-/// Those of `work`, and what concerns the file.
+/// Returns the error of `work`, or a database error.
 pub fn whole<T, E: From<StoreError>>(
     tx: &Connection,
     work: impl FnOnce() -> std::result::Result<T, E>,
 ) -> std::result::Result<T, E> {
     let sql = |text| tx.change(text, []).step("use a savepoint");
     sql("SAVEPOINT outboxd_event")?;
-    let done = work();
-    if done.is_err() {
-        // a full disk has ended the transaction with its savepoints: the first error is the one to tell
+    let result = work();
+    if result.is_err() {
+        // A full disk aborts the transaction and its savepoints, so the rollback may fail. The first error is the one
+        // to report.
         let _ = sql("ROLLBACK TO outboxd_event").and_then(|_| sql("RELEASE outboxd_event"));
-        return done;
+        return result;
     }
     sql("RELEASE outboxd_event")?;
-    done
+    result
 }
 
 #[cfg(test)]
@@ -169,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_guards_decide_and_their_answers_are_told_apart() {
+    fn duplicates_conflicts_and_rejections_are_distinguished() {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
         let put = |e: &NewEvent| enqueue(&tx, e, &Extras::default()).unwrap();
@@ -177,7 +184,7 @@ mod tests {
         assert_eq!(put(&event("e1", 1)), Enqueued::Exists);
         assert_eq!(put(&event("e9", 9)), Enqueued::Created);
         let Enqueued::KnownId { what } = put(&event("e1", 2)) else { panic!() };
-        assert_eq!(what, "a different event has the id e1, of t/a version 1");
+        assert_eq!(what, "a different event has the id e1 (t/a version 1)");
         let Enqueued::KnownVersion { what } = put(&event("e2", 1)) else { panic!() };
         assert_eq!(what, "a different event has version 1 of t/a: event e1; the latest is version 9");
         let bad = NewEvent { aggregate_type: String::new(), ..event("e3", 3) };
@@ -194,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_and_a_time_reach_their_columns() {
+    fn headers_and_available_at_are_stored() {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
         let extras = Extras {
@@ -211,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_would_refuse_is_refused_before_it_holds_its_aggregate() {
+    fn oversized_event_is_rejected_on_insert() {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
         let (one, headers_json) = (event("e1", 1), Some("{\"x\":\"1\"}".to_owned()));
@@ -221,14 +228,14 @@ mod tests {
             Submission { extras, subjects: None, now: 0 }.insert(&tx, &Posted::Envelope(one.clone()))
         };
         let Enqueued::Refused { what } = put(Some(size - 1)).unwrap() else { panic!() };
-        assert!(what.contains(&format!("takes {}", size - 1)), "{what}");
+        assert!(what.contains(&format!("accepts at most {}", size - 1)), "{what}");
         assert_eq!(put(Some(size)).unwrap(), Enqueued::Created);
         assert_eq!(put(None).unwrap(), Enqueued::Exists);
         assert_eq!(put(Some(size - 1)).unwrap(), Enqueued::Exists, "a retry still finds its event");
     }
 
     #[test]
-    fn an_array_is_inserted_whole_or_not_at_all() {
+    fn batch_insert_is_atomic() {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
         let submission = Submission { extras: Extras::default(), subjects: None, now: 0 };
@@ -241,6 +248,6 @@ mod tests {
         assert!(index == 2 && matches!(why, Enqueued::KnownVersion { .. }));
         assert_eq!(all(&[event("e5", 5)]), Ok(vec![Enqueued::Created]));
         tx.commit().unwrap();
-        assert_eq!(count(&conn), 2, "nothing of the refused array");
+        assert_eq!(count(&conn), 2, "the rejected batch leaves no rows");
     }
 }

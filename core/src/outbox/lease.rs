@@ -1,12 +1,20 @@
-//! Leases and settlements: every write of the relay, fenced.
+//! The relay's fenced writes: leasing rows and recording publish results.
 //!
-//! A lease is one small row of `outboxd_leases` for a whole batch; the leased rows are not touched. An open lease also
-//! covers rows that are inserted later ([`ToCome`]). A lease is the barrier against ghost events: it is answered once
-//! the log is synced, so everything that was read before it is on disk (`relay.barrier`).
+//! A lease is one small row in `outboxd_leases` that covers a whole batch, so the leased rows are not updated. An open
+//! lease also covers rows that are inserted later ([`OpenRange`]).
 //!
-//! Invariants: I2 a row has at most one live lease, because one owner (the epoch) leases and keeps its own books · I3 a
-//! settlement without the current epoch and the token of its lease changes nothing · I4 `attempt_count` grows only by a
-//! verdict of the row's own.
+//! A lease is also the barrier against phantom events. It is granted only after the WAL is synced, so every row read
+//! before it is on disk (`relay.barrier`).
+//!
+//! An *in-doubt* row is one that may already be stored in the stream. It is listed in `outboxd_suspects`, and is looked
+//! up in the stream before it is published again.
+//!
+//! # Invariants
+//!
+//! - I2: A row has at most one live lease, because only the leader of the current epoch takes leases, and it tracks
+//!   them.
+//! - I3: An update without the current epoch and the token of its lease changes nothing.
+//! - I4: `attempt_count` grows only through the row's own publish results.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -24,8 +32,10 @@ use crate::sqlite::span;
 use crate::sqlite::statements::Statements;
 use crate::time;
 
-/// Rows that are not inserted yet, and belong to a lease once they are. Each says by its own time whether it joined: so
-/// those that come much later, after a crash or a restore, are not taken for rows that may have been sent.
+/// Future rows that join a lease when they are inserted.
+///
+/// Membership also depends on a row's `created_at`, so that rows inserted much later, after a crash or a restore, are
+/// not treated as possibly sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ToCome {
     pub seqs: Range<Seq>,
@@ -33,7 +43,7 @@ pub struct ToCome {
 }
 
 impl ToCome {
-    /// Events that were created later do not join.
+    /// Returns the latest creation time at which a row still joins the lease.
     pub(crate) fn until(&self) -> Millis {
         self.leased_at.saturating_add(500)
     }
@@ -42,7 +52,7 @@ impl ToCome {
         self.seqs.contains(&seq) && created.is_some_and(|at| at <= self.until())
     }
 
-    /// As it stands in `outboxd_leases.seqs`, behind the ranges.
+    /// Parses the `first+count` suffix that follows the ranges in `outboxd_leases.seqs`.
     fn parse(text: &str, leased_at: Millis) -> Option<Self> {
         let (first, count) = text.rsplit(',').next()?.split_once('+')?;
         let (first, count) = (first.parse::<Seq>().ok()?, count.parse::<Seq>().ok()?);
@@ -50,14 +60,14 @@ impl ToCome {
     }
 }
 
-/// Who owns the relay of this database: grows with each take-over. A write of another epoch changes nothing.
+/// The fencing token of the leader, which grows with each takeover. A write with another epoch changes nothing.
 pub type Epoch = i64;
 
-/// Answer of a fenced write.
+/// The result of a fenced write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fenced<T> {
     Applied(T),
-    /// Another owner has taken over, or the file is no longer what it was; nothing was written.
+    /// Another leader has taken over, or the outbox generation has changed. Nothing was written.
     Lost,
 }
 
@@ -66,35 +76,36 @@ pub enum Fenced<T> {
 pub struct LeaseRequest {
     pub epoch: Epoch,
     pub publisher: usize,
-    /// Ascending.
+    /// The rows to lease, in ascending order.
     pub seqs: Vec<Seq>,
-    /// Rows that are not inserted yet. They belong to the lease as soon as they are.
+    /// Future rows that join the lease when they are inserted.
     pub to_come: Range<Seq>,
     pub now: Millis,
     pub expires_at: Millis,
-    /// Last sequence of the stream, and its creation time: whatever is published under this lease stands above it.
+    /// The stream's last sequence. Everything published under this lease is stored above it, in the stream that was
+    /// created at `stream_created`.
     pub floor: u64,
     pub stream_created: String,
 }
 
-/// A granted lease: the rows that were still pending.
+/// A granted lease, with the requested rows that were still pending.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
     pub token: Token,
     pub seqs: Vec<Seq>,
 }
 
-/// One row's verdict under its lease.
+/// An update to one leased row.
 #[derive(Clone, Debug)]
 pub struct Settlement {
     pub token: Token,
     pub seq: Seq,
     pub verdict: Verdict,
-    /// The row is in `outboxd_suspects`.
+    /// Whether the row is in `outboxd_suspects`.
     pub suspect: bool,
 }
 
-/// A row whose lease is given back although it may be stored: its successor looks for it first.
+/// A row whose lease is released although it may be stored in the stream. The next publisher looks it up first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unknown {
     pub seq: Seq,
@@ -102,22 +113,22 @@ pub struct Unknown {
     pub stream_created: String,
 }
 
-/// Settlements to be written together.
+/// Publish results to record in one transaction.
 #[derive(Clone, Debug, Default)]
 pub struct SettleRequest {
     pub epoch: Epoch,
     pub now: Millis,
     pub stream: String,
-    /// A failed row of this batch holds its aggregate.
+    /// Whether rows that fail in this batch block their aggregates.
     pub hold: bool,
     pub settlements: Vec<Settlement>,
-    /// Leases with nothing left to settle.
+    /// Leases with no results left to record, which are deleted.
     pub finished: Vec<Token>,
-    /// Rows given back although they may be stored.
+    /// Rows that are released although they may be stored in the stream.
     pub unknown: Vec<Unknown>,
 }
 
-/// The epoch that owns the relay; `None` where somebody has emptied our tables.
+/// Returns the current leader's epoch, or `None` if our tables were emptied.
 pub fn current_epoch(conn: &Connection) -> Result<Option<Epoch>> {
     meta_number(conn, "epoch")
 }
@@ -126,20 +137,19 @@ pub(crate) fn owns(conn: &Connection, epoch: Epoch) -> Result<bool> {
     Ok(current_epoch(conn)? == Some(epoch))
 }
 
-/// Becomes the owner of the relay, with a new epoch. The leases of earlier owners are void; the rows in them that are
-/// still pending become suspects: they are looked for in the stream before they are sent.
+/// Starts a new epoch and revokes all earlier leases. Their pending rows become in-doubt.
 ///
-/// `crashed`: the owner before ended without settling; the count of crashes grows of each row that may have been in
-/// flight then.
+/// If the previous leader `crashed`, the crash count is incremented for each row that may have been in flight.
 pub fn take_over(tx: &Transaction<'_>, crashed: bool) -> Result<Epoch> {
     const NEXT: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('epoch', 1)
         ON CONFLICT (key) DO UPDATE SET value = CAST(value AS INTEGER) + 1 RETURNING CAST(value AS INTEGER)";
-    let epoch = tx.one(NEXT, [], |row| row.get(0)).step("take the relay over")?;
+    let epoch = tx.one(NEXT, [], |row| row.get(0)).step("take over as leader")?;
     void_leases(tx, None, crashed)?;
     Ok(epoch)
 }
 
-/// Turns the leases of one publisher that crashed inside of this daemon into suspects. Fenced by the epoch.
+/// Revokes the leases of a publisher that crashed within this daemon, and marks their rows in-doubt. Fenced by the
+/// epoch.
 pub fn rescue_publisher(tx: &Transaction<'_>, epoch: Epoch, publisher: usize) -> Result<Fenced<usize>> {
     if !owns(tx, epoch)? {
         return Ok(Fenced::Lost);
@@ -148,40 +158,41 @@ pub fn rescue_publisher(tx: &Transaction<'_>, epoch: Epoch, publisher: usize) ->
 }
 
 fn void_leases(tx: &Transaction<'_>, publisher: Option<usize>, crashed: bool) -> Result<usize> {
-    const VOID: &str = "DELETE FROM outboxd_leases WHERE ?1 IS NULL OR publisher = ?1
+    const REVOKE: &str = "DELETE FROM outboxd_leases WHERE ?1 IS NULL OR publisher = ?1
         RETURNING leased_at, seqs, floor, stream_created";
     const PENDING: &str =
         "SELECT aggregate_type, aggregate_id FROM outbox_events WHERE seq = ?1 AND status = 'pending'";
-    const SUSPECT: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created) VALUES (?1, ?2, ?3, ?4)
+    const MARK_IN_DOUBT: &str =
+        "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (seq) DO UPDATE SET crashes = crashes + excluded.crashes,
             stream_created = CASE WHEN floor < 0 THEN excluded.stream_created ELSE stream_created END,
             floor = CASE WHEN floor < 0 THEN excluded.floor ELSE min(floor, excluded.floor) END";
-    const STEP: &str = "rescue leases";
+    const STEP: &str = "recover abandoned leases";
     let publisher = publisher.map(|publisher| publisher as i64);
-    let leases: Vec<(Millis, String, i64, String)> = tx.list(VOID, [publisher], |r| r.try_into()).step(STEP)?;
+    let leases: Vec<(Millis, String, i64, String)> = tx.list(REVOKE, [publisher], |r| r.try_into()).step(STEP)?;
     let mut leased = Vec::new();
     for (leased_at, seqs, floor, created) in &leases {
         leased.extend(rows_of(tx, seqs, *leased_at)?.into_iter().map(|seq| (seq, floor, created)));
     }
-    // a row can be under two leases: the older one stays first
+    // A row can be in two leases. The sort is stable, so the older one stays first.
     leased.sort_by_key(|(seq, ..)| *seq);
     let mut pending = tx.prepare_cached(PENDING).step(STEP)?;
-    let mut suspect = tx.prepare_cached(SUSPECT).step(STEP)?;
+    let mut mark_in_doubt = tx.prepare_cached(MARK_IN_DOUBT).step(STEP)?;
     let (mut heads, mut rescued) = (HashSet::new(), 0);
     for (seq, floor, created) in leased {
         let key = pending.query_row([seq], |row| rows::key(row, 0)).optional().step(STEP)?;
         let Some(key) = key else { continue };
-        // only the first leased row of an aggregate can have been in flight by itself: the others waited for it
+        // Only the first leased row of an aggregate can have been in flight on its own. The others were waiting for it.
         let in_flight = heads.insert(key) && crashed;
-        rescued += suspect.execute((seq, in_flight, floor, created)).step(STEP)?;
+        rescued += mark_in_doubt.execute((seq, in_flight, floor, created)).step(STEP)?;
     }
     Ok(rescued)
 }
 
-/// Whether some lease has not run out at `now`, so that a frozen owner could still send when it wakes. What runs out later
-/// than a lease of `longest` can is from before the clock was set back.
-pub fn any_live(conn: &Connection, now: Millis, longest: Millis) -> Result<bool> {
-    conn.exists("SELECT 1 FROM outboxd_leases WHERE expires_at > ?1 AND expires_at <= ?1 + ?2", [now, longest])
+/// Returns whether any lease is unexpired at `now`, in which case a frozen leader could still publish when it resumes.
+/// Leases that expire more than `max_duration` ahead predate a backwards clock jump and are ignored.
+pub fn any_live(conn: &Connection, now: Millis, max_duration: Millis) -> Result<bool> {
+    conn.exists("SELECT 1 FROM outboxd_leases WHERE expires_at > ?1 AND expires_at <= ?1 + ?2", [now, max_duration])
         .step("read the leases")
 }
 
@@ -208,27 +219,27 @@ pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<Gran
     Ok(Fenced::Applied(Grant { token, seqs }))
 }
 
-/// Those of the ascending `seqs` whose rows are pending.
+/// Returns those of the ascending `seqs` that are still pending.
 fn still_pending(conn: &Connection, seqs: &[Seq]) -> rusqlite::Result<Vec<Seq>> {
-    // passes the entries of the index without reading them, and arrives at the last number only if none is missing
+    // Skips index entries without reading them, and lands on the last `seq` only if none is missing.
     const SKIP: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
         WHERE status = 'pending' AND seq >= ?1 ORDER BY seq LIMIT 1 OFFSET ?2 - ?1";
     const LIST: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
         WHERE status = 'pending' AND seq BETWEEN ?1 AND ?2 ORDER BY seq";
     let mut pending = Vec::with_capacity(seqs.len());
-    for (first, last, wanted) in span::spans(seqs, |seq| *seq) {
+    for (first, last, requested) in span::spans(seqs, |seq| *seq) {
         if conn.find(SKIP, [first, last], |row| row.get(0))? == Some(last) {
-            pending.extend(wanted);
+            pending.extend(requested);
         } else {
             let listed: Vec<Seq> = conn.list(LIST, [first, last], |row| row.get(0))?;
-            pending.extend(listed.into_iter().filter(|seq| wanted.binary_search(seq).is_ok()));
+            pending.extend(listed.into_iter().filter(|seq| requested.binary_search(seq).is_ok()));
         }
     }
     Ok(pending)
 }
 
-/// [`lease`] for several requests of one owner; nothing is leased where the relay is lost. `None`: an operator has paused
-/// publishing, whichever daemon was told.
+/// Calls [`lease`] for several requests of one epoch. Leases nothing if the epoch is stale, and returns `None` if an
+/// operator has paused publishing through any daemon.
 pub fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenced<Option<Vec<Grant>>>> {
     if pause::stands(tx)? {
         return Ok(Fenced::Applied(None));
@@ -241,8 +252,10 @@ pub fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenc
     Ok(Fenced::Applied(Some(grants)))
 }
 
-/// Extends leases of the owner. One that is settled meanwhile is left out: the epoch is the fence. `end` is the last
-/// sequence of the stream: where it has lost messages, what is sent again stands below the floor of before.
+/// Extends the leader's leases. Leases that have finished meanwhile are skipped, because only the epoch is the fence.
+///
+/// `end` is the stream's last sequence. If the stream has lost messages, rows may be republished below the old lower
+/// bound, so the bound is lowered to it.
 pub fn renew(tx: &Transaction<'_>, epoch: Epoch, tokens: &[Token], expires_at: Millis, end: u64) -> Result<Fenced<()>> {
     const SQL: &str =
         "UPDATE outboxd_leases SET expires_at = ?3, floor = min(floor, ?4) WHERE token = ?1 AND epoch = ?2";
@@ -255,23 +268,25 @@ pub fn renew(tx: &Transaction<'_>, epoch: Epoch, tokens: &[Token], expires_at: M
     Ok(Fenced::Applied(()))
 }
 
-/// Writes verdicts. `attempt_count` stays at its end where somebody set it there: one more would make it a float.
-/// Answers how many rows changed: a row that somebody else settled meanwhile is left alone.
+/// Records publish results, and returns the number of changed rows. Rows that are no longer pending are skipped.
+///
+/// `attempt_count` saturates at `i64::MAX`, because SQLite would turn a larger value into a float.
 pub fn settle(tx: &Transaction<'_>, request: &SettleRequest) -> Result<Fenced<usize>> {
-    const STEP: &str = "settle a batch";
+    const STEP: &str = "record publish results";
     if !owns(tx, request.epoch)? {
         return Ok(Fenced::Lost);
     }
-    let mut lives = tx.prepare_cached("SELECT 1 FROM outboxd_leases WHERE token = ?1 AND epoch = ?2").step(STEP)?;
+    let mut lease_exists =
+        tx.prepare_cached("SELECT 1 FROM outboxd_leases WHERE token = ?1 AND epoch = ?2").step(STEP)?;
     for lease in request.settlements.chunk_by(|one, next| one.token == next.token) {
-        if !lives.exists([lease[0].token, request.epoch]).step(STEP)? {
+        if !lease_exists.exists([lease[0].token, request.epoch]).step(STEP)? {
             return Ok(Fenced::Lost);
         }
     }
     let now = time::text(request.now);
     let mut changed = publish_rows(tx, request, &now)?;
-    for settlement in &request.settlements {
-        changed += write_verdict(tx, request, settlement, &now)?;
+    for update in &request.settlements {
+        changed += write_verdict(tx, request, update, &now)?;
     }
     if changed < request.settlements.len() {
         refuse_ignored(tx, request)?;
@@ -286,41 +301,43 @@ pub fn settle(tx: &Transaction<'_>, request: &SettleRequest) -> Result<Fenced<us
 
 const FINISH: &str = "DELETE FROM outboxd_leases WHERE token = ?1 AND epoch = ?2";
 
-/// Fewer rows changed than there are verdicts. Where somebody else settled them first all is well; a trigger that ignores
-/// the change in silence leaves a row pending that would be sent again one day.
+/// Explains why fewer rows changed than there were updates. It is harmless if another program updated them first. But a
+/// trigger that silently ignores the update leaves the row pending, and it would be published again.
 fn refuse_ignored(tx: &Transaction<'_>, request: &SettleRequest) -> Result<()> {
     let mut pending = tx
         .prepare_cached("SELECT 1 FROM outbox_events WHERE seq = ?1 AND status = 'pending'")
-        .step("settle a batch")?;
-    for one in &request.settlements {
-        let ends = matches!(one.verdict, Verdict::Published { .. } | Verdict::Failed { .. });
-        if ends && pending.exists([one.seq]).step("settle a batch")? {
-            let text = format!("a trigger of the application keeps row {} of outbox_events pending", one.seq);
+        .step("record publish results")?;
+    for update in &request.settlements {
+        let is_final = matches!(update.verdict, Verdict::Published { .. } | Verdict::Failed { .. });
+        if is_final && pending.exists([update.seq]).step("record publish results")? {
+            let text = format!("an application trigger keeps row {} of outbox_events pending", update.seq);
             return Err(StoreError::Refused(text));
         }
     }
     Ok(())
 }
 
-/// All plain publishes, in one statement for each span of neighbours. A statement that can fire a trigger keeps a journal
-/// of the pages it changes, so one UPDATE a row would copy the same pages again and again. The rows of a span are close together, so
-/// the table is walked, and not the index. The CASE and `?6` each save nearly all rows the call of a function.
+/// Marks the rows that were published without a note, using one statement for each span of nearby rows.
+///
+/// A statement that can fire a trigger journals the pages that it changes, so one UPDATE per row would copy the same
+/// pages repeatedly. The rows of a span are adjacent, so it scans the table instead of the index. The CASE and `?6`
+/// each save a function call for nearly every row.
 fn publish_rows(tx: &Transaction<'_>, request: &SettleRequest, now: &str) -> Result<usize> {
     const SQL: &str = "UPDATE outbox_events NOT INDEXED
         SET status = 'published', published_at = ?2,
             attempt_count = CASE attempt_count WHEN 0 THEN 1 ELSE min(attempt_count, 9223372036854775806) + 1 END,
             last_error = NULL, stream = ?3, stream_seq = outboxd_place(?1, seq), failing_since = NULL
         WHERE status = 'pending' AND seq BETWEEN ?4 AND ?5 AND (?6 OR outboxd_place(?1, seq) IS NOT NULL)";
-    const STEP: &str = "settle a batch";
-    let plain = request.settlements.iter().filter_map(|one| match one.verdict {
-        Verdict::Published { stream_seq, note: None } => Some((one.seq, sql_seq(stream_seq))),
+    const STEP: &str = "record publish results";
+    let plain = request.settlements.iter().filter_map(|update| match update.verdict {
+        Verdict::Published { stream_seq, note: None } => Some((update.seq, sql_seq(stream_seq))),
         _ => None,
     });
-    let mut places: Vec<(Seq, i64)> = plain.collect();
-    places.sort_unstable();
+    let mut stream_seqs: Vec<(Seq, i64)> = plain.collect();
+    stream_seqs.sort_unstable();
     let mut update = tx.prepare_cached(SQL).step(STEP)?;
     let mut changed = 0;
-    for (first, last, rows) in span::spans(&places, |(seq, _)| *seq) {
+    for (first, last, rows) in span::spans(&stream_seqs, |(seq, _)| *seq) {
         let has_no_gap = rows.iter().map(|(seq, _)| *seq).eq(first..=last);
         changed += update.execute((span::table(rows), now, &request.stream, first, last, has_no_gap)).step(STEP)?;
     }
@@ -328,20 +345,20 @@ fn publish_rows(tx: &Transaction<'_>, request: &SettleRequest, now: &str) -> Res
 }
 
 fn forget_suspects(tx: &Transaction<'_>, request: &SettleRequest) -> Result<()> {
-    // a replay that is not published yet keeps its number for the next try
+    // An unpublished replay keeps its replay number for the next attempt.
     const DELETE: &str = "DELETE FROM outboxd_suspects WHERE seq = ?1 AND (replay = 0 OR ?2)";
     const KEEP: &str = "UPDATE outboxd_suspects SET floor = -1, crashes = 0 WHERE seq = ?1";
-    const STEP: &str = "settle a row";
-    for one in request.settlements.iter().filter(|one| one.suspect) {
-        let published = matches!(one.verdict, Verdict::Published { .. });
-        if tx.change(DELETE, (one.seq, published)).step(STEP)? == 0 {
-            tx.change(KEEP, [one.seq]).step(STEP)?;
+    const STEP: &str = "record a publish result";
+    for update in request.settlements.iter().filter(|update| update.suspect) {
+        let published = matches!(update.verdict, Verdict::Published { .. });
+        if tx.change(DELETE, (update.seq, published)).step(STEP)? == 0 {
+            tx.change(KEEP, [update.seq]).step(STEP)?;
         }
     }
     Ok(())
 }
 
-fn write_verdict(tx: &Transaction<'_>, request: &SettleRequest, one: &Settlement, now: &str) -> Result<usize> {
+fn write_verdict(tx: &Transaction<'_>, request: &SettleRequest, update: &Settlement, now: &str) -> Result<usize> {
     const PUBLISHED: &str = "UPDATE outbox_events SET status = 'published', published_at = ?2,
             attempt_count = min(attempt_count, 9223372036854775806) + 1,
             last_error = ?3, stream = ?4, stream_seq = ?5, failing_since = NULL
@@ -354,57 +371,58 @@ fn write_verdict(tx: &Transaction<'_>, request: &SettleRequest, one: &Settlement
             attempt_count = min(attempt_count, 9223372036854775806) + 1,
             holds = ?3, failing_since = iif(typeof(failing_since) = 'integer', failing_since, ?4)
         WHERE seq = ?1 AND status = 'pending'";
-    const STEP: &str = "settle a row";
-    match &one.verdict {
-        // written by `publish_rows`, together with its neighbours
+    const STEP: &str = "record a publish result";
+    match &update.verdict {
+        // `mark_published` has already written this row.
         Verdict::Published { note: None, .. } => Ok(0),
         Verdict::Published { stream_seq, note } => {
-            tx.change(PUBLISHED, (one.seq, now, note, &request.stream, sql_seq(*stream_seq))).step(STEP)
+            tx.change(PUBLISHED, (update.seq, now, note, &request.stream, sql_seq(*stream_seq))).step(STEP)
         }
         Verdict::RetryAt { available_at, reason } => {
-            let (before, by_others) = (rows::last_touched(tx)?, is_touched(tx, one.seq)?);
-            let changed = tx.change(RETRY, (one.seq, time::text(*available_at), reason, request.now)).step(STEP)?;
-            // the relay knows what it wrote itself
+            let (before, by_others) = (rows::last_touched(tx)?, is_touched(tx, update.seq)?);
+            let changed = tx.change(RETRY, (update.seq, time::text(*available_at), reason, request.now)).step(STEP)?;
+            // The trigger has logged our own update, which the relay does not need to reload.
             if !by_others {
                 tx.change("DELETE FROM outboxd_touched WHERE id > ?1", [before]).step(STEP)?;
             }
             Ok(changed)
         }
-        Verdict::Failed { reason } => tx.change(FAILED, (one.seq, reason, request.hold, request.now)).step(STEP),
+        Verdict::Failed { reason } => tx.change(FAILED, (update.seq, reason, request.hold, request.now)).step(STEP),
     }
 }
 
-/// Whether somebody else has touched the aggregate of this row, and the relay has not read that yet.
+/// Returns whether another program has modified this row's aggregate since the relay last loaded it.
 fn is_touched(tx: &Transaction<'_>, seq: Seq) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outbox_events e JOIN outboxd_touched t
         ON t.aggregate_type = e.aggregate_type AND t.aggregate_id = e.aggregate_id WHERE e.seq = ?1";
-    tx.exists(SQL, [seq]).step("read what was touched")
+    tx.exists(SQL, [seq]).step("read the modified aggregates")
 }
 
-/// Gives leases back at the end of an orderly stop. Rows of unknown fate become suspects, not counted as a crash.
-pub fn release(tx: &Transaction<'_>, epoch: Epoch, tokens: &[Token], unknown: &[Unknown]) -> Result<Fenced<()>> {
+/// Releases leases during a graceful shutdown. Rows with an unknown result become in-doubt, without counting as a
+/// crash.
+pub fn release(tx: &Transaction<'_>, epoch: Epoch, tokens: &[Token], in_doubt: &[Unknown]) -> Result<Fenced<()>> {
     if !owns(tx, epoch)? {
         return Ok(Fenced::Lost);
     }
-    remember_unknown(tx, unknown)?;
+    remember_unknown(tx, in_doubt)?;
     for token in tokens {
         tx.change(FINISH, (token, epoch)).step("release leases")?;
     }
     Ok(Fenced::Applied(()))
 }
 
-fn remember_unknown(tx: &Transaction<'_>, unknown: &[Unknown]) -> Result<()> {
+fn remember_unknown(tx: &Transaction<'_>, in_doubt: &[Unknown]) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created) VALUES (?1, 0, ?2, ?3)
         ON CONFLICT (seq) DO UPDATE SET floor = excluded.floor, stream_created = excluded.stream_created
         WHERE floor < 0 OR floor > excluded.floor";
-    for one in unknown {
-        let row = (one.seq, sql_seq(one.floor), &one.stream_created);
-        tx.change(SQL, row).step("remember rows of unknown fate")?;
+    for row in in_doubt {
+        let values = (row.seq, sql_seq(row.floor), &row.stream_created);
+        tx.change(SQL, values).step("record in-doubt events")?;
     }
     Ok(())
 }
 
-/// Ascending numbers as text: `1-300,305`.
+/// Formats ascending numbers as ranges, such as `1-300,305`.
 pub fn ranges(seqs: &[Seq]) -> String {
     use std::fmt::Write as _;
     let mut text = String::new();
@@ -419,7 +437,7 @@ pub fn ranges(seqs: &[Seq]) -> String {
     text
 }
 
-/// The numbers in a text made by [`ranges`]; what cannot be read is left out.
+/// Parses the output of [`format_ranges`], skipping invalid parts.
 pub fn parse_ranges(text: &str) -> Vec<Seq> {
     let mut seqs = Vec::new();
     for part in text.split(',') {
@@ -431,21 +449,21 @@ pub fn parse_ranges(text: &str) -> Vec<Seq> {
     seqs
 }
 
-/// The rows of a lease, ascending, by what stands of it in `outboxd_leases`.
+/// Returns the rows of a lease in ascending order, given its columns in `outboxd_leases`.
 pub fn rows_of(conn: &Connection, seqs: &str, leased_at: Millis) -> Result<Vec<Seq>> {
     const SQL: &str = "SELECT seq, created_at FROM outbox_events WHERE seq >= ?1 AND seq < ?2";
-    let mut held = parse_ranges(seqs);
-    if let Some(to_come) = ToCome::parse(seqs, leased_at) {
+    let mut leased = parse_ranges(seqs);
+    if let Some(open_range) = ToCome::parse(seqs, leased_at) {
         let read = |row: &Row<'_>| Ok((row.get(0)?, time::parse(&rows::text(row, 1)?)));
-        let range = [to_come.seqs.start, to_come.seqs.end];
+        let range = [open_range.seqs.start, open_range.seqs.end];
         let found: Vec<(Seq, Option<Millis>)> = conn.list(SQL, range, read).step("read the rows of a lease")?;
-        held.extend(found.iter().filter(|(seq, created)| to_come.has(*seq, *created)).map(|(seq, _)| seq));
+        leased.extend(found.iter().filter(|(seq, created)| open_range.has(*seq, *created)).map(|(seq, _)| seq));
     }
-    Ok(held)
+    Ok(leased)
 }
 
-/// The rows under leases that have not run out, ascending and each once: one that is tried again stands in its old lease
-/// too, as long as others need that.
+/// Returns the rows under unexpired leases, sorted and deduplicated. A retried row also remains in its old lease while
+/// other rows need that lease.
 pub(crate) fn leased_rows(conn: &Connection, now: Millis) -> Result<Vec<Seq>> {
     const SQL: &str = "SELECT seqs, leased_at FROM outboxd_leases WHERE expires_at > ?1";
     let leases: Vec<(String, Millis)> = conn.list(SQL, [now], |r| r.try_into()).step("read the leases")?;
@@ -458,9 +476,10 @@ pub(crate) fn leased_rows(conn: &Connection, now: Millis) -> Result<Vec<Seq>> {
     Ok(rows)
 }
 
-/// Whatever is inserted from now on belongs to no lease: in a copy others may get the numbers that are to come.
+/// Closes all open leases, so that no future row joins them. In a restored backup, different events may get those `seq`
+/// values.
 pub(crate) fn close_all(conn: &Connection) -> Result<()> {
-    const STEP: &str = "close the leases of a copy";
+    const STEP: &str = "close the open leases in the backup";
     const OPEN: &str = "SELECT token, seqs, leased_at FROM outboxd_leases WHERE seqs LIKE '%+%'";
     let open: Vec<(Token, String, Millis)> = conn.list(OPEN, [], |r| r.try_into()).step(STEP)?;
     for (token, seqs, leased_at) in open {
@@ -475,7 +494,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_any_choice_of_rows_exactly_the_pending_ones_are_leased() {
+    fn still_pending_returns_exactly_the_pending_rows() {
         let conn = Connection::open_in_memory().unwrap();
         conn.execute_batch(
             "CREATE TABLE outbox_events (seq INTEGER PRIMARY KEY, status);
@@ -487,14 +506,14 @@ mod tests {
         for pending in 0..32 {
             conn.execute("UPDATE outbox_events SET status = iif(?1 >> seq & 1, 'pending', 'failed')", [pending])
                 .unwrap();
-            for wanted in 0..32 {
-                assert_eq!(still_pending(&conn, &rows(wanted)).unwrap(), rows(wanted & pending));
+            for requested in 0..32 {
+                assert_eq!(still_pending(&conn, &rows(requested)).unwrap(), rows(requested & pending));
             }
         }
     }
 
     #[test]
-    fn ranges_are_short_and_reversible() {
+    fn ranges_round_trip() {
         for seqs in [vec![], vec![7], vec![1, 2, 3], vec![1, 3, 4, 5, 9], (1..600).collect()] {
             assert_eq!(parse_ranges(&ranges(&seqs)), seqs);
         }

@@ -1,10 +1,12 @@
-//! Whether the outbox is still the one that was read.
+//! Detects that the outbox was restored or reset while the relay was running.
 //!
-//! Its numbers never go back by themselves (AUTOINCREMENT), and all that the relay knows rests on that. But a file can be
-//! restored in place, and the cleaner of a test suite empties the tables and `sqlite_sequence`: then another event gets a
-//! number that the relay knows, or one that it has published is pending again. So whoever reads remembers the end of the
-//! outbox and the version of the schema, which SQLite raises with each restore in place (and with each migration, which
-//! costs a take-over too). Every later read, lease and settlement asks for both in its own transaction.
+//! The relay relies on `seq` never being reused (AUTOINCREMENT). But a database can be restored in place, and a test
+//! suite may empty the tables and `sqlite_sequence`. A known `seq` can then belong to a different event, and a
+//! published event can be pending again.
+//!
+//! Each read therefore records an [`OutboxGeneration`]: the end of the outbox and SQLite's schema version, which grows
+//! with every in-place restore. Later reads, leases and updates verify both in their own transaction. A migration also
+//! changes the schema version, and so causes a takeover too.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
@@ -18,38 +20,39 @@ use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
 
-/// The end of the outbox at some moment: the highest number that was ever given, and who had it.
+/// Identifies a generation of the outbox by the highest `seq` assigned, the event that has it, and the schema version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     seq: Seq,
-    /// [`fingerprint`] of that event; `None` where its row was gone.
+    /// The [`fingerprint`] of that event, or `None` if its row had been deleted.
     event: Option<u64>,
-    /// [`schema::changes`]; `None` where nothing was read yet.
+    /// The [`schema::cookie`], or `None` before the first read.
     schema: Option<i64>,
 }
 
 impl Mark {
-    /// The end of the outbox now.
+    /// Reads the current generation.
     pub fn of(conn: &Connection) -> Result<Self> {
         let seq = highest(conn)?;
         Ok(Self { seq, event: fingerprint(conn, seq)?, schema: Some(schema::changes(conn)?) })
     }
 
-    /// The numbers that the next `count` rows get.
+    /// Returns the `seq` values of the next `count` rows.
     pub(crate) fn next_rows(self, count: Seq) -> Range<Seq> {
         self.seq + 1..self.seq + 1 + count
     }
 
-    /// The database was restored or migrated between this mark and the other one.
+    /// Returns whether the database was restored or migrated between `self` and `other`.
     pub fn is_outdated_by(self, other: Mark) -> bool {
         self.schema < other.schema
     }
 
-    /// Runs `job`, in one transaction with the question whether the outbox is still the one that this mark was made of.
-    /// [`Fenced::Lost`] where it is not.
+    /// Verifies that the outbox is still of this generation and runs `job` in the same transaction. Returns
+    /// [`Fenced::Lost`] if it is not.
     pub fn fence<T>(self, conn: &Connection, job: impl FnOnce() -> Result<Fenced<T>>) -> Result<Fenced<T>> {
-        // question and job see the same state; a transaction that is open already has one
-        let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("begin to read")?;
+        // The check and the job must see the same snapshot. An open transaction already has one.
+        let _snapshot =
+            conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("begin a read transaction")?;
         if self.holds(conn)? { job() } else { Ok(Fenced::Lost) }
     }
 
@@ -58,28 +61,28 @@ impl Mark {
             return Ok(false);
         }
         Ok(match fingerprint(conn, self.seq)? {
-            // a number is given once: no event comes where the row was gone
+            // A `seq` is assigned only once, so a deleted row cannot reappear.
             Some(event) => self.event == Some(event),
-            // the row was removed, or this outbox has not come so far
+            // Either the row was deleted, or this outbox has not reached that `seq`.
             None => self.seq <= highest(conn)?,
         })
     }
 }
 
-/// The highest number that was ever given.
+/// Returns the highest `seq` ever assigned.
 pub fn highest(conn: &Connection) -> Result<Seq> {
     conn.one("SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = 'outbox_events'", [], |row| row.get(0))
         .step("read the end of the outbox")
 }
 
-/// Whether any event is pending.
+/// Returns whether any event is pending.
 pub fn has_pending(conn: &Connection) -> Result<bool> {
     const SQL: &str =
         "SELECT EXISTS (SELECT 1 FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending')";
-    conn.one(SQL, [], |row| row.get(0)).step("look for pending events")
+    conn.one(SQL, [], |row| row.get(0)).step("check for pending events")
 }
 
-/// Hash of id and time of the event with this number; `None` where there is none.
+/// Hashes the ID and creation time of the event at `seq`, if it exists.
 fn fingerprint(conn: &Connection, seq: Seq) -> Result<Option<u64>> {
     const SQL: &str = "SELECT event_id, created_at FROM outbox_events WHERE seq = ?1";
     let hash = |row: &Row<'_>| {
@@ -97,7 +100,7 @@ pub(crate) mod tests {
 
     const EMPTY: &str = "DELETE FROM outbox_events; DELETE FROM sqlite_sequence WHERE name = 'outbox_events';";
 
-    /// One outbox, with a restore between each two marks.
+    /// Returns three generations of one outbox, each separated by a restore.
     pub(crate) fn of_three_schemas() -> [Mark; 3] {
         [1, 2, 3].map(|version| Mark { schema: Some(version), ..Mark::default() })
     }
@@ -110,12 +113,12 @@ pub(crate) mod tests {
         }
     }
 
-    fn holds(mark: Mark, conn: &Connection) -> bool {
-        mark.fence(conn, || Ok(Fenced::Applied(()))).unwrap() == Fenced::Applied(())
+    fn holds(generation: Mark, conn: &Connection) -> bool {
+        generation.fence(conn, || Ok(Fenced::Applied(()))).unwrap() == Fenced::Applied(())
     }
 
     #[test]
-    fn an_outbox_that_went_back_is_told_from_one_that_went_on() {
+    fn reset_changes_the_generation_but_inserts_and_deletes_do_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
@@ -127,22 +130,22 @@ pub(crate) mod tests {
         let three = Mark::of(&conn).unwrap();
         conn.execute_batch("DELETE FROM outbox_events WHERE seq = 3").unwrap();
         let gone = Mark::of(&conn).unwrap();
-        for mark in [empty, three, gone] {
-            assert!(holds(mark, &conn), "a row that was removed: {mark:?}");
+        for generation in [empty, three, gone] {
+            assert!(holds(generation, &conn), "after a delete: {generation:?}");
         }
         insert(&conn, 4..=5);
-        for mark in [empty, three, gone] {
-            assert!(holds(mark, &conn), "more rows: {mark:?}");
+        for generation in [empty, three, gone] {
+            assert!(holds(generation, &conn), "after inserts: {generation:?}");
         }
 
         let five = Mark::of(&conn).unwrap();
         conn.execute_batch(EMPTY).unwrap();
-        assert!(!holds(five, &conn) && !holds(gone, &conn), "it is empty again");
-        // as many as before, and more: the highest number says nothing then
+        assert!(!holds(five, &conn) && !holds(gone, &conn), "after a reset");
+        // With more rows than before, the highest `seq` alone cannot reveal the reset.
         std::thread::sleep(std::time::Duration::from_millis(2));
         insert(&conn, 1..=8);
-        for mark in [three, gone, five] {
-            assert!(!holds(mark, &conn), "others have these numbers: {mark:?}");
+        for generation in [three, gone, five] {
+            assert!(!holds(generation, &conn), "after seq values were reused: {generation:?}");
         }
         assert!(holds(Mark::of(&conn).unwrap(), &conn));
     }

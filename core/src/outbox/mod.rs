@@ -1,11 +1,8 @@
-//! The outbox in SQL: functions over a transaction or a connection, each beside its statement.
+//! SQL operations on the outbox. Each is a function over a connection or transaction.
 //!
-//! ```text
-//!  insert ──▶ rows ──▶ lease ──▶ (published) ──▶ lease::settle ──▶ retention
-//!                        │ owner, mark, pause: whose outbox it is, whether it is still the same, whether it may go
-//!                        │ subjects: where in the stream an event may stand already
-//!  operate, replay, restore, rewound: what people do to it     figures, browse, exam, audit: what people see of it
-//! ```
+//! An event is inserted by the application or by [`insert`], read by [`rows`], then leased and marked as published by
+//! [`lease`]. [`generation`] and [`pause`] guard those writes. [`operations`] and [`replay`] implement operator
+//! commands, which [`audit`] records, and [`reconcile`] repairs an outbox that was restored from a backup.
 
 pub mod audit;
 pub mod browse;

@@ -1,9 +1,11 @@
-//! Who relays: the owner's lock file, and the signs that a stand-by and an owner leave for each other.
+//! The persistent state of leader election: the lock file, heartbeats and epochs.
 //!
-//! `<db>.outboxd.lock` is held by `flock` as long as its owner lives, so a dead owner is told at once. A frozen one
-//! still holds it: a stand-by announces itself in `outboxd_meta`, only then the owner shows signs of life there, and
-//! when these are older than the lease the stand-by takes over by epoch alone. The lock is never taken on the database
-//! itself, whose POSIX locks belong to SQLite.
+//! The leader holds an `flock` on `<db>.outboxd.lock` for as long as it lives, so its death is detected immediately. A
+//! frozen leader keeps the lock. To cover that case, a standby announces itself in `outboxd_meta`, and only then does
+//! the leader write heartbeats there. If they stop for longer than the lease duration, the standby takes over by
+//! starting a new epoch, without the lock.
+//!
+//! The database file itself is never locked here, because its POSIX locks belong to SQLite.
 
 use std::fs::File;
 use std::io;
@@ -25,38 +27,38 @@ use crate::sqlite::access;
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, StoreError};
 
-/// The lock, held as long as this lives.
+/// The leader's lock, released on drop.
 #[derive(Debug)]
 pub struct OwnerLock {
     file: File,
-    /// The owner before ended without a word: a crash, a kill, a power cut.
+    /// Whether the previous leader left no clean-shutdown marker, because of a crash, a kill or a power failure.
     pub after_a_crash: bool,
 }
 
-/// What an owner that ends on purpose leaves in the lock file: what it had in flight is no cause of a crash.
+/// The clean-shutdown marker in the lock file. It tells the next leader that the events in flight caused no crash.
 const ENDED: &[u8] = b"ended\n";
 
-/// Where the source stands in the lock file, behind [`ENDED`]. A migration that drops our tables takes the source with them,
-/// and this file not.
+/// The offset of the source in the lock file, after [`CLEAN_SHUTDOWN`]. It is stored there to survive a migration that
+/// drops our tables.
 const SOURCE_AT: u64 = 8;
 
-/// The source under which the last owner published; `None` where it is not known.
+/// Returns the source under which the last leader published, if known.
 pub fn last_source(database: &Path) -> Option<String> {
-    let kept = std::fs::read(lock_path(database)).ok()?;
-    let source = std::str::from_utf8(kept.get(SOURCE_AT as usize..)?).ok()?.strip_suffix('\n')?;
+    let contents = std::fs::read(lock_path(database)).ok()?;
+    let source = std::str::from_utf8(contents.get(SOURCE_AT as usize..)?).ok()?.strip_suffix('\n')?;
     (!source.is_empty() && !source.contains(char::is_control)).then(|| source.to_owned())
 }
 
-/// Path of the lock file of a database.
+/// Returns the path of a database's lock file.
 pub fn lock_path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.lock")
 }
 
 impl OwnerLock {
-    /// Takes the lock if nobody holds it.
+    /// Acquires the lock, or returns `None` if another process holds it.
     ///
     /// # Errors
-    /// [`StoreError::Unsuitable`] where the file cannot be made or locked for another reason than its owner.
+    /// Returns [`StoreError::Unsuitable`] if the lock file cannot be created or locked for any other reason.
     pub fn try_take(database: &Path) -> Result<Option<Self>> {
         let unsuitable = |what: &str, e: &dyn std::fmt::Display| StoreError::Unsuitable {
             path: lock_path(database),
@@ -65,9 +67,9 @@ impl OwnerLock {
         let file = open(database, true).map_err(|e| unsuitable("the lock file cannot be opened", &e))?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {
-                let mut left = [0; ENDED.len()];
-                let after_a_crash = file.read_exact_at(&mut left, 0).is_err() || left != ENDED;
-                // a full disk cannot keep a file from getting shorter
+                let mut marker = [0; ENDED.len()];
+                let after_a_crash = file.read_exact_at(&mut marker, 0).is_err() || marker != ENDED;
+                // Truncating works even on a full disk.
                 file.set_len(0).map_err(|e| unsuitable("the lock file cannot be written", &e))?;
                 Ok(Some(Self { file, after_a_crash }))
             }
@@ -76,20 +78,20 @@ impl OwnerLock {
         }
     }
 
-    /// Keeps the source for [`last_source`].
+    /// Stores the source for [`last_source`].
     pub fn note_source(&self, source: &str) {
-        // on a full disk it is missing, which matters only where our tables are dropped too
+        // This can fail on a full disk, which matters only if our tables are dropped too.
         let _ = self.file.write_all_at(format!("{source}\n").as_bytes(), SOURCE_AT);
     }
 
-    /// The lock was made before the database: from now on it is for the same users.
+    /// Applies the database's ownership to a lock file that was created before the database.
     pub(crate) fn share_like(&self, database: &Path) {
         share_like(&self.file, database);
     }
 
-    /// This owner is about to end, although it cannot settle what it has in flight.
+    /// Writes the clean-shutdown marker, even if the results of the events in flight could not be recorded.
     pub fn end(&self) {
-        // where it cannot be written the end counts as a crash, which costs a little speed after three of them
+        // On failure, the shutdown counts as a crash. Three of those only slow down the affected events.
         let _ = self.file.write_all_at(ENDED, 0);
     }
 }
@@ -105,50 +107,52 @@ pub(crate) fn unlock(file: &File) {
     let _ = rustix::fs::flock(file, FlockOperation::Unlock);
 }
 
-fn open(database: &Path, make: bool) -> io::Result<File> {
-    open_lock_file(&lock_path(database), database, make)
+fn open(database: &Path, create: bool) -> io::Result<File> {
+    open_lock_file(&lock_path(database), database, create)
 }
 
-/// Opens a lock file of a database and nothing else that may have its name: the folder can be another user's, and we may be root.
+/// Opens a lock file, rejecting links and special files: the directory may belong to another user, and we may be root.
 ///
-/// Whoever can open it can lock it, and keep every relay from its work. So it is for those alone who may write the database.
-pub(crate) fn open_lock_file(path: &Path, database: &Path, make: bool) -> io::Result<File> {
+/// Anyone who can open the file can lock it and block every relay, so only users who may write the database get access.
+pub(crate) fn open_lock_file(path: &Path, database: &Path, create: bool) -> io::Result<File> {
     let file = File::options()
-        .create(make)
+        .create(create)
         .truncate(false)
         .read(true)
-        .write(make)
+        .write(create)
         .mode(0o600)
         .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed())
         .open(path)
         .map_err(|error| match error.raw_os_error() {
-            Some(code) if code == rustix::io::Errno::LOOP.raw_os_error() => io::Error::other("it is a link; remove it"),
+            Some(code) if code == rustix::io::Errno::LOOP.raw_os_error() => {
+                io::Error::other("it is a symbolic link; remove it")
+            }
             _ => error,
         })?;
-    let found = file.metadata()?;
-    if !found.is_file() || found.nlink() > 1 {
-        return Err(io::Error::other("it is a link, or no file; remove it"));
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.nlink() > 1 {
+        return Err(io::Error::other("it has several hard links or is not a regular file; remove it"));
     }
-    if make {
+    if create {
         share_like(&file, database);
     }
     Ok(file)
 }
 
 fn share_like(file: &File, database: &Path) {
-    if let Ok(like) = std::fs::metadata(database) {
-        let shared = if like.mode() & 0o020 > 0 { 0o660 } else { 0o600 };
-        // one that another user of the database has made stays as it is
-        let _ = access::share(file, (like.uid(), like.gid()), shared);
+    if let Ok(metadata) = std::fs::metadata(database) {
+        let mode = if metadata.mode() & 0o020 > 0 { 0o660 } else { 0o600 };
+        // This fails harmlessly if another user of the database created the file.
+        let _ = access::share(file, (metadata.uid(), metadata.gid()), mode);
     }
 }
 
-/// Whether somebody relays the database of this connection. In doubt somebody does.
+/// Returns whether a leader is running for this connection's database. Returns true if that cannot be determined.
 pub(crate) fn is_alive(conn: &Connection) -> bool {
     conn.path().is_some_and(|path| lives(Path::new(path)))
 }
 
-/// Whether somebody holds the lock of a database. In doubt somebody does.
+/// Returns whether a process holds the leader's lock. Returns true if that cannot be determined.
 pub(crate) fn lives(database: &Path) -> bool {
     match open(database, false) {
         Ok(file) => rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).map(|()| unlock(&file)).is_err(),
@@ -156,60 +160,62 @@ pub(crate) fn lives(database: &Path) -> bool {
     }
 }
 
-/// What a stand-by and an owner see of each other.
+/// The heartbeats that the leader and a standby exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Signs {
-    /// The last signs of life, in wall-clock milliseconds. A wall clock may jump, and two daemons need not share one: only
-    /// that a sign changes counts.
+    /// The last heartbeats, in milliseconds of the system clock. Only a change is significant, because clocks can jump
+    /// and can differ between daemons.
     pub owner: Option<Millis>,
     pub standby: Option<Millis>,
-    /// Some lease has not run out: an owner that is frozen would go on sending when it wakes.
+    /// Whether a lease is unexpired, so that a frozen leader would continue publishing when it resumes.
     pub is_leased: bool,
 }
 
-/// The settings with the sign of the owner, and of whoever stands by.
+/// The keys of the heartbeats in `outboxd_meta`.
 pub(crate) const OWNER: &str = "owner_seen_ms";
 pub(crate) const STANDBY: &str = "standby_seen_ms";
 
-/// Reads the signs, where no lease is longer than `longest`.
-pub fn read_signs(conn: &Connection, now: Millis, longest: Millis) -> Result<Signs> {
-    let is_leased = lease::any_live(conn, now, longest)?;
+/// Reads the heartbeats. `max_lease` is the longest possible lease duration.
+pub fn read_signs(conn: &Connection, now: Millis, max_lease: Millis) -> Result<Signs> {
+    let is_leased = lease::any_live(conn, now, max_lease)?;
     Ok(Signs { owner: meta_number(conn, OWNER)?, standby: meta_number(conn, STANDBY)?, is_leased })
 }
 
-/// By what right a daemon takes the relay over.
+/// The grounds on which a daemon takes over as leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// The owner's lock is ours. `crashed`: see [`OwnerLock::after_a_crash`].
+    /// We hold the leader's lock. For `crashed`, see [`LeaderLock::previous_crashed`].
     Lock { crashed: bool },
-    /// The owner has its lock, and has shown no life for `silence` since this sign. After `until` that says nothing any
-    /// more: somebody has kept the lock of the database, and the owner could not write either.
+    /// The leader holds the lock, but its heartbeat has stayed at `sign` for `silence`. The claim expires at `until`: a
+    /// takeover that is delayed so long means that the database was locked, so the leader could not write either.
     Silence { sign: Option<Millis>, silence: Duration, until: Instant },
-    /// We relayed under this epoch until the database refused what we knew. Unless another daemon has taken over, the outbox
-    /// is another one: it was emptied or restored, or its schema has changed.
+    /// We were the leader in this epoch until a write was fenced off. Unless another daemon has taken over, the outbox
+    /// was emptied or restored, or its schema has changed.
     Back(Epoch),
 }
 
-/// The relay of an outbox, taken over.
+/// The result of a successful takeover.
 #[derive(Clone, Debug)]
 pub struct Handover {
     pub epoch: Epoch,
-    /// The outbox that this epoch counts for. A restored one may count the same epochs again.
+    /// The outbox generation to which the epoch applies. A restored outbox may repeat epochs.
     pub outbox: Mark,
-    /// Every subject template that events may have gone out under.
+    /// Every subject template under which events may have been published.
     pub templates: Vec<String>,
 }
 
-/// The epoch after `known`. No epoch may come twice, but a file that was emptied or restored has forgotten its last ones. So
-/// an epoch is the time in milliseconds, or one more than the last where the clock was set back. Then two daemons can count to the
-/// same number: six random digits follow.
+/// Returns the epoch that follows `known`.
+///
+/// Epochs must never repeat, but an emptied or restored database has forgotten its latest ones. An epoch is therefore
+/// the time in milliseconds, or the previous value plus one if the clock was set back. Two daemons could then pick the
+/// same value, so six random digits are appended.
 fn next_epoch(known: Epoch, wall: Millis, random: u32) -> Epoch {
     const DIGITS: Epoch = 1_000_000;
     (known / DIGITS + 1).max(wall).min(Epoch::MAX / DIGITS - 1) * DIGITS + Epoch::from(random) % DIGITS
 }
 
-/// Makes this daemon the owner, if its claim still holds. `now` and `wall` are the time of the transaction, by the
-/// steady clock and by the one on the wall.
+/// Makes this daemon the leader if its claim is still valid. `now` and `wall` are the time of the transaction on the
+/// monotonic and the system clock.
 pub fn take_over(
     tx: &Transaction<'_>,
     claim: Claim,
@@ -218,39 +224,39 @@ pub fn take_over(
     wall: Millis,
     random: u32,
 ) -> Result<Option<Handover>> {
-    let (holds, crashed) = match claim {
+    let (is_valid, crashed) = match claim {
         Claim::Lock { crashed } => (true, crashed),
         Claim::Silence { sign, until, .. } => (now <= until && meta_number(tx, OWNER)? == sign, true),
         Claim::Back(lost) => (lease::current_epoch(tx)?.is_none_or(|epoch| epoch <= lost), false),
     };
-    if !holds {
+    if !is_valid {
         return Ok(None);
     }
     schema::keep_meta(tx, &rules.source)?;
     let lost = if let Claim::Back(lost) = claim { lost } else { 0 };
-    // `lease::take_over` adds one
+    // `lease::take_over` adds one.
     meta_set(tx, "epoch", next_epoch(lease::current_epoch(tx)?.unwrap_or(0).max(lost), wall, random) - 1)?;
     meta_set(tx, OWNER, wall)?;
-    // everything is read from the start
+    // The new leader reads everything from the start.
     rows::forget_touched(tx, i64::MAX)?;
     let (epoch, templates) = (lease::take_over(tx, crashed)?, note(tx, rules)?);
     Ok(Some(Handover { epoch, outbox: Mark::of(tx)?, templates }))
 }
 
-/// Notes where events go from now on; answers every subject template that they may have gone out under.
+/// Records the current stream and subject template. Returns every template under which events may have been published.
 pub fn note(tx: &Transaction<'_>, rules: &RelayRules) -> Result<Vec<String>> {
     meta_set(tx, rewound::STREAM, &rules.stream)?;
     subjects::note(tx, &rules.template.to_string())
 }
 
-/// Forgets what was touched up to the entry `told`, and reads what was touched since; nothing where all was told.
-pub fn next_touched(tx: &Transaction<'_>, epoch: Epoch, told: i64) -> Result<Fenced<Vec<Touched>>> {
-    const MOST: usize = 4_096;
+/// Deletes the entries of `outboxd_touched` up to `handled`, and returns the next ones.
+pub fn next_touched(tx: &Transaction<'_>, epoch: Epoch, handled: i64) -> Result<Fenced<Vec<Touched>>> {
+    const LIMIT: usize = 4_096;
     if !lease::owns(tx, epoch)? {
         return Ok(Fenced::Lost);
     }
-    rows::forget_touched(tx, told)?;
-    rows::read_touched(tx, MOST).map(Fenced::Applied)
+    rows::forget_touched(tx, handled)?;
+    rows::read_touched(tx, LIMIT).map(Fenced::Applied)
 }
 
 #[cfg(test)]
@@ -259,7 +265,7 @@ mod tests {
     use crate::relay::rules::tests::rules;
 
     #[test]
-    fn the_lock_has_one_owner_and_ends_with_it() {
+    fn lock_is_exclusive_and_records_clean_shutdown() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
         assert!(!lives(&db));
@@ -279,7 +285,10 @@ mod tests {
         let third = OwnerLock::try_take(&db).unwrap().unwrap();
         assert!(!third.after_a_crash);
         drop(third);
-        assert!(OwnerLock::try_take(&db).unwrap().unwrap().after_a_crash, "the word was of the one before");
+        assert!(
+            OwnerLock::try_take(&db).unwrap().unwrap().after_a_crash,
+            "the marker applies only to the leader that wrote it"
+        );
     }
 
     #[test]
@@ -294,14 +303,14 @@ mod tests {
     }
 
     #[test]
-    fn the_lock_is_no_link_and_for_those_alone_who_may_write_the_database() {
+    fn lock_file_rejects_links_and_follows_database_permissions() {
         use std::os::unix::fs::{PermissionsExt, symlink};
         let dir = tempfile::tempdir().unwrap();
         let (db, other) = (dir.path().join("a.db"), dir.path().join("other"));
         std::fs::write(&other, "precious").unwrap();
         symlink(&other, lock_path(&db)).unwrap();
-        let refused = OwnerLock::try_take(&db).unwrap_err().to_string();
-        assert!(refused.contains("remove it") && lives(&db), "{refused}");
+        let error = OwnerLock::try_take(&db).unwrap_err().to_string();
+        assert!(error.contains("remove it") && lives(&db), "{error}");
         std::fs::remove_file(lock_path(&db)).unwrap();
         std::fs::hard_link(&other, lock_path(&db)).unwrap();
         assert!(OwnerLock::try_take(&db).is_err());
@@ -312,12 +321,12 @@ mod tests {
             std::fs::set_permissions(&db, std::fs::Permissions::from_mode(database)).unwrap();
             drop(OwnerLock::try_take(&db).unwrap().unwrap());
             let mode = std::fs::metadata(lock_path(&db)).unwrap().mode() & 0o777;
-            assert_eq!(mode, lock, "beside a database of mode {database:o}");
+            assert_eq!(mode, lock, "database mode {database:o}");
         }
     }
 
     #[test]
-    fn a_claim_is_looked_at_again_in_the_transaction_that_takes_over() {
+    fn takeover_revalidates_the_claim() {
         let mut conn = Connection::open_in_memory().unwrap();
         let tx = conn.transaction().unwrap();
         schema::create(&tx, "plant-a").unwrap();
@@ -326,18 +335,18 @@ mod tests {
         let take = |claim| take_at(claim, 7, 0);
         assert_eq!(take(Claim::Lock { crashed: false }), Some(7_000_000));
         let silence = |sign, until| Claim::Silence { sign, silence: ms, until };
-        assert_eq!(take(silence(Some(6), now + ms)), None, "it has shown life since");
-        assert_eq!(take(silence(Some(7), now - ms)), None, "too late");
+        assert_eq!(take(silence(Some(6), now + ms)), None, "the leader has sent a heartbeat since");
+        assert_eq!(take(silence(Some(7), now - ms)), None, "the claim has expired");
         assert_eq!(take(silence(Some(7), now + ms)), Some(8_000_000));
-        assert_eq!(take(Claim::Back(7_000_000)), None, "another one has taken over");
+        assert_eq!(take(Claim::Back(7_000_000)), None, "another daemon has taken over");
         assert_eq!(take(Claim::Back(8_000_000)), Some(9_000_000));
         let empty = || tx.execute("DELETE FROM outboxd_meta", []).unwrap();
         empty();
-        assert_eq!(take(Claim::Back(9_000_000)), Some(10_000_000), "no epoch comes twice");
+        assert_eq!(take(Claim::Back(9_000_000)), Some(10_000_000), "epochs do not repeat after a reset");
         empty();
-        assert_eq!(take_at(Claim::Back(9_000_000), 7, 5), Some(10_000_005), "nor where two daemons count alike");
+        assert_eq!(take_at(Claim::Back(9_000_000), 7, 5), Some(10_000_005), "random digits distinguish two daemons");
         empty();
         let fresh = take_at(Claim::Lock { crashed: false }, 12, 0);
-        assert_eq!(fresh, Some(12_000_000), "nor where nobody knows the last one");
+        assert_eq!(fresh, Some(12_000_000), "the clock is used if the last epoch is unknown");
     }
 }

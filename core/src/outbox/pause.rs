@@ -1,8 +1,9 @@
-//! An operator's pause. It stands in the database and holds for every daemon on it: nobody gets a lease while it does.
+//! Pauses publishing. A pause is stored in the database and applies to all its daemons, because no lease is granted
+//! during it.
 //!
-//! A pause is a row of `outboxd_meta`, and ends when that row goes: an operator resumes, or a daemon sees that its time is
-//! over. The clock of the wall is asked only where a daemon meets the pause for the first time, so that a clock that is
-//! set makes it neither longer nor shorter.
+//! A pause lasts until its rows in `outboxd_meta` are deleted, either by an operator or by a daemon that finds it
+//! expired. A daemon consults the system clock only when it first sees the pause, so later clock changes do not affect
+//! its duration.
 
 use std::time::Duration;
 
@@ -19,22 +20,22 @@ use crate::time;
 const UNTIL: &str = "paused_until_ms";
 const LENGTH: &str = "paused_for_ms";
 
-/// A pause as it stands in the database; [`Millis::MAX`] where it has no end.
+/// A stored pause. Both fields are [`Millis::MAX`] if it is indefinite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pause {
     pub until: Millis,
-    /// What was asked for.
+    /// The requested duration.
     pub(crate) length: Millis,
 }
 
 impl Pause {
-    /// How long it lasts from `now` on: never longer than was asked for, wherever the clock was set since.
+    /// Returns the remaining time. It never exceeds the requested duration, even if the clock was set back.
     pub fn left(self, now: Millis) -> Millis {
         self.until.saturating_sub(now).clamp(0, self.length)
     }
 
-    /// When it ends by the clock of `now`, which may have been set since it began; [`Millis::MAX`] where it has no end,
-    /// `None` where it is over.
+    /// Returns when the pause ends on the current clock: [`Millis::MAX`] if it is indefinite, and `None` if it has
+    /// expired.
     pub fn ends(self, now: Millis) -> Option<Millis> {
         match self.left(now) {
             0 => None,
@@ -44,7 +45,7 @@ impl Pause {
     }
 }
 
-/// Stops publishing for `length` milliseconds, or until [`resume`]. Survives a restart.
+/// Pauses publishing for `length` milliseconds, or until [`resume`]. The pause survives a restart.
 pub fn begin(tx: &Transaction<'_>, actor: &str, now: Millis, length: Option<Millis>) -> Result<Pause> {
     let length = length.unwrap_or(Millis::MAX);
     let until = now.saturating_add(length);
@@ -55,7 +56,7 @@ pub fn begin(tx: &Transaction<'_>, actor: &str, now: Millis, length: Option<Mill
     Ok(Pause { until, length })
 }
 
-/// Goes on publishing; false where it was not paused.
+/// Resumes publishing. Returns false if it was not paused.
 pub fn resume(tx: &Transaction<'_>, actor: &str) -> Result<bool> {
     let removed = remove(tx)?;
     if removed {
@@ -64,7 +65,7 @@ pub fn resume(tx: &Transaction<'_>, actor: &str) -> Result<bool> {
     Ok(removed)
 }
 
-/// Ends `pause`, whose time is over; another one that has begun meanwhile stays.
+/// Removes an expired pause, unless another one has replaced it.
 pub fn end(tx: &Transaction<'_>, pause: Pause) -> Result<()> {
     if read(tx)? == Some(pause) {
         remove(tx)?;
@@ -72,7 +73,7 @@ pub fn end(tx: &Transaction<'_>, pause: Pause) -> Result<()> {
     Ok(())
 }
 
-/// Makes `pause` the one that stands in the database.
+/// Replaces the stored pause.
 pub(crate) fn put(tx: &Transaction<'_>, pause: Option<Pause>) -> Result<()> {
     remove(tx)?;
     let Some(Pause { until, length }) = pause else { return Ok(()) };
@@ -81,28 +82,29 @@ pub(crate) fn put(tx: &Transaction<'_>, pause: Option<Pause>) -> Result<()> {
 }
 
 fn remove(tx: &Transaction<'_>) -> Result<bool> {
-    let removed = tx.execute("DELETE FROM outboxd_meta WHERE key IN (?1, ?2)", [UNTIL, LENGTH]).step("resume")?;
+    let removed =
+        tx.execute("DELETE FROM outboxd_meta WHERE key IN (?1, ?2)", [UNTIL, LENGTH]).step("remove the pause")?;
     Ok(removed > 0)
 }
 
-/// The pause that stands in the database.
+/// Returns the stored pause, if any.
 pub fn read(conn: &Connection) -> Result<Option<Pause>> {
     let Some(until) = meta_number(conn, UNTIL)? else { return Ok(None) };
     Ok(Some(Pause { until, length: meta_number(conn, LENGTH)?.unwrap_or(Millis::MAX) }))
 }
 
-/// Whether a pause stands in the database: every lease asks this in its own transaction.
+/// Returns whether a pause is stored. Every lease checks this in its own transaction.
 pub(crate) fn stands(conn: &Connection) -> Result<bool> {
-    conn.exists("SELECT 1 FROM outboxd_meta WHERE key = ?1", [UNTIL]).step("read whether publishing is paused")
+    conn.exists("SELECT 1 FROM outboxd_meta WHERE key = ?1", [UNTIL]).step("check whether publishing is paused")
 }
 
-/// Time between two looks at whether a pause is obeyed.
+/// The interval at which to poll [`has_taken_effect`].
 pub const LOOK: Duration = Duration::from_millis(20);
 
-/// Whether a pause is obeyed: no living relay has events in hand, and nobody gets any while the pause stands.
+/// Returns whether a pause has taken effect, which means that no running relay holds a lease.
 pub fn is_obeyed(conn: &Connection) -> Result<bool> {
     let is_leased = conn.exists("SELECT 1 FROM outboxd_leases", []).step("read the leases")?;
-    // nobody has to wait for a pause that has ended meanwhile
+    // There is nothing to wait for if the pause has ended meanwhile.
     Ok(!is_leased || !stands(conn)? || !owner::is_alive(conn))
 }
 
@@ -111,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_pause_lasts_longer_than_was_asked_for() {
+    fn pause_never_exceeds_the_requested_duration() {
         let pause = Pause { until: 1_000_060, length: 60 };
         assert_eq!([1_000_000, 1_000_050, 1_000_060, 2_000_000].map(|now| pause.left(now)), [60, 10, 0, 0]);
         assert_eq!(pause.left(500), 60, "the clock was set back");

@@ -1,10 +1,12 @@
-//! Published events that go out again: on an operator's order (`events replay`), or because the stream does not hold them
-//! any more (`verify --repair`).
+//! Republishes events, on request (`events replay`) or because the stream has lost them (`verify --repair`).
 //!
-//! Invariants: only a published row changes, and only while it is what its caller saw · a stream that still remembers an
-//! id would drop it as a duplicate, so inside of the duplicate window a row goes out under a new message id or not at
-//! all · a repaired row is looked for in the stream again before it is sent · a row that others published is never
-//! repaired.
+//! # Invariants
+//!
+//! - Only published rows are changed, and only if they are still as the caller saw them.
+//! - Within the duplicate window, an event is republished under a new message ID or not at all, because the stream
+//!   would drop it.
+//! - A repaired event is looked up in the stream again before it is published.
+//! - A row that another program published is never repaired.
 
 use bytes::Bytes;
 use rusqlite::types::{ToSql, ValueRef};
@@ -19,7 +21,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
 use crate::time;
 
-/// An event that went out or will, as far as its message needs it.
+/// The columns of an event that identify its message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outgoing {
     pub seq: Seq,
@@ -30,19 +32,19 @@ pub struct Outgoing {
     pub schema_version: i64,
     pub created_at: String,
     pub published_at: Option<String>,
-    /// Where JetStream stored it; `None` on rows that others published.
+    /// The stream that stored it. `None` if another program published it.
     pub stream: Option<String>,
     pub stream_seq: Option<u64>,
-    /// Empty where it was not asked for.
+    /// Empty unless the query reads payloads.
     pub payload: Bytes,
 }
 
-/// Which published events are read: a page of them.
+/// Selects a page of published events.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Page {
-    /// Behind this row.
+    /// The page starts after this row.
     pub after: Seq,
-    /// Most rows, and most bytes of payload; one row is always read.
+    /// The limits on rows and on payload bytes. A row that exceeds `bytes` on its own is still read.
     pub rows: usize,
     pub bytes: usize,
 }
@@ -50,8 +52,7 @@ pub struct Page {
 const COLUMNS: &str = "seq, event_id, aggregate_type, aggregate_id, event_type, schema_version, created_at,
     published_at, stream, stream_seq";
 
-/// Published events that were created between two instants, oldest first, without their payload. Call again with the
-/// last `seq`.
+/// Returns a page of the published events created between `from` and `to`, oldest first and without payloads.
 pub fn replayable(conn: &Connection, from: Millis, to: Option<Millis>, page: Page) -> Result<Vec<Outgoing>> {
     let sql = format!(
         "SELECT {COLUMNS}, NULL AS payload_json FROM outbox_events
@@ -62,8 +63,8 @@ pub fn replayable(conn: &Connection, from: Millis, to: Option<Millis>, page: Pag
     read(conn, &sql, page, within)
 }
 
-/// Rows whose stream sequence is known, oldest first, with their payload; of `since` on by `published_at`, where an
-/// unreadable time counts as newer. Call again with the last `seq`.
+/// Returns a page of the published events that have a stream sequence, oldest first and with payloads. `since` filters
+/// on `published_at`, and an invalid time always matches.
 pub fn proven(conn: &Connection, since: Option<Millis>, page: Page) -> Result<Vec<Outgoing>> {
     let sql = format!(
         "SELECT {COLUMNS}, payload_json FROM outbox_events
@@ -76,7 +77,7 @@ fn is_since(published_at: Option<&str>, since: Option<Millis>) -> bool {
     since.is_none_or(|since| published_at.and_then(time::parse).is_none_or(|at| at >= since))
 }
 
-fn read(conn: &Connection, sql: &str, page: Page, wanted: impl Fn(&Outgoing) -> bool) -> Result<Vec<Outgoing>> {
+fn read(conn: &Connection, sql: &str, page: Page, filter: impl Fn(&Outgoing) -> bool) -> Result<Vec<Outgoing>> {
     const STEP: &str = "read published events";
     let mut statement = conn.prepare_cached(sql).step(STEP)?;
     let mut rows = statement.query([page.after]).step(STEP)?;
@@ -84,7 +85,7 @@ fn read(conn: &Connection, sql: &str, page: Page, wanted: impl Fn(&Outgoing) -> 
     while found.len() < page.rows && (found.is_empty() || bytes < page.bytes) {
         let Some(row) = rows.next().step(STEP)? else { break };
         let mut event = outgoing(row).step(STEP)?;
-        if !wanted(&event) {
+        if !filter(&event) {
             continue;
         }
         event.payload = payload(row).step(STEP)?;
@@ -94,7 +95,7 @@ fn read(conn: &Connection, sql: &str, page: Page, wanted: impl Fn(&Outgoing) -> 
     Ok(found)
 }
 
-/// The newest event, whatever became of it, without its payload.
+/// Returns the newest event of any status, without its payload.
 pub(crate) fn newest(conn: &Connection) -> Result<Option<Outgoing>> {
     let sql = format!("SELECT {COLUMNS} FROM outbox_events ORDER BY seq DESC LIMIT 1");
     conn.find(&sql, [], outgoing).step("read the newest event")
@@ -125,7 +126,7 @@ fn payload(row: &Row<'_>) -> rusqlite::Result<Bytes> {
     })
 }
 
-/// How many rows [`proven`] has to read, and how many published ones are unproven. Walks the table.
+/// Counts the published rows with and without a stream sequence. Scans the whole table.
 pub fn count_published(conn: &Connection) -> Result<(u64, u64)> {
     const SQL: &str =
         "SELECT count(stream_seq), count(*) - count(stream_seq) FROM outbox_events WHERE status = 'published'";
@@ -133,58 +134,60 @@ pub fn count_published(conn: &Connection) -> Result<(u64, u64)> {
     conn.query_row(SQL, [], read).step("count published events")
 }
 
-/// How events are to be replayed.
+/// Options for a replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Manner {
-    /// Under a new message id, which no stream has seen.
+    /// Whether to publish under a new message ID, which the stream cannot deduplicate.
     pub new_id: bool,
-    /// For how long the stream remembers an id.
+    /// The stream's duplicate window.
     pub window: Millis,
     pub now: Millis,
 }
 
-/// Published -> pending. `?2` is the place in the stream that the row must still have; NULL: any.
+/// Resets a published row to pending. `?2` is the stream sequence that it must still have, or NULL for any.
 const AGAIN: &str = "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
     published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL
     WHERE event_id = ?1 AND status = 'published' AND (?2 IS NULL OR stream_seq = ?2)";
 
-/// Published -> pending again, each in its place among the events of its aggregate.
-pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], manner: Manner) -> Result<Changed> {
-    const FORGET: &str = "DELETE FROM outboxd_suspects WHERE seq = (SELECT seq FROM outbox_events WHERE event_id = ?1)";
+/// Resets published events to pending. Each keeps its position within its aggregate.
+pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Manner) -> Result<Changed> {
+    const CLEAR_IN_DOUBT: &str =
+        "DELETE FROM outboxd_suspects WHERE seq = (SELECT seq FROM outbox_events WHERE event_id = ?1)";
     const STEP: &str = "replay events";
-    let changed = would_replay(tx, ids, manner)?;
+    let changed = would_replay(tx, ids, options)?;
     if changed.done.is_empty() {
         return Ok(changed);
     }
-    let number = if manner.new_id { Some(next_number(tx)?) } else { None };
+    let number = if options.new_id { Some(next_number(tx)?) } else { None };
     for id in &changed.done {
         let id = &rows::StoredText::event_id(tx, id).step(STEP)?;
         tx.change(AGAIN, (id, None::<i64>)).step(STEP)?;
         match number {
             Some(number) => suspect(tx, id, number, NOWHERE)?,
-            // nothing is known of it any more: it is sent as if for the first time
-            None => tx.change(FORGET, [id]).map(drop).step(STEP)?,
+            // Without an in-doubt record, the event is published as if for the first time.
+            None => tx.change(CLEAR_IN_DOUBT, [id]).map(drop).step(STEP)?,
         }
     }
     operate::record(tx, actor, "events replay", &changed)?;
     Ok(changed)
 }
 
-/// What [`replay`] would do.
-pub fn would_replay(conn: &Connection, ids: &[String], manner: Manner) -> Result<Changed> {
+/// Returns what [`replay`] would do.
+pub fn would_replay(conn: &Connection, ids: &[String], options: Manner) -> Result<Changed> {
     const SQL: &str = "SELECT seq, status, coalesce(published_at, created_at) FROM outbox_events WHERE event_id = ?1";
-    let leased = lease::leased_rows(conn, manner.now)?;
+    let leased = lease::leased_rows(conn, options.now)?;
     operate::sort_out(conn, ids, SQL, |row| {
         let (status, at): (String, String) = (row.get(1)?, row.get(2)?);
-        let remembered_until = time::parse(&at).map_or(Millis::MIN, |at| at.saturating_add(manner.window));
+        let window_end = time::parse(&at).map_or(Millis::MIN, |at| at.saturating_add(options.window));
         Ok(if status != "published" {
             Some(format!("it is {status}, not published"))
         } else if leased.binary_search(&row.get(0)?).is_ok() {
-            Some("its batch is being settled just now; try again".into())
-        } else if !manner.new_id && remembered_until > manner.now {
+            Some("the results of its batch are still being recorded; try again".into())
+        } else if !options.new_id && window_end > options.now {
             Some(format!(
-                "the stream remembers its id until {} and would drop it; --as-new-msg-id sends it under another",
-                time::text(remembered_until)
+                "it is in the stream's duplicate window until {} and would be dropped; use --as-new-msg-id to \
+                 publish it under a new message id",
+                time::text(window_end)
             ))
         } else {
             None
@@ -192,20 +195,21 @@ pub fn would_replay(conn: &Connection, ids: &[String], manner: Manner) -> Result
     })
 }
 
-/// A row that is published by the books, and that the stream was seen not to hold.
+/// A published row whose message is not at the recorded stream sequence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Missing {
     pub event_id: String,
-    /// What the row said when the stream was asked.
+    /// The sequence that the row had when the stream was checked.
     pub stream_seq: u64,
-    /// The stream may still remember its id: it goes out under a new one.
+    /// Whether it needs a new message ID, because the old one may still be in the duplicate window.
     pub new_id: bool,
-    /// It was found at another sequence: only the row is put right.
+    /// The sequence at which it was found instead. In that case only the row is corrected.
     pub found_at: Option<u64>,
 }
 
-/// Puts rows that are missing in the stream back to pending; the relay looks for each once more before it sends it.
-/// A row that was found at another sequence gets that. A row that has changed meanwhile is left.
+/// Resets rows that are missing from the stream to pending. The relay looks each up once more before publishing it.
+///
+/// A row that was found at another sequence is only corrected, and a row that has changed meanwhile is skipped.
 pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[Missing]) -> Result<Changed> {
     const MOVED: &str = "UPDATE outbox_events SET stream_seq = ?3
         WHERE event_id = ?1 AND status = 'published' AND stream_seq = ?2";
@@ -218,7 +222,7 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[Missing]) -> Result<Cha
             None => tx.change(AGAIN, (id, at)),
         };
         if count.step(STEP)? == 0 {
-            changed.left.push((id.clone(), "it has changed since the stream was asked".into()));
+            changed.left.push((id.clone(), "it has changed since the stream was checked".into()));
             continue;
         }
         if row.found_at.is_none() {
@@ -233,24 +237,25 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[Missing]) -> Result<Cha
     Ok(changed)
 }
 
-/// The number of the next replay under new message ids: never given twice.
+/// Allocates a unique number for a replay under new message IDs.
 fn next_number(tx: &Transaction<'_>) -> Result<i64> {
     const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('replays', 1)
         ON CONFLICT (key) DO UPDATE SET value = CAST(value AS INTEGER) + 1 RETURNING CAST(value AS INTEGER)";
-    tx.query_row(SQL, [], |r| r.get(0)).step("number the replay")
+    tx.query_row(SQL, [], |r| r.get(0)).step("allocate a replay number")
 }
 
-/// The floor of a suspect whose message id is new: the relay does not look for it before it sends it.
+/// The lower bound for a row with a new message ID, which the relay publishes without a lookup.
 const NOWHERE: i64 = -1;
-/// The floor of one that is looked for from the stream's first message on.
+/// The lower bound for a row that is looked up from the stream's first message.
 const EVERYWHERE: i64 = 0;
 
-/// `number`: that of the replay, if the row goes out under a new message id; else zero.
-fn suspect(tx: &Transaction<'_>, event_id: &impl ToSql, number: i64, floor: i64) -> Result<()> {
+/// Adds a row to `outboxd_suspects`. `number` is the replay number if the row gets a new message ID, and zero
+/// otherwise.
+fn suspect(tx: &Transaction<'_>, event_id: &impl ToSql, number: i64, lower_bound: i64) -> Result<()> {
     const PUT: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created, replay)
         SELECT seq, 0, ?2, '', ?3 FROM outbox_events WHERE event_id = ?1
         ON CONFLICT (seq) DO UPDATE SET crashes = 0, floor = excluded.floor, stream_created = '', replay = excluded.replay";
-    tx.change(PUT, (event_id, floor, number)).map(drop).step("replay events")
+    tx.change(PUT, (event_id, lower_bound, number)).map(drop).step("replay events")
 }
 
 #[cfg(test)]
@@ -258,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unreadable_time_is_checked_rather_than_left_out() {
+    fn invalid_time_matches_the_since_filter() {
         assert!(is_since(None, Some(5)) && is_since(Some("soon"), Some(5)) && is_since(Some("soon"), None));
         assert!(!is_since(Some("1970-01-01 00:00:00.004"), Some(5)));
         assert!(is_since(Some("1970-01-01 00:00:00.005"), Some(5)));

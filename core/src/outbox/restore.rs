@@ -1,8 +1,12 @@
-//! A copy takes the place of the database.
+//! Replaces the database with a backup.
 //!
-//! Invariants: the copy is whole, checked and on disk before anything is moved · nobody relays the database or has it
-//! open when its file is exchanged · at every moment the name stands for one of the two whole, with no commit in a log,
-//! so that no application makes an empty file or misses a commit · what stood there is kept.
+//! # Invariants
+//!
+//! - The backup is completely copied, checked and synced before anything is moved.
+//! - No other process has the database open when the files are swapped.
+//! - At every moment the path names one of the two complete databases, with no commits left in a WAL. An application
+//!   can therefore neither create an empty file nor miss a commit.
+//! - The replaced database is kept.
 
 use std::fs::File;
 use std::io;
@@ -22,41 +26,48 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::holders::Holders;
 use crate::time;
 
-/// A copy beside the database that is ready to take its place. Dropped before that, it is removed.
+/// A temporary copy of a backup, next to the database and ready to replace it. It is deleted if dropped without being
+/// installed.
 #[derive(Debug)]
 pub struct Candidate {
-    /// Where the database stands, or will.
+    /// The path of the database, which need not exist.
     database: PathBuf,
-    /// The copy, to be put in order before it is used.
+    /// The temporary copy, which the caller reconciles before installing it.
     pub file: PathBuf,
-    /// Events in the copy.
+    /// The number of events in the backup.
     pub events: u64,
-    /// See [`upkeep::Copied::notes`].
+    /// See [`upkeep::BackupReport::notes`].
     pub notes: Vec<String>,
     lock: OwnerLock,
 }
 
 impl Candidate {
-    /// Copies `copy` to the side of the database and proves it. Nobody can begin to relay the database meanwhile.
+    /// Copies `backup` next to the database and checks it. Holds the leader's lock, so that no relay can start
+    /// meanwhile.
     ///
     /// # Errors
-    /// [`StoreError::Refused`] where the database is in use; the reasons why `copy` is no database of ours, or not whole.
-    pub fn prepare(database: &Path, copy: &Path) -> Result<Self> {
-        // a symbolic link stays one
+    /// Returns [`StoreError::Refused`] if the database is in use. Also fails if the backup is corrupt or not an outboxd
+    /// database.
+    pub fn prepare(database: &Path, backup: &Path) -> Result<Self> {
+        // Replace the target of a symbolic link, not the link.
         let database = std::fs::canonicalize(database).unwrap_or_else(|_| database.into());
-        if Identity::of(copy).is_some_and(|copy| Some(copy) == Identity::of(&database)) {
+        if Identity::of(backup).is_some_and(|backup| Some(backup) == Identity::of(&database)) {
             return Err(StoreError::Refused(format!("{} is the database itself", database.display())));
         }
         refuse_users(&database)?;
         let lock = OwnerLock::try_take(&database)?.ok_or_else(|| {
-            StoreError::Refused(format!("a daemon relays {}; stop it first, and the application", database.display()))
+            StoreError::Refused(format!(
+                "a daemon is running for {}; stop it and the application first",
+                database.display()
+            ))
         })?;
         let file = sidecar(&database, &format!(".restore-{}", std::process::id()));
-        let upkeep::Copied { events, notes, .. } = upkeep::copy_backup(copy, &file)?;
+        let upkeep::Copied { events, notes, .. } = upkeep::copy_backup(backup, &file)?;
         let candidate = Self { database, file, events, notes, lock };
         let mut opened = connection::open(&candidate.file, Access::Write, &Settings::default())?;
-        upgrade::upgrade_without_copy(&mut opened.conn, copy)?;
-        // a pause may have begun or ended since the copy was made. Beside an empty file SQLite would delete the log
+        upgrade::upgrade_without_copy(&mut opened.conn, backup)?;
+        // Keep the database's current pause, not the backup's. An empty file is not opened, because SQLite would delete
+        // its WAL.
         if std::fs::metadata(&candidate.database).is_ok_and(|found| found.len() > 0)
             && let Ok(pause) = read_pause(&candidate.database)
         {
@@ -65,10 +76,10 @@ impl Candidate {
         Ok(candidate)
     }
 
-    /// Exchanges the files. Answers where the one is kept that stood there before.
+    /// Replaces the database. Returns the path where the previous file is kept, if there was one.
     ///
     /// # Errors
-    /// The reason. The database is as it was, or the text says what stands where.
+    /// On failure the database is unchanged, unless the message says where each file is.
     pub fn take_place(self, now: Millis) -> Result<Option<PathBuf>> {
         let Self { database, file, lock, .. } = &self;
         write_log_back(file)?;
@@ -76,9 +87,12 @@ impl Candidate {
         if let Some(before) = &before {
             give(file, before).map_err(|e| {
                 let name = database.display();
-                StoreError::Refused(format!("cannot give the copy the owner of the database: {e}; {name} is as it was"))
+                StoreError::Refused(format!(
+                    "cannot give the restored file the database's owner: {e}; {name} is unchanged"
+                ))
             })?;
-            // SQLite throws away the log of an empty file. What it cannot read no application can: it is kept with its log
+            // SQLite would delete the WAL of an empty file. A file that cannot be checkpointed is unreadable for
+            // applications too, and is kept together with its WAL.
             if before.len() > 0
                 && let Err(error @ (StoreError::Busy(_) | StoreError::Full(_) | StoreError::Refused(_))) =
                     write_log_back(database)
@@ -93,9 +107,9 @@ impl Candidate {
         lock.share_like(database);
         let kept = before.map(|_| kept);
         upkeep::sync_folder(database).map_err(|e| {
-            let kept = kept.as_ref().map(|kept| format!(", and the file before is {}", kept.display()));
+            let kept = kept.as_ref().map(|kept| format!(", and the previous file is {}", kept.display()));
             StoreError::Refused(format!(
-                "{} is the copy now{}; a power cut may undo that, because the folder cannot be synced: {e}",
+                "{} was restored{}; a power failure may undo this, because the directory cannot be synced: {e}",
                 database.display(),
                 kept.unwrap_or_default()
             ))
@@ -106,7 +120,7 @@ impl Candidate {
 
 impl Drop for Candidate {
     fn drop(&mut self) {
-        // an owner that was never at work did not crash
+        // The lock was never used for publishing, so the next leader must not count a crash.
         self.lock.end();
         for suffix in ["", "-wal", "-shm"] {
             let _ = std::fs::remove_file(sidecar(&self.file, suffix));
@@ -117,43 +131,43 @@ impl Drop for Candidate {
 fn refuse_users(database: &Path) -> Result<()> {
     let Some(who) = Holders::of(database).user() else { return Ok(()) };
     Err(StoreError::Refused(format!(
-        "{who} has {} open; stop it first, and every other program that uses the file",
+        "{who} has {} open; stop it and every other program that uses the file first",
         database.display()
     )))
 }
 
-/// The pause that stands in a database. Its tables may be newer than this program, if an upgrade is taken back.
+/// Reads the pause without checking the schema version, which is newer than ours during a downgrade.
 fn read_pause(database: &Path) -> Result<Option<Pause>> {
-    // not by `connection::open`, for the reason in `write_log_back`
+    // See `checkpoint` for why this avoids `connection::open`.
     pause::read(&Connection::open(connection::uri(database, Access::Read)).step("read the pause")?)
 }
 
-/// Has SQLite write the log of a database back, so that the file alone is all of it.
+/// Checkpoints and truncates the WAL, so that the database file is self-contained.
 fn write_log_back(file: &Path) -> Result<()> {
-    const STEP: &str = "write the log back";
-    // `connection::open` refuses a file with two names, which an exchange that was cut short leaves
+    const STEP: &str = "checkpoint the WAL";
+    // `connection::open` rejects a file with two hard links, which an interrupted swap leaves behind.
     let conn = Connection::open(connection::uri(file, Access::Write)).step(STEP)?;
     connection::configure(&conn, Access::Write, &Settings::default())?;
     let is_used: bool = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)).step(STEP)?;
     if is_used {
-        return Err(StoreError::Refused(format!("another program uses {}; stop it first", file.display())));
+        return Err(StoreError::Refused(format!("another program is using {}; stop it first", file.display())));
     }
     Ok(())
 }
 
-/// Puts the copy in the place of the database, which stays as `kept`. If that fails, everything is put back.
+/// Moves `copy` to `database`, and keeps the old file as `kept`. Undoes everything on failure.
 fn exchange(copy: &Path, database: &Path, kept: &Path) -> Result<()> {
     let name = database.display();
     if_there(link_or_copy(database, kept))
-        .map_err(|e| StoreError::Refused(format!("cannot keep the old file: {e}; {name} is as it was")))?;
+        .map_err(|e| StoreError::Refused(format!("cannot keep the old file: {e}; {name} is unchanged")))?;
     let exchanged = move_logs(database, kept).and_then(|()| std::fs::rename(copy, database));
     let Err(why) = exchanged else { return Ok(()) };
     let undone = move_logs(kept, database).and_then(|()| if_there(std::fs::remove_file(kept)));
-    let now = match undone {
-        Ok(()) => format!("{name} is as it was"),
-        Err(e) => format!("{} belongs to {name}, with the log beside it, and cannot be put back: {e}", kept.display()),
+    let state = match undone {
+        Ok(()) => format!("{name} is unchanged"),
+        Err(e) => format!("{} and its WAL belong to {name}, but cannot be moved back: {e}", kept.display()),
     };
-    Err(StoreError::Refused(format!("cannot put the copy in its place: {why}; {now}")))
+    Err(StoreError::Refused(format!("cannot replace the database with the backup: {why}; {state}")))
 }
 
 /// Keeps the file under a second name, as a copy if the file system refuses a hard link.
@@ -167,27 +181,27 @@ fn link_or_copy(database: &Path, kept: &Path) -> io::Result<()> {
     io::copy(&mut from, &mut to).and_then(|_| to.sync_all()).inspect_err(|_| drop(std::fs::remove_file(kept)))
 }
 
-/// Moves what SQLite has left beside a file, and would play into any other of this name.
+/// Moves SQLite's sidecar files, which it would otherwise apply to any new file with this name.
 fn move_logs(from: &Path, to: &Path) -> io::Result<()> {
-    let mut logs = ["-wal", "-shm", "-journal"].into_iter();
-    logs.try_for_each(|suffix| if_there(std::fs::rename(sidecar(from, suffix), sidecar(to, suffix))))
+    let mut suffixes = ["-wal", "-shm", "-journal"].into_iter();
+    suffixes.try_for_each(|suffix| if_there(std::fs::rename(sidecar(from, suffix), sidecar(to, suffix))))
 }
 
-/// A file that is not there needs nothing.
-fn if_there(done: io::Result<()>) -> io::Result<()> {
-    done.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
+/// Treats a missing file as success.
+fn if_there(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }
 
-/// Owner, group and mode, as the programs that use the database need them: on disk before the file takes its name. By the
-/// descriptor, because the folder can be another user's, who could put a link in the place of the copy.
-fn give(file: &Path, of: &std::fs::Metadata) -> io::Result<()> {
+/// Applies the original's owner, group and mode, and syncs them before the file is renamed. Uses a descriptor, because
+/// the directory's owner could replace the file with a symbolic link.
+fn give(file: &Path, original: &std::fs::Metadata) -> io::Result<()> {
     let file = File::options().read(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(file)?;
-    let now = file.metadata()?;
-    if (now.uid(), now.gid()) != (of.uid(), of.gid()) {
-        fchown(&file, Some(of.uid()), Some(of.gid()))?;
+    let current = file.metadata()?;
+    if (current.uid(), current.gid()) != (original.uid(), original.gid()) {
+        fchown(&file, Some(original.uid()), Some(original.gid()))?;
     }
-    if now.mode() != of.mode() {
-        file.set_permissions(of.permissions())?;
+    if current.mode() != original.mode() {
+        file.set_permissions(original.permissions())?;
     }
     file.sync_all()
 }
@@ -200,7 +214,7 @@ mod tests {
     use crate::outbox::owner;
     use crate::schema;
 
-    /// A database, and a copy from before its last commit. The application has crashed: that commit is in the log alone.
+    /// Creates a database whose last commit is only in the WAL, as after a crash, and a backup from before that commit.
     fn crashed() -> (tempfile::TempDir, PathBuf, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let (database, copy) = (dir.path().join("app.db"), dir.path().join("copy.db"));
@@ -222,17 +236,17 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_that_was_only_in_the_log_stands_in_the_file_before_that_is_moved() {
+    fn replaced_database_is_checkpointed_before_it_is_moved() {
         let (dir, database, copy) = crashed();
         let kept = restore(&database, &copy).unwrap();
-        // without whatever stands beside it
+        // Move the file away from its sidecars.
         let alone = dir.path().join("alone.db");
         std::fs::rename(kept, &alone).unwrap();
         assert!(has_orders(&alone) && !has_orders(&database));
     }
 
     #[test]
-    fn a_log_whose_database_is_gone_or_damaged_is_not_played_into_the_copy() {
+    fn wal_of_missing_or_corrupt_database_is_not_applied_to_the_backup() {
         let (_dir, database, copy) = crashed();
         std::fs::remove_file(&database).unwrap();
         assert_eq!(restore(&database, &copy), None);
@@ -244,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_write_a_database_that_was_lost_can_relay_it() {
+    fn restoring_a_lost_database_shares_the_lock_file_with_its_group() {
         use std::os::unix::fs::PermissionsExt;
         let (_dir, database, copy) = crashed();
         std::fs::remove_file(&database).unwrap();
@@ -256,14 +270,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_that_of_the_database_and_not_of_the_copy() {
+    fn restore_keeps_the_current_pause() {
         let pause = |until| Some(Pause { until, length: 1 });
         for present in [pause(9), None] {
             let (_dir, database, copy) = crashed();
             direct::change(&copy, |tx| pause::put(tx, pause(7))).unwrap();
             direct::change(&database, |tx| {
                 pause::put(tx, present)?;
-                // by a newer outboxd, which is taken back
+                // Simulate a downgrade from a newer release.
                 schema::meta_set(tx, "schema_version", i64::MAX)
             })
             .unwrap();
@@ -273,14 +287,14 @@ mod tests {
     }
 
     #[test]
-    fn an_exchange_that_fails_leaves_the_log_with_its_database() {
+    fn failed_swap_leaves_the_wal_in_place() {
         let dir = tempfile::tempdir().unwrap();
-        let [database, log, kept, copy] =
+        let [database, wal, kept, copy] =
             ["app.db", "app.db-wal", "kept.db", "no copy"].map(|name| dir.path().join(name));
         std::fs::write(&database, "rows").unwrap();
-        std::fs::write(&log, "commits").unwrap();
-        let refused = exchange(&copy, &database, &kept).unwrap_err().to_string();
-        assert!(refused.ends_with("app.db is as it was"), "{refused}");
-        assert_eq!((std::fs::read(&log).unwrap(), kept.exists()), (b"commits".to_vec(), false));
+        std::fs::write(&wal, "commits").unwrap();
+        let error = exchange(&copy, &database, &kept).unwrap_err().to_string();
+        assert!(error.ends_with("app.db is unchanged"), "{error}");
+        assert_eq!((std::fs::read(&wal).unwrap(), kept.exists()), (b"commits".to_vec(), false));
     }
 }

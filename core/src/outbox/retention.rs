@@ -1,8 +1,12 @@
-//! What is old is removed, in small pieces: find it and read ahead on a reading connection, delete it in a short
-//! transaction.
+//! Deletes expired rows in small chunks.
 //!
-//! Invariants: only a published row whose place in the stream is known goes · a row that another table refers to stays ·
-//! nothing is looked for by an index on a date, because there is none: tables are walked in the order of their ids.
+//! A reader connection finds and prefetches the rows, then a short write transaction deletes them. No table has an
+//! index on time, so tables are scanned in ID order.
+//!
+//! # Invariants
+//!
+//! - An event is deleted only if it is published and its stream sequence is known.
+//! - A row that another table references is kept.
 
 use std::time::{Duration, Instant};
 
@@ -13,29 +17,31 @@ use crate::outbox::rows::instant;
 use crate::schema::{meta_get, meta_set};
 use crate::sqlite::error::{Result, Step, StoreError};
 
-/// How long one transaction deletes; its commit comes on top, and now and then a sync of the log that begins again: all
-/// together stay below 5 ms.
+/// How long one transaction spends deleting. With the commit and an occasional sync at a WAL restart, the lock is held
+/// for less than 5 ms.
 const HOLD: Duration = Duration::from_millis(1);
 
-/// How long, and for how many rows, is read ahead at once; a transaction deletes about a hundred.
+/// The time and row limits of one prefetch. A transaction deletes about a hundred rows.
 const AHEAD: Duration = Duration::from_millis(20);
 const AHEAD_ROWS: usize = 256;
 
-/// In `outboxd_meta`: what the wall clock said at two starts of a daemon, at least a day apart.
+/// The key in `outboxd_meta` for the system time of two daemon starts, at least a day apart.
 const STARTS: &str = "started_at_ms";
 
-/// Notes that a daemon starts at `wall`. Answers when another one has started, a day before or earlier: a clock that has been
-/// set forward since then, or that a machine begins with, makes nothing old before somebody could set it right. `today`: what
-/// a daemon that runs already believes; `None` at its start.
+/// Records a daemon start at `wall`, and returns the time of a start at least a day earlier.
+///
+/// Retention trusts that time. If the clock has jumped forward since, or is wrong after a boot, no rows expire before
+/// an operator has had a chance to correct it. `today` is the time that a running daemon already trusts, or `None` at
+/// startup.
 pub fn note_start(tx: &Transaction<'_>, wall: Millis, today: Option<Millis>) -> Result<Millis> {
     const DAY: Millis = 24 * 3_600_000;
-    let kept = meta_get(tx, STARTS)?;
-    let kept = kept.as_deref().and_then(|text| text.split_once(' '));
-    let kept: Option<(Millis, Millis)> = kept.and_then(|(one, next)| Some((one.parse().ok()?, next.parse().ok()?)));
-    let (earlier, last) = match kept {
+    let stored = meta_get(tx, STARTS)?;
+    let stored = stored.as_deref().and_then(|text| text.split_once(' '));
+    let stored: Option<(Millis, Millis)> = stored.and_then(|(one, next)| Some((one.parse().ok()?, next.parse().ok()?)));
+    let (earlier, last) = match stored {
         None => (wall, wall),
         Some((earlier, last)) if wall.saturating_sub(last) >= DAY => (earlier.max(last), wall),
-        // the clock may have been set back
+        // The clock may have been set back.
         Some((earlier, last)) => (earlier, last.min(wall)),
     };
     let earlier = today.map_or(earlier, |today| earlier.max(today)).min(wall);
@@ -43,14 +49,14 @@ pub fn note_start(tx: &Transaction<'_>, wall: Millis, today: Option<Millis>) -> 
     Ok(earlier)
 }
 
-/// What has a retention of its own.
+/// A kind of row with its own retention period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     /// Published rows of the outbox.
     Published,
-    /// The dedupe record of the inbox.
+    /// The inbox's deduplication records.
     Processed,
-    /// Inbound events that were taken.
+    /// Inbox messages that are done.
     Inbox,
     Audit,
 }
@@ -58,7 +64,7 @@ pub enum Class {
 impl Class {
     pub const ALL: [Class; 4] = [Class::Published, Class::Processed, Class::Inbox, Class::Audit];
 
-    /// The table, for messages.
+    /// Returns the table name, for messages.
     pub fn table(self) -> &'static str {
         self.plan().table
     }
@@ -76,7 +82,7 @@ impl Class {
                     WHERE o.seq = ?1",
                 delete: "DELETE FROM outbox_events WHERE seq = ?1 AND status = 'published' AND stream_seq IS NOT NULL",
             },
-            // `_rowid_`: a table of the application may have a column `rowid`
+            // Uses `_rowid_` because the application's table may have a column named `rowid`.
             Class::Processed => Plan {
                 table: "processed_events",
                 walk: "SELECT _rowid_, processed_at, processed_at, 1 FROM processed_events
@@ -102,39 +108,39 @@ impl Class {
     }
 }
 
-/// How the old rows of a class are found and removed.
+/// The queries that find and delete the expired rows of a class.
 struct Plan {
     table: &'static str,
-    /// Id, the time that its age counts from, when it was written, and whether the row may go at all; `?1` is the id to
-    /// start behind, `?2` how many rows are looked at.
+    /// Selects up to `?2` rows after ID `?1`. Returns the ID, the time from which the age counts, the insertion time,
+    /// and whether the row may be deleted at all.
     walk: &'static str,
-    /// Reads whatever deleting the row `?1` reads: its entries in the unique indexes, and its long values to their ends.
+    /// Reads the pages needed to delete row `?1`: its unique index entries and its overflow pages.
     read: &'static str,
     delete: &'static str,
 }
 
-/// A piece of a walk.
+/// One chunk of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Expired {
     /// Rows to delete, ascending.
     pub ids: Vec<i64>,
-    /// Where the walk goes on.
+    /// Where the scan resumes.
     pub cursor: i64,
-    /// There may be more behind the cursor.
+    /// Whether there may be more expired rows after the cursor.
     pub more: bool,
 }
 
-/// Looks at up to `limit` rows behind `after` for those older than `before`.
+/// Scans up to `limit` rows after `after` for those older than `before`.
 ///
-/// The walk ends at a piece with rows that were written since then and none to delete: they stand in about the order of that
-/// time. An old row that was published late ends nothing. A time that cannot be read is never old.
+/// Rows are roughly in insertion order, so the scan ends at a chunk that has recently inserted rows and nothing to
+/// delete. An old row that was published late does not end it. A row with an invalid time never expires.
 pub fn expired(conn: &Connection, class: Class, before: Millis, after: i64, limit: usize) -> Result<Expired> {
-    const STEP: &str = "look for old rows";
+    const STEP: &str = "find expired rows";
     let mut found = Expired { cursor: after, ..Expired::default() };
     let (mut seen, mut has_new) = (0, false);
     let mut statement = match conn.prepare_cached(class.plan().walk) {
         Ok(statement) => statement,
-        // a classic processed_events made WITHOUT ROWID has no order to walk in: it is kept
+        // A classic `processed_events` table that is WITHOUT ROWID has no insertion order, so its rows are kept.
         Err(_) if class == Class::Processed => return Ok(found),
         Err(error) => return Err(StoreError::at(STEP, error)),
     };
@@ -142,8 +148,8 @@ pub fn expired(conn: &Connection, class: Class, before: Millis, after: i64, limi
     while let Some(row) = rows.next().step(STEP)? {
         seen += 1;
         found.cursor = row.get(0).step(STEP)?;
-        let may_go: bool = row.get(3).step(STEP)?;
-        if may_go && instant(row, 1).step(STEP)?.is_some_and(|at| at < before) {
+        let is_deletable: bool = row.get(3).step(STEP)?;
+        if is_deletable && instant(row, 1).step(STEP)?.is_some_and(|at| at < before) {
             found.ids.push(found.cursor);
         }
         has_new |= instant(row, 2).step(STEP)?.is_some_and(|written| written >= before);
@@ -152,16 +158,16 @@ pub fn expired(conn: &Connection, class: Class, before: Millis, after: i64, limi
     Ok(found)
 }
 
-/// Reads what deleting the first of these rows needs, so that it does not wait for the disk while it holds the lock: old
-/// rows are the ones that no cache has. Answers how many rows are ready, at least one of them.
+/// Reads the pages needed to delete the first of these rows, so that the deletion does not wait for the disk while it
+/// holds the lock. Old rows are rarely cached. Returns how many rows are ready, which is at least one.
 pub fn read_ahead(conn: &Connection, class: Class, ids: &[i64]) -> Result<usize> {
-    const STEP: &str = "read old rows";
-    // one transaction, so that SQLite does not ask for its locks again for every row
+    const STEP: &str = "read expired rows";
+    // One transaction avoids taking the read lock for every row.
     let tx = conn.unchecked_transaction().step(STEP)?;
     let mut statement = tx.prepare_cached(class.plan().read).step(STEP)?;
-    let began = Instant::now();
+    let started = Instant::now();
     for (ready, id) in ids.iter().take(AHEAD_ROWS).enumerate() {
-        if ready > 0 && began.elapsed() >= AHEAD {
+        if ready > 0 && started.elapsed() >= AHEAD {
             return Ok(ready);
         }
         statement.query_row([id], |_| Ok(())).step(STEP)?;
@@ -169,38 +175,39 @@ pub fn read_ahead(conn: &Connection, class: Class, ids: &[i64]) -> Result<usize>
     Ok(ids.len().min(AHEAD_ROWS))
 }
 
-/// What one transaction removed.
+/// The result of one delete transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Removed {
-    /// Rows that went.
+    /// The number of rows deleted.
     pub gone: usize,
-    /// Ids that were dealt with: the first so many of them. The rest is for the next transaction.
+    /// The number of leading IDs that were handled. The rest are left for the next transaction.
     pub done: usize,
 }
 
 impl Removed {
-    /// Nothing, because the commit was refused: another table refers to one of the rows by a key that only the commit checks, as
-    /// Django makes them. So `most` is half of what was tried, and one that is refused alone stays.
-    pub fn refused(most: &mut usize, tried: usize) -> Self {
-        *most = (tried / 2).max(1);
+    /// Handles a commit that failed on a deferred foreign key, such as Django creates. Halves `limit` to isolate the
+    /// referenced row, which is skipped once it fails on its own.
+    pub fn refused(limit: &mut usize, tried: usize) -> Self {
+        *limit = (tried / 2).max(1);
         Self { gone: 0, done: usize::from(tried == 1) }
     }
 }
 
-/// Deletes the first of these rows, where they may still go, until [`HOLD`] is over: a row may have megabytes.
+/// Deletes the first of these rows if they are still eligible. Stops after [`MAX_HOLD`], because a row can be megabytes
+/// in size.
 pub fn delete(tx: &Transaction<'_>, class: Class, ids: &[i64]) -> Result<Removed> {
-    let mut statement = tx.prepare_cached(class.plan().delete).step("remove old rows")?;
-    let (began, mut removed) = (Instant::now(), Removed::default());
+    let mut statement = tx.prepare_cached(class.plan().delete).step("delete expired rows")?;
+    let (started, mut removed) = (Instant::now(), Removed::default());
     for id in ids {
-        if removed.done > 0 && began.elapsed() >= HOLD {
+        if removed.done > 0 && started.elapsed() >= HOLD {
             break;
         }
         removed.done += 1;
         match statement.execute([id]) {
             Ok(n) => removed.gone += n,
-            // another table refers to it, or a trigger of the application keeps it
+            // Another table references the row, or an application trigger protects it.
             Err(rusqlite::Error::SqliteFailure(error, _)) if error.code == ErrorCode::ConstraintViolation => {}
-            Err(error) => return Err(StoreError::at("remove old rows", error)),
+            Err(error) => return Err(StoreError::at("delete expired rows", error)),
         }
     }
     Ok(removed)

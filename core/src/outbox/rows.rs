@@ -1,8 +1,10 @@
-//! Reading the outbox for the relay: rows ahead of a position, rows by number, rows of one aggregate.
+//! Reads pending rows for the relay: after a cursor, by `seq`, or by aggregate.
 //!
-//! Reads only, on a reader connection: the lock is never held. Every walk follows the partial index of pending rows
-//! (`idx_outbox_delivery`), so the cost does not grow with the history. No value of a row is an error: whatever came past
-//! the guards is read as it can be, and judged where the message is made, so that one odd row stops no other.
+//! These queries run on a reader connection and never take the write lock. Scans use the partial index of pending rows
+//! (`idx_outbox_delivery`), so their cost does not grow with the number of published events.
+//!
+//! No column value causes an error. A value that bypassed the validation triggers is read leniently and validated when
+//! the message is built, so one malformed row cannot stop the others.
 
 use std::borrow::Cow;
 
@@ -17,81 +19,81 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
 use crate::time;
 
-/// The part of the aggregates that one publisher owns, and how much it takes at once.
+/// A publisher's partition of the aggregates, and the limits of one read.
 #[derive(Clone, Copy, Debug)]
 pub struct Share {
-    /// 0-based.
+    /// The zero-based index of the publisher.
     pub publisher: usize,
     pub publishers: usize,
-    /// Most rows.
+    /// The maximum number of rows.
     pub rows: usize,
-    /// Most bytes by [`PendingEvent::weight`]; one row is always taken.
+    /// The maximum total [`PendingEvent::weight`]. At least one row is always read.
     pub bytes: usize,
 }
 
-/// A pending row, and whether an earlier failed event of its aggregate holds it.
+/// A pending row, and whether an earlier failed event of its aggregate blocks it.
 #[derive(Clone, Debug)]
 pub struct Found {
     pub event: Box<PendingEvent>,
     pub held: bool,
-    /// Where somebody has changed its aggregate behind the read position and nobody has taken note of it yet: the number of
-    /// that entry of `outboxd_touched`. 0 for nearly all.
+    /// The ID of its aggregate's entry in `outboxd_touched`, if the aggregate was modified behind the cursor and has
+    /// not been reloaded. Usually 0.
     pub touched: i64,
 }
 
-/// The answer to the question for one row by its number.
+/// The result of reading one row by its `seq`.
 #[derive(Clone, Debug)]
 pub enum Numbered {
     Pending(Found),
     /// It is no longer pending.
     Gone,
-    /// Not read: the bytes were used up. Ask again.
+    /// The byte limit was reached before this row. Request it again.
     Later,
 }
 
-/// Rows read ahead.
+/// The result of [`read_ahead`].
 #[derive(Debug, Default)]
 pub struct Ahead {
     pub rows: Vec<Found>,
-    /// Every pending row of this share up to here is in `rows` or was read before.
+    /// Every pending row of the partition up to this `seq` is in `rows` or was read earlier.
     pub cursor: Seq,
-    /// There may be more behind `cursor`.
+    /// Whether there may be more rows after `cursor`.
     pub more: bool,
 }
 
-/// An aggregate read again.
+/// The pending rows of a reloaded aggregate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Again {
     pub key: AggregateKey,
     pub held: bool,
     pub seqs: Vec<Seq>,
-    /// There are others after `seqs`.
+    /// Whether there are more rows after `seqs`.
     pub more: bool,
 }
 
-/// An entry of `outboxd_touched`: an aggregate that changed behind the read position.
+/// An entry of `outboxd_touched`: an aggregate that was modified behind the read cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Touched {
     pub id: i64,
     pub key: AggregateKey,
 }
 
-/// What [`found`] reads. Of a payload that no message can carry only the size is read: SQLite knows it without loading the
-/// value, which could be more than the machine has memory for.
-fn columns(with_troubles: bool) -> String {
+/// Returns the columns that [`read_pending_row`] reads. For an oversized payload it selects only the size, which SQLite
+/// knows without loading a value that might not fit in memory.
+fn columns(with_state: bool) -> String {
     format!(
         "e.seq, e.aggregate_type, e.aggregate_id, e.event_id, e.aggregate_version, e.event_type, e.schema_version,
     CASE WHEN octet_length(e.payload_json) > {} THEN octet_length(e.payload_json) ELSE e.payload_json END,
     e.headers_json, e.available_at, e.created_at, e.attempt_count, e.failing_since{}",
         limits::PAYLOAD,
-        if with_troubles { TROUBLES } else { "" }
+        if with_state { TROUBLES } else { "" }
     )
 }
 
-/// How many [`columns`] there are without troubles.
+/// The number of [`columns`] without [`STATE_COLUMNS`].
 const COLUMNS: usize = 13;
 
-/// Whether a row is suspect, held or touched. For each of these SQLite asks once whether any row is.
+/// Selects whether a row is in-doubt, blocked or modified. For each, SQLite first checks once whether any row is.
 const TROUBLES: &str = ",
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_suspects) THEN e.seq IN (SELECT seq FROM outboxd_suspects) END,
     CASE WHEN EXISTS (SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed')
@@ -101,18 +103,19 @@ const TROUBLES: &str = ",
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_touched) THEN (SELECT max(t.id) FROM outboxd_touched t
             WHERE t.aggregate_type = e.aggregate_type AND t.aggregate_id = e.aggregate_id) END";
 
-/// False only where no row of this snapshot has [`TROUBLES`], as nearly always. Then a read leaves those columns out.
+/// Returns false if no row in this snapshot is in-doubt, blocked or modified. That is the common case, in which a read
+/// omits [`STATE_COLUMNS`].
 fn may_have_troubles(conn: &Connection) -> rusqlite::Result<bool> {
     const SQL: &str = "SELECT 1 FROM outboxd_suspects UNION ALL SELECT 1 FROM outboxd_touched
         UNION ALL SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'";
-    // outside of a transaction the next statement has another snapshot
+    // Outside a transaction, the next statement sees a different snapshot.
     Ok(conn.is_autocommit() || conn.exists(SQL, [])?)
 }
 
-/// Registers what the statements of this module call: the owner of an aggregate, and a text as a key holds it. For reader
-/// connections.
+/// Registers this module's SQL functions: `outboxd_owner` returns an aggregate's partition, and `outboxd_text` converts
+/// a value to the text used in an [`AggregateKey`].
 pub fn register(conn: &Connection) -> Result<()> {
-    const STEP: &str = "register a function";
+    const STEP: &str = "register an SQL function";
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_DIRECTONLY;
     conn.create_scalar_function("outboxd_owner", 3, flags, |ctx| {
         let publishers = usize::try_from(ctx.get::<i64>(2)?).unwrap_or(1);
@@ -122,15 +125,15 @@ pub fn register(conn: &Connection) -> Result<()> {
     conn.create_scalar_function("outboxd_text", 1, flags, |ctx| Ok(as_text(ctx.get_raw(0)).into_owned())).step(STEP)
 }
 
-/// Pending rows after `after` that belong to the share, in commit order.
-pub fn read_ahead(conn: &Connection, share: Share, after: Seq) -> Result<Ahead> {
+/// Reads the partition's pending rows after `after`, in commit order.
+pub fn read_ahead(conn: &Connection, scope: Share, after: Seq) -> Result<Ahead> {
     const BOUND: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
         WHERE status = 'pending' AND seq > ?1 ORDER BY seq LIMIT 1 OFFSET ?2";
-    const STEP: &str = "read the outbox ahead";
-    // a bound for one read, so that a publisher that owns few of many rows still yields
-    let visit = (share.rows * share.publishers * 2).max(64) as i64;
+    const STEP: &str = "read pending events";
+    // Bound the scan, so that it ends soon even if few rows belong to this partition.
+    let visit = (scope.rows * scope.publishers * 2).max(64) as i64;
     let bound: Option<Seq> =
-        if share.publishers > 1 { conn.find(BOUND, [after, visit], |row| row.get(0)).step(STEP)? } else { None };
+        if scope.publishers > 1 { conn.find(BOUND, [after, visit], |row| row.get(0)).step(STEP)? } else { None };
     let sql = format!(
         "SELECT {} FROM outbox_events e INDEXED BY idx_outbox_delivery
          WHERE e.status = 'pending' AND e.seq > ?1 AND e.seq <= ?2
@@ -140,15 +143,15 @@ pub fn read_ahead(conn: &Connection, share: Share, after: Seq) -> Result<Ahead> 
     );
     let mut ahead = Ahead { rows: Vec::new(), cursor: after, more: bound.is_some() };
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
-    let which = [after, bound.unwrap_or(Seq::MAX), share.publisher as i64, share.publishers as i64];
-    let mut rows = statement.query(which).step(STEP)?;
+    let params = [after, bound.unwrap_or(Seq::MAX), scope.publisher as i64, scope.publishers as i64];
+    let mut rows = statement.query(params).step(STEP)?;
     let (mut bytes, mut payloads) = (0, Payloads::default());
     while let Some(row) = rows.next().step(STEP)? {
         let found = found(conn, row, &mut payloads).step(STEP)?;
         bytes += found.event.weight();
         ahead.cursor = found.event.seq;
         ahead.rows.push(found);
-        if ahead.rows.len() >= share.rows || bytes >= share.bytes {
+        if ahead.rows.len() >= scope.rows || bytes >= scope.bytes {
             ahead.more = true;
             return Ok(ahead);
         }
@@ -157,14 +160,14 @@ pub fn read_ahead(conn: &Connection, share: Share, after: Seq) -> Result<Ahead> 
     Ok(ahead)
 }
 
-/// The rows of these numbers, each at the place of its number; reading stops once `bytes` are reached.
+/// Reads rows by `seq`, returning one result for each. Stops loading rows once `bytes` is reached.
 pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Numbered>> {
-    const STEP: &str = "read rows of the outbox";
+    const STEP: &str = "read pending events by seq";
     let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1 AND e.status = 'pending'", columns(true));
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
-    let (mut answers, mut taken, mut payloads) = (Vec::with_capacity(seqs.len()), 0, Payloads::default());
+    let (mut results, mut taken, mut payloads) = (Vec::with_capacity(seqs.len()), 0, Payloads::default());
     for seq in seqs {
-        answers.push(if taken >= bytes {
+        results.push(if taken >= bytes {
             Numbered::Later
         } else if let Some(found) =
             statement.query_row([seq], |row| found(conn, row, &mut payloads)).optional().step(STEP)?
@@ -175,81 +178,82 @@ pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Nu
             Numbered::Gone
         });
     }
-    Ok(answers)
+    Ok(results)
 }
 
-/// The numbers of the pending rows of each of these aggregates, the first `limit` of them.
+/// Returns the `seq` of the first `limit` pending rows of each aggregate.
 pub fn read_again(conn: &Connection, keys: &[AggregateKey], limit: usize) -> Result<Vec<Again>> {
     const PENDING: &str = "SELECT seq FROM outbox_events
         WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND status = 'pending' ORDER BY seq LIMIT ?3";
     const FAILED: &str = "SELECT min(seq) FROM outbox_events INDEXED BY outboxd_failed
         WHERE status = 'failed' AND holds = 1 AND aggregate_type = ?1 AND aggregate_id = ?2";
-    // a key that stands for a text which is not UTF-8 is found in no index
+    // A key that was converted from invalid UTF-8 cannot be found through an index.
     const PENDING_LIKE: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'
         AND outboxd_text(aggregate_type) = ?1 AND outboxd_text(aggregate_id) = ?2 ORDER BY seq LIMIT ?3";
     const FAILED_LIKE: &str = "SELECT min(seq) FROM outbox_events INDEXED BY outboxd_failed
         WHERE status = 'failed' AND holds = 1 AND outboxd_text(aggregate_type) = ?1 AND outboxd_text(aggregate_id) = ?2";
-    const STEP: &str = "read an aggregate again";
-    let mut answers = Vec::with_capacity(keys.len());
+    const STEP: &str = "reload an aggregate";
+    let mut results = Vec::with_capacity(keys.len());
     for key in keys {
         let exact = !key.kind.contains(char::REPLACEMENT_CHARACTER) && !key.id.contains(char::REPLACEMENT_CHARACTER);
         let (pending, failed) = if exact { (PENDING, FAILED) } else { (PENDING_LIKE, FAILED_LIKE) };
         let (kind, id) = (&*key.kind, &*key.id);
-        let holder: Option<Seq> = conn.one(failed, (kind, id), |row| row.get(0)).step(STEP)?;
+        let blocker: Option<Seq> = conn.one(failed, (kind, id), |row| row.get(0)).step(STEP)?;
         let mut seqs: Vec<Seq> = conn.list(pending, (kind, id, limit as i64 + 1), |row| row.get(0)).step(STEP)?;
         let more = seqs.len() > limit;
         seqs.truncate(limit);
-        // rows before the failed one are free; those after it are held
-        let held = holder.is_some_and(|holder| seqs.first().is_none_or(|first| *first > holder));
-        answers.push(Again { key: key.clone(), held, seqs, more });
+        // A failed row blocks only the rows after it.
+        let held = blocker.is_some_and(|blocker| seqs.first().is_none_or(|first| *first > blocker));
+        results.push(Again { key: key.clone(), held, seqs, more });
     }
-    Ok(answers)
+    Ok(results)
 }
 
-/// What has changed behind the read position since it was last forgotten, at most `limit`.
+/// Returns up to `limit` entries of `outboxd_touched`, oldest first.
 pub fn read_touched(conn: &Connection, limit: usize) -> Result<Vec<Touched>> {
     const SQL: &str = "SELECT id, aggregate_type, aggregate_id FROM outboxd_touched ORDER BY id LIMIT ?1";
     let read = |row: &Row<'_>| Ok(Touched { id: row.get(0)?, key: key(row, 1)? });
-    conn.list(SQL, [limit as i64], read).step("read what was touched")
+    conn.list(SQL, [limit as i64], read).step("read the modified aggregates")
 }
 
-/// The newest change behind the read position, 0 where there is none: [`Touched::id`].
+/// Returns the highest [`ModifiedAggregate::id`], or 0 if there is none.
 pub fn last_touched(conn: &Connection) -> Result<i64> {
-    conn.one("SELECT coalesce(max(id), 0) FROM outboxd_touched", [], |row| row.get(0)).step("look for touched rows")
+    conn.one("SELECT coalesce(max(id), 0) FROM outboxd_touched", [], |row| row.get(0))
+        .step("check for modified aggregates")
 }
 
-/// Forgets what was touched up to `id`.
+/// Deletes the entries of `outboxd_touched` up to `id`.
 pub fn forget_touched(conn: &Connection, id: i64) -> Result<()> {
-    conn.change("DELETE FROM outboxd_touched WHERE id <= ?1", [id]).map(drop).step("forget what was touched")
+    conn.change("DELETE FROM outboxd_touched WHERE id <= ?1", [id]).map(drop).step("clear the modified aggregates")
 }
 
-/// The aggregate of a row; `None` where there is no such row.
+/// Returns the aggregate of a row, if the row exists.
 pub fn read_key(conn: &Connection, seq: Seq) -> Result<Option<AggregateKey>> {
     const SQL: &str = "SELECT aggregate_type, aggregate_id FROM outbox_events WHERE seq = ?1";
     conn.find(SQL, [seq], |row| key(row, 0)).step("read the aggregate of a row")
 }
 
-/// The aggregate whose type stands in this column, and whose id in the next one.
+/// Reads an aggregate's type from `column` and its ID from the next column.
 pub(crate) fn key(row: &Row<'_>, column: usize) -> rusqlite::Result<AggregateKey> {
     Ok(AggregateKey::new(&text(row, column)?, &text(row, column + 1)?))
 }
 
-/// Text of a column, whatever an application stored there.
+/// Reads a value of any type as text.
 pub(crate) fn text<'a>(row: &'a Row<'_>, column: usize) -> rusqlite::Result<Cow<'a, str>> {
     row.get_ref(column).map(as_text)
 }
 
-/// The same of a column that may be NULL.
+/// Like [`text`], but returns `None` for NULL.
 pub(crate) fn optional_text(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<String>> {
     row.get_ref(column).map(|value| (value != ValueRef::Null).then(|| as_text(value).into_owned()))
 }
 
-/// The instant that a text in a column names; `None` where it names none, or something else stands there.
+/// Parses a text column as a time. Returns `None` for any other value.
 pub(crate) fn instant(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<Millis>> {
     row.get_ref(column).map(|value| value.as_str().ok().and_then(time::parse))
 }
 
-/// A whole number of a column; `None` where something else stands there.
+/// Reads an integer column. Returns `None` for any other type.
 pub(crate) fn number(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<i64>> {
     row.get_ref(column).map(|value| value.as_i64().ok())
 }
@@ -263,7 +267,7 @@ fn as_text(value: ValueRef<'_>) -> Cow<'_, str> {
     }
 }
 
-/// [`String::from_utf8_lossy`], several times as fast where the text is what it should be.
+/// Like [`String::from_utf8_lossy`], but several times faster for valid UTF-8.
 fn lossy(bytes: &[u8]) -> Cow<'_, str> {
     std::str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
 }
@@ -273,12 +277,12 @@ fn lossy(bytes: &[u8]) -> Cow<'_, str> {
 pub(crate) struct StoredText(Vec<u8>);
 
 impl StoredText {
-    /// The event id that is shown as `shown`.
+    /// Finds the stored event ID that is displayed as `shown`.
     pub(crate) fn event_id(conn: &Connection, shown: &str) -> rusqlite::Result<Self> {
         Self::find(conn, "SELECT event_id FROM outbox_events WHERE event_id >= ?1 ORDER BY 1", None, shown)
     }
 
-    /// The aggregate type and id that are shown as `kind` and `id`.
+    /// Finds the stored aggregate type and ID that are displayed as `kind` and `id`.
     pub(crate) fn aggregate(conn: &Connection, kind: &str, id: &str) -> rusqlite::Result<[Self; 2]> {
         const KINDS: &str = "SELECT DISTINCT aggregate_type FROM outbox_events WHERE aggregate_type >= ?1 ORDER BY 1";
         const IDS: &str = "SELECT DISTINCT aggregate_id FROM outbox_events
@@ -319,13 +323,13 @@ impl ToSql for StoredText {
     }
 }
 
-/// A number of attempts or crashes.
+/// Reads a counter, clamped to `u32`.
 fn count(row: &Row<'_>, column: usize) -> rusqlite::Result<u32> {
     number(row, column).map(|n| n.unwrap_or(0).clamp(0, i64::from(u32::MAX)) as u32)
 }
 
-/// Room for the payloads of one read. Small ones stand side by side, in the order in which they are sent and freed: an
-/// allocation for each would be a miss of the processor's cache on each of three threads.
+/// Allocates the payloads of one read. Small payloads share a buffer, in the order in which they are sent and freed.
+/// Separate allocations would each cause a CPU cache miss on three threads.
 #[derive(Default)]
 struct Payloads {
     room: BytesMut,
@@ -333,7 +337,7 @@ struct Payloads {
 }
 
 impl Payloads {
-    /// The most memory that a small payload keeps from being freed.
+    /// The largest shared buffer, and so the most memory that a small payload can keep alive.
     const SHARED: usize = 4_096;
 
     fn copy(&mut self, payload: &[u8]) -> Bytes {
@@ -342,7 +346,7 @@ impl Payloads {
         }
         self.copied += payload.len();
         if self.room.capacity() < payload.len() {
-            // for a whole number of its like, and for few where few came so far
+            // Size the buffer for a whole number of similar payloads, and keep it small if few have been copied so far.
             let payloads = self.copied.min(Self::SHARED) / payload.len();
             self.room = BytesMut::with_capacity(payloads * payload.len());
         }
@@ -359,11 +363,11 @@ fn found(conn: &Connection, row: &Row<'_>, payloads: &mut Payloads) -> rusqlite:
     };
     if let Some(bytes) = oversize {
         let (seq, event_id) = (row.get::<_, Seq>(0)?, text(row, 3)?);
-        tracing::warn!(seq, %event_id, bytes, "a payload is too large for any message; its event waits until it is discarded");
+        tracing::warn!(seq, %event_id, bytes, "payload is too large for any message; the event stays pending until it is discarded");
     }
     let (available_at, created_at) = (text(row, 9)?, text(row, 10)?);
-    // only a readable time after `created_at` is waited for; else it is due now, and no clock is asked. Instants are
-    // compared, because as text a time with an offset sorts anywhere
+    // Only a valid time after `created_at` delays an event. Otherwise it is due without consulting the clock. Parsed
+    // times are compared, because times with UTC offsets do not sort as text.
     let created = time::parse(&created_at);
     let is_later = |due: &Millis| created.is_none_or(|created| *due > created);
     let due_at = if available_at == created_at { None } else { time::parse(&available_at).filter(is_later) };
@@ -410,14 +414,14 @@ fn found(conn: &Connection, row: &Row<'_>, payloads: &mut Payloads) -> rusqlite:
     Ok(Found { event, held: number(row, 14)? == Some(1), touched: number(row, 15)?.unwrap_or(0) })
 }
 
-/// Adds what `outboxd_suspects` knows of an event.
+/// Adds the event's state from `outboxd_suspects`.
 fn read_suspect(conn: &Connection, event: &mut PendingEvent) -> rusqlite::Result<()> {
     const SQL: &str = "SELECT crashes, replay, floor, stream_created, subjects FROM outboxd_suspects WHERE seq = ?1";
     conn.one(SQL, [event.seq], |row| {
         let unsigned = |column| number(row, column).map(|n| n.and_then(|n| u64::try_from(n).ok()));
         let (stream_created, subjects) = (text(row, 3)?.into_owned(), text(row, 4)?.into_owned());
         (event.crashes, event.replay) = (count(row, 0)?, unsigned(1)?.unwrap_or(0));
-        // a floor below zero: a replay under a new id, which cannot be there yet
+        // A negative lower bound marks a replay under a new ID, which cannot be in the stream yet.
         event.suspect = unsigned(2)?.map(|floor| Box::new(Suspect { floor, stream_created, subjects }));
         Ok(())
     })
@@ -448,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn no_value_of_a_row_keeps_the_others_from_being_read() {
+    fn malformed_values_do_not_fail_the_read() {
         let (_dir, conn) = fresh();
         for n in 1..=3 {
             insert(&conn, &n.to_string(), &format!("'{n}'"), "'{}'");
@@ -471,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn each_trouble_is_seen_where_it_is_the_only_one() {
+    fn in_doubt_blocked_and_modified_are_each_detected() {
         let (_dir, mut conn) = fresh();
         insert(&conn, "first", "'1'", "'{}'");
         conn.execute_batch(
@@ -479,8 +483,8 @@ mod tests {
                  schema_version, payload_json) VALUES ('second', 'a', '1', 2, 't', 1, '{}')",
         )
         .unwrap();
-        assert!(may_have_troubles(&conn).unwrap(), "without a snapshot nobody knows");
-        for (trouble, seen) in [
+        assert!(may_have_troubles(&conn).unwrap(), "the columns are needed outside a transaction");
+        for (setup, expected) in [
             ("", [false; 3]),
             (
                 "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created) VALUES (2, 0, 0, '')",
@@ -490,15 +494,15 @@ mod tests {
             ("DELETE FROM outbox_events WHERE seq = 1", [false, false, true]),
         ] {
             let tx = conn.transaction().unwrap();
-            tx.execute_batch(trouble).unwrap();
+            tx.execute_batch(setup).unwrap();
             let second = read_ahead(&tx, ALL, 1).unwrap().rows.remove(0);
-            assert_eq!([second.event.suspect.is_some(), second.held, second.touched > 0], seen, "{trouble}");
-            assert_eq!(may_have_troubles(&tx).unwrap(), seen.contains(&true));
+            assert_eq!([second.event.suspect.is_some(), second.held, second.touched > 0], expected, "{setup}");
+            assert_eq!(may_have_troubles(&tx).unwrap(), expected.contains(&true));
         }
     }
 
     #[test]
-    fn small_payloads_share_their_room_and_large_ones_keep_nobody_elses() {
+    fn only_small_payloads_share_a_buffer() {
         let mut payloads = Payloads::default();
         let sizes = [300, 0, 300, 300, 7, 100_000, 300, 2_049, 1];
         let copies = sizes.map(|size| payloads.copy(&vec![size as u8; size]));
@@ -507,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_that_no_message_can_carry_is_left_where_it_is() {
+    fn oversized_payload_is_not_loaded() {
         let (_dir, conn) = fresh();
         conn.execute_batch("DROP TRIGGER outboxd_guard_insert").unwrap();
         let bytes = limits::PAYLOAD as u64 + 1;
@@ -519,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn an_aggregate_whose_id_is_not_utf8_is_found_again() {
+    fn aggregate_with_invalid_utf8_id_is_reloaded() {
         let (_dir, conn) = fresh();
         insert(&conn, "e", "CAST(x'61ff' AS TEXT)", "'{}'");
         insert(&conn, "other", "'a'", "'{}'");

@@ -1,6 +1,7 @@
-//! The subject templates that events went out under: an event of unknown fate may stand in the stream under any of them.
+//! The history of subject templates. An in-doubt event may be stored in the stream under any of them.
 //!
-//! They are one setting, the latest first, with blanks between them: a template has none.
+//! The templates are one value in `outboxd_meta`, newest first. They are separated by spaces, which a template cannot
+//! contain.
 
 use rusqlite::{Connection, Transaction};
 
@@ -10,13 +11,13 @@ use crate::sqlite::error::Result;
 
 const KEY: &str = "subjects";
 
-/// The templates that are remembered, the latest first.
+/// Returns the recorded templates, newest first.
 pub fn used(conn: &Connection) -> Result<Vec<String>> {
-    let kept = meta_get(conn, KEY)?.unwrap_or_default();
-    Ok(kept.split_whitespace().map(str::to_owned).collect())
+    let stored = meta_get(conn, KEY)?.unwrap_or_default();
+    Ok(stored.split_whitespace().map(str::to_owned).collect())
 }
 
-/// From now on events go out under this template; answers all that are remembered.
+/// Records `template` as the current one, and returns all recorded templates.
 pub fn note(tx: &Transaction<'_>, template: &str) -> Result<Vec<String>> {
     let mut all = used(tx)?;
     if all.first().is_none_or(|latest| latest != template) {
@@ -33,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_templates_are_remembered_once_each() {
+    fn latest_templates_are_kept_without_duplicates() {
         let mut conn = Connection::open_in_memory().unwrap();
         conn.execute_batch("CREATE TABLE outboxd_meta (key TEXT PRIMARY KEY, value)").unwrap();
         let tx = conn.transaction().unwrap();
@@ -43,8 +44,8 @@ mod tests {
         }
         assert_eq!(used(&tx).unwrap(), ["events.{event}", "events.v2.{event}"]);
         for n in 0..20 {
-            let kept = note(&tx, &format!("events.{n}")).unwrap();
-            assert!(kept[0] == format!("events.{n}") && kept.len() <= limits::SUBJECTS, "{kept:?}");
+            let stored = note(&tx, &format!("events.{n}")).unwrap();
+            assert!(stored[0] == format!("events.{n}") && stored.len() <= limits::SUBJECTS, "{stored:?}");
         }
     }
 }

@@ -56,7 +56,9 @@ impl Submission {
         }
         let size = message::most_bytes(event, self.extras.headers_json.as_deref());
         let largest = self.extras.largest.filter(|largest| size > *largest)?;
-        Some(format!("the event can make a message of {size} bytes, and the server that is connected takes {largest}"))
+        Some(format!(
+            "the event's message can be up to {size} bytes, but the connected server accepts at most {largest}"
+        ))
     }
 
     /// Inserts one event in the open transaction.
@@ -92,9 +94,9 @@ impl Submission {
 
     fn insert_envelope(&self, tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
         const KNOWN: &str = "SELECT 1 FROM outbox_events WHERE event_id = ?1";
-        // A retry of a stored event is answered as one, even if the limits have changed since.
+        // A retry of a stored event is reported as a duplicate, even if the limits have changed since.
         if let Some(what) = self.refusal(event)
-            && !tx.exists(KNOWN, [&event.event_id]).step("look for a known event")?
+            && !tx.exists(KNOWN, [&event.event_id]).step("check for an existing event")?
         {
             return Ok(Enqueued::Refused { what });
         }
@@ -120,12 +122,12 @@ impl Submission {
     }
 }
 
-/// Whether the outbox has this CloudEvent already. Only id, type, aggregate and data are compared: an SDK sets a new `time`
-/// when the producer rebuilds the event, and intermediaries add extensions.
+/// Returns whether the outbox already has this CloudEvent. Only ID, type, aggregate and data are compared: an SDK sets
+/// a new `time` when the producer rebuilds the event, and intermediaries add extensions.
 fn is_retry(tx: &Connection, event: &CloudEvent) -> Result<bool> {
     const SQL: &str = "SELECT CAST(payload_json AS BLOB) FROM outbox_events WHERE event_id = ?1 AND event_type = ?2
         AND aggregate_type = ?3 AND aggregate_id = ?4 AND aggregate_version = coalesce(?5, aggregate_version)";
     let key = (&event.event_id, &event.event_type, &event.aggregate_type, &event.aggregate_id, event.aggregate_version);
-    let stored: Option<Vec<u8>> = tx.find(SQL, key, |row| row.get(0)).step("read a known event")?;
+    let stored: Option<Vec<u8>> = tx.find(SQL, key, |row| row.get(0)).step("read an existing event")?;
     Ok(stored.is_some_and(|payload| event.has_data_of(&String::from_utf8_lossy(&payload))))
 }

@@ -1,4 +1,4 @@
-//! What `status` reports about captured tables. It reads their records only, and no table or trigger.
+//! What `status` reports about captured tables. Reads only the capture records, not the tables or their triggers.
 
 use rusqlite::Connection;
 use serde::Deserialize;
@@ -8,7 +8,7 @@ use crate::capture::backfill::missed;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
 
-/// The captured tables that wait for an operator.
+/// The captured tables that need an operator's attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Captures {
     /// Tables that need a backfill.
@@ -34,7 +34,7 @@ impl Captures {
     pub fn read(conn: &Connection) -> Result<Self> {
         const SQL: &str =
             "SELECT table_name, spec FROM outboxd_captures WHERE instr(spec, '\"withheld\"') ORDER BY table_name";
-        let records: Vec<(String, String)> = conn.list(SQL, [], |r| r.try_into()).step("read what is captured")?;
+        let records: Vec<(String, String)> = conn.list(SQL, [], |r| r.try_into()).step("read the captured tables")?;
         let parse = |(table, spec): (String, String)| Some(Withheld { table, ..serde_json::from_str(&spec).ok()? });
         // Events that hold only the key have no other column anyway.
         let matters = |table: &Withheld| !table.columns.is_empty() && table.image != Image::Key;
