@@ -1,7 +1,6 @@
-//! Checks of the file, for `db check` and `doctor`: SQLite's own, our schema, captures, impossible rows.
+//! Read-only database checks for `db check` and `doctor`: integrity, our schema, captures and invalid rows.
 //!
-//! Reads only. A check that has a limit in time says so where it was not done, and never calls a file sound that it did
-//! not read.
+//! A check that reaches its time limit says so, and never claims that unread data is intact.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use crate::sqlite::integrity::{self, Depth, Inconsistent};
 use crate::sqlite::sql_text::{quote, tokens};
 use crate::sqlite::statements::Statements;
 
-/// How a check went.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
@@ -34,7 +33,7 @@ pub struct Finding {
     pub level: Level,
     /// What was found.
     pub detail: String,
-    /// What to do: a command, or a line of the configuration; empty where nothing is to be done.
+    /// The command or configuration line that fixes it. Empty if no action is needed.
     pub fix: String,
 }
 
@@ -52,20 +51,20 @@ impl Finding {
     }
 }
 
-/// Checks the whole file, however long it takes: SQLite's integrity check reads all of it.
+/// Runs all checks without a time limit. SQLite's integrity check reads the whole file.
 ///
 /// # Errors
-/// Those of [`schema::require`], and of reading at all.
+/// Fails if the database cannot be read or has no supported outboxd schema.
 pub fn check(path: &Path) -> Result<Vec<Finding>> {
     direct::read(path, |conn| findings(conn, None))
 }
 
-/// The checks on an open file with our tables. With `patience` each of those that read much ends after that time.
+/// Runs the checks on an initialized database. `time_limit` applies to each expensive check separately.
 ///
 /// # Errors
-/// Those of reading at all.
-pub fn findings(conn: &Connection, patience: Option<Duration>) -> Result<Vec<Finding>> {
-    let mut findings = integrity(conn, patience)?;
+/// Fails if the database cannot be read.
+pub fn findings(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec<Finding>> {
+    let mut findings = integrity(conn, time_limit)?;
     findings.push(mode(conn)?);
     if let Layout::Ours { version } = schema::inspect(conn)?
         && version != ddl::VERSION
@@ -85,29 +84,30 @@ pub fn findings(conn: &Connection, patience: Option<Duration>) -> Result<Vec<Fin
         findings.push(captures(conn)?);
     }
     findings.extend(tools::find(conn)?.into_iter().map(|tool| Finding::ok("migration tool", tool.to_string())));
-    findings.push(foreign_keys(conn, patience)?);
+    findings.push(foreign_keys(conn, time_limit)?);
     for rule in RULES {
-        findings.push(rule.judge(conn, patience)?);
+        findings.push(rule.judge(conn, time_limit)?);
     }
     Ok(findings)
 }
 
 const STEP: &str = "check the database";
 
-fn not_finished(check: &'static str, patience: Option<Duration>) -> Finding {
-    let seconds = patience.unwrap_or_default().as_secs_f64();
-    Finding::ok(check, format!("not finished within {seconds} s; `outboxd db check` takes its time"))
+fn not_finished(check: &'static str, time_limit: Option<Duration>) -> Finding {
+    let seconds = time_limit.unwrap_or_default().as_secs_f64();
+    Finding::ok(check, format!("not finished within {seconds} s; `outboxd db check` has no time limit"))
 }
 
-/// One finding, or one for each inconsistent virtual table, because each has its own remedy.
-fn integrity(conn: &Connection, patience: Option<Duration>) -> Result<Vec<Finding>> {
+/// Returns one finding, or one for each inconsistent virtual table, because each has its own remedy.
+fn integrity(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec<Finding>> {
     const NAME: &str = "integrity";
-    let depth = if patience.is_some() { Depth::Quick } else { Depth::Full };
-    let Some(report) = within(conn, patience, || integrity::check(conn, depth))? else {
-        return Ok(vec![not_finished(NAME, patience)]);
+    let depth = if time_limit.is_some() { Depth::Quick } else { Depth::Full };
+    let Some(report) = within(conn, time_limit, || integrity::check(conn, depth))? else {
+        return Ok(vec![not_finished(NAME, time_limit)]);
     };
     if !report.damage.is_empty() {
-        let fix = "stop every program that uses the file, then restore the last backup: outboxd db restore COPY";
+        let fix =
+            "stop every program that uses the database, then restore the latest backup: outboxd db restore BACKUP";
         return Ok(vec![Finding::fail(NAME, report.damage.join("; "), fix)]);
     }
     let mut findings: Vec<Finding> = report.inconsistent.into_iter().map(|table| virtual_table(NAME, table)).collect();
@@ -131,7 +131,7 @@ fn not_checked(parts: &[String]) -> String {
 }
 
 /// Checks each table separately, because SQLite rejects the whole check if it cannot compile one foreign key.
-fn foreign_keys(conn: &Connection, patience: Option<Duration>) -> Result<Finding> {
+fn foreign_keys(conn: &Connection, time_limit: Option<Duration>) -> Result<Finding> {
     const NAME: &str = "foreign keys";
     const SQL: &str = "SELECT count(*) FROM pragma_foreign_key_check(?1)";
     let (mut violations, mut unchecked) = (0, Vec::new());
@@ -144,17 +144,17 @@ fn foreign_keys(conn: &Connection, patience: Option<Duration>) -> Result<Finding
         }
         Ok(())
     };
-    if within(conn, patience, count)?.is_none() {
-        return Ok(not_finished(NAME, patience));
+    if within(conn, time_limit, count)?.is_none() {
+        return Ok(not_finished(NAME, time_limit));
     }
     if violations == 0 {
         return Ok(Finding::ok(NAME, not_checked(&unchecked)));
     }
-    let mut detail = format!("{violations} rows break a foreign key of the application");
+    let mut detail = format!("{violations} rows violate a foreign key of the application");
     if !unchecked.is_empty() {
         detail += &format!("; {}", not_checked(&unchecked));
     }
-    Ok(Finding::warn(NAME, detail, "PRAGMA foreign_key_check names them"))
+    Ok(Finding::warn(NAME, detail, "list them with PRAGMA foreign_key_check"))
 }
 
 fn mode(conn: &Connection) -> Result<Finding> {
@@ -166,17 +166,18 @@ fn mode(conn: &Connection) -> Result<Finding> {
     })
 }
 
-/// Triggers of others on the outbox: those on UPDATE and DELETE run with each settlement and each clean-up.
+/// Reports the application's triggers on the outbox. UPDATE and DELETE triggers run for every published and every
+/// pruned row.
 fn triggers(conn: &Connection) -> Result<Finding> {
     const NAME: &str = "foreign triggers";
     let foreign = dependents::find(conn)?.triggers;
-    // what fires a trigger stands before the word ON
+    // The triggering operation precedes the keyword ON.
     let slow = |sql: &str| {
         let words = tokens(sql).into_iter().map(|token| token.text.to_ascii_lowercase());
         words.take_while(|word| word != "on").any(|word| word == "update" || word == "delete")
     };
-    let names = |wanted: bool| -> Vec<&str> {
-        foreign.iter().filter(|(_, sql)| slow(sql) == wanted).map(|(name, _)| name.as_str()).collect()
+    let names = |is_slow: bool| -> Vec<&str> {
+        foreign.iter().filter(|(_, sql)| slow(sql) == is_slow).map(|(name, _)| name.as_str()).collect()
     };
     let (slow, harmless) = (names(true), names(false));
     Ok(if slow.is_empty() {
@@ -185,7 +186,7 @@ fn triggers(conn: &Connection) -> Result<Finding> {
         let drop: Vec<String> = slow.iter().map(|name| format!("DROP TRIGGER {}", quote(name))).collect();
         Finding::warn(
             NAME,
-            format!("{} of outbox_events run whenever outboxd settles or removes a row", slow.join(", ")),
+            format!("triggers on outbox_events run whenever outboxd updates or deletes a row: {}", slow.join(", ")),
             format!("{}, unless the application needs it", drop.join("; ")),
         )
     })
@@ -199,9 +200,9 @@ fn captures(conn: &Connection) -> Result<Finding> {
         return Ok(Finding::ok(NAME, all.iter().map(|c| c.table.as_str()).collect::<Vec<_>>().join(", ")));
     }
     const SHOWN: usize = 5;
-    let mut what: Vec<String> = drifted.iter().take(SHOWN).map(|c| format!("{}: {}", c.table, c.detail)).collect();
+    let mut details: Vec<String> = drifted.iter().take(SHOWN).map(|c| format!("{}: {}", c.table, c.detail)).collect();
     if drifted.len() > SHOWN {
-        what.push(format!("`outboxd capture list` shows {} more", drifted.len() - SHOWN));
+        details.push(format!("`outboxd capture list` shows {} more", drifted.len() - SHOWN));
     }
     // With names, a refresh fails as a whole if one of the tables was dropped.
     let fix = match drifted.as_slice() {
@@ -210,14 +211,14 @@ fn captures(conn: &Connection) -> Result<Finding> {
         }
         _ => "outboxd capture refresh".into(),
     };
-    Ok(Finding::fail(NAME, what.join("; "), fix))
+    Ok(Finding::fail(NAME, details.join("; "), fix))
 }
 
-/// Rows that should not be there.
+/// A check for rows that should not exist.
 struct Rule {
     check: &'static str,
     level: Level,
-    /// Counts them.
+    /// Counts the offending rows.
     sql: &'static str,
     what: &'static str,
     fix: &'static str,
@@ -228,7 +229,7 @@ const RULES: &[Rule] = &[
         check: "failure reasons",
         level: Level::Fail,
         sql: "SELECT count(*) FROM outbox_events WHERE status = 'failed' AND coalesce(last_error, '') = ''",
-        what: "failed events have no reason: something else than outboxd changed their status",
+        what: "failed events have no reason: another program changed their status",
         fix: "outboxd events list --status failed, then outboxd events retry ID or outboxd events discard ID --reason WHY",
     },
     Rule {
@@ -237,34 +238,34 @@ const RULES: &[Rule] = &[
         sql: "SELECT count(*) FROM outbox_events WHERE status = 'pending'
             AND (typeof(aggregate_version) <> 'integer' OR typeof(schema_version) <> 'integer' OR event_id = ''
                 OR aggregate_type = '' OR aggregate_id = '' OR event_type = '' OR octet_length(payload_json) > 67108864)",
-        what: "pending events can never be published: they came past the guards, or have more than 64 MiB",
+        what: "pending events can never be published: they bypassed the validation triggers or are larger than 64 MiB",
         fix: "outboxd events list --status pending, then outboxd events discard ID --reason WHY",
     },
     Rule {
         check: "published events",
         level: Level::Warn,
-        // rows that a takeover found published are as they were
+        // Ignores rows that were published before the classic table was converted.
         sql: "SELECT count(*) FROM outbox_events WHERE status = 'published' AND stream_seq IS NULL
             AND published_at > (SELECT value FROM outboxd_meta WHERE key = 'created_at')",
-        what: "published events are unproven: other programs published them, so their place in the stream is unknown",
-        fix: "stop the classic relay that runs beside outboxd",
+        what: "published events cannot be verified: another program published them, so their stream sequence is unknown",
+        fix: "stop the classic relay that is running alongside outboxd",
     },
     Rule {
         check: "seq",
         level: Level::Fail,
         sql: "SELECT coalesce((SELECT max(seq) FROM outbox_events), 0)
             > coalesce((SELECT seq FROM sqlite_sequence WHERE name = 'outbox_events'), 0)",
-        what: "the counter of seq is behind the rows, so numbers would be used again",
+        what: "the AUTOINCREMENT counter is lower than the highest seq, so values would be reused",
         fix: "UPDATE sqlite_sequence SET seq = (SELECT max(seq) FROM outbox_events) WHERE name = 'outbox_events'",
     },
 ];
 
 impl Rule {
-    fn judge(&self, conn: &Connection, patience: Option<Duration>) -> Result<Finding> {
+    fn judge(&self, conn: &Connection, time_limit: Option<Duration>) -> Result<Finding> {
         let Rule { check, level, sql, what, fix } = *self;
-        let count = within(conn, patience, || conn.query_row(sql, [], |r| r.get::<_, i64>(0)).step(STEP))?;
+        let count = within(conn, time_limit, || conn.query_row(sql, [], |r| r.get::<_, i64>(0)).step(STEP))?;
         Ok(match count {
-            None => not_finished(check, patience),
+            None => not_finished(check, time_limit),
             Some(0) => Finding::ok(check, ""),
             Some(count) => Finding { check, level, detail: format!("{count} {what}"), fix: fix.into() },
         })

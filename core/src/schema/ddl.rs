@@ -1,17 +1,20 @@
-//! The DDL of the shared file. Pure text.
+//! The DDL of our tables, indexes, views and triggers.
 //!
-//! Invariants: every statement parses and runs on SQLite 3.35, the oldest library that applications bring (one newer
-//! word in here and the whole file is a "malformed database schema" for them): no STRICT, no expression in RAISE, one
-//! argument to json_valid, no 'subsec' · no index on a date expression (library versions round differently) · texts are
-//! written as SQLite stores them, so that `db check` can compare.
+//! # Invariants
 //!
-//! ORMs parse these definitions too. [`super::portable`] has the rules that follow from that.
+//! - Every statement parses and runs on SQLite 3.35, the oldest version that applications may use. A single newer
+//!   keyword would make the whole file a "malformed database schema" for them. This rules out STRICT, expressions in
+//!   RAISE, the second argument of `json_valid`, and 'subsec'.
+//! - No index uses a date expression, because SQLite versions round differently.
+//! - Statements are written as SQLite stores them, so that `db check` can compare them.
+//!
+//! ORMs parse these definitions too. See [`super::portable`] for the resulting rules.
 
 use super::time_triggers;
 use crate::sqlite::sql_text::normal;
 
-/// Version of the schema that this program makes, kept in `outboxd_meta`. Numbers are never reused: see
-/// [`super::upgrade`] for the earlier ones.
+/// The current schema version, stored in `outboxd_meta`. Numbers are never reused. The `upgrade` module lists the
+/// earlier ones.
 pub const VERSION: i64 = 6;
 
 /// An always true condition that ends each view, so that connections notice when the view's triggers are restored.
@@ -38,12 +41,12 @@ pub struct Object {
     /// `table`, `index`, `trigger` or `view`.
     pub kind: &'static str,
     pub name: &'static str,
-    /// Without a closing semicolon.
+    /// The CREATE statement, without a trailing semicolon.
     pub sql: &'static str,
 }
 
 impl Object {
-    /// The name is read from the statement: `CREATE kind name ...`.
+    /// Takes the name from the statement, which must start with `CREATE kind name`.
     const fn new(kind: &'static str, sql: &'static str) -> Self {
         let (_, rest) = sql.split_at("CREATE ".len() + kind.len() + " ".len());
         let mut end = 0;
@@ -53,18 +56,18 @@ impl Object {
         Self { kind, name: rest.split_at(end).0, sql }
     }
 
-    /// Whether the SQL that a file has for an object makes this one.
+    /// Returns whether the stored SQL is equivalent to this definition.
     pub(crate) fn is_same(&self, stored: &str) -> bool {
         normal(stored) == normal(self.sql)
     }
 
-    /// Whether the stored SQL is this view as earlier releases created it.
+    /// Returns whether the stored SQL is this view as earlier releases created it.
     pub(crate) fn is_earlier_view(&self, stored: &str) -> bool {
         self.sql.strip_suffix(recheck_schema!()).is_some_and(|earlier| normal(stored) == normal(earlier))
     }
 }
 
-/// Whether the stored SQL is that of our Debezium view, and not of the application's own object named `outbox`.
+/// Returns whether the stored SQL is our Debezium view, and not the application's own object named `outbox`.
 pub(crate) fn is_debezium_view(stored: &str) -> bool {
     DEBEZIUM_VIEW.is_same(stored) || DEBEZIUM_VIEW.is_earlier_view(stored)
 }
@@ -99,9 +102,11 @@ pub const CLASSIC_COLUMNS: [&str; 13] = [
     "last_error",
 ];
 
-/// The outbox: seven columns are the application's, the rest has defaults. The payload stands last, so that reading the
-/// other columns of a row does not walk the overflow pages of a large one. The states are compared one by one, because
-/// SQLite builds a table for an IN of more than two values, again for each row that is inserted or settled.
+/// The outbox table. The application supplies seven columns, and the rest have defaults.
+///
+/// The payload is last, so that reading other columns does not traverse its overflow pages. The CHECK on `status`
+/// avoids IN, because SQLite would build a temporary table for a list of more than two values on every insert and
+/// update.
 pub const OUTBOX: Object = table(
     "CREATE TABLE outbox_events (
     event_id          TEXT NOT NULL UNIQUE,
@@ -128,7 +133,7 @@ pub const OUTBOX: Object = table(
 )",
 );
 
-/// What a consumer has processed; the classic table has the same two columns and stays as it is.
+/// The inbox's deduplication records. An existing classic table has the same two columns and is left unchanged.
 pub const PROCESSED: Object = table(
     "CREATE TABLE processed_events (
     event_id     TEXT PRIMARY KEY NOT NULL,
@@ -136,7 +141,7 @@ pub const PROCESSED: Object = table(
 )",
 );
 
-/// The example domain; only made when asked for.
+/// The table of the example domain, created only on request.
 pub const ASSETS: Object = table(
     "CREATE TABLE assets (
     asset_id   TEXT PRIMARY KEY NOT NULL,
@@ -147,8 +152,8 @@ pub const ASSETS: Object = table(
 )",
 );
 
-/// The last version of an asset that the inbox has applied of each source; made by its first use, as [`ASSETS`].
-/// An empty blob as the source marks a version from schema 5, which counts for every source.
+/// The last version of each asset that the inbox has applied, per source. Created on first use, like [`ASSETS`]. An
+/// empty blob as the source marks a version from schema 5, which counts for every source.
 pub const ASSET_VERSIONS: Object = table(
     "CREATE TABLE outboxd_asset_versions (
     asset_id TEXT NOT NULL,
@@ -158,7 +163,7 @@ pub const ASSET_VERSIONS: Object = table(
 ) WITHOUT ROWID",
 );
 
-/// Answers to requests that carried an `Idempotency-Key`; made when the first one is kept.
+/// Responses to requests that carried an `Idempotency-Key`. Created on first use.
 pub const IDEMPOTENCY: Object = table(
     "CREATE TABLE outboxd_idempotency (
     id      INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -173,7 +178,7 @@ pub const IDEMPOTENCY: Object = table(
 pub const OPTIONAL_TABLES: [&str; 4] =
     [IDEMPOTENCY.name, ASSET_VERSIONS.name, "outboxd_inbox_failures", "outboxd_inbox_versions"];
 
-/// Tables beside the outbox and `processed_events`.
+/// All required tables except the outbox and `processed_events`.
 pub static TABLES: &[Object] = &[
     table("CREATE TABLE outboxd_meta (key TEXT PRIMARY KEY NOT NULL, value BLOB) WITHOUT ROWID"),
     table(
@@ -259,7 +264,7 @@ pub static TABLES: &[Object] = &[
     missed         INTEGER NOT NULL DEFAULT 0
 ) WITHOUT ROWID",
     ),
-    // inbound events that wait for their turn, and the dead ones that keep others
+    // Inbound events that are waiting to be applied, and dead letters that block them.
     table(
         "CREATE TABLE outboxd_inbox_waiting (
     id           INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -277,7 +282,7 @@ pub static TABLES: &[Object] = &[
     bytes        INTEGER NOT NULL
 )",
     ),
-    // the business tables whose changes are captured, and how (JSON)
+    // The captured tables and their capture options as JSON.
     table(
         "CREATE TABLE outboxd_captures (
     table_name TEXT PRIMARY KEY NOT NULL,
@@ -285,7 +290,8 @@ pub static TABLES: &[Object] = &[
     created_at TEXT NOT NULL DEFAULT /* expr */ (strftime('%Y-%m-%d %H:%M:%f', 'now'))
 ) WITHOUT ROWID",
     ),
-    // rows that a statement under way may remove without a DELETE trigger (OR REPLACE); a handful at most
+    // Rows that the current statement may remove through OR REPLACE, which fires no DELETE trigger. There are only a
+    // few.
     table(
         "CREATE TABLE outboxd_capture_rows (
     id             INTEGER PRIMARY KEY,
@@ -297,25 +303,27 @@ pub static TABLES: &[Object] = &[
     ),
 ];
 
-/// Indexes. The first has the classic program's name, whose `CREATE INDEX IF NOT EXISTS` at start is then a no-op.
+/// The indexes. The first has the same name as the classic relay's, so that its `CREATE INDEX IF NOT EXISTS` is a
+/// no-op.
 pub static INDEXES: &[Object] = &[
     index("CREATE INDEX idx_outbox_delivery ON outbox_events (seq) WHERE status = 'pending'"),
     index("CREATE INDEX outboxd_failed ON outbox_events (aggregate_type, aggregate_id, seq) WHERE status = 'failed'"),
-    // an aggregate stands there once, however often it is touched while no relay reads it
+    // Lets the triggers keep one entry per aggregate, however often it is modified while no relay is running.
     index("CREATE INDEX outboxd_touched_key ON outboxd_touched (aggregate_type, aggregate_id)"),
     index("CREATE INDEX outboxd_inbox_state ON inbox_events (state, id)"),
-    // by aggregate, by the next try (with what it takes to count them all), and by the dead letter that keeps others
+    // Lookups by aggregate, by retry time (covering the totals), and by blocking dead letter.
     index("CREATE INDEX outboxd_inbox_lane ON outboxd_inbox_waiting (inbox, lane)"),
     index("CREATE INDEX outboxd_inbox_due ON outboxd_inbox_waiting (inbox, retry_at, bytes)"),
     index("CREATE INDEX outboxd_inbox_letter ON outboxd_inbox_waiting (letter) WHERE letter IS NOT NULL"),
 ];
 
-/// What cannot be published is refused at the INSERT.
+/// The validation trigger that rejects unpublishable events on INSERT.
 ///
-/// A BEFORE INSERT trigger, because a CHECK lets 'many' and 1.5 pass as a version, OR IGNORE drops a row in silence and
-/// OR REPLACE deletes one: RAISE(ABORT) is overruled by none of them. For a row with the seven columns the condition
-/// alone is evaluated; the body looks closer at the rest and names what is wrong. `NEW.seq` is -1 where the statement
-/// gives none. [`TIME_INSERT`] validates the times.
+/// Constraints are not enough: a CHECK accepts 'many' and 1.5 as versions, OR IGNORE silently drops a row, and OR
+/// REPLACE deletes one. No conflict clause overrides RAISE(ABORT).
+///
+/// For a valid row with only the seven required columns, just the WHEN clause runs. The body validates all other rows
+/// and reports what is wrong. `NEW.seq` is -1 if the statement omits it. [`TIME_INSERT`] validates the times.
 pub const GUARD_INSERT: Object = trigger(
     "CREATE TRIGGER outboxd_guard_insert BEFORE INSERT ON outbox_events
 WHEN (NEW.seq = -1 AND NEW.status = 'pending'
@@ -379,8 +387,10 @@ BEGIN
 END",
 );
 
-/// What makes an event that event does not change, and what is changed by hand stays publishable. The relay may have read a
-/// pending row already: the stream would get what stood there before, and the row would claim the rest.
+/// The validation trigger that keeps an event's identity immutable and a manually edited event publishable.
+///
+/// The content of a pending row cannot change either. The relay may already have read it, and would publish the old
+/// content.
 pub const GUARD_UPDATE: Object = trigger(
     "CREATE TRIGGER outboxd_guard_update BEFORE UPDATE OF seq, event_id, aggregate_type, aggregate_id,
     aggregate_version, event_type, schema_version, payload_json, headers_json ON outbox_events
@@ -410,8 +420,8 @@ pub const TIME_INSERT: Object = trigger(time_triggers::INSERT);
 /// Validates and normalizes `available_at` when it is assigned.
 pub const TIME_UPDATE: Object = trigger(time_triggers::UPDATE);
 
-/// Whoever changes a row behind the relay's read position leaves its aggregate here, in the same transaction. Always
-/// under a new number, so that a relay that has read the one before does not forget this one with it.
+/// Records the aggregate of a row that is modified behind the relay's cursor in `outboxd_touched`. The entry always
+/// gets a new ID, so that a relay that has read the previous entry does not delete the new one with it.
 pub const TOUCH_UPDATE: Object = trigger(time_triggers::TOUCH_UPDATE);
 
 /// See [`TOUCH_UPDATE`].
@@ -424,8 +434,8 @@ BEGIN
 END",
 );
 
-/// An event in short: the version is counted, the id made, the envelope built. For triggers of an application, and for
-/// those that `capture` makes.
+/// A shorthand for inserting events, which assigns the version and ID and builds the envelope. Application triggers and
+/// capture triggers use it.
 pub const EMIT_VIEW: Object = view(concat!(
     "CREATE VIEW outboxd_emit AS
 SELECT aggregate_type, aggregate_id, event_type, payload_json AS data, schema_version, event_id, headers_json \
@@ -433,8 +443,8 @@ FROM outbox_events",
     recheck_schema!()
 ));
 
-/// A UUID of version 7 (RFC 9562, section 5.7). A trigger of its own, because the id stands in the row and in the
-/// envelope, and an expression with randomblob may be evaluated once for each; what is inserted is one value.
+/// Generates a UUIDv7 (RFC 9562, section 5.7) and inserts again. This is a separate trigger because both the row and
+/// the envelope need the ID, and SQLite may evaluate an expression with `randomblob` once for each use.
 pub const EMIT_ID: Object = trigger(
     "CREATE TRIGGER outboxd_emit_id INSTEAD OF INSERT ON outboxd_emit
 WHEN NEW.event_id IS NULL
@@ -448,9 +458,10 @@ BEGIN
 END",
 );
 
-/// The version comes from a counter, which never goes back when old rows are pruned; it is never below what stands in
-/// the outbox, up to [`VERSION_FOLLOWED`](crate::limits::VERSION_FOLLOWED): what lies higher is stepped over. An id that
-/// is known is refused by the guard of the outbox, since the version differs.
+/// Inserts the event with the next version from a counter, which survives the pruning of old rows. The counter is
+/// raised to the highest version in the outbox, ignoring versions from
+/// [`VERSION_FOLLOWED`](crate::limits::VERSION_FOLLOWED) up. [`GUARD_INSERT`] rejects a repeated ID, because its
+/// version differs.
 pub const EMIT_INSERT: Object = trigger(
     "CREATE TRIGGER outboxd_emit_insert INSTEAD OF INSERT ON outboxd_emit
 WHEN NEW.event_id IS NOT NULL
@@ -480,7 +491,7 @@ BEGIN
 END",
 );
 
-/// The outbox table as Debezium's outbox event router names it (`db migrate --compat debezium`).
+/// The outbox with the column names of Debezium's outbox event router (`db migrate --compat debezium`).
 pub const DEBEZIUM_VIEW: Object = view(concat!(
     "CREATE VIEW outbox AS
 SELECT event_id AS id, aggregate_type AS aggregatetype, aggregate_id AS aggregateid, event_type AS type, \
@@ -488,8 +499,8 @@ SELECT event_id AS id, aggregate_type AS aggregatetype, aggregate_id AS aggregat
     recheck_schema!()
 ));
 
-/// The version comes from a counter, which never goes back when old rows are pruned. The same id again keeps its
-/// version, so that the guard can tell a repeat from another event.
+/// Inserts the event with the next version from a counter, which survives the pruning of old rows. A repeated ID keeps
+/// its version, so that [`GUARD_INSERT`] can distinguish a retry from a different event.
 pub const DEBEZIUM_INSERT: Object = trigger(
     "CREATE TRIGGER outboxd_debezium_insert INSTEAD OF INSERT ON outbox
 BEGIN
@@ -511,7 +522,8 @@ BEGIN
 END",
 );
 
-/// Applications of that layout delete their row at once; the event stays until it is published and pruned.
+/// Ignores deletes. Applications written for Debezium delete their row immediately, but the event must stay until it is
+/// published and pruned.
 pub const DEBEZIUM_DELETE: Object = trigger(
     "CREATE TRIGGER outboxd_debezium_delete INSTEAD OF DELETE ON outbox
 BEGIN
@@ -526,7 +538,7 @@ pub static DEBEZIUM: &[Object] = &[DEBEZIUM_VIEW, DEBEZIUM_INSERT, DEBEZIUM_DELE
 pub static TRIGGERS: &[Object] =
     &[GUARD_INSERT, GUARD_UPDATE, TIME_INSERT, TIME_UPDATE, TOUCH_UPDATE, TOUCH_DELETE, EMIT_ID, EMIT_INSERT];
 
-/// Everything that `db init` makes, in the order in which it can be made; `assets` apart.
+/// Returns the objects that `db init` creates, except `assets`, in creation order.
 pub fn objects() -> impl DoubleEndedIterator<Item = &'static Object> {
     [&OUTBOX, &PROCESSED].into_iter().chain(TABLES).chain(INDEXES).chain([&EMIT_VIEW]).chain(TRIGGERS)
 }

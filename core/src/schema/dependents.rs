@@ -1,7 +1,8 @@
-//! What else in a file depends on `outbox_events`: found before the rebuild, put back after it, tried before the commit.
+//! The application's schema objects that depend on `outbox_events`.
 //!
-//! Invariants: an object that worked before works after, or nothing is committed · one that was broken before does not
-//! stand in the way.
+//! They are collected before the table is rebuilt, recreated afterwards, and probed before the commit. If an object
+//! worked before and does not afterwards, nothing is committed. An object that was already broken does not block the
+//! rebuild.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -18,27 +19,27 @@ use crate::sqlite::statements::Statements;
 pub struct Reference {
     pub table: String,
     pub column: String,
-    /// `None` where the declaration names no column and so means the primary key.
+    /// `None` if the declaration omits the column and so refers to the primary key.
     pub parent_column: Option<String>,
 }
 
-/// The objects of an application around its outbox.
+/// The application's objects that depend on the outbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dependents {
-    /// Indexes of the table itself: name and SQL.
+    /// The name and SQL of each index on the outbox.
     pub indexes: Vec<(String, String)>,
-    /// Triggers of the table itself: name and SQL.
+    /// The name and SQL of each trigger on the outbox.
     pub triggers: Vec<(String, String)>,
-    /// Triggers of other tables and views that name the outbox: name and table.
+    /// The name and table of each trigger elsewhere that refers to the outbox.
     pub outer_triggers: Vec<(String, String)>,
-    /// Views that name the outbox.
+    /// The views that refer to the outbox.
     pub views: Vec<String>,
     pub references: Vec<Reference>,
 }
 
-const STEP: &str = "read what depends on the outbox";
+const STEP: &str = "find the objects that depend on the outbox";
 
-/// Everything in the file that names `outbox_events`, ours apart.
+/// Finds the application's objects that refer to `outbox_events`.
 pub(crate) fn find(conn: &Connection) -> Result<Dependents> {
     const KEYS: &str = "SELECT m.name, f.\"from\", f.\"to\" FROM sqlite_master m, pragma_foreign_key_list(m.name) f
         WHERE m.type = 'table' AND lower(f.\"table\") = 'outbox_events' AND lower(m.name) <> 'outbox_events'";
@@ -58,19 +59,19 @@ pub(crate) fn find(conn: &Connection) -> Result<Dependents> {
     Ok(found)
 }
 
-/// Kind, name, table and SQL of an object in a file.
+/// The type, name, table and SQL of a schema object.
 type Stored = (String, String, String, String);
 
-/// What the application has made in the file.
+/// Returns the schema objects that are not ours.
 pub(crate) fn objects_of_others(conn: &Connection) -> Result<Vec<Stored>> {
     const SQL: &str = "SELECT type, name, tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL ORDER BY rowid";
     let mut objects: Vec<Stored> = conn.list(SQL, [], |r| r.try_into()).step(STEP)?;
-    // a view named `outbox` may be the application's own
+    // A view named `outbox` may be the application's own.
     objects.retain(|(_, name, _, sql)| !is_ours(name) && !ddl::is_debezium_view(sql));
     Ok(objects)
 }
 
-/// A name that only we use; that of the classic index is ours too.
+/// Returns whether the name belongs to one of our objects, including the classic index.
 pub(crate) fn is_ours(name: &str) -> bool {
     let on_demand = [&ddl::DEBEZIUM_INSERT, &ddl::DEBEZIUM_DELETE];
     name.starts_with(crate::capture::triggers::PREFIX)
@@ -78,16 +79,16 @@ pub(crate) fn is_ours(name: &str) -> bool {
         || ddl::objects().chain(on_demand).any(|o| o.name == name)
 }
 
-/// What was tried and what SQLite said: an error, or how many rows break a foreign key.
+/// The result of each probe: SQLite's error, or the number of foreign key violations.
 pub(crate) type Tried = BTreeMap<String, std::result::Result<i64, String>>;
 
-/// Compiles, without running them, a query on every view and a change of every table that has triggers; counts the
-/// rows that break a foreign key.
+/// Compiles a query on every view and each kind of write to every table with triggers, without running them. Also
+/// counts foreign key violations.
 pub(crate) fn try_all(conn: &Connection, dependents: &Dependents) -> Result<Tried> {
-    let mut tried = Tried::new();
+    let mut results = Tried::new();
     let names = |sql| conn.list(sql, [], |r| r.get::<_, String>(0)).step(STEP);
     let mut compile = |what: String, sql: &str| {
-        tried.insert(what, conn.prepare(sql).map(|_| 0).map_err(|e| e.to_string()));
+        results.insert(what, conn.prepare(sql).map(|_| 0).map_err(|e| e.to_string()));
     };
     for view in names("SELECT name FROM sqlite_master WHERE type = 'view'")? {
         compile(format!("view {view}"), &format!("SELECT * FROM {}", quote(&view)));
@@ -96,7 +97,7 @@ pub(crate) fn try_all(conn: &Connection, dependents: &Dependents) -> Result<Trie
         let name = quote(&table);
         compile(format!("insert into {table}"), &format!("INSERT INTO {name} DEFAULT VALUES"));
         compile(format!("delete from {table}"), &format!("DELETE FROM {name}"));
-        // every column, so that every UPDATE OF trigger is compiled
+        // Update every column, so that every UPDATE OF trigger is compiled.
         for column in schema::columns(conn, &table).step(STEP)? {
             let column = quote(&column);
             compile(format!("update {table} {column}"), &format!("UPDATE {name} SET {column} = {column}"));
@@ -104,19 +105,19 @@ pub(crate) fn try_all(conn: &Connection, dependents: &Dependents) -> Result<Trie
     }
     for child in dependents.references.iter().map(|r| r.table.as_str()).chain(["outbox_events"]) {
         let broken = conn.query_row("SELECT count(*) FROM pragma_foreign_key_check(?1)", [child], |r| r.get(0));
-        tried.insert(format!("foreign keys of {child}"), broken.map_err(|e| e.to_string()));
+        results.insert(format!("foreign keys of {child}"), broken.map_err(|e| e.to_string()));
     }
-    Ok(tried)
+    Ok(results)
 }
 
-/// Answers with an error where something worked before and does not now.
+/// Returns an error if a probe that succeeded before fails afterwards.
 pub(crate) fn compare(before: &Tried, after: &Tried) -> Result<()> {
     let mut broken = Vec::new();
-    for (what, was) in before {
-        match (was, after.get(what)) {
-            (Ok(was), Some(Ok(now))) if now > was => broken.push(format!("{what}: {} more rows break one", now - was)),
+    for (what, old) in before {
+        match (old, after.get(what)) {
+            (Ok(old), Some(Ok(new))) if new > old => broken.push(format!("{what}: {} new violations", new - old)),
             (Ok(_), Some(Err(why))) => broken.push(format!("{what}: {why}")),
-            (Ok(_), None) => broken.push(format!("{what}: it is gone")),
+            (Ok(_), None) => broken.push(format!("{what}: no longer exists")),
             (Ok(_) | Err(_), _) => {}
         }
     }
@@ -124,30 +125,30 @@ pub(crate) fn compare(before: &Tried, after: &Tried) -> Result<()> {
         return Ok(());
     }
     Err(StoreError::Refused(format!(
-        "some of the application's own would stop working, nothing was changed: {}",
+        "the migration would break some of the application's schema objects, so nothing was changed: {}",
         broken.join("; ")
     )))
 }
 
-/// Rows of every table that refers to the outbox.
+/// Counts the rows of every table that references the outbox.
 pub(crate) fn row_counts(conn: &Connection, dependents: &Dependents) -> Result<BTreeMap<String, i64>> {
     let count = |table: &str| conn.query_row(&format!("SELECT count(*) FROM {}", quote(table)), [], |r| r.get(0));
     dependents.references.iter().map(|r| Ok((r.table.clone(), count(&r.table).step(STEP)?))).collect()
 }
 
-/// Makes the application's own indexes and triggers again.
+/// Recreates the application's indexes and triggers on the outbox.
 pub(crate) fn restore(conn: &Connection, dependents: &Dependents) -> Result<()> {
     for (name, sql) in dependents.indexes.iter().chain(&dependents.triggers) {
         conn.execute_batch(sql)
-            .map_err(|e| StoreError::Refused(format!("{name} cannot be made again, nothing was changed: {e}")))?;
+            .map_err(|e| StoreError::Refused(format!("cannot recreate {name}, so nothing was changed: {e}")))?;
     }
     Ok(())
 }
 
-/// A reference without a column meant the old primary key, `event_id`; it would now mean `seq`. The column is written
-/// into the declaration.
+/// Adds `event_id` to foreign keys that omit the parent column. They referred to the old primary key, and would
+/// otherwise refer to `seq`.
 pub(crate) fn name_parent_columns(conn: &Connection, dependents: &Dependents) -> Result<()> {
-    const STEP: &str = "name the column that other tables refer to";
+    const STEP: &str = "update the foreign keys that reference the outbox";
     let implicit: Vec<&str> =
         dependents.references.iter().filter(|r| r.parent_column.is_none()).map(|r| r.table.as_str()).collect();
     if implicit.is_empty() {
@@ -164,7 +165,8 @@ pub(crate) fn name_parent_columns(conn: &Connection, dependents: &Dependents) ->
     conn.execute_batch("PRAGMA writable_schema = RESET").step(STEP)
 }
 
-/// Column definitions and table constraints for columns that only the application knows: each line with its comma.
+/// Returns the definitions of the application's extra columns, each with a trailing comma, and the old table's
+/// constraints, each with a leading comma.
 pub(crate) fn extra_definitions(conn: &Connection, columns: &[String]) -> Result<(String, String)> {
     const SQL: &str = "SELECT type, \"notnull\", dflt_value FROM pragma_table_xinfo('outbox_events') WHERE name = ?1";
     let mut text = String::new();
@@ -179,14 +181,14 @@ pub(crate) fn extra_definitions(conn: &Connection, columns: &[String]) -> Result
 }
 
 fn own_keys(conn: &Connection) -> Result<String> {
-    // a reference to the outbox itself that names no column meant the old primary key
+    // A self-reference without a column referred to the old primary key.
     const SQL: &str = "SELECT id, \"from\", \"table\",
             coalesce(\"to\", CASE WHEN lower(\"table\") = 'outbox_events' THEN 'event_id' END),
             'ON UPDATE ' || on_update || ' ON DELETE ' || on_delete
         FROM pragma_foreign_key_list('outbox_events') ORDER BY id, seq";
     let columns: Vec<(i64, String, String, Option<String>, String)> =
         conn.list(SQL, [], |r| r.try_into()).step(STEP)?;
-    // what the new table has too SQLite makes once
+    // SQLite merges a UNIQUE constraint that the new table already has.
     const UNIQUE: &str = "SELECT group_concat('\"' || replace(i.name, '\"', '\"\"') || '\"')
         FROM pragma_index_list('outbox_events') AS l, pragma_index_info(l.name) AS i WHERE l.origin = 'u' GROUP BY l.name";
     let unique: Vec<String> = conn.list(UNIQUE, [], |r| r.get(0)).step(STEP)?;
@@ -206,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_that_are_made_on_demand_are_ours_and_a_table_outbox_is_not() {
+    fn optional_tables_are_ours_but_outbox_is_not() {
         assert!(is_ours("outboxd_idempotency") && is_ours("outboxd_asset_versions"));
         assert!(!is_ours("outbox"));
     }

@@ -1,7 +1,10 @@
-//! Bringing a file to this program's schema: older ones of ours by `upgrade.rs`, a classic one by `takeover.rs`.
+//! Implements `db migrate`, which upgrades an older schema ([`upgrade`]) or converts a classic outbox ([`classic`]).
 //!
-//! Invariants: one transaction, all or nothing · a file that needs nothing is left alone, so that it can be run again ·
-//! what is refused is refused before the first write.
+//! # Invariants
+//!
+//! - The upgrade and the conversion are each one transaction.
+//! - An up-to-date database is not modified, so the command is idempotent.
+//! - A database that cannot be migrated is left unchanged.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,16 +17,16 @@ use crate::schema::{self, Layout, ddl, repair, upgrade};
 use crate::sqlite::connection::{self, Access, Settings};
 use crate::sqlite::error::{Result, Step, StoreError};
 
-/// What an operator chose.
+/// The options of `db migrate`.
 #[derive(Clone, Debug, Default)]
 pub struct MigrateOptions {
-    /// Rows that failed before outboxd came hold their aggregate (`--failed hold`).
+    /// Whether rows that were already failed block their aggregates (`--failed hold`).
     pub failed_hold: bool,
     /// Adds the `outbox` view of Debezium's layout (`--compat debezium`).
     pub debezium: bool,
-    /// Identity of a file that is taken over; empty: one is made.
+    /// The source of a converted outbox. If empty, one is generated.
     pub source: String,
-    /// For the audit row.
+    /// The actor for the audit log.
     pub actor: String,
 }
 
@@ -32,13 +35,13 @@ pub struct MigrateOptions {
 pub struct Migration {
     pub path: PathBuf,
     pub from: Layout,
-    /// What was found in a classic file, `None` for a file of ours.
+    /// The analysis of a classic outbox. `None` if the database already has our schema.
     pub plan: Option<Plan>,
-    /// What was done, in words; empty where nothing was needed.
+    /// A description of each change. Empty if none was needed.
     pub done: Vec<String>,
     /// What a dry run found missing or outdated in a database of the current version.
     pub repairs: Vec<String>,
-    /// What a person should know; also what had to be done to the file.
+    /// Notices for the operator, such as the conversion to WAL mode.
     pub notes: Vec<String>,
     /// How long the write lock was held; `None` for a dry run.
     pub locked: Option<Duration>,
@@ -58,42 +61,42 @@ impl Migration {
     }
 }
 
-/// Brings the file up to date.
+/// Migrates the database to the current schema.
 ///
 /// # Errors
-/// [`StoreError::NoFile`], [`StoreError::NoTables`], [`StoreError::Newer`], [`StoreError::Foreign`], or
-/// [`StoreError::Refused`] with every reason; the file is as it was then.
+/// Returns [`StoreError::NoFile`], [`StoreError::NoTables`], [`StoreError::Newer`], [`StoreError::Foreign`], or
+/// [`StoreError::Refused`] with all reasons. The database is unchanged in each case.
 pub fn migrate(path: &Path, options: &MigrateOptions) -> Result<Migration> {
     migrate_telling(path, options, &|_| {})
 }
 
-/// The same, for a person who waits: `tell` gets each step as it begins.
+/// Like [`migrate`], but calls `progress` at the start of each step.
 ///
 /// # Errors
-/// The same.
-pub fn migrate_telling(path: &Path, options: &MigrateOptions, tell: &dyn Fn(String)) -> Result<Migration> {
+/// See [`migrate`].
+pub fn migrate_telling(path: &Path, options: &MigrateOptions, progress: &dyn Fn(String)) -> Result<Migration> {
     let settings = Settings { busy_timeout: Duration::from_secs(30), ..Settings::default() };
-    // not yet in WAL mode: what is refused must leave the file as it is
+    // Convert to WAL mode only at the end, so that a rejected migration leaves the file unchanged.
     let mut conn = connection::open_as_it_is(path, Access::Write, &settings)?;
     let mut upgraded = Vec::new();
     if matches!(schema::inspect(&conn)?, Layout::Ours { version } if upgrade::is_released(version)) {
-        tell("copies the file, and upgrades it".into());
+        progress("backing up and upgrading the database".into());
         upgraded = upgrade::upgrade(&mut conn, path)?;
     }
-    // children with ON DELETE CASCADE would go with the old table, and RENAME would rewrite what names it; both are
-    // ignored inside a transaction. With a small cache every random page of an index would be written many times
+    // Otherwise, dropping the old table would cascade to its children, and RENAME would rewrite references to it. Both
+    // pragmas must be set outside the transaction. The large cache avoids writing random index pages many times.
     conn.execute_batch("PRAGMA foreign_keys = OFF; PRAGMA legacy_alter_table = ON; PRAGMA cache_size = -262144")
         .step("prepare the migration")?;
-    tell("waits for the write lock".into());
+    progress("waiting for the write lock".into());
     let tx = connection::begin(&mut conn, path)?;
-    let began = std::time::Instant::now();
-    tell("reads what is there".into());
+    let started = std::time::Instant::now();
+    progress("analyzing the database".into());
     let mut migration = Migration::of(path, schema::inspect(&tx)?);
     migration.done = upgraded;
     match migration.from {
         Layout::Classic => {
             let plan = takeover::inventory(&tx, path)?;
-            migration.done.extend(takeover::run(&tx, &plan, options, tell)?);
+            migration.done.extend(takeover::run(&tx, &plan, options, progress)?);
             migration.plan = Some(plan);
         }
         Layout::Ours { version: ddl::VERSION } => migration.done.extend(schema::fix(&tx)?),
@@ -101,33 +104,33 @@ pub fn migrate_telling(path: &Path, options: &MigrateOptions, tell: &dyn Fn(Stri
     }
     if options.debezium && !has_debezium(&tx)? {
         for object in ddl::DEBEZIUM {
-            tx.execute_batch(object.sql).step("add the view outbox")?;
+            tx.execute_batch(object.sql).step("create the Debezium view")?;
         }
         repair::record_debezium(&tx)?;
-        migration.done.push("the view outbox in Debezium's layout was added".into());
+        migration.done.push("the Debezium-compatible view outbox was added".into());
     }
     if !migration.done.is_empty() {
         audit::write(&tx, &options.actor, "db migrate", &path.display().to_string(), &migration.done.join("; "))?;
     }
-    tell("commits".into());
+    progress("committing".into());
     tx.commit().step("commit the migration")?;
-    migration.locked = Some(began.elapsed());
+    migration.locked = Some(started.elapsed());
     drop(conn);
     match connection::open(path, Access::Write, &settings) {
         Ok(opened) => migration.notes.extend(opened.notes),
-        // it is done; the daemon converts the file when it starts, or says the same
+        // The migration has succeeded. The daemon converts the file to WAL mode at startup, or reports the same error.
         Err(error) => migration.notes.push(crate::sqlite::error::chain(&error)),
     }
     Ok(migration)
 }
 
-/// What [`migrate`] would do; reads only.
+/// Returns what [`migrate`] would do, without writing.
 ///
 /// # Errors
-/// The same as [`migrate`].
+/// See [`migrate`].
 pub fn examine(path: &Path, options: &MigrateOptions) -> Result<Migration> {
     let conn = connection::open(path, Access::Read, &Settings::default())?.conn;
-    let tx = conn.unchecked_transaction().step("read the file")?;
+    let tx = conn.unchecked_transaction().step("read the database")?;
     let mut migration = Migration::of(path, schema::inspect(&tx)?);
     match migration.from {
         Layout::Classic => migration.plan = Some(takeover::inventory(&tx, path)?),
@@ -138,19 +141,20 @@ pub fn examine(path: &Path, options: &MigrateOptions) -> Result<Migration> {
         Layout::Ours { .. } | Layout::Empty | Layout::Foreign { .. } => schema::require(&tx, path)?,
     }
     if options.debezium && has_debezium(&tx)? {
-        migration.notes.push("the view outbox is there already".into());
+        migration.notes.push("the view outbox already exists".into());
     }
     migration.notes.extend(connection::switch_ahead(path)?);
     Ok(migration)
 }
 
-/// True where our view is there; an error where something else has its name.
+/// Returns whether our Debezium view exists. Fails if another object has its name.
 fn has_debezium(conn: &Connection) -> Result<bool> {
     match schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)? {
         None => Ok(false),
         Some((_, sql)) if ddl::is_debezium_view(&sql) => Ok(true),
         Some((kind, _)) => Err(StoreError::Refused(format!(
-            "the file has a {kind} named outbox already, so the view of Debezium's layout cannot be added; rename it first"
+            "the database already has a {kind} named outbox, so the Debezium-compatible view cannot be added; rename \
+             it first"
         ))),
     }
 }

@@ -1,7 +1,10 @@
-//! Which tables a file has, and making ours in a file without them.
+//! Inspects and creates our schema, and accesses `outboxd_meta`.
 //!
-//! Invariants: only [`init`] creates a file · all of it is made in one transaction · existing rows are never altered here
-//! (that is `migrate.rs` and `upgrade.rs`).
+//! # Invariants
+//!
+//! - Only [`init`] creates a database file.
+//! - The schema is created in one transaction.
+//! - Existing rows are never altered here. Only migrations and upgrades do that.
 
 pub mod check;
 pub mod ddl;
@@ -26,35 +29,35 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{count, quote};
 use crate::sqlite::statements::Statements;
 
-/// Whose tables a file has.
+/// The kind of outbox schema in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// None of the outbox; perhaps tables of an application.
+    /// There is no outbox, but there may be application tables.
     Empty,
-    /// The classic outbox, to be taken over by `db migrate`.
+    /// A classic outbox: a pre-existing table with the conventional layout, which `db migrate` converts.
     Classic,
-    /// Ours, at this version.
+    /// Our schema, at this version.
     Ours { version: i64 },
-    /// A table of a name of ours that is neither.
+    /// A table has one of our names, but neither layout.
     Foreign { table: String, why: String },
 }
 
-/// What [`init`] found and made.
+/// What [`init`] did.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Made {
-    /// False where our tables were there already and nothing was changed.
+    /// Whether our tables were created. False if the database already had them.
     pub tables: bool,
-    /// What of ours was missing and is back, in words; empty where nothing was.
+    /// A description of each missing object that was recreated.
     pub restored: Vec<String>,
-    /// The `assets` table was made now.
+    /// Whether the `assets` table was created.
     pub example: bool,
-    /// The identity kept in the database.
+    /// The source that identifies this outbox.
     pub source: String,
-    /// What had to be done to the file, in words.
+    /// Notices for the operator, such as the conversion to WAL mode.
     pub notes: Vec<String>,
 }
 
-/// Looks at the tables of a file.
+/// Determines which outbox schema the database has.
 pub fn inspect(conn: &Connection) -> Result<Layout> {
     const STEP: &str = "read the schema";
     let outbox = columns(conn, "outbox_events").step(STEP)?;
@@ -64,12 +67,12 @@ pub fn inspect(conn: &Connection) -> Result<Layout> {
         let version = meta_get(conn, "schema_version")?.and_then(|v| v.parse().ok());
         return Ok(match version {
             Some(version) if has_seq || version > ddl::VERSION => Layout::Ours { version },
-            // somebody dropped the outbox, or copied our tables without their rows: `init` brings back what is missing
+            // The outbox was dropped, or our tables were copied without their rows. `init` restores what is missing.
             _ if outbox.is_empty() || has_seq => Layout::Empty,
-            _ => foreign("outbox_events", "outboxd_meta is there, but outbox_events is not the one of outboxd"),
+            _ => foreign("outbox_events", "outboxd_meta exists, but outbox_events does not have outboxd's layout"),
         });
     }
-    // what an uninstall leaves is a classic table; where more of ours is left, somebody has dropped `outboxd_meta`
+    // An uninstall leaves a classic table. If more of our objects remain, `outboxd_meta` was dropped instead.
     let is_ours = outbox.iter().any(|c| c == "stream_seq") && restore::has_remains(conn)?;
     if outbox.is_empty() || is_ours {
         return Ok(Layout::Empty);
@@ -88,7 +91,7 @@ fn foreign(table: &str, why: &str) -> Layout {
     Layout::Foreign { table: table.into(), why: why.into() }
 }
 
-/// Answers with an error unless the file has our tables at this program's version.
+/// Returns an error unless the database has our schema at the current version.
 pub fn require(conn: &Connection, path: &Path) -> Result<()> {
     let path = path.to_path_buf();
     match inspect(conn)? {
@@ -110,13 +113,12 @@ pub fn require(conn: &Connection, path: &Path) -> Result<()> {
     }
 }
 
-/// Makes the file where there is none, and our tables where there are none. Where somebody has dropped some of them they are
-/// made again, with what can be brought back. Running it again changes nothing.
+/// Creates the database and our tables if they do not exist, and recreates any that were dropped. It is idempotent.
 ///
-/// `source` is the identity of this outbox; empty: the one that it had, else one is made.
+/// `source` identifies this outbox. If it is empty, the previous source is kept or a new one is generated.
 ///
 /// # Errors
-/// [`StoreError::Classic`], [`StoreError::Foreign`], and what [`connection::open`] answers.
+/// Returns [`StoreError::Classic`], [`StoreError::Foreign`], or an error from [`connection::open`].
 pub fn init(path: &Path, source: &str, example: bool) -> Result<Made> {
     let mut opened = connection::open(path, Access::Create, &Settings::default())?;
     let tx = connection::begin(&mut opened.conn, path)?;
@@ -128,7 +130,8 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Made> {
             (true, Vec::new())
         }
         Err(StoreError::Older { found, .. }) if upgrade::has_lost_tables(&tx, found)? => (false, restore::parts(&tx)?),
-        // it may run before each start of an application, whose version is not the daemon's: that one upgrades the file
+        // An application may run this at every start, with a different version than the daemon's. Upgrades are left to
+        // the daemon.
         Err(StoreError::Older { .. } | StoreError::Newer { .. } | StoreError::Unsuitable { .. }) => (false, Vec::new()),
         Err(other) => return Err(other),
     };
@@ -138,17 +141,17 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Made> {
     Ok(Made { tables, restored, example, source, notes: opened.notes })
 }
 
-/// Makes our tables, indexes and triggers. A classic `processed_events` that is there already stays.
+/// Creates our tables, indexes and triggers. An existing classic `processed_events` is kept.
 pub fn create(tx: &Transaction<'_>, source: &str) -> Result<()> {
     for object in ddl::objects() {
         if object.name != ddl::PROCESSED.name || !keep_processed(tx)? {
-            tx.execute_batch(object.sql).step("make the tables")?;
+            tx.execute_batch(object.sql).step("create the tables")?;
         }
     }
     write_meta(tx, source, "init")
 }
 
-/// Puts the first rows of `outboxd_meta` back where somebody has emptied our tables, as the cleaner of a test suite does.
+/// Restores the initial rows of `outboxd_meta` if our tables were emptied, as test suites do.
 pub fn keep_meta(tx: &Transaction<'_>, source: &str) -> Result<()> {
     match meta_get(tx, "schema_version")? {
         Some(_) => Ok(()),
@@ -156,25 +159,25 @@ pub fn keep_meta(tx: &Transaction<'_>, source: &str) -> Result<()> {
     }
 }
 
-/// The first rows of `outboxd_meta`; `origin` is how our tables came into the file: `init` or `migrate`.
+/// Writes the initial rows of `outboxd_meta`. `origin` is the command that created our tables: `init` or `migrate`.
 pub(crate) fn write_meta(tx: &Transaction<'_>, source: &str, origin: &str) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('schema_version', ?1), ('source', ?2),
         ('epoch', 0), ('created_at', strftime('%Y-%m-%d %H:%M:%f', 'now')), ('created_by', ?3), ('origin', ?4)
         ON CONFLICT (key) DO NOTHING";
     let source = if source.is_empty() { uuid::Uuid::now_v7().to_string() } else { source.to_owned() };
     let version = concat!("outboxd ", env!("CARGO_PKG_VERSION"));
-    tx.execute(SQL, (ddl::VERSION, source, version, origin)).step("write the first settings").map(drop)
+    tx.execute(SQL, (ddl::VERSION, source, version, origin)).step("initialize outboxd_meta").map(drop)
 }
 
-/// Everything that `db init` makes, as a script for teams that keep their own migrations. Plays with any SQLite from
-/// 3.35 on; to be run once, on a file in WAL mode.
+/// Returns an SQL script equivalent to `db init`, for teams that manage their own migrations. It needs SQLite 3.35 or
+/// later, switches the database to WAL mode, and must run only once.
 pub fn script() -> String {
     let objects: String = ddl::objects().map(|object| format!("{};\n\n", object.sql)).collect();
     format!(
         "-- the tables of outboxd {program} (schema version {version}); SQLite 3.35 or newer\n\
          PRAGMA journal_mode = WAL;\nBEGIN IMMEDIATE;\n\n\
          {objects}\
-         -- source: the identity of this outbox; give it a name of your own, or keep the random one\n\
+         -- source identifies this outbox; replace it with a name of your own, or keep the random value\n\
          INSERT INTO outboxd_meta (key, value) VALUES ('schema_version', {version}), ('source', lower(hex(randomblob(16)))),\n    \
          ('epoch', 0), ('created_at', strftime('%Y-%m-%d %H:%M:%f', 'now')), ('created_by', 'db schema'), ('origin', 'init');\n\nCOMMIT;\n",
         program = env!("CARGO_PKG_VERSION"),
@@ -182,7 +185,7 @@ pub fn script() -> String {
     )
 }
 
-/// Objects of ours that are missing from the file or differ from what this program makes.
+/// Describes each of our objects that is missing or differs from its current definition.
 pub fn differences(conn: &Connection) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for object in repair::expected(conn)? {
@@ -192,7 +195,7 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
             Some((_, sql)) if portable::definition(object, &sql).is_some() => {
                 found.push(format!("the table {} has a definition that some ORMs cannot parse", object.name));
             }
-            // tables of the application may have columns of its own
+            // The application may have added columns to these tables.
             Some((_, sql)) if [ddl::OUTBOX.name, ddl::PROCESSED.name].contains(&object.name) => {
                 let missing = missing_columns(conn, object, &sql)?;
                 if !missing.is_empty() {
@@ -200,7 +203,7 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
                 }
             }
             Some((_, sql)) if !object.is_same(&sql) => {
-                found.push(format!("the {} {} is not the one that this program makes", object.kind, object.name));
+                found.push(format!("the {} {} differs from outboxd's definition", object.kind, object.name));
             }
             Some(_) => {}
         }
@@ -208,13 +211,12 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Puts back what [`differences`] finds and what can be made without touching a row: missing tables and columns,
-/// outdated table definitions, and indexes, triggers and views that are missing or another's.
-/// Returns a message for each change.
+/// Repairs the [`differences`] that need no change to rows: missing tables and columns, outdated table definitions, and
+/// missing or different indexes, triggers and views. Returns a message for each change.
 pub(crate) fn fix(tx: &Transaction<'_>) -> Result<Vec<String>> {
-    const STEP: &str = "put a part of the schema back";
+    const STEP: &str = "repair the schema";
     upgrade::add_columns(tx)?;
-    let mut done = portable::update_tables(tx)?;
+    let mut changes = portable::update_tables(tx)?;
     for object in repair::expected(tx)? {
         match stored_sql(tx, object.name)? {
             Some((_, sql)) if object.kind == "table" || object.is_same(&sql) => continue,
@@ -222,10 +224,10 @@ pub(crate) fn fix(tx: &Transaction<'_>) -> Result<Vec<String>> {
             None => {}
         }
         tx.execute_batch(object.sql).step(STEP)?;
-        done.push(format!("the {} {} was put back", object.kind, object.name));
+        changes.push(format!("the {} {} was recreated", object.kind, object.name));
     }
     repair::record_debezium(tx)?;
-    Ok(done)
+    Ok(changes)
 }
 
 fn missing_columns(conn: &Connection, object: &ddl::Object, sql: &str) -> Result<Vec<String>> {
@@ -234,12 +236,12 @@ fn missing_columns(conn: &Connection, object: &ddl::Object, sql: &str) -> Result
     }
     let memory = Connection::open_in_memory().step("compare the schema")?;
     memory.execute_batch(object.sql).step("compare the schema")?;
-    let wanted = columns(&memory, object.name).step("compare the schema")?;
-    let have = columns(conn, object.name).step("read the schema")?;
-    Ok(wanted.into_iter().filter(|w| !have.iter().any(|h| h.eq_ignore_ascii_case(w))).collect())
+    let expected = columns(&memory, object.name).step("compare the schema")?;
+    let actual = columns(conn, object.name).step("read the schema")?;
+    Ok(expected.into_iter().filter(|w| !actual.iter().any(|h| h.eq_ignore_ascii_case(w))).collect())
 }
 
-/// True where a `processed_events` that works with us is there; an error where it is another table.
+/// Returns whether a compatible `processed_events` table exists. Fails if an incompatible one does.
 pub(crate) fn keep_processed(conn: &Connection) -> Result<bool> {
     let found = columns(conn, ddl::PROCESSED.name).step("read the schema")?;
     if found.is_empty() {
@@ -249,73 +251,73 @@ pub(crate) fn keep_processed(conn: &Connection) -> Result<bool> {
         return Ok(true);
     }
     Err(StoreError::Refused(format!(
-        "the file has a table processed_events of another kind (columns {}); rename it first",
+        "the database has an incompatible table processed_events (columns {}); rename it first",
         found.join(", ")
     )))
 }
 
-/// Makes the example's `assets` table where there is none; true where it was made now.
+/// Creates the example's `assets` table unless it exists. Returns whether it was created.
 ///
 /// # Errors
-/// Those of [`has_assets`].
+/// See [`has_assets`].
 pub fn create_assets(conn: &Connection) -> Result<bool> {
-    // who made it decides what an uninstall removes
+    // An uninstall removes the table only if we created it.
     const NOTE: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('assets', 'made by outboxd')
         ON CONFLICT (key) DO NOTHING";
     if has_assets(conn)? {
         return Ok(false);
     }
-    conn.execute_batch(ddl::ASSETS.sql).and_then(|()| conn.execute(NOTE, [])).step("make the table assets")?;
+    conn.execute_batch(ddl::ASSETS.sql).and_then(|()| conn.execute(NOTE, [])).step("create the assets table")?;
     Ok(true)
 }
 
-/// Whether the example's `assets` table is there.
+/// Returns whether the example's `assets` table exists.
 ///
 /// # Errors
-/// [`StoreError::Refused`] where a table of that name has another shape: it is the application's.
+/// Returns [`StoreError::Refused`] if the application has its own table with that name.
 pub fn has_assets(conn: &Connection) -> Result<bool> {
     let found = columns(conn, ddl::ASSETS.name).step("read the schema")?;
-    let wanted = ["asset_id", "name", "material", "version", "updated_at"];
-    if found.is_empty() || wanted.iter().all(|c| found.iter().any(|f| f == c)) {
+    let expected = ["asset_id", "name", "material", "version", "updated_at"];
+    if found.is_empty() || expected.iter().all(|c| found.iter().any(|f| f == c)) {
         return Ok(!found.is_empty());
     }
     Err(StoreError::Refused(format!(
-        "the file has a table assets of another kind (columns {}), so the example domain cannot be used here; \
-         nothing else depends on it",
+        "the database has an incompatible table assets (columns {}), so the example domain is unavailable; nothing \
+         else is affected",
         found.join(", ")
     )))
 }
 
-/// Grows with every change of the schema, by whomever, and with every restore in place.
+/// Returns SQLite's schema cookie (`PRAGMA schema_version`), which grows with every schema change and in-place restore.
 pub fn changes(conn: &Connection) -> Result<i64> {
-    conn.one("PRAGMA schema_version", [], |r| r.get(0)).step("read the version of the schema")
+    conn.one("PRAGMA schema_version", [], |r| r.get(0)).step("read PRAGMA schema_version")
 }
 
-/// A value of `outboxd_meta` as text.
+/// Reads a value from `outboxd_meta` as text.
 pub fn meta_get(conn: &Connection, key: &str) -> Result<Option<String>> {
     const SQL: &str = "SELECT CAST(value AS TEXT) FROM outboxd_meta WHERE key = ?1";
-    conn.find(SQL, [key], |r| r.get(0)).map(Option::flatten).step("read a setting")
+    conn.find(SQL, [key], |r| r.get(0)).map(Option::flatten).step("read outboxd_meta")
 }
 
-/// A value of `outboxd_meta` as a number.
+/// Reads a value from `outboxd_meta` as an integer.
 pub(crate) fn meta_number(conn: &Connection, key: &str) -> Result<Option<i64>> {
     const SQL: &str = "SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = ?1";
-    conn.find(SQL, [key], |r| r.get(0)).step("read a setting")
+    conn.find(SQL, [key], |r| r.get(0)).step("read outboxd_meta")
 }
 
-/// Writes a value of `outboxd_meta`.
+/// Writes a value to `outboxd_meta`.
 pub(crate) fn meta_set(tx: &Transaction<'_>, key: &str, value: impl ToSql) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES (?1, ?2)
         ON CONFLICT (key) DO UPDATE SET value = excluded.value";
-    tx.change(SQL, (key, value)).map(drop).step("write a setting")
+    tx.change(SQL, (key, value)).map(drop).step("write outboxd_meta")
 }
 
-/// Columns of a table or view in order; empty where there is none.
+/// Returns the column names of a table or view in order, or an empty list if it does not exist.
 pub(crate) fn columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     conn.list("SELECT name FROM pragma_table_xinfo(?1) ORDER BY cid", [table], |r| r.get(0))
 }
 
-/// Kind and SQL of an object of the schema.
+/// Returns the type and SQL of a schema object.
 pub(crate) fn stored_sql(conn: &Connection, name: &str) -> Result<Option<(String, String)>> {
     const SQL: &str = "SELECT type, coalesce(sql, '') FROM sqlite_master
         WHERE lower(name) = lower(?1) AND type IN ('table', 'view', 'index', 'trigger')";

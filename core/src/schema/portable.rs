@@ -37,8 +37,8 @@ pub(super) fn definition(object: &ddl::Object, stored: &str) -> Option<String> {
         return None;
     }
     let lacks_types = !object.is_same(stored) && normal(stored) == normal(&object.sql.replace(" BLOB", ""));
-    let wanted = if lacks_types { object.sql.to_owned() } else { separate_defaults(stored) };
-    (wanted != stored).then_some(wanted)
+    let expected = if lacks_types { object.sql.to_owned() } else { separate_defaults(stored) };
+    (expected != stored).then_some(expected)
 }
 
 /// Updates outdated table definitions in place. Returns a message for each table.
@@ -72,10 +72,10 @@ mod tests {
     #[test]
     fn only_defaults_with_nested_parentheses_get_a_comment() {
         let sql = "CREATE TABLE t (a DEFAULT (f(1)), b default\n(g()), c DEFAULT('('), d DEFAULT (1), e DEFAULT 'DEFAULT (f(1))')";
-        let wanted = "CREATE TABLE t (a DEFAULT /* expr */ (f(1)), b default /* expr */\n(g()), c DEFAULT /* expr */('('), \
+        let expected = "CREATE TABLE t (a DEFAULT /* expr */ (f(1)), b default /* expr */\n(g()), c DEFAULT /* expr */('('), \
             d DEFAULT (1), e DEFAULT 'DEFAULT (f(1))')";
-        assert_eq!(separate_defaults(sql), wanted);
-        assert_eq!(separate_defaults(wanted), wanted);
+        assert_eq!(separate_defaults(sql), expected);
+        assert_eq!(separate_defaults(expected), expected);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Finds and recreates views, triggers and indexes of ours that another program has dropped.
 //!
 //! Some applications drop all views around a migration and create them again, which removes their `INSTEAD OF` triggers.
-//! These objects hold no data, so recreating them is safe. Dropped tables are handled by [`super::restore`], and the triggers
-//! of captured tables by [`crate::capture`].
+//! These objects hold no data, so recreating them is safe. Dropped tables are restored by `db init`, and the triggers
+//! of captured tables by the `capture` module.
 
 use std::collections::HashSet;
 
@@ -63,19 +63,19 @@ pub fn describe(objects: &[&ddl::Object]) -> String {
 
 /// Recreates what is [`missing`] and writes an audit row. Returns a message for each object.
 pub fn run(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
-    let done = create_missing(tx)?;
-    if !done.is_empty() {
-        audit::write(tx, actor, "restore", "schema", &done.join("; "))?;
+    let changes = create_missing(tx)?;
+    if !changes.is_empty() {
+        audit::write(tx, actor, "restore", "schema", &changes.join("; "))?;
     }
-    Ok(done)
+    Ok(changes)
 }
 
 pub(super) fn create_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
-    let mut done = Vec::new();
+    let mut changes = Vec::new();
     for object in missing(tx)? {
         tx.execute_batch(object.sql).step("restore a view, trigger or index")?;
-        done.push(format!("the {} {} was put back", object.kind, object.name));
+        changes.push(format!("the {} {} was recreated", object.kind, object.name));
     }
     record_debezium(tx)?;
-    Ok(done)
+    Ok(changes)
 }

@@ -1,8 +1,8 @@
-//! Our tables after somebody has dropped them: a migration tool that takes what no model names for tables to drop.
+//! Recreates our tables after they were dropped, typically by a migration tool that drops every table without a model.
 //!
-//! Views and the triggers on tables of the application outlive that, and from then on every write of the application to a
-//! captured table fails. So the tables come back first. The events in them are lost to the database; those that were
-//! published are in the stream, and it is read before anything new goes out, so that versions go on above them.
+//! Our views and capture triggers survive that, so every write to a captured table fails until the tables are back. The
+//! events are lost to the database. The published ones are still in the stream, which is scanned before anything new is
+//! published, so that versions continue above them.
 
 use std::path::Path;
 
@@ -14,33 +14,33 @@ use crate::schema::{self, ddl, portable, repair};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::Statements;
 
-/// Whether the file has had our tables: something of ours is left that nobody else makes.
+/// Returns whether any object remains that only outboxd creates.
 pub(crate) fn has_remains(conn: &Connection) -> Result<bool> {
-    let is_there = |name| schema::stored_sql(conn, name).map(|found| found.is_some());
-    Ok(!capture::trigger_names(conn)?.is_empty() || is_there(ddl::EMIT_VIEW.name)? || is_there("outboxd_meta")?)
+    let exists = |name| schema::stored_sql(conn, name).map(|found| found.is_some());
+    Ok(!capture::trigger_names(conn)?.is_empty() || exists(ddl::EMIT_VIEW.name)? || exists("outboxd_meta")?)
 }
 
-/// Names of our tables that are not in the file, in the order in which they are made.
+/// Returns the names of our missing tables, in creation order.
 pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
-    const THERE: &str = "SELECT lower(name) FROM sqlite_master WHERE type = 'table'";
-    let there: Vec<String> = conn.list(THERE, [], |r| r.get(0)).step("read the schema")?;
+    const SQL: &str = "SELECT lower(name) FROM sqlite_master WHERE type = 'table'";
+    let existing: Vec<String> = conn.list(SQL, [], |r| r.get(0)).step("read the schema")?;
     let tables = ddl::objects().filter(|object| object.kind == "table");
-    Ok(tables.map(|object| object.name).filter(|name| !there.iter().any(|t| t == name)).collect())
+    Ok(tables.map(|object| object.name).filter(|name| !existing.iter().any(|t| t == name)).collect())
 }
 
 /// Restores what is missing beside an existing outbox, and updates outdated definitions. Unless a table is missing, other
 /// objects that merely differ are left to `db migrate`.
 pub(super) fn parts(tx: &Transaction<'_>) -> Result<Vec<String>> {
-    let done = if missing_tables(tx)?.is_empty() {
+    let changes = if missing_tables(tx)?.is_empty() {
         drop_earlier_views(tx)?;
         [portable::update_tables(tx)?, repair::create_missing(tx)?].concat()
     } else {
         [schema::fix(tx)?, capture::adopt(tx, "db init")?].concat()
     };
-    if !done.is_empty() {
-        audit::write(tx, "db init", "restore", "schema", &done.join("; "))?;
+    if !changes.is_empty() {
+        audit::write(tx, "db init", "restore", "schema", &changes.join("; "))?;
     }
-    Ok(done)
+    Ok(changes)
 }
 
 /// Drops views that have the definition of an earlier release, so that they are recreated with the current one.
@@ -54,35 +54,35 @@ fn drop_earlier_views(tx: &Transaction<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Puts the outbox back with all that belongs to it, or the first rows of `outboxd_meta` where a dump without rows made our
-/// tables. It is a database that went back to its beginning: see [`rewound::mark_copy`].
+/// Recreates the outbox and its related objects, or the initial rows of `outboxd_meta` after a schema-only dump. The
+/// result is treated like a restored backup of an empty outbox: see [`reconcile::mark_as_backup`].
 pub(super) fn outbox(tx: &Transaction<'_>, path: &Path, source: &str) -> Result<Vec<String>> {
     schema::keep_processed(tx)?;
     let known = owner::last_source(path).unwrap_or_default();
     let source = if source.is_empty() { &known } else { source };
     let is_dropped = schema::stored_sql(tx, ddl::OUTBOX.name)?.is_none();
-    let mut done = schema::fix(tx)?;
-    // of dropped tables the version is known, or lost with them
+    let mut changes = schema::fix(tx)?;
+    // If the outbox was dropped, the schema version is either known or was lost with the tables.
     let different = if is_dropped { Vec::new() } else { schema::differences(tx)? };
     if !different.is_empty() {
         return Err(StoreError::Refused(format!(
-            "the tables of outboxd came from a dump without rows, and another version of outboxd made them ({}): copy the rows \
-             of outboxd_meta too, then `outboxd db migrate`",
+            "outboxd's tables came from a schema-only dump of another outboxd version ({}); also copy the rows of \
+             outboxd_meta, then run `outboxd db migrate`",
             different.join("; ")
         )));
     }
     schema::write_meta(tx, source, "init")?;
     rewound::mark_copy(tx)?;
-    done.extend(capture::adopt(tx, "db init")?);
-    done.push(if is_dropped {
-        "events that were not published yet are lost; before new ones go out they are compared with the stream, so that \
-         versions go on above those that receivers have seen"
+    changes.extend(capture::adopt(tx, "db init")?);
+    changes.push(if is_dropped {
+        "unpublished events are lost; before publishing new events, outboxd scans the stream so that versions \
+         continue above those that consumers have seen"
             .into()
     } else {
-        "the table outboxd_meta had no rows, as after a dump without rows; its first rows are back".into()
+        "the table outboxd_meta was empty, as after a schema-only dump; its initial rows were restored".into()
     });
-    audit::write(tx, "db init", "restore", "schema", &done.join("; "))?;
-    Ok(done)
+    audit::write(tx, "db init", "restore", "schema", &changes.join("; "))?;
+    Ok(changes)
 }
 
 #[cfg(test)]
@@ -94,7 +94,7 @@ mod tests {
 
     const ORDER: &str = "INSERT INTO orders (state) VALUES ('placed')";
 
-    /// A shop whose orders are captured, and its file.
+    /// Creates a database with a captured `orders` table.
     fn shop(dir: &tempfile::TempDir) -> (std::path::PathBuf, Connection) {
         let path = dir.path().join("shop.db");
         schema::init(&path, "", false).unwrap();
@@ -102,19 +102,19 @@ mod tests {
         conn.execute_batch("CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT, secret TEXT)").unwrap();
         let tx = conn.transaction().unwrap();
         let (aggregate_type, exclude) = (Some("order".to_owned()), Some(vec!["secret".to_owned()]));
-        let wanted = Definition { table: "orders".into(), aggregate_type, exclude, ..Definition::default() };
-        capture::add(&tx, "ann", &wanted, false).unwrap();
+        let definition = Definition { table: "orders".into(), aggregate_type, exclude, ..Definition::default() };
+        capture::add(&tx, "ann", &definition, false).unwrap();
         tx.commit().unwrap();
         conn.execute_batch(ORDER).unwrap();
         (path, conn)
     }
 
-    fn whole(conn: &Connection) {
+    fn assert_healthy(conn: &Connection) {
         assert_eq!(schema::differences(conn).unwrap(), [""; 0]);
         let captures = capture::list(conn).unwrap();
-        let told: Vec<_> =
+        let actual: Vec<_> =
             captures.iter().map(|c| (&c.table[..], &c.aggregate_type[..], &c.exclude[..], c.state)).collect();
-        assert_eq!(told, [("orders", "order", &["secret".to_owned()][..], "ok")]);
+        assert_eq!(actual, [("orders", "order", &["secret".to_owned()][..], "ok")]);
         let before: i64 = conn.query_row("SELECT count(*) FROM outbox_events", [], |r| r.get(0)).unwrap();
         conn.execute_batch(ORDER).unwrap();
         let after: i64 = conn.query_row("SELECT count(*) FROM outbox_events", [], |r| r.get(0)).unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tool_that_drops_all_our_tables_is_undone_and_the_source_stays() {
+    fn dropped_tables_are_recreated_with_the_same_source() {
         let dir = tempfile::tempdir().unwrap();
         let (path, conn) = shop(&dir);
         let source = schema::meta_get(&conn, "source").unwrap().unwrap();
@@ -130,17 +130,17 @@ mod tests {
         for object in ddl::objects().filter(|object| object.kind == "table") {
             conn.execute_batch(&format!("DROP TABLE {}", object.name)).unwrap();
         }
-        assert!(conn.execute_batch(ORDER).is_err(), "the shop is down");
-        let made = schema::init(&path, "", false).unwrap();
-        assert_eq!((made.tables, &made.source), (false, &source));
-        assert!(made.restored.iter().any(|what| what == "orders is captured as before"), "{made:?}");
-        whole(&conn);
-        assert!(rewound::Comparison::begin(&conn, None).unwrap().is_needed(), "versions began again at one");
+        assert!(conn.execute_batch(ORDER).is_err(), "writes to the captured table fail");
+        let report = schema::init(&path, "", false).unwrap();
+        assert_eq!((report.tables, &report.source), (false, &source));
+        assert!(report.restored.iter().any(|what| what == "orders is captured as before"), "{report:?}");
+        assert_healthy(&conn);
+        assert!(rewound::Comparison::begin(&conn, None).unwrap().is_needed(), "versions restarted at 1");
         assert_eq!(schema::init(&path, "", false).unwrap().restored, [""; 0]);
     }
 
     #[test]
-    fn a_dump_without_rows_becomes_an_outbox_of_its_own() {
+    fn schema_only_dump_becomes_a_separate_outbox() {
         let dir = tempfile::tempdir().unwrap();
         let (_, conn) = shop(&dir);
         const SCHEMA: &str = "SELECT group_concat(sql, ';\n') FROM (SELECT sql FROM sqlite_master
@@ -154,11 +154,11 @@ mod tests {
         };
         let (path, copied) = copy("test.db", &dump);
         assert!(matches!(schema::require(&copied, &path), Err(StoreError::NoTables { .. })));
-        let made = schema::init(&path, "", false).unwrap();
-        assert!(made.restored.iter().any(|what| what.contains("after a dump without rows")), "{made:?}");
-        assert!(!made.restored.iter().any(|what| what.contains("are lost")), "{made:?}");
-        assert_ne!(made.source, schema::meta_get(&conn, "source").unwrap().unwrap(), "two databases, two sources");
-        whole(&copied);
+        let report = schema::init(&path, "", false).unwrap();
+        assert!(report.restored.iter().any(|what| what.contains("after a schema-only dump")), "{report:?}");
+        assert!(!report.restored.iter().any(|what| what.contains("are lost")), "{report:?}");
+        assert_ne!(report.source, schema::meta_get(&conn, "source").unwrap().unwrap(), "two databases, two sources");
+        assert_healthy(&copied);
         assert_eq!(schema::init(&path, "", false).unwrap().restored, [""; 0]);
 
         let (path, _) = copy("older.db", &dump.replace("    failing_since     INTEGER,\n", ""));
@@ -166,15 +166,15 @@ mod tests {
     }
 
     #[test]
-    fn whichever_table_was_dropped_comes_back() {
+    fn each_dropped_table_is_recreated() {
         for object in ddl::objects().filter(|object| object.kind == "table") {
             let dir = tempfile::tempdir().unwrap();
             let (path, conn) = shop(&dir);
             conn.execute_batch(&format!("DROP TABLE {}", object.name)).unwrap();
             assert_eq!(missing_tables(&conn).unwrap(), [object.name]);
-            let made = schema::init(&path, "", false).unwrap();
-            assert!(!made.restored.is_empty(), "{}", object.name);
-            whole(&conn);
+            let report = schema::init(&path, "", false).unwrap();
+            assert!(!report.restored.is_empty(), "{}", object.name);
+            assert_healthy(&conn);
         }
     }
 }

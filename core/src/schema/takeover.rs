@@ -1,8 +1,11 @@
-//! Taking over a file with the classic tables: what it holds ([`inventory`], reads only) and the rebuild ([`run`]).
+//! Converts a classic outbox table to our schema. [`analyze`] inspects it without writing, and [`run`] rebuilds it.
 //!
-//! Invariants: every row is kept, in every state · seq follows the order of insertion, and the version within an
-//! aggregate · indexes, triggers, views and references are kept and tried before the commit · the caller has set
-//! foreign_keys off and legacy_alter_table on before BEGIN, and rolls back on any error.
+//! # Invariants
+//!
+//! - Every row is kept, whatever its status.
+//! - `seq` follows insertion order, and version order within an aggregate.
+//! - Indexes, triggers, views and foreign keys are kept, and probed before the commit.
+//! - The caller turns `foreign_keys` off and `legacy_alter_table` on before BEGIN, and rolls back on any error.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -20,10 +23,10 @@ use crate::sqlite::sql_text::{count, quote};
 use crate::sqlite::statements::Statements;
 use crate::time;
 
-/// Odd rows that a plan names; the rest is counted only.
+/// The number of anomalous rows that a plan lists. The rest are only counted.
 const EXAMPLES: usize = 100;
 
-/// What stands in a classic file and what becomes of it.
+/// The contents of a classic outbox, and what the conversion will do with them.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     pub file_bytes: u64,
@@ -31,50 +34,50 @@ pub struct Plan {
     pub pending: u64,
     pub published: u64,
     pub failed: u64,
-    /// Aggregates with an old failed row and later pending ones: `--failed hold` would hold them.
+    /// Aggregates with a failed row followed by pending ones, which `--failed hold` would block.
     pub held_aggregates: u64,
-    /// Aggregates whose rows were not inserted in the order of their versions.
+    /// Aggregates whose rows were not inserted in version order.
     pub reordered_aggregates: u64,
-    /// Rows with a time in another form than the classic one, rewritten as the same instant.
+    /// Rows with a time in a nonstandard format, which is normalized.
     pub times_rewritten: u64,
-    /// Rows with a time that cannot be read.
+    /// Rows with an invalid time.
     pub times_unreadable: u64,
-    /// Pending rows whose `available_at` cannot be read; they become failed, with the value in their reason.
+    /// Pending rows with an invalid `available_at`. They are marked failed, with the value in the reason.
     pub unscheduled: u64,
-    /// Pending rows that could never be published; they become failed with their reason, holding nobody.
+    /// Pending rows that can never be published. They are marked failed, and do not block their aggregates.
     pub withdrawn: u64,
-    /// Rows whose payload is not JSON; kept as they are.
+    /// Rows whose payload is not JSON. They are kept unchanged.
     pub not_json: u64,
-    /// Odd rows by name, at most a hundred: event id, what is odd.
+    /// The event ID and a description of up to a hundred anomalous rows.
     pub odd: Vec<(String, String)>,
     pub dependents: Dependents,
     /// Columns beyond the classic ones, which are kept.
     pub extra_columns: Vec<String>,
-    /// What is not carried over, or cannot be tried.
+    /// Warnings about what is not carried over or cannot be probed.
     pub warnings: Vec<String>,
-    /// Why it cannot be done; empty once [`inventory`] answers.
+    /// The reasons why the conversion is impossible. Empty in any plan that [`analyze`] returns.
     refusals: Vec<String>,
-    /// Estimated time under the write lock, from a copy of a part of the rows in memory.
+    /// The estimated time under the write lock, measured by copying a sample of the rows in memory.
     pub estimate: Option<Duration>,
-    /// The table is ours already: left by an uninstall after a takeover.
+    /// Whether the table already has our layout, because it was converted and outboxd was later uninstalled.
     is_ours: bool,
-    /// Rows have no rowid, or one that cannot be a seq.
+    /// Whether the rowids are missing or cannot serve as `seq`.
     renumber: bool,
-    /// An own `headers_json` column of the application, in the shape of ours.
+    /// Whether the application has its own `headers_json` column.
     has_headers: bool,
 }
 
-/// A pending row of this kind can never become a message.
+/// Matches pending rows that can never be published.
 const UNPUBLISHABLE: &str = "(status = 'pending' AND (typeof(event_id) <> 'text' OR event_id = ''
     OR typeof(aggregate_type) <> 'text' OR aggregate_type = '' OR typeof(aggregate_id) <> 'text' OR aggregate_id = ''
     OR typeof(event_type) <> 'text' OR event_type = '' OR typeof(aggregate_version) <> 'integer'
     OR typeof(schema_version) <> 'integer'))";
 
-/// A pending row whose `available_at` says something that cannot be read. It may be scheduled, so it must not become due.
+/// Matches pending rows with an invalid `available_at`. They may have been scheduled, so they must not become due.
 const UNSCHEDULED: &str = "(status = 'pending' AND outboxd_time(available_at) IS NULL
     AND trim(coalesce(available_at, '')) NOT IN ('', '0'))";
 
-/// Registers `outboxd_time(x)`: the time as the classic table writes it, or NULL where it cannot be read.
+/// Registers `outboxd_time(x)`, which normalizes a time or returns NULL, and `outboxd_odd_times(x, y)`.
 fn register(conn: &Connection) -> Result<()> {
     const STEP: &str = "prepare the migration";
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
@@ -83,7 +86,7 @@ fn register(conn: &Connection) -> Result<()> {
     conn.create_scalar_function("outboxd_odd_times", 2, flags, odd).step(STEP)
 }
 
-/// A row with an unreadable time, where one that is only rewritten counts 1: one sum counts both.
+/// The weight of an invalid time. A rewritten time has weight 1, so a single sum counts both.
 const UNREADABLE: i64 = 1 << 32;
 
 fn oddity(value: ValueRef<'_>) -> i64 {
@@ -93,7 +96,7 @@ fn oddity(value: ValueRef<'_>) -> i64 {
     }
 }
 
-/// A time in the stored form keeps its text; every other readable one is rewritten in UTC with milliseconds.
+/// Keeps a time that is already in the stored form, and rewrites any other valid time as UTC with milliseconds.
 fn normal_time(value: ValueRef<'_>) -> Option<String> {
     let text = match value {
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => std::str::from_utf8(bytes).ok()?.trim().to_owned(),
@@ -104,10 +107,10 @@ fn normal_time(value: ValueRef<'_>) -> Option<String> {
     if time::normalize(&text)? == text { Some(text) } else { time::parse(&text).map(time::text) }
 }
 
-/// Reads everything that decides how the file is taken over. Inside a transaction, so that it is one moment.
+/// Plans the conversion. Must run in a transaction, so that it sees one snapshot.
 ///
 /// # Errors
-/// [`StoreError::Refused`] with every reason why it cannot be.
+/// Returns [`StoreError::Refused`] with all reasons why the outbox cannot be converted.
 pub(crate) fn inventory(conn: &Connection, path: &Path) -> Result<Plan> {
     register(conn)?;
     let mut plan = Plan { file_bytes: std::fs::metadata(path).map_or(0, |m| m.len()), ..Plan::default() };
@@ -119,7 +122,7 @@ pub(crate) fn inventory(conn: &Connection, path: &Path) -> Result<Plan> {
     plan.dependents = dependents::find(conn)?;
     for table in ddl::TABLES.iter().map(|t| t.name) {
         if !schema::columns(conn, table).step("read the schema")?.is_empty() {
-            plan.refusals.push(format!("a table named {table} is in the way"));
+            plan.refusals.push(format!("a table named {table} already exists"));
         }
     }
     if let Err(StoreError::Refused(why)) = schema::keep_processed(conn) {
@@ -127,7 +130,7 @@ pub(crate) fn inventory(conn: &Connection, path: &Path) -> Result<Plan> {
     }
     if !plan.refusals.is_empty() {
         return Err(StoreError::Refused(format!(
-            "the file cannot be taken over as it is, nothing was changed: {}",
+            "the classic outbox cannot be converted, so nothing was changed: {}",
             plan.refusals.join("; ")
         )));
     }
@@ -135,7 +138,7 @@ pub(crate) fn inventory(conn: &Connection, path: &Path) -> Result<Plan> {
     Ok(plan)
 }
 
-/// Columns and keys of the old table.
+/// Checks the columns and keys of the old table.
 fn shape(conn: &Connection, plan: &mut Plan) -> Result<()> {
     const STEP: &str = "read the classic table";
     const COLUMNS: &str = "SELECT name, pk, hidden FROM pragma_table_xinfo('outbox_events') ORDER BY cid";
@@ -154,9 +157,9 @@ fn shape(conn: &Connection, plan: &mut Plan) -> Result<()> {
         if *pk > 0 && !name.eq_ignore_ascii_case("event_id") {
             plan.refusals.push(format!("its primary key is {name} and not event_id"));
         } else if *hidden > 1 {
-            plan.refusals.push(format!("the column {name} is generated; drop it first and make it again afterwards"));
+            plan.refusals.push(format!("the column {name} is generated; drop it first and recreate it afterwards"));
         } else if ours.iter().chain(&["_rowid_"]).any(|c| c.eq_ignore_ascii_case(name)) {
-            plan.refusals.push(format!("it has a column {name} of its own; rename it first"));
+            plan.refusals.push(format!("the column name {name} is reserved; rename the column first"));
         } else if name.eq_ignore_ascii_case("headers_json") {
             plan.has_headers = true;
         } else if !known {
@@ -208,7 +211,7 @@ fn count_rows(conn: &Connection, plan: &mut Plan) -> Result<()> {
     let other = plan.rows - plan.pending - plan.published - plan.failed;
     for (rows, what) in [
         (other, "have a status other than pending, published or failed"),
-        (nulls, "have NULL where an event needs a value"),
+        (nulls, "have NULL in a required column"),
         (below, "have a version below 1"),
     ] {
         if rows > 0 {
@@ -216,9 +219,9 @@ fn count_rows(conn: &Connection, plan: &mut Plan) -> Result<()> {
         }
     }
     let number = |sql: &str| conn.query_row(sql, [], |r| r.get(0)).map(i64::unsigned_abs).step(STEP);
-    let twice = number(SAME_VERSION)? + number(SAME_ID)?;
-    if twice > 0 {
-        plan.refusals.push(format!("{twice} event ids or versions of an aggregate stand there more than once"));
+    let duplicates = number(SAME_VERSION)? + number(SAME_ID)?;
+    if duplicates > 0 {
+        plan.refusals.push(format!("{duplicates} event ids or aggregate versions occur more than once"));
     }
     plan.reordered_aggregates =
         if no_rowid(conn) { 0 } else { number(&format!("SELECT count(*) FROM ({MISORDERED})"))? };
@@ -226,19 +229,20 @@ fn count_rows(conn: &Connection, plan: &mut Plan) -> Result<()> {
     Ok(())
 }
 
-/// True of a table WITHOUT ROWID. The number is called `_rowid_` here: an application may have a column `rowid`.
+/// Returns whether the table is WITHOUT ROWID. Uses `_rowid_` because the application may have a column named `rowid`.
 fn no_rowid(conn: &Connection) -> bool {
     conn.prepare("SELECT _rowid_ FROM outbox_events LIMIT 0").is_err()
 }
 
-/// Aggregates in which a later version was inserted before an earlier one. Walks the UNIQUE index, no sort.
+/// Selects the aggregates in which a later version was inserted before an earlier one. Scans the UNIQUE index without
+/// sorting.
 const MISORDERED: &str = "SELECT DISTINCT aggregate_type, aggregate_id FROM (
     SELECT aggregate_type, aggregate_id, _rowid_ AS pos,
         lag(_rowid_) OVER (PARTITION BY aggregate_type, aggregate_id ORDER BY aggregate_version) AS before
     FROM outbox_events) WHERE before > pos";
 
 fn find_odd(conn: &Connection, plan: &mut Plan) -> Result<()> {
-    const STEP: &str = "read the odd rows";
+    const STEP: &str = "read the anomalous rows";
     if plan.withdrawn + plan.not_json + plan.times_rewritten + plan.times_unreadable == 0 {
         return Ok(());
     }
@@ -249,25 +253,25 @@ fn find_odd(conn: &Connection, plan: &mut Plan) -> Result<()> {
             OR outboxd_odd_times(created_at, available_at) > 0
         LIMIT {EXAMPLES}"
     );
-    let odd = |row: &Row<'_>| {
-        let mut what = Vec::new();
+    let describe = |row: &Row<'_>| {
+        let mut problems = Vec::new();
         for (i, column) in [(1, "created_at"), (2, "available_at")] {
             let value = row.get_ref(i)?;
             match normal_time(value) {
                 Some(text) if value == ValueRef::Text(text.as_bytes()) => {}
-                Some(text) => what.push(format!("{column} {} becomes {text}", shown(value))),
-                None => what.push(format!("{column} {} cannot be read", shown(value))),
+                Some(text) => problems.push(format!("{column} {} becomes {text}", shown(value))),
+                None => problems.push(format!("{column} {} is not a valid time", shown(value))),
             }
         }
         if row.get(3)? {
-            what.push("it can never be published and becomes failed".into());
+            problems.push("it can never be published and is marked failed".into());
         }
         if row.get(4)? {
-            what.push("its payload is not JSON and is kept as it is".into());
+            problems.push("its payload is not JSON and is kept unchanged".into());
         }
-        Ok((rows::text(row, 0)?.into_owned(), what.join(", ")))
+        Ok((rows::text(row, 0)?.into_owned(), problems.join(", ")))
     };
-    plan.odd = conn.list(&sql, [], odd).step(STEP)?;
+    plan.odd = conn.list(&sql, [], describe).step(STEP)?;
     Ok(())
 }
 
@@ -281,17 +285,17 @@ fn shown(value: ValueRef<'_>) -> String {
     }
 }
 
-/// Times a copy of the first rows into the new table in memory.
+/// Estimates the duration by copying the first rows into an in-memory table.
 fn estimate(conn: &Connection, plan: &Plan) -> Result<Duration> {
     const SAMPLE: u64 = 20_000;
-    const STEP: &str = "estimate the time";
+    const STEP: &str = "estimate the duration of the migration";
     const COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, \
         payload_json, status, attempt_count";
     let memory = Connection::open_in_memory().step(STEP)?;
     for object in [&ddl::OUTBOX, &ddl::INDEXES[0], &ddl::INDEXES[1]] {
         memory.execute_batch(object.sql).step(STEP)?;
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let mut read = conn.prepare(&format!("SELECT {COLUMNS} FROM outbox_events LIMIT {SAMPLE}")).step(STEP)?;
     let insert = format!("INSERT OR IGNORE INTO outbox_events ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)");
     let mut write = memory.prepare(&insert).step(STEP)?;
@@ -302,46 +306,46 @@ fn estimate(conn: &Connection, plan: &Plan) -> Result<Duration> {
         }
         write.raw_execute().step(STEP)?;
     }
-    // without rows there is nothing to copy, and nothing to divide by
+    // Avoid dividing by zero for an empty table.
     let copied = plan.rows.clamp(1, SAMPLE);
-    Ok(began.elapsed().mul_f64(plan.rows as f64 / copied as f64))
+    Ok(started.elapsed().mul_f64(plan.rows as f64 / copied as f64))
 }
 
-/// Rebuilds the table. Answers what was done, in words.
+/// Rebuilds the table. Returns a description of each change.
 pub(crate) fn run(
     tx: &Transaction<'_>,
     plan: &Plan,
     options: &MigrateOptions,
-    tell: &dyn Fn(String),
+    progress: &dyn Fn(String),
 ) -> Result<Vec<String>> {
     let before = dependents::try_all(tx, &plan.dependents)?;
-    let aside = dependents::row_counts(tx, &plan.dependents)?;
+    let child_counts = dependents::row_counts(tx, &plan.dependents)?;
     if plan.is_ours {
         tx.execute_batch("DROP INDEX IF EXISTS idx_outbox_delivery").step("drop the classic index")?;
     } else {
-        tell(format!("copies {} rows", plan.rows));
+        progress(format!("copying {} rows", plan.rows));
         order(tx, plan)?;
         copy(tx, plan, options)?;
-        tell("makes the indexes and tries what depends on the table".into());
+        progress("creating indexes and checking dependent objects".into());
         tx.execute_batch("DROP TABLE outbox_events; ALTER TABLE outboxd_new_events RENAME TO outbox_events")
-            .step("put the new table in place")?;
+            .step("replace the old table")?;
         dependents::name_parent_columns(tx, &plan.dependents)?;
     }
     for object in ddl::objects().filter(|object| object.kind != "trigger" && object.name != ddl::OUTBOX.name) {
         if object.name != ddl::PROCESSED.name || !schema::keep_processed(tx)? {
-            tx.execute_batch(object.sql).step("make the tables")?;
+            tx.execute_batch(object.sql).step("create the tables")?;
         }
     }
     if !plan.is_ours {
         dependents::restore(tx, &plan.dependents)?;
     }
     for object in ddl::TRIGGERS {
-        tx.execute_batch(object.sql).step("make the triggers")?;
+        tx.execute_batch(object.sql).step("create the triggers")?;
     }
     schema::write_meta(tx, &options.source, "migrate")?;
     let after = dependents::try_all(tx, &plan.dependents)?;
     dependents::compare(&before, &after)?;
-    if aside != dependents::row_counts(tx, &plan.dependents)? {
+    if child_counts != dependents::row_counts(tx, &plan.dependents)? {
         return Err(StoreError::Refused(
             "rows of a table that refers to outbox_events would be lost; nothing was changed".into(),
         ));
@@ -354,39 +358,39 @@ pub(crate) fn run(
 }
 
 fn summary(plan: &Plan, options: &MigrateOptions) -> Vec<String> {
-    let mut done = vec![format!(
-        "the classic outbox was taken over with {} rows ({} pending, {} published, {} failed)",
+    let mut changes = vec![format!(
+        "the classic outbox was converted with {} rows ({} pending, {} published, {} failed)",
         plan.rows, plan.pending, plan.published, plan.failed
     )];
     let held = if options.failed_hold { plan.held_aggregates } else { 0 };
     for (rows, what) in [
-        (plan.times_rewritten, "rows had a time in another form, rewritten as the same instant"),
-        (plan.times_unreadable, "rows had a time that cannot be read"),
+        (plan.times_rewritten, "rows had a time in another format, which was normalized"),
+        (plan.times_unreadable, "rows had an invalid time"),
         (
             plan.unscheduled,
-            "pending rows had an unreadable available_at and are failed; `outboxd events retry` sends them",
+            "pending rows had an invalid available_at and were marked failed; publish them with `outboxd events retry`",
         ),
-        (plan.withdrawn, "pending rows can never be published and are failed now, with the reason"),
-        (plan.reordered_aggregates, "aggregates were not inserted in the order of their versions and are now"),
-        (held, "aggregates are held by an old failed row"),
+        (plan.withdrawn, "pending rows can never be published and were marked failed"),
+        (plan.reordered_aggregates, "aggregates were not inserted in version order and were reordered"),
+        (held, "aggregates are blocked by a previously failed row"),
     ] {
         if rows > 0 {
-            done.push(format!("{rows} {what}"));
+            changes.push(format!("{rows} {what}"));
         }
     }
-    done
+    changes
 }
 
-/// Where a row's rowid is not its place: `temp.outboxd_slots`. Within an aggregate the same places are taken, in the
-/// order of the versions, so that no other aggregate moves.
+/// Fills `temp.outboxd_slots` with the `seq` of each row that cannot keep its rowid. An aggregate reuses its own
+/// positions in version order, so that no other aggregate moves.
 fn order(tx: &Transaction<'_>, plan: &Plan) -> Result<()> {
-    const STEP: &str = "find the order of the rows";
+    const STEP: &str = "determine the order of the rows";
     tx.execute_batch("CREATE TEMP TABLE outboxd_slots (id PRIMARY KEY, slot INTEGER NOT NULL) WITHOUT ROWID")
         .step(STEP)?;
     if plan.reordered_aggregates == 0 && !plan.renumber {
         return Ok(());
     }
-    let place = match (no_rowid(tx), plan.renumber) {
+    let position = match (no_rowid(tx), plan.renumber) {
         (true, _) => "row_number() OVER (ORDER BY created_at, event_id)",
         (false, true) => "row_number() OVER (ORDER BY _rowid_)",
         (false, false) => "_rowid_",
@@ -396,7 +400,7 @@ fn order(tx: &Transaction<'_>, plan: &Plan) -> Result<()> {
     tx.execute_batch(&format!(
         "INSERT INTO temp.outboxd_slots
         WITH base AS MATERIALIZED (SELECT event_id, aggregate_type AS t, aggregate_id AS i, aggregate_version AS v,
-                {place} AS pos FROM main.outbox_events {only}),
+                {position} AS pos FROM main.outbox_events {only}),
             wanted AS (SELECT event_id, t, i, row_number() OVER (PARTITION BY t, i ORDER BY v, pos) AS k FROM base),
             places AS (SELECT t, i, pos, row_number() OVER (PARTITION BY t, i ORDER BY pos) AS k FROM base)
         SELECT event_id, pos FROM wanted JOIN places USING (t, i, k)"
@@ -406,19 +410,19 @@ fn order(tx: &Transaction<'_>, plan: &Plan) -> Result<()> {
 
 fn copy(tx: &Transaction<'_>, plan: &Plan, options: &MigrateOptions) -> Result<()> {
     const STEP: &str = "copy the rows";
-    // qualified where they are read, because they may have any name; of the classic ones `s` has none
-    let extra = |of: &str| plan.extra_columns.iter().map(|c| format!(", {of}{}", quote(c))).collect::<String>();
+    // Extra columns are qualified, because they may have any name. No classic column clashes with those of `s`.
+    let extra = |prefix: &str| plan.extra_columns.iter().map(|c| format!(", {prefix}{}", quote(c))).collect::<String>();
     let (columns, keys) = dependents::extra_definitions(tx, &plan.extra_columns)?;
     let tail = "    UNIQUE (aggregate_type, aggregate_id, aggregate_version)";
     let extended = format!("{columns}{tail}{keys}");
     let table = ddl::OUTBOX.sql.replacen(tail, &extended, 1).replacen("outbox_events", "outboxd_new_events", 1);
-    tx.execute_batch(&portable::separate_defaults(&table)).step("make the new table")?;
+    tx.execute_batch(&portable::separate_defaults(&table)).step("create the new table")?;
     let headers = if plan.has_headers {
         "CASE WHEN json_valid(headers_json) THEN CASE WHEN json_type(headers_json) = 'object' THEN headers_json END END"
     } else {
         "NULL"
     };
-    let place = if no_rowid(tx) { "s.slot" } else { "coalesce(s.slot, o._rowid_)" };
+    let position = if no_rowid(tx) { "s.slot" } else { "coalesce(s.slot, o._rowid_)" };
     let sql = format!(
         "INSERT INTO outboxd_new_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
             schema_version, payload_json, headers_json, status, attempt_count, available_at, created_at, published_at,
@@ -434,7 +438,7 @@ fn copy(tx: &Transaction<'_>, plan: &Plan, options: &MigrateOptions) -> Result<(
                 WHEN {UNSCHEDULED} THEN 'available_at was ' || substr(quote(available_at), 1, 100) || ', which is not ' || ?3
                 WHEN status = 'failed' THEN coalesce(nullif(substr(last_error, 1, 500), ''), 'failed before outboxd came')
                 ELSE substr(last_error, 1, 500) END,
-            {place}, CASE WHEN status = 'failed' THEN ?2 WHEN {UNPUBLISHABLE} OR {UNSCHEDULED} THEN 0 ELSE 1 END{from}
+            {position}, CASE WHEN status = 'failed' THEN ?2 WHEN {UNPUBLISHABLE} OR {UNSCHEDULED} THEN 0 ELSE 1 END{from}
         FROM main.outbox_events AS o LEFT JOIN temp.outboxd_slots AS s ON s.id = o.event_id ORDER BY {sort}",
         to = extra(""),
         from = extra("o."),
@@ -450,7 +454,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_classic_time_keeps_its_text_and_others_keep_their_instant() {
+    fn stored_form_is_kept_and_other_times_are_normalized() {
         let text = |t: &'static str| normal_time(ValueRef::Text(t.as_bytes()));
         assert_eq!(text("2026-10-07 01:20:00").as_deref(), Some("2026-10-07 01:20:00"));
         assert_eq!(text("2026-10-07 01:20:00.5").as_deref(), Some("2026-10-07 01:20:00.5"));

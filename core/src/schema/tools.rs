@@ -1,5 +1,5 @@
-//! Migration tools that keep the schema of a file. Some take our tables, which no model of the application names, for
-//! tables to drop.
+//! Detects the application's migration tools. Some drop every table without a model, including ours, unless they are
+//! configured not to.
 
 use std::fmt;
 
@@ -9,17 +9,17 @@ use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::Statements;
 
-/// A tool that has left its own table in the file.
+/// A migration tool, recognized by its bookkeeping table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tool {
     pub name: &'static str,
-    /// What keeps it off our tables: a file and the line that belongs there.
+    /// The configuration that makes it ignore our tables.
     pub advice: String,
 }
 
 const ALEMBIC: &str = "in env.py, give both calls of context.configure this argument: include_name=lambda name, kind, _: \
     kind != \"table\" or not name.startswith((\"outbox\", \"inbox_events\", \"processed_events\"))";
-const DJANGO: &str = "it changes the tables of its own models only, and leaves those of outboxd alone";
+const DJANGO: &str = "it changes only the tables of its own models, so no configuration is needed";
 const RAILS: &str = "in config/initializers/outboxd.rb: ActiveRecord::SchemaDumper.ignore_tables += [/\\Aoutbox/, \
     \"inbox_events\", \"processed_events\"]; and after each db:schema:load: outboxd db init";
 /// drizzle-kit crashes on a view that the filter hides, and drops a view that the schema does not declare.
@@ -41,7 +41,7 @@ impl fmt::Display for Tool {
     }
 }
 
-/// The tools of this file.
+/// Returns the migration tools that manage this database.
 pub fn find(conn: &Connection) -> Result<Vec<Tool>> {
     const SQL: &str = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?1";
     let known = [
@@ -53,14 +53,14 @@ pub fn find(conn: &Connection) -> Result<Vec<Tool>> {
     ];
     let mut found = Vec::new();
     for (table, name, advice) in known {
-        if conn.exists(SQL, [table]).step("look for migration tools")? {
+        if conn.exists(SQL, [table]).step("detect migration tools")? {
             found.push(Tool { name, advice });
         }
     }
     Ok(found)
 }
 
-/// It knows no patterns, so every table is named.
+/// Lists every table, because Prisma does not support patterns.
 fn prisma(conn: &Connection) -> Result<String> {
     let mut tables: Vec<&str> =
         ddl::objects().filter(|object| object.kind == "table").map(|object| object.name).collect();
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_tool_is_known_by_its_own_table() {
+    fn tools_are_recognized_by_their_tables() {
         let conn = Connection::open_in_memory().unwrap();
         assert_eq!(find(&conn).unwrap(), []);
         conn.execute_batch("CREATE TABLE alembic_version (x); CREATE TABLE _prisma_migrations (x)").unwrap();

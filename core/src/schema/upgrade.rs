@@ -62,7 +62,8 @@ pub fn outdated(conn: &Connection, path: &Path) -> Result<Option<i64>> {
     }
 }
 
-/// Upgrades the database if an earlier release wrote it, after saving a copy beside it. Returns messages for the operator.
+/// Upgrades the database if an earlier release wrote it, after saving a backup next to it. Returns messages for the
+/// operator.
 ///
 /// # Errors
 /// Those of [`outdated`] and of the transaction. The database is unchanged then.
@@ -73,7 +74,7 @@ pub fn upgrade(conn: &mut Connection, path: &Path) -> Result<Vec<String>> {
     if !messages.is_empty() {
         messages.push(match copy {
             Ok(copy) => downgrade_advice(version, &copy),
-            Err(why) => format!("no copy was saved before the upgrade: {}", chain(&why)),
+            Err(why) => format!("no backup was saved before the upgrade: {}", chain(&why)),
         });
     }
     Ok(messages)
@@ -83,16 +84,16 @@ fn downgrade_advice(version: i64, copy: &Path) -> String {
     let copy = copy.display();
     let restore = match version {
         // That release has no `db restore`.
-        SCHEMA_1B53C8F => "replace the database with the copy, and delete the -wal and -shm files".into(),
+        SCHEMA_1B53C8F => "replace the database with the backup, and delete the -wal and -shm files".into(),
         _ => format!("run `outboxd db restore {copy}`"),
     };
     format!(
-        "a copy from before the upgrade is saved as {copy}; to downgrade, stop all programs that use the database, install the \
-         previous outboxd and {restore}"
+        "a backup from before the upgrade is saved as {copy}; to downgrade, stop all programs that use the database, \
+         install the previous outboxd and {restore}"
     )
 }
 
-/// Like [`upgrade`], for a file that is itself a copy.
+/// Like [`upgrade`], for a file that is itself a copy of a backup.
 pub(crate) fn upgrade_without_copy(conn: &mut Connection, path: &Path) -> Result<Vec<String>> {
     let tx = connection::begin(conn, path)?;
     // Read under the write lock, because two daemons may start at the same time.
@@ -222,8 +223,8 @@ fn keep_asset_versions(tx: &Transaction<'_>) -> Result<()> {
     tx.execute(COPY, []).map(drop).step(STEP)
 }
 
-/// Saves a copy for a downgrade, unless it would take more than half of the free space: the application needs the disk too, and
-/// the upgrade is atomic without a copy.
+/// Saves a backup for a downgrade, unless it would take more than half of the free space: the application needs the
+/// disk too, and the upgrade is atomic without a backup.
 fn save_copy(path: &Path, version: i64) -> Result<PathBuf> {
     let copy = error::upgrade_copy(path, version);
     let size = std::fs::metadata(path).map_or(0, |meta| meta.len());
@@ -231,7 +232,7 @@ fn save_copy(path: &Path, version: i64) -> Result<PathBuf> {
     if free / 2 < size {
         return Err(StoreError::Refused(format!("it needs {size} bytes, and {free} are free")));
     }
-    // A copy from an upgrade that was undone lacks what was written since, so it is replaced.
+    // A backup from an upgrade that was undone lacks what was written since, so it is replaced.
     let new = connection::sidecar(&copy, ".new");
     let _ = std::fs::remove_file(&new);
     upkeep::backup(path, &new)?;
@@ -241,6 +242,6 @@ fn save_copy(path: &Path, version: i64) -> Result<PathBuf> {
         return Err(StoreError::Refused("another process upgraded the database first".into()));
     }
     std::fs::rename(&new, &copy)
-        .map_err(|e| StoreError::Refused(format!("cannot rename the copy to {}: {e}", copy.display())))?;
+        .map_err(|e| StoreError::Refused(format!("cannot rename the backup to {}: {e}", copy.display())))?;
     Ok(copy)
 }

@@ -1,4 +1,4 @@
-//! The file as a whole: copying it, taking our tables out of it again.
+//! Removes outboxd from a database (`db uninstall`) and prunes expired rows (`db prune`).
 
 mod backup;
 
@@ -21,30 +21,31 @@ use crate::sqlite::sql_text::{mentions, quote};
 pub use backup::{Copied, backup};
 pub(crate) use backup::{copy_backup, sync_folder};
 
-/// What an uninstall removes and leaves.
+/// What an uninstall removes and keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Uninstall {
-    /// Kind and name, in the order in which they go.
+    /// The type and name of each object, in removal order.
     pub removes: Vec<(String, String)>,
-    /// What stays, and why.
+    /// What is kept, with the reason.
     pub keeps: Vec<String>,
-    /// Why it is not done as it is; `--force` overrules only unpublished events.
+    /// The reasons why the uninstall cannot proceed. `--force` does not override these, only the check for unpublished
+    /// events.
     pub blockers: Vec<String>,
     pub unpublished: u64,
     pub done: bool,
 }
 
-/// The kind of what lies beside the database.
+/// The object type of a file next to the database.
 const FILE: &str = "file";
 
-/// Lists what of ours is in the file and beside it; with `go` removes it in one transaction.
+/// Lists our schema objects and files. With `execute`, also removes them, dropping the objects in one transaction.
 ///
-/// A classic outbox that was taken over stays with its rows as a plain table, with the classic index.
+/// A converted classic outbox remains as a plain table, with its rows and the classic index.
 ///
 /// # Errors
-/// [`StoreError::Refused`] with every reason.
-pub fn uninstall(path: &Path, go: bool, force: bool) -> Result<Uninstall> {
-    const STEP: &str = "remove what outboxd made";
+/// Returns [`StoreError::Refused`] with all reasons why the uninstall cannot proceed.
+pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<Uninstall> {
+    const STEP: &str = "remove outboxd's schema objects";
     let mut conn = connection::open(path, Access::Write, &Settings::default())?.conn;
     let tx = connection::begin(&mut conn, path)?;
     upgrade::outdated(&tx, path)?;
@@ -52,11 +53,11 @@ pub fn uninstall(path: &Path, go: bool, force: bool) -> Result<Uninstall> {
     let files = [owner::lock_path(path)].into_iter().chain(maintenance::files(path));
     let files: Vec<_> = files.filter(|file| file.exists()).collect();
     plan.removes.extend(files.iter().map(|file| (FILE.into(), file.display().to_string())));
-    if !go {
+    if !execute {
         return Ok(plan);
     }
     let unpublished = (plan.unpublished > 0 && !force).then(|| {
-        format!("{} events are not published yet; drain or discard them first, or force it", plan.unpublished)
+        format!("{} events are not published yet; drain or discard them first, or use --force", plan.unpublished)
     });
     let reasons: Vec<String> = plan.blockers.iter().cloned().chain(unpublished).collect();
     if !reasons.is_empty() {
@@ -71,7 +72,7 @@ pub fn uninstall(path: &Path, go: bool, force: bool) -> Result<Uninstall> {
     }
     tx.commit().step(STEP)?;
     for file in files {
-        // left behind it would do no harm
+        // A leftover file is harmless.
         let _ = std::fs::remove_file(file);
     }
     plan.done = true;
@@ -80,7 +81,7 @@ pub fn uninstall(path: &Path, go: bool, force: bool) -> Result<Uninstall> {
 
 fn survey(conn: &Connection) -> Result<Uninstall> {
     let mut plan = Uninstall::default();
-    let taken_over = schema::meta_get(conn, "origin")?.as_deref() == Some("migrate");
+    let was_converted = schema::meta_get(conn, "origin")?.as_deref() == Some("migrate");
     let mut remove = |kind: &str, name: &str| plan.removes.push((kind.to_owned(), name.to_owned()));
     for trigger in capture::trigger_names(conn)? {
         remove("trigger", &trigger);
@@ -95,23 +96,23 @@ fn survey(conn: &Connection) -> Result<Uninstall> {
     }
     for object in ddl::objects().rev() {
         let classic = [ddl::OUTBOX.name, ddl::PROCESSED.name].contains(&object.name);
-        if schema::stored_sql(conn, object.name)?.is_some() && !(classic && taken_over) {
+        if schema::stored_sql(conn, object.name)?.is_some() && !(classic && was_converted) {
             remove(object.kind, object.name);
         }
     }
     if schema::stored_sql(conn, ddl::ASSETS.name)?.is_some() {
         match schema::meta_get(conn, "assets")? {
             Some(_) => remove("table", ddl::ASSETS.name),
-            None => plan.keeps.push("assets: it was there before outboxd".into()),
+            None => plan.keeps.push("assets: it existed before outboxd".into()),
         }
     }
-    if taken_over {
+    if was_converted {
         plan.keeps.push("outbox_events with its rows: it existed before outboxd, and other programs use it".into());
         plan.keeps.push("processed_events with its rows, for the same reason".into());
     } else {
         let Dependents { triggers, outer_triggers, views, references, .. } = dependents::find(conn)?;
-        let own = triggers.iter().map(|(name, _)| format!("the trigger {name} stands on outbox_events"));
-        let outer = outer_triggers.iter().map(|(name, on)| format!("the trigger {name} of {on} writes to the outbox"));
+        let own = triggers.iter().map(|(name, _)| format!("the trigger {name} is defined on outbox_events"));
+        let outer = outer_triggers.iter().map(|(name, on)| format!("the trigger {name} on {on} writes to the outbox"));
         let views = views.iter().map(|view| format!("the view {view} reads the outbox"));
         let tables = references.iter().map(|r| format!("the table {} refers to the outbox", r.table));
         plan.blockers = own.chain(outer).chain(views).chain(tables).map(|b| format!("{b}; drop it first")).collect();
@@ -124,7 +125,7 @@ fn survey(conn: &Connection) -> Result<Uninstall> {
     Ok(plan)
 }
 
-/// Triggers and views of the application that use a view of ours; without it their tables could not be written.
+/// Describes the application's triggers and views that use one of our views. Dropping the view would break them.
 fn users_of_views(conn: &Connection, removes: &[(String, String)]) -> Result<Vec<String>> {
     let views = removes.iter().filter(|(kind, _)| kind == "view").map(|(_, name)| name);
     let mut users = Vec::new();
@@ -137,65 +138,66 @@ fn users_of_views(conn: &Connection, removes: &[(String, String)]) -> Result<Vec
     Ok(users)
 }
 
-/// Writes as much as a batch of leases does, and nothing that anybody reads.
+/// Tests whether writes succeed, by writing about as much as a batch of leases without leaving any data.
 pub fn try_to_write(tx: &Transaction<'_>) -> Result<()> {
     const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value) VALUES ('trial', zeroblob(65536));
         DELETE FROM outboxd_meta WHERE key = 'trial'";
-    tx.execute_batch(SQL).step("try to write")
+    tx.execute_batch(SQL).step("perform a test write")
 }
 
-/// Removes what is older than its retention, in pieces with pauses at least as long, until nothing is left to remove.
-/// For the command line; the daemon does the same through its writer. `pause` waits for the time it is given.
+/// Deletes all expired rows in chunks, for `db prune`. The daemon does the same through its writer.
+///
+/// After each transaction it calls `pause`, which must sleep for as long as the transaction took.
 ///
 /// # Errors
-/// [`StoreError::Busy`] where another process keeps the lock; what was removed so far stays removed.
+/// Returns [`StoreError::Busy`] if another process keeps the lock. Chunks that were already deleted stay deleted.
 pub fn prune(
     path: &Path,
     before: &[(Class, Millis)],
     actor: &str,
     pause: impl Fn(Duration),
 ) -> Result<Vec<(&'static str, u64)>> {
-    const PIECE: usize = 100;
+    const CHUNK: usize = 100;
     let mut conn = connection::open(path, Access::Write, &Settings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
-    // what a power cut brings back is removed again, so that nobody waits for the disk while the lock is held
+    // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.
     connection::set_synchronous(&conn, Synchronous::Normal)?;
     let mut removed = Vec::new();
     for &(class, before) in before {
-        let (mut cursor, mut gone) = (0, 0u64);
+        let (mut cursor, mut deleted) = (0, 0u64);
         loop {
-            let found = retention::expired(&conn, class, before, cursor, PIECE)?;
+            let found = retention::expired(&conn, class, before, cursor, CHUNK)?;
             cursor = found.cursor;
-            let (mut ids, mut most) = (&found.ids[..], usize::MAX);
+            let (mut ids, mut limit) = (&found.ids[..], usize::MAX);
             while !ids.is_empty() {
                 let ready = retention::read_ahead(&conn, class, ids)?;
                 let tx = connection::begin(&mut conn, path)?;
-                let began = Instant::now();
-                let tried = ready.min(most);
+                let started = Instant::now();
+                let tried = ready.min(limit);
                 let removed = retention::delete(&tx, class, &ids[..tried])?;
-                let removed = match tx.commit().step("remove old rows") {
-                    Err(StoreError::Constraint(_)) => Removed::refused(&mut most, tried),
+                let removed = match tx.commit().step("delete expired rows") {
+                    Err(StoreError::Constraint(_)) => Removed::refused(&mut limit, tried),
                     committed => {
-                        most = most.saturating_mul(2);
+                        limit = limit.saturating_mul(2);
                         committed.map(|()| removed)?
                     }
                 };
                 ids = &ids[removed.done..];
-                gone += removed.gone as u64;
-                pause(began.elapsed());
+                deleted += removed.gone as u64;
+                pause(started.elapsed());
             }
             if !found.more {
                 break;
             }
         }
-        removed.push((class.table(), gone));
+        removed.push((class.table(), deleted));
     }
-    if removed.iter().any(|(_, gone)| *gone > 0) {
-        let text: Vec<String> = removed.iter().map(|(table, gone)| format!("{gone} of {table}")).collect();
+    if removed.iter().any(|(_, deleted)| *deleted > 0) {
+        let text: Vec<String> = removed.iter().map(|(table, deleted)| format!("{deleted} of {table}")).collect();
         connection::set_synchronous(&conn, Synchronous::Full)?;
         let tx = connection::begin(&mut conn, path)?;
         audit::write(&tx, actor, "db prune", &path.display().to_string(), &text.join(", "))?;
-        tx.commit().step("write the audit row")?;
+        tx.commit().step("write the audit log")?;
     }
     Ok(removed)
 }

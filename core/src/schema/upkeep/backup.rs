@@ -1,7 +1,7 @@
-//! Copies a database, for `db backup`, `db restore` and the copy before an upgrade.
+//! Copies a database, for `db backup`, `db restore` and the backup before an upgrade.
 //!
-//! A copy may be on a file system that a live database cannot use, such as exFAT or NFS. So nothing here depends on locks,
-//! shared memory, hard links or permissions on the side of the copy.
+//! A backup may be on a file system that a live database cannot use, such as exFAT or NFS. So nothing here depends on
+//! locks, shared memory, hard links or permissions on the side of the backup.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -20,7 +20,7 @@ use crate::sqlite::integrity::{self, Depth};
 
 const STEP: &str = "copy the database";
 
-/// A copy that was made.
+/// A completed backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copied {
     pub file: PathBuf,
@@ -30,19 +30,19 @@ pub struct Copied {
     pub notes: Vec<String>,
 }
 
-/// Copies a snapshot of the database into a new file, beside running writers, and checks the copy. The file gets its name only
-/// when it is complete and synced. It is marked as a copy, because most of its pending events will have been published by the
-/// time it is restored.
+/// Copies a snapshot of the database into a new file without blocking writers, and checks it. The file gets its name
+/// only when it is complete and synced. It is marked as a backup, because most of its pending events will have been
+/// published by the time it is restored.
 ///
 /// # Errors
-/// [`StoreError::Refused`] if the file exists already or the copy is damaged.
+/// Returns [`StoreError::Refused`] if the file already exists or the backup is corrupt.
 pub fn backup(path: &Path, file: &Path) -> Result<Copied> {
     let source = connection::open(path, Access::Read, &Settings::default())?.conn;
     let mut copied = copy(&source, file, |part| access::make_copy(part, path))?;
     let mode = |path: &Path| fs::metadata(path).map_or(0, |meta| meta.mode());
     if mode(file) & !mode(path) & 0o066 != 0 {
         copied.notes.push(format!(
-            "its file system did not accept the permissions of the database; the copy has mode {:04o}",
+            "its file system did not accept the permissions of the database; the backup has mode {:04o}",
             mode(file) & 0o777
         ));
     }
@@ -62,20 +62,21 @@ pub(crate) fn copy_backup(backup: &Path, file: &Path) -> Result<Copied> {
     let create =
         |part: &Path| if has_no_permissions { access::make_new(part) } else { access::make_copy(part, backup) };
 
-    let has_log = || ["-wal", "-journal"].iter().any(|suffix| sidecar(&resolved, suffix).exists());
-    if has_log() {
-        // The log may hold commits, or a program may have the file open. Only an ordinary connection handles both.
+    let has_journal = || ["-wal", "-journal"].iter().any(|suffix| sidecar(&resolved, suffix).exists());
+    if has_journal() {
+        // The WAL or journal may hold commits, or a program may have the file open. Only an ordinary connection handles
+        // both.
         let source = connection::connect(&resolved, Access::Read, &Settings::default())?;
         return copy(&source, file, create);
     }
     // An immutable file is read without locks and without creating a -wal or -shm, so read-only media work too.
-    let source = Connection::open(connection::uri(&resolved, Access::Read) + "&immutable=1").step("open the copy");
+    let source = Connection::open(connection::uri(&resolved, Access::Read) + "&immutable=1").step("open the backup");
     let source = source
         .and_then(|conn| connection::configure(&conn, Access::Read, &Settings::default()).map(|()| conn))
         .map_err(|error| error.of_file(backup))?;
     let copied = copy(&source, file, create)?;
     let version = |meta: &fs::Metadata| (meta.len(), meta.modified().ok());
-    if has_log() || !fs::metadata(&resolved).is_ok_and(|after| version(&after) == version(&before)) {
+    if has_journal() || !fs::metadata(&resolved).is_ok_and(|after| version(&after) == version(&before)) {
         let _ = fs::remove_file(file);
         let backup = backup.display();
         return Err(StoreError::Refused(format!("{backup} changed while it was read; wait until it is complete")));
@@ -83,11 +84,14 @@ pub(crate) fn copy_backup(backup: &Path, file: &Path) -> Result<Copied> {
     Ok(copied)
 }
 
-/// `create` makes the empty temporary file with its final permissions.
+/// Writes, checks and renames a temporary file. `create` creates it empty, with its final permissions.
 fn copy(source: &Connection, file: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<Copied> {
-    let io = |e: io::Error| StoreError::Refused(format!("cannot write the copy {}: {e}", file.display()));
+    let io = |e: io::Error| StoreError::Refused(format!("cannot write the backup {}: {e}", file.display()));
     if file.symlink_metadata().is_ok() {
-        return Err(StoreError::Refused(format!("{} exists already; a backup never overwrites", file.display())));
+        return Err(StoreError::Refused(format!(
+            "{} already exists; a backup never overwrites a file",
+            file.display()
+        )));
     }
     let part = sidecar(file, &format!(".part-{}", std::process::id()));
     create(&part).map_err(io)?;
@@ -134,9 +138,9 @@ fn open_part(part: &Path) -> Result<Connection> {
     Ok(conn)
 }
 
-/// Marks the file as a copy and checks it. Returns the number of events and the notes.
+/// Marks the file as a backup and checks it. Returns the number of events and the notes.
 fn finish(part: &Path) -> Result<(u64, Vec<String>)> {
-    const STEP: &str = "read the copy";
+    const STEP: &str = "read the backup";
     let copy = open_part(part)?;
     // A file may lack our tables, or have those of a classic outbox.
     let has_table = |table| schema::columns(&copy, table).map(|columns| !columns.is_empty()).step(STEP);
@@ -145,7 +149,7 @@ fn finish(part: &Path) -> Result<(u64, Vec<String>)> {
     }
     let report = integrity::check(&copy, Depth::Quick)?;
     if let Some(damage) = report.damage.first() {
-        return Err(StoreError::Refused(format!("the copy is damaged: {damage}")));
+        return Err(StoreError::Refused(format!("the backup is corrupt: {damage}")));
     }
     let inconsistent = report.inconsistent.iter().map(|found| format!("{}; see `outboxd db check`", found.detail));
     let notes = inconsistent.chain(report.unchecked.iter().map(|what| format!("not checked: {what}"))).collect();
