@@ -1,11 +1,13 @@
-//! The user that the daemon works as. Started by root for the database of somebody else, it becomes the owner of the
-//! database before it opens or makes anything in that folder, and there is no way back.
+//! Drops root privileges.
 //!
-//! What only root can read is opened before; copies of it stay in memory, since credentials are needed at each connect. Sockets get
-//! their names before too: only root may make files in a folder such as /run.
+//! If root starts the daemon for another user's database, the daemon irreversibly switches to that user before it opens
+//! or creates anything in the database's directory.
 //!
-//! Invariant: it happens while the process has one thread. In Linux each thread has a user of its own, and a new one has that
-//! of the thread that made it.
+//! Files that only root can read are opened first and copied into memory, because credentials are needed for every
+//! reconnect. Unix sockets are bound first too, because only root can create files in a directory such as /run.
+//!
+//! The switch must happen while the process has a single thread. On Linux, each thread has its own credentials, which
+//! it inherits from the thread that created it.
 
 use std::fs::File;
 use std::io;
@@ -24,39 +26,41 @@ use crate::config::value::Value;
 use crate::config::{Apply, Config};
 use outboxd_core::sqlite::access::Names;
 
-/// What is different where the daemon was started by root and is another user now.
+/// What the daemon retains after dropping root privileges. Empty if it did not switch users.
 #[derive(Default)]
 pub(super) struct User {
-    /// Its uid and gid.
+    /// The new uid and gid.
     became: Option<(u32, u32)>,
-    /// Files that only root can read, in memory.
+    /// In-memory copies of the files that only root can read.
     copies: Vec<(PathBuf, File)>,
-    /// Those that the configuration names.
+    /// The configured Unix sockets.
     pub(super) sockets: Held,
 }
 
 impl User {
-    /// Becomes the owner of the database, where that is another user than root. A root without the right to change its user,
-    /// as in some containers, stays what it is: it has no power over the files of others either.
+    /// Switches to the owner of the database, if the process is root and the owner is not.
+    ///
+    /// A root process without the capabilities to switch, as in some containers, is left unchanged. It has no power
+    /// over other users' files either.
     ///
     /// # Errors
-    /// The kernel refuses; a part of the rights may be gone then.
+    /// Fails if the kernel rejects a step. Some privileges may have been dropped by then.
     pub(super) fn of_database(config: &Config) -> io::Result<Self> {
         let needed = CapabilitySet::SETUID | CapabilitySet::SETGID;
         if !rustix::process::geteuid().is_root() || !thread::capabilities(None)?.effective.contains(needed) {
             return Ok(Self::default());
         }
-        // one that is not there is told when it is opened
+        // A missing database is reported when it is opened.
         let owner = std::fs::metadata(&config.database.path).ok().map(|file| (file.uid(), file.gid()));
         let Some((uid, gid)) = owner.filter(|(uid, _)| *uid != 0) else { return Ok(Self::default()) };
-        let named = files(config).into_iter().filter(|(_, path)| path.is_file());
-        let opened: Vec<_> = named.map(|(_, path)| (open(&path), path)).collect();
-        let operators = config.admin.socket.clone().map(|path| (path, server::mode(&config.database.path)));
-        let named: Vec<_> = operators.into_iter().chain(http::socket(&config.http.listen)).collect();
+        let configured = files(config).into_iter().filter(|(_, path)| path.is_file());
+        let opened: Vec<_> = configured.map(|(_, path)| (open(&path), path)).collect();
+        let control_socket = config.admin.socket.clone().map(|path| (path, server::mode(&config.database.path)));
+        let socket_paths: Vec<_> = control_socket.into_iter().chain(http::socket(&config.http.listen)).collect();
         if std::fs::read_dir("/proc/self/task")?.count() != 1 {
             return Err(io::Error::other("the process has more than one thread"));
         }
-        let sockets = Held::place(&named, (uid, gid));
+        let sockets = Held::place(&socket_paths, (uid, gid));
         change(uid, gid)?;
         let mut copies = Vec::new();
         for (file, path) in opened.into_iter().filter(|(_, path)| is_denied(path)) {
@@ -64,7 +68,7 @@ impl User {
                 Some(file) => copies.push((path, copy(file)?)),
                 None => tracing::warn!(
                     path = %path.display(),
-                    "only root can read this file, and a link of another user leads to it: it is not read"
+                    "skipping a file that only root can read, because its path contains another user's symbolic link"
                 ),
             }
         }
@@ -72,39 +76,39 @@ impl User {
             uid,
             gid,
             database = %config.database.path.display(),
-            "started by root for the database of another user: goes on as that user"
+            "dropped root privileges and switched to the owner of the database"
         );
         Ok(Self { became: Some((uid, gid)), copies, sockets })
     }
 
-    /// The configuration of the start, with copies in the place of files that cannot be read any more.
+    /// Returns the startup configuration, with files that are no longer readable replaced by their in-memory copies.
     pub(super) fn readable(&self, config: &Config) -> Config {
         let mut config = config.clone();
         each_file(&mut config, |_, path| {
-            let (_, copy) = self.copies.iter().find(|(shut, _)| shut == path)?;
+            let (_, copy) = self.copies.iter().find(|(original, _)| original == path)?;
             Some(format!("/proc/self/fd/{}", copy.as_raw_fd()).into())
         });
         config
     }
 
-    /// The error says why a reload would need root again: a file of this configuration that the daemon cannot read as the user
-    /// that it is.
+    /// Checks that the daemon can read every file in `config` as its current user. The error explains why a reload
+    /// would need root.
     pub(super) fn can_read_files(&self, config: &Config) -> Result<(), String> {
         files(config).iter().try_for_each(|(key, path)| self.can_read(key, path))
     }
 
-    /// The same for one file.
-    pub(super) fn can_read(&self, what: &str, path: &Path) -> Result<(), String> {
+    /// Checks that the daemon can read one file. `key` names the setting in the error message.
+    pub(super) fn can_read(&self, key: &str, path: &Path) -> Result<(), String> {
         let Some((uid, gid)) = self.became.filter(|_| is_denied(path)) else { return Ok(()) };
         let path = path.display();
         Err(format!(
-            "{what}: the daemon was started by root, is uid {uid} since then and cannot read {path}; let it do so \
-             (`chgrp {gid} {path} && chmod g+r {path}`), or restart it"
+            "{key}: the daemon dropped root privileges and cannot read {path} as uid {uid}; grant access (`chgrp \
+             {gid} {path} && chmod g+r {path}`) or restart the daemon"
         ))
     }
 }
 
-/// The files that the configuration names, each with its key.
+/// Returns the key and path of each file in the configuration.
 fn files(config: &Config) -> Vec<(&'static str, PathBuf)> {
     let mut found = Vec::new();
     each_file(&mut config.clone(), |key, path| {
@@ -114,76 +118,79 @@ fn files(config: &Config) -> Vec<(&'static str, PathBuf)> {
     found
 }
 
-/// Looks at every file that the configuration names, without the database. What `look` answers takes its place.
-fn each_file(config: &mut Config, mut look: impl FnMut(&'static str, &Path) -> Option<PathBuf>) {
+/// Calls `visit` for each file in the configuration except the database. A returned path replaces the configured one.
+fn each_file(config: &mut Config, mut visit: impl FnMut(&'static str, &Path) -> Option<PathBuf>) {
     for key in KEYS.iter().filter(|key| matches!(key.kind, Kind::Path { required: false })) {
         let field = (key.field)(config);
         if let Value::Text(path) = field.value()
             && !path.is_empty()
-            && let Some(other) = look(key.path, Path::new(&path))
+            && let Some(replacement) = visit(key.path, Path::new(&path))
         {
-            field.put(Value::Text(other.display().to_string()));
+            field.put(Value::Text(replacement.display().to_string()));
         }
     }
     let inboxes = std::iter::once(&mut config.inbox).chain(&mut config.more_inboxes);
     for handler in inboxes.flat_map(|inbox| &mut inbox.handler).filter(|handler| handler.apply == Apply::Http) {
-        if let Some(other) = look("secret_file", &handler.secret_file) {
-            handler.secret_file = other;
+        if let Some(replacement) = visit("secret_file", &handler.secret_file) {
+            handler.secret_file = replacement;
         }
     }
 }
 
-/// Opens a file with the rights of root, unless somebody else has chosen it by a link: what is read as a password is sent away.
+/// Opens a file as root, unless its path contains another user's symbolic link. That user could otherwise have any file
+/// sent over the network as a password.
 fn open(path: &Path) -> Option<File> {
     let file = File::open(path).ok()?;
-    // the link may have been there only for that moment
+    // Compare with the file that was actually opened, because a link may have existed only during the open.
     let opened = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
     (by_links_of_root(path)? == opened).then_some(file)
 }
 
-/// Where a path leads; `None` where a link of another user is on the way.
+/// Resolves a path, following only symbolic links that root owns. Returns `None` for any other link.
 fn by_links_of_root(path: &Path) -> Option<PathBuf> {
-    const MOST: usize = 40;
-    let (mut found, mut rest, mut links) = (PathBuf::new(), std::path::absolute(path).ok()?, 0);
+    const MAX_LINKS: usize = 40;
+    let (mut resolved, mut rest, mut links) = (PathBuf::new(), std::path::absolute(path).ok()?, 0);
     loop {
         let mut parts = rest.components();
-        let Some(part) = parts.next() else { return Some(found) };
-        let behind = parts.as_path().to_path_buf();
+        let Some(part) = parts.next() else { return Some(resolved) };
+        let remainder = parts.as_path().to_path_buf();
         if part == Component::ParentDir {
-            found.pop();
+            resolved.pop();
         } else {
-            let next = found.join(part);
+            let next = resolved.join(part);
             let entry = next.symlink_metadata().ok()?;
             if entry.is_symlink() {
                 links += 1;
-                let target = std::fs::read_link(&next).ok().filter(|_| entry.uid() == 0 && links <= MOST)?;
-                rest = target.join(behind);
+                let target = std::fs::read_link(&next).ok().filter(|_| entry.uid() == 0 && links <= MAX_LINKS)?;
+                rest = target.join(remainder);
                 continue;
             }
-            found = next;
+            resolved = next;
         }
-        rest = behind;
+        rest = remainder;
     }
 }
 
-/// Whether this user may not read a file. A socket, which `admin.socket` names, is not for reading.
+/// Returns whether this user lacks permission to read a file. Other file types, such as `admin.socket`, are not
+/// checked.
 fn is_denied(path: &Path) -> bool {
-    let read =
-        std::fs::metadata(path).and_then(|found| if found.is_file() { File::open(path).map(drop) } else { Ok(()) });
+    let read = std::fs::metadata(path)
+        .and_then(|metadata| if metadata.is_file() { File::open(path).map(drop) } else { Ok(()) });
     read.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-/// A copy that only this process can open: the kernel shows nobody else the descriptors of one that has changed its user.
+/// Copies a file into a memfd. Only this process can open it, because the kernel hides the descriptors of a process
+/// that has switched users.
 fn copy(mut file: File) -> io::Result<File> {
     const NAME: &str = "outboxd";
-    // some systems insist on the second flag, kernels before 6.3 do not know it
-    let made = memfd_create(NAME, MemfdFlags::CLOEXEC | MemfdFlags::NOEXEC_SEAL);
-    let mut copy = File::from(made.or_else(|_| memfd_create(NAME, MemfdFlags::CLOEXEC))?);
+    // Some systems require `NOEXEC_SEAL`, but kernels before 6.3 reject it.
+    let sealed = memfd_create(NAME, MemfdFlags::CLOEXEC | MemfdFlags::NOEXEC_SEAL);
+    let mut copy = File::from(sealed.or_else(|_| memfd_create(NAME, MemfdFlags::CLOEXEC))?);
     io::copy(&mut file, &mut copy)?;
     Ok(copy)
 }
 
-/// Becomes this user for good. One right of root is kept: to listen on a port below 1024, also after a reload.
+/// Permanently switches to this user. Keeps only `CAP_NET_BIND_SERVICE`, so that a reload can bind a port below 1024.
 fn change(uid: u32, gid: u32) -> io::Result<()> {
     let text = |path| std::fs::read_to_string(path).unwrap_or_default();
     let groups = memberships(uid, &text("/etc/passwd"), &text("/etc/group"));
@@ -197,7 +204,7 @@ fn change(uid: u32, gid: u32) -> io::Result<()> {
         None,
         CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() },
     )?;
-    // no program with the set-uid bit brings anything back
+    // Prevent a setuid program from regaining privileges.
     thread::set_no_new_privs(true)?;
     Ok(())
 }
@@ -223,15 +230,15 @@ mod tests {
     }
 
     #[test]
-    fn root_reads_no_file_that_another_user_has_chosen_by_a_link() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path().canonicalize().unwrap();
-        let [secret, link] = ["secret", "link"].map(|name| folder.join(name));
+    fn symlinks_of_other_users_are_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().canonicalize().unwrap();
+        let [secret, link] = ["secret", "link"].map(|name| dir.join(name));
         std::fs::write(&secret, "s").unwrap();
-        let around = folder.join("..").join(folder.file_name().unwrap()).join("secret");
-        assert!(open(&secret).is_some() && open(&around).is_some());
+        let indirect = dir.join("..").join(dir.file_name().unwrap()).join("secret");
+        assert!(open(&secret).is_some() && open(&indirect).is_some());
         std::os::unix::fs::symlink("secret", &link).unwrap();
-        // whoever plays this without root is another user himself
+        // If the test does not run as root, its own link belongs to another user.
         let is_root = rustix::process::geteuid().is_root();
         assert_eq!(open(&link).is_some(), is_root);
         if is_root {
@@ -241,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_of_a_configuration_are_those_that_the_daemon_reads() {
+    fn configured_files_include_keys_tokens_and_handler_secrets() {
         let mut config = Config::default();
         config.nats.tls.key_file = Some("/etc/key".into());
         config.http.tokens = Some("/etc/tokens".into());

@@ -1,8 +1,8 @@
-//! Owner, group and mode: of the database, of what SQLite puts beside it and of their folder; of the configuration and
-//! the secrets.
+//! Checks the ownership and permissions of the database, its sidecar files and directory, the configuration and
+//! secrets.
 //!
-//! Whoever may write the database must be able to write its -wal and -shm, and to make them: else SQLite answers
-//! "attempt to write a readonly database" to those whose turn it is. Decided from stat and the mode bits alone.
+//! Every user who may write the database must also be able to create and write its -wal and -shm files. Otherwise
+//! SQLite fails with "attempt to write a readonly database". The checks use only stat(2) and mode bits.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -15,64 +15,66 @@ use outboxd_core::sqlite::connection::sidecar;
 
 const NAME: &str = "owner and mode";
 
-/// The user that the daemon runs as, or would.
+/// The user and groups that the daemon runs as, or would run as.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Writer {
     uid: u32,
     groups: Vec<u32>,
 }
 
-/// A file or folder by stat.
+/// The owner and mode of a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     path: PathBuf,
     uid: u32,
     gid: u32,
     mode: u32,
-    /// The bits of one class that are needed; to write it, `w` for a file, `w` and `x` for a folder.
+    /// The `rwx` bits that access requires. Writing requires `w` for a file and `wx` for a directory.
     needs: u32,
 }
 
-/// The running daemon's user; else that of the installed service, where this is its configuration; else whoever asks.
+/// Returns the credentials of the running daemon. Falls back to the systemd service if `config` belongs to it, and then
+/// to the current process.
 pub(super) fn writer(daemon: Option<u32>, config: Option<&Path>) -> Writer {
     let of_service = || config.filter(|path| path.starts_with("/etc/outboxd")).and_then(|_| of_service());
-    let who = daemon.and_then(|pid| of_process(&pid.to_string())).or_else(of_service).or_else(|| of_process("self"));
-    who.unwrap_or_else(|| Writer { uid: rustix::process::geteuid().as_raw(), groups: Vec::new() })
+    let credentials =
+        daemon.and_then(|pid| of_process(&pid.to_string())).or_else(of_service).or_else(|| of_process("self"));
+    credentials.unwrap_or_else(|| Writer { uid: rustix::process::geteuid().as_raw(), groups: Vec::new() })
 }
 
-/// Effective ids from `/proc/PID/status`.
+/// Reads the effective IDs from `/proc/PID/status`.
 fn of_process(pid: &str) -> Option<Writer> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let numbers = |name: &str| -> Vec<u32> {
         let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
         line.split_whitespace().filter_map(|n| n.parse().ok()).collect()
     };
-    // real, effective, saved, file system
+    // The fields are the real, effective, saved and file system IDs.
     let (uid, gid) = (*numbers("Uid:").get(1)?, *numbers("Gid:").get(1)?);
     let mut groups = numbers("Groups:");
     groups.push(gid);
     Some(Writer { uid, groups })
 }
 
-/// User and groups of outboxd.service with its drop-ins, by the service manager.
+/// Asks systemd for the user and groups of outboxd.service, including its drop-ins.
 fn of_service() -> Option<Writer> {
-    let asked = ["show", "outboxd.service", "--property=LoadState,User,Group,SupplementaryGroups"];
-    let answer = Command::new("systemctl").args(asked).stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
+    let args = ["show", "outboxd.service", "--property=LoadState,User,Group,SupplementaryGroups"];
+    let output = Command::new("systemctl").args(args).stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
     let names = (Names::read("/etc/passwd"), Names::read("/etc/group"));
-    shown_service(&String::from_utf8(answer.stdout).ok()?, &names)
+    shown_service(&String::from_utf8(output.stdout).ok()?, &names)
 }
 
-/// The same from what the service manager shows.
+/// Parses the output of `systemctl show`.
 fn shown_service(text: &str, (users, groups): &(Names, Names)) -> Option<Writer> {
     let value = |name: &str| text.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
     if value("LoadState") != "loaded" || value("User").is_empty() {
         return None;
     }
     let uid = users.id(value("User"))?;
-    // without a `Group=` it is that of the user
-    let own = if value("Group").is_empty() { users.group(uid) } else { groups.id(value("Group")) };
+    // Without `Group=`, systemd uses the user's primary group.
+    let primary = if value("Group").is_empty() { users.group(uid) } else { groups.id(value("Group")) };
     let mut member = groups.with_member(&users.name(uid));
-    member.extend(value("SupplementaryGroups").split_whitespace().filter_map(|group| groups.id(group)).chain(own));
+    member.extend(value("SupplementaryGroups").split_whitespace().filter_map(|group| groups.id(group)).chain(primary));
     Some(Writer { uid, groups: member })
 }
 
@@ -93,135 +95,139 @@ impl Entry {
         self.mode >> class & self.needs == self.needs
     }
 
-    /// Somebody who has the rights of the owner alone, or of the group alone.
+    /// Returns credentials that match only the owner, and credentials that match only the group.
     fn classes(&self) -> [Writer; 2] {
         [Writer { uid: self.uid, groups: Vec::new() }, Writer { uid: u32::MAX, groups: vec![self.gid] }]
     }
 
-    /// Owner, group and mode: `shop:shop 0660`.
+    /// Formats the owner, group and mode, such as `shop:shop 0660`.
     fn rights(&self, (users, groups): &(Names, Names)) -> String {
         format!("{}:{} {:04o}", users.name(self.uid), groups.name(self.gid), self.mode)
     }
 }
 
-/// Judges the files of a database; nothing where there is none.
+/// Checks the permissions of the database's files. Returns `None` if the database does not exist.
 pub(super) fn examine(database: &Path, writer: &Writer) -> Option<Finding> {
-    // SQLite puts the others beside the file itself, not beside a link to it
+    // SQLite creates its sidecar files next to the target of a symbolic link.
     let database = std::fs::canonicalize(database).ok()?;
     let file = entry(&database)?;
-    let folder = entry(database.parent()?)?;
-    let beside = ["-wal", "-shm"].iter().filter_map(|suffix| entry(&sidecar(&database, suffix))).collect::<Vec<_>>();
+    let dir = entry(database.parent()?)?;
+    let sidecars = ["-wal", "-shm"].iter().filter_map(|suffix| entry(&sidecar(&database, suffix))).collect::<Vec<_>>();
     let names = (Names::read("/etc/passwd"), Names::read("/etc/group"));
-    Some(judge(&file, &folder, &beside, writer, &names))
+    Some(judge(&file, &dir, &sidecars, writer, &names))
 }
 
-fn judge(file: &Entry, folder: &Entry, beside: &[Entry], writer: &Writer, names: &(Names, Names)) -> Finding {
+fn judge(file: &Entry, dir: &Entry, sidecars: &[Entry], writer: &Writer, names: &(Names, Names)) -> Finding {
     let (users, groups) = names;
     let shown = |entries: &[&Entry]| {
         let text = |e: &&Entry| format!("{} {}", e.path.display(), e.rights(names));
         entries.iter().map(text).collect::<Vec<_>>().join(", ")
     };
     let quoted = |entries: &[&Entry]| entries.iter().map(|e| quote(&e.path)).collect::<Vec<_>>().join(" ");
-    // what an administrator left there by opening the file as another user
-    let odd: Vec<&Entry> =
-        beside.iter().filter(|s| file.classes().iter().any(|who| file.takes(who) && !s.takes(who))).collect();
-    if !odd.is_empty() {
+    // These are typically left by an administrator who opened the database as another user.
+    let mismatched: Vec<&Entry> =
+        sidecars.iter().filter(|s| file.classes().iter().any(|who| file.takes(who) && !s.takes(who))).collect();
+    if !mismatched.is_empty() {
         let (owner, mode) = (format!("{}:{}", users.name(file.uid), groups.name(file.gid)), file.mode & 0o666);
         return Finding::fail(
             NAME,
-            format!("not everybody who may write {} may write {}", shown(&[file]), shown(&odd)),
-            format!("chown {owner} {0} && chmod {mode:04o} {0}", quoted(&odd)),
+            format!("some users who can write {} cannot write {}", shown(&[file]), shown(&mismatched)),
+            format!("chown {owner} {0} && chmod {mode:04o} {0}", quoted(&mismatched)),
         );
     }
-    let shut: Vec<&Entry> = [folder, file].into_iter().chain(beside).filter(|e| !e.takes(writer)).collect();
-    if !shut.is_empty() {
+    let denied: Vec<&Entry> = [dir, file].into_iter().chain(sidecars).filter(|e| !e.takes(writer)).collect();
+    if !denied.is_empty() {
         let who = users.name(writer.uid);
         let mut fix = Vec::new();
         if !writer.groups.contains(&file.gid) && writer.uid != file.uid {
             fix.push(format!("usermod -aG {} {who}", groups.name(file.gid)));
         }
-        if folder.gid != file.gid {
-            fix.push(format!("chgrp {} {}", groups.name(file.gid), quoted(&[folder])));
+        if dir.gid != file.gid {
+            fix.push(format!("chgrp {} {}", groups.name(file.gid), quoted(&[dir])));
         }
-        fix.push(format!("chmod 2770 {}", quoted(&[folder])));
-        let files: Vec<&Entry> = [file].into_iter().chain(beside).collect();
+        fix.push(format!("chmod 2770 {}", quoted(&[dir])));
+        let files: Vec<&Entry> = [file].into_iter().chain(sidecars).collect();
         fix.push(format!("chmod 0660 {}", quoted(&files)));
-        let what = format!("{who}, whom the daemon runs as, may not write {}", shown(&shut));
-        return Finding::fail(NAME, what, format!("{}, then start the daemon again", fix.join(" && ")));
+        let detail = format!("the daemon's user {who} cannot write {}", shown(&denied));
+        return Finding::fail(NAME, detail, format!("{}, then restart the daemon", fix.join(" && ")));
     }
-    // the group writes the file, and cannot make what belongs beside it once the last user has gone
+    // The group can write the database, but cannot recreate the sidecar files after the last connection has closed.
     let [_, group] = file.classes();
-    if file.takes(&group) && !folder.takes(&group) {
+    if file.takes(&group) && !dir.takes(&group) {
         let group = groups.name(file.gid);
         return Finding::warn(
             NAME,
-            format!("the group {group} may write {}, and not its folder {}", shown(&[file]), shown(&[folder])),
-            format!("chgrp {group} {0} && chmod 2770 {0}", quoted(&[folder])),
+            format!("the group {group} can write {}, but not its directory {}", shown(&[file]), shown(&[dir])),
+            format!("chgrp {group} {0} && chmod 2770 {0}", quoted(&[dir])),
         );
     }
     Finding::ok(NAME, shown(&[file]))
 }
 
-/// Judges the files that the daemon reads by itself: it must be able to, and secrets are for nobody else. Doctor reads
-/// them with the rights of whoever asks, so that the line about NATS may be good while the daemon is locked out.
+/// Checks that the daemon can read its configuration and secrets, and that secrets are not world-readable.
+///
+/// `doctor` reads these files as the invoking user, so its NATS check can pass even though the daemon has no access.
 pub(super) fn secrets(loaded: &Loaded, reader: &Writer) -> Finding {
     const NAME: &str = "secrets";
     let (nats, http) = (&loaded.config.nats, &loaded.config.http);
-    let posts = loaded.config.inboxes().flat_map(|inbox| &inbox.handler).map(|handler| &handler.secret_file);
+    let handler_secrets = loaded.config.inboxes().flat_map(|inbox| &inbox.handler).map(|handler| &handler.secret_file);
     let secret = [&nats.password_file, &nats.token_file, &nats.nkey_seed_file, &nats.credentials_file]
         .into_iter()
         .chain([&nats.tls.key_file, &http.token_file]);
-    // what the service manager hands over has rights of its own, in lists that no mode shows; and the kernel's random
-    // numbers, a token that nobody has, are others for each reader
-    let apart =
+    // systemd credentials are protected by ACLs, which the mode does not show. The kernel's random values, used as a
+    // token that no client has, differ for each reader.
+    let is_exempt =
         |path: &&PathBuf| ["/run/credentials", "/proc/sys/kernel/random"].iter().any(|dir| path.starts_with(dir));
-    let secret = secret.flatten().chain(posts.filter(|path| !path.as_os_str().is_empty()));
-    let secret: Vec<&PathBuf> = secret.filter(|path| !apart(path)).collect();
-    let open = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens].into_iter().flatten();
+    let secret = secret.flatten().chain(handler_secrets.filter(|path| !path.as_os_str().is_empty()));
+    let secret: Vec<&PathBuf> = secret.filter(|path| !is_exempt(path)).collect();
+    let public = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens].into_iter().flatten();
     let names = (Names::read("/etc/passwd"), Names::read("/etc/group"));
     let (users, groups) = &names;
     let who = users.name(reader.uid);
-    for path in secret.iter().copied().chain(open).chain([&loaded.path]) {
-        let Some(shut) = shut_out(path, reader) else { continue };
-        let (path, place) = (path.display(), shut.path.display());
-        let what = format!("{who}, whom the daemon runs as, may not read {path}: {place} is {}", shut.rights(&names));
+    for path in secret.iter().copied().chain(public).chain([&loaded.path]) {
+        let Some(denied) = shut_out(path, reader) else { continue };
+        let (path, blocker) = (path.display(), denied.path.display());
+        let detail = format!("the daemon's user {who} cannot read {path}: {blocker} is {}", denied.rights(&names));
         let group = groups.name(users.group(reader.uid).unwrap_or(reader.uid));
-        let is_ours = shut.path == Path::new("/etc/outboxd");
-        let fix = if is_ours && shut.gid != 0 && shut.mode & 0o010 > 0 {
-            format!("usermod -aG {} {who}, then start the daemon again", groups.name(shut.gid))
+        let is_ours = denied.path == Path::new("/etc/outboxd");
+        let fix = if is_ours && denied.gid != 0 && denied.mode & 0o010 > 0 {
+            format!("usermod -aG {} {who}, then restart the daemon", groups.name(denied.gid))
         } else if is_ours {
-            format!("chgrp {group} /etc/outboxd && chmod 0750 /etc/outboxd, then start the daemon again")
-        } else if shut.needs == SEARCH {
-            format!("move it to a folder that {who} may enter, /etc/outboxd for one")
+            format!("chgrp {group} /etc/outboxd && chmod 0750 /etc/outboxd, then restart the daemon")
+        } else if denied.needs == SEARCH {
+            format!("move it to a directory that {who} can access, such as /etc/outboxd")
         } else {
-            format!("chgrp {group} {0} && chmod 0640 {0}, then outboxd reload --wait", quote(&shut.path))
+            format!("chgrp {group} {0} && chmod 0640 {0}, then outboxd reload --wait", quote(&denied.path))
         };
-        return Finding::fail(NAME, what, fix);
+        return Finding::fail(NAME, detail, fix);
     }
-    let bare: Vec<String> =
+    let world_readable: Vec<String> =
         secret.iter().filter(|path| entry(path).is_some_and(|e| e.mode & READ > 0)).map(|path| quote(path)).collect();
-    if bare.is_empty() {
+    if world_readable.is_empty() {
         return Finding::ok(NAME, if secret.is_empty() { "none in files" } else { "" });
     }
-    let list = bare.join(" ");
-    Finding::warn(NAME, format!("every user of this machine may read {list}"), format!("chmod o= {list}"))
+    let list = world_readable.join(" ");
+    Finding::warn(NAME, format!("every user on this machine can read {list}"), format!("chmod o= {list}"))
 }
 
-/// The bit of one class to read a file, and to pass through a folder.
+/// The permission bits for reading a file and for searching a directory.
 const READ: u32 = 0o4;
 const SEARCH: u32 = 0o1;
 
-/// The first thing on the way to a file, the file included, that keeps somebody from reading it. What is not there has a
-/// line elsewhere.
+/// Returns the first directory on the path, or the file itself, that prevents `reader` from reading the file. Missing
+/// files are reported by other checks.
 fn shut_out(path: &Path, reader: &Writer) -> Option<Entry> {
     let path = std::fs::canonicalize(path).ok()?;
-    let mut way: Vec<(&Path, u32)> = path.ancestors().skip(1).map(|folder| (folder, SEARCH)).collect();
-    way.reverse();
-    way.push((&path, READ));
-    way.into_iter().filter_map(|(path, needs)| Some(Entry { needs, ..entry(path)? })).find(|entry| !entry.takes(reader))
+    let mut components: Vec<(&Path, u32)> = path.ancestors().skip(1).map(|dir| (dir, SEARCH)).collect();
+    components.reverse();
+    components.push((&path, READ));
+    components
+        .into_iter()
+        .filter_map(|(path, needs)| Some(Entry { needs, ..entry(path)? }))
+        .find(|entry| !entry.takes(reader))
 }
 
-/// A path as a shell takes it.
+/// Quotes a path for the shell.
 fn quote(path: &Path) -> String {
     let text = path.display().to_string();
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
@@ -242,41 +248,41 @@ mod tests {
         Entry { path: path.into(), uid, gid, mode, needs }
     }
 
-    fn judged(folder: u32, file: u32, beside: &[Entry], writer: &Writer) -> Finding {
-        let (folder, file) = (at("/srv/data", 1001, 1001, folder), at("/srv/data/app.db", 1001, 1001, file));
-        judge(&file, &folder, beside, writer, &names())
+    fn check_modes(dir: u32, file: u32, sidecars: &[Entry], writer: &Writer) -> Finding {
+        let (dir, file) = (at("/srv/data", 1001, 1001, dir), at("/srv/data/app.db", 1001, 1001, file));
+        judge(&file, &dir, sidecars, writer, &names())
     }
 
     #[test]
-    fn a_sidecar_that_root_left_is_given_back() {
+    fn sidecar_owned_by_root_is_reported() {
         let wal = at("/srv/data/app.db-wal", 0, 0, 0o644);
-        let found = judged(0o2770, 0o660, &[wal], &Writer { uid: 0, groups: vec![0] });
+        let found = check_modes(0o2770, 0o660, &[wal], &Writer { uid: 0, groups: vec![0] });
         assert_eq!(found.fix, "chown shop:shop /srv/data/app.db-wal && chmod 0660 /srv/data/app.db-wal", "{found:?}");
     }
 
     #[test]
-    fn a_service_user_outside_of_the_group_is_told_every_step() {
-        let found = judged(0o755, 0o644, &[], &Writer { uid: 990, groups: vec![990] });
+    fn fix_for_user_outside_the_group_lists_every_step() {
+        let found = check_modes(0o755, 0o644, &[], &Writer { uid: 990, groups: vec![990] });
         assert_eq!(
             found.fix,
-            "usermod -aG shop outboxd && chmod 2770 /srv/data && chmod 0660 /srv/data/app.db, then start the daemon again"
+            "usermod -aG shop outboxd && chmod 2770 /srv/data && chmod 0660 /srv/data/app.db, then restart the daemon"
         );
-        assert!(found.detail.starts_with("outboxd, whom the daemon runs as, may not write /srv/data shop:shop 0755"));
+        assert!(found.detail.starts_with("the daemon's user outboxd cannot write /srv/data shop:shop 0755"));
     }
 
     #[test]
-    fn what_is_shared_by_a_group_or_owned_is_fine() {
+    fn owner_and_group_member_have_access() {
         let member = Writer { uid: 990, groups: vec![990, 1001] };
         let owner = Writer { uid: 1001, groups: vec![1001] };
         use outboxd_core::schema::check::Level::{Ok, Warn};
-        assert_eq!(judged(0o2770, 0o660, &[], &member).level, Ok);
-        assert_eq!(judged(0o755, 0o644, &[], &owner).level, Ok);
-        let half = judged(0o2755, 0o660, &[], &owner);
+        assert_eq!(check_modes(0o2770, 0o660, &[], &member).level, Ok);
+        assert_eq!(check_modes(0o755, 0o644, &[], &owner).level, Ok);
+        let half = check_modes(0o2755, 0o660, &[], &owner);
         assert_eq!((half.level, half.fix.as_str()), (Warn, "chgrp shop /srv/data && chmod 2770 /srv/data"));
     }
 
     #[test]
-    fn a_service_without_a_group_of_its_own_has_that_of_its_user() {
+    fn service_without_group_uses_the_primary_group() {
         let groups = |shown: &str| shown_service(&format!("LoadState=loaded\n{shown}"), &names()).map(|who| who.groups);
         assert_eq!(groups("User=outboxd\nGroup=\nSupplementaryGroups=shop"), Some(vec![1001, 990]));
         assert_eq!(groups("User=outboxd\nGroup=shop\nSupplementaryGroups="), Some(vec![1001]));
