@@ -18,6 +18,7 @@
 
 mod answers;
 mod api;
+mod block;
 pub mod connect;
 mod connection;
 pub mod consume;
@@ -28,7 +29,6 @@ mod consume_session;
 mod denied;
 mod durable;
 pub mod examine;
-mod headers;
 pub mod inspect;
 mod link;
 pub mod presence;

@@ -17,12 +17,13 @@ use std::time::Duration;
 
 use async_nats::Client;
 use async_nats::client::PublishErrorKind;
+use async_nats::header::{NATS_EXPECTED_STREAM, NATS_MESSAGE_ID};
 use async_nats::message::OutboundMessage;
 use bytes::Bytes;
 use futures_util::Sink;
 use tokio::time::Instant;
 
-use crate::nats::headers::{BatchPosition, OutgoingHeaders};
+use crate::nats::block::{BATCH_COMMIT, BATCH_ID, BATCH_SEQUENCE, Block};
 use crate::ports::{Message, Report, ReportSink, Shipment};
 use outboxd_core::head::{Head, all_bytes};
 use outboxd_core::relay::codes;
@@ -79,13 +80,6 @@ struct Parcel {
 }
 
 impl Parcel {
-    /// Returns the position of the message that was taken from `messages` last, if the request is a batch.
-    fn batch_position(&self) -> Option<BatchPosition<'_>> {
-        let remaining = self.messages.len();
-        let id = self.batch_id.as_deref()?;
-        Some(BatchPosition { id, sequence: self.count - remaining, is_last: remaining == 0 })
-    }
-
     /// Returns the result for a request with an invalid message. An uncommitted batch stores nothing, so its messages
     /// are retried singly and only the invalid one fails.
     fn fault(&self, detail: String) -> Outcome {
@@ -125,6 +119,8 @@ pub(super) struct Dispatch {
     /// The prefix of reply subjects, such as `_INBOX.xyz.`. The in-flight ID is appended.
     inbox: String,
     stream: Arc<str>,
+    /// The `Nats-Expected-Stream` header line, including its line ending.
+    stream_line: String,
     ack_wait: Duration,
     /// The number of messages sent, and how many of those have completed.
     sent: u64,
@@ -169,6 +165,7 @@ impl Dispatch {
         Self {
             inbox,
             stream: stream.into(),
+            stream_line: format!("{NATS_EXPECTED_STREAM}: {stream}\r\n"),
             ack_wait,
             sent: 0,
             settled: 0,
@@ -249,7 +246,8 @@ impl Dispatch {
         let Some(Message { head, payload, event }) = request.messages.next() else { return Handed::Done };
         let last = request.messages.len() == 0;
         let id = self.flights.next_number();
-        let headers = match OutgoingHeaders::new(&head, &self.stream, request.batch_position()) {
+        let (header_bytes, headers) = match self.headers(&head, request).and_then(|b| Ok((b.wire_len(), b.into_map()?)))
+        {
             Ok(headers) => headers,
             Err(detail) => return Handed::Refused(request.fault(detail)),
         };
@@ -260,7 +258,7 @@ impl Dispatch {
             return Handed::Refused(request.fault(detail));
         }
         let reply = last.then(|| [self.inbox.as_str(), itoa::Buffer::new().format(id)].concat());
-        let size = WireSize::new(subject, reply.as_deref(), headers.wire_len, payload.len());
+        let size = WireSize::new(subject, reply.as_deref(), header_bytes, payload.len());
         if let Some(detail) = self.limits.violation(size) {
             return request.oversized(detail);
         }
@@ -268,12 +266,8 @@ impl Dispatch {
         if request.count > 1 && subject.len() + size.payload + RECORD_OVERHEAD > FILE_STORE_RECORD {
             return Handed::Refused(Outcome::RunRefused);
         }
-        let outbound = OutboundMessage {
-            subject: subject.into(),
-            reply: reply.map(Into::into),
-            payload,
-            headers: Some(headers.map),
-        };
+        let outbound =
+            OutboundMessage { subject: subject.into(), reply: reply.map(Into::into), payload, headers: Some(headers) };
         if let Err(error) = Pin::new(client).start_send(outbound) {
             let detail = detail(&error);
             return match error.kind() {
@@ -307,6 +301,23 @@ impl Dispatch {
         for (sink, (ticket, outcome)) in std::mem::take(&mut self.oversized) {
             push(&mut self.home, &sink, (ticket, if still_holds { outcome } else { Outcome::NotSent }));
         }
+    }
+
+    /// Builds the headers of the message that was last taken from `request`: its ID, the expected stream, its position
+    /// in a batch, and its own headers.
+    fn headers(&self, head: &Head, request: &Parcel) -> Result<Block, String> {
+        let mut block = Block::new(NATS_MESSAGE_ID, head.msg_id(), self.stream_line.len() + head.lines().len())?;
+        block.lines(&self.stream_line);
+        if let Some(batch_id) = &request.batch_id {
+            let left = request.messages.len();
+            block.line(BATCH_ID, batch_id);
+            block.line(BATCH_SEQUENCE, &(request.count - left).to_string());
+            if left == 0 {
+                block.line(BATCH_COMMIT, "1");
+            }
+        }
+        block.lines(head.lines());
+        Ok(block)
     }
 
     /// Returns the in-flight ID in a reply subject.

@@ -185,7 +185,8 @@ fn a_dead_event_keeps_its_aggregate_until_it_is_retried_and_a_node_may_hear_itse
 /// `docs/consuming.md`: the producer without a library, and the list of inboxes.
 #[test]
 fn a_device_with_a_socket_is_a_producer_and_the_list_of_the_page_works() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/consuming.md")).expect("docs/consuming.md");
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/consuming.md")).expect("docs/consuming.md");
     let block = |start: &str, word: &str| {
         let blocks = page.split(start).skip(1).filter_map(|rest| rest.split("\n```").next());
         blocks.filter(|code| code.contains(word)).map(str::to_owned).next().expect("a block")

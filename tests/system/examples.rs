@@ -159,7 +159,8 @@ fn every_language_sends_what_it_commits_and_every_consumer_applies_it_once() {
 /// `docs/consuming.md`: producers that know nothing of outboxd, and what its inbox makes of them.
 #[test]
 fn foreign_producers_are_understood() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/consuming.md")).expect("docs/consuming.md");
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/consuming.md")).expect("docs/consuming.md");
     let block = |start: &str| page.split(start).nth(1).and_then(|rest| rest.split("\n```").next()).expect("a block");
     let world = World::new();
     world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");

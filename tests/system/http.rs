@@ -89,7 +89,8 @@ fn without_ids(text: &str) -> String {
 fn what_the_page_about_http_tells_to_type_answers_as_it_says() {
     let dir = Workdir::new("docs").expect("a folder");
     let (_node, address, token) = daemon(dir.path());
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md")).expect("docs/reference/http.md");
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md"))
+        .expect("docs/reference/http.md");
     let commands = commands(&page);
     assert!(commands.len() >= 11, "{commands:?}");
     for (command, wanted) in commands {
@@ -148,7 +149,8 @@ fn nginx_as_the_page_has_it_does_tls_for_the_unix_socket() {
     let made = openssl.stdin(Stdio::null()).output().expect("openssl");
     assert!(made.status.success(), "{}", said(&made));
 
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md")).expect("docs/reference/http.md");
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md"))
+        .expect("docs/reference/http.md");
     let server =
         page.split("```nginx\n").nth(1).and_then(|rest| rest.split("\n```").next()).expect("a block for nginx");
     let port = unused_port().expect("a port");
