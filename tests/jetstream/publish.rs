@@ -78,7 +78,7 @@ fn duplicate_ack_distinguishes_same_colliding_and_deleted_messages() {
     let Outcome::Collision { stream_seq: 1, detail } = fixture.send(3, message("a", "1", "{\"other\":1}")) else {
         panic!("{:?}", fixture.outcomes());
     };
-    assert_eq!(detail, "its payload has 2 bytes, ours 11");
+    assert_eq!(detail, "its payload has 2 bytes instead of 11");
     let moved = fixture.send(4, message("b", "1", "{}"));
     assert_eq!(moved, same, "a changed subject is still the same event");
     let mut structured = message("a", "1", "{\"specversion\":\"1.0\",\"id\":\"1\",\"data\":{}}");
