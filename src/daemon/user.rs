@@ -24,7 +24,7 @@ use crate::admin::{http, server};
 use crate::config::keys::{KEYS, Kind};
 use crate::config::value::Value;
 use crate::config::{Apply, Config};
-use outboxd_core::sqlite::access::Names;
+use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
 
 /// What the daemon retains after dropping root privileges. Empty if it did not switch users.
 #[derive(Default)]
@@ -57,11 +57,13 @@ impl User {
         let opened: Vec<_> = configured.map(|(_, path)| (open(&path), path)).collect();
         let control_socket = config.admin.socket.clone().map(|path| (path, server::mode(&config.database.path)));
         let socket_paths: Vec<_> = control_socket.into_iter().chain(http::socket(&config.http.listen)).collect();
+        // An NSS module may start a thread, so the lookup must precede the check.
+        let groups = supplementary_groups(uid);
         if std::fs::read_dir("/proc/self/task")?.count() != 1 {
             return Err(io::Error::other("the process has more than one thread"));
         }
         let sockets = Held::place(&socket_paths, (uid, gid));
-        change(uid, gid)?;
+        change(uid, gid, &groups)?;
         let mut copies = Vec::new();
         for (file, path) in opened.into_iter().filter(|(_, path)| is_denied(path)) {
             match file {
@@ -191,12 +193,10 @@ fn copy(mut file: File) -> io::Result<File> {
 }
 
 /// Permanently switches to this user. Keeps only `CAP_NET_BIND_SERVICE`, so that a reload can bind a port below 1024.
-fn change(uid: u32, gid: u32) -> io::Result<()> {
-    let text = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let groups = memberships(uid, &text("/etc/passwd"), &text("/etc/group"));
+fn change(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
     let kept = thread::capabilities(None)?.permitted & CapabilitySet::NET_BIND_SERVICE;
     thread::set_keep_capabilities(true)?;
-    thread::set_thread_groups(&groups.into_iter().map(Gid::from_raw).collect::<Vec<_>>())?;
+    thread::set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
     let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
     thread::set_thread_res_gid(gid, gid, gid)?;
     thread::set_thread_res_uid(uid, uid, uid)?;
@@ -209,11 +209,9 @@ fn change(uid: u32, gid: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// The groups of a user by passwd(5) and group(5).
-fn memberships(uid: u32, passwd: &str, group: &str) -> Vec<u32> {
-    let users = Names::of(passwd);
-    let Some(own) = users.group(uid) else { return Vec::new() };
-    [vec![own], Names::of(group).with_member(&users.name(uid))].concat()
+/// Returns the groups that the user has after a login. A uid without an account, as is common in containers, has none.
+fn supplementary_groups(uid: u32) -> Vec<u32> {
+    SystemAccounts.primary_group(uid).map_or_else(Vec::new, |primary| SystemAccounts.group_list(uid, primary))
 }
 
 #[cfg(test)]
@@ -222,11 +220,9 @@ mod tests {
     use crate::config::Handler;
 
     #[test]
-    fn a_user_has_the_group_of_his_own_and_those_that_list_him() {
-        let passwd = "root:x:0:0::/root:/bin/sh\nshop:x:1001:1001::/srv:/bin/sh\nodd";
-        let group = "root:x:0:\nshop:x:1001:\ndata:x:1002:ann,shop\nworkshop:x:1003:workshop\nodd";
-        assert_eq!(memberships(1001, passwd, group), [1001, 1002]);
-        assert_eq!(memberships(4711, passwd, group), [0; 0]);
+    fn known_user_gets_its_primary_group_and_unknown_uid_gets_none() {
+        assert_eq!(supplementary_groups(0).first(), Some(&0));
+        assert_eq!(supplementary_groups(4_000_000_001), [0; 0]);
     }
 
     #[test]

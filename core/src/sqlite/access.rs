@@ -15,6 +15,7 @@ use std::path::Path;
 use rustix::fs::Access;
 use rustix::io::Errno;
 
+use crate::sqlite::accounts::{Accounts, SystemAccounts};
 use crate::sqlite::connection::{folder, sidecar};
 
 /// Sets the owner, group and mode of an open file. Uses the descriptor because the path may have been replaced.
@@ -97,10 +98,9 @@ fn lacks(path: &Path, required: Access, action: &str, reference: Option<&Path>) 
                 return lacks(path.parent()?, Access::EXEC_OK, "enter it", None);
             };
             let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-            let (users, groups) = (Names::read("/etc/passwd"), Names::read("/etc/group"));
-            let user = format!("{} (uid {uid}, gid {gid})", users.name(uid));
-            let (owner, group, mode) =
-                (users.name(metadata.uid()), groups.name(metadata.gid()), metadata.mode() & 0o7777);
+            let user = format!("{} (uid {uid}, gid {gid})", SystemAccounts.user_name(uid));
+            let (owner, group) = (SystemAccounts.user_name(metadata.uid()), SystemAccounts.group_name(metadata.gid()));
+            let mode = metadata.mode() & 0o7777;
             let ownership = format!("{shown} belongs to {owner}:{group} with mode {mode:04o}");
             let fix = match reference {
                 Some(reference) => {
@@ -125,56 +125,9 @@ fn lacks(path: &Path, required: Access, action: &str, reference: Option<&Path>) 
     }
 }
 
-/// Names and numbers of users or groups, by a file like passwd(5) or group(5). What a name server adds is not there.
-#[derive(Debug)]
-pub struct Names(Vec<Vec<String>>);
-
-impl Names {
-    /// Without entries where the file cannot be read.
-    pub fn read(file: &str) -> Self {
-        Self::of(&std::fs::read_to_string(file).unwrap_or_default())
-    }
-
-    pub fn of(text: &str) -> Self {
-        Self(text.lines().map(|line| line.split(':').map(str::to_owned).collect()).collect())
-    }
-
-    fn entry(&self, id: u32) -> Option<&Vec<String>> {
-        self.0.iter().find(|fields| fields.get(2).is_some_and(|number| number.parse() == Ok(id)))
-    }
-
-    /// The name of a number; the number where it has none.
-    pub fn name(&self, id: u32) -> String {
-        self.entry(id).map_or_else(|| id.to_string(), |fields| fields[0].clone())
-    }
-
-    /// The number of a name, which may be a number already.
-    pub fn id(&self, name: &str) -> Option<u32> {
-        name.parse().ok().or_else(|| self.0.iter().find(|fields| fields[0] == name)?.get(2)?.parse().ok())
-    }
-
-    /// The group of a user, in `/etc/passwd`.
-    pub fn group(&self, user: u32) -> Option<u32> {
-        self.entry(user)?.get(3)?.parse().ok()
-    }
-
-    /// The groups that list a user, in `/etc/group`.
-    pub fn with_member(&self, user: &str) -> Vec<u32> {
-        let lists = |group: &&Vec<String>| group.get(3).is_some_and(|members| members.split(',').any(|m| m == user));
-        self.0.iter().filter(lists).filter_map(|group| group.get(2)?.parse().ok()).collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_number_has_its_name_or_stays_a_number() {
-        assert_eq!(Names::read("/etc/passwd").name(0), "root");
-        assert_eq!(Names::read("/etc/group").name(4_000_000_001), "4000000001");
-        assert_eq!(Names::read("/no/such/file").name(7), "7");
-    }
 
     #[test]
     fn new_databases_and_backups_inherit_permissions() {

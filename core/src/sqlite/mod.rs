@@ -5,6 +5,7 @@
 //! transaction.
 
 pub mod access;
+pub mod accounts;
 pub mod connection;
 pub mod direct;
 pub mod error;

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use crate::config::Loaded;
 use outboxd_core::schema::check::Finding;
-use outboxd_core::sqlite::access::Names;
+use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_core::sqlite::connection::sidecar;
 
 const NAME: &str = "owner and mode";
@@ -60,22 +60,21 @@ fn of_process(pid: &str) -> Option<Writer> {
 fn of_service() -> Option<Writer> {
     let args = ["show", "outboxd.service", "--property=LoadState,User,Group,SupplementaryGroups"];
     let output = Command::new("systemctl").args(args).stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
-    let names = (Names::read("/etc/passwd"), Names::read("/etc/group"));
-    shown_service(&String::from_utf8(output.stdout).ok()?, &names)
+    shown_service(&String::from_utf8(output.stdout).ok()?, &SystemAccounts)
 }
 
 /// Parses the output of `systemctl show`.
-fn shown_service(text: &str, (users, groups): &(Names, Names)) -> Option<Writer> {
+fn shown_service(text: &str, accounts: &impl Accounts) -> Option<Writer> {
     let value = |name: &str| text.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
     if value("LoadState") != "loaded" || value("User").is_empty() {
         return None;
     }
-    let uid = users.id(value("User"))?;
+    let uid = accounts.uid(value("User"))?;
     // Without `Group=`, systemd uses the user's primary group.
-    let primary = if value("Group").is_empty() { users.group(uid) } else { groups.id(value("Group")) };
-    let mut member = groups.with_member(&users.name(uid));
-    member.extend(value("SupplementaryGroups").split_whitespace().filter_map(|group| groups.id(group)).chain(primary));
-    Some(Writer { uid, groups: member })
+    let primary = if value("Group").is_empty() { accounts.primary_group(uid) } else { accounts.gid(value("Group")) };
+    let mut groups = primary.map_or_else(Vec::new, |primary| accounts.group_list(uid, primary));
+    groups.extend(value("SupplementaryGroups").split_whitespace().filter_map(|group| accounts.gid(group)));
+    Some(Writer { uid, groups })
 }
 
 fn entry(path: &Path) -> Option<Entry> {
@@ -101,8 +100,8 @@ impl Entry {
     }
 
     /// Formats the owner, group and mode, such as `shop:shop 0660`.
-    fn rights(&self, (users, groups): &(Names, Names)) -> String {
-        format!("{}:{} {:04o}", users.name(self.uid), groups.name(self.gid), self.mode)
+    fn rights(&self, accounts: &impl Accounts) -> String {
+        format!("{}:{} {:04o}", accounts.user_name(self.uid), accounts.group_name(self.gid), self.mode)
     }
 }
 
@@ -113,14 +112,12 @@ pub(super) fn examine(database: &Path, writer: &Writer) -> Option<Finding> {
     let file = entry(&database)?;
     let dir = entry(database.parent()?)?;
     let sidecars = ["-wal", "-shm"].iter().filter_map(|suffix| entry(&sidecar(&database, suffix))).collect::<Vec<_>>();
-    let names = (Names::read("/etc/passwd"), Names::read("/etc/group"));
-    Some(judge(&file, &dir, &sidecars, writer, &names))
+    Some(judge(&file, &dir, &sidecars, writer, &SystemAccounts))
 }
 
-fn judge(file: &Entry, dir: &Entry, sidecars: &[Entry], writer: &Writer, names: &(Names, Names)) -> Finding {
-    let (users, groups) = names;
+fn judge(file: &Entry, dir: &Entry, sidecars: &[Entry], writer: &Writer, accounts: &impl Accounts) -> Finding {
     let shown = |entries: &[&Entry]| {
-        let text = |e: &&Entry| format!("{} {}", e.path.display(), e.rights(names));
+        let text = |e: &&Entry| format!("{} {}", e.path.display(), e.rights(accounts));
         entries.iter().map(text).collect::<Vec<_>>().join(", ")
     };
     let quoted = |entries: &[&Entry]| entries.iter().map(|e| quote(&e.path)).collect::<Vec<_>>().join(" ");
@@ -128,7 +125,8 @@ fn judge(file: &Entry, dir: &Entry, sidecars: &[Entry], writer: &Writer, names: 
     let mismatched: Vec<&Entry> =
         sidecars.iter().filter(|s| file.classes().iter().any(|who| file.takes(who) && !s.takes(who))).collect();
     if !mismatched.is_empty() {
-        let (owner, mode) = (format!("{}:{}", users.name(file.uid), groups.name(file.gid)), file.mode & 0o666);
+        let (owner, mode) =
+            (format!("{}:{}", accounts.user_name(file.uid), accounts.group_name(file.gid)), file.mode & 0o666);
         return Finding::fail(
             NAME,
             format!("some users who can write {} cannot write {}", shown(&[file]), shown(&mismatched)),
@@ -137,13 +135,13 @@ fn judge(file: &Entry, dir: &Entry, sidecars: &[Entry], writer: &Writer, names: 
     }
     let denied: Vec<&Entry> = [dir, file].into_iter().chain(sidecars).filter(|e| !e.takes(writer)).collect();
     if !denied.is_empty() {
-        let who = users.name(writer.uid);
+        let who = accounts.user_name(writer.uid);
         let mut fix = Vec::new();
         if !writer.groups.contains(&file.gid) && writer.uid != file.uid {
-            fix.push(format!("usermod -aG {} {who}", groups.name(file.gid)));
+            fix.push(format!("usermod -aG {} {who}", accounts.group_name(file.gid)));
         }
         if dir.gid != file.gid {
-            fix.push(format!("chgrp {} {}", groups.name(file.gid), quoted(&[dir])));
+            fix.push(format!("chgrp {} {}", accounts.group_name(file.gid), quoted(&[dir])));
         }
         fix.push(format!("chmod 2770 {}", quoted(&[dir])));
         let files: Vec<&Entry> = [file].into_iter().chain(sidecars).collect();
@@ -154,7 +152,7 @@ fn judge(file: &Entry, dir: &Entry, sidecars: &[Entry], writer: &Writer, names: 
     // The group can write the database, but cannot recreate the sidecar files after the last connection has closed.
     let [_, group] = file.classes();
     if file.takes(&group) && !dir.takes(&group) {
-        let group = groups.name(file.gid);
+        let group = accounts.group_name(file.gid);
         return Finding::warn(
             NAME,
             format!("the group {group} can write {}, but not its directory {}", shown(&[file]), shown(&[dir])),
@@ -181,17 +179,16 @@ pub(super) fn secrets(loaded: &Loaded, reader: &Writer) -> Finding {
     let secret = secret.flatten().chain(handler_secrets.filter(|path| !path.as_os_str().is_empty()));
     let secret: Vec<&PathBuf> = secret.filter(|path| !is_exempt(path)).collect();
     let public = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens].into_iter().flatten();
-    let names = (Names::read("/etc/passwd"), Names::read("/etc/group"));
-    let (users, groups) = &names;
-    let who = users.name(reader.uid);
+    let accounts = &SystemAccounts;
+    let who = accounts.user_name(reader.uid);
     for path in secret.iter().copied().chain(public).chain([&loaded.path]) {
         let Some(denied) = shut_out(path, reader) else { continue };
         let (path, blocker) = (path.display(), denied.path.display());
-        let detail = format!("the daemon's user {who} cannot read {path}: {blocker} is {}", denied.rights(&names));
-        let group = groups.name(users.group(reader.uid).unwrap_or(reader.uid));
+        let detail = format!("the daemon's user {who} cannot read {path}: {blocker} is {}", denied.rights(accounts));
+        let group = accounts.group_name(accounts.primary_group(reader.uid).unwrap_or(reader.uid));
         let is_ours = denied.path == Path::new("/etc/outboxd");
         let fix = if is_ours && denied.gid != 0 && denied.mode & 0o010 > 0 {
-            format!("usermod -aG {} {who}, then restart the daemon", groups.name(denied.gid))
+            format!("usermod -aG {} {who}, then restart the daemon", accounts.group_name(denied.gid))
         } else if is_ours {
             format!("chgrp {group} /etc/outboxd && chmod 0750 /etc/outboxd, then restart the daemon")
         } else if denied.needs == SEARCH {
@@ -238,9 +235,38 @@ fn quote(path: &Path) -> String {
 mod tests {
     use super::*;
 
-    fn names() -> (Names, Names) {
-        let users = Names::of("root:x:0:0\nshop:x:1001:1001\noutboxd:x:990:990");
-        (users, Names::of("root:x:0:\nshop:x:1001:ann\noutboxd:x:990:"))
+    /// Each account has a user and a group with the same name and ID.
+    const ACCOUNTS: [(&str, u32); 4] = [("root", 0), ("outboxd", 990), ("shop", SHOP), ("clerk", CLERK)];
+    const SHOP: u32 = 1001;
+    /// This user is also a member of the group `shop`.
+    const CLERK: u32 = 1002;
+
+    struct FakeAccounts;
+
+    impl Accounts for FakeAccounts {
+        fn user_name(&self, uid: u32) -> String {
+            ACCOUNTS.iter().find(|(_, id)| *id == uid).map_or_else(|| uid.to_string(), |(name, _)| (*name).into())
+        }
+
+        fn group_name(&self, gid: u32) -> String {
+            self.user_name(gid)
+        }
+
+        fn uid(&self, user: &str) -> Option<u32> {
+            ACCOUNTS.iter().find(|(name, _)| *name == user).map(|(_, id)| *id)
+        }
+
+        fn gid(&self, group: &str) -> Option<u32> {
+            self.uid(group)
+        }
+
+        fn primary_group(&self, uid: u32) -> Option<u32> {
+            Some(uid)
+        }
+
+        fn group_list(&self, uid: u32, gid: u32) -> Vec<u32> {
+            if uid == CLERK { vec![gid, SHOP] } else { vec![gid] }
+        }
     }
 
     fn at(path: &str, uid: u32, gid: u32, mode: u32) -> Entry {
@@ -250,7 +276,7 @@ mod tests {
 
     fn check_modes(dir: u32, file: u32, sidecars: &[Entry], writer: &Writer) -> Finding {
         let (dir, file) = (at("/srv/data", 1001, 1001, dir), at("/srv/data/app.db", 1001, 1001, file));
-        judge(&file, &dir, sidecars, writer, &names())
+        judge(&file, &dir, sidecars, writer, &FakeAccounts)
     }
 
     #[test]
@@ -283,8 +309,10 @@ mod tests {
 
     #[test]
     fn service_without_group_uses_the_primary_group() {
-        let groups = |shown: &str| shown_service(&format!("LoadState=loaded\n{shown}"), &names()).map(|who| who.groups);
-        assert_eq!(groups("User=outboxd\nGroup=\nSupplementaryGroups=shop"), Some(vec![1001, 990]));
+        let groups =
+            |shown: &str| shown_service(&format!("LoadState=loaded\n{shown}"), &FakeAccounts).map(|who| who.groups);
+        assert_eq!(groups("User=outboxd\nGroup=\nSupplementaryGroups=shop"), Some(vec![990, 1001]));
+        assert_eq!(groups("User=clerk\nGroup=\nSupplementaryGroups="), Some(vec![CLERK, SHOP]));
         assert_eq!(groups("User=outboxd\nGroup=shop\nSupplementaryGroups="), Some(vec![1001]));
     }
 
