@@ -6,7 +6,7 @@ use std::time::Duration;
 pub use outboxd_core::limits::*;
 
 /// HTTP requests that may wait for the writer at once. Further ones get a 429. Internal callers limit themselves.
-pub const WRITER_GATE: usize = 128;
+pub const WRITER_PERMITS: usize = 128;
 
 /// Open HTTP connections.
 pub const HTTP_CONNECTIONS: usize = 256;
@@ -15,7 +15,7 @@ pub const HTTP_CONNECTIONS: usize = 256;
 pub const HTTP_REQUESTS: usize = 240;
 
 /// The minimum length of an HTTP token. A shorter one in `http.token_file` is accepted with a warning.
-pub const TOKEN: usize = 16;
+pub const MIN_TOKEN_BYTES: usize = 16;
 
 /// Headers in one request.
 pub const HTTP_HEADERS: usize = 64;
@@ -23,19 +23,19 @@ pub const HTTP_HEADERS: usize = 64;
 pub const HTTP_BUFFER: usize = 64 * 1_024;
 
 /// A connection is closed after this long without reads or writes, or without a complete request head.
-pub const HTTP_IDLE: Duration = Duration::from_secs(30);
+pub const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit for receiving a request body. NDJSON streams use [`HTTP_STREAM_TIMEOUT`] instead.
-pub const HTTP_BODY_TIME: Duration = Duration::from_secs(30);
+pub const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum size of a request body in bytes. NDJSON streams have no size limit.
 pub const HTTP_BODY: usize = 8 * 1_024 * 1_024;
 
 /// Body bytes buffered across all requests. Requests that would exceed this get a 429.
-pub const HTTP_HELD: usize = 64 * 1_024 * 1_024;
+pub const HTTP_BUFFERED_BYTES: usize = 64 * 1_024 * 1_024;
 
 /// Lines of an NDJSON stream that are committed together. They hold the lock for about [`WRITER_HOLD`].
-pub const HTTP_GROUP: usize = 512;
+pub const HTTP_GROUP_LINES: usize = 512;
 /// The size at which a group is committed even if it has fewer lines.
 pub const HTTP_GROUP_BYTES: usize = 512 * 1_024;
 
@@ -48,40 +48,40 @@ pub const HTTP_UNREAD_GROUPS: usize = 64;
 /// Lines in one NDJSON stream.
 pub const HTTP_STREAM_LINES: u64 = 1_000_000;
 /// The maximum duration of one NDJSON stream.
-pub const HTTP_STREAM_TIME: Duration = Duration::from_secs(3_600);
+pub const HTTP_STREAM_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How long a request waits for its commit, or for a read, before the client is told to retry.
-pub const HTTP_COMMIT: Duration = Duration::from_secs(10);
+pub const HTTP_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes of a rejected body that are read and discarded, so that the client sees the response instead of a reset.
 pub const HTTP_LINGER: usize = 32 * 1_024 * 1_024;
 /// The time limit for discarding a rejected body.
-pub const HTTP_LINGER_TIME: Duration = Duration::from_secs(2);
+pub const HTTP_LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the application may take to handle one inbound event that is delivered over HTTP.
-pub const POST: Duration = Duration::from_secs(30);
+pub const POST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long shutdown waits for HTTP deliveries in progress.
-pub const POST_END: Duration = Duration::from_secs(5);
+pub const POST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The size of another relay's announcement. Any NATS client can send announcements, hence this limit and the next two.
-pub const SIGN: usize = 1_024;
+pub const ANNOUNCEMENT_BYTES: usize = 1_024;
 /// Other relays that are remembered.
-pub const SIGNS: usize = 64;
+pub const KNOWN_RELAYS: usize = 64;
 /// Announcements that are buffered until they are read.
-pub const SIGNS_UNREAD: usize = 16;
+pub const UNREAD_ANNOUNCEMENTS: usize = 16;
 
 /// The size of a reply to a publish. Any subscriber to an event sees its reply subject and can reply.
-pub const ACK: usize = 4 * 1_024;
+pub const ACK_BYTES: usize = 4 * 1_024;
 /// Replies to one publish that are verified, at the cost of one request each. An ack that comes from JetStream itself
 /// needs no verification.
-pub const DOUBTFUL_ACKS: u32 = 8;
+pub const SUSPICIOUS_ACKS: u32 = 8;
 
 /// The size of a JetStream API response, other than one that carries a message.
-pub const API_ANSWER: usize = 8 * 1_024 * 1_024;
+pub const API_RESPONSE_BYTES: usize = 8 * 1_024 * 1_024;
 
 /// Message bytes that one connection reads from the stream at once. Any client may have published them. A larger
 /// message is read on its own.
-pub const READ_BACK: usize = 32 * 1_024 * 1_024;
+pub const STREAM_READ_BYTES: usize = 32 * 1_024 * 1_024;
 
 /// Bytes of inbound messages that are applied together. An inbox buffers at most five times this, plus single messages
 /// that are larger.
@@ -91,13 +91,13 @@ pub const INBOX_BATCH_BYTES: usize = 8 * 1_024 * 1_024;
 pub const WRITER_HOLD: Duration = Duration::from_millis(5);
 
 /// The WAL size above which it is truncated: four times what SQLite's automatic checkpoints let it reach.
-pub const LOG_LARGE: u64 = 16 * 1_024 * 1_024;
+pub const WAL_TRUNCATE_BYTES: u64 = 16 * 1_024 * 1_024;
 
 /// The WAL size above which a reader that prevents truncation is reported.
-pub const LOG_ALARM: u64 = 64 * 1_024 * 1_024;
+pub const WAL_WARN_BYTES: u64 = 64 * 1_024 * 1_024;
 
 /// The free disk space below which the daemon probes whether the database is still writable.
-pub const DISK_TIGHT: u64 = 1_024 * 1_024;
+pub const LOW_DISK_BYTES: u64 = 1_024 * 1_024;
 
 /// The interval of the commit watcher's fallback poll, in case inotify misses a commit.
 pub const SAFETY_POLL: Duration = Duration::from_millis(500);
@@ -113,10 +113,10 @@ pub const STALL: Duration = Duration::from_secs(5);
 pub const RECENT_LINES: usize = 50;
 
 /// Failed publish attempts that are remembered, across all events.
-pub const ATTEMPTS: usize = 1_000;
+pub const RECENT_ATTEMPTS: usize = 1_000;
 
 /// The sampling interval of the dashboard's history, which takes about 60 KiB in total.
-pub const HISTORY_PACE: Duration = Duration::from_secs(10);
+pub const HISTORY_INTERVAL: Duration = Duration::from_secs(10);
 /// Samples kept for the last hour.
 pub const HISTORY_HOUR: usize = 360;
 /// Samples that are merged, by taking the worst, into one point of the last day.
@@ -126,22 +126,22 @@ pub const HISTORY_DAY: usize = 288;
 
 /// Dashboard keys that are valid at the same time.
 pub const DASHBOARD_KEYS: usize = 32;
-pub const DASHBOARD_KEY_LIFE: Duration = Duration::from_secs(12 * 3_600);
+pub const DASHBOARD_KEY_TTL: Duration = Duration::from_secs(12 * 3_600);
 
 /// Rows in one HTTP list response.
-pub const HTTP_LIST: u32 = 500;
+pub const HTTP_LIST_ROWS: u32 = 500;
 /// The time limit of the search for those rows.
-pub const HTTP_SEARCH: Duration = Duration::from_secs(2);
+pub const HTTP_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long `pause` waits for every relay to stop publishing. Requests still in flight then finish within
 /// `relay.ack_wait`, or later on a slow connection.
 pub const PAUSE_WAIT: Duration = Duration::from_secs(10);
 
-const _: () = assert!(LOG_LARGE < LOG_ALARM);
+const _: () = assert!(WAL_TRUNCATE_BYTES < WAL_WARN_BYTES);
 // Stored messages are read as base64, and the server closes a connection that has 64 MB pending.
-const _: () = assert!(READ_BACK / 3 * 4 < 64_000_000);
+const _: () = assert!(STREAM_READ_BYTES / 3 * 4 < 64_000_000);
 // An inbox handler that runs into its time limit must not make the writer look stuck.
-const _: () = assert!(HANDLER.as_millis() + INBOX_HOLD.as_millis() < STALL.as_millis());
+const _: () = assert!(HANDLER_TIMEOUT.as_millis() + INBOX_TRANSACTION_TIME.as_millis() < STALL.as_millis());
 // Requests that wait for the writer must leave connections for read-only requests.
-const _: () = assert!(WRITER_GATE * 2 <= HTTP_CONNECTIONS && HTTP_REQUESTS < HTTP_CONNECTIONS);
-const _: () = assert!(EVENT_BYTES <= HTTP_BODY && HTTP_BODY <= HTTP_HELD && HTTP_BODY <= HTTP_LINGER);
+const _: () = assert!(WRITER_PERMITS * 2 <= HTTP_CONNECTIONS && HTTP_REQUESTS < HTTP_CONNECTIONS);
+const _: () = assert!(EVENT_BYTES <= HTTP_BODY && HTTP_BODY <= HTTP_BUFFERED_BYTES && HTTP_BODY <= HTTP_LINGER);

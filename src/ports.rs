@@ -9,49 +9,50 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::identity::Inbound;
-use outboxd_core::inbox::progress::{Fate, Position};
+use outboxd_core::inbox::identity::InboundMessage;
+use outboxd_core::inbox::progress::{AckAction, InboxPosition};
 use outboxd_core::outbox::lease::Epoch;
 
 /// An encoded message.
 pub use outboxd_core::message::WireMessage as Message;
 
 pub use outboxd_core::relay::stream::{
-    Found, Link, Outage, Report, Shipment, Sought, Topology, Unreadable, Whereabouts,
+    ConnectionState, LookupError, LookupRequest, LookupResponse, LookupResult, Outage, PublishCompletion,
+    PublishRequest, StreamCapabilities,
 };
 
 /// Receives the completions of one [`PublishSender`], in groups and in the order they occurred. It must not block.
-pub type ReportSink = Arc<dyn Fn(Vec<Report>) + Send + Sync>;
+pub type CompletionSink = Arc<dyn Fn(Vec<PublishCompletion>) + Send + Sync>;
 
 /// The broker that the relay publishes to.
 pub trait Broker: Send + Sync + 'static {
     /// Returns a receiver for the current connection state.
-    fn link(&self) -> watch::Receiver<Link>;
+    fn connection_state(&self) -> watch::Receiver<ConnectionState>;
 
     /// Creates a sender for one publisher, whose results go to `completions`.
-    fn outlet(&self, completions: ReportSink) -> Box<dyn Outlet>;
+    fn sender(&self, completions: CompletionSink) -> Box<dyn PublishSender>;
 
     /// Looks up in-doubt messages in the stream.
-    fn look_up(&self, lookups: Vec<Sought>) -> BoxFuture<'static, Result<Found, Unreadable>>;
+    fn look_up(&self, lookups: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>>;
 
     /// Checks the stream's state now, because a publisher saw timeouts or rejections that it may explain.
-    fn suspect(&self);
+    fn check_stream(&self);
 
     /// Called when this daemon becomes the leader in `epoch`.
     ///
     /// The database may have been restored and be older than the stream. A broker that checks for this must not report
     /// the connection as up until it has compared the two.
-    fn taken_over(&self, _epoch: Epoch) {}
+    fn on_takeover(&self, _epoch: Epoch) {}
 }
 
 /// Sends the requests of one publisher. The caller bounds the queue by never exceeding its send window.
-pub trait Outlet: Send + 'static {
+pub trait PublishSender: Send + 'static {
     /// Queues requests in order and returns immediately.
     ///
     /// Each request completes exactly once. It times out `ack_wait` after it was sent, or after the latest reply if it
     /// may still be queued behind other requests. If the connection is down or is not the given `generation`, it
     /// completes immediately as `NotSent`.
-    fn ship(&mut self, generation: u64, requests: Vec<Shipment>);
+    fn send(&mut self, generation: u64, requests: Vec<PublishRequest>);
 }
 
 /// The system clock, in milliseconds. Timers use Tokio's clock, so that tests can pause it.
@@ -60,7 +61,7 @@ pub trait Clock: Send + Sync + 'static {
 }
 
 /// A source of random numbers, uniform in `[0, 1)`.
-pub type Dice = fn() -> f64;
+pub type RandomFn = fn() -> f64;
 
 /// A group of messages from a durable consumer, to be applied by the inbox.
 #[derive(Debug)]
@@ -69,51 +70,51 @@ pub struct Delivery {
     /// The creation time of the stream, as in [`StreamCapabilities::created`].
     pub stream_created: Arc<str>,
     /// The sequence of the previously delivered message. No message that matches the consumer was skipped in between.
-    pub after: u64,
+    pub previous_seq: u64,
     /// Whether the consumer receives every message of the stream. If so, a gap means that the stream dropped a message.
-    pub whole: bool,
-    pub messages: Vec<Inbound>,
-    pub receipt: Receipt,
+    pub unfiltered: bool,
+    pub messages: Vec<InboundMessage>,
+    pub receipt: DeliveryReceipt,
 }
 
 /// A delivery ID with the disposition of each message, or `None` if the delivery was abandoned.
-pub type Answer = (u64, Option<Vec<Fate>>);
+pub type DeliveryResponse = (u64, Option<Vec<AckAction>>);
 
 /// Responds to a [`Delivery`] exactly once, with the disposition of each message in order.
 ///
 /// Dropping the receipt without completing it abandons the messages, and they are redelivered.
 #[derive(Debug)]
-pub struct Receipt {
-    ticket: u64,
-    answers: mpsc::UnboundedSender<Answer>,
-    fates: Option<Vec<Fate>>,
+pub struct DeliveryReceipt {
+    delivery_id: u64,
+    responses: mpsc::UnboundedSender<DeliveryResponse>,
+    dispositions: Option<Vec<AckAction>>,
 }
 
-impl Receipt {
-    pub fn new(delivery_id: u64, responses: mpsc::UnboundedSender<Answer>) -> Self {
-        Self { ticket: delivery_id, answers: responses, fates: None }
+impl DeliveryReceipt {
+    pub fn new(delivery_id: u64, responses: mpsc::UnboundedSender<DeliveryResponse>) -> Self {
+        Self { delivery_id, responses, dispositions: None }
     }
 
     /// Sends the dispositions. Call this only after the transaction has committed.
-    pub fn settle(mut self, dispositions: Vec<Fate>) {
-        self.fates = Some(dispositions);
+    pub fn complete(mut self, dispositions: Vec<AckAction>) {
+        self.dispositions = Some(dispositions);
     }
 }
 
-impl Drop for Receipt {
+impl Drop for DeliveryReceipt {
     fn drop(&mut self) {
         // If the session has ended, the messages are redelivered and recognized as duplicates.
-        let _ = self.answers.send((self.ticket, self.fates.take()));
+        let _ = self.responses.send((self.delivery_id, self.dispositions.take()));
     }
 }
 
 /// The inbox, as seen by a [`MessageSource`].
-pub trait Inlet: Send + Sync + 'static {
+pub trait DeliverySink: Send + Sync + 'static {
     /// Returns the recorded position of the consumer. On error, report the message and try again.
-    fn position(&self) -> BoxFuture<'static, Result<Option<Position>, String>>;
+    fn position(&self) -> BoxFuture<'static, Result<Option<InboxPosition>, String>>;
 
     /// Records the position for a new consumer, or for a stream that was re-created or restored.
-    fn establish(&self, position: Position) -> BoxFuture<'static, Result<(), String>>;
+    fn set_position(&self, position: InboxPosition) -> BoxFuture<'static, Result<(), String>>;
 
     /// Hands over messages and returns immediately. The response arrives through the receipt.
     fn deliver(&self, delivery: Delivery);
@@ -126,13 +127,13 @@ pub const NOT_CONNECTED_YET: &str = "not connected yet";
 pub const STANDING_BY: &str = "standing by";
 
 /// A source of inbound messages.
-pub trait Source: Send + Sync + 'static {
+pub trait MessageSource: Send + Sync + 'static {
     /// Starts pulling messages into `sink`, retrying indefinitely. Dropping the subscription stops it immediately.
-    fn open(&self, sink: Arc<dyn Inlet>) -> Box<dyn Tap>;
+    fn subscribe(&self, sink: Arc<dyn DeliverySink>) -> Box<dyn InboxSubscription>;
 }
 
 /// A running subscription to a [`MessageSource`].
-pub trait Tap: Send + Sync + 'static {
+pub trait InboxSubscription: Send + Sync + 'static {
     /// Stops pulling. Messages that were already pulled are still processed.
     fn stop_pulling(&self);
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// Stop signals within this time of the first count as one. `timeout` and some process managers signal the process and
 /// then its group, and a terminal may send its own signal too.
-const ECHO: Duration = Duration::from_millis(500);
+const DEBOUNCE: Duration = Duration::from_millis(500);
 
 /// A request from an operator or the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,64 +30,64 @@ pub enum Signal {
 /// A receiver of [`Signal`]s. As in the kernel, unread process signals of the same kind are coalesced.
 #[derive(Debug)]
 pub struct Signals {
-    from: Origin,
+    source: SignalSource,
     /// Received by [`Signals::stop_requested`] but not yet returned by [`Signals::next`].
-    kept: Option<Signal>,
+    pending: Option<Signal>,
     /// When the first stop was returned.
-    stopping: Option<Instant>,
+    first_stop_at: Option<Instant>,
 }
 
 #[derive(Debug)]
-enum Origin {
+enum SignalSource {
     Process { terminate: Source, interrupt: Source, hangup: Source },
-    Owner(mpsc::UnboundedReceiver<Signal>),
+    Channel(mpsc::UnboundedReceiver<Signal>),
 }
 
 impl Signals {
     /// Installs the signal handlers. Requires a Tokio runtime with I/O enabled.
     pub fn install() -> io::Result<Self> {
-        let from = Origin::Process {
+        let from = SignalSource::Process {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: signal(SignalKind::hangup())?,
         };
-        Ok(Self { from, kept: None, stopping: None })
+        Ok(Self { source: from, pending: None, first_stop_at: None })
     }
 
     /// Creates a receiver that an embedding program controls through the returned sender. No signal handlers are
     /// installed.
-    pub fn of_owner() -> (mpsc::UnboundedSender<Signal>, Self) {
+    pub fn from_channel() -> (mpsc::UnboundedSender<Signal>, Self) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        (sender, Self { from: Origin::Owner(receiver), kept: None, stopping: None })
+        (sender, Self { source: SignalSource::Channel(receiver), pending: None, first_stop_at: None })
     }
 
     /// Returns whether this receives process signals, which means that the daemon is not embedded.
-    pub fn are_of_process(&self) -> bool {
-        matches!(self.from, Origin::Process { .. })
+    pub fn is_from_process(&self) -> bool {
+        matches!(self.source, SignalSource::Process { .. })
     }
 
     /// Waits for a stop request without consuming it, so that long-running work can be cancelled. [`Signals::next`]
     /// still returns the request.
-    pub async fn stop_asked(&mut self) {
-        while !matches!(self.kept, Some(Signal::Stop | Signal::StopNow)) {
+    pub async fn stop_requested(&mut self) {
+        while !matches!(self.pending, Some(Signal::Stop | Signal::StopNow)) {
             // A reload received in the meantime stays pending, unless a stop replaces it.
-            self.kept = Some(self.receive().await);
+            self.pending = Some(self.receive().await);
         }
     }
 
     /// Returns the next signal. A stop takes precedence over a reload. This method is cancel safe.
     pub async fn next(&mut self) -> Signal {
         loop {
-            let signal = match self.kept.take() {
+            let signal = match self.pending.take() {
                 Some(signal) => signal,
                 None => self.receive().await,
             };
-            match (signal, self.stopping) {
+            match (signal, self.first_stop_at) {
                 (Signal::Stop, None) => {
-                    self.stopping = Some(Instant::now());
+                    self.first_stop_at = Some(Instant::now());
                     return Signal::Stop;
                 }
-                (Signal::Stop, Some(first)) if first.elapsed() < ECHO => {}
+                (Signal::Stop, Some(first)) if first.elapsed() < DEBOUNCE => {}
                 (Signal::Stop, Some(_)) => return Signal::StopNow,
                 (Signal::StopNow | Signal::Reload, _) => return signal,
             }
@@ -95,14 +95,14 @@ impl Signals {
     }
 
     async fn receive(&mut self) -> Signal {
-        match &mut self.from {
-            Origin::Process { terminate, interrupt, hangup } => tokio::select! {
+        match &mut self.source {
+            SignalSource::Process { terminate, interrupt, hangup } => tokio::select! {
                 biased;
                 _ = terminate.recv() => Signal::Stop,
                 _ = interrupt.recv() => Signal::Stop,
                 _ = hangup.recv() => Signal::Reload,
             },
-            Origin::Owner(channel) => match channel.recv().await {
+            SignalSource::Channel(channel) => match channel.recv().await {
                 Some(signal) => signal,
                 // The sender is gone, so no further signal can arrive.
                 None => std::future::pending().await,
@@ -127,19 +127,21 @@ mod tests {
         kill_process(getpid(), Number::HUP).unwrap();
         assert_eq!(next(&mut signals).await, Signal::Reload);
         kill_process(getpid(), Number::INT).unwrap();
-        tokio::time::timeout(Duration::from_secs(10), signals.stop_asked()).await.expect("no stop request within 10 s");
-        signals.stop_asked().await;
+        tokio::time::timeout(Duration::from_secs(10), signals.stop_requested())
+            .await
+            .expect("no stop request within 10 s");
+        signals.stop_requested().await;
         assert_eq!(next(&mut signals).await, Signal::Stop, "waiting for a stop must not consume it");
         kill_process(getpid(), Number::HUP).unwrap();
         assert_eq!(next(&mut signals).await, Signal::Reload);
-        tokio::time::sleep(ECHO).await;
+        tokio::time::sleep(DEBOUNCE).await;
         kill_process(getpid(), Number::TERM).unwrap();
         assert_eq!(next(&mut signals).await, Signal::StopNow);
     }
 
     #[tokio::test(start_paused = true)]
     async fn stops_within_half_a_second_count_as_one() {
-        let (channel, mut signals) = Signals::of_owner();
+        let (channel, mut signals) = Signals::from_channel();
         let mut stop_after = async |wait: Duration| {
             tokio::time::sleep(wait).await;
             channel.send(Signal::Stop).unwrap();

@@ -38,7 +38,7 @@ fn two_daemons_in_one_process_send_and_apply_and_leave_its_signals_alone() {
     let signals = caught_signals();
     let daemon = Daemon::builder().config(config(&shop, &nats.url())).start().expect("it starts");
     assert_eq!(daemon.status().expect("a status").state, "running");
-    let story = orders::tell(shop.to_str().expect("a name")).expect("a story");
+    let story = orders::run(shop.to_str().expect("a name")).expect("a story");
     assert_eq!(story.lines().count(), 3, "{story}");
     wait::until("both events published", BOUND, || {
         let status = daemon.status().map_err(|e| e.to_string())?;

@@ -38,7 +38,7 @@ pub enum BackoffError {
 
 impl Backoff {
     /// The lower bound of a randomized delay.
-    pub const FLOOR: Duration = Duration::from_millis(1);
+    pub const MIN_DELAY: Duration = Duration::from_millis(1);
 
     /// Creates a policy. Requires `0 < initial <= cap` and `factor >= 1`.
     pub fn new(initial: Duration, factor: f64, cap: Duration, jitter: Jitter) -> Result<Self, BackoffError> {
@@ -57,7 +57,7 @@ impl Backoff {
     /// Returns the maximum delay after `attempt`, which is counted from 1. Attempt 0 is treated as 1.
     ///
     /// The delay is computed in floating point and capped before it is converted, so it cannot overflow.
-    pub fn ceiling(&self, attempt: u32) -> Duration {
+    pub fn max_delay(&self, attempt: u32) -> Duration {
         let exponent = f64::from(attempt.saturating_sub(1));
         let seconds = self.initial.as_secs_f64() * self.factor.powf(exponent);
         if seconds >= self.cap.as_secs_f64() { self.cap } else { Duration::from_secs_f64(seconds).min(self.cap) }
@@ -65,8 +65,8 @@ impl Backoff {
 
     /// Returns the delay after `attempt`. `random` must be uniformly distributed in `[0, 1)`.
     pub fn delay(&self, attempt: u32, random: f64) -> Duration {
-        let max = self.ceiling(attempt);
-        let min = Self::FLOOR.min(max);
+        let max = self.max_delay(attempt);
+        let min = Self::MIN_DELAY.min(max);
         match self.jitter {
             Jitter::None => max,
             Jitter::Full => min + (max - min).mul_f64(random.clamp(0.0, 1.0)),
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn max_delay_doubles_up_to_the_cap() {
         let b = backoff();
-        let seconds: Vec<u64> = (1..=11).map(|n| b.ceiling(n).as_secs()).collect();
+        let seconds: Vec<u64> = (1..=11).map(|n| b.max_delay(n).as_secs()).collect();
         assert_eq!(seconds, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]);
     }
 
@@ -93,15 +93,15 @@ mod tests {
     fn large_attempt_numbers_do_not_overflow() {
         let b = backoff();
         for attempt in [31, 32, 62, 64, 1024, u32::MAX - 1, u32::MAX] {
-            assert_eq!(b.ceiling(attempt), Duration::from_secs(300), "attempt {attempt}");
+            assert_eq!(b.max_delay(attempt), Duration::from_secs(300), "attempt {attempt}");
             assert!(b.delay(attempt, 0.999_999) <= Duration::from_secs(300));
         }
-        assert_eq!(b.ceiling(0), Duration::from_secs(1));
+        assert_eq!(b.max_delay(0), Duration::from_secs(1));
     }
 
     #[test]
     fn random_value_of_zero_gives_the_minimum_delay() {
-        assert_eq!(backoff().delay(1, 0.0), Backoff::FLOOR);
+        assert_eq!(backoff().delay(1, 0.0), Backoff::MIN_DELAY);
     }
 
     #[test]

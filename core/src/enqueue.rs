@@ -13,7 +13,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use crate::envelope::{self, Envelope, NewEvent};
 use crate::event::Millis;
 #[cfg(feature = "rusqlite")]
-use crate::outbox::insert::{self, Extras};
+use crate::outbox::insert::{self, InsertOptions};
 #[cfg(feature = "rusqlite")]
 use crate::sqlite::error::StoreError;
 use crate::time;
@@ -24,7 +24,7 @@ pub(crate) const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, coalesce(?9, strftime('%Y-%m-%d %H:%M:%f', 'now')))";
 
 /// Inserts an event and lets the database assign the aggregate version.
-const COUNTED: &str = "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data,
+const INSERT_UNVERSIONED: &str = "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data,
     schema_version, headers_json) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
 
 /// An event to write to the outbox.
@@ -147,7 +147,7 @@ impl Event {
             occurred_at: None,
             not_before: None,
             headers: BTreeMap::new(),
-            data: as_json(&serde_json::Map::new()),
+            data: to_json(&serde_json::Map::new()),
         }
     }
 
@@ -155,7 +155,7 @@ impl Event {
     ///
     /// A serialization error is reported when the event is enqueued.
     pub fn data(mut self, data: &(impl Serialize + ?Sized)) -> Self {
-        self.data = as_json(data);
+        self.data = to_json(data);
         self
     }
 
@@ -223,7 +223,7 @@ impl Event {
         match self.version {
             Some(version) => self.insert(transaction, version),
             // The savepoint ensures that a rejected event does not consume a version.
-            None => insert::whole(transaction, || {
+            None => insert::with_savepoint(transaction, || {
                 let version = insert::next_version(transaction, &self.aggregate_type, &self.aggregate_id)?;
                 self.insert(transaction, version)
             }),
@@ -233,18 +233,18 @@ impl Event {
     #[cfg(feature = "rusqlite")]
     fn insert(&self, transaction: &Connection, version: i64) -> Result<Receipt, EnqueueError> {
         let event = self.envelope(version)?;
-        let extras = Extras {
-            largest: None,
+        let extras = InsertOptions {
+            max_message_size: None,
             headers_json: self.headers_json(),
-            available_at: self.not_before.map(|at| time::text(millis(at))),
+            available_at: self.not_before.map(|at| time::format_stored(to_millis(at))),
         };
         let is_new = match insert::enqueue(transaction, &event, &extras)? {
-            insert::Enqueued::Created => true,
-            insert::Enqueued::Exists => false,
-            insert::Enqueued::KnownId { what } | insert::Enqueued::KnownVersion { what } => {
+            insert::InsertResult::Created => true,
+            insert::InsertResult::Exists => false,
+            insert::InsertResult::IdConflict { what } | insert::InsertResult::VersionConflict { what } => {
                 return Err(EnqueueError::Conflict(what));
             }
-            insert::Enqueued::Refused { what } => return Err(EnqueueError::Invalid(what)),
+            insert::InsertResult::Rejected { what } => return Err(EnqueueError::Invalid(what)),
         };
         Ok(Receipt { event_id: event.event_id, aggregate_version: version, is_new })
     }
@@ -283,10 +283,10 @@ impl Event {
             let data = self.json_data()?.get().to_owned();
             let values = [event_id, aggregate_type, aggregate_id, event_type, data].map(text);
             let values = values.into_iter().chain([Value::Integer(schema_version), headers]).collect();
-            return Ok(Statement { sql: COUNTED, values });
+            return Ok(Statement { sql: INSERT_UNVERSIONED, values });
         };
         let payload = String::from_utf8_lossy(&event.payload).into_owned();
-        let due = self.not_before.map_or(Value::Null, |at| text(time::text(millis(at))));
+        let due = self.not_before.map_or(Value::Null, |at| text(time::format_stored(to_millis(at))));
         let values = vec![
             text(event_id),
             text(aggregate_type),
@@ -319,19 +319,19 @@ impl Event {
             aggregate_type: &self.aggregate_type,
             aggregate_id: &self.aggregate_id,
             aggregate_version: version,
-            occurred_at: &time::rfc3339(millis(self.occurred_at.unwrap_or_else(SystemTime::now))),
+            occurred_at: &time::rfc3339(to_millis(self.occurred_at.unwrap_or_else(SystemTime::now))),
             data,
         };
         let text = serde_json::to_vec(&envelope).map_err(|error| EnqueueError::Invalid(error.to_string()))?;
-        envelope::event_of_any_size(&text.into()).map_err(|error| EnqueueError::Invalid(error.to_string()))
+        envelope::parse_event_of_any_size(&text.into()).map_err(|error| EnqueueError::Invalid(error.to_string()))
     }
 }
 
-fn as_json(data: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, String> {
+fn to_json(data: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, String> {
     to_raw_value(data).map_err(|error| format!("cannot serialize data as JSON: {error}"))
 }
 
-fn millis(at: SystemTime) -> Millis {
+fn to_millis(at: SystemTime) -> Millis {
     let after = at.duration_since(UNIX_EPOCH).map(|d| Millis::try_from(d.as_millis()).unwrap_or(Millis::MAX));
     after.unwrap_or_else(|before| -Millis::try_from(before.duration().as_millis()).unwrap_or(Millis::MAX))
 }
@@ -339,7 +339,7 @@ fn millis(at: SystemTime) -> Millis {
 #[cfg(feature = "rusqlite")]
 impl From<StoreError> for EnqueueError {
     fn from(error: StoreError) -> Self {
-        match error.fault() {
+        match error.sqlite_error() {
             Some(fault) if fault.cause.to_string().contains("no such table: outbox") => Self::NoOutbox,
             Some(fault) => Self::Database(fault.cause.clone()),
             None => Self::Invalid(error.to_string()),

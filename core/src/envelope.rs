@@ -51,7 +51,7 @@ pub struct Envelope<'a, D> {
 
 /// The reason a document was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum EnvelopeError {
     /// The document is not JSON.
     #[error("{0}")]
     NotJson(String),
@@ -69,7 +69,7 @@ pub enum Fault {
     TooLarge { pointer: String, bytes: usize },
 }
 
-impl Fault {
+impl EnvelopeError {
     fn invalid(pointer: impl Into<String>, what: impl Into<String>) -> Self {
         Self::Invalid { pointer: pointer.into(), what: what.into() }
     }
@@ -80,7 +80,7 @@ impl Fault {
     }
 
     /// Prefixes the pointer with the index of an array element.
-    fn within(self, index: usize) -> Self {
+    fn in_element(self, index: usize) -> Self {
         match self {
             Self::Invalid { pointer, what } => Self::Invalid { pointer: format!("/{index}{pointer}"), what },
             Self::TooLarge { pointer, bytes } => Self::TooLarge { pointer: format!("/{index}{pointer}"), bytes },
@@ -91,32 +91,32 @@ impl Fault {
 
 /// An event as a producer submits it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Posted {
+pub enum SubmittedEvent {
     Envelope(NewEvent),
-    Cloud(CloudEvent),
+    CloudEvent(CloudEvent),
 }
 
-impl Posted {
+impl SubmittedEvent {
     /// Returns the `event_id` under which the event is stored in the outbox.
     pub fn event_id(&self) -> &str {
         match self {
             Self::Envelope(event) => &event.event_id,
-            Self::Cloud(event) => &event.event_id,
+            Self::CloudEvent(event) => &event.event_id,
         }
     }
 }
 
 /// The events in a request body.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Document {
-    One(Posted),
+pub enum EventDocument {
+    One(SubmittedEvent),
     /// An array, in request order. Only a batch of CloudEvents may be empty.
-    Many(Vec<Posted>),
+    Many(Vec<SubmittedEvent>),
 }
 
 /// The kinds of event that a document may contain, according to its media type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Accept {
+pub enum AcceptedFormats {
     /// Envelopes, and structured CloudEvents that are recognized by their `specversion`.
     Any,
     CloudEvents,
@@ -140,116 +140,127 @@ pub(crate) const MEMBERS: [&str; 8] = [
 ///
 /// # Errors
 /// Returns the first error, with the index of the array element that caused it, if any.
-pub fn document(bytes: &Bytes, accept: Accept, own_source: &str) -> Result<Document, (Option<usize>, Fault)> {
-    let text = text(bytes).map_err(|fault| (None, fault))?;
+pub fn parse_document(
+    bytes: &Bytes,
+    accept: AcceptedFormats,
+    own_source: &str,
+) -> Result<EventDocument, (Option<usize>, EnvelopeError)> {
+    let text = decode_text(bytes).map_err(|fault| (None, fault))?;
     if !text.starts_with('[') {
-        return posted(bytes, text, accept, own_source).map(Document::One).map_err(|fault| (None, fault));
+        return parse_submitted(bytes, text, accept, own_source).map(EventDocument::One).map_err(|fault| (None, fault));
     }
     let Elements(elements) = serde_json::from_str(text).map_err(|e| (None, not_json(&e)))?;
     if elements.len() > limits::EVENT_ARRAY {
-        return Err((None, Fault::TooMany));
+        return Err((None, EnvelopeError::TooMany));
     }
-    if elements.is_empty() && accept == Accept::Any {
-        return Err((None, Fault::invalid("", "the array is empty; it must hold at least one event")));
+    if elements.is_empty() && accept == AcceptedFormats::Any {
+        return Err((None, EnvelopeError::invalid("", "the array is empty; it must hold at least one event")));
     }
     let events = elements.into_iter().enumerate().map(|(index, raw)| {
-        posted(bytes, raw.get(), accept, own_source).map_err(|fault| (Some(index), fault.within(index)))
+        parse_submitted(bytes, raw.get(), accept, own_source).map_err(|fault| (Some(index), fault.in_element(index)))
     });
-    events.collect::<Result<_, _>>().map(Document::Many)
+    events.collect::<Result<_, _>>().map(EventDocument::Many)
 }
 
 /// Parses a line of NDJSON, which holds an envelope or a structured CloudEvent.
-pub fn line(bytes: &Bytes, own_source: &str) -> Result<Posted, Fault> {
-    posted(bytes, text(bytes)?, Accept::Any, own_source)
+pub fn parse_line(bytes: &Bytes, own_source: &str) -> Result<SubmittedEvent, EnvelopeError> {
+    parse_submitted(bytes, decode_text(bytes)?, AcceptedFormats::Any, own_source)
 }
 
 /// Parses a single envelope.
-pub fn event(bytes: &Bytes) -> Result<NewEvent, Fault> {
-    one(bytes, text(bytes)?)
+pub fn parse_event(bytes: &Bytes) -> Result<NewEvent, EnvelopeError> {
+    parse_bounded_envelope(bytes, decode_text(bytes)?)
 }
 
 /// Parses an envelope without applying [`limits::EVENT_BYTES`].
 ///
 /// This is for programs that write to the database directly, whose events are limited only by the NATS server.
-pub fn event_of_any_size(bytes: &Bytes) -> Result<NewEvent, Fault> {
-    read(bytes, text(bytes)?)
+pub fn parse_event_of_any_size(bytes: &Bytes) -> Result<NewEvent, EnvelopeError> {
+    parse_envelope(bytes, decode_text(bytes)?)
 }
 
-fn text(bytes: &[u8]) -> Result<&str, Fault> {
+fn decode_text(bytes: &[u8]) -> Result<&str, EnvelopeError> {
     json::text(bytes).map_err(|error| {
-        Fault::NotJson(match error {
+        EnvelopeError::NotJson(match error {
             json::EncodingError::Utf16 => "the text is UTF-16; send it as UTF-8".into(),
             json::EncodingError::Invalid(at) => format!("the text is not valid UTF-8 at byte {at}"),
         })
     })
 }
 
-fn not_json(error: &serde_json::Error) -> Fault {
-    Fault::NotJson(format!("invalid JSON: {error}"))
+fn not_json(error: &serde_json::Error) -> EnvelopeError {
+    EnvelopeError::NotJson(format!("invalid JSON: {error}"))
 }
 
 /// Parses an envelope or a structured CloudEvent. Here and below, `text` must be a slice of `bytes`.
-fn posted(bytes: &Bytes, text: &str, accept: Accept, own_source: &str) -> Result<Posted, Fault> {
-    if accept == Accept::CloudEvents {
-        return cloudevent::structured(text, own_source);
+fn parse_submitted(
+    bytes: &Bytes,
+    text: &str,
+    accept: AcceptedFormats,
+    own_source: &str,
+) -> Result<SubmittedEvent, EnvelopeError> {
+    if accept == AcceptedFormats::CloudEvents {
+        return cloudevent::parse_structured_mode(text, own_source);
     }
-    match one(bytes, text) {
-        Err(Fault::Invalid { .. }) if cloudevent::is_structured(text) => cloudevent::structured(text, own_source),
-        result => result.map(Posted::Envelope),
+    match parse_bounded_envelope(bytes, text) {
+        Err(EnvelopeError::Invalid { .. }) if cloudevent::is_structured(text) => {
+            cloudevent::parse_structured_mode(text, own_source)
+        }
+        result => result.map(SubmittedEvent::Envelope),
     }
 }
 
-fn one(bytes: &Bytes, text: &str) -> Result<NewEvent, Fault> {
-    let event = read(bytes, text)?;
+fn parse_bounded_envelope(bytes: &Bytes, text: &str) -> Result<NewEvent, EnvelopeError> {
+    let event = parse_envelope(bytes, text)?;
     check_size(event.payload.len())?;
     Ok(event)
 }
 
-fn check_size(bytes: usize) -> Result<(), Fault> {
-    if bytes > limits::EVENT_BYTES { Err(Fault::TooLarge { pointer: String::new(), bytes }) } else { Ok(()) }
+fn check_size(bytes: usize) -> Result<(), EnvelopeError> {
+    if bytes > limits::EVENT_BYTES { Err(EnvelopeError::TooLarge { pointer: String::new(), bytes }) } else { Ok(()) }
 }
 
-fn expect_object(text: &str) -> Result<(), Fault> {
+fn expect_object(text: &str) -> Result<(), EnvelopeError> {
     if text.starts_with('{') {
         return Ok(());
     }
     serde_json::from_str::<IgnoredAny>(text).map_err(|e| not_json(&e))?;
-    Err(Fault::invalid("", "an event must be a JSON object"))
+    Err(EnvelopeError::invalid("", "an event must be a JSON object"))
 }
 
-fn read(bytes: &Bytes, text: &str) -> Result<NewEvent, Fault> {
+fn parse_envelope(bytes: &Bytes, text: &str) -> Result<NewEvent, EnvelopeError> {
     expect_object(text)?;
     let position = |name: &str| MEMBERS.iter().position(|known| *known == name);
     let (mut known, mut duplicate, mut extra_members) = ([None; MEMBERS.len()], None, Ok(()));
     let collect = |name: Cow<'_, str>, raw| match position(&name) {
         Some(index) if known[index].is_some() => duplicate = Some(MEMBERS[index]),
         Some(index) => known[index] = Some(raw),
-        None if extra_members.is_ok() => extra_members = check("", "the event", raw),
+        None if extra_members.is_ok() => extra_members = check_portable("", "the event", raw),
         None => {}
     };
     json::members(text, collect).map_err(|e| not_json(&e))?;
     if let Some(name) = duplicate {
-        return Err(Fault::member(name, "is given twice"));
+        return Err(EnvelopeError::member(name, "is given twice"));
     }
     extra_members?;
     let get = |name: &'static str| {
         let raw = position(name).and_then(|index| known[index]);
-        raw.map(|raw| (name, raw)).ok_or_else(|| Fault::member(name, "is missing"))
+        raw.map(|raw| (name, raw)).ok_or_else(|| EnvelopeError::member(name, "is missing"))
     };
     let event = NewEvent {
-        event_id: id(get("event_id")?)?,
-        event_type: word(get("event_type")?)?,
-        schema_version: number(get("schema_version")?)?,
-        aggregate_type: word(get("aggregate_type")?)?,
-        aggregate_id: word(get("aggregate_id")?)?,
-        aggregate_version: number(get("aggregate_version")?)?,
+        event_id: parse_id(get("event_id")?)?,
+        event_type: parse_name(get("event_type")?)?,
+        schema_version: parse_version(get("schema_version")?)?,
+        aggregate_type: parse_name(get("aggregate_type")?)?,
+        aggregate_id: parse_name(get("aggregate_id")?)?,
+        aggregate_version: parse_version(get("aggregate_version")?)?,
         payload: with_utc_time(bytes, text, get("occurred_at")?)?,
     };
     let (_, data) = get("data")?;
     if !data.starts_with('{') {
-        return Err(Fault::member("data", "must be an object"));
+        return Err(EnvelopeError::member("data", "must be an object"));
     }
-    check("/data", "data", data)?;
+    check_portable("/data", "data", data)?;
     Ok(event)
 }
 
@@ -257,15 +268,15 @@ fn read(bytes: &Bytes, text: &str) -> Result<NewEvent, Fault> {
 ///
 /// `YYYY-MM-DDTHH:MM[:SS[.f]]Z` is kept as written, also without seconds or with more than nine fractional digits: a retry
 /// must match the stored payload byte for byte.
-fn with_utc_time(bytes: &Bytes, text: &str, occurred_at: Member<'_>) -> Result<Bytes, Fault> {
-    let utc = instant(occurred_at)?;
+fn with_utc_time(bytes: &Bytes, text: &str, occurred_at: Member<'_>) -> Result<Bytes, EnvelopeError> {
+    let utc = parse_time(occurred_at)?;
     let is_utc = |given: &str| match given.as_bytes() {
         [_, _, _, _, b'-', _, _, b'-', _, _, b'T', _, _, b':', rest @ .., b'Z'] => {
             rest.iter().all(|byte| matches!(byte, b'0'..=b'9' | b':' | b'.'))
         }
         _ => false,
     };
-    if string(occurred_at).is_ok_and(|given| is_utc(&given)) {
+    if parse_string(occurred_at).is_ok_and(|given| is_utc(&given)) {
         return Ok(bytes.slice_ref(text.as_bytes()));
     }
     let (_, raw) = occurred_at;
@@ -276,68 +287,69 @@ fn with_utc_time(bytes: &Bytes, text: &str, occurred_at: Member<'_>) -> Result<B
 /// The name of a member and its unparsed JSON value.
 type Member<'a> = (&'static str, &'a str);
 
-fn string((name, raw): Member<'_>) -> Result<Cow<'_, str>, Fault> {
+fn parse_string((name, raw): Member<'_>) -> Result<Cow<'_, str>, EnvelopeError> {
     match raw.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-        None => Err(Fault::member(name, "must be a string")),
+        None => Err(EnvelopeError::member(name, "must be a string")),
         Some(plain) if !plain.contains('\\') => Ok(Cow::Borrowed(plain)),
-        Some(_) => serde_json::from_str(raw).map_err(|_| Fault::member(name, "contains an unpaired surrogate")),
+        Some(_) => serde_json::from_str(raw).map_err(|_| EnvelopeError::member(name, "contains an unpaired surrogate")),
     }
 }
 
 /// Parses a string that becomes an outbox column and a subject token.
-fn word(member: Member<'_>) -> Result<String, Fault> {
-    let (name, text) = (member.0, string(member)?);
-    match refuse_word(&text) {
-        Some(reason) => Err(Fault::member(name, reason)),
+fn parse_name(member: Member<'_>) -> Result<String, EnvelopeError> {
+    let (name, text) = (member.0, parse_string(member)?);
+    match name_problem(&text) {
+        Some(reason) => Err(EnvelopeError::member(name, reason)),
         None => Ok(text.into_owned()),
     }
 }
 
 /// Returns why `text` is not a valid name, if it is not. The reason is phrased to follow the member's name.
-pub fn refuse_word(text: &str) -> Option<String> {
+pub fn name_problem(text: &str) -> Option<String> {
     if text.is_empty() {
         return Some("must not be empty".into());
     }
     // JSON Schema measures length in characters, not bytes.
-    if text.len() > limits::WORD && text.chars().count() > limits::WORD {
-        return Some(format!("has more than {} characters", limits::WORD));
+    if text.len() > limits::NAME_CHARS && text.chars().count() > limits::NAME_CHARS {
+        return Some(format!("has more than {} characters", limits::NAME_CHARS));
     }
     text.contains('\0').then(|| "must not contain a zero byte".into())
 }
 
-fn id(member: Member<'_>) -> Result<String, Fault> {
-    let (name, text) = (member.0, string(member)?);
-    match refuse_id(&text) {
-        Some(reason) => Err(Fault::member(name, reason)),
+fn parse_id(member: Member<'_>) -> Result<String, EnvelopeError> {
+    let (name, text) = (member.0, parse_string(member)?);
+    match id_problem(&text) {
+        Some(reason) => Err(EnvelopeError::member(name, reason)),
         None => Ok(text.into_owned()),
     }
 }
 
 /// Like [`name_problem`], for an event id. The id becomes part of `Nats-Msg-Id`, which cannot contain control
 /// characters and loses trailing whitespace.
-fn refuse_id(text: &str) -> Option<String> {
+fn id_problem(text: &str) -> Option<String> {
     let is_illegal = text.chars().any(char::is_control) || text.trim() != text;
-    refuse_word(text)
+    name_problem(text)
         .or_else(|| is_illegal.then(|| "must not contain control characters or leading or trailing whitespace".into()))
 }
 
-fn number((name, raw): Member<'_>) -> Result<i64, Fault> {
+fn parse_version((name, raw): Member<'_>) -> Result<i64, EnvelopeError> {
     // JSON allows neither a plus sign nor leading zeros, so whatever parses here consists of digits only.
-    raw.parse::<i64>().ok().filter(|number| (1..=limits::VERSION).contains(number)).ok_or_else(|| {
-        let (max, given) = (limits::VERSION, shown(raw));
-        Fault::member(name, format!("must be an integer from 1 to {max}, written as digits only, not {given}"))
+    raw.parse::<i64>().ok().filter(|number| (1..=limits::MAX_VERSION).contains(number)).ok_or_else(|| {
+        let (max, given) = (limits::MAX_VERSION, abbreviate(raw));
+        EnvelopeError::member(name, format!("must be an integer from 1 to {max}, written as digits only, not {given}"))
     })
 }
 
 /// Converts a string or a number in any of the [`time::FORMS`] to RFC 3339 in UTC.
-fn instant(member: Member<'_>) -> Result<String, Fault> {
+fn parse_time(member: Member<'_>) -> Result<String, EnvelopeError> {
     let (name, raw) = member;
-    let text = if raw.starts_with('"') { string(member)? } else { Cow::Borrowed(raw) };
-    time::to_rfc3339(&text).ok_or_else(|| Fault::member(name, format!("must be {}, not {}", time::FORMS, shown(raw))))
+    let text = if raw.starts_with('"') { parse_string(member)? } else { Cow::Borrowed(raw) };
+    time::to_rfc3339(&text)
+        .ok_or_else(|| EnvelopeError::member(name, format!("must be {}, not {}", time::FORMS, abbreviate(raw))))
 }
 
 /// Shortens a value for use in an error message.
-fn shown(raw: &str) -> String {
+fn abbreviate(raw: &str) -> String {
     const MAX_CHARS: usize = 60;
     match raw.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}…", &raw[..end]),
@@ -346,8 +358,8 @@ fn shown(raw: &str) -> String {
 }
 
 /// Checks that common JSON parsers can read every number and string, and can handle the nesting depth.
-fn check(pointer: &str, name: &str, raw: &str) -> Result<(), Fault> {
-    let Err(error) = serde_json::from_str::<Readable>(raw) else { return Ok(()) };
+fn check_portable(pointer: &str, name: &str, raw: &str) -> Result<(), EnvelopeError> {
+    let Err(error) = serde_json::from_str::<PortableJson>(raw) else { return Ok(()) };
     let text = error.to_string();
     let reason = if text.starts_with("recursion limit") {
         "is nested deeper than 127 levels, which many JSON parsers reject".to_owned()
@@ -356,7 +368,7 @@ fn check(pointer: &str, name: &str, raw: &str) -> Result<(), Fault> {
     } else {
         format!("is not portable JSON ({text})")
     };
-    Err(Fault::invalid(pointer, format!("{name} {reason}")))
+    Err(EnvelopeError::invalid(pointer, format!("{name} {reason}")))
 }
 
 /// The unparsed elements of an array. Keeps at most one more than the limit, which is enough to detect an excess.
@@ -387,15 +399,15 @@ impl<'de> Visitor<'de> for Elements<'de> {
 
 /// Deserializes any JSON value and discards it. Unlike [`IgnoredAny`], this decodes strings and numbers and enforces
 /// serde_json's recursion limit.
-struct Readable;
+struct PortableJson;
 
-impl<'de> Deserialize<'de> for Readable {
+impl<'de> Deserialize<'de> for PortableJson {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(Self)
     }
 }
 
-impl<'de> Visitor<'de> for Readable {
+impl<'de> Visitor<'de> for PortableJson {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

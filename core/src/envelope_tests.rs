@@ -4,8 +4,8 @@ use super::*;
 
 const VALID: &str = r#"{"event_id":"e-1","event_type":"asset.created","schema_version":1,"aggregate_type":"asset","aggregate_id":"a-1","aggregate_version":7,"occurred_at":"2026-12-01T12:00:00Z","data":{"name":"油圧","n":1e300}}"#;
 
-fn read(text: &str) -> Result<NewEvent, Fault> {
-    event(&Bytes::copy_from_slice(text.as_bytes()))
+fn read(text: &str) -> Result<NewEvent, EnvelopeError> {
+    parse_event(&Bytes::copy_from_slice(text.as_bytes()))
 }
 
 fn with_member(member: &str, value: &str) -> String {
@@ -19,7 +19,7 @@ fn with_member(member: &str, value: &str) -> String {
 
 fn pointer(text: &str) -> (String, String) {
     match read(text) {
-        Err(Fault::Invalid { pointer, what }) => (pointer, what),
+        Err(EnvelopeError::Invalid { pointer, what }) => (pointer, what),
         other => panic!("{text}: {other:?}"),
     }
 }
@@ -38,14 +38,14 @@ fn payload_is_kept_and_columns_are_extracted() {
 #[test]
 fn invalid_json_is_reported_with_its_position() {
     for text in ["", " ", "{", "{]", "{\"a\":}", "nul", "{}\0", "{'a':1}", "{\"a\":1}{\"b\":2}", "{\"a\":01}", "[1,"] {
-        assert!(matches!(read(text), Err(Fault::NotJson(_))), "{text:?}: {:?}", read(text));
+        assert!(matches!(read(text), Err(EnvelopeError::NotJson(_))), "{text:?}: {:?}", read(text));
     }
     let error = read("{\"event_id\":\n tru}").unwrap_err().to_string();
     assert!(error.contains("line 2"), "{error}");
-    let raw = event(&Bytes::from_static(b"{\"event_id\":\"\xff\"}")).unwrap_err();
-    assert_eq!(raw, Fault::NotJson("the text is not valid UTF-8 at byte 13".into()));
+    let raw = parse_event(&Bytes::from_static(b"{\"event_id\":\"\xff\"}")).unwrap_err();
+    assert_eq!(raw, EnvelopeError::NotJson("the text is not valid UTF-8 at byte 13".into()));
     assert!(
-        matches!(event(&Bytes::from_static(b"{\"event_id\":\"a\0b\"}")), Err(Fault::NotJson(_))),
+        matches!(parse_event(&Bytes::from_static(b"{\"event_id\":\"a\0b\"}")), Err(EnvelopeError::NotJson(_))),
         "a raw zero byte"
     );
 }
@@ -86,9 +86,9 @@ fn names_must_be_valid_in_a_column_and_a_subject() {
         for bad in ["\"\"", "1", "{}", "\"a\\u0000b\"", "\"\\ud800\""] {
             assert_eq!(pointer(&with_member(member, bad)).0, format!("/{member}"), "{bad}");
         }
-        assert!(read(&with_member(member, &format!("{:?}", "x".repeat(limits::WORD)))).is_ok());
+        assert!(read(&with_member(member, &format!("{:?}", "x".repeat(limits::NAME_CHARS)))).is_ok());
         assert_eq!(
-            pointer(&with_member(member, &format!("{:?}", "x".repeat(limits::WORD + 1)))).0,
+            pointer(&with_member(member, &format!("{:?}", "x".repeat(limits::NAME_CHARS + 1)))).0,
             format!("/{member}")
         );
     }
@@ -154,7 +154,10 @@ fn a_byte_order_mark_is_dropped_and_utf16_is_named() {
     for text in [VALID.to_owned(), format!("\u{feff}{VALID}")] {
         for unit in [u16::to_le_bytes, u16::to_be_bytes] {
             let bytes: Vec<u8> = text.encode_utf16().flat_map(unit).collect();
-            assert_eq!(event(&bytes.into()), Err(Fault::NotJson("the text is UTF-16; send it as UTF-8".into())));
+            assert_eq!(
+                parse_event(&bytes.into()),
+                Err(EnvelopeError::NotJson("the text is UTF-16; send it as UTF-8".into()))
+            );
         }
     }
 }
@@ -186,22 +189,24 @@ fn size_limit_is_exact() {
     };
     assert!(read(&sized(limits::EVENT_BYTES)).is_ok());
     let bytes = limits::EVENT_BYTES + 1;
-    assert_eq!(read(&sized(bytes)), Err(Fault::TooLarge { pointer: String::new(), bytes }));
+    assert_eq!(read(&sized(bytes)), Err(EnvelopeError::TooLarge { pointer: String::new(), bytes }));
 }
 
 #[test]
 fn array_error_names_the_invalid_element() {
-    let read = |text: &str| document(&Bytes::copy_from_slice(text.as_bytes()), Accept::Any, "test");
-    let Ok(Document::Many(events)) = read(&format!("[ {VALID} ,\n{VALID}]")) else { panic!("two events") };
-    assert!(events.len() == 2 && matches!(&events[1], Posted::Envelope(event) if event.payload == VALID.as_bytes()));
-    assert!(matches!(read(VALID), Ok(Document::One(_))));
+    let read = |text: &str| parse_document(&Bytes::copy_from_slice(text.as_bytes()), AcceptedFormats::Any, "test");
+    let Ok(EventDocument::Many(events)) = read(&format!("[ {VALID} ,\n{VALID}]")) else { panic!("two events") };
+    assert!(
+        events.len() == 2 && matches!(&events[1], SubmittedEvent::Envelope(event) if event.payload == VALID.as_bytes())
+    );
+    assert!(matches!(read(VALID), Ok(EventDocument::One(_))));
     let (index, error) = read(&format!("[{VALID},{}]", with_member("aggregate_version", "1.5"))).unwrap_err();
     assert_eq!(index, Some(1));
-    assert!(matches!(error, Fault::Invalid { pointer, .. } if pointer == "/1/aggregate_version"));
+    assert!(matches!(error, EnvelopeError::Invalid { pointer, .. } if pointer == "/1/aggregate_version"));
     assert_eq!(read(&format!("[{VALID},7]")).unwrap_err().0, Some(1));
-    assert!(matches!(read("[]"), Err((None, Fault::Invalid { .. }))));
-    assert!(matches!(read(&format!("[{VALID}")), Err((None, Fault::NotJson(_)))));
+    assert!(matches!(read("[]"), Err((None, EnvelopeError::Invalid { .. }))));
+    assert!(matches!(read(&format!("[{VALID}")), Err((None, EnvelopeError::NotJson(_)))));
     let many = |n: usize| format!("[{}]", vec![VALID; n].join(","));
-    assert!(matches!(read(&many(limits::EVENT_ARRAY)), Ok(Document::Many(e)) if e.len() == limits::EVENT_ARRAY));
-    assert_eq!(read(&many(limits::EVENT_ARRAY + 1)), Err((None, Fault::TooMany)));
+    assert!(matches!(read(&many(limits::EVENT_ARRAY)), Ok(EventDocument::Many(e)) if e.len() == limits::EVENT_ARRAY));
+    assert_eq!(read(&many(limits::EVENT_ARRAY + 1)), Err((None, EnvelopeError::TooMany)));
 }

@@ -39,20 +39,20 @@ impl AggregateKey {
     ///
     /// The hash is FNV-1a over `kind`, a zero byte and `id`. It is stable across processes and releases, so all daemons
     /// agree on the partitioning, also after a restart.
-    pub fn owner(&self, publishers: usize) -> usize {
-        owner(&self.kind, &self.id, publishers)
+    pub fn partition(&self, publishers: usize) -> usize {
+        partition(&self.kind, &self.id, publishers)
     }
 }
 
 /// Like [`AggregateKey::partition`], for callers that only have the two columns.
-pub fn owner(kind: &str, id: &str, publishers: usize) -> usize {
-    let hash = fnv(kind.bytes().chain([0]).chain(id.bytes()));
+pub fn partition(kind: &str, id: &str, publishers: usize) -> usize {
+    let hash = fnv1a(kind.bytes().chain([0]).chain(id.bytes()));
     // The low bits of FNV-1a are weak for short keys that differ in the last byte, so fold in the high half.
     (((hash >> 32) ^ hash) % publishers.max(1) as u64) as usize
 }
 
 /// Computes the 64-bit FNV-1a hash, which is stable across processes and releases. It is not collision resistant.
-pub fn fnv(bytes: impl IntoIterator<Item = u8>) -> u64 {
+pub fn fnv1a(bytes: impl IntoIterator<Item = u8>) -> u64 {
     const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
     bytes.into_iter().fold(OFFSET, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))
@@ -107,16 +107,16 @@ pub struct PendingEvent {
     /// How many times a daemon crashed while this event was in flight.
     pub crashes: u32,
     /// Set if the event may already be in the stream. It must then be looked up before it is published again.
-    pub suspect: Option<Box<Suspect>>,
+    pub in_doubt: Option<Box<InDoubt>>,
     /// The replay number, which gives the event a new message id. 0 if the event has not been replayed.
     pub replay: u64,
 }
 
 /// Where to look for an event whose publish result is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Suspect {
+pub struct InDoubt {
     /// If the event is in the stream, its stream sequence is greater than this.
-    pub floor: u64,
+    pub lower_bound: u64,
     /// The creation time of the stream that `lower_bound` refers to.
     pub stream_created: String,
     /// The subjects under which the event was seen in the stream, separated by spaces. A restored database no longer
@@ -132,7 +132,7 @@ impl PendingEvent {
     }
 
     /// Returns the approximate size in memory and on the wire, which is what batch limits count.
-    pub fn weight(&self) -> usize {
+    pub fn approx_size(&self) -> usize {
         self.payload.len() + self.headers_json.as_ref().map_or(0, String::len) + 512
     }
 }
@@ -144,10 +144,10 @@ mod tests {
     #[test]
     fn partition_is_stable_and_in_range() {
         // Changing the hash would make two releases that run side by side partition aggregates differently.
-        assert_eq!(owner("asset", "asset-042", 1), 0);
+        assert_eq!(partition("asset", "asset-042", 1), 0);
         for n in 1..9 {
             for i in 0..100 {
-                assert!(owner("asset", &format!("asset-{i}"), n) < n);
+                assert!(partition("asset", &format!("asset-{i}"), n) < n);
             }
         }
     }
@@ -156,7 +156,7 @@ mod tests {
     fn aggregates_are_spread_evenly() {
         let mut counts = [0usize; 4];
         for i in 0..4000 {
-            counts[owner("asset", &format!("asset-{i:05}"), 4)] += 1;
+            counts[partition("asset", &format!("asset-{i:05}"), 4)] += 1;
         }
         assert!(counts.iter().all(|c| (800..1200).contains(c)), "{counts:?}");
     }

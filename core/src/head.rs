@@ -10,7 +10,7 @@ use crate::message::percent_encode_into;
 
 /// The subject, followed by the message id, followed by `name: value\r\n` for each header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Head {
+pub struct MessageHead {
     text: String,
     msg_id_at: usize,
     lines_at: usize,
@@ -18,16 +18,16 @@ pub struct Head {
 
 /// A header that cannot be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum IllegalLine {
+pub enum InvalidHeader {
     #[error("invalid header name {0:?}")]
     Name(String),
     #[error("the value of header {0:?} contains a control character")]
     Value(String),
 }
 
-const END: &str = "\r\n";
+const CRLF: &str = "\r\n";
 
-impl Head {
+impl MessageHead {
     /// Creates a head without headers, reserving `capacity` bytes for them.
     pub fn new(subject: &str, msg_id: &str, capacity: usize) -> Self {
         let (msg_id_at, lines_at) = (subject.len(), subject.len() + msg_id.len());
@@ -44,7 +44,7 @@ impl Head {
     }
 
     /// Returns the total size in bytes.
-    pub fn weight(&self) -> usize {
+    pub fn byte_len(&self) -> usize {
         self.text.len()
     }
 
@@ -53,42 +53,42 @@ impl Head {
     /// # Errors
     /// Fails if the name is empty or contains anything but printable ASCII other than space and colon, or if the value
     /// contains a control character.
-    pub fn push(&mut self, name: &str, value: &str) -> Result<(), IllegalLine> {
+    pub fn push(&mut self, name: &str, value: &str) -> Result<(), InvalidHeader> {
         if name.is_empty() || !name.bytes().all(|b| b.is_ascii_graphic() && b != b':') {
-            return Err(IllegalLine::Name(name.to_owned()));
+            return Err(InvalidHeader::Name(name.to_owned()));
         }
         if has_control(value) {
-            return Err(IllegalLine::Value(name.to_owned()));
+            return Err(InvalidHeader::Value(name.to_owned()));
         }
-        self.line(name, |text| text.push_str(value));
+        self.push_line(name, |text| text.push_str(value));
         Ok(())
     }
 
     /// Appends a header with a percent-encoded value.
     #[inline(always)]
     pub(crate) fn push_encoded(&mut self, name: &'static str, value: &str) {
-        self.line(name, |text| percent_encode_into(value, text));
+        self.push_line(name, |text| percent_encode_into(value, text));
     }
 
     /// Appends a header with an integer value.
     #[inline(always)]
     pub(crate) fn push_number(&mut self, name: &'static str, value: i64) {
-        self.line(name, |text| text.push_str(itoa::Buffer::new().format(value)));
+        self.push_line(name, |text| text.push_str(itoa::Buffer::new().format(value)));
     }
 
     /// Appends a header whose value is known to be valid.
     #[inline(always)]
     pub(crate) fn push_plain(&mut self, name: &'static str, value: &str) {
-        self.line(name, |text| text.push_str(value));
+        self.push_line(name, |text| text.push_str(value));
     }
 
     // Inlining turns the names into constants, which are copied without a call to memcpy.
     #[inline(always)]
-    fn line(&mut self, name: &str, value: impl FnOnce(&mut String)) {
+    fn push_line(&mut self, name: &str, value: impl FnOnce(&mut String)) {
         self.text.push_str(name);
         self.text.push_str(": ");
         value(&mut self.text);
-        self.text.push_str(END);
+        self.text.push_str(CRLF);
     }
 
     /// Returns the header lines, each terminated by CRLF.
@@ -98,7 +98,7 @@ impl Head {
 
     /// Iterates over the names and values in order.
     pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.lines().split_terminator(END).map(|line| line.split_once(": ").unwrap_or((line, "")))
+        self.lines().split_terminator(CRLF).map(|line| line.split_once(": ").unwrap_or((line, "")))
     }
 }
 
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn headers_round_trip() {
-        let mut head = Head::new("events.ä", "a:1", 64);
+        let mut head = MessageHead::new("events.ä", "a:1", 64);
         assert_eq!(head.headers().next(), None);
         head.push("x", "").unwrap();
         head.push("traceparent", "00: a: b").unwrap();
@@ -135,12 +135,12 @@ mod tests {
 
     #[test]
     fn header_injection_is_rejected() {
-        let mut head = Head::default();
+        let mut head = MessageHead::default();
         for name in ["", "a b", "a:b", "ä", "a\r\nb", "a\u{0}"] {
-            assert_eq!(head.push(name, "1"), Err(IllegalLine::Name(name.to_owned())), "{name:?}");
+            assert_eq!(head.push(name, "1"), Err(InvalidHeader::Name(name.to_owned())), "{name:?}");
         }
         for value in ["a\r\nNats-Rollup: all", "a\n", "\u{0}", "\u{7f}", "\u{85}"] {
-            assert_eq!(head.push("x", value), Err(IllegalLine::Value("x".to_owned())), "{value:?}");
+            assert_eq!(head.push("x", value), Err(InvalidHeader::Value("x".to_owned())), "{value:?}");
         }
         assert_eq!(head.lines(), "", "rejected headers leave nothing behind");
     }

@@ -18,13 +18,13 @@ pub enum HeadersError {
     #[error("the value of {0:?} is not a string")]
     NotAString(String),
     #[error("{0:?} is not a valid header name (use letters, digits and !#$%&'*+-.^_`|~)")]
-    Name(String),
+    InvalidName(String),
     #[error("{0:?} may not be set: Nats-*, ce-* and Outboxd-* are reserved")]
     Reserved(String),
     #[error("the value of {0:?} contains a control character")]
-    Value(String),
+    InvalidValue(String),
     #[error("{0:?} is given twice (header names are case-insensitive)")]
-    Twice(String),
+    Duplicate(String),
 }
 
 /// Case-insensitive prefixes reserved for the server, CloudEvents and outboxd.
@@ -35,21 +35,21 @@ pub fn parse(json: &str) -> Result<Vec<(String, String)>, HeadersError> {
     if json.len() > limits::HEADERS_JSON {
         return Err(HeadersError::TooLong { bytes: json.len() });
     }
-    let Object(members) = serde_json::from_str(json).map_err(|e| HeadersError::NotAnObject(e.to_string()))?;
+    let OrderedObject(members) = serde_json::from_str(json).map_err(|e| HeadersError::NotAnObject(e.to_string()))?;
     let mut headers: Vec<(String, String)> = Vec::with_capacity(members.len());
     for (name, value) in members {
         let Value::String(value) = value else { return Err(HeadersError::NotAString(name)) };
         if name.is_empty() || !name.bytes().all(is_token_byte) {
-            return Err(HeadersError::Name(name));
+            return Err(HeadersError::InvalidName(name));
         }
         if RESERVED.iter().any(|p| name.get(..p.len()).is_some_and(|head| head.eq_ignore_ascii_case(p))) {
             return Err(HeadersError::Reserved(name));
         }
         if value.chars().any(char::is_control) {
-            return Err(HeadersError::Value(name));
+            return Err(HeadersError::InvalidValue(name));
         }
         if headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(&name)) {
-            return Err(HeadersError::Twice(name));
+            return Err(HeadersError::Duplicate(name));
         }
         headers.push((name, value));
     }
@@ -62,15 +62,15 @@ fn is_token_byte(byte: u8) -> bool {
 }
 
 /// The members of a JSON object in document order, including duplicates.
-pub struct Object(pub Vec<(String, Value)>);
+pub struct OrderedObject(pub Vec<(String, Value)>);
 
-impl<'de> Deserialize<'de> for Object {
+impl<'de> Deserialize<'de> for OrderedObject {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self(Vec::new()))
     }
 }
 
-impl<'de> Visitor<'de> for Object {
+impl<'de> Visitor<'de> for OrderedObject {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn order_and_values_are_preserved() {
         let json = r#"{"tracestate":"a=1,b=2","traceparent":"00-4bf9-00f0-01","X-Größe":"no"}"#;
-        assert_eq!(parse(json), Err(HeadersError::Name("X-Größe".into())));
+        assert_eq!(parse(json), Err(HeadersError::InvalidName("X-Größe".into())));
         let json = r#"{"tracestate":"a=1,b=2","traceparent":"00-4bf9-00f0-01","x.tenant":"käse 7"}"#;
         let expected = [("tracestate", "a=1,b=2"), ("traceparent", "00-4bf9-00f0-01"), ("x.tenant", "käse 7")];
         assert_eq!(parse(json).unwrap(), expected.map(|(n, v)| (n.to_owned(), v.to_owned())));
@@ -113,7 +113,7 @@ mod tests {
     fn invalid_and_reserved_headers_are_rejected() {
         for name in ["", "a b", "a:b", "a\\nb", "ä", "a\\u0000"] {
             let json = format!(r#"{{"{name}":"1"}}"#);
-            assert!(matches!(parse(&json), Err(HeadersError::Name(_))), "{json}");
+            assert!(matches!(parse(&json), Err(HeadersError::InvalidName(_))), "{json}");
         }
         for name in ["Nats-Msg-Id", "nats-rollup", "NATS-Expected-Stream", "ce-id", "CE-Type", "outboxd-seq"] {
             let json = format!(r#"{{"{name}":"1"}}"#);
@@ -121,7 +121,7 @@ mod tests {
         }
         for value in ["a\\r\\nNats-Rollup: all", "a\\u0000", "\\u007f", "\\u0085"] {
             let json = format!(r#"{{"x":"{value}"}}"#);
-            assert_eq!(parse(&json), Err(HeadersError::Value("x".into())), "{json}");
+            assert_eq!(parse(&json), Err(HeadersError::InvalidValue("x".into())), "{json}");
         }
         for name in ["Natsy", "cell-id", "ce", "Outboxd"] {
             assert!(parse(&format!(r#"{{"{name}":"1"}}"#)).is_ok(), "{name}");
@@ -130,8 +130,8 @@ mod tests {
 
     #[test]
     fn duplicate_names_are_rejected_ignoring_case() {
-        assert_eq!(parse(r#"{"x":"1","x":"2"}"#), Err(HeadersError::Twice("x".into())));
-        assert_eq!(parse(r#"{"x":"1","X":"2"}"#), Err(HeadersError::Twice("X".into())));
+        assert_eq!(parse(r#"{"x":"1","x":"2"}"#), Err(HeadersError::Duplicate("x".into())));
+        assert_eq!(parse(r#"{"x":"1","X":"2"}"#), Err(HeadersError::Duplicate("X".into())));
     }
 
     #[test]

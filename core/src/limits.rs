@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 /// Maximum number of events in flight across all publishers. JetStream's throughput levels off here (docs/adr/0005).
-pub const WINDOW: usize = 1_024;
+pub const PUBLISH_WINDOW: usize = 1_024;
 
 /// Maximum number of messages that a JetStream server accepts in one atomic batch.
 pub const ATOMIC_BATCH: usize = 1_000;
@@ -14,27 +14,27 @@ pub const ATOMIC_BATCH: usize = 1_000;
 pub const EVENT_BYTES: usize = 1_024 * 1_024;
 
 /// Maximum length of an id, type or name, in Unicode scalar values as JSON Schema counts them.
-pub const WORD: usize = 512;
+pub const NAME_CHARS: usize = 512;
 
 /// Maximum aggregate version. Some programs use a nanosecond timestamp as the version, which is less than half of this.
-pub const VERSION: i64 = 1 << 62;
+pub const MAX_VERSION: i64 = 1 << 62;
 
 /// Assigned versions continue after explicit ones only up to this value, and ignore higher ones. This leaves room for
 /// four billion more events per aggregate, so that a huge explicit version cannot exhaust the counter.
-pub const VERSION_FOLLOWED: i64 = VERSION - (1 << 32);
+pub const MAX_FOLLOWED_VERSION: i64 = MAX_VERSION - (1 << 32);
 
 /// Maximum number of events in an array, which is inserted in one transaction.
 pub const EVENT_ARRAY: usize = 1_000;
 
 /// How long the response to a request with an `Idempotency-Key` is stored.
-pub const IDEMPOTENCY: Duration = Duration::from_secs(24 * 3_600);
+pub const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Time limit for the statements that handle one inbound event. They hold the write lock, which blocks the rest of the
 /// daemon and the application, whose busy timeout is typically 5 s.
-pub const HANDLER: Duration = Duration::from_secs(3);
+pub const HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// If the handlers of an inbound batch are slow, the batch is split into transactions of about this duration.
-pub const INBOX_HOLD: Duration = Duration::from_millis(250);
+pub const INBOX_TRANSACTION_TIME: Duration = Duration::from_millis(250);
 
 /// Maximum number of waiting events per inbox. At this limit or at [`INBOX_WAITING_BYTES`], the inbox stops consuming
 /// until the backlog has halved.
@@ -43,10 +43,10 @@ pub const INBOX_WAITING: u64 = 65_536;
 pub const INBOX_WAITING_BYTES: u64 = 256 * 1_024 * 1_024;
 
 /// Maximum number of concurrent HTTP deliveries to the application. Each belongs to a different aggregate.
-pub const POSTS: usize = 8;
+pub const HTTP_DELIVERIES: usize = 8;
 
 /// Maximum number of events tracked because their HTTP delivery failed for an ambiguous reason.
-pub const POSTS_SUSPECT: usize = 1_024;
+pub const HTTP_DELIVERY_SUSPECTS: usize = 1_024;
 
 /// Maximum total size of the header names and values of an inbound message. A message with more becomes a dead letter,
 /// and the excess headers are dropped.
@@ -57,16 +57,16 @@ pub const INBOX_VERSIONS: usize = 32_768;
 
 /// Maximum number of dead letters in a database. Further ones are not stored, because anyone who can publish to the
 /// stream could otherwise fill the disk.
-pub const LETTERS: u64 = 100_000;
+pub const DEAD_LETTERS: u64 = 100_000;
 /// Maximum total size of the dead letters. Beyond it, only their subject, sequence and reason are stored.
-pub const LETTERS_BYTES: u64 = 64 * 1_024 * 1_024;
+pub const DEAD_LETTER_BYTES: u64 = 64 * 1_024 * 1_024;
 
 /// Maximum number of sequence numbers queued for a blocked aggregate. If there are more, the aggregate is read again
 /// once it is unblocked.
-pub const LANE_MEMORY: usize = 4_096;
+pub const AGGREGATE_QUEUE_LEN: usize = 4_096;
 
 /// Maximum number of blocked aggregates per publisher. At the limit, reading ahead stops until some are unblocked.
-pub const LANES: usize = 262_144;
+pub const AGGREGATE_QUEUES: usize = 262_144;
 
 /// Maximum number of scheduled events that a publisher tracks. It keeps those that are due first, and reads the others
 /// when half of the capacity is free.
@@ -74,25 +74,25 @@ pub const SCHEDULED: usize = 262_144;
 
 /// Maximum size of a payload that is read from the database, which is the highest `max_payload` that a NATS server
 /// allows. A smaller payload that exceeds the server's actual limit fails with the server's error.
-pub const PAYLOAD: usize = 64 * 1_024 * 1_024;
+pub const PAYLOAD_BYTES: usize = 64 * 1_024 * 1_024;
 
 /// Maximum length of a subject in bytes. The server closes the connection above about 4,040.
-pub const SUBJECT: usize = 1_024;
+pub const SUBJECT_BYTES: usize = 1_024;
 
 /// Number of subject templates that are remembered. An in-doubt event is looked up under each of them.
-pub const SUBJECTS: usize = 8;
+pub const SUBJECT_TEMPLATES: usize = 8;
 
 /// Maximum size of `headers_json` in bytes.
 pub const HEADERS_JSON: usize = 16 * 1_024;
 
 /// How often an unreachable or unresponsive broker is probed, which bounds the delay in noticing that an outage has
 /// ended. See [`probe_interval`] for long outages.
-pub const PROBE: Duration = Duration::from_millis(250);
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the delay after `attempts` probes in one outage. After a minute it grows to one second, which is acceptable
 /// on a metered connection.
-pub const fn probe(attempts: u64) -> Duration {
-    if attempts < 240 { PROBE } else { Duration::from_secs(1) }
+pub const fn probe_interval(attempts: u64) -> Duration {
+    if attempts < 240 { PROBE_INTERVAL } else { Duration::from_secs(1) }
 }
 
 /// How many times a crashed actor is restarted within [`RESTART_WINDOW`] before the failure is escalated.
@@ -101,5 +101,5 @@ pub const RESTARTS: usize = 5;
 /// The period over which [`RESTARTS`] are counted.
 pub const RESTART_WINDOW: Duration = Duration::from_secs(60);
 
-const _: () = assert!(WINDOW >= 1 && ATOMIC_BATCH <= 1_000);
-const _: () = assert!(SUBJECT < 4_000);
+const _: () = assert!(PUBLISH_WINDOW >= 1 && ATOMIC_BATCH <= 1_000);
+const _: () = assert!(SUBJECT_BYTES < 4_000);

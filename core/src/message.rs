@@ -15,14 +15,14 @@ use serde_json::value::RawValue;
 
 use crate::envelope::NewEvent;
 use crate::event::PendingEvent;
-use crate::head::{Head, IllegalLine, has_control};
+use crate::head::{InvalidHeader, MessageHead, has_control};
 use crate::headers::{self, HeadersError};
-use crate::subject::{Fields, SubjectTooLong, Template, escape};
+use crate::subject::{SubjectFields, SubjectTemplate, SubjectTooLong, escape};
 use crate::time::to_rfc3339;
 
 /// The format of the message body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Format {
+pub enum BodyFormat {
     /// The bytes of `payload_json`, unchanged.
     #[default]
     Envelope,
@@ -34,7 +34,7 @@ pub enum Format {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WireMessage {
     /// Header names are unique, and the message id is the result of [`msg_id_of`].
-    pub head: Head,
+    pub head: MessageHead,
     pub payload: Bytes,
     /// The event's `payload_json`, which [`contains_payload`] looks for in a stored body of either format.
     pub event: Bytes,
@@ -42,14 +42,14 @@ pub struct WireMessage {
 
 impl WireMessage {
     /// Returns the total size of the subject, headers and payload in bytes.
-    pub fn weight(&self) -> usize {
-        self.head.weight() + self.payload.len()
+    pub fn byte_len(&self) -> usize {
+        self.head.byte_len() + self.payload.len()
     }
 }
 
 /// The reason an event can never be published as it is. The message is stored in `last_error` for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Illegal {
+pub enum InvalidEvent {
     #[error("{0} is not a positive integer")]
     Version(&'static str),
     #[error(transparent)]
@@ -61,7 +61,7 @@ pub enum Illegal {
     #[error("headers_json: {0}")]
     Headers(#[from] HeadersError),
     #[error(transparent)]
-    Line(#[from] IllegalLine),
+    Header(#[from] InvalidHeader),
     #[error("payload_json is not valid JSON ({0}), so it cannot be the data of a CloudEvent")]
     NotJson(String),
     #[error(
@@ -77,24 +77,24 @@ pub enum Illegal {
 }
 
 /// Builds the message for an event. `source` identifies this database.
-pub fn message(
+pub fn build_message(
     event: &PendingEvent,
     source: &str,
-    template: &Template,
-    format: Format,
-) -> Result<WireMessage, Illegal> {
+    template: &SubjectTemplate,
+    format: BodyFormat,
+) -> Result<WireMessage, InvalidEvent> {
     for (name, version) in [("aggregate_version", event.aggregate_version), ("schema_version", event.schema_version)] {
         if version <= 0 {
-            return Err(Illegal::Version(name));
+            return Err(InvalidEvent::Version(name));
         }
     }
     if let Some(column) = event.invalid_utf8 {
-        return Err(Illegal::TextNotUtf8(column));
+        return Err(InvalidEvent::TextNotUtf8(column));
     }
-    let subject = template.render(&Fields::of(event, source))?;
+    let subject = template.render(&SubjectFields::from_event(event, source))?;
     let msg_id = msg_id_of(event, source);
     if has_control(&msg_id) || msg_id.trim() != msg_id {
-        return Err(Illegal::MsgId(msg_id));
+        return Err(InvalidEvent::MsgId(msg_id));
     }
     let mut extra = event.headers_json.as_deref().map(headers::parse).transpose()?.unwrap_or_default();
     let given_type = match extra.iter().position(|(name, _)| name.eq_ignore_ascii_case(CONTENT_TYPE)) {
@@ -103,22 +103,25 @@ pub fn message(
     };
     // JSON must be UTF-8 (RFC 8259, section 8.1). A body that the application declares as something else is opaque.
     if let Err(error) = std::str::from_utf8(&event.payload)
-        && (format == Format::CloudEvents || given_type.to_ascii_lowercase().contains("json"))
+        && (format == BodyFormat::CloudEvents || given_type.to_ascii_lowercase().contains("json"))
     {
-        return Err(Illegal::PayloadNotUtf8(error.valid_up_to()));
+        return Err(InvalidEvent::PayloadNotUtf8(error.valid_up_to()));
     }
     let time = to_rfc3339(&event.created_at);
     let (content_type, payload) = match format {
-        Format::Envelope => (given_type, event.payload.clone()),
-        Format::CloudEvents => {
-            (Cow::Borrowed(STRUCTURED), structured(event, source, time.as_deref(), &given_type)?.into())
+        BodyFormat::Envelope => (given_type, event.payload.clone()),
+        BodyFormat::CloudEvents => {
+            (Cow::Borrowed(STRUCTURED), structured_body(event, source, time.as_deref(), &given_type)?.into())
         }
     };
 
     let variable_len =
         event.event_id.len() + source.len() + event.event_type.len() + 2 * (event.key.kind.len() + event.key.id.len());
-    let mut head =
-        Head::new(&subject, &msg_id, FIXED + variable_len + event.headers_json.as_ref().map_or(0, String::len));
+    let mut head = MessageHead::new(
+        &subject,
+        &msg_id,
+        FIXED_HEADER_BYTES + variable_len + event.headers_json.as_ref().map_or(0, String::len),
+    );
     head.push_plain("ce-specversion", SPEC_VERSION);
     head.push_encoded("ce-id", &event.event_id);
     head.push_encoded("ce-source", source);
@@ -140,7 +143,7 @@ pub fn message(
 }
 
 /// Returns an upper bound on the size of the event's message, including headers, in either format.
-pub fn most_bytes(event: &NewEvent, headers_json: Option<&str>) -> usize {
+pub fn max_message_size(event: &NewEvent, headers_json: Option<&str>) -> usize {
     /// Covers header names, line endings, numbers, times, the source and the headers added when publishing.
     const OVERHEAD: usize = 1_024;
     let NewEvent { event_id, event_type, aggregate_type, aggregate_id, payload, .. } = event;
@@ -165,7 +168,7 @@ pub fn msg_id_of(event: &PendingEvent, source: &str) -> String {
 }
 
 /// Returns whether `msg_id` belongs to this event, under any source, as either the original or a replay.
-pub fn names_event(msg_id: &str, event_id: &str) -> bool {
+pub fn is_msg_id_of(msg_id: &str, event_id: &str) -> bool {
     let is_first = |id: &str| id.strip_suffix(event_id).is_some_and(|source| source.ends_with(':'));
     let is_replay =
         |tail: &str| tail.strip_prefix('r').is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()));
@@ -176,13 +179,13 @@ pub fn names_event(msg_id: &str, event_id: &str) -> bool {
 ///
 /// Two messages with the same id are the same event if their payloads match. The subject and format are not compared,
 /// because the relay's settings may have changed since the first one was published.
-pub fn carries(body: &[u8], payload: &[u8]) -> bool {
+pub fn contains_payload(body: &[u8], payload: &[u8]) -> bool {
     let as_data = || body.strip_suffix(b"}")?.strip_suffix(payload)?.strip_suffix(b",\"data\":");
     body == payload || (body.starts_with(b"{\"specversion\":") && as_data().is_some())
 }
 
 /// Capacity for the names, line endings and fixed values of the standard headers, plus three numbers and a time.
-const FIXED: usize = 352;
+const FIXED_HEADER_BYTES: usize = 352;
 
 const SPEC_VERSION: &str = "1.0";
 const CONTENT_TYPE: &str = "Content-Type";
@@ -191,9 +194,14 @@ const STRUCTURED: &str = "application/cloudevents+json";
 
 /// Serializes the event as a structured CloudEvent. Extension attributes have lower-case names without separators
 /// (CloudEvents 1.0, section 3.1).
-fn structured(event: &PendingEvent, source: &str, time: Option<&str>, data_type: &str) -> Result<Vec<u8>, Illegal> {
+fn structured_body(
+    event: &PendingEvent,
+    source: &str,
+    time: Option<&str>,
+    data_type: &str,
+) -> Result<Vec<u8>, InvalidEvent> {
     // This only validates the payload. Its bytes are copied into the body unchanged.
-    serde_json::from_slice::<&RawValue>(&event.payload).map_err(|e| Illegal::NotJson(e.to_string()))?;
+    serde_json::from_slice::<&RawValue>(&event.payload).map_err(|e| InvalidEvent::NotJson(e.to_string()))?;
     let version = event.aggregate_version.to_string();
     let schema = event.schema_version.to_string();
     let attributes = [

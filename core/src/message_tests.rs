@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::event::AggregateKey;
-use crate::inbox::identity::{Inbound, identify};
+use crate::inbox::identity::{InboundMessage, identify};
 
 fn event() -> PendingEvent {
     PendingEvent {
@@ -25,17 +25,17 @@ fn event() -> PendingEvent {
         attempt_count: 0,
         failing_since: None,
         crashes: 0,
-        suspect: None,
+        in_doubt: None,
         replay: 0,
     }
 }
 
-fn template() -> Template {
-    Template::parse("events.{aggregate_type}.{aggregate_id}.{event}").unwrap()
+fn template() -> SubjectTemplate {
+    SubjectTemplate::parse("events.{aggregate_type}.{aggregate_id}.{event}").unwrap()
 }
 
-fn envelope(event: &PendingEvent) -> Result<WireMessage, Illegal> {
-    message(event, "edge-7", &template(), Format::Envelope)
+fn envelope(event: &PendingEvent) -> Result<WireMessage, InvalidEvent> {
+    build_message(event, "edge-7", &template(), BodyFormat::Envelope)
 }
 
 fn header<'a>(message: &'a WireMessage, name: &str) -> Option<&'a str> {
@@ -63,12 +63,12 @@ fn message_size_is_within_the_estimate() {
         aggregate_version: event.aggregate_version,
         payload: event.payload.clone(),
     };
-    let template = Template::parse("events.all").unwrap();
-    for format in [Format::Envelope, Format::CloudEvents] {
-        let message = message(&event, "plant-a", &template, format).unwrap();
+    let template = SubjectTemplate::parse("events.all").unwrap();
+    for format in [BodyFormat::Envelope, BodyFormat::CloudEvents] {
+        let message = build_message(&event, "plant-a", &template, format).unwrap();
         let headers: usize = message.head.headers().map(|(name, value)| name.len() + value.len() + 4).sum();
         let size = message.payload.len() + headers + message.head.msg_id().len();
-        assert!(size + 200 < most_bytes(&new, event.headers_json.as_deref()), "{format:?}: {size}");
+        assert!(size + 200 < max_message_size(&new, event.headers_json.as_deref()), "{format:?}: {size}");
     }
 }
 
@@ -137,7 +137,7 @@ fn custom_content_type_replaces_the_default() {
     let message = envelope(&event).unwrap();
     assert_eq!(header(&message, "Content-Type"), Some("application/vnd.asset+json"));
     assert_eq!(header(&message, "content-type"), None);
-    let message = super::message(&event, "s", &template(), Format::CloudEvents).unwrap();
+    let message = super::build_message(&event, "s", &template(), BodyFormat::CloudEvents).unwrap();
     assert_eq!(header(&message, "Content-Type"), Some("application/cloudevents+json"));
     let body: Value = serde_json::from_slice(&message.payload).unwrap();
     assert_eq!(body["datacontenttype"], "application/vnd.asset+json");
@@ -145,7 +145,7 @@ fn custom_content_type_replaces_the_default() {
 
 #[test]
 fn structured_event_contains_the_unmodified_payload() {
-    let message = super::message(&event(), "edge \"7\"", &template(), Format::CloudEvents).unwrap();
+    let message = super::build_message(&event(), "edge \"7\"", &template(), BodyFormat::CloudEvents).unwrap();
     let text = std::str::from_utf8(&message.payload).unwrap();
     assert!(text.ends_with(",\"data\": {\"b\":1, \"a\":1.50,\"b\":\"ü\"}\n}"), "{text}");
     let mut body: Value = serde_json::from_str(text).unwrap();
@@ -167,14 +167,14 @@ fn invalid_utf8_is_never_published_as_json() {
         ..event()
     };
     for content_type in [None, Some("application/vnd.shop+JSON"), Some("text/plain; charset=latin1")] {
-        let result = message(&latin1(content_type), "edge-7", &template(), Format::CloudEvents);
-        assert_eq!(result, Err(Illegal::PayloadNotUtf8(6)), "{content_type:?}");
+        let result = build_message(&latin1(content_type), "edge-7", &template(), BodyFormat::CloudEvents);
+        assert_eq!(result, Err(InvalidEvent::PayloadNotUtf8(6)), "{content_type:?}");
     }
-    assert_eq!(envelope(&latin1(None)), Err(Illegal::PayloadNotUtf8(6)));
-    assert_eq!(envelope(&latin1(Some("application/vnd.shop+JSON"))), Err(Illegal::PayloadNotUtf8(6)));
+    assert_eq!(envelope(&latin1(None)), Err(InvalidEvent::PayloadNotUtf8(6)));
+    assert_eq!(envelope(&latin1(Some("application/vnd.shop+JSON"))), Err(InvalidEvent::PayloadNotUtf8(6)));
     assert_eq!(envelope(&latin1(Some("text/plain; charset=latin1"))).unwrap().payload, latin1(None).payload);
     let bad_key = PendingEvent { invalid_utf8: Some("aggregate_id"), ..event() };
-    assert_eq!(envelope(&bad_key), Err(Illegal::TextNotUtf8("aggregate_id")));
+    assert_eq!(envelope(&bad_key), Err(InvalidEvent::TextNotUtf8("aggregate_id")));
 }
 
 #[test]
@@ -182,8 +182,8 @@ fn non_json_payload_is_rejected_in_structured_mode() {
     for payload in [&b"{\"a\":"[..], b"", b"{} x", b"NaN"] {
         let mut event = event();
         event.payload = Bytes::from_static(payload);
-        let result = super::message(&event, "s", &template(), Format::CloudEvents);
-        assert!(matches!(result, Err(Illegal::NotJson(_))), "{payload:?} gave {result:?}");
+        let result = super::build_message(&event, "s", &template(), BodyFormat::CloudEvents);
+        assert!(matches!(result, Err(InvalidEvent::NotJson(_))), "{payload:?} gave {result:?}");
         assert_eq!(envelope(&event).unwrap().payload, payload, "the envelope format accepts any text");
     }
 }
@@ -200,7 +200,7 @@ fn invalid_id_headers_and_subject_are_rejected() {
     for id in ["a\r\nb", "a\u{0}", "a ", "a\t", "a\u{85}"] {
         let mut event = event();
         event.event_id = id.into();
-        assert!(matches!(envelope(&event), Err(Illegal::MsgId(_))), "{id:?}");
+        assert!(matches!(envelope(&event), Err(InvalidEvent::MsgId(_))), "{id:?}");
     }
     let mut bad = event();
     bad.headers_json = Some(r#"{"Nats-Rollup":"all"}"#.into());
@@ -208,15 +208,15 @@ fn invalid_id_headers_and_subject_are_rejected() {
     assert!(reason.starts_with("headers_json: \"Nats-Rollup\" may not be set"), "{reason}");
     let mut long = event();
     long.key = AggregateKey::new("asset", &"x".repeat(1_100));
-    assert!(matches!(envelope(&long), Err(Illegal::Subject(SubjectTooLong { bytes: 1_121 }))));
+    assert!(matches!(envelope(&long), Err(InvalidEvent::Subject(SubjectTooLong { bytes: 1_121 }))));
 }
 
 #[test]
 fn replay_changes_only_the_message_id() {
     let row = PendingEvent { replay: 3, ..event() };
     let (first, again) = (
-        super::message(&event(), "plant", &template(), Format::Envelope).unwrap(),
-        super::message(&row, "plant", &template(), Format::Envelope).unwrap(),
+        super::build_message(&event(), "plant", &template(), BodyFormat::Envelope).unwrap(),
+        super::build_message(&row, "plant", &template(), BodyFormat::Envelope).unwrap(),
     );
     assert_eq!(again.head.msg_id(), format!("{}:r3", first.head.msg_id()));
     assert_eq!(
@@ -228,23 +228,23 @@ fn replay_changes_only_the_message_id() {
 #[test]
 fn message_id_matches_under_any_source_and_replay() {
     for id in ["plant:evt-1", "old:name:evt-1", ":evt-1", "plant:evt-1:r1", "plant:evt-1:r12"] {
-        assert!(names_event(id, "evt-1"), "{id}");
+        assert!(is_msg_id_of(id, "evt-1"), "{id}");
     }
     for id in ["evt-1", "plant:evt-11", "plant:xevt-1", "plant:evt-1:r", "plant:evt-1:rx", "plant:evt-1:r1:r2", ""] {
-        assert!(!names_event(id, "evt-1"), "{id}");
+        assert!(!is_msg_id_of(id, "evt-1"), "{id}");
     }
-    assert!(names_event("plant:a:r1", "a:r1") && names_event("plant:a:r1:r2", "a:r1"));
+    assert!(is_msg_id_of("plant:a:r1", "a:r1") && is_msg_id_of("plant:a:r1:r2", "a:r1"));
 }
 
 #[test]
 fn payload_is_found_in_either_format() {
     let payload = &event().payload;
-    for format in [Format::Envelope, Format::CloudEvents] {
-        let message = super::message(&event(), "plant", &template(), format).unwrap();
-        assert!(carries(&message.payload, payload), "{format:?}");
-        assert!(!carries(&message.payload, b"{}"), "{format:?}");
+    for format in [BodyFormat::Envelope, BodyFormat::CloudEvents] {
+        let message = super::build_message(&event(), "plant", &template(), format).unwrap();
+        assert!(contains_payload(&message.payload, payload), "{format:?}");
+        assert!(!contains_payload(&message.payload, b"{}"), "{format:?}");
     }
-    assert!(!carries(b"{\"specversion\":\"1.0\",\"data\":1}", b"{\"data\":1"));
+    assert!(!contains_payload(b"{\"specversion\":\"1.0\",\"data\":1}", b"{\"data\":1"));
 }
 
 proptest! {
@@ -266,8 +266,8 @@ proptest! {
             key: AggregateKey::new(&kind, &aggregate), event_id: id, event_type: event_type.into(), headers_json: headers,
             created_at: created.into(), ..event()
         };
-        for format in [Format::Envelope, Format::CloudEvents] {
-            if let Ok(message) = super::message(&row, "source", &template(), format) {
+        for format in [BodyFormat::Envelope, BodyFormat::CloudEvents] {
+            if let Ok(message) = super::build_message(&row, "source", &template(), format) {
                 let lines = message.head.headers().chain([("Nats-Msg-Id", message.head.msg_id())]);
                 for (name, value) in lines {
                     prop_assert!(name.bytes().all(|b| b.is_ascii_graphic() && b != b':'));
@@ -292,9 +292,9 @@ proptest! {
             key: AggregateKey::new(&kind, &aggregate), event_id: id.clone(), event_type: event_type.as_str().into(),
             aggregate_version: version, payload: payload.into(), ..event()
         };
-        for format in [Format::Envelope, Format::CloudEvents] {
-            let Ok(message) = super::message(&row, source.trim(), &template(), format) else { continue };
-            let mut inbound = Inbound { payload: message.payload.clone(), ..Inbound::default() };
+        for format in [BodyFormat::Envelope, BodyFormat::CloudEvents] {
+            let Ok(message) = super::build_message(&row, source.trim(), &template(), format) else { continue };
+            let mut inbound = InboundMessage { payload: message.payload.clone(), ..InboundMessage::default() };
             for (name, value) in message.head.headers() {
                 inbound.headers.push(name, value);
             }

@@ -21,7 +21,7 @@ use crate::limits;
 
 /// The values of a template's placeholders.
 #[derive(Clone, Copy, Debug)]
-pub struct Fields<'a> {
+pub struct SubjectFields<'a> {
     pub aggregate_type: &'a str,
     pub aggregate_id: &'a str,
     pub event_type: &'a str,
@@ -30,9 +30,9 @@ pub struct Fields<'a> {
     pub source: &'a str,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> SubjectFields<'a> {
     /// Borrows the values from a pending event. `source` identifies this database.
-    pub fn of(event: &'a PendingEvent, source: &'a str) -> Self {
+    pub fn from_event(event: &'a PendingEvent, source: &'a str) -> Self {
         Self {
             aggregate_type: &event.key.kind,
             aggregate_id: &event.key.id,
@@ -81,7 +81,7 @@ enum Part {
 
 /// A validated subject template.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Template {
+pub struct SubjectTemplate {
     text: String,
     parts: Vec<Part>,
 }
@@ -103,7 +103,7 @@ pub enum TemplateError {
     FirstToken,
     #[error("the first token must not begin with '$' or be _INBOX, because NATS reserves those subjects")]
     Reserved,
-    #[error("the literal text alone is longer than {} bytes", limits::SUBJECT)]
+    #[error("the literal text alone is longer than {} bytes", limits::SUBJECT_BYTES)]
     TooLong,
 }
 
@@ -117,13 +117,13 @@ pub fn placeholder_names() -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the subject has {bytes} bytes, but the limit is {}; shorten the aggregate id or the event type",
-    limits::SUBJECT
+    limits::SUBJECT_BYTES
 )]
 pub struct SubjectTooLong {
     pub bytes: usize,
 }
 
-impl Template {
+impl SubjectTemplate {
     /// Parses a template such as `events.{aggregate_type}.{aggregate_id}.{event}`.
     pub fn parse(text: &str) -> Result<Self, TemplateError> {
         if text.is_empty() {
@@ -147,14 +147,14 @@ impl Template {
             }
         }
         let literal: usize = parts.iter().map(|p| if let Part::Literal(l) = p { l.len() } else { 0 }).sum();
-        if literal > limits::SUBJECT {
+        if literal > limits::SUBJECT_BYTES {
             return Err(TemplateError::TooLong);
         }
         Ok(Self { text: text.to_owned(), parts })
     }
 
     /// Renders the subject of an event. Allocates only once if nothing needs escaping.
-    pub fn render(&self, fields: &Fields<'_>) -> Result<String, SubjectTooLong> {
+    pub fn render(&self, fields: &SubjectFields<'_>) -> Result<String, SubjectTooLong> {
         let mut out = String::with_capacity(
             self.text.len() + fields.aggregate_type.len() + fields.aggregate_id.len() + fields.event_type.len(),
         );
@@ -174,7 +174,7 @@ impl Template {
                 Part::Field(Placeholder::Source) => encode_token(fields.source, &mut out),
             }
         }
-        if out.len() > limits::SUBJECT {
+        if out.len() > limits::SUBJECT_BYTES {
             return Err(SubjectTooLong { bytes: out.len() });
         }
         Ok(out)
@@ -189,7 +189,7 @@ impl Template {
         let mut source_token = String::new();
         encode_token(source, &mut source_token);
         let filters: Vec<Vec<&str>> = subjects.iter().map(|s| s.as_ref().split('.').collect()).collect();
-        let start: States = (0..filters.len()).map(|i| (i, 0)).collect();
+        let start: MatchStates = (0..filters.len()).map(|i| (i, 0)).collect();
         // Holds one set of filter states for each way in which the tokens so far can expand.
         let mut reached = BTreeSet::from([start]);
         for token in self.parts.split(|part| matches!(part, Part::Literal(text) if text == ".")) {
@@ -203,7 +203,8 @@ impl Template {
                 })
                 .collect();
             let is_many = token.iter().any(|part| matches!(part, Part::Field(field) if field.keeps_dots()));
-            let mut open: Vec<States> = reached.iter().map(|states| step(states, text.as_deref(), &filters)).collect();
+            let mut open: Vec<MatchStates> =
+                reached.iter().map(|states| step(states, text.as_deref(), &filters)).collect();
             reached.clear();
             while let Some(states) = open.pop() {
                 // The placeholder may expand to more tokens, so keep stepping until no new state appears.
@@ -222,7 +223,7 @@ impl Template {
     }
 }
 
-impl fmt::Display for Template {
+impl fmt::Display for SubjectTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
@@ -270,11 +271,11 @@ fn parse_token(token: &str, parts: &mut Vec<Part>) -> Result<(), TemplateError> 
 }
 
 /// The filters that still match, as pairs of the filter's index and the number of its tokens consumed.
-type States = BTreeSet<(usize, usize)>;
+type MatchStates = BTreeSet<(usize, usize)>;
 
 /// Advances the states by one token. `None` represents a token that equals no literal.
-fn step(states: &States, token: Option<&str>, filters: &[Vec<&str>]) -> States {
-    let mut next = States::new();
+fn step(states: &MatchStates, token: Option<&str>, filters: &[Vec<&str>]) -> MatchStates {
+    let mut next = MatchStates::new();
     for &(subject, at) in states {
         let filter = &filters[subject];
         match filter.get(at) {
@@ -338,12 +339,12 @@ pub enum SubjectError {
     #[error("a subject must not have an empty token")]
     EmptyToken,
     #[error("a subject must not contain whitespace or control characters")]
-    Blank,
+    Whitespace,
     #[error("'*' must be a token of its own")]
-    Star,
+    MisplacedStar,
     #[error("'>' must be the last token")]
-    Greater,
-    #[error("the subject is longer than {} bytes", limits::SUBJECT)]
+    MisplacedFullWildcard,
+    #[error("the subject is longer than {} bytes", limits::SUBJECT_BYTES)]
     TooLong,
 }
 
@@ -354,20 +355,20 @@ pub fn check_filter(subject: &str) -> Result<(), SubjectError> {
     if subject.is_empty() {
         return Err(SubjectError::Empty);
     }
-    if subject.len() > limits::SUBJECT {
+    if subject.len() > limits::SUBJECT_BYTES {
         return Err(SubjectError::TooLong);
     }
     if subject.chars().any(|c| c.is_whitespace() || c.is_control()) {
-        return Err(SubjectError::Blank);
+        return Err(SubjectError::Whitespace);
     }
     let mut tokens = subject.split('.').peekable();
     while let Some(token) = tokens.next() {
         match token {
             "" => return Err(SubjectError::EmptyToken),
-            ">" if tokens.peek().is_some() => return Err(SubjectError::Greater),
+            ">" if tokens.peek().is_some() => return Err(SubjectError::MisplacedFullWildcard),
             ">" | "*" => {}
-            _ if token.contains('*') => return Err(SubjectError::Star),
-            _ if token.contains('>') => return Err(SubjectError::Greater),
+            _ if token.contains('*') => return Err(SubjectError::MisplacedStar),
+            _ if token.contains('>') => return Err(SubjectError::MisplacedFullWildcard),
             _ => {}
         }
     }

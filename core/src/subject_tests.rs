@@ -7,12 +7,12 @@ use crate::message::percent_decode;
 
 const DEFAULT: &str = "events.{aggregate_type}.{aggregate_id}.{event}";
 
-fn fields<'a>(aggregate_type: &'a str, aggregate_id: &'a str, event_type: &'a str) -> Fields<'a> {
-    Fields { aggregate_type, aggregate_id, event_type, event_id: "evt-1", schema_version: 3, source: "edge 7" }
+fn fields<'a>(aggregate_type: &'a str, aggregate_id: &'a str, event_type: &'a str) -> SubjectFields<'a> {
+    SubjectFields { aggregate_type, aggregate_id, event_type, event_id: "evt-1", schema_version: 3, source: "edge 7" }
 }
 
 fn render(template: &str, aggregate_type: &str, aggregate_id: &str, event_type: &str) -> String {
-    Template::parse(template).unwrap().render(&fields(aggregate_type, aggregate_id, event_type)).unwrap()
+    SubjectTemplate::parse(template).unwrap().render(&fields(aggregate_type, aggregate_id, event_type)).unwrap()
 }
 
 #[test]
@@ -102,30 +102,31 @@ fn invalid_templates_are_rejected() {
         ("_INBOX.{event}", E::Reserved),
     ];
     for (template, expected) in cases {
-        assert_eq!(Template::parse(template), Err(expected), "{template:?}");
+        assert_eq!(SubjectTemplate::parse(template), Err(expected), "{template:?}");
     }
-    let long = format!("e.{}", "x".repeat(limits::SUBJECT));
-    assert_eq!(Template::parse(&long), Err(TemplateError::TooLong));
+    let long = format!("e.{}", "x".repeat(limits::SUBJECT_BYTES));
+    assert_eq!(SubjectTemplate::parse(&long), Err(TemplateError::TooLong));
 }
 
 #[test]
 fn unknown_placeholder_error_lists_the_known_ones() {
-    let text = Template::parse("e.{evnt}").unwrap_err().to_string();
+    let text = SubjectTemplate::parse("e.{evnt}").unwrap_err().to_string();
     assert!(text.contains("{evnt}") && text.contains("{event}") && text.contains("{schema_version}"), "{text}");
 }
 
 #[test]
 fn length_limit_is_exact() {
-    let template = Template::parse("e.{aggregate_id}").unwrap();
-    let fits = "x".repeat(limits::SUBJECT - 2);
-    assert_eq!(template.render(&fields("t", &fits, "x")).unwrap().len(), limits::SUBJECT);
-    let above = "x".repeat(limits::SUBJECT - 1);
-    assert_eq!(template.render(&fields("t", &above, "x")), Err(SubjectTooLong { bytes: limits::SUBJECT + 1 }));
+    let template = SubjectTemplate::parse("e.{aggregate_id}").unwrap();
+    let fits = "x".repeat(limits::SUBJECT_BYTES - 2);
+    assert_eq!(template.render(&fields("t", &fits, "x")).unwrap().len(), limits::SUBJECT_BYTES);
+    let above = "x".repeat(limits::SUBJECT_BYTES - 1);
+    assert_eq!(template.render(&fields("t", &above, "x")), Err(SubjectTooLong { bytes: limits::SUBJECT_BYTES + 1 }));
 }
 
 #[test]
 fn coverage_considers_all_stream_subjects() {
-    let covered = |template: &str, subjects: &[&str]| Template::parse(template).unwrap().covered_by(subjects, "");
+    let covered =
+        |template: &str, subjects: &[&str]| SubjectTemplate::parse(template).unwrap().covered_by(subjects, "");
     let cases: [(&str, &[&str], bool); 17] = [
         (DEFAULT, &["events.>"], true),
         (DEFAULT, &[">"], true),
@@ -153,7 +154,7 @@ fn coverage_considers_all_stream_subjects() {
 #[test]
 fn coverage_uses_the_source_if_known() {
     let covered = |template: &str, subjects: &[&str], source: &str| {
-        Template::parse(template).unwrap().covered_by(subjects, source)
+        SubjectTemplate::parse(template).unwrap().covered_by(subjects, source)
     };
     let cases: [(&str, &str, &str, bool); 9] = [
         ("events.{source}.{event}", "events.north.>", "north", true),
@@ -175,7 +176,7 @@ fn coverage_uses_the_source_if_known() {
 fn coverage_check_terminates_with_many_placeholders() {
     let template = format!("e{}", ".{event}".repeat(100));
     let subjects: Vec<String> = (1..40).map(|n| format!("e{}", ".*".repeat(n))).collect();
-    assert!(!Template::parse(&template).unwrap().covered_by(&subjects, ""));
+    assert!(!SubjectTemplate::parse(&template).unwrap().covered_by(&subjects, ""));
 }
 
 #[test]
@@ -189,11 +190,11 @@ fn filters_are_validated() {
         ("a..b", E::EmptyToken),
         (".a", E::EmptyToken),
         ("a.", E::EmptyToken),
-        ("a b", E::Blank),
-        ("a\n", E::Blank),
-        ("a.b*", E::Star),
-        ("a.>.b", E::Greater),
-        ("a.b>", E::Greater),
+        ("a b", E::Whitespace),
+        ("a\n", E::Whitespace),
+        ("a.b*", E::MisplacedStar),
+        ("a.>.b", E::MisplacedFullWildcard),
+        ("a.b>", E::MisplacedFullWildcard),
     ];
     for (filter, expected) in cases {
         assert_eq!(check_filter(filter), Err(expected), "{filter:?}");
@@ -265,12 +266,12 @@ proptest! {
     fn rendered_subject_is_valid_and_covered(
         kind in any::<String>(), id in any::<String>(), event in any::<String>()
     ) {
-        let template = Template::parse(DEFAULT).unwrap();
+        let template = SubjectTemplate::parse(DEFAULT).unwrap();
         match template.render(&fields(&kind, &id, &event)) {
             Ok(subject) => {
                 prop_assert!(can_be_published_to(&subject) && matches("events.*.*.>", &subject), "{}", subject);
             }
-            Err(SubjectTooLong { bytes }) => prop_assert!(bytes > limits::SUBJECT),
+            Err(SubjectTooLong { bytes }) => prop_assert!(bytes > limits::SUBJECT_BYTES),
         }
     }
 
@@ -282,7 +283,7 @@ proptest! {
         ]),
         subjects in prop::collection::vec("e(\\.(a|b|\\*)){0,3}(\\.>)?", 0..4),
     ) {
-        let parsed = Template::parse(template).unwrap();
+        let parsed = SubjectTemplate::parse(template).unwrap();
         // Enumerate all expansions with up to five tokens per placeholder. No filter contains the token `other`.
         let mut rendered = vec![String::new()];
         for part in template.split('.') {

@@ -35,7 +35,7 @@ pub const FORMS: &str = forms!();
 const DAY: Millis = 86_400_000;
 /// 0000-01-01T00:00:00Z and 9999-12-31T23:59:59.999Z.
 const RANGE: std::ops::RangeInclusive<Millis> = -62_167_219_200_000..=253_402_300_799_999;
-const BLANKS: [char; 4] = [' ', '\t', '\n', '\r'];
+const WHITESPACE: [char; 4] = [' ', '\t', '\n', '\r'];
 const DATE_LEN: usize = "YYYY-MM-DD".len();
 const MINUTE_LEN: usize = "YYYY-MM-DD hh:mm".len();
 const SECOND_LEN: usize = "YYYY-MM-DD hh:mm:ss".len();
@@ -68,7 +68,7 @@ pub fn normalize(text: &str) -> Option<String> {
 
 /// Like [`parse`], for the inclusive end of a range: a date without a time of day means the last millisecond of that day.
 pub fn parse_end(text: &str) -> Option<Millis> {
-    let trimmed = text.trim_matches(BLANKS);
+    let trimmed = text.trim_matches(WHITESPACE);
     let is_date = trimmed.len() == DATE_LEN && date(trimmed.as_bytes()).is_some();
     parse(text).map(|at| if is_date { at + DAY - 1 } else { at })
 }
@@ -85,7 +85,7 @@ struct Timestamp<'a> {
 
 impl<'a> Timestamp<'a> {
     fn parse(text: &'a str) -> Option<Self> {
-        let trimmed = text.trim_matches(BLANKS);
+        let trimmed = text.trim_matches(WHITESPACE);
         let mut time = Self::civil(trimmed).or_else(|| Self::unix(trimmed))?;
         time.is_stored_form &= trimmed.len() == text.len();
         RANGE.contains(&(time.seconds * 1_000)).then_some(time)
@@ -97,13 +97,13 @@ impl<'a> Timestamp<'a> {
         if b.len() == DATE_LEN {
             return Some(Self { seconds: midnight, fraction: "".into(), is_stored_form: false });
         }
-        let (hour, minute) = (two(b, 11)?, two(b, 14)?);
+        let (hour, minute) = (two_digits(b, 11)?, two_digits(b, 14)?);
         if !matches!(b[DATE_LEN], b' ' | b'T' | b't') || b[13] != b':' || hour > 23 || minute > 59 {
             return None;
         }
         let (second, fraction, zone) = match b.get(MINUTE_LEN) {
             Some(b':') => {
-                let second = two(b, MINUTE_LEN + 1).filter(|second| *second <= 59)?;
+                let second = two_digits(b, MINUTE_LEN + 1).filter(|second| *second <= 59)?;
                 let (fraction, zone) = split_fraction(&text[SECOND_LEN..])?;
                 (Some(second), fraction, zone)
             }
@@ -139,7 +139,7 @@ impl<'a> Timestamp<'a> {
 
 /// Parses the `YYYY-MM-DD` at the start of `b` to days since 1970-01-01.
 fn date(b: &[u8]) -> Option<i64> {
-    let (year, month, day) = (two(b, 0)? * 100 + two(b, 2)?, two(b, 5)?, two(b, 8)?);
+    let (year, month, day) = (two_digits(b, 0)? * 100 + two_digits(b, 2)?, two_digits(b, 5)?, two_digits(b, 8)?);
     let days = days_from_civil(year, month, day);
     // A date that does not exist converts back to a different one.
     let exists = matches!((month, day), (1..=12, 1..=28)) || civil_from_days(days) == (year, month, day);
@@ -158,7 +158,7 @@ fn split_fraction(text: &str) -> Option<(&str, &str)> {
 
 /// Formats a time in the stored form: UTC with milliseconds, which compares correctly as text with SQLite's
 /// `CURRENT_TIMESTAMP`. Times outside the years 0000 to 9999 are clamped.
-pub fn text(millis: Millis) -> String {
+pub fn format_stored(millis: Millis) -> String {
     render(millis, ' ', "")
 }
 
@@ -180,11 +180,11 @@ fn offset_minutes(zone: &[u8]) -> Option<i64> {
     let minutes = match zone {
         b"" | b"Z" | b"z" | b"UTC" | b"GMT" | [b'Z', b'[', .., b']'] => return Some(0),
         [_, _, _] => 0,
-        [_, _, _, _, _] | [_, _, _, _, _, b' ', b'A'..=b'Z' | b'+' | b'-', ..] => two(zone, 3)?,
-        [_, _, _, b':', _, _] | [_, _, _, b':', _, _, b'[', .., b']'] => two(zone, 4)?,
+        [_, _, _, _, _] | [_, _, _, _, _, b' ', b'A'..=b'Z' | b'+' | b'-', ..] => two_digits(zone, 3)?,
+        [_, _, _, b':', _, _] | [_, _, _, b':', _, _, b'[', .., b']'] => two_digits(zone, 4)?,
         _ => return None,
     };
-    let hours = two(zone, 1)?;
+    let hours = two_digits(zone, 1)?;
     // SQLite reads offsets up to 14:59.
     if hours > 14 || minutes > 59 {
         return None;
@@ -196,7 +196,7 @@ fn offset_minutes(zone: &[u8]) -> Option<i64> {
     }
 }
 
-fn two(b: &[u8], at: usize) -> Option<i64> {
+fn two_digits(b: &[u8], at: usize) -> Option<i64> {
     match b.get(at..at + 2)? {
         [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => Some(i64::from(tens - b'0') * 10 + i64::from(ones - b'0')),
         _ => None,
@@ -319,12 +319,12 @@ mod tests {
 
     #[test]
     fn stored_form_sorts_with_current_timestamp() {
-        assert_eq!(text(1_791_336_000_250), "2026-10-07 01:20:00.250");
-        assert!(text(1_791_336_000_250).as_str() > "2026-10-07 01:20:00");
+        assert_eq!(format_stored(1_791_336_000_250), "2026-10-07 01:20:00.250");
+        assert!(format_stored(1_791_336_000_250).as_str() > "2026-10-07 01:20:00");
         assert_eq!(rfc3339(1_791_336_000_250), "2026-10-07T01:20:00.250Z");
-        assert_eq!(text(1), "1970-01-01 00:00:00.001");
-        assert_eq!(text(i64::MAX), "9999-12-31 23:59:59.999");
-        assert_eq!(text(i64::MIN), "0000-01-01 00:00:00.000");
+        assert_eq!(format_stored(1), "1970-01-01 00:00:00.001");
+        assert_eq!(format_stored(i64::MAX), "9999-12-31 23:59:59.999");
+        assert_eq!(format_stored(i64::MIN), "0000-01-01 00:00:00.000");
     }
 
     #[test]
@@ -380,7 +380,7 @@ mod tests {
     proptest! {
         #[test]
         fn formatted_time_round_trips(millis in RANGE) {
-            prop_assert_eq!(parse(&text(millis)), Some(millis));
+            prop_assert_eq!(parse(&format_stored(millis)), Some(millis));
             prop_assert_eq!(parse(&rfc3339(millis)), Some(millis));
         }
 

@@ -11,11 +11,11 @@ use serde_json::json;
 fn main() -> Result<(), Box<dyn Error>> {
     let path = std::env::args().nth(1).ok_or("usage: orders DATABASE")?;
     outboxd::init(&path)?; // Creates the outbox tables if they do not exist.
-    tell(&path).map(|output| println!("{output}"))
+    run(&path).map(|output| println!("{output}"))
 }
 
 /// Places and ships an order, then demonstrates a rollback and a version conflict.
-pub fn tell(path: &str) -> Result<String, Box<dyn Error>> {
+pub fn run(path: &str) -> Result<String, Box<dyn Error>> {
     let mut db = Connection::open(path)?;
     db.pragma_update(None, "synchronous", "FULL")?; // With NORMAL, a power failure can lose the last commits.
     db.execute_batch(

@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use outboxd_core::envelope::cloudevent::CloudEvent;
-use outboxd_core::envelope::{self, Accept, Document, Fault, NewEvent, Posted};
-use outboxd_core::inbox::identity::{Inbound, identify};
+use outboxd_core::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, NewEvent, SubmittedEvent};
+use outboxd_core::inbox::identity::{InboundMessage, identify};
 use outboxd_core::text::strip_bom;
 use outboxd_core::time;
 use rusqlite::Connection;
@@ -21,13 +21,13 @@ thread_local! {
 fuzz_target!(|input: &[u8]| {
     let bytes = Bytes::copy_from_slice(input);
     let json = serde_json::from_slice::<Value>(strip_bom(input));
-    let events = match envelope::document(&bytes, Accept::Any, SOURCE) {
-        Ok(Document::One(event)) => {
-            assert_eq!(envelope::line(&bytes, SOURCE).as_ref(), Ok(&event));
+    let events = match envelope::parse_document(&bytes, AcceptedFormats::Any, SOURCE) {
+        Ok(EventDocument::One(event)) => {
+            assert_eq!(envelope::parse_line(&bytes, SOURCE).as_ref(), Ok(&event));
             vec![event]
         }
-        Ok(Document::Many(events)) => events,
-        Err((_, Fault::NotJson(why))) => return assert!(json.is_err(), "{why}"),
+        Ok(EventDocument::Many(events)) => events,
+        Err((_, EnvelopeError::NotJson(why))) => return assert!(json.is_err(), "{why}"),
         Err(_) => return,
     };
     let given = match json {
@@ -38,15 +38,15 @@ fuzz_target!(|input: &[u8]| {
     for (index, event) in events.iter().enumerate() {
         let given = given.as_ref().map(|given| &given[index]);
         match event {
-            Posted::Envelope(event) => check_envelope(event, given),
-            Posted::Cloud(event) => check_cloud_event(event, given),
+            SubmittedEvent::Envelope(event) => check_envelope(event, given),
+            SubmittedEvent::CloudEvent(event) => check_cloud_event(event, given),
         }
     }
 });
 
 /// An envelope is stored as it was given, except that its time is converted to UTC.
 fn check_envelope(event: &NewEvent, given: Option<&Value>) {
-    assert_eq!(envelope::event(&event.payload).as_ref(), Ok(event));
+    assert_eq!(envelope::parse_event(&event.payload).as_ref(), Ok(event));
     let stored = check_stored(event);
     if let Some(mut given) = given.cloned() {
         let millis = |json: &Value| json["occurred_at"].as_str().map(time::parse);
@@ -81,7 +81,7 @@ fn check_stored(event: &NewEvent) -> Value {
     let stored = DB.with(|db| db.query_row("SELECT json_valid(?1), ?1 ->> 'event_id'", [text], |row| row.try_into()));
     assert_eq!(stored, Ok((true, event.event_id.clone())));
 
-    let message = Inbound { payload: event.payload.clone(), ..Inbound::default() };
+    let message = InboundMessage { payload: event.payload.clone(), ..InboundMessage::default() };
     if let Ok(received) = identify(&message) {
         assert_eq!((&*received.event_id, &*received.event_type), (&*event.event_id, &*event.event_type));
     }

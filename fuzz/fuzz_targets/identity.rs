@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use outboxd_core::inbox::identity::{Body, Event, Inbound, MAX_NAME, identify};
+use outboxd_core::inbox::identity::{EventBody, InboundEvent, InboundMessage, MAX_NAME, identify};
 use outboxd_core::inbox::raw;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -14,8 +14,9 @@ use serde_json::value::RawValue;
 fuzz_target!(|input: &[u8]| {
     let end = input.windows(4).position(|window| window == b"\r\n\r\n");
     let (block, payload) = input.split_at(end.map_or(0, |end| end + 4));
-    let (headers, unreadable) = raw::headers(block);
-    let message = Inbound { headers, unreadable, payload: Bytes::copy_from_slice(payload), ..Inbound::default() };
+    let (headers, unreadable) = raw::parse(block);
+    let message =
+        InboundMessage { headers, unreadable, payload: Bytes::copy_from_slice(payload), ..InboundMessage::default() };
     let Ok(event) = identify(&message) else { return };
 
     assert!(!event.event_id.is_empty() && !event.event_type.is_empty());
@@ -23,7 +24,7 @@ fuzz_target!(|input: &[u8]| {
     for name in [&event.source, &event.event_id, &event.event_type] {
         assert!(name.len() <= MAX_NAME && !name.contains(char::is_control), "{name:?}");
     }
-    if let Body::Json { event, data } = &event.body {
+    if let EventBody::Json { event, data } = &event.body {
         for text in data.iter().chain([event]) {
             assert!(serde_json::from_str::<&RawValue>(text).is_ok(), "a handler would get {text:?}");
         }
@@ -40,7 +41,7 @@ fuzz_target!(|input: &[u8]| {
     check_data(&event, &json);
 
     // Editors and shells add a byte order mark and a final newline.
-    let padded = Inbound { payload: [b"\xEF\xBB\xBF", payload, b"\r\n"].concat().into(), ..message.clone() };
+    let padded = InboundMessage { payload: [b"\xEF\xBB\xBF", payload, b"\r\n"].concat().into(), ..message.clone() };
     assert_eq!(identify(&padded), Ok(event));
 });
 
@@ -49,8 +50,8 @@ fn is_encoded(json: &Value) -> bool {
 }
 
 /// A handler gets the producer's data. It is unwrapped only from an envelope with the id of the event.
-fn check_data(event: &Event<'_>, json: &Value) {
-    let Body::Json { data, .. } = &event.body else { return };
+fn check_data(event: &InboundEvent<'_>, json: &Value) {
+    let EventBody::Json { data, .. } = &event.body else { return };
     if is_encoded(json) {
         return;
     }

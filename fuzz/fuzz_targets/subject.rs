@@ -7,7 +7,7 @@
 use libfuzzer_sys::fuzz_target;
 use outboxd_core::limits;
 use outboxd_core::message::percent_decode;
-use outboxd_core::subject::{Fields, Template, check_filter, encode_token, matches, overlap};
+use outboxd_core::subject::{SubjectFields, SubjectTemplate, check_filter, encode_token, matches, overlap};
 
 fuzz_target!(|input: &str| {
     let mut lines = input.split('\n');
@@ -25,11 +25,11 @@ fuzz_target!(|input: &str| {
         }
     }
 
-    let Ok(template) = Template::parse(template) else { return };
-    let fields = Fields { aggregate_type, aggregate_id, event_type, event_id, schema_version: 1, source };
+    let Ok(template) = SubjectTemplate::parse(template) else { return };
+    let fields = SubjectFields { aggregate_type, aggregate_id, event_type, event_id, schema_version: 1, source };
     let Ok(subject) = template.render(&fields) else { return };
     assert_eq!(check_filter(&subject), Ok(()), "{subject}");
-    assert!(subject.len() <= limits::SUBJECT && !subject.contains(['*', '>']), "{subject}");
+    assert!(subject.len() <= limits::SUBJECT_BYTES && !subject.contains(['*', '>']), "{subject}");
     assert!(!subject.starts_with('$') && !matches("_INBOX.>", &subject), "{subject}");
     assert_eq!(subject.split('.').next(), template.as_str().split('.').next());
     if template.covered_by(&filters, source) {

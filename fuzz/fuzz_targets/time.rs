@@ -27,7 +27,7 @@ fuzz_target!(|text: &str| {
     let Some(millis) = parsed else { return };
 
     let rfc3339 = time::to_rfc3339(text).unwrap();
-    for written in [&rfc3339, &time::normalize(text).unwrap(), &time::text(millis), &time::rfc3339(millis)] {
+    for written in [&rfc3339, &time::normalize(text).unwrap(), &time::format_stored(millis), &time::rfc3339(millis)] {
         assert_eq!(time::parse(written), Some(millis), "{written}");
     }
     assert_eq!(time::to_rfc3339(&rfc3339).as_ref(), Some(&rfc3339));
@@ -37,7 +37,7 @@ fuzz_target!(|text: &str| {
             assert_eq!(timestamp.as_nanosecond().div_euclid(1_000_000), i128::from(millis), "jiff: {form}");
         }
     }
-    assert_eq!(sqlite_millis(&time::text(millis)), Some(millis));
+    assert_eq!(sqlite_millis(&time::format_stored(millis)), Some(millis));
 });
 
 fn stored_by_triggers(text: &str) -> Option<String> {

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rusqlite::{Connection, OpenFlags, TransactionBehavior, params};
 
-use crate::{Trouble, cannot, ensure, wait};
+use crate::{LabError, cannot, ensure, wait};
 
 /// How long an application waits for the write lock.
-const BUSY: Duration = Duration::from_secs(30);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The minimal insert. All other columns have defaults.
 const INSERT_EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, \
@@ -61,7 +61,7 @@ impl NewEvent {
 
 /// The application's record of a committed event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Issued {
+pub struct CommittedEvent {
     pub aggregate: String,
     pub version: i64,
     pub payload: String,
@@ -69,9 +69,9 @@ pub struct Issued {
     pub committed_ns: i128,
 }
 
-impl Issued {
+impl CommittedEvent {
     /// Returns whether `other` is the same event with a higher version.
-    fn is_below(&self, other: &Self) -> bool {
+    fn is_lower_version_of(&self, other: &Self) -> bool {
         let version = |event: &Self| format!("\"aggregate_version\":{},", event.version);
         self.version < other.version && self.payload.replacen(&version(self), &version(other), 1) == other.payload
     }
@@ -81,30 +81,30 @@ impl Issued {
 ///
 /// Clones share their state, so all applications of a run can use one set. Discarded events must be removed explicitly.
 #[derive(Clone, Debug, Default)]
-pub struct Ledger(Arc<Mutex<HashMap<String, Issued>>>);
+pub struct ExpectedEvents(Arc<Mutex<HashMap<String, CommittedEvent>>>);
 
-impl Ledger {
+impl ExpectedEvents {
     /// Returns the number of events.
     pub fn count(&self) -> usize {
         self.lock().len()
     }
 
     /// Returns a copy of all entries.
-    pub fn entries(&self) -> HashMap<String, Issued> {
+    pub fn entries(&self) -> HashMap<String, CommittedEvent> {
         self.lock().clone()
     }
 
     /// Adds the events of an aggregate that another program has just committed, and returns how many were new.
     ///
     /// Known events are updated if their version has increased, which can happen to events written after a restore.
-    pub fn adopt(&self, database: &Path, aggregate_id: &str) -> Result<usize, Trouble> {
+    pub fn import(&self, database: &Path, aggregate_id: &str) -> Result<usize, LabError> {
         const QUERY: &str = "SELECT event_id, aggregate_type || '/' || aggregate_id, aggregate_version, payload_json \
                              FROM outbox_events WHERE aggregate_id = ?1";
         let connection = open(database)?;
         let mut statement = connection.prepare(QUERY).map_err(cannot("read events"))?;
         let rows = statement.query_map([aggregate_id], |row| {
             let (aggregate, version, payload) = (row.get(1)?, row.get(2)?, row.get(3)?);
-            Ok((row.get::<_, String>(0)?, Issued { aggregate, version, payload, committed_ns: now_ns() }))
+            Ok((row.get::<_, String>(0)?, CommittedEvent { aggregate, version, payload, committed_ns: now_ns() }))
         });
         let rows: Vec<_> = rows.and_then(Iterator::collect).map_err(cannot("read events"))?;
         let mut imported = 0;
@@ -114,7 +114,7 @@ impl Ledger {
                     entry.insert(event);
                     imported += 1;
                 }
-                Entry::Occupied(mut known) if known.get().is_below(&event) => {
+                Entry::Occupied(mut known) if known.get().is_lower_version_of(&event) => {
                     (known.get_mut().version, known.get_mut().payload) = (event.version, event.payload);
                 }
                 Entry::Occupied(_) => {}
@@ -124,20 +124,20 @@ impl Ledger {
     }
 
     /// Removes an event that must no longer be delivered, such as one that an operator discarded.
-    pub fn withdraw(&self, event_id: &str) -> Option<Issued> {
+    pub fn remove(&self, event_id: &str) -> Option<CommittedEvent> {
         self.lock().remove(event_id)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<String, Issued>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<String, CommittedEvent>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The cost of one application transaction.
 #[derive(Clone, Copy, Debug)]
-pub struct Took {
+pub struct CommitTiming {
     /// Elapsed time, including waits for the lock and the disk.
-    pub time: Duration,
+    pub elapsed: Duration,
     /// CPU time of the calling thread.
     pub cpu: Duration,
 }
@@ -153,48 +153,48 @@ fn thread_cpu() -> Duration {
 #[derive(Debug)]
 pub struct Application {
     connection: Connection,
-    ledger: Ledger,
-    record: File,
+    expected: ExpectedEvents,
+    id_log: File,
     /// Whether each transaction also writes to the `assets` table.
-    has_assets: bool,
+    writes_assets: bool,
 }
 
 impl Application {
     /// Opens a node's database. Committed event IDs are appended to the file `id_log`.
-    pub fn open(database: &Path, id_log: &Path, expected: &Ledger) -> Result<Self, Trouble> {
+    pub fn open(database: &Path, id_log: &Path, expected: &ExpectedEvents) -> Result<Self, LabError> {
         let connection = open(database)?;
         let file = OpenOptions::new().create(true).append(true).open(id_log);
         let id_log = file.map_err(cannot(format!("open {}", id_log.display())))?;
-        Ok(Self { connection, ledger: expected.clone(), record: id_log, has_assets: false })
+        Ok(Self { connection, expected: expected.clone(), id_log, writes_assets: false })
     }
 
     /// Makes each transaction also update the event's row in the `assets` table.
     pub fn with_assets(self) -> Self {
-        Self { has_assets: true, ..self }
+        Self { writes_assets: true, ..self }
     }
 
     /// Inserts events in one transaction and returns its timing.
-    pub fn commit(&mut self, events: &[NewEvent]) -> Result<Took, Trouble> {
+    pub fn commit(&mut self, events: &[NewEvent]) -> Result<CommitTiming, LabError> {
         let (start, cpu) = (Instant::now(), thread_cpu());
         let transaction = begin(&mut self.connection)?;
-        insert(&transaction, events, self.has_assets).map_err(cannot("insert events"))?;
+        insert(&transaction, events, self.writes_assets).map_err(cannot("insert events"))?;
         transaction.commit().map_err(cannot("commit events"))?;
         let (time, committed_ns) = (start.elapsed(), now_ns());
         let cpu = thread_cpu().saturating_sub(cpu);
-        self.remember(events, committed_ns)?;
-        Ok(Took { time, cpu })
+        self.record_committed(events, committed_ns)?;
+        Ok(CommitTiming { elapsed: time, cpu })
     }
 
     /// Commits `count` events, one per transaction and `interval`. Returns the CPU time spent in the commits.
-    pub fn commit_steadily(
+    pub fn commit_at_interval(
         &mut self,
-        events: &mut Generator,
+        events: &mut EventGenerator,
         interval: Duration,
         count: usize,
-    ) -> Result<Duration, Trouble> {
+    ) -> Result<Duration, LabError> {
         let (mut cpu, mut next) = (Duration::ZERO, Instant::now());
         for _ in 0..count {
-            wait::interrupted()?;
+            wait::check_interrupted()?;
             cpu += self.commit(&[events.next_event()])?.cpu;
             next += interval;
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
@@ -204,7 +204,7 @@ impl Application {
 
     /// Inserts scheduled events in one transaction. Each is paired with its due time in milliseconds since the Unix
     /// epoch.
-    pub fn schedule(&mut self, events: &[(NewEvent, i64)]) -> Result<(), Trouble> {
+    pub fn schedule(&mut self, events: &[(NewEvent, i64)]) -> Result<(), LabError> {
         let transaction = begin(&mut self.connection)?;
         for (e, due) in events {
             let row = params![e.event_id, e.aggregate_type, e.aggregate_id, e.version, e.event_type, e.payload, due];
@@ -212,15 +212,15 @@ impl Application {
         }
         transaction.commit().map_err(cannot("commit events"))?;
         let events: Vec<NewEvent> = events.iter().map(|(event, _)| event.clone()).collect();
-        self.remember(&events, now_ns())
+        self.record_committed(&events, now_ns())
     }
 
     /// Records committed events in the expected set and in the ID log.
-    fn remember(&mut self, events: &[NewEvent], committed_ns: i128) -> Result<(), Trouble> {
+    fn record_committed(&mut self, events: &[NewEvent], committed_ns: i128) -> Result<(), LabError> {
         let lines: String = events.iter().flat_map(|event| [event.event_id.as_str(), "\n"]).collect();
-        let mut expected = self.ledger.lock();
+        let mut expected = self.expected.lock();
         for event in events {
-            let committed = Issued {
+            let committed = CommittedEvent {
                 aggregate: format!("{}/{}", event.aggregate_type, event.aggregate_id),
                 version: event.version,
                 payload: event.payload.clone(),
@@ -229,14 +229,14 @@ impl Application {
             expected.insert(event.event_id.clone(), committed);
         }
         drop(expected);
-        let written = self.record.write_all(lines.as_bytes()).and_then(|()| self.record.sync_data());
+        let written = self.id_log.write_all(lines.as_bytes()).and_then(|()| self.id_log.sync_data());
         written.map_err(cannot("record the committed event IDs"))
     }
 
     /// Inserts events and rolls the transaction back.
-    pub fn roll_back(&mut self, events: &[NewEvent]) -> Result<(), Trouble> {
+    pub fn roll_back(&mut self, events: &[NewEvent]) -> Result<(), LabError> {
         let transaction = begin(&mut self.connection)?;
-        insert(&transaction, events, self.has_assets).map_err(cannot("insert events"))?;
+        insert(&transaction, events, self.writes_assets).map_err(cannot("insert events"))?;
         transaction.rollback().map_err(cannot("roll back"))
     }
 
@@ -257,48 +257,48 @@ fn write_asset(connection: &Connection, event: &NewEvent) -> rusqlite::Result<()
 }
 
 /// Inserts events in one transaction without recording them.
-pub fn insert_all(connection: &mut Connection, events: &[NewEvent]) -> Result<(), Trouble> {
+pub fn insert_all(connection: &mut Connection, events: &[NewEvent]) -> Result<(), LabError> {
     let transaction = begin(connection)?;
     insert(&transaction, events, false).map_err(cannot("insert events"))?;
     transaction.commit().map_err(cannot("commit events"))
 }
 
 /// Opens an existing database with `synchronous = FULL` and a busy timeout.
-pub fn open(database: &Path) -> Result<Connection, Trouble> {
+pub fn open(database: &Path) -> Result<Connection, LabError> {
     let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_WRITE)
         .map_err(cannot(format!("open {}", database.display())))?;
-    connection.busy_timeout(BUSY).map_err(cannot("set the busy timeout"))?;
+    connection.busy_timeout(BUSY_TIMEOUT).map_err(cannot("set the busy timeout"))?;
     connection.pragma_update(None, "synchronous", "FULL").map_err(cannot("set synchronous"))?;
     Ok(connection)
 }
 
 /// Runs a query without parameters that returns one integer.
-pub fn number(database: &Path, query: &str) -> Result<i64, Trouble> {
+pub fn query_i64(database: &Path, query: &str) -> Result<i64, LabError> {
     open(database)?.query_row(query, [], |row| row.get(0)).map_err(cannot(query))
 }
 
 /// Runs a query without parameters that returns one string.
-pub fn text(database: &Path, query: &str) -> Result<String, Trouble> {
+pub fn query_string(database: &Path, query: &str) -> Result<String, LabError> {
     open(database)?.query_row(query, [], |row| row.get(0)).map_err(cannot(query))
 }
 
 /// Counts the rows of `outbox_events` with the given status.
-pub fn count(database: &Path, status: &str) -> Result<i64, Trouble> {
+pub fn count_by_status(database: &Path, status: &str) -> Result<i64, LabError> {
     let query = "SELECT count(*) FROM outbox_events WHERE status = ?1";
     open(database)?.query_row(query, [status], |row| row.get(0)).map_err(cannot(query))
 }
 
 /// A connection for polling an outbox. Checking for pending rows is cheap regardless of the backlog's size.
 #[derive(Debug)]
-pub struct Watcher(Connection);
+pub struct OutboxProbe(Connection);
 
-impl Watcher {
-    pub fn open(database: &Path) -> Result<Self, Trouble> {
+impl OutboxProbe {
+    pub fn open(database: &Path) -> Result<Self, LabError> {
         open(database).map(Self)
     }
 
     /// Returns whether no row after `seq` is pending.
-    pub fn drained_after(&self, seq: i64) -> Result<bool, Trouble> {
+    pub fn is_drained_after(&self, seq: i64) -> Result<bool, LabError> {
         const NONE: &str = "SELECT NOT EXISTS (SELECT 1 FROM outbox_events WHERE status = 'pending' AND seq > ?1)";
         let result = self.0.prepare_cached(NONE).and_then(|mut s| s.query_row([seq], |row| row.get(0)));
         result.map_err(cannot("poll the outbox"))
@@ -308,14 +308,14 @@ impl Watcher {
     ///
     /// Polling takes CPU time from the daemon being measured, so this sleeps for as long as the remaining rows must
     /// take.
-    pub fn await_drained(&self, seq: i64, timeout: Duration) -> Result<(), Trouble> {
+    pub fn wait_until_drained(&self, seq: i64, timeout: Duration) -> Result<(), LabError> {
         const FIRST: &str = "SELECT min(seq) FROM outbox_events WHERE status = 'pending' AND seq > ?1";
         // Assume a million rows per second, which is faster than any real drain.
         let least_time = |rows: i64| Duration::from_micros(rows.unsigned_abs().clamp(1_000, 100_000));
         let first = || self.0.prepare_cached(FIRST)?.query_row([seq], |row| row.get::<_, Option<i64>>(0));
-        let (newest, start) = (self.newest()?, Instant::now());
+        let (newest, start) = (self.max_seq()?, Instant::now());
         while let Some(first) = first().map_err(cannot("poll the outbox"))? {
-            wait::interrupted()?;
+            wait::check_interrupted()?;
             ensure(start.elapsed() < timeout, || format!("row {first} is still pending after {timeout:?}"))?;
             std::thread::sleep(least_time(newest - first));
         }
@@ -323,14 +323,14 @@ impl Watcher {
     }
 
     /// Returns the number of published rows.
-    pub fn published(&self) -> Result<usize, Trouble> {
+    pub fn published_count(&self) -> Result<usize, LabError> {
         const COUNT: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published'";
         let counted = self.0.query_row(COUNT, [], |row| row.get::<_, i64>(0));
         counted.map(|n| usize::try_from(n).unwrap_or(0)).map_err(cannot("poll the outbox"))
     }
 
     /// Returns the highest sequence number, or 0 if the outbox is empty.
-    pub fn newest(&self) -> Result<i64, Trouble> {
+    pub fn max_seq(&self) -> Result<i64, LabError> {
         const NEWEST: &str = "SELECT coalesce(max(seq), 0) FROM outbox_events";
         self.0.query_row(NEWEST, [], |row| row.get(0)).map_err(cannot("poll the outbox"))
     }
@@ -341,7 +341,7 @@ pub fn now_ns() -> i128 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_nanos() as i128)
 }
 
-fn begin(connection: &mut Connection) -> Result<rusqlite::Transaction<'_>, Trouble> {
+fn begin(connection: &mut Connection) -> Result<rusqlite::Transaction<'_>, LabError> {
     connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(cannot("begin a transaction"))
 }
 
@@ -358,23 +358,23 @@ fn insert(connection: &Connection, events: &[NewEvent], with_assets: bool) -> ru
 
 /// Generates events for a fixed set of aggregates in round-robin order, with consecutive versions per aggregate.
 #[derive(Clone, Debug)]
-pub struct Generator {
+pub struct EventGenerator {
     prefix: String,
     aggregates: usize,
-    filler: String,
+    padding: String,
     next: usize,
 }
 
-impl Generator {
+impl EventGenerator {
     /// Creates a generator. `prefix` keeps its event and aggregate IDs distinct from those of other generators.
     pub fn new(prefix: &str, aggregates: usize) -> Self {
-        Self { prefix: prefix.to_owned(), aggregates: aggregates.max(1), filler: String::new(), next: 0 }
+        Self { prefix: prefix.to_owned(), aggregates: aggregates.max(1), padding: String::new(), next: 0 }
     }
 
     /// Pads the name so that each payload has about `bytes` bytes.
-    pub fn sized(mut self, bytes: usize) -> Self {
+    pub fn with_payload_size(mut self, bytes: usize) -> Self {
         let bare = self.clone().next_event().payload.len();
-        self.filler = "x".repeat(bytes.saturating_sub(bare));
+        self.padding = "x".repeat(bytes.saturating_sub(bare));
         self
     }
 
@@ -383,7 +383,7 @@ impl Generator {
         self.next += 1;
         let asset = format!("{prefix}-{:05}", n % self.aggregates);
         let version = (n / self.aggregates) as i64 + 1;
-        NewEvent::asset(&format!("{prefix}-evt-{n:09}"), &asset, version, &format!("Pump {n}{}", self.filler))
+        NewEvent::asset(&format!("{prefix}-evt-{n:09}"), &asset, version, &format!("Pump {n}{}", self.padding))
     }
 
     pub fn take(&mut self, count: usize) -> Vec<NewEvent> {

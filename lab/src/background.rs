@@ -6,14 +6,14 @@ use std::thread::JoinHandle;
 
 /// A running thread. Dropping the handle stops and joins it.
 #[derive(Debug)]
-pub(crate) struct Background<T> {
+pub(crate) struct BackgroundThread<T> {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<T>>,
 }
 
-impl<T> Background<T> {
+impl<T> BackgroundThread<T> {
     /// Spawns a thread that runs `work`, which must return soon after its stop flag is set.
-    pub(crate) fn start(work: impl FnOnce(&AtomicBool) -> T + Send + 'static) -> Self
+    pub(crate) fn spawn(work: impl FnOnce(&AtomicBool) -> T + Send + 'static) -> Self
     where
         T: Send + 'static,
     {
@@ -29,7 +29,7 @@ impl<T> Background<T> {
     }
 }
 
-impl<T> Drop for Background<T> {
+impl<T> Drop for BackgroundThread<T> {
     fn drop(&mut self) {
         self.stop();
     }

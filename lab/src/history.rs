@@ -7,9 +7,9 @@ use std::path::Path;
 
 use rusqlite::{Connection, params};
 
-use crate::{Trouble, application, cannot, wait};
+use crate::{LabError, application, cannot, wait};
 
-const CHUNK: usize = 100_000;
+const ROWS_PER_TRANSACTION: usize = 100_000;
 
 /// The number of rows of each kind that precede the measured backlog.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,22 +26,28 @@ const FAILED: &str = "'failed', 10, '2020-01-01 00:00:00', NULL, 'too large', NU
 const BACKOFF: &str = "'pending', 1, strftime('%Y-%m-%d %H:%M:%f', 'now', '+1 hour'), NULL, 'refused', NULL, NULL";
 
 /// Inserts the rows in backoff, then the failed rows, then the published rows, each with `payload` bytes of payload.
-pub fn write(database: &Path, history: History, payload: usize) -> Result<(), Trouble> {
+pub fn write(database: &Path, history: History, payload: usize) -> Result<(), LabError> {
     let connection = application::open(database)?;
     connection.execute_batch("PRAGMA synchronous = OFF; PRAGMA cache_size = -262144").map_err(cannot("prepare"))?;
     const GUARD: &str = "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND name = 'outboxd_guard_insert'";
     let trigger_sql: String =
         connection.query_row(GUARD, [], |row| row.get(0)).map_err(cannot("read the validation trigger"))?;
     connection.execute_batch("DROP TRIGGER outboxd_guard_insert").map_err(cannot("drop the validation trigger"))?;
-    fill(&connection, "backoff", history.backoff, BACKOFF, payload)?;
-    fill(&connection, "failed", history.failed, FAILED, payload)?;
-    fill(&connection, "published", history.published, PUBLISHED, payload)?;
+    insert_rows(&connection, "backoff", history.backoff, BACKOFF, payload)?;
+    insert_rows(&connection, "failed", history.failed, FAILED, payload)?;
+    insert_rows(&connection, "published", history.published, PUBLISHED, payload)?;
     connection.execute_batch(&trigger_sql).map_err(cannot("recreate the validation trigger"))?;
     connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").map_err(cannot("truncate the WAL"))?;
     Ok(())
 }
 
-fn fill(connection: &Connection, kind: &str, rows: usize, state_columns: &str, payload: usize) -> Result<(), Trouble> {
+fn insert_rows(
+    connection: &Connection,
+    kind: &str,
+    rows: usize,
+    state_columns: &str,
+    payload: usize,
+) -> Result<(), LabError> {
     // Published rows share 1,000 aggregates. Every other row blocks its aggregate, so it gets its own.
     let aggregate = if kind == "published" { "n % 1000" } else { "n" };
     let insert = format!(
@@ -56,8 +62,8 @@ fn fill(connection: &Connection, kind: &str, rows: usize, state_columns: &str, p
     let payload = format!("{{\"data\":\"{}\"}}", "x".repeat(payload.saturating_sub(11)));
     let (mut statement, mut from) = (connection.prepare(&insert).map_err(cannot("prepare"))?, 0);
     while from < rows {
-        wait::interrupted()?;
-        let to = (from + CHUNK).min(rows);
+        wait::check_interrupted()?;
+        let to = (from + ROWS_PER_TRANSACTION).min(rows);
         let bounds = params![from as i64, to as i64 - 1, payload];
         statement.execute(bounds).map_err(cannot(format!("write {kind} rows")))?;
         from = to;
@@ -87,8 +93,8 @@ mod tests {
         .expect("a table");
         let history = History { published: 2_500, failed: 30, backoff: 20 };
         write(&database, history, 300).expect("written");
-        let count = |query: &str| application::number(&database, query).expect("readable");
-        assert_eq!(application::count(&database, "published").expect("readable"), 2_500);
+        let count = |query: &str| application::query_i64(&database, query).expect("readable");
+        assert_eq!(application::count_by_status(&database, "published").expect("readable"), 2_500);
         assert_eq!(count("SELECT count(DISTINCT aggregate_id) FROM outbox_events WHERE status = 'failed'"), 30);
         assert_eq!(
             count("SELECT max(seq) FROM outbox_events WHERE status = 'pending'"),

@@ -34,16 +34,16 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// An error of the harness. The message is shown to users of `outboxd demo` and `outboxd bench`.
 #[derive(Debug, thiserror::Error)]
-pub enum Trouble {
+pub enum LabError {
     /// No nats-server is installed and none could be downloaded. The message says what to do.
     #[error("{0}")]
-    NoServer(String),
+    ServerNotFound(String),
     /// A step failed, or a process behaved unexpectedly.
     #[error("{0}")]
     Failed(String),
 }
 
-impl Trouble {
+impl LabError {
     /// Creates a [`LabError::Failed`] with the given message.
     pub fn failed(message: impl Into<String>) -> Self {
         Self::Failed(message.into())
@@ -51,20 +51,20 @@ impl Trouble {
 }
 
 /// Includes the source chain, because a `StoreError` itself only names the step that failed.
-impl From<StoreError> for Trouble {
+impl From<StoreError> for LabError {
     fn from(error: StoreError) -> Self {
         Self::Failed(chain(&error))
     }
 }
 
 /// Returns a closure for `map_err` that formats an error as "cannot {step}: {error}".
-pub fn cannot<E: Display>(step: impl Into<String>) -> impl FnOnce(E) -> Trouble {
-    move |e| Trouble::Failed(format!("cannot {}: {e}", step.into()))
+pub fn cannot<E: Display>(step: impl Into<String>) -> impl FnOnce(E) -> LabError {
+    move |e| LabError::Failed(format!("cannot {}: {e}", step.into()))
 }
 
 /// Returns an error with the given message unless `condition` is true.
-pub(crate) fn ensure<W: Into<String>>(condition: bool, message: impl FnOnce() -> W) -> Result<(), Trouble> {
-    if condition { Ok(()) } else { Err(Trouble::failed(message())) }
+pub(crate) fn ensure<W: Into<String>>(condition: bool, message: impl FnOnce() -> W) -> Result<(), LabError> {
+    if condition { Ok(()) } else { Err(LabError::failed(message())) }
 }
 
 /// Writes to stdout, ignoring errors such as a closed pipe.
@@ -74,6 +74,6 @@ pub(crate) fn print(text: &str) {
 }
 
 /// Returns the path of the running executable, which the demo and the benchmarks start as the daemon.
-pub fn this_executable() -> Result<PathBuf, Trouble> {
+pub fn current_executable() -> Result<PathBuf, LabError> {
     std::env::current_exe().map_err(cannot("find the path of this executable"))
 }

@@ -11,50 +11,50 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::background::Background;
-use crate::{Trouble, cannot};
+use crate::background::BackgroundThread;
+use crate::{LabError, cannot};
 
 /// The offset of the write lock in the -shm file.
-const WRITE_LOCK: &str = "120";
+const WRITE_LOCK_OFFSET: &str = "120";
 
 /// A sample costs about 20 µs. This interval is short enough to observe locks held for a millisecond.
-const PAUSE: Duration = Duration::from_micros(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Large enough to read `/proc/locks` in one call. The kernel resumes a partial read by position, so it skips entries
 /// if other locks were released in between.
-const LIST: usize = 64 * 1_024;
+const BUFFER_SIZE: usize = 64 * 1_024;
 
 /// Samples `/proc/locks` in a background thread until it is finished or dropped.
 #[derive(Debug)]
-pub struct LockShare(Background<(u64, u64)>);
+pub struct LockSampler(BackgroundThread<(u64, u64)>);
 
-impl LockShare {
+impl LockSampler {
     /// Starts sampling whether `process` holds the write lock of `database`.
-    pub fn watch(database: &Path, process: u32) -> Result<Self, Trouble> {
+    pub fn start(database: &Path, process: u32) -> Result<Self, LabError> {
         let mut shm = database.as_os_str().to_owned();
         shm.push("-shm");
         let inode = std::fs::metadata(&shm).map_err(cannot("stat the database's -shm file"))?.ino();
         let (owner, inode_suffix) = (process.to_string(), format!(":{inode}"));
-        Ok(Self(Background::start(move |stopped: &AtomicBool| {
+        Ok(Self(BackgroundThread::spawn(move |stopped: &AtomicBool| {
             let (mut samples, mut held) = (0u64, 0u64);
-            let mut locks = String::with_capacity(LIST);
+            let mut locks = String::with_capacity(BUFFER_SIZE);
             while !stopped.load(Ordering::Relaxed) {
                 locks.clear();
                 // An unreadable file counts as no lock.
                 let _ = File::open("/proc/locks").and_then(|mut list| list.read_to_string(&mut locks));
                 samples += 1;
                 held += u64::from(locks.lines().any(|line| is_held(line, &owner, &inode_suffix)));
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(SAMPLE_INTERVAL);
             }
             (samples, held)
         })))
     }
 
     /// Stops sampling and returns the fraction of samples, from 0 to 1, in which the process held the lock.
-    pub fn share(mut self) -> Result<f64, Trouble> {
+    pub fn finish(mut self) -> Result<f64, LabError> {
         match self.0.stop() {
             Some((samples, held)) if samples > 0 => Ok(held as f64 / samples as f64),
-            _ => Err(Trouble::failed("the write lock could not be sampled")),
+            _ => Err(LabError::failed("the write lock could not be sampled")),
         }
     }
 }
@@ -64,7 +64,7 @@ impl LockShare {
 fn is_held(line: &str, owner: &str, inode_suffix: &str) -> bool {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let [_, "POSIX", _, "WRITE", holder, file, first, _] = fields[..] else { return false };
-    holder == owner && file.ends_with(inode_suffix) && first == WRITE_LOCK
+    holder == owner && file.ends_with(inode_suffix) && first == WRITE_LOCK_OFFSET
 }
 
 #[cfg(test)]
@@ -79,9 +79,9 @@ mod tests {
         let connection = rusqlite::Connection::open(&database).expect("a database");
         connection.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (x)").expect("a table");
         let watched = || {
-            let watch = LockShare::watch(&database, std::process::id()).expect("watched");
+            let watch = LockSampler::start(&database, std::process::id()).expect("watched");
             std::thread::sleep(Duration::from_millis(50));
-            watch.share().expect("watched")
+            watch.finish().expect("watched")
         };
         assert_eq!(watched(), 0.0);
         connection.execute_batch("BEGIN IMMEDIATE").expect("locked");

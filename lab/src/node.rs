@@ -10,29 +10,29 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::http::Http;
-use crate::process::{self, Process, last_words};
-use crate::{Trouble, cannot, ensure, wait};
+use crate::http::HttpClient;
+use crate::process::{self, Process, last_line};
+use crate::{LabError, cannot, ensure, wait};
 
 /// How long a CLI command may take, allowing for a busy machine.
-const COMMAND: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the daemon may take to start.
-const UP: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The exit code and output of a CLI command.
 #[derive(Debug)]
-pub struct Answer {
+pub struct CommandOutput {
     pub code: Option<i32>,
-    pub out: String,
-    pub err: String,
+    pub stdout: String,
+    pub stderr: String,
 }
 
-impl Answer {
+impl CommandOutput {
     /// Returns stdout, or an error if the command failed.
-    pub fn ok(self) -> Result<String, Trouble> {
-        let message = || format!("the command exited with code {:?}: {}", self.code, self.err.trim());
-        ensure(self.code == Some(0), message).map(|()| self.out)
+    pub fn ok(self) -> Result<String, LabError> {
+        let message = || format!("the command exited with code {:?}: {}", self.code, self.stderr.trim());
+        ensure(self.code == Some(0), message).map(|()| self.stdout)
     }
 }
 
@@ -41,7 +41,7 @@ impl Answer {
 #[derive(Debug)]
 pub struct Node {
     executable: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
     settings: toml::Table,
     environment: Vec<(String, String)>,
     process: Option<Process>,
@@ -50,12 +50,12 @@ pub struct Node {
 impl Node {
     /// Creates the directory `parent/name` and a configuration with `name` as the source. Does not create the database
     /// or start the daemon.
-    pub fn new(executable: &Path, parent: &Path, name: &str, nats_url: &str) -> Result<Self, Trouble> {
+    pub fn new(executable: &Path, parent: &Path, name: &str, nats_url: &str) -> Result<Self, LabError> {
         let dir = parent.join(name);
         std::fs::create_dir_all(&dir).map_err(cannot(format!("create directory {}", dir.display())))?;
         let mut node = Self {
             executable: executable.to_owned(),
-            folder: dir,
+            dir,
             settings: toml::Table::new(),
             environment: Vec::new(),
             process: None,
@@ -83,7 +83,7 @@ impl Node {
     }
 
     /// Enables the inbox and adds a handler. `sql` must be empty unless `apply` is `"sql"`.
-    pub fn handle(&mut self, event_type: &str, apply: &str, sql: &str) -> &mut Self {
+    pub fn add_handler(&mut self, event_type: &str, apply: &str, sql: &str) -> &mut Self {
         self.set("inbox.enabled", true);
         let mut handler = toml::Table::new();
         handler.insert("event_type".into(), event_type.into());
@@ -98,13 +98,13 @@ impl Node {
     }
 
     /// Sets an environment variable for the daemon.
-    pub fn run_under(&mut self, name: &str, value: impl Into<String>) -> &mut Self {
+    pub fn set_env(&mut self, name: &str, value: impl Into<String>) -> &mut Self {
         self.environment.push((name.to_owned(), value.into()));
         self
     }
 
     /// Writes the settings to the configuration file.
-    pub fn write_config(&self) -> Result<(), Trouble> {
+    pub fn write_config(&self) -> Result<(), LabError> {
         self.write_config_text(&self.config_text())
     }
 
@@ -114,21 +114,21 @@ impl Node {
     }
 
     /// Writes arbitrary text, which may be invalid, to the configuration file.
-    pub fn write_config_text(&self, text: &str) -> Result<(), Trouble> {
+    pub fn write_config_text(&self, text: &str) -> Result<(), LabError> {
         let path = self.config();
         std::fs::write(&path, text).map_err(cannot(format!("write {}", path.display())))
     }
 
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     pub fn config(&self) -> PathBuf {
-        self.folder.join("config.toml")
+        self.dir.join("config.toml")
     }
 
     pub fn database(&self) -> PathBuf {
-        self.folder.join("app.db")
+        self.dir.join("app.db")
     }
 
     /// Builds an `outboxd` command that uses this node's configuration and ignores settings in this process's
@@ -141,44 +141,44 @@ impl Node {
             }
         }
         command.env_remove("NOTIFY_SOCKET").env_remove("JOURNAL_STREAM");
-        command.current_dir(&self.folder).arg("--config").arg(self.config()).args(arguments);
+        command.current_dir(&self.dir).arg("--config").arg(self.config()).args(arguments);
         command
     }
 
     /// Runs a CLI command to completion.
-    pub fn cli<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Result<Answer, Trouble> {
+    pub fn cli<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Result<CommandOutput, LabError> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
-        let file = |kind: &str| self.folder.join(format!("command-{n}.{kind}"));
+        let file = |kind: &str| self.dir.join(format!("command-{n}.{kind}"));
         let (out, err) = (file("out"), file("err"));
         let create = |path: &Path| File::create(path).map_err(cannot(format!("create {}", path.display())));
         let mut command = self.command(arguments);
         command.stdin(Stdio::null()).stdout(create(&out)?).stderr(create(&err)?);
         let args: Vec<_> = arguments.iter().map(|a| a.as_ref().to_string_lossy().into_owned()).collect();
-        let status = Process::spawn(&mut command, &format!("outboxd {}", args.join(" ")))?.wait(COMMAND)?;
+        let status = Process::spawn(&mut command, &format!("outboxd {}", args.join(" ")))?.wait(COMMAND_TIMEOUT)?;
         let take = |path: &Path| {
-            let text = process::output(path);
+            let text = process::read_output(path);
             let _ = std::fs::remove_file(path);
             text
         };
-        Ok(Answer { code: status.code(), out: take(&out), err: take(&err) })
+        Ok(CommandOutput { code: status.code(), stdout: take(&out), stderr: take(&err) })
     }
 
     /// Runs `db init` with extra arguments, such as `--example`.
-    pub fn init(&self, arguments: &[&str]) -> Result<(), Trouble> {
+    pub fn init(&self, arguments: &[&str]) -> Result<(), LabError> {
         let all: Vec<_> = ["db", "init"].iter().chain(arguments).copied().collect();
         self.cli(&all)?.ok().map(drop)
     }
 
     /// Writes the configuration, starts the daemon and waits until it is ready.
-    pub fn start(&mut self) -> Result<(), Trouble> {
+    pub fn start(&mut self) -> Result<(), LabError> {
         self.write_config()?;
         self.spawn()?;
-        self.await_up()
+        self.wait_until_ready()
     }
 
     /// Starts the daemon with the existing configuration file, without waiting for it.
-    pub fn spawn(&mut self) -> Result<(), Trouble> {
+    pub fn spawn(&mut self) -> Result<(), LabError> {
         self.process = None;
         let mut command = self.command(&["run"]);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
@@ -187,9 +187,9 @@ impl Node {
     }
 
     /// Waits until the daemon reports that it has started. If it exits instead, the error includes its last log line.
-    pub fn await_up(&mut self) -> Result<(), Trouble> {
-        let ended = wait::until("the daemon to start", UP, || {
-            if let Some(status) = self.daemon().ok().and_then(Process::ended) {
+    pub fn wait_until_ready(&mut self) -> Result<(), LabError> {
+        let ended = wait::until("the daemon to start", STARTUP_TIMEOUT, || {
+            if let Some(status) = self.daemon().ok().and_then(Process::try_wait) {
                 return Ok(Some(status));
             }
             let state = self.state()?;
@@ -197,23 +197,23 @@ impl Node {
             ensure(is_up, || format!("state {state:?}")).map(|()| None)
         })?;
         let Some(status) = ended else { return Ok(()) };
-        Err(Trouble::failed(format!("the daemon exited during startup ({status}): {}", last_words(&self.log()))))
+        Err(LabError::failed(format!("the daemon exited during startup ({status}): {}", last_line(&self.log()))))
     }
 
     /// Returns the output of `status --json`.
-    pub fn status(&self) -> Result<Value, Trouble> {
+    pub fn status(&self) -> Result<Value, LabError> {
         let text = self.cli(&["status", "--json"])?.ok()?;
-        serde_json::from_str(&text).map_err(|e| Trouble::failed(format!("the status is not valid JSON ({e}): {text}")))
+        serde_json::from_str(&text).map_err(|e| LabError::failed(format!("the status is not valid JSON ({e}): {text}")))
     }
 
     /// Returns the `state` field of the status.
-    pub fn state(&self) -> Result<String, Trouble> {
+    pub fn state(&self) -> Result<String, LabError> {
         Ok(self.status()?["state"].as_str().unwrap_or("absent").to_owned())
     }
 
     /// Waits until the daemon serves HTTP and returns its `host:port`.
-    pub fn http(&self) -> Result<String, Trouble> {
-        wait::until("the HTTP listener", UP, || {
+    pub fn http_address(&self) -> Result<String, LabError> {
+        wait::until("the HTTP listener", STARTUP_TIMEOUT, || {
             let status = self.status()?;
             let listen = status["http"]["listen"].as_str().unwrap_or_default();
             ensure(!listen.is_empty(), || status["http"].to_string()).map(|()| listen.to_owned())
@@ -221,60 +221,60 @@ impl Node {
     }
 
     /// Opens an HTTP connection with full access, using a key from `outboxd dashboard`.
-    pub fn http_with_key(&self) -> Result<Http, Trouble> {
-        let http = Http::connect(&self.http()?)?;
+    pub fn http_with_key(&self) -> Result<HttpClient, LabError> {
+        let http = HttpClient::connect(&self.http_address()?)?;
         let address = self.cli(&["dashboard"])?.ok()?;
         let (_, key) = address
             .trim()
             .split_once("#key=")
-            .ok_or_else(|| Trouble::failed("`outboxd dashboard` did not print a key"))?;
+            .ok_or_else(|| LabError::failed("`outboxd dashboard` did not print a key"))?;
         Ok(http.with_key(key))
     }
 
     /// Returns the daemon's process.
-    pub fn daemon(&mut self) -> Result<&mut Process, Trouble> {
-        self.process.as_mut().ok_or_else(|| Trouble::failed("the daemon was not started"))
+    pub fn daemon(&mut self) -> Result<&mut Process, LabError> {
+        self.process.as_mut().ok_or_else(|| LabError::failed("the daemon was not started"))
     }
 
     /// Sends the daemon a signal.
-    pub fn signal(&mut self, signal: Signal) -> Result<(), Trouble> {
+    pub fn signal(&mut self, signal: Signal) -> Result<(), LabError> {
         self.daemon()?.signal(signal)
     }
 
     /// Kills the daemon with SIGKILL.
-    pub fn kill(&mut self) -> Result<(), Trouble> {
+    pub fn kill(&mut self) -> Result<(), LabError> {
         self.daemon()?.kill().map(drop)
     }
 
     /// Sends SIGTERM and waits for the daemon to exit.
-    pub fn stop(&mut self, timeout: Duration) -> Result<ExitStatus, Trouble> {
+    pub fn stop(&mut self, timeout: Duration) -> Result<ExitStatus, LabError> {
         self.signal(Signal::TERM)?;
         self.daemon()?.wait(timeout)
     }
 
     /// Like [`Self::stop`], but fails unless the exit code is 0.
-    pub(crate) fn stop_well(&mut self) -> Result<(), Trouble> {
+    pub(crate) fn stop_cleanly(&mut self) -> Result<(), LabError> {
         let status = self.stop(Duration::from_secs(30))?;
         ensure(status.success(), || format!("the daemon did not stop cleanly ({status})"))
     }
 
     /// Returns the daemon's log.
     pub fn log(&self) -> String {
-        process::output(&self.log_path())
+        process::read_output(&self.log_path())
     }
 
     /// Returns the daemon's user and system CPU time in seconds.
-    pub fn cpu_seconds(&mut self) -> Result<f64, Trouble> {
+    pub fn cpu_seconds(&mut self) -> Result<f64, LabError> {
         process::cpu_seconds(self.daemon()?.id())
     }
 
     /// Returns the daemon's current and peak resident memory in bytes.
-    pub fn resident_bytes(&mut self) -> Result<(u64, u64), Trouble> {
+    pub fn resident_bytes(&mut self) -> Result<(u64, u64), LabError> {
         process::resident_bytes(self.daemon()?.id())
     }
 
     fn log_path(&self) -> PathBuf {
-        self.folder.join("outboxd.log")
+        self.dir.join("outboxd.log")
     }
 }
 
@@ -287,7 +287,7 @@ mod tests {
     fn settings_round_trip_through_config_file() {
         let dir = Workdir::new("node").expect("a temporary directory");
         let mut node = Node::new(Path::new("outboxd"), dir.path(), "plant-a", "nats://127.0.0.1:1").expect("a node");
-        node.set("relay.lease", "3s").set("relay.backoff.cap", "1s").handle("asset.*", "assets", "");
+        node.set("relay.lease", "3s").set("relay.backoff.cap", "1s").add_handler("asset.*", "assets", "");
         node.write_config().expect("written");
         let text = std::fs::read_to_string(node.config()).expect("readable");
         let read: toml::Table = text.parse().expect("valid TOML");
@@ -303,6 +303,6 @@ mod tests {
         let node = Node::new(Path::new("/bin/echo"), dir.path(), "plant-a", "nats://127.0.0.1:1").expect("a node");
         let output = node.cli(&["status"]).expect("it ran");
         assert_eq!(output.code, Some(0));
-        assert!(output.out.starts_with("--config ") && output.out.ends_with(" status\n"), "{output:?}");
+        assert!(output.stdout.starts_with("--config ") && output.stdout.ends_with(" status\n"), "{output:?}");
     }
 }

@@ -4,27 +4,32 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::Trouble;
-use crate::application::{Application, Generator};
-use crate::background::Background;
+use crate::LabError;
+use crate::application::{Application, EventGenerator};
+use crate::background::BackgroundThread;
 
 /// A running producer. Dropping it stops it.
 #[derive(Debug)]
 pub struct Producer {
     committed: Arc<AtomicUsize>,
-    thread: Background<Result<Vec<Duration>, Trouble>>,
+    thread: BackgroundThread<Result<Vec<Duration>, LabError>>,
 }
 
 impl Producer {
     /// Starts committing `batch_size` events per transaction, one transaction per `interval`. If a transaction takes
     /// longer than that, the next one starts immediately.
-    pub fn start(mut application: Application, mut events: Generator, batch_size: usize, interval: Duration) -> Self {
+    pub fn start(
+        mut application: Application,
+        mut events: EventGenerator,
+        batch_size: usize,
+        interval: Duration,
+    ) -> Self {
         let committed = Arc::new(AtomicUsize::new(0));
         let written = committed.clone();
-        let thread = Background::start(move |stopped| {
+        let thread = BackgroundThread::spawn(move |stopped| {
             let (mut durations, mut next) = (Vec::new(), Instant::now());
             while !stopped.load(Ordering::Relaxed) {
-                durations.push(application.commit(&events.take(batch_size))?.time);
+                durations.push(application.commit(&events.take(batch_size))?.elapsed);
                 written.fetch_add(batch_size, Ordering::Relaxed);
                 next = (next + interval).max(Instant::now());
                 std::thread::sleep(next.saturating_duration_since(Instant::now()));
@@ -41,13 +46,13 @@ impl Producer {
     }
 
     /// Stops after the current transaction and returns the number of events committed.
-    pub fn stop(self) -> Result<usize, Trouble> {
+    pub fn stop(self) -> Result<usize, LabError> {
         let committed = self.committed.clone();
         self.stop_timed().map(|_| committed.load(Ordering::Relaxed))
     }
 
     /// Stops after the current transaction and returns the sorted durations of all transactions.
-    pub fn stop_timed(mut self) -> Result<Vec<Duration>, Trouble> {
-        self.thread.stop().unwrap_or_else(|| Err(Trouble::failed("a producer panicked")))
+    pub fn stop_timed(mut self) -> Result<Vec<Duration>, LabError> {
+        self.thread.stop().unwrap_or_else(|| Err(LabError::failed("a producer panicked")))
     }
 }

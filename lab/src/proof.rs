@@ -6,32 +6,32 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::time::Duration;
 
-use crate::application::Ledger;
-use crate::stream::Stored;
+use crate::application::ExpectedEvents;
+use crate::stream::StoredMessage;
 
 /// The result of a delivery check. All lists of event IDs must be empty for it to pass.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Proof {
+pub struct DeliveryReport {
     pub committed: usize,
     /// The number of committed events that are in the stream.
     pub stored: usize,
     /// Committed events that are missing from the stream.
     pub lost: Vec<String>,
     /// Second and later copies of an event.
-    pub twice: Vec<String>,
+    pub duplicated: Vec<String>,
     /// Events stored after a later version of their aggregate.
     pub out_of_order: Vec<String>,
     /// Messages that were never committed.
-    pub unissued: Vec<String>,
+    pub unexpected: Vec<String>,
     /// Messages whose payload differs from the committed one.
     pub altered: Vec<String>,
     /// The sorted times from the return of `COMMIT` until JetStream stored the event.
     pub latencies: Vec<Duration>,
 }
 
-impl Proof {
+impl DeliveryReport {
     /// Compares `messages`, which must be in stream order, with the expected events.
-    pub fn of(expected: &Ledger, messages: &[Stored]) -> Self {
+    pub fn check(expected: &ExpectedEvents, messages: &[StoredMessage]) -> Self {
         let committed = expected.entries();
         let mut report = Self { committed: committed.len(), ..Self::default() };
         let mut seen: HashSet<&str> = HashSet::new();
@@ -39,14 +39,14 @@ impl Proof {
         for message in messages {
             let id = message.header("ce-id");
             let Some((id, event)) = committed.get_key_value(id) else {
-                report.unissued.push(format!("{id} at {}", message.sequence));
+                report.unexpected.push(format!("{id} at {}", message.sequence));
                 continue;
             };
             if event.payload.as_bytes() != &message.payload[..] {
                 report.altered.push(id.clone());
             }
             if !seen.insert(id) {
-                report.twice.push(id.clone());
+                report.duplicated.push(id.clone());
                 continue;
             }
             let newest = newest.entry(&event.aggregate).or_insert(0);
@@ -65,16 +65,16 @@ impl Proof {
     }
 
     /// Returns whether at least one event was committed and there are no violations.
-    pub fn holds(&self) -> bool {
-        self.committed > 0 && self.wrong().iter().all(|(_, ids)| ids.is_empty())
+    pub fn passed(&self) -> bool {
+        self.committed > 0 && self.violations().iter().all(|(_, ids)| ids.is_empty())
     }
 
-    fn wrong(&self) -> [(&'static str, &Vec<String>); 5] {
+    fn violations(&self) -> [(&'static str, &Vec<String>); 5] {
         [
             ("lost", &self.lost),
-            ("duplicated", &self.twice),
+            ("duplicated", &self.duplicated),
             ("out of order", &self.out_of_order),
-            ("unexpected", &self.unissued),
+            ("unexpected", &self.unexpected),
             ("altered", &self.altered),
         ]
     }
@@ -85,10 +85,10 @@ impl Proof {
     }
 }
 
-impl fmt::Display for Proof {
+impl fmt::Display for DeliveryReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "committed {}, stored {}", self.committed, self.stored)?;
-        for (name, ids) in self.wrong() {
+        for (name, ids) in self.violations() {
             write!(f, ", {name} {}", ids.len())?;
             if let Some(first) = ids.first() {
                 write!(f, " (first {first})")?;
@@ -109,29 +109,29 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::application::{Application, Generator, NewEvent};
+    use crate::application::{Application, EventGenerator, NewEvent};
     use crate::workdir::Workdir;
 
     /// Commits `events` to a real table, so that the application's recording is tested too.
-    fn commit_events(events: &[NewEvent]) -> Ledger {
+    fn commit_events(events: &[NewEvent]) -> ExpectedEvents {
         let dir = Workdir::new("proof").expect("a temporary directory");
         let database = dir.path().join("app.db");
         let connection = rusqlite::Connection::open(&database).expect("a database");
         let columns =
             "event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json";
         connection.execute_batch(&format!("CREATE TABLE outbox_events ({columns})")).expect("a table");
-        let expected = Ledger::default();
+        let expected = ExpectedEvents::default();
         let id_log = dir.path().join("record");
         let mut application = Application::open(&database, &id_log, &expected).expect("an application");
-        application.roll_back(&Generator::new("undone", 1).take(3)).expect("rolled back");
+        application.roll_back(&EventGenerator::new("undone", 1).take(3)).expect("rolled back");
         application.commit(events).expect("committed");
         let recorded = std::fs::read_to_string(&id_log).expect("a record");
         assert_eq!(recorded.lines().count(), events.len(), "only committed ids are recorded");
         expected
     }
 
-    fn stored(event: &NewEvent, sequence: u64) -> Stored {
-        Stored {
+    fn stored(event: &NewEvent, sequence: u64) -> StoredMessage {
+        StoredMessage {
             sequence,
             subject: format!("events.asset.{}.updated", event.aggregate_id),
             headers: HashMap::from([("ce-id".to_owned(), event.event_id.clone())]),
@@ -142,32 +142,32 @@ mod tests {
 
     #[test]
     fn correct_stream_passes() {
-        let events = Generator::new("a", 3).take(9);
+        let events = EventGenerator::new("a", 3).take(9);
         let stream: Vec<_> = (1..).zip(&events).map(|(n, e)| stored(e, n)).collect();
-        let report = Proof::of(&commit_events(&events), &stream);
-        assert!(report.holds(), "{report}");
+        let report = DeliveryReport::check(&commit_events(&events), &stream);
+        assert!(report.passed(), "{report}");
         assert_eq!((report.committed, report.stored, report.latencies.len()), (9, 9, 9));
     }
 
     #[test]
     fn detects_every_kind_of_violation() {
-        let events = Generator::new("a", 1).take(4);
+        let events = EventGenerator::new("a", 1).take(4);
         let expected = commit_events(&events);
         let correct: Vec<_> = (1..).zip(&events).map(|(n, e)| stored(e, n)).collect();
-        let check_with = |change: &dyn Fn(&mut Vec<Stored>)| {
+        let check_with = |change: &dyn Fn(&mut Vec<StoredMessage>)| {
             let mut stream = correct.clone();
             change(&mut stream);
-            let report = Proof::of(&expected, &stream);
-            assert!(!report.holds(), "{report}");
+            let report = DeliveryReport::check(&expected, &stream);
+            assert!(!report.passed(), "{report}");
             report
         };
         assert_eq!(check_with(&|s| drop(s.remove(2))).lost.len(), 1);
-        assert_eq!(check_with(&|s| s.push(correct[3].clone())).twice.len(), 1);
+        assert_eq!(check_with(&|s| s.push(correct[3].clone())).duplicated.len(), 1);
         assert_eq!(check_with(&|s| s.swap(1, 2)).out_of_order.len(), 1);
         assert_eq!(check_with(&|s| s[0].payload = Bytes::from_static(b"{}")).altered.len(), 1);
         let unknown = stored(&NewEvent::asset("stranger", "x", 1, "x"), 5);
-        assert_eq!(check_with(&|s| s.push(unknown.clone())).unissued.len(), 1);
-        assert!(!Proof::of(&Ledger::default(), &[]).holds(), "an empty run must not pass");
+        assert_eq!(check_with(&|s| s.push(unknown.clone())).unexpected.len(), 1);
+        assert!(!DeliveryReport::check(&ExpectedEvents::default(), &[]).passed(), "an empty run must not pass");
     }
 
     #[test]
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn generator_pads_payloads_to_requested_size() {
-        let mut generator = Generator::new("a", 1000).sized(300);
+        let mut generator = EventGenerator::new("a", 1000).with_payload_size(300);
         for event in generator.take(50) {
             assert!((295..=305).contains(&event.payload.len()), "{}", event.payload.len());
         }

@@ -15,18 +15,18 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::net::TcpSocket;
 
-use crate::process::{self, Process, last_words};
-use crate::{Trouble, cannot, finder, wait};
+use crate::process::{self, Process, last_line};
+use crate::{LabError, cannot, finder, wait};
 
 /// How long the server may take to exit after SIGTERM.
-const STOP: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How many ports to try. Another process can take a port before the server binds it.
-const PORTS: usize = 20;
+const MAX_PORT_ATTEMPTS: usize = 20;
 
 /// Options for a [`NatsServer`]. The default is the usual executable with its default configuration.
 #[derive(Clone, Debug, Default)]
-pub struct Plan {
+pub struct ServerOptions {
     /// The executable to run instead of [`server_binary::nats_server`].
     pub executable: Option<PathBuf>,
     /// Extra lines of configuration, such as `max_payload: 64KB`.
@@ -38,41 +38,43 @@ pub struct Plan {
 /// A nats-server, which may or may not be running. Dropping it kills the process but keeps the directory.
 #[derive(Debug)]
 pub struct NatsServer {
-    folder: PathBuf,
+    dir: PathBuf,
     name: String,
     port: u16,
-    plan: Plan,
+    options: ServerOptions,
     process: Option<Process>,
 }
 
 impl NatsServer {
     /// Starts a server with JetStream enabled. Its store, configuration and log are in `dir`.
-    pub fn start(dir: &Path) -> Result<Self, Trouble> {
+    pub fn start(dir: &Path) -> Result<Self, LabError> {
         Self::start_with(dir, "")
     }
 
     /// Like [`Self::start`], with extra lines of configuration such as `max_payload: 64KB`.
-    pub fn start_with(dir: &Path, extra: &str) -> Result<Self, Trouble> {
-        Self::start_as(dir, Plan { extra: extra.to_owned(), ..Plan::default() })
+    pub fn start_with(dir: &Path, extra: &str) -> Result<Self, LabError> {
+        Self::start_with_options(dir, ServerOptions { extra: extra.to_owned(), ..ServerOptions::default() })
     }
 
     /// Starts a server with the given options.
-    pub fn start_as(dir: &Path, options: Plan) -> Result<Self, Trouble> {
+    pub fn start_with_options(dir: &Path, options: ServerOptions) -> Result<Self, LabError> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let unique = COUNT.fetch_add(1, Ordering::Relaxed);
         let mut server = Self {
-            folder: dir.to_owned(),
+            dir: dir.to_owned(),
             name: format!("lab-{}-{unique}", std::process::id()),
             port: 0,
-            plan: options,
+            options,
             process: None,
         };
         std::fs::create_dir_all(dir).map_err(cannot(format!("create directory {}", dir.display())))?;
         let mut attempt = 1;
         loop {
             server.port = unused_port()?;
-            match server.resume() {
-                Err(_) if attempt < PORTS && server.log().contains("address already in use") => attempt += 1,
+            match server.restart() {
+                Err(_) if attempt < MAX_PORT_ATTEMPTS && server.log().contains("address already in use") => {
+                    attempt += 1
+                }
                 started => return started.map(|()| server),
             }
         }
@@ -93,8 +95,8 @@ impl NatsServer {
     }
 
     /// Returns the running server's user and system CPU time in seconds.
-    pub fn cpu_seconds(&self) -> Result<f64, Trouble> {
-        let id = self.id().ok_or_else(|| Trouble::failed("the nats-server is not running"))?;
+    pub fn cpu_seconds(&self) -> Result<f64, LabError> {
+        let id = self.id().ok_or_else(|| LabError::failed("the nats-server is not running"))?;
         process::cpu_seconds(id)
     }
 
@@ -104,20 +106,20 @@ impl NatsServer {
     }
 
     /// Starts the server again after [`Self::stop`] or [`Self::kill`], with the same port and store.
-    pub fn resume(&mut self) -> Result<(), Trouble> {
+    pub fn restart(&mut self) -> Result<(), LabError> {
         self.process = None;
         let config = self.write_config()?;
-        let executable = self.plan.executable.clone().map_or_else(finder::nats_server, Ok)?;
+        let executable = self.options.executable.clone().map_or_else(finder::nats_server, Ok)?;
         let mut command = Command::new(executable);
         let mut process = Process::spawn_logged(command.arg("-c").arg(config), "nats-server", &self.log_path())?;
-        let ready = wait::until("nats-server to start", Duration::from_secs(20), || match process.ended() {
+        let ready = wait::until("nats-server to start", Duration::from_secs(20), || match process.try_wait() {
             Some(status) => Ok(Err(status)),
-            None => greeting(self.port, &self.name).map(Ok),
+            None => check_greeting(self.port, &self.name).map(Ok),
         })?;
         if let Err(status) = ready {
-            return Err(Trouble::failed(format!(
+            return Err(LabError::failed(format!(
                 "nats-server exited during startup ({status}): {}",
-                last_words(&self.log())
+                last_line(&self.log())
             )));
         }
         self.process = Some(process);
@@ -125,33 +127,33 @@ impl NatsServer {
     }
 
     /// Sends SIGTERM and waits for the server to exit. All acked messages are on disk afterwards.
-    pub fn stop(&mut self) -> Result<(), Trouble> {
+    pub fn stop(&mut self) -> Result<(), LabError> {
         let process = self.running()?;
         process.signal(Signal::CONT)?;
         process.signal(Signal::TERM)?;
-        process.wait(STOP).map(|_| self.process = None)
+        process.wait(STOP_TIMEOUT).map(|_| self.process = None)
     }
 
     /// Kills the server with SIGKILL.
-    pub fn kill(&mut self) -> Result<(), Trouble> {
+    pub fn kill(&mut self) -> Result<(), LabError> {
         let killed = self.running()?.kill();
         killed.map(|_| self.process = None)
     }
 
     /// Sends SIGSTOP. Connections stay open but get no replies, and data sent in the meantime is read after
     /// [`Self::thaw`].
-    pub fn freeze(&mut self) -> Result<(), Trouble> {
+    pub fn freeze(&mut self) -> Result<(), LabError> {
         self.running()?.freeze()
     }
 
     /// Sends SIGCONT.
-    pub fn thaw(&mut self) -> Result<(), Trouble> {
+    pub fn thaw(&mut self) -> Result<(), LabError> {
         self.running()?.signal(Signal::CONT)
     }
 
     /// Replaces the extra lines of configuration and reloads the server without a restart.
-    pub fn reconfigure(&mut self, extra: &str) -> Result<(), Trouble> {
-        self.plan.extra = extra.to_owned();
+    pub fn reconfigure(&mut self, extra: &str) -> Result<(), LabError> {
+        self.options.extra = extra.to_owned();
         self.write_config()?;
         self.running()?.signal(Signal::HUP)
     }
@@ -159,31 +161,31 @@ impl NatsServer {
     /// Sets the extra lines of configuration for the next [`Self::restart`]. `jetstream: off` disables JetStream but
     /// keeps the store.
     pub fn set_extra(&mut self, extra: &str) {
-        self.plan.extra = extra.to_owned();
+        self.options.extra = extra.to_owned();
     }
 
     /// Returns the server's log.
     pub fn log(&self) -> String {
-        process::output(&self.log_path())
+        process::read_output(&self.log_path())
     }
 
-    fn running(&mut self) -> Result<&mut Process, Trouble> {
-        self.process.as_mut().ok_or_else(|| Trouble::failed("the nats-server is not running"))
+    fn running(&mut self) -> Result<&mut Process, LabError> {
+        self.process.as_mut().ok_or_else(|| LabError::failed("the nats-server is not running"))
     }
 
     fn log_path(&self) -> PathBuf {
-        self.folder.join("nats-server.log")
+        self.dir.join("nats-server.log")
     }
 
-    fn write_config(&self) -> Result<PathBuf, Trouble> {
-        let path = self.folder.join("nats-server.conf");
+    fn write_config(&self) -> Result<PathBuf, LabError> {
+        let path = self.dir.join("nats-server.conf");
         let text = format!(
             "server_name: {}\nlisten: \"127.0.0.1:{}\"\njetstream {{ store_dir: \"{}\", {} }}\n{}\n",
             self.name,
             self.port,
-            self.folder.join("store").display(),
-            self.plan.jetstream,
-            self.plan.extra
+            self.dir.join("store").display(),
+            self.options.jetstream,
+            self.options.extra
         );
         std::fs::write(&path, text).map_err(cannot(format!("write {}", path.display())))?;
         Ok(path)
@@ -191,7 +193,7 @@ impl NatsServer {
 }
 
 /// Checks that the server on `port` sends an `INFO` line with the given name.
-fn greeting(port: u16, name: &str) -> Result<(), String> {
+fn check_greeting(port: u16, name: &str) -> Result<(), String> {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     let read = || -> std::io::Result<String> {
         let socket = TcpStream::connect_timeout(&address, Duration::from_millis(500))?;
@@ -210,7 +212,7 @@ fn greeting(port: u16, name: &str) -> Result<(), String> {
 /// Returns a free port below the ephemeral range.
 ///
 /// No port is returned twice in one process: its first user may not have started yet, or may be between a stop and a restart.
-pub fn unused_port() -> Result<u16, Trouble> {
+pub fn unused_port() -> Result<u16, LabError> {
     static RETURNED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     let first_ephemeral = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
         .ok()
@@ -224,7 +226,7 @@ pub fn unused_port() -> Result<u16, Trouble> {
             return Ok(port);
         }
     }
-    Err(Trouble::failed("no free port was found on 127.0.0.1"))
+    Err(LabError::failed("no free port was found on 127.0.0.1"))
 }
 
 /// Binds without listening. A child that another thread is spawning holds a copy of the socket until its `exec`, and a
@@ -259,12 +261,12 @@ mod tests {
         let mut server = NatsServer::start(dir.path()).expect("it starts");
         let url = server.url();
         server.stop().expect("it stops");
-        assert!(greeting(server.port(), &server.name).is_err());
-        server.resume().expect("it restarts");
+        assert!(check_greeting(server.port(), &server.name).is_err());
+        server.restart().expect("it restarts");
         server.kill().expect("it is killed");
-        server.resume().expect("it restarts again");
+        server.restart().expect("it restarts again");
         assert_eq!(server.url(), url);
-        greeting(server.port(), &server.name).expect("it greets");
+        check_greeting(server.port(), &server.name).expect("it greets");
     }
 
     #[test]
@@ -272,9 +274,9 @@ mod tests {
         let dir = Workdir::new("server").expect("a temporary directory");
         let mut server = NatsServer::start(dir.path()).expect("it starts");
         server.freeze().expect("frozen");
-        assert!(greeting(server.port(), &server.name).is_err(), "a frozen server must not send INFO");
+        assert!(check_greeting(server.port(), &server.name).is_err(), "a frozen server must not send INFO");
         server.thaw().expect("thawed");
-        wait::until("a greeting", Duration::from_secs(10), || greeting(server.port(), &server.name))
+        wait::until("a greeting", Duration::from_secs(10), || check_greeting(server.port(), &server.name))
             .expect("it greets");
     }
 

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use tokio::runtime::Runtime;
 
-use crate::{Trouble, cannot, ensure, wait};
+use crate::{LabError, cannot, ensure, wait};
 
 /// How long to wait for a reply from the server.
-const ANSWER: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A message read from a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredMessage {
     pub sequence: u64,
     pub subject: String,
     pub headers: HashMap<String, String>,
@@ -25,7 +25,7 @@ pub struct Stored {
     pub stored_ns: i128,
 }
 
-impl Stored {
+impl StoredMessage {
     pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", String::as_str)
     }
@@ -42,23 +42,23 @@ pub struct Client {
 
 impl Client {
     /// Connects to a running server.
-    pub fn connect(url: &str) -> Result<Self, Trouble> {
+    pub fn connect(url: &str) -> Result<Self, LabError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("lab-nats")
             .enable_all()
             .build()
             .map_err(cannot("start a runtime for a NATS client"))?;
-        let options = async_nats::ConnectOptions::new().request_timeout(Some(ANSWER));
+        let options = async_nats::ConnectOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
         let client = runtime.block_on(options.connect(url)).map_err(cannot("connect to nats-server"))?;
         // Building the context spawns a task, so it must run inside the runtime.
-        let context = jetstream::ContextBuilder::new().timeout(ANSWER);
+        let context = jetstream::ContextBuilder::new().timeout(REQUEST_TIMEOUT);
         let jetstream = runtime.block_on(async { context.build(client.clone()) });
         Ok(Self { runtime: Arc::new(runtime), client, jetstream })
     }
 
     /// Returns the number of messages in a stream, or 0 if the stream does not exist.
-    pub fn count(&self, stream: &str) -> Result<u64, Trouble> {
+    pub fn count(&self, stream: &str) -> Result<u64, LabError> {
         match self.runtime.block_on(self.jetstream.get_stream(stream)) {
             Ok(stream) => Ok(stream.cached_info().state.messages),
             Err(e) if e.to_string().contains("not found") => Ok(0),
@@ -67,7 +67,7 @@ impl Client {
     }
 
     /// Returns all messages of a stream, oldest first.
-    pub fn messages(&self, stream: &str) -> Result<Vec<Stored>, Trouble> {
+    pub fn messages(&self, stream: &str) -> Result<Vec<StoredMessage>, LabError> {
         let stream = self.stream(stream)?;
         let expected = stream.cached_info().state.messages as usize;
         self.runtime.block_on(async {
@@ -81,8 +81,8 @@ impl Client {
                 let mut batch = batch.map_err(cannot("read the stream"))?;
                 let before = all.len();
                 while let Some(message) = batch.next().await {
-                    let message = message.map_err(|e| Trouble::failed(format!("cannot read the stream: {e}")))?;
-                    all.push(stored(&message)?);
+                    let message = message.map_err(|e| LabError::failed(format!("cannot read the stream: {e}")))?;
+                    all.push(to_stored_message(&message)?);
                 }
                 ensure(all.len() > before, || {
                     format!("only {before} of the stream's {expected} messages could be read")
@@ -93,7 +93,7 @@ impl Client {
     }
 
     /// Returns [`StoredMessage::stored_ns`] for the message with this sequence number.
-    pub fn stored_ns(&self, stream: &str, sequence: u64) -> Result<i128, Trouble> {
+    pub fn stored_ns(&self, stream: &str, sequence: u64) -> Result<i128, LabError> {
         let stream = self.stream(stream)?;
         let message = self.runtime.block_on(stream.get_raw_message(sequence));
         Ok(message.map_err(cannot("read a message of the stream"))?.time.unix_timestamp_nanos())
@@ -105,7 +105,7 @@ impl Client {
         name: &str,
         subjects: &[&str],
         configure: impl FnOnce(&mut stream::Config),
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), LabError> {
         let mut config = stream::Config {
             name: name.to_owned(),
             subjects: subjects.iter().map(|s| (*s).to_owned()).collect(),
@@ -113,7 +113,7 @@ impl Client {
         };
         configure(&mut config);
         // The server may still be removing the directory of a deleted stream with the same name.
-        wait::until("the stream's directory to be created", ANSWER, || {
+        wait::until("the stream's directory to be created", REQUEST_TIMEOUT, || {
             match self.runtime.block_on(self.jetstream.create_stream(config.clone())) {
                 Err(e) if e.to_string().contains("error creating store") => Err(e.to_string()),
                 result => Ok(result.map(drop).map_err(cannot("create a stream"))),
@@ -122,19 +122,19 @@ impl Client {
     }
 
     /// Updates the configuration of a stream.
-    pub fn change_stream(&self, name: &str, configure: impl FnOnce(&mut stream::Config)) -> Result<(), Trouble> {
+    pub fn update_stream(&self, name: &str, configure: impl FnOnce(&mut stream::Config)) -> Result<(), LabError> {
         let mut config = self.stream(name)?.cached_info().config.clone();
         configure(&mut config);
         self.runtime.block_on(self.jetstream.update_stream(config)).map(drop).map_err(cannot("update the stream"))
     }
 
     /// Deletes a stream and its messages.
-    pub fn delete_stream(&self, name: &str) -> Result<(), Trouble> {
+    pub fn delete_stream(&self, name: &str) -> Result<(), LabError> {
         self.runtime.block_on(self.jetstream.delete_stream(name)).map(drop).map_err(cannot("delete a stream"))
     }
 
     /// Publishes to JetStream, waits for the ack and returns the stream sequence.
-    pub fn publish(&self, subject: &str, headers: &[(&str, &str)], payload: &[u8]) -> Result<u64, Trouble> {
+    pub fn publish(&self, subject: &str, headers: &[(&str, &str)], payload: &[u8]) -> Result<u64, LabError> {
         let mut map = async_nats::HeaderMap::new();
         for (name, value) in headers {
             map.insert(*name, *value);
@@ -148,7 +148,7 @@ impl Client {
     }
 
     /// Subscribes to a subject with core NATS until the returned value is dropped.
-    pub fn listen(&self, subject: &str) -> Result<Listener, Trouble> {
+    pub fn subscribe(&self, subject: &str) -> Result<Subscription, LabError> {
         let received: Arc<Mutex<Vec<String>>> = Arc::default();
         let sink = received.clone();
         let task = self.runtime.block_on(async {
@@ -158,7 +158,7 @@ impl Client {
             let mut echo = self.client.subscribe(inbox.clone()).await.map_err(cannot("subscribe"))?;
             self.client.publish(inbox, "".into()).await.map_err(cannot("subscribe"))?;
             echo.next().await;
-            Ok::<_, Trouble>(tokio::spawn(async move {
+            Ok::<_, LabError>(tokio::spawn(async move {
                 while let Some(message) = subscriber.next().await {
                     let headers = message.headers.as_ref();
                     let id = headers.and_then(|h| h.get("Nats-Msg-Id")).map(|v| v.to_string()).unwrap_or_default();
@@ -166,11 +166,11 @@ impl Client {
                 }
             }))
         })?;
-        Ok(Listener { heard: received, task, _runtime: self.runtime.clone() })
+        Ok(Subscription { received, task, _runtime: self.runtime.clone() })
     }
 
     /// Fetches a stream with its current state.
-    pub fn stream(&self, name: &str) -> Result<stream::Stream, Trouble> {
+    pub fn stream(&self, name: &str) -> Result<stream::Stream, LabError> {
         self.block_on(self.jetstream.get_stream(name)).map_err(cannot("read the stream"))
     }
 
@@ -182,43 +182,43 @@ impl Client {
 
 /// A core NATS subscription. It receives every publish, including duplicates that JetStream does not store.
 #[derive(Debug)]
-pub struct Listener {
+pub struct Subscription {
     /// The `Nats-Msg-Id` of each message, in order of arrival.
-    heard: Arc<Mutex<Vec<String>>>,
+    received: Arc<Mutex<Vec<String>>>,
     task: tokio::task::JoinHandle<()>,
     /// Keeps the task running after the client is dropped.
     _runtime: Arc<Runtime>,
 }
 
-impl Listener {
+impl Subscription {
     /// Returns the number of messages received so far.
     pub fn count(&self) -> usize {
         self.lock().len()
     }
 
     /// Returns the number of messages whose ID had already been received.
-    pub fn repeated(&self) -> usize {
+    pub fn duplicates(&self) -> usize {
         let received = self.lock();
         let distinct: HashSet<&String> = received.iter().collect();
         received.len() - distinct.len()
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Listener {
+impl Drop for Subscription {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-fn stored(message: &jetstream::Message) -> Result<Stored, Trouble> {
-    let info = message.info().map_err(|e| Trouble::failed(format!("a message has no stream sequence: {e}")))?;
+fn to_stored_message(message: &jetstream::Message) -> Result<StoredMessage, LabError> {
+    let info = message.info().map_err(|e| LabError::failed(format!("a message has no stream sequence: {e}")))?;
     let headers = message.headers.iter().flat_map(|h| h.iter());
     let headers = headers.filter_map(|(name, values)| Some((name.to_string(), values.first()?.to_string()))).collect();
-    Ok(Stored {
+    Ok(StoredMessage {
         sequence: info.stream_sequence,
         subject: message.subject.to_string(),
         headers,
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(client.count("EVENTS").expect("readable"), 0);
         client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
         // The subscription must outlive its client.
-        let subscription = Client::connect(&server.url()).expect("connected").listen("events.>").expect("listening");
+        let subscription = Client::connect(&server.url()).expect("connected").subscribe("events.>").expect("listening");
         for n in 0..2_500 {
             let id = format!("id-{}", n.min(2_498));
             client.publish("events.a", &[("Nats-Msg-Id", &id)], n.to_string().as_bytes()).expect("published");
@@ -254,7 +254,7 @@ mod tests {
         assert!(all.is_sorted_by_key(|m| m.sequence) && all[0].stored_ns > 1_700_000_000_000_000_000);
         let count = || if subscription.count() == 2_500 { Ok(()) } else { Err(subscription.count()) };
         wait::until("2,500 messages", Duration::from_secs(10), count).expect("received");
-        assert_eq!(subscription.repeated(), 1);
+        assert_eq!(subscription.duplicates(), 1);
         flood::pull(&server.url(), "EVENTS", 2_499, 500).expect("read through a durable consumer");
         let unread = client.block_on(client.stream("EVENTS").expect("the stream").consumer_info("raw")).expect("known");
         assert_eq!((unread.num_ack_pending, unread.num_pending), (0, 0));

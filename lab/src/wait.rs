@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{Trouble, ensure};
+use crate::{LabError, ensure};
 
 /// Bounds for the polling interval, which grows with the cost of a poll. Both are too short for a user to notice and
 /// long enough not to occupy a core.
-const PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_millis(300);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Makes every wait in this process fail after Ctrl-C or SIGTERM, so that child processes and temporary directories are
 /// cleaned up as the error propagates.
-pub(crate) fn end_on_interrupt() {
+pub(crate) fn install_signal_handlers() {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
     let signals = runtime.block_on(async { (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) });
     let (Ok(mut int), Ok(mut term)) = signals else { return };
@@ -32,7 +32,7 @@ pub(crate) fn end_on_interrupt() {
 }
 
 /// Returns an error if Ctrl-C or SIGTERM was received. Call it in loops that do not wait.
-pub fn interrupted() -> Result<(), Trouble> {
+pub fn check_interrupted() -> Result<(), LabError> {
     ensure(!INTERRUPTED.load(Ordering::Relaxed), || "interrupted")
 }
 
@@ -41,23 +41,23 @@ pub fn until<T, E: Display>(
     what: impl Into<String>,
     timeout: Duration,
     mut poll: impl FnMut() -> Result<T, E>,
-) -> Result<T, Trouble> {
+) -> Result<T, LabError> {
     let deadline = Instant::now() + timeout;
     loop {
-        interrupted()?;
+        check_interrupted()?;
         let start = Instant::now();
         match poll() {
             Ok(value) => return Ok(value),
             Err(last) if Instant::now() >= deadline => {
                 let (what, timeout) = (what.into(), timeout.as_secs_f64());
-                return Err(Trouble::failed(format!(
+                return Err(LabError::failed(format!(
                     "timed out after {timeout} s waiting for {what:?}; last seen: {last}"
                 )));
             }
             // A poll may run a command. Sleep longer after expensive polls to leave the CPU to the process being waited
             // for.
             Err(_) => {
-                let pause = (4 * start.elapsed()).clamp(PAUSE, LONGEST_PAUSE);
+                let pause = (4 * start.elapsed()).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
                 std::thread::sleep(pause.min(deadline.saturating_duration_since(Instant::now())));
             }
         }
@@ -65,12 +65,12 @@ pub fn until<T, E: Display>(
 }
 
 /// Calls `poll` until it has returned the same value for `stable_for`, and returns that value.
-pub fn until_still<T: PartialEq + Display>(
+pub fn until_stable<T: PartialEq + Display>(
     what: impl Into<String>,
     stable_for: Duration,
     timeout: Duration,
     mut poll: impl FnMut() -> T,
-) -> Result<T, Trouble> {
+) -> Result<T, LabError> {
     let (mut last, mut since) = (poll(), Instant::now());
     until(what, timeout, || {
         let now = poll();
@@ -111,7 +111,7 @@ mod tests {
     fn stable_period_starts_at_last_change() {
         let mut polls = 0;
         let stable_for = Duration::from_millis(40);
-        let stable = until_still("a stable value", stable_for, Duration::from_secs(5), || {
+        let stable = until_stable("a stable value", stable_for, Duration::from_secs(5), || {
             polls += 1;
             polls.min(5)
         });

@@ -5,7 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::{Trouble, cannot};
+use crate::{LabError, cannot};
 
 /// A temporary directory. It is removed on drop, except during a panic, when it is kept for debugging.
 #[derive(Debug)]
@@ -16,17 +16,17 @@ pub struct Workdir {
 
 impl Workdir {
     /// Creates `$TMPDIR/outboxd-{purpose}-{pid}-{n}` with mode 0700.
-    pub fn new(purpose: &str) -> Result<Self, Trouble> {
-        Self::numbered(&std::env::temp_dir(), &format!("outboxd-{purpose}-{}", std::process::id()))
+    pub fn new(purpose: &str) -> Result<Self, LabError> {
+        Self::create_unique(&std::env::temp_dir(), &format!("outboxd-{purpose}-{}", std::process::id()))
     }
 
     /// Creates a subdirectory that is removed on its own drop, so a benchmark needs disk space for only one run at a
     /// time.
-    pub(crate) fn inner(&self, name: &str) -> Result<Self, Trouble> {
-        Self::numbered(&self.path, name)
+    pub(crate) fn subdir(&self, name: &str) -> Result<Self, LabError> {
+        Self::create_unique(&self.path, name)
     }
 
-    fn numbered(parent: &Path, name: &str) -> Result<Self, Trouble> {
+    fn create_unique(parent: &Path, name: &str) -> Result<Self, LabError> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         loop {
             let path = parent.join(format!("{name}-{}", COUNT.fetch_add(1, Ordering::Relaxed)));
@@ -66,7 +66,7 @@ impl Drop for Workdir {
 }
 
 /// Flushes the file system that contains `dir`, so that writes from the setup do not affect a measurement.
-pub fn settle_disk(dir: &Path) -> Result<(), Trouble> {
+pub fn sync_filesystem(dir: &Path) -> Result<(), LabError> {
     let written = std::fs::File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
     written.map_err(cannot(format!("sync the file system of {}", dir.display())))
 }

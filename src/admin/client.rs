@@ -11,21 +11,23 @@ use std::time::Duration;
 use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect as connect_socket, socket_with};
 
-use crate::admin::protocol::{self, Envelope, Fault, GREETING_WAIT, Greeting, LINE_MAX, Reply, Request};
-use crate::admin::socket::is_believed;
+use crate::admin::protocol::{
+    self, Fault, GREETING_TIMEOUT, Greeting, MAX_LINE_BYTES, Reply, Request, RequestEnvelope,
+};
+use crate::admin::socket::is_trusted_server;
 use outboxd_core::event::Millis;
 
 /// The outcome of a request to the daemon.
 #[derive(Debug)]
-pub enum Answer {
+pub enum RequestOutcome {
     /// The daemon replied.
     Replied(Reply),
     /// The socket does not exist or has no listener. The request was not sent.
-    Absent,
+    NoDaemon,
     /// A daemon is running, but this user may not use it. The request was not sent.
     Forbidden(Fault),
     /// A process holds the socket but sent no greeting, as a hung or suspended daemon does. The request was not sent.
-    Silent(Fault),
+    Unresponsive(Fault),
     /// The request was sent but no reply arrived in time. It may have been executed, or may still be until it expires.
     Unknown(Fault),
 }
@@ -33,20 +35,20 @@ pub enum Answer {
 /// Sends `request` to the first of `sockets` that has a listener.
 ///
 /// `owner` is the user ID that owns the database, and `now` is the system time.
-pub fn ask(sockets: &[PathBuf], owner: Option<u32>, request: &Request, now: Millis) -> Answer {
-    let mut outcomes = sockets.iter().map(|path| converse(path, owner, request, now));
-    outcomes.find(|outcome| !matches!(outcome, Answer::Absent)).unwrap_or(Answer::Absent)
+pub fn send_request(sockets: &[PathBuf], owner: Option<u32>, request: &Request, now: Millis) -> RequestOutcome {
+    let mut outcomes = sockets.iter().map(|path| exchange(path, owner, request, now));
+    outcomes.find(|outcome| !matches!(outcome, RequestOutcome::NoDaemon)).unwrap_or(RequestOutcome::NoDaemon)
 }
 
-fn converse(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> Answer {
-    let stream = match connect(path, GREETING_WAIT) {
+fn exchange(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> RequestOutcome {
+    let stream = match connect(path, GREETING_TIMEOUT) {
         Ok(stream) => stream,
-        Err(error) => return refused(path, &error),
+        Err(error) => return connect_failure(path, &error),
     };
     match socket_peercred(&stream) {
-        Ok(peer) if is_believed(path, peer.uid.as_raw(), owner) => {}
+        Ok(peer) if is_trusted_server(path, peer.uid.as_raw(), owner) => {}
         Ok(peer) => {
-            return Answer::Forbidden(Fault::unavailable(
+            return RequestOutcome::Forbidden(Fault::unavailable(
                 format!(
                     "untrusted uid {} is listening on {}, which is in a world-writable directory",
                     peer.uid.as_raw(),
@@ -55,54 +57,54 @@ fn converse(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> 
                 "if that is the daemon, set admin.socket to a path in a private directory",
             ));
         }
-        Err(error) => return silent(path, &error.into()),
+        Err(error) => return unresponsive(path, &error.into()),
     }
     let mut reader = BufReader::new(&stream);
-    let greeting: Greeting = match read(&mut reader, GREETING_WAIT) {
+    let greeting: Greeting = match read_line(&mut reader, GREETING_TIMEOUT) {
         Ok(greeting) => greeting,
         // A connection that is closed without a greeting means that the daemon has just exited.
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Answer::Absent,
-        Err(error) => return silent(path, &error),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return RequestOutcome::NoDaemon,
+        Err(error) => return unresponsive(path, &error),
     };
     if let Some(fault) = greeting.refused {
-        return Answer::Forbidden(fault);
+        return RequestOutcome::Forbidden(fault);
     }
-    let timeout = request.patience();
-    let envelope = Envelope {
+    let timeout = request.timeout();
+    let envelope = RequestEnvelope {
         v: protocol::VERSION,
-        expires_at: now.saturating_add(i64::try_from((GREETING_WAIT + timeout).as_millis()).unwrap_or(i64::MAX)),
+        expires_at: now.saturating_add(i64::try_from((GREETING_TIMEOUT + timeout).as_millis()).unwrap_or(i64::MAX)),
         sudo_user: std::env::var("SUDO_USER").ok(),
         request: request.clone(),
     };
     let sent = stream
-        .set_write_timeout(Some(GREETING_WAIT))
-        .and_then(|()| (&stream).write_all(protocol::line(&envelope).as_bytes()));
+        .set_write_timeout(Some(GREETING_TIMEOUT))
+        .and_then(|()| (&stream).write_all(protocol::encode_line(&envelope).as_bytes()));
     if let Err(error) = sent {
         // The daemon never executes a line that lacks its newline.
-        return silent(path, &error);
+        return unresponsive(path, &error);
     }
-    match read(&mut reader, timeout) {
-        Ok(reply) => Answer::Replied(reply),
-        Err(error) => Answer::Unknown(Fault::unavailable(
+    match read_line(&mut reader, timeout) {
+        Ok(reply) => RequestOutcome::Replied(reply),
+        Err(error) => RequestOutcome::Unknown(Fault::unavailable(
             format!("the daemon (pid {}) received the request but did not reply: {error}", greeting.pid),
             "check `outboxd status`, `outboxd audit` and the daemon's log to see whether it was executed",
         )),
     }
 }
 
-fn refused(path: &Path, error: &io::Error) -> Answer {
+fn connect_failure(path: &Path, error: &io::Error) -> RequestOutcome {
     match error.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => Answer::Absent,
-        io::ErrorKind::PermissionDenied => Answer::Forbidden(Fault::unavailable(
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => RequestOutcome::NoDaemon,
+        io::ErrorKind::PermissionDenied => RequestOutcome::Forbidden(Fault::unavailable(
             format!("permission denied on the daemon's socket {}; nothing was written", path.display()),
             "run the command as root, as the daemon's user or as the owner of the database",
         )),
-        _ => silent(path, error),
+        _ => unresponsive(path, error),
     }
 }
 
-fn silent(path: &Path, error: &io::Error) -> Answer {
-    Answer::Silent(Fault::unavailable(
+fn unresponsive(path: &Path, error: &io::Error) -> RequestOutcome {
+    RequestOutcome::Unresponsive(Fault::unavailable(
         format!("a daemon holds {} but is not responding ({error}); nothing was written", path.display()),
         "check its log; if it is hung, stop it, and the command will work on the database directly",
     ))
@@ -117,10 +119,10 @@ pub(super) fn connect(path: &Path, timeout: Duration) -> io::Result<UnixStream> 
     Ok(UnixStream::from(socket))
 }
 
-fn read<T: serde::de::DeserializeOwned>(reader: &mut BufReader<&UnixStream>, timeout: Duration) -> io::Result<T> {
+fn read_line<T: serde::de::DeserializeOwned>(reader: &mut BufReader<&UnixStream>, timeout: Duration) -> io::Result<T> {
     reader.get_ref().set_read_timeout(Some(timeout))?;
     let mut line = Vec::new();
-    reader.take(LINE_MAX as u64).read_until(b'\n', &mut line).map_err(|error| match error.kind() {
+    reader.take(MAX_LINE_BYTES as u64).read_until(b'\n', &mut line).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => {
             io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {} s", timeout.as_secs()))
         }

@@ -12,13 +12,13 @@ use tokio::time::Instant;
 use crate::admin::Services;
 use crate::database::current::CurrentStore;
 use crate::limits;
-use crate::telemetry::metrics::{Deliveries, Metrics, Totals};
+use crate::telemetry::metrics::{LatencyCounts, Metrics, Totals};
 use crate::telemetry::recent;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::figures;
 
 /// The interval between samples is at least this multiple of the time that the last sample took.
-const COST: u32 = 200;
+const COST_FACTOR: u32 = 200;
 
 /// The state at one point in time, or the worst of several merged samples.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -64,7 +64,7 @@ pub struct History(Arc<Mutex<Rings>>);
 /// The time range of a history request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Span {
+pub enum HistoryRange {
     #[default]
     Hour,
     Day,
@@ -81,11 +81,11 @@ struct Rings {
 
 impl History {
     /// Returns the samples taken after `since`, oldest first.
-    pub fn samples(&self, range: Span, since: Millis) -> Vec<Sample> {
+    pub fn samples(&self, range: HistoryRange, since: Millis) -> Vec<Sample> {
         let rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let ring = match range {
-            Span::Hour => &rings.hour,
-            Span::Day => &rings.day,
+            HistoryRange::Hour => &rings.hour,
+            HistoryRange::Day => &rings.day,
         };
         ring.iter().filter(|sample| sample.at > since).cloned().collect()
     }
@@ -99,35 +99,35 @@ impl History {
                 rings.merged += 1;
             }
             _ => {
-                recent::push(&mut rings.day, sample.clone(), limits::HISTORY_DAY);
+                recent::push_bounded(&mut rings.day, sample.clone(), limits::HISTORY_DAY);
                 rings.merged = 1;
             }
         }
-        recent::push(&mut rings.hour, sample, limits::HISTORY_HOUR);
+        recent::push_bounded(&mut rings.hour, sample, limits::HISTORY_HOUR);
     }
 }
 
 /// The values of the counters at one point in time.
-struct Counters {
+struct CounterSnapshot {
     at: Instant,
     totals: Totals,
-    deliveries: Deliveries,
+    deliveries: LatencyCounts,
 }
 
-impl Counters {
+impl CounterSnapshot {
     fn read(metrics: &Metrics) -> Self {
-        Self { at: Instant::now(), totals: metrics.totals(), deliveries: metrics.deliveries() }
+        Self { at: Instant::now(), totals: metrics.totals(), deliveries: metrics.latency_counts() }
     }
 }
 
 /// Takes samples until the future is dropped.
 pub async fn run(services: Services, store: CurrentStore) {
-    let mut last = Counters::read(&services.metrics);
+    let mut last = CounterSnapshot::read(&services.metrics);
     loop {
         let (started, at) = (Instant::now(), services.clock.now());
-        let counts = async { store.get()?.look(move |conn| figures::counts(conn, at)).await };
+        let counts = async { store.get()?.read_for_monitoring(move |conn| figures::counts(conn, at)).await };
         let outbox = counts.await.ok().map(|counts| counts.outbox);
-        let now = Counters::read(&services.metrics);
+        let now = CounterSnapshot::read(&services.metrics);
         let seconds = now.at.duration_since(last.at).as_secs_f64();
         // The first sample is taken right after startup, too early to compute a rate.
         let rate = |now: u64, then: u64| if seconds < 1.0 { 0.0 } else { now.saturating_sub(then) as f64 / seconds };
@@ -141,10 +141,10 @@ pub async fn run(services: Services, store: CurrentStore) {
             applied_per_second: rate(now.totals.applied, last.totals.applied),
             latency_p50_seconds: latency(0.5),
             latency_p95_seconds: latency(0.95),
-            nats_connected: services.board.read().nats.connected,
+            nats_connected: services.shared_status.snapshot().nats.connected,
         });
         last = now;
-        tokio::time::sleep(limits::HISTORY_PACE.max(started.elapsed() * COST)).await;
+        tokio::time::sleep(limits::HISTORY_INTERVAL.max(started.elapsed() * COST_FACTOR)).await;
     }
 }
 
@@ -169,11 +169,14 @@ mod tests {
         for n in 0..all as u64 {
             history.add(sample(n as Millis, n % 7));
         }
-        let day = history.samples(Span::Day, -1);
-        assert_eq!((history.samples(Span::Hour, -1).len(), day.len()), (limits::HISTORY_HOUR, limits::HISTORY_DAY));
+        let day = history.samples(HistoryRange::Day, -1);
+        assert_eq!(
+            (history.samples(HistoryRange::Hour, -1).len(), day.len()),
+            (limits::HISTORY_HOUR, limits::HISTORY_DAY)
+        );
         assert!(day.iter().all(|s| s.pending == Some(6) && (2.5..3.5).contains(&s.published_per_second)));
         assert_eq!(day.last().map(|s| s.at), Some(all as Millis - 1));
-        assert_eq!(history.samples(Span::Hour, all as Millis - 3).len(), 2);
+        assert_eq!(history.samples(HistoryRange::Hour, all as Millis - 3).len(), 2);
     }
 
     #[test]

@@ -15,14 +15,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::database::current::CurrentStore;
-use crate::database::writer::{Kind, Writer};
+use crate::database::writer::{JobKind, Writer};
 use crate::limits;
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::subject::Template;
+use outboxd_core::subject::SubjectTemplate;
 
 /// A permit that counts the bytes of a request body against [`limits::HTTP_HELD`] until it is dropped.
-pub type Reserved = OwnedSemaphorePermit;
+pub type BytesPermit = OwnedSemaphorePermit;
 
 /// An error from an [`Ingest`] operation.
 #[derive(Debug, thiserror::Error)]
@@ -34,18 +34,18 @@ pub enum IngestError {
     Closed,
     /// The job did not finish in time. A write may have been committed, or may still be.
     #[error("not confirmed within {} s", .0.as_secs())]
-    Late(Duration),
+    Timeout(Duration),
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
 /// What a write does when no permit is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Patience {
+pub enum WhenBusy {
     /// Fail immediately, so that the client retries later.
-    None,
+    Reject,
     /// Wait for a permit. This applies backpressure to a streaming request.
-    Some,
+    Wait,
 }
 
 /// The handle through which HTTP requests access the database. Cheap to clone.
@@ -53,10 +53,10 @@ pub enum Patience {
 pub struct Ingest {
     store: CurrentStore,
     writer: Writer,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
     closing: CancellationToken,
-    patience: Duration,
+    timeout: Duration,
     subject_rule: watch::Sender<Option<Arc<SubjectRule>>>,
 }
 
@@ -65,16 +65,16 @@ impl Ingest {
         Self {
             store: store.into(),
             writer,
-            turns: Arc::new(Semaphore::new(limits::WRITER_GATE)),
-            bytes: Arc::new(Semaphore::new(limits::HTTP_HELD)),
+            permits: Arc::new(Semaphore::new(limits::WRITER_PERMITS)),
+            bytes: Arc::new(Semaphore::new(limits::HTTP_BUFFERED_BYTES)),
             closing: CancellationToken::new(),
-            patience: limits::HTTP_COMMIT,
+            timeout: limits::HTTP_COMMIT_TIMEOUT,
             subject_rule: watch::Sender::new(None),
         }
     }
 
     /// Sets how the relay derives subjects, so that events with an oversized subject can be rejected.
-    pub fn set_subject_rule(&self, template: Template, source: &str) {
+    pub fn set_subject_rule(&self, template: SubjectTemplate, source: &str) {
         self.subject_rule.send_replace(Some(Arc::new(SubjectRule { template, source: source.to_owned() })));
     }
 
@@ -88,7 +88,7 @@ impl Ingest {
     }
 
     /// Reserves memory for a request body. Returns `None` if that would exceed the limit.
-    pub fn hold(&self, bytes: usize) -> Option<Reserved> {
+    pub fn reserve_bytes(&self, bytes: usize) -> Option<BytesPermit> {
         self.bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
     }
 
@@ -100,18 +100,18 @@ impl Ingest {
         &self,
         job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
-        within(self.patience, self.store.get()?.read(job)).await
+        timeout_after(self.timeout, self.store.get()?.read(job)).await
     }
 
     /// Like [`read`](Self::read), but uses the connections reserved for monitoring.
     ///
     /// # Errors
     /// Returns [`IngestError::Timeout`] or the error of the job.
-    pub async fn look<T: Send + 'static>(
+    pub async fn read_for_monitoring<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
-        within(self.patience, self.store.get()?.look(job)).await
+        timeout_after(self.timeout, self.store.get()?.read_for_monitoring(job)).await
     }
 
     /// Runs `job` in the writer's next transaction and returns once the commit is durable. `reserved` is released with
@@ -121,31 +121,31 @@ impl Ingest {
     /// See [`IngestError`]. After [`IngestError::Timeout`], the job may still have been committed.
     pub async fn write<T: Send + 'static>(
         &self,
-        kind: Kind,
-        reserved: Option<Reserved>,
-        when_busy: Patience,
+        kind: JobKind,
+        reserved: Option<BytesPermit>,
+        when_busy: WhenBusy,
         mut job: impl FnMut(&Transaction<'_>) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
         self.check_available()?;
-        let permit = self.turn(when_busy).await?;
+        let permit = self.acquire_permit(when_busy).await?;
         // Check again, because `wait_idle` waits only for permits that were acquired before it was called.
         self.check_available()?;
         let job = move |tx: &Transaction<'_>| {
             let _permits = (&permit, &reserved);
             job(tx)
         };
-        within(self.patience, self.writer.write(kind, job)).await
+        timeout_after(self.timeout, self.writer.write(kind, job)).await
     }
 
-    async fn turn(&self, when_busy: Patience) -> Result<OwnedSemaphorePermit, IngestError> {
+    async fn acquire_permit(&self, when_busy: WhenBusy) -> Result<OwnedSemaphorePermit, IngestError> {
         if !self.is_open() {
             return Err(IngestError::Closed);
         }
-        let permits = self.turns.clone();
+        let permits = self.permits.clone();
         match when_busy {
-            Patience::None => permits.try_acquire_owned().map_err(|_| IngestError::Busy),
-            Patience::Some => {
-                let permit = tokio::time::timeout(self.patience, permits.acquire_owned()).await;
+            WhenBusy::Reject => permits.try_acquire_owned().map_err(|_| IngestError::Busy),
+            WhenBusy::Wait => {
+                let permit = tokio::time::timeout(self.timeout, permits.acquire_owned()).await;
                 permit.map_err(|_| IngestError::Busy)?.map_err(|_| IngestError::Closed)
             }
         }
@@ -160,8 +160,8 @@ impl Ingest {
     }
 
     /// Waits until all jobs accepted so far have finished.
-    pub async fn idle(&self) {
-        let _ = self.turns.acquire_many(u32::try_from(limits::WRITER_GATE).unwrap_or(u32::MAX)).await;
+    pub async fn wait_idle(&self) {
+        let _ = self.permits.acquire_many(u32::try_from(limits::WRITER_PERMITS).unwrap_or(u32::MAX)).await;
     }
 
     pub fn is_open(&self) -> bool {
@@ -176,11 +176,11 @@ impl Ingest {
     /// Rejects new jobs and waits until the accepted ones have finished.
     pub async fn close(&self) {
         self.closing.cancel();
-        let all = u32::try_from(limits::WRITER_GATE).unwrap_or(u32::MAX);
+        let all = u32::try_from(limits::WRITER_PERMITS).unwrap_or(u32::MAX);
         // An error means that the semaphore is already closed.
-        if let Ok(all) = self.turns.acquire_many(all).await {
+        if let Ok(all) = self.permits.acquire_many(all).await {
             all.forget();
-            self.turns.close();
+            self.permits.close();
         }
     }
 }
@@ -188,17 +188,20 @@ impl Ingest {
 #[cfg(test)]
 impl Ingest {
     /// Replaces the default timeout of [`limits::HTTP_COMMIT`].
-    pub fn patient_for(self, timeout: Duration) -> Self {
-        Self { patience: timeout, ..self }
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Returns the number of jobs that are queued or running.
-    pub fn under_way(&self) -> usize {
-        limits::WRITER_GATE.saturating_sub(self.turns.available_permits())
+    pub fn in_flight(&self) -> usize {
+        limits::WRITER_PERMITS.saturating_sub(self.permits.available_permits())
     }
 }
 
-async fn within<T>(timeout: Duration, work: impl Future<Output = Result<T, StoreError>>) -> Result<T, IngestError> {
-    let result = tokio::time::timeout(timeout, work).await.map_err(|_| IngestError::Late(timeout))?;
+async fn timeout_after<T>(
+    timeout: Duration,
+    work: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T, IngestError> {
+    let result = tokio::time::timeout(timeout, work).await.map_err(|_| IngestError::Timeout(timeout))?;
     result.map_err(IngestError::Store)
 }

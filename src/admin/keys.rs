@@ -15,36 +15,40 @@ use crate::limits;
 
 /// The set of valid keys. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Keys(Arc<Mutex<Vec<Key>>>);
+pub struct DashboardKeys(Arc<Mutex<Vec<DashboardKey>>>);
 
-struct Key {
-    text: String,
+struct DashboardKey {
+    secret: String,
     actor: String,
-    until: Instant,
+    expires_at: Instant,
 }
 
-impl Keys {
+impl DashboardKeys {
     /// Issues a key for `actor`, revoking the oldest key if the limit is reached.
     ///
     /// # Errors
     /// Fails if the kernel cannot provide random bytes.
     pub fn issue(&self, actor: &str) -> io::Result<String> {
-        let secret = random()?;
+        let secret = random_hex()?;
         let mut keys = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        keys.retain(|key| key.until > now);
+        keys.retain(|key| key.expires_at > now);
         if keys.len() == limits::DASHBOARD_KEYS {
             keys.remove(0);
         }
-        keys.push(Key { text: secret.clone(), actor: actor.to_owned(), until: now + limits::DASHBOARD_KEY_LIFE });
+        keys.push(DashboardKey {
+            secret: secret.clone(),
+            actor: actor.to_owned(),
+            expires_at: now + limits::DASHBOARD_KEY_TTL,
+        });
         Ok(secret)
     }
 
     /// Returns the actor of the unexpired key for which `matches` returns true.
-    pub fn holder(&self, matches: impl Fn(&[u8]) -> bool) -> Option<String> {
+    pub fn find_actor(&self, matches: impl Fn(&[u8]) -> bool) -> Option<String> {
         let keys = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        keys.iter().find(|key| key.until > now && matches(key.text.as_bytes())).map(|key| key.actor.clone())
+        keys.iter().find(|key| key.expires_at > now && matches(key.secret.as_bytes())).map(|key| key.actor.clone())
     }
 }
 
@@ -52,7 +56,7 @@ impl Keys {
 ///
 /// # Errors
 /// Fails if the kernel cannot provide random bytes.
-pub(super) fn random() -> io::Result<String> {
+pub(super) fn random_hex() -> io::Result<String> {
     let mut bytes = [0_u8; 32];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
     Ok(bytes.map(|byte| format!("{byte:02x}")).concat())
@@ -64,11 +68,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn key_is_valid_until_it_expires_or_is_evicted() {
-        let keys = Keys::default();
-        let holder = |key: &str| keys.holder(|known| known == key.as_bytes());
+        let keys = DashboardKeys::default();
+        let holder = |key: &str| keys.find_actor(|known| known == key.as_bytes());
         let first = keys.issue("uid 0").unwrap();
         assert_eq!((first.len(), holder(&first), holder("")), (64, Some("uid 0".into()), None));
-        tokio::time::advance(limits::DASHBOARD_KEY_LIFE).await;
+        tokio::time::advance(limits::DASHBOARD_KEY_TTL).await;
         assert_eq!(holder(&first), None);
         let all: Vec<String> = (0..=limits::DASHBOARD_KEYS).map(|n| keys.issue(&n.to_string()).unwrap()).collect();
         assert_eq!((holder(&all[0]), holder(&all[1])), (None, Some("1".into())));

@@ -26,34 +26,34 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::config::Change;
-use crate::database::writer::{Kind, Writer};
+use crate::config::KeyChange;
+use crate::database::writer::{JobKind, Writer};
 use crate::limits;
 use crate::ports::Clock;
-use crate::telemetry::board::Board;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::notify::status_line;
+use crate::telemetry::shared_status::SharedStatus;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
-use outboxd_core::outbox::figures::Figures;
+use outboxd_core::outbox::figures::DatabaseStats;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use protocol::Request;
 use status::Status;
 
 /// An operator's write transaction. Its result becomes the body of the reply.
-type Job = Box<dyn FnMut(&Transaction<'_>) -> Result<Value, StoreError> + Send>;
+type OperatorJob = Box<dyn FnMut(&Transaction<'_>) -> Result<Value, StoreError> + Send>;
 
 /// Reads the database statistics on a read connection.
-pub type ReadFigures = Arc<dyn Fn() -> BoxFuture<'static, Result<Figures, StoreError>> + Send + Sync>;
+pub type StatsReader = Arc<dyn Fn() -> BoxFuture<'static, Result<DatabaseStats, StoreError>> + Send + Sync>;
 
 /// A message to the daemon's main loop.
 ///
 /// Changes to outbox events need no message, because the WAL watcher detects them.
 #[derive(Debug)]
-pub enum Control {
+pub enum ControlMsg {
     /// Reloads the configuration and replies with the result.
-    Reload { reply: oneshot::Sender<Reloaded> },
+    Reload { reply: oneshot::Sender<ReloadResult> },
     /// The pause in `outboxd_meta` has changed. The WAL watcher also detects this, but the very next status should show
     /// it.
     PauseChanged,
@@ -63,7 +63,7 @@ pub enum Control {
 
 /// The result of a reload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reloaded {
+pub struct ReloadResult {
     /// "ok", "unchanged" or "rejected".
     pub result: String,
     /// The generation in effect after the reload.
@@ -71,7 +71,7 @@ pub struct Reloaded {
     pub digest: String,
     /// A summary of the changes, or the reason for the rejection.
     pub message: String,
-    pub changed: Vec<Change>,
+    pub changed: Vec<KeyChange>,
 }
 
 /// The result of a liveness check.
@@ -90,19 +90,19 @@ pub struct Health {
 /// The parts of the daemon that request handlers use. Cheap to clone.
 #[derive(Clone)]
 pub struct Services {
-    pub board: Board,
+    pub shared_status: SharedStatus,
     pub metrics: Metrics,
     pub clock: Arc<dyn Clock>,
-    pub figures: ReadFigures,
+    pub stats: StatsReader,
     /// Used by commands from the control socket. HTTP writes go through `ingest`, which limits them.
     pub writer: Writer,
     pub ingest: ingest::Ingest,
-    pub control: mpsc::Sender<Control>,
-    pub rates: rates::Meter,
+    pub control: mpsc::Sender<ControlMsg>,
+    pub rates: rates::RateMeter,
     pub history: history::History,
-    pub keys: keys::Keys,
+    pub keys: keys::DashboardKeys,
     /// Sockets that were bound before the daemon dropped root privileges.
-    pub sockets: socket::Held,
+    pub sockets: socket::PreboundSockets,
     /// The current inbox handlers, which are needed to retry a dead letter.
     pub inboxes: watch::Receiver<Inboxes>,
 }
@@ -110,39 +110,39 @@ pub struct Services {
 impl Services {
     /// Returns the current status of the daemon.
     pub async fn status(&self) -> Result<Status, StoreError> {
-        let stats = match (self.figures)().await {
+        let stats = match (self.stats)().await {
             // The statistics of a corrupt database are meaningless, but a halted daemon must still report its state.
-            Err(error) if error.is_damage() => Figures::default(),
+            Err(error) if error.is_corruption() => DatabaseStats::default(),
             read => read?,
         };
         Ok(self.status_with(&stats))
     }
 
     /// Returns a status for when the database cannot be read, with the in-memory state and `error` but no statistics.
-    pub fn status_without_figures(&self, error: &StoreError) -> Status {
+    pub fn status_without_stats(&self, error: &StoreError) -> Status {
         let why = chain(error);
-        let status = self.status_with(&Figures::default());
+        let status = self.status_with(&DatabaseStats::default());
         Status { doing: format!("{}; statistics are unavailable: {why}", status.doing), last_error: why, ..status }
     }
 
     /// Returns the liveness reported by `/livez` and `status --check`.
     pub fn health(&self) -> Health {
-        let stuck = self.stuck();
-        Health { alive: stuck.is_empty(), doing: status_line(&self.board.read()), stuck }
+        let stuck = self.stuck_loops();
+        Health { alive: stuck.is_empty(), doing: status_line(&self.shared_status.snapshot()), stuck }
     }
 
-    fn stuck(&self) -> Vec<String> {
-        self.board.loops().stuck().iter().map(ToString::to_string).collect()
+    fn stuck_loops(&self) -> Vec<String> {
+        self.shared_status.loops().stuck().iter().map(ToString::to_string).collect()
     }
 
-    fn status_with(&self, stats: &Figures) -> Status {
-        let mut status = Status::running(&self.board.read(), stats, self.stuck(), self.clock.now());
+    fn status_with(&self, stats: &DatabaseStats) -> Status {
+        let mut status = Status::running(&self.shared_status.snapshot(), stats, self.stuck_loops(), self.clock.now());
         status.rates = self.rates.per_second(tokio::time::Instant::now(), self.metrics.totals());
         status
     }
 
     /// Builds the transaction for one part of a request. It fails without writing if it starts after `expires_at`.
-    fn job(&self, part: &Request, actor: &str, expires_at: Millis) -> Job {
+    fn job(&self, part: &Request, actor: &str, expires_at: Millis) -> OperatorJob {
         // Fetch the handlers for each job, because a reload may have changed them.
         let (clock, inboxes) = (self.clock.clone(), self.inboxes.borrow().clone());
         let (request, actor) = (part.clone(), actor.to_owned());
@@ -152,30 +152,30 @@ impl Services {
                 let why = "the request expired while it was queued; nothing was written";
                 return Err(StoreError::Refused(why.into()));
             }
-            operate::perform(tx, &request, &inboxes, &actor, now)
+            operate::execute(tx, &request, &inboxes, &actor, now)
         })
     }
 
     /// Notifies the main loop of a completed request and, for a pause, waits until it has taken effect.
-    async fn conclude(&self, request: &Request, result: &mut Value) {
+    async fn finish_request(&self, request: &Request, result: &mut Value) {
         // A lost notification is harmless: the change is stored in the database, which the daemon also reads at
         // startup.
-        if let Some(control) = operate::news(request)
+        if let Some(control) = operate::notification(request)
             && tokio::time::timeout(Duration::from_secs(1), self.control.send(control)).await.is_err()
         {
             tracing::debug!("the daemon is busy; it will see the change at its next check");
         }
         if matches!(request, Request::Pause { .. }) {
-            result["obeyed"] = self.pause_is_obeyed().await.into();
+            result["obeyed"] = self.wait_for_pause().await.into();
         }
     }
 
     /// Waits until every daemon on the database has paused. Returns `false` if that takes longer than
     /// [`limits::PAUSE_WAIT`].
-    async fn pause_is_obeyed(&self) -> bool {
+    async fn wait_for_pause(&self) -> bool {
         let obeyed = async {
-            while !matches!(self.writer.write(Kind::Operate, |tx| pause::is_obeyed(tx)).await, Ok(true)) {
-                tokio::time::sleep(pause::LOOK).await;
+            while !matches!(self.writer.write(JobKind::Operate, |tx| pause::has_taken_effect(tx)).await, Ok(true)) {
+                tokio::time::sleep(pause::POLL_INTERVAL).await;
             }
         };
         tokio::time::timeout(limits::PAUSE_WAIT, obeyed).await.is_ok()

@@ -8,22 +8,22 @@ mod captures;
 use rusqlite::Transaction;
 use serde_json::{Value, json};
 
-use crate::admin::Control;
+use crate::admin::ControlMsg;
 use crate::admin::protocol::{Fault, Reply, Request};
 use crate::admin::status::paused_until;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::letters;
-use outboxd_core::outbox::replay::{self, Manner};
+use outboxd_core::outbox::replay::{self, ReplaySettings};
 use outboxd_core::outbox::{audit, operate, pause};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
 /// Returns the message for the main loop after `request`, if the daemon would otherwise notice the change late.
-pub(super) fn news(request: &Request) -> Option<Control> {
+pub(super) fn notification(request: &Request) -> Option<ControlMsg> {
     match request {
-        Request::Pause { .. } | Request::Resume => Some(Control::PauseChanged),
-        Request::InboxRetry { .. } | Request::InboxDiscard { .. } => Some(Control::InboxChanged),
+        Request::Pause { .. } | Request::Resume => Some(ControlMsg::PauseChanged),
+        Request::InboxRetry { .. } | Request::InboxDiscard { .. } => Some(ControlMsg::InboxChanged),
         _ => None,
     }
 }
@@ -31,7 +31,7 @@ pub(super) fn news(request: &Request) -> Option<Control> {
 /// Splits a request into parts that each run in their own transaction.
 ///
 /// Each dead letter is retried separately, because a handler can take seconds and can roll back the whole transaction.
-pub fn parts(request: &Request) -> Vec<Request> {
+pub fn split_request(request: &Request) -> Vec<Request> {
     match request {
         Request::InboxRetry { ids } if ids.len() > 1 => {
             ids.iter().map(|id| Request::InboxRetry { ids: vec![*id] }).collect()
@@ -47,7 +47,7 @@ pub fn parts(request: &Request) -> Vec<Request> {
 ///
 /// # Errors
 /// Returns the part's error if the request cannot continue.
-pub fn add(all: &mut Value, part: &Request, result: Result<Value>) -> Result<()> {
+pub fn merge_result(all: &mut Value, part: &Request, result: Result<Value>) -> Result<()> {
     let result = match (part, result) {
         (Request::InboxRetry { ids }, Err(error)) if all.is_array() || matches!(error, StoreError::Refused(_)) => {
             ids.iter().map(|id| json!({"id": id, "state": "left", "detail": chain(&error)})).collect()
@@ -66,7 +66,7 @@ pub fn add(all: &mut Value, part: &Request, result: Result<Value>) -> Result<()>
 /// # Errors
 /// Returns [`StoreError::Refused`] or [`StoreError::NotFound`] with a message for the operator. Nothing is written in
 /// that case.
-pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor: &str, now: Millis) -> Result<Value> {
+pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor: &str, now: Millis) -> Result<Value> {
     match request {
         Request::Status | Request::Health | Request::Reload | Request::Dashboard => {
             Err(StoreError::Refused("this request does not change the database".into()))
@@ -78,7 +78,7 @@ pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
         Request::Resume => Ok(json!({"was_paused": pause::resume(tx, actor)?})),
         Request::EventsRetry { ids, dry_run } => {
             let changed = if *dry_run { operate::would_retry(tx, ids)? } else { operate::retry(tx, actor, ids)? };
-            Ok(rows(changed, "pending", *dry_run).into())
+            Ok(row_results(changed, "pending", *dry_run).into())
         }
         Request::EventsDiscard { ids, reason, even_if_stored, dry_run } => {
             let changed = if *dry_run {
@@ -86,17 +86,17 @@ pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
             } else {
                 operate::discard(tx, actor, ids, reason, *even_if_stored)?
             };
-            Ok(rows(changed, "discarded", *dry_run).into())
+            Ok(row_results(changed, "discarded", *dry_run).into())
         }
         Request::EventsReplay { ids, new_id, window_ms, dry_run } => {
             let window = i64::try_from(*window_ms).unwrap_or(i64::MAX);
-            let manner = Manner { new_id: *new_id, window, now };
+            let manner = ReplaySettings { new_id: *new_id, window, now };
             let changed =
                 if *dry_run { replay::would_replay(tx, ids, manner)? } else { replay::replay(tx, actor, ids, manner)? };
-            Ok(rows(changed, "pending", *dry_run).into())
+            Ok(row_results(changed, "pending", *dry_run).into())
         }
         Request::EventsRepair { rows: missing } => {
-            Ok(rows(replay::repair(tx, actor, missing)?, "repaired", false).into())
+            Ok(row_results(replay::repair(tx, actor, missing)?, "repaired", false).into())
         }
         Request::InboxRetry { ids } => {
             if inboxes.is_empty() {
@@ -104,8 +104,8 @@ pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
                 return Err(StoreError::NotFound(why.into()));
             }
             // This wraps the whole list, because an error that escapes from it must abort the transaction.
-            capture::silently(tx, || {
-                each(tx, ids, |id| {
+            capture::suppressed(tx, || {
+                for_each_dead_letter(tx, ids, |id| {
                     let retried = letters::retry(tx, inboxes, id, now)?;
                     let outcome = format!("{}: {}", retried.state, retried.detail);
                     audit::write(tx, actor, "inbox retry", &id.to_string(), &outcome)?;
@@ -113,7 +113,7 @@ pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
                 })
             })
         }
-        Request::InboxDiscard { ids, reason } => each(tx, ids, |id| {
+        Request::InboxDiscard { ids, reason } => for_each_dead_letter(tx, ids, |id| {
             let message = letters::discard(tx, id)?;
             // The audit row keeps the discarded message, including its payload.
             let detail = json!({"reason": reason, "message": message}).to_string();
@@ -132,7 +132,7 @@ pub fn perform(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
 }
 
 /// Applies `change` to each dead letter. One that is missing or rejected is reported as `left`, and the others proceed.
-fn each(tx: &Transaction<'_>, ids: &[i64], change: impl Fn(i64) -> Result<Value>) -> Result<Value> {
+fn for_each_dead_letter(tx: &Transaction<'_>, ids: &[i64], change: impl Fn(i64) -> Result<Value>) -> Result<Value> {
     let changed = ids.iter().map(|id| match change(*id) {
         // If a handler has rolled back the transaction, nothing was changed and the error is returned.
         Err(error @ (StoreError::NotFound(_) | StoreError::Refused(_))) if !tx.is_autocommit() => {
@@ -144,7 +144,7 @@ fn each(tx: &Transaction<'_>, ids: &[i64], change: impl Fn(i64) -> Result<Value>
 }
 
 /// Builds one JSON result per row. Changed rows get `state`, and the others get `left`.
-fn rows(changed: operate::Changed<impl serde::Serialize>, state: &str, dry_run: bool) -> Vec<Value> {
+fn row_results(changed: operate::OperationResult<impl serde::Serialize>, state: &str, dry_run: bool) -> Vec<Value> {
     let detail = if dry_run { "dry run, nothing was changed" } else { "" };
     let done = changed.done.into_iter().map(|id| json!({"id": id, "state": state, "detail": detail}));
     let left = changed.left.into_iter().map(|(id, why)| json!({"id": id, "state": "left", "detail": why}));
@@ -155,8 +155,8 @@ fn rows(changed: operate::Changed<impl serde::Serialize>, state: &str, dry_run: 
 ///
 /// # Errors
 /// Fails if the database cannot be read.
-pub fn would_settle(conn: &rusqlite::Connection, ids: &[i64], state: &str) -> Result<Vec<Value>> {
-    Ok(rows(operate::dead_letters(conn, ids)?, state, true))
+pub fn dry_run_dead_letters(conn: &rusqlite::Connection, ids: &[i64], state: &str) -> Result<Vec<Value>> {
+    Ok(row_results(operate::select_dead_letters(conn, ids)?, state, true))
 }
 
 /// Wraps a result in a reply. The exit code is 0 if all rows succeeded, 3 if some did and 1 if none did.
@@ -172,9 +172,9 @@ pub fn reply(result: Value) -> Reply {
 }
 
 /// Converts a store error to the error that the CLI reports.
-pub fn fault(error: &StoreError) -> Fault {
+pub fn to_fault(error: &StoreError) -> Fault {
     let exit = match error {
-        StoreError::Busy(_) | StoreError::Replaced { .. } | StoreError::Unsynced { .. } => 69,
+        StoreError::Busy(_) | StoreError::Replaced { .. } | StoreError::SyncFailed { .. } => 69,
         outage if outage.is_outage() => 69,
         StoreError::Crashed(_) => 70,
         _ => 1,

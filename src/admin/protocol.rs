@@ -11,16 +11,16 @@ use serde_json::Value;
 
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::replay::Missing;
+use outboxd_core::outbox::replay::MissingEvent;
 
 /// The protocol version. Both sides reject any other.
 pub const VERSION: u32 = 1;
 
 /// The maximum length of a line, which is enough for tens of thousands of IDs.
-pub const LINE_MAX: usize = 4 * 1024 * 1024;
+pub const MAX_LINE_BYTES: usize = 4 * 1024 * 1024;
 
 /// How long the client waits for the greeting after connecting.
-pub const GREETING_WAIT: Duration = Duration::from_secs(3);
+pub const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The first line that the daemon sends on a connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub struct Greeting {
 
 /// A request with its protocol version and deadline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Envelope {
+pub struct RequestEnvelope {
     pub v: u32,
     /// The system time after which the daemon no longer starts the change.
     pub expires_at: Millis,
@@ -82,7 +82,7 @@ pub enum Request {
     },
     /// Republishes the events that `verify --repair` found missing from the stream.
     EventsRepair {
-        rows: Vec<Missing>,
+        rows: Vec<MissingEvent>,
     },
     InboxRetry {
         ids: Vec<i64>,
@@ -92,7 +92,7 @@ pub enum Request {
         reason: String,
     },
     CaptureAdd {
-        definition: capture::Definition,
+        definition: capture::CaptureOptions,
         dry_run: bool,
         /// Report a table that cannot be captured as skipped instead of failing.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -105,7 +105,7 @@ pub enum Request {
     /// One transaction of a backfill.
     CaptureBackfill {
         table: String,
-        kind: capture::backfill::Kind,
+        kind: capture::backfill::BackfillKind,
         /// No other process has written lately, so the transaction may be longer.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         idle: bool,
@@ -120,7 +120,7 @@ pub enum Request {
 impl Request {
     /// Returns how long the client waits for the reply. A write may wait for other processes' locks, and a reload for
     /// NATS.
-    pub fn patience(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         match self {
             // A liveness probe has its own timeout, and the command must report the reason before that expires.
             Request::Health => Duration::from_secs(3),
@@ -176,7 +176,7 @@ impl Fault {
 
 impl Reply {
     /// Creates a successful reply.
-    pub fn done(result: Value) -> Self {
+    pub fn ok(result: Value) -> Self {
         Self { v: VERSION, exit: 0, result, error: None }
     }
 
@@ -192,7 +192,7 @@ impl Reply {
 }
 
 /// Serializes a value as one line of JSON, including the newline.
-pub fn line(value: &impl Serialize) -> String {
+pub fn encode_line(value: &impl Serialize) -> String {
     let mut text = serde_json::to_string(value).expect("protocol types have string keys and infallible serializers");
     text.push('\n');
     text
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn request_round_trips_as_one_line() {
-        let envelope = Envelope {
+        let envelope = RequestEnvelope {
             v: VERSION,
             expires_at: 7,
             sudo_user: None,
@@ -216,9 +216,9 @@ mod tests {
                 dry_run: true,
             },
         };
-        let line = line(&envelope);
+        let line = encode_line(&envelope);
         assert_eq!(line.matches('\n').count(), 1);
-        assert_eq!(serde_json::from_str::<Envelope>(&line).unwrap(), envelope);
+        assert_eq!(serde_json::from_str::<RequestEnvelope>(&line).unwrap(), envelope);
         assert!(line.contains(r#""verb":"events_discard""#), "{line}");
     }
 

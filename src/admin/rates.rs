@@ -10,22 +10,22 @@ use crate::admin::status;
 use crate::telemetry::metrics::{Metrics, Totals};
 use crate::telemetry::recent;
 
-const PACE: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of samples kept. The window is one interval shorter than this.
 const SAMPLES: usize = 7;
 
 /// A sliding window of counter samples. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Meter(Arc<Mutex<VecDeque<(Instant, Totals)>>>);
+pub struct RateMeter(Arc<Mutex<VecDeque<(Instant, Totals)>>>);
 
-impl Meter {
+impl RateMeter {
     /// Takes samples until the future is dropped.
     pub async fn run(&self, metrics: &Metrics) {
         loop {
             let sample = (Instant::now(), metrics.totals());
-            recent::push(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), sample, SAMPLES);
-            tokio::time::sleep(PACE).await;
+            recent::push_bounded(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), sample, SAMPLES);
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
 
@@ -52,7 +52,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rate_covers_only_the_sliding_window() {
-        let (rates, metrics) = (Meter::default(), Metrics::new());
+        let (rates, metrics) = (RateMeter::default(), Metrics::new());
         assert_eq!(rates.per_second(Instant::now(), metrics.totals()), status::Rates::default());
         metrics.published(1_000_000);
         let (sampler, counted) = (rates.clone(), metrics.clone());

@@ -14,27 +14,27 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::http;
 use crate::admin::operate;
-use crate::admin::protocol::{Envelope, Fault, Reply, Request};
-use crate::admin::socket::{self, Bound, Handler};
-use crate::admin::{Control, Services};
-use crate::database::writer::Kind;
+use crate::admin::protocol::{Fault, Reply, Request, RequestEnvelope};
+use crate::admin::socket::{self, RequestHandler, SocketListener};
+use crate::admin::{ControlMsg, Services};
+use crate::database::writer::JobKind;
 use outboxd_core::event::Millis;
 
 /// The delay between attempts to bind. The socket may belong to another daemon on the same database, which may exit.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for a reload before telling the client that it is still in progress.
-const RELOAD_WAIT: Duration = Duration::from_secs(55);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// Serves the control socket until `stop` is cancelled. A failure to bind is shown in the status and retried every
 /// second.
 pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf, stop: CancellationToken) {
     let path = socket::choose(&candidates).to_path_buf();
-    let handler = Arc::new(Operator { services: services.clone(), database: database.clone() });
+    let handler = Arc::new(ControlHandler { services: services.clone(), database: database.clone() });
     while !stop.is_cancelled() {
-        match Bound::bind(&path, mode(&database), &services.sockets) {
+        match SocketListener::bind(&path, socket_mode(&database), &services.sockets) {
             Ok(listener) => {
-                services.board.write(|f| {
+                services.shared_status.update(|f| {
                     (f.admin.listen, f.admin.problem) = (listener.path().display().to_string(), String::new());
                 });
                 tokio::select! {
@@ -48,24 +48,25 @@ pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf
                     }
                     () = stop.cancelled() => {}
                 }
-                services.board.write(|f| f.admin.listen.clear());
+                services.shared_status.update(|f| f.admin.listen.clear());
             }
             Err(error) => {
                 let problem = format!("cannot listen on {}: {error}", path.display());
-                let previous = services.board.write(|f| std::mem::replace(&mut f.admin.problem, problem.clone()));
+                let previous =
+                    services.shared_status.update(|f| std::mem::replace(&mut f.admin.problem, problem.clone()));
                 if problem != previous {
                     tracing::warn!(problem, "the control socket is unavailable; retrying every second");
                 }
             }
         }
-        let _ = tokio::time::timeout(RETRY, stop.cancelled()).await;
+        let _ = tokio::time::timeout(RETRY_INTERVAL, stop.cancelled()).await;
     }
 }
 
 /// Returns the file mode for the socket.
 ///
 /// The group may connect if it may write to the database. The peer's user ID still decides whether it is served.
-pub fn mode(database: &std::path::Path) -> u32 {
+pub fn socket_mode(database: &std::path::Path) -> u32 {
     let group = std::fs::metadata(database).is_ok_and(|m| m.permissions().mode() & 0o020 != 0);
     if group { 0o660 } else { 0o600 }
 }
@@ -74,8 +75,8 @@ pub fn mode(database: &std::path::Path) -> u32 {
 ///
 /// A wildcard address maps to loopback. A Unix socket gets a placeholder, because only the operator knows the name of
 /// the reverse proxy.
-fn nearest(listen: &str) -> String {
-    if listen.starts_with(http::UNIX) {
+fn dashboard_url(listen: &str) -> String {
+    if listen.starts_with(http::UNIX_PREFIX) {
         return "https://YOUR-PROXY/".into();
     }
     let address = match listen.parse::<SocketAddr>() {
@@ -87,23 +88,23 @@ fn nearest(listen: &str) -> String {
 }
 
 /// Handles the requests that arrive on the control socket.
-struct Operator {
+struct ControlHandler {
     services: Services,
     database: PathBuf,
 }
 
-impl Handler for Operator {
-    async fn handle(&self, uid: u32, envelope: Envelope) -> Reply {
+impl RequestHandler for ControlHandler {
+    async fn handle(&self, uid: u32, envelope: RequestEnvelope) -> Reply {
         let actor = socket::actor(uid, envelope.sudo_user.as_deref());
         match &envelope.request {
             Request::Status => {
                 let status = self.services.status().await;
-                Reply::done(json!(status.unwrap_or_else(|error| self.services.status_without_figures(&error))))
+                Reply::ok(json!(status.unwrap_or_else(|error| self.services.status_without_stats(&error))))
             }
-            Request::Health => Reply::done(json!(self.services.health())),
+            Request::Health => Reply::ok(json!(self.services.health())),
             Request::Reload => self.reload().await,
             Request::Dashboard => self.dashboard(&actor),
-            request => self.change(request, &actor, envelope.expires_at).await,
+            request => self.execute(request, &actor, envelope.expires_at).await,
         }
     }
 
@@ -113,21 +114,21 @@ impl Handler for Operator {
     }
 }
 
-impl Operator {
+impl ControlHandler {
     async fn reload(&self) -> Reply {
         let (reply, reloaded_rx) = oneshot::channel();
         let busy = || Fault::unavailable("the daemon cannot reload while it is starting or stopping", "try again");
-        if self.services.control.send(Control::Reload { reply }).await.is_err() {
+        if self.services.control.send(ControlMsg::Reload { reply }).await.is_err() {
             return Reply::failed(busy());
         }
-        match tokio::time::timeout(RELOAD_WAIT, reloaded_rx).await {
+        match tokio::time::timeout(RELOAD_TIMEOUT, reloaded_rx).await {
             Ok(Ok(reloaded)) => {
                 let exit = if reloaded.result == "rejected" { 78 } else { 0 };
                 Reply::with_exit(exit, json!(reloaded))
             }
             Ok(Err(_)) => Reply::failed(busy()),
             Err(_) => Reply::failed(Fault::unavailable(
-                format!("the reload is still in progress after {} s", RELOAD_WAIT.as_secs()),
+                format!("the reload is still in progress after {} s", RELOAD_TIMEOUT.as_secs()),
                 "check config.last_reload in `outboxd status`",
             )),
         }
@@ -135,7 +136,7 @@ impl Operator {
 
     /// Replies with the dashboard URL and a new access key.
     fn dashboard(&self, actor: &str) -> Reply {
-        let status = self.services.board.read();
+        let status = self.services.shared_status.snapshot();
         if status.http.listen.is_empty() {
             let (what, fix) = match status.http.problem.as_str() {
                 "" => {
@@ -148,7 +149,7 @@ impl Operator {
             return Reply::failed(Fault::unavailable(what, fix));
         }
         match self.services.keys.issue(actor) {
-            Ok(key) => Reply::done(json!({"address": nearest(&status.http.listen), "key": key})),
+            Ok(key) => Reply::ok(json!({"address": dashboard_url(&status.http.listen), "key": key})),
             Err(error) => Reply::failed(Fault::new(
                 70,
                 format!("cannot generate a dashboard key: {error}"),
@@ -157,26 +158,26 @@ impl Operator {
         }
     }
 
-    async fn change(&self, request: &Request, actor: &str, expires_at: Millis) -> Reply {
+    async fn execute(&self, request: &Request, actor: &str, expires_at: Millis) -> Reply {
         let mut result = Value::Null;
-        for part in operate::parts(request) {
+        for part in operate::split_request(request) {
             let job = self.services.job(&part, actor, expires_at);
             let part_result = match self.services.ingest.check_available() {
-                Ok(()) => self.services.writer.write(Kind::Operate, job).await,
+                Ok(()) => self.services.writer.write(JobKind::Operate, job).await,
                 Err(error) => Err(error),
             };
-            if let Err(error) = operate::add(&mut result, &part, part_result) {
-                return Reply::failed(operate::fault(&error));
+            if let Err(error) = operate::merge_result(&mut result, &part, part_result) {
+                return Reply::failed(operate::to_fault(&error));
             }
         }
-        self.services.conclude(request, &mut result).await;
+        self.services.finish_request(request, &mut result).await;
         operate::reply(result)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::nearest;
+    use super::dashboard_url;
 
     #[test]
     fn dashboard_url_uses_loopback_for_wildcard_addresses() {
@@ -187,7 +188,7 @@ mod tests {
             ("192.0.2.7:8787", "http://192.0.2.7:8787/"),
             ("unix:/run/outboxd/http.sock", "https://YOUR-PROXY/"),
         ] {
-            assert_eq!(nearest(listen), address);
+            assert_eq!(dashboard_url(listen), address);
         }
     }
 }

@@ -23,27 +23,27 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::admin::protocol::{self, Envelope, Fault, Greeting, LINE_MAX, Reply};
+use crate::admin::protocol::{self, Fault, Greeting, MAX_LINE_BYTES, Reply, RequestEnvelope};
 use crate::limits::SOCKET_PATH;
-use outboxd_core::event::fnv;
+use outboxd_core::event::fnv1a;
 
 /// Further connections from the same user are rejected. Other users are not affected.
-const CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS_PER_USER: usize = 64;
 
 /// A connection that sends nothing for this long is closed.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The length of the kernel's accept queue.
-const QUEUE: i32 = 1_024;
+const BACKLOG: i32 = 1_024;
 
 /// The interval between checks that the socket file still exists.
-const LOOK: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A peer that does not read its reply for this long is disconnected.
-const WRITE_WAIT: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The user ID that the kernel reports for any user who is not mapped in this user namespace. It identifies no one.
-pub(super) const NOBODY: u32 = 65_534;
+pub(super) const OVERFLOW_UID: u32 = 65_534;
 
 /// Returns the possible socket paths for a database.
 ///
@@ -60,7 +60,7 @@ pub fn candidates(configured: Option<&Path>, database: &Path) -> Vec<PathBuf> {
     if beside.len() <= SOCKET_PATH {
         return vec![beside.into()];
     }
-    let name = format!("outboxd-{:016x}.sock", fnv(file.into_os_string().into_encoded_bytes()));
+    let name = format!("outboxd-{:016x}.sock", fnv1a(file.into_os_string().into_encoded_bytes()));
     vec![Path::new("/run/outboxd").join(&name), Path::new("/tmp").join(&name)]
 }
 
@@ -74,13 +74,13 @@ pub fn choose(candidates: &[PathBuf]) -> &Path {
 
 /// A socket that is bound to its path but not yet listening.
 #[derive(Debug)]
-struct Placed {
+struct BoundSocket {
     socket: OwnedFd,
     path: PathBuf,
     inode: (u64, u64),
 }
 
-impl Placed {
+impl BoundSocket {
     /// Binds a socket at `path`, replacing a stale one. `owner` is the user and group that should own the file.
     fn new(path: &Path, mode: u32, owner: Option<(u32, u32)>) -> io::Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
@@ -90,7 +90,7 @@ impl Placed {
                 format!("the path is longer than {SOCKET_PATH} bytes; set a shorter one in the configuration"),
             ));
         }
-        refuse_if_taken(path)?;
+        ensure_replaceable(path)?;
         // Bind under a temporary name, so that the socket never appears at `path` with the wrong mode.
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let temp_path = path.with_file_name(format!(".ob{}.{count}", std::process::id()));
@@ -98,7 +98,9 @@ impl Placed {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
         rustix::net::bind(&socket, &SocketAddrUnix::new(&temp_path)?)?;
-        match share(&temp_path, mode, owner).and_then(|inode| std::fs::rename(&temp_path, path).map(|()| inode)) {
+        match set_owner_and_mode(&temp_path, mode, owner)
+            .and_then(|inode| std::fs::rename(&temp_path, path).map(|()| inode))
+        {
             Ok(inode) => Ok(Self { socket, path: path.to_path_buf(), inode }),
             Err(error) => {
                 let _ = std::fs::remove_file(&temp_path);
@@ -114,45 +116,45 @@ impl Placed {
 
 /// Sockets that were bound as root, for a daemon user who cannot create files in their directories. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Held(Arc<Vec<Placed>>);
+pub struct PreboundSockets(Arc<Vec<BoundSocket>>);
 
-impl Held {
+impl PreboundSockets {
     /// Binds each socket with the given mode and gives it to `owner`, a user and group.
     ///
     /// Failures are ignored here. The daemon binds those sockets again later and reports the error then.
-    pub fn place(sockets: &[(PathBuf, u32)], owner: (u32, u32)) -> Self {
-        let bind = |(path, mode): &(PathBuf, u32)| Placed::new(path, *mode, Some(owner)).ok();
+    pub fn bind(sockets: &[(PathBuf, u32)], owner: (u32, u32)) -> Self {
+        let bind = |(path, mode): &(PathBuf, u32)| BoundSocket::new(path, *mode, Some(owner)).ok();
         Self(Arc::new(sockets.iter().filter_map(bind).collect()))
     }
 
-    fn find(&self, path: &Path) -> Option<&Placed> {
+    fn find(&self, path: &Path) -> Option<&BoundSocket> {
         self.0.iter().find(|bound| bound.path == path && bound.is_in_place())
     }
 }
 
 /// A listening socket. Dropping it removes the socket file, unless another file has replaced it.
 #[derive(Debug)]
-pub struct Bound {
+pub struct SocketListener {
     listener: UnixListener,
-    placed: Placed,
+    socket: BoundSocket,
 }
 
-impl Bound {
+impl SocketListener {
     /// Listens on `path`, using the prebound socket for it if there is one, and otherwise a new socket with `mode`.
-    pub fn bind(path: &Path, mode: u32, prebound: &Held) -> io::Result<Self> {
+    pub fn bind(path: &Path, mode: u32, prebound: &PreboundSockets) -> io::Result<Self> {
         let bound = match prebound.find(path) {
-            Some(Placed { socket, path, inode }) => {
-                Placed { socket: socket.try_clone()?, path: path.clone(), inode: *inode }
+            Some(BoundSocket { socket, path, inode }) => {
+                BoundSocket { socket: socket.try_clone()?, path: path.clone(), inode: *inode }
             }
-            None => Placed::new(path, mode, None)?,
+            None => BoundSocket::new(path, mode, None)?,
         };
-        rustix::net::listen(&bound.socket, QUEUE)?;
+        rustix::net::listen(&bound.socket, BACKLOG)?;
         let listener = UnixListener::from_std(bound.socket.try_clone()?.into())?;
-        Ok(Self { listener, placed: bound })
+        Ok(Self { listener, socket: bound })
     }
 
     pub fn path(&self) -> &Path {
-        &self.placed.path
+        &self.socket.path
     }
 
     /// Accepts a connection and returns it with the peer's user ID.
@@ -164,16 +166,16 @@ impl Bound {
 
     /// Completes when the socket file has been removed or replaced, for example by a cleanup of temporary files.
     pub async fn replaced(&self) {
-        while self.placed.is_in_place() {
-            tokio::time::sleep(LOOK).await;
+        while self.socket.is_in_place() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 }
 
-impl Drop for Bound {
+impl Drop for SocketListener {
     fn drop(&mut self) {
-        if self.placed.is_in_place() {
-            let _ = std::fs::remove_file(&self.placed.path);
+        if self.socket.is_in_place() {
+            let _ = std::fs::remove_file(&self.socket.path);
         }
     }
 }
@@ -182,7 +184,7 @@ impl Drop for Bound {
 ///
 /// This works through a file descriptor because, in another user's directory, the path may have been replaced by a
 /// symlink.
-fn share(temp_path: &Path, mode: u32, owner: Option<(u32, u32)>) -> io::Result<(u64, u64)> {
+fn set_owner_and_mode(temp_path: &Path, mode: u32, owner: Option<(u32, u32)>) -> io::Result<(u64, u64)> {
     let file = File::options()
         .read(true)
         .custom_flags((OFlags::PATH | OFlags::NOFOLLOW).bits().cast_signed())
@@ -208,13 +210,13 @@ pub fn owner(database: &Path) -> Option<u32> {
 /// Returns whether a client may assume that the listener with user ID `uid` is the daemon. `owner` owns the database.
 ///
 /// In a world-writable directory, any user could create the socket and receive root's requests.
-pub(super) fn is_believed(path: &Path, uid: u32, owner: Option<u32>) -> bool {
+pub(super) fn is_trusted_server(path: &Path, uid: u32, owner: Option<u32>) -> bool {
     let is_shared = path.parent().and_then(|dir| std::fs::metadata(dir).ok()).is_none_or(|dir| dir.mode() & 0o002 > 0);
     !is_shared || uid == 0 || uid == rustix::process::geteuid().as_raw() || Some(uid) == owner
 }
 
 /// Fails unless `path` is free or a stale socket. A live socket or any other kind of file must not be replaced.
-fn refuse_if_taken(path: &Path) -> io::Result<()> {
+fn ensure_replaceable(path: &Path) -> io::Result<()> {
     let meta = match std::fs::symlink_metadata(path) {
         Ok(meta) => meta,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -236,7 +238,7 @@ fn refuse_if_taken(path: &Path) -> io::Result<()> {
 
 /// Returns whether `uid` may use the control socket. Only root, the daemon's user and the owner of the database may.
 fn may_operate(uid: u32, daemon: u32, owner: u32) -> bool {
-    uid == 0 || (uid != NOBODY && (uid == daemon || uid == owner))
+    uid == 0 || (uid != OVERFLOW_UID && (uid == daemon || uid == owner))
 }
 
 /// Returns the actor name for the audit log: the user ID and, for root, the user who invoked `sudo`.
@@ -251,22 +253,22 @@ pub fn actor(uid: u32, sudo_user: Option<&str>) -> String {
 }
 
 /// Handles control socket requests. Methods may be called concurrently.
-pub trait Handler: Send + Sync + 'static {
+pub trait RequestHandler: Send + Sync + 'static {
     /// Handles one request from an authorized user. `uid` is reported by the kernel.
-    fn handle(&self, uid: u32, envelope: Envelope) -> impl Future<Output = Reply> + Send;
+    fn handle(&self, uid: u32, envelope: RequestEnvelope) -> impl Future<Output = Reply> + Send;
 
     /// Returns the current owner of the database. Called for each connection, because a restore may change the owner.
     fn owner(&self) -> u32;
 }
 
 /// Accepts and serves connections until the future is dropped. Returns only if the listener fails permanently.
-pub async fn serve(listener: &Bound, handler: Arc<impl Handler>) -> io::Result<()> {
+pub async fn serve(listener: &SocketListener, handler: Arc<impl RequestHandler>) -> io::Result<()> {
     // Each connection holds a clone of its user's `Arc`, so the strong count tracks that user's connections.
     let mut users: HashMap<u32, Arc<()>> = HashMap::new();
     loop {
         let (stream, uid) = match listener.accept().await {
             Ok(accepted) => accepted,
-            Err(error) if is_passing(&error) => {
+            Err(error) if is_transient(&error) => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -274,11 +276,11 @@ pub async fn serve(listener: &Bound, handler: Arc<impl Handler>) -> io::Result<(
         };
         users.retain(|_, count| Arc::strong_count(count) > 1);
         let count = users.entry(uid).or_default();
-        let has_room = Arc::strong_count(count) <= CONNECTIONS;
+        let has_room = Arc::strong_count(count) <= MAX_CONNECTIONS_PER_USER;
         let (count, handler) = (count.clone(), handler.clone());
         tokio::spawn(async move {
             // An I/O error here affects only this client.
-            let _ = converse(stream, uid, has_room, &*handler).await;
+            let _ = serve_connection(stream, uid, has_room, &*handler).await;
             drop(count);
         });
     }
@@ -286,13 +288,18 @@ pub async fn serve(listener: &Bound, handler: Arc<impl Handler>) -> io::Result<(
 
 /// Returns whether an `accept` error leaves the listener usable, such as running out of descriptors or an aborted
 /// connection.
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let transient = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM, Errno::CONNABORTED, Errno::INTR];
     error.raw_os_error().is_some_and(|code| transient.iter().any(|e| e.raw_os_error() == code))
 }
 
-async fn converse(stream: UnixStream, uid: u32, has_room: bool, handler: &impl Handler) -> io::Result<()> {
+async fn serve_connection(
+    stream: UnixStream,
+    uid: u32,
+    has_room: bool,
+    handler: &impl RequestHandler,
+) -> io::Result<()> {
     let daemon = rustix::process::geteuid().as_raw();
     let (reader, mut writer) = stream.into_split();
     let mut greeting = Greeting {
@@ -308,7 +315,7 @@ async fn converse(stream: UnixStream, uid: u32, has_room: bool, handler: &impl H
         ));
     } else if !has_room {
         greeting.refused = Some(Fault::unavailable(
-            format!("uid {uid} already has {CONNECTIONS} connections to the daemon; nothing was written"),
+            format!("uid {uid} already has {MAX_CONNECTIONS_PER_USER} connections to the daemon; nothing was written"),
             "try again when some of this user's commands have finished",
         ));
     }
@@ -319,13 +326,13 @@ async fn converse(stream: UnixStream, uid: u32, has_room: bool, handler: &impl H
     let mut reader = BufReader::new(reader);
     loop {
         let mut line = Vec::new();
-        let mut limited = (&mut reader).take(LINE_MAX as u64 + 1);
-        let read = tokio::time::timeout(IDLE, limited.read_until(b'\n', &mut line)).await;
+        let mut limited = (&mut reader).take(MAX_LINE_BYTES as u64 + 1);
+        let read = tokio::time::timeout(IDLE_TIMEOUT, limited.read_until(b'\n', &mut line)).await;
         let Ok(Ok(1..)) = read else { return Ok(()) };
         if line.last() != Some(&b'\n') {
             return send(&mut writer, &Reply::failed(malformed("the line is too long or incomplete"))).await;
         }
-        let envelope = match serde_json::from_slice::<Envelope>(&line) {
+        let envelope = match serde_json::from_slice::<RequestEnvelope>(&line) {
             Ok(envelope) if envelope.v == protocol::VERSION => envelope,
             Ok(other) => {
                 let what = format!(
@@ -356,8 +363,8 @@ fn malformed(why: &str) -> Fault {
 }
 
 async fn send(writer: &mut tokio::net::unix::OwnedWriteHalf, value: &impl serde::Serialize) -> io::Result<()> {
-    let line = protocol::line(value);
-    tokio::time::timeout(WRITE_WAIT, writer.write_all(line.as_bytes())).await?
+    let line = protocol::encode_line(value);
+    tokio::time::timeout(WRITE_TIMEOUT, writer.write_all(line.as_bytes())).await?
 }
 
 #[cfg(test)]

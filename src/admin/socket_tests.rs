@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use serde_json::json;
 
 use super::*;
-use crate::admin::client::{Answer, ask};
+use crate::admin::client::{RequestOutcome, send_request};
 use crate::admin::protocol::{Request, VERSION};
 
 struct RecordingHandler {
@@ -14,10 +14,10 @@ struct RecordingHandler {
     requests: Mutex<Vec<(u32, Request)>>,
 }
 
-impl Handler for RecordingHandler {
-    async fn handle(&self, uid: u32, envelope: Envelope) -> Reply {
+impl RequestHandler for RecordingHandler {
+    async fn handle(&self, uid: u32, envelope: RequestEnvelope) -> Reply {
         self.requests.lock().unwrap().push((uid, envelope.request.clone()));
-        Reply::done(json!({"did": format!("{:?}", envelope.request)}))
+        Reply::ok(json!({"did": format!("{:?}", envelope.request)}))
     }
 
     fn owner(&self) -> u32 {
@@ -35,7 +35,7 @@ struct TestServer {
 fn start_server() -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db.outboxd.sock");
-    let bound = Bound::bind(&path, 0o600, &Held::default()).unwrap();
+    let bound = SocketListener::bind(&path, 0o600, &PreboundSockets::default()).unwrap();
     let recorder = Arc::new(RecordingHandler { owner: 0, requests: Mutex::default() });
     let handler = recorder.clone();
     let task = tokio::spawn(async move {
@@ -44,15 +44,17 @@ fn start_server() -> TestServer {
     TestServer { dir, path, recorder, task }
 }
 
-async fn send_to(path: &Path, request: Request) -> Answer {
+async fn send_to(path: &Path, request: Request) -> RequestOutcome {
     let paths = vec![path.to_path_buf()];
-    tokio::task::spawn_blocking(move || ask(&paths, None, &request, 0)).await.unwrap()
+    tokio::task::spawn_blocking(move || send_request(&paths, None, &request, 0)).await.unwrap()
 }
 
 #[tokio::test]
 async fn request_is_handled_with_the_peer_uid() {
     let server = start_server();
-    let Answer::Replied(reply) = send_to(&server.path, Request::Pause { for_ms: Some(5) }).await else { panic!() };
+    let RequestOutcome::Replied(reply) = send_to(&server.path, Request::Pause { for_ms: Some(5) }).await else {
+        panic!()
+    };
     assert_eq!(reply.exit, 0);
     let requests = server.recorder.requests.lock().unwrap().clone();
     let uid = rustix::process::geteuid().as_raw();
@@ -75,10 +77,10 @@ async fn socket_is_private_and_removed_on_drop() {
 fn missing_or_stale_socket_means_no_daemon() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
-    assert!(matches!(ask(std::slice::from_ref(&path), None, &Request::Status, 0), Answer::Absent));
+    assert!(matches!(send_request(std::slice::from_ref(&path), None, &Request::Status, 0), RequestOutcome::NoDaemon));
     drop(StdListener::bind(&path).unwrap());
     assert!(path.exists());
-    assert!(matches!(ask(&[path], None, &Request::Status, 0), Answer::Absent));
+    assert!(matches!(send_request(&[path], None, &Request::Status, 0), RequestOutcome::NoDaemon));
 }
 
 #[tokio::test]
@@ -86,16 +88,16 @@ async fn a_stale_socket_is_replaced_at_start() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
     drop(StdListener::bind(&path).unwrap());
-    drop(Bound::bind(&path, 0o660, &Held::default()).unwrap());
+    drop(SocketListener::bind(&path, 0o660, &PreboundSockets::default()).unwrap());
     assert!(!path.exists());
 }
 
 #[tokio::test]
 async fn live_socket_is_not_replaced() {
     let server = start_server();
-    let error = Bound::bind(&server.path, 0o600, &Held::default()).unwrap_err();
+    let error = SocketListener::bind(&server.path, 0o600, &PreboundSockets::default()).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
-    assert!(matches!(send_to(&server.path, Request::Status).await, Answer::Replied(_)));
+    assert!(matches!(send_to(&server.path, Request::Status).await, RequestOutcome::Replied(_)));
     server.task.abort();
 }
 
@@ -104,7 +106,10 @@ async fn regular_file_is_not_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("precious");
     std::fs::write(&path, "text").unwrap();
-    assert_eq!(Bound::bind(&path, 0o600, &Held::default()).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+    assert_eq!(
+        SocketListener::bind(&path, 0o600, &PreboundSockets::default()).unwrap_err().kind(),
+        io::ErrorKind::AlreadyExists
+    );
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "text");
 }
 
@@ -114,7 +119,7 @@ fn no_request_is_sent_without_a_greeting() {
     let path = dir.path().join("s");
     // The kernel completes the connection but the process never accepts it, as with a suspended daemon.
     let listener = StdListener::bind(&path).unwrap();
-    let Answer::Silent(fault) = ask(&[path], None, &Request::Resume, 0) else { panic!() };
+    let RequestOutcome::Unresponsive(fault) = send_request(&[path], None, &Request::Resume, 0) else { panic!() };
     assert_eq!(fault.exit, 69);
     assert!(fault.what.contains("nothing was written"), "{}", fault.what);
     let (mut stream, _) = listener.accept().unwrap();
@@ -144,8 +149,8 @@ async fn malformed_requests_get_an_error_and_are_disconnected() {
         assert_eq!(received.lines().count(), 2, "expected a greeting and a reply: {received}");
         assert!(received.contains(word), "{received}");
     }
-    talk(vec![b'x'; LINE_MAX + 2]).await.unwrap();
-    assert!(matches!(send_to(&server.path, Request::Status).await, Answer::Replied(_)), "still served");
+    talk(vec![b'x'; MAX_LINE_BYTES + 2]).await.unwrap();
+    assert!(matches!(send_to(&server.path, Request::Status).await, RequestOutcome::Replied(_)), "still served");
     assert_eq!(server.recorder.requests.lock().unwrap().len(), 1);
     server.task.abort();
 }
@@ -162,7 +167,7 @@ async fn connection_limit_rejects_further_connections_without_blocking() {
         (serde_json::from_str::<Greeting>(&line).unwrap(), reader)
     };
     let mut idle = Vec::new();
-    for _ in 0..CONNECTIONS {
+    for _ in 0..MAX_CONNECTIONS_PER_USER {
         let (greeted, stream) = greeting(connect()).await;
         assert_eq!(greeted.refused, None);
         idle.push(stream);
@@ -171,7 +176,8 @@ async fn connection_limit_rejects_further_connections_without_blocking() {
     let refused = greeting(connect()).await.0.refused.unwrap();
     assert!(refused.exit == 69 && refused.what.contains("64 connections"), "{refused:?}");
     idle.clear();
-    let served_again = async { while !matches!(send_to(&server.path, Request::Status).await, Answer::Replied(_)) {} };
+    let served_again =
+        async { while !matches!(send_to(&server.path, Request::Status).await, RequestOutcome::Replied(_)) {} };
     tokio::time::timeout(Duration::from_secs(20), served_again).await.unwrap();
     server.task.abort();
 }
@@ -181,18 +187,18 @@ async fn prebound_socket_can_be_listened_on_repeatedly() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
     let me = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let held = Held::place(&[(path.clone(), 0o660), (dir.path().join("no/such/folder"), 0o660)], me);
+    let held = PreboundSockets::bind(&[(path.clone(), 0o660), (dir.path().join("no/such/folder"), 0o660)], me);
     assert!(
-        matches!(ask(std::slice::from_ref(&path), None, &Request::Status, 0), Answer::Absent),
+        matches!(send_request(std::slice::from_ref(&path), None, &Request::Status, 0), RequestOutcome::NoDaemon),
         "nobody listens yet"
     );
     let inode = || std::fs::metadata(&path).unwrap().ino();
     let placed = inode();
-    let first = Bound::bind(&path, 0o600, &held).unwrap();
+    let first = SocketListener::bind(&path, 0o600, &held).unwrap();
     assert_eq!((inode(), std::fs::metadata(&path).unwrap().mode() & 0o777), (placed, 0o660));
     // Simulate a daemon user who cannot remove the file, which then remains for the next listener.
     std::mem::forget(first);
-    let second = Bound::bind(&path, 0o600, &held).unwrap();
+    let second = SocketListener::bind(&path, 0o600, &held).unwrap();
     assert_eq!(inode(), placed);
     let _client = UnixStream::connect(&path).await.unwrap();
     assert_eq!(second.accept().await.unwrap().1, me.0);
@@ -204,7 +210,7 @@ fn only_root_daemon_user_and_database_owner_are_allowed() {
     assert!(may(0) && may(990) && may(1_000));
     assert!(!may(1_001));
     // In a user namespace all unmapped users share one ID, possibly including the owner of the database.
-    assert!(!may_operate(NOBODY, 990, NOBODY));
+    assert!(!may_operate(OVERFLOW_UID, 990, OVERFLOW_UID));
 }
 
 #[test]
@@ -236,7 +242,7 @@ fn socket_is_next_to_the_database_or_has_a_short_name() {
 fn listener_in_a_world_writable_directory_must_be_a_trusted_user() {
     let dir = tempfile::tempdir().unwrap();
     let (path, me) = (dir.path().join("s"), rustix::process::geteuid().as_raw());
-    let trusted = |uid| is_believed(&path, uid, Some(4_711));
+    let trusted = |uid| is_trusted_server(&path, uid, Some(4_711));
     assert!(trusted(4_712), "any user who can write to a private directory is trusted");
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o1777)).unwrap();
     assert_eq!([trusted(4_712), trusted(4_711), trusted(0), trusted(me)], [false, true, true, true]);
@@ -249,6 +255,6 @@ fn setting_the_socket_mode_does_not_follow_symlinks() {
     std::fs::write(&other, "precious").unwrap();
     std::fs::set_permissions(&other, std::fs::Permissions::from_mode(0o600)).unwrap();
     std::os::unix::fs::symlink(&other, &link).unwrap();
-    assert!(share(&link, 0o660, None).is_err() && share(&other, 0o660, None).is_err());
+    assert!(set_owner_and_mode(&link, 0o660, None).is_err() && set_owner_and_mode(&other, 0o660, None).is_err());
     assert_eq!(std::fs::metadata(&other).unwrap().mode() & 0o777, 0o600);
 }

@@ -7,11 +7,13 @@ mod capture;
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin::trouble::{self, Trouble};
-use crate::telemetry::board::{Config, DatabaseFacts, Facts, InboxFacts, Listener, Nats};
+use crate::admin::trouble::{self, StatusProblem};
+use crate::telemetry::shared_status::{
+    ConfigStatus, ConsumerStatus, DatabaseProblems, ListenerStatus, LiveStatus, NatsStatus,
+};
 pub use capture::{BACKFILL_MISSED, CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::figures::{DurableCounts, Figures, InboxCounts, OutboxCounts, Sizes};
+use outboxd_core::outbox::figures::{DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts};
 use outboxd_core::time;
 
 /// The status of a daemon and its database.
@@ -33,45 +35,45 @@ pub struct Status {
     pub source: String,
     /// An RFC 3339 timestamp, "until resume", or `None` if publishing is not paused.
     pub paused_until: Option<String>,
-    pub nats: Nats,
-    pub outbox: Outbox,
-    pub relay: Relay,
-    pub inbox: Inbox,
+    pub nats: NatsStatus,
+    pub outbox: OutboxStatus,
+    pub relay: RelayStatus,
+    pub inbox: InboxStatus,
     /// Averages over the last 30 seconds.
     pub rates: Rates,
-    pub config: Config,
-    pub http: Listener,
-    pub admin: Listener,
-    pub database: Database,
+    pub config: ConfigStatus,
+    pub http: ListenerStatus,
+    pub admin: ListenerStatus,
+    pub database: DatabaseStatus,
     #[serde(default)]
     pub capture: CaptureStatus,
     /// Descriptions of the loops that have exceeded their timeout.
     pub stuck: Vec<String>,
     /// Problems that need an operator's attention, most severe first.
     #[serde(default)]
-    pub troubles: Vec<Trouble>,
+    pub troubles: Vec<StatusProblem>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Outbox {
+pub struct OutboxStatus {
     #[serde(flatten)]
     pub counts: OutboxCounts,
     pub published: u64,
     pub parked_aggregates: u64,
     /// Up to 100 of the parked aggregates.
-    pub parked: Vec<Parked>,
+    pub parked: Vec<ParkedStatus>,
 }
 
 /// An aggregate that is waiting to retry because its subject was rejected or got no reply.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Parked {
+pub struct ParkedStatus {
     pub aggregate: String,
     pub since: Option<String>,
     pub reason: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Relay {
+pub struct RelayStatus {
     /// "starting", "active", "standby" or "off".
     pub role: String,
     pub leased: u64,
@@ -83,23 +85,23 @@ pub struct Relay {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Inbox {
+pub struct InboxStatus {
     pub connected: bool,
     pub reason: String,
     #[serde(flatten)]
     pub counts: InboxCounts,
     /// The status of each durable consumer, including those that are no longer configured but still have statistics.
     #[serde(default)]
-    pub durables: Vec<Durable>,
+    pub durables: Vec<DurableStatus>,
 }
 
 /// The stored statistics and the live state of one durable consumer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Durable {
+pub struct DurableStatus {
     #[serde(flatten)]
     pub counts: DurableCounts,
     #[serde(flatten)]
-    pub facts: InboxFacts,
+    pub facts: ConsumerStatus,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -114,14 +116,14 @@ pub struct Rates {
 /// The status of the database. Fields that an older daemon does not send get their default values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Database {
+pub struct DatabaseStatus {
     pub path: String,
     #[serde(flatten)]
-    pub sizes: Sizes,
+    pub sizes: FileSizes,
     /// How long another process has held the write lock, or 0 if none holds it.
     pub locked_seconds: f64,
     #[serde(flatten)]
-    pub facts: DatabaseFacts,
+    pub facts: DatabaseProblems,
     /// The views, triggers and indexes of outboxd that are missing; empty if there are none.
     pub missing: String,
     /// The estimated time until the disk is full, or `None` if it is not filling up.
@@ -130,11 +132,11 @@ pub struct Database {
 
 impl Status {
     /// Builds the status of a running daemon.
-    pub fn running(live: &Facts, stats: &Figures, stuck: Vec<String>, now: Millis) -> Self {
+    pub fn running(live: &LiveStatus, stats: &DatabaseStats, stuck: Vec<String>, now: Millis) -> Self {
         let age = |since: Millis| if since > 0 { (now - since).max(0) as f64 / 1000.0 } else { 0.0 };
-        let parked = live.parked.iter().flatten().take(100).map(|p| Parked {
+        let parked = live.parked.iter().flatten().take(100).map(|p| ParkedStatus {
             aggregate: p.aggregate.clone(),
-            since: instant(p.since),
+            since: timestamp(p.since),
             reason: p.reason.clone(),
         });
         let mut status = Self {
@@ -142,14 +144,14 @@ impl Status {
             doing: crate::telemetry::notify::status_line(live),
             last_error: live.last_error.clone(),
             pid: Some(std::process::id()),
-            started_at: instant(live.started_at),
+            started_at: timestamp(live.started_at),
             uptime_seconds: age(live.started_at),
             nats: live.nats.clone(),
-            config: Config { last_reload: word_or(&live.config.last_reload, "none"), ..live.config.clone() },
+            config: ConfigStatus { last_reload: non_empty_or(&live.config.last_reload, "none"), ..live.config.clone() },
             http: live.http.clone(),
             admin: live.admin.clone(),
             stuck,
-            ..Self::from_file(stats)
+            ..Self::from_stats(stats)
         };
         status.outbox.parked = parked.collect();
         status.outbox.parked_aggregates = live.parked_aggregates.iter().sum();
@@ -159,20 +161,20 @@ impl Status {
             let durables = &mut status.inbox.durables;
             let index = durables.iter().position(|d| d.counts.durable == inbox.durable).unwrap_or_else(|| {
                 let counts = DurableCounts { durable: inbox.durable.clone(), ..DurableCounts::default() };
-                durables.push(Durable { counts, ..Durable::default() });
+                durables.push(DurableStatus { counts, ..DurableStatus::default() });
                 durables.len() - 1
             });
             durables[index].facts.clone_from(inbox);
         }
         let mut path = vec![&*live.relay_path, &*live.relay_limit];
         path.retain(|part| !part.is_empty());
-        status.relay = Relay {
-            role: word_or(&live.relay_role, "off"),
+        status.relay = RelayStatus {
+            role: non_empty_or(&live.relay_role, "off"),
             leased: stats.counts.leased,
             path: path.join(", "),
-            twin: live.twin.clone(),
+            twin: live.duplicate_source_host.clone(),
         };
-        status.database = Database {
+        status.database = DatabaseStatus {
             locked_seconds: age(live.locked_since),
             facts: live.database.clone(),
             disk_full_in_seconds: live.disk_full_in(now),
@@ -183,45 +185,50 @@ impl Status {
     }
 
     /// Builds the status of a database that has no running daemon.
-    pub fn stopped(stats: &Figures, http_listen: &str) -> Self {
+    pub fn stopped(stats: &DatabaseStats, http_listen: &str) -> Self {
         let mut status = Self {
             state: "stopped".into(),
             doing: "no daemon is running; statistics are read from the database".into(),
-            http: Listener { listen: http_listen.into(), problem: String::new() },
-            ..Self::from_file(stats)
+            http: ListenerStatus { listen: http_listen.into(), problem: String::new() },
+            ..Self::from_stats(stats)
         };
         status.troubles = trouble::find(&status);
         status
     }
 
-    fn from_file(stats: &Figures) -> Self {
-        let Figures { path, counts, published, sizes, captures, missing } = stats;
-        let durable = |counts: &DurableCounts| Durable { counts: counts.clone(), ..Durable::default() };
+    fn from_stats(stats: &DatabaseStats) -> Self {
+        let DatabaseStats { path, counts, published, sizes, captures, missing } = stats;
+        let durable = |counts: &DurableCounts| DurableStatus { counts: counts.clone(), ..DurableStatus::default() };
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
             host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             source: counts.source.clone(),
             paused_until: counts.paused_until.map(paused_until),
-            outbox: Outbox { counts: counts.outbox, published: *published, ..Outbox::default() },
-            relay: Relay { role: "off".into(), leased: counts.leased, ..Relay::default() },
-            inbox: Inbox {
+            outbox: OutboxStatus { counts: counts.outbox, published: *published, ..OutboxStatus::default() },
+            relay: RelayStatus { role: "off".into(), leased: counts.leased, ..RelayStatus::default() },
+            inbox: InboxStatus {
                 counts: counts.inbox,
                 durables: counts.durables.iter().map(durable).collect(),
-                ..Inbox::default()
+                ..InboxStatus::default()
             },
-            config: Config { last_reload: "none".into(), ..Config::default() },
-            database: Database { path: path.clone(), sizes: *sizes, missing: missing.clone(), ..Database::default() },
+            config: ConfigStatus { last_reload: "none".into(), ..ConfigStatus::default() },
+            database: DatabaseStatus {
+                path: path.clone(),
+                sizes: *sizes,
+                missing: missing.clone(),
+                ..DatabaseStatus::default()
+            },
             capture: CaptureStatus::new(captures),
             ..Self::default()
         }
     }
 }
 
-fn word_or(value: &str, default: &str) -> String {
+fn non_empty_or(value: &str, default: &str) -> String {
     if value.is_empty() { default.into() } else { value.into() }
 }
 
-fn instant(at: Millis) -> Option<String> {
+fn timestamp(at: Millis) -> Option<String> {
     (at > 0).then(|| time::rfc3339(at))
 }
 
@@ -233,7 +240,7 @@ pub(super) fn paused_until(end: Millis) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::board::{self, State};
+    use crate::telemetry::shared_status::{self, DaemonState};
     use outboxd_core::outbox::figures::Counts;
     use serde_json::Value;
 
@@ -265,10 +272,10 @@ mod tests {
 
     #[test]
     fn contract_fields_are_present_when_running_and_stopped() {
-        let mut stats = Figures::default();
+        let mut stats = DatabaseStats::default();
         stats.counts.outbox.pending = 3;
         let stopped = serde_json::to_value(Status::stopped(&stats, "127.0.0.1:8787")).unwrap();
-        let running = serde_json::to_value(Status::running(&Facts::default(), &stats, vec![], 0)).unwrap();
+        let running = serde_json::to_value(Status::running(&LiveStatus::default(), &stats, vec![], 0)).unwrap();
         for value in [&stopped, &running] {
             for path in CONTRACT {
                 at(value, path);
@@ -283,14 +290,15 @@ mod tests {
 
     #[test]
     fn parked_aggregates_are_summed_over_publishers_and_named() {
-        let parked = |n: i64| board::Parked { aggregate: format!("asset/{n}"), since: n, reason: "503".into() };
-        let live = Facts {
-            state: State::Running,
+        let parked =
+            |n: i64| shared_status::ParkedAggregate { aggregate: format!("asset/{n}"), since: n, reason: "503".into() };
+        let live = LiveStatus {
+            state: DaemonState::Running,
             parked: vec![vec![parked(1_000)], vec![], vec![parked(2_000)]],
             parked_aggregates: vec![150, 0, 1],
-            ..Facts::default()
+            ..LiveStatus::default()
         };
-        let status = Status::running(&live, &Figures::default(), vec![], 5_000);
+        let status = Status::running(&live, &DatabaseStats::default(), vec![], 5_000);
         assert_eq!(status.outbox.parked_aggregates, 151);
         assert_eq!(status.outbox.parked.len(), 2);
         assert_eq!(status.outbox.parked[0].since.as_deref(), Some("1970-01-01T00:00:01.000Z"));
@@ -298,10 +306,10 @@ mod tests {
 
     #[test]
     fn ages_are_seconds_and_never_negative() {
-        let live = Facts { started_at: 10_000, locked_since: 14_500, ..Facts::default() };
-        let status = Status::running(&live, &Figures::default(), vec![], 15_000);
+        let live = LiveStatus { started_at: 10_000, locked_since: 14_500, ..LiveStatus::default() };
+        let status = Status::running(&live, &DatabaseStats::default(), vec![], 15_000);
         assert_eq!((status.uptime_seconds, status.database.locked_seconds), (5.0, 0.5));
-        let early = Status::running(&live, &Figures::default(), vec![], 1);
+        let early = Status::running(&live, &DatabaseStats::default(), vec![], 1);
         assert_eq!(early.uptime_seconds, 0.0);
     }
 
@@ -309,7 +317,7 @@ mod tests {
     fn indefinite_pause_is_shown_as_until_resume() {
         let until = |at| {
             let counts = Counts { paused_until: at, ..Counts::default() };
-            Status::stopped(&Figures { counts, ..Figures::default() }, "").paused_until
+            Status::stopped(&DatabaseStats { counts, ..DatabaseStats::default() }, "").paused_until
         };
         assert_eq!(until(None), None);
         assert_eq!(until(Some(Millis::MAX)).as_deref(), Some("until resume"));

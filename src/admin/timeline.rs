@@ -4,17 +4,17 @@
 
 use serde::Serialize;
 
-use crate::telemetry::attempts::{Attempt, Then};
-use crate::telemetry::board::{Facts, State};
+use crate::telemetry::attempts::{FailedAttempt, NextStep};
+use crate::telemetry::shared_status::{DaemonState, LiveStatus};
 use crate::telemetry::words::count;
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::browse::{Behind, Event};
-use outboxd_core::outbox::figures::EventLine;
+use outboxd_core::outbox::browse::{BlockingEvent, EventOverview};
+use outboxd_core::outbox::figures::EventSummary;
 use outboxd_core::time;
 
 /// One entry in the timeline of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Moment {
+pub struct TimelineEntry {
     /// An RFC 3339 timestamp, or `None` if the time is unknown.
     pub at: Option<String>,
     pub what: String,
@@ -22,25 +22,31 @@ pub struct Moment {
 }
 
 /// Returns what has happened to an event, oldest first, followed by what it is waiting for if it is pending.
-pub fn timeline(event: &Event, attempts: &[Attempt], status: &Facts, now: Millis) -> Vec<Moment> {
-    let mut entries: Vec<(Millis, Moment)> = Vec::new();
+pub fn timeline(
+    event: &EventOverview,
+    attempts: &[FailedAttempt],
+    status: &LiveStatus,
+    now: Millis,
+) -> Vec<TimelineEntry> {
+    let mut entries: Vec<(Millis, TimelineEntry)> = Vec::new();
     let mut add = |at: Option<Millis>, what: String, detail: String| {
-        let entry = Moment { at: at.map(time::rfc3339), what, detail };
+        let entry = TimelineEntry { at: at.map(time::rfc3339), what, detail };
         entries.push((at.unwrap_or(Millis::MIN), entry));
     };
     let line = &event.line;
     add(time::parse(&line.created_at), "committed".into(), "by the application, in its own transaction".into());
     for attempt in attempts {
         let (what, detail) = match attempt.then {
-            Then::Failed => ("failed permanently", attempt.reason.clone()),
-            Then::Retry { at, counted } => {
+            NextStep::Failed => ("failed permanently", attempt.reason.clone()),
+            NextStep::Retry { at, counted } => {
                 let what = if counted { "attempt failed" } else { "attempt deferred" };
                 (what, format!("{}; retry scheduled for {}", attempt.reason, time::rfc3339(at)))
             }
         };
         add(Some(attempt.at), what.into(), detail);
     }
-    let has_logged_failure = attempts.iter().any(|attempt| !matches!(attempt.then, Then::Retry { counted: false, .. }));
+    let has_logged_failure =
+        attempts.iter().any(|attempt| !matches!(attempt.then, NextStep::Retry { counted: false, .. }));
     if let (Some(since), false) = (&event.failing_since, has_logged_failure) {
         let attempts = count(line.attempt_count.unsigned_abs(), "attempt");
         let last = line.last_error.as_deref().unwrap_or("reason unknown");
@@ -62,7 +68,7 @@ pub fn timeline(event: &Event, attempts: &[Attempt], status: &Facts, now: Millis
     // Entries without a time come first. The sort is stable, so entries with equal times keep their order.
     entries.sort_by_key(|(at, _)| *at);
     let waits = waits_for(line, event.behind.as_ref(), event.lease_expires_at.is_some(), status, now);
-    let next = (!waits.is_empty()).then(|| Moment { at: None, what: "waiting".into(), detail: waits });
+    let next = (!waits.is_empty()).then(|| TimelineEntry { at: None, what: "waiting".into(), detail: waits });
     entries.into_iter().map(|(_, entry)| entry).chain(next).collect()
 }
 
@@ -70,7 +76,13 @@ pub fn timeline(event: &Event, attempts: &[Attempt], status: &Facts, now: Millis
 ///
 /// A condition that blocks all events takes precedence over the event's position in the queue, because an operator can
 /// act on it.
-pub fn waits_for(line: &EventLine, behind: Option<&Behind>, is_leased: bool, status: &Facts, now: Millis) -> String {
+pub fn waits_for(
+    line: &EventSummary,
+    behind: Option<&BlockingEvent>,
+    is_leased: bool,
+    status: &LiveStatus,
+    now: Millis,
+) -> String {
     if line.status != "pending" {
         return String::new();
     }
@@ -81,7 +93,7 @@ pub fn waits_for(line: &EventLine, behind: Option<&Behind>, is_leased: bool, sta
         let what = if line.attempt_count > 0 { "for the next attempt at" } else { "for its scheduled time," };
         return format!("{what} {}", time::rfc3339(due));
     }
-    if let Some(why) = stands_still(status) {
+    if let Some(why) = relay_blocked_reason(status) {
         return why;
     }
     let aggregate = format!("{}/{}", line.aggregate_type, line.aggregate_id);
@@ -96,12 +108,12 @@ pub fn waits_for(line: &EventLine, behind: Option<&Behind>, is_leased: bool, sta
 }
 
 /// Returns why this daemon is not publishing any events, if that is the case.
-fn stands_still(status: &Facts) -> Option<String> {
+fn relay_blocked_reason(status: &LiveStatus) -> Option<String> {
     let why = match status.state {
-        State::Paused => "until publishing is resumed",
-        State::Maintenance => "until maintenance has finished",
-        State::Halted => "because the daemon has halted",
-        State::Starting | State::Running | State::Draining => match status.relay_role.as_str() {
+        DaemonState::Paused => "until publishing is resumed",
+        DaemonState::Maintenance => "until maintenance has finished",
+        DaemonState::Halted => "because the daemon has halted",
+        DaemonState::Starting | DaemonState::Running | DaemonState::Draining => match status.relay_role.as_str() {
             "standby" => return Some("for another daemon, which is the leader for this database".into()),
             "" | "off" => "because the relay is disabled in this daemon",
             _ if !status.database.unwritable.is_empty() => "because the database is not writable",
@@ -118,15 +130,15 @@ fn stands_still(status: &Facts) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::board::Nats;
-    use crate::telemetry::board::Parked;
-    use outboxd_core::outbox::audit::Change;
+    use crate::telemetry::shared_status::NatsStatus;
+    use crate::telemetry::shared_status::ParkedAggregate;
+    use outboxd_core::outbox::audit::AuditEntry;
 
     const NOW: Millis = 1_800_000_000_000;
 
-    fn event(status: &str) -> Event {
-        Event {
-            line: EventLine {
+    fn event(status: &str) -> EventOverview {
+        EventOverview {
+            line: EventSummary {
                 seq: 7,
                 event_id: "evt-7".into(),
                 aggregate_type: "asset".into(),
@@ -153,30 +165,31 @@ mod tests {
     }
 
     /// Returns the status of a healthy leader.
-    fn status() -> Facts {
-        Facts {
-            state: State::Running,
+    fn status() -> LiveStatus {
+        LiveStatus {
+            state: DaemonState::Running,
             relay_role: "active".into(),
-            nats: Nats { connected: true, ..Nats::default() },
-            ..Facts::default()
+            nats: NatsStatus { connected: true, ..NatsStatus::default() },
+            ..LiveStatus::default()
         }
     }
 
-    fn timeline_lines(event: &Event, attempts: &[Attempt]) -> Vec<String> {
-        let line = |m: Moment| format!("{} {}: {}", m.at.as_deref().map_or("-", |at| &at[11..19]), m.what, m.detail);
+    fn timeline_lines(event: &EventOverview, attempts: &[FailedAttempt]) -> Vec<String> {
+        let line =
+            |m: TimelineEntry| format!("{} {}: {}", m.at.as_deref().map_or("-", |at| &at[11..19]), m.what, m.detail);
         timeline(event, attempts, &status(), NOW).into_iter().map(line).collect()
     }
 
     #[test]
     fn entries_are_in_chronological_order() {
         let noon = time::parse("2026-12-01 12:00:00").unwrap();
-        let again = Then::Retry { at: noon + 3_000, counted: true };
+        let again = NextStep::Retry { at: noon + 3_000, counted: true };
         let attempts = [
-            Attempt { seq: 7, at: noon + 1_000, reason: "503".into(), then: again },
-            Attempt { seq: 7, at: noon + 3_000, reason: "too large".into(), then: Then::Failed },
+            FailedAttempt { seq: 7, at: noon + 1_000, reason: "503".into(), then: again },
+            FailedAttempt { seq: 7, at: noon + 3_000, reason: "too large".into(), then: NextStep::Failed },
         ];
         let mut event = event("published");
-        event.operated = vec![Change {
+        event.operated = vec![AuditEntry {
             id: 1,
             at: "2026-12-01 12:05:00.000".into(),
             actor: "uid 0".into(),
@@ -201,13 +214,13 @@ mod tests {
     #[test]
     fn timeline_falls_back_to_the_row_after_a_restart() {
         assert!(timeline_lines(&event("failed"), &[]).contains(&"- failed permanently: too large".into()));
-        let failing = Event { failing_since: Some("2026-12-01 12:00:09.000".into()), ..event("pending") };
+        let failing = EventOverview { failing_since: Some("2026-12-01 12:00:09.000".into()), ..event("pending") };
         assert_eq!(timeline_lines(&failing, &[])[1], "12:00:09 started failing (2 attempts so far): too large");
     }
 
     #[test]
     fn pending_event_shows_what_it_is_waiting_for() {
-        let waits = |event: &Event, status: &Facts| {
+        let waits = |event: &EventOverview, status: &LiveStatus| {
             waits_for(&event.line, event.behind.as_ref(), event.lease_expires_at.is_some(), status, NOW)
         };
         assert_eq!(timeline_lines(&event("pending"), &[]).pop().unwrap(), "- waiting: to be published");
@@ -215,25 +228,25 @@ mod tests {
         let mut waiting = event("pending");
         waiting.lease_expires_at = Some("2027-01-15 08:00:10.000".into());
         assert_eq!(waits(&waiting, &status()), "for an acknowledgement from JetStream");
-        waiting.behind = Some(Behind { event_id: "evt-6".into(), status: "pending".into() });
+        waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: "pending".into() });
         assert_eq!(waits(&waiting, &status()), "behind evt-6 (pending) of the same aggregate");
         // Conditions that an operator can act on take precedence over the queue position.
-        let parked = Parked { aggregate: "asset/a".into(), since: 0, reason: "no stream".into() };
+        let parked = ParkedAggregate { aggregate: "asset/a".into(), since: 0, reason: "no stream".into() };
         for (status, why) in [
-            (Facts { nats: Nats::default(), ..status() }, "because NATS is unreachable"),
+            (LiveStatus { nats: NatsStatus::default(), ..status() }, "because NATS is unreachable"),
             (
-                Facts { nats: Nats { reason: "the stream is full".into(), ..status().nats }, ..status() },
+                LiveStatus { nats: NatsStatus { reason: "the stream is full".into(), ..status().nats }, ..status() },
                 "publishing to NATS is blocked: the stream is full",
             ),
-            (Facts { state: State::Paused, ..status() }, "until publishing is resumed"),
-            (Facts { relay_role: "standby".into(), ..status() }, "for another daemon"),
-            (Facts { parked: vec![vec![parked]], ..status() }, "of its aggregate: no stream"),
+            (LiveStatus { state: DaemonState::Paused, ..status() }, "until publishing is resumed"),
+            (LiveStatus { relay_role: "standby".into(), ..status() }, "for another daemon"),
+            (LiveStatus { parked: vec![vec![parked]], ..status() }, "of its aggregate: no stream"),
         ] {
             assert!(waits(&waiting, &status).contains(why), "{}", waits(&waiting, &status));
         }
         waiting.line.available_at = "2030-01-01 08:00:00.000".into();
         assert_eq!(waits(&waiting, &status()), "for the next attempt at 2030-01-01T08:00:00.000Z");
-        waiting.behind = Some(Behind { event_id: "evt-6".into(), status: "failed".into() });
+        waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: "failed".into() });
         assert_eq!(waits(&waiting, &status()), "behind evt-6 (failed) of the same aggregate");
     }
 }

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::admin::status::Status;
-use crate::telemetry::board::State;
-use crate::telemetry::words::{bytes, count, span};
+use crate::telemetry::shared_status::DaemonState;
+use crate::telemetry::words::{bytes, count, duration};
 
 /// An event is late if it has been due for longer than this while nothing prevents publishing.
 pub const LATE_SECONDS: f64 = 60.0;
@@ -13,12 +13,12 @@ pub const LATE_SECONDS: f64 = 60.0;
 const LOCKED_SECONDS: f64 = 30.0;
 
 /// Warn if the disk will be full within this time, which is long enough to cover a weekend.
-const FORESEEN_SECONDS: f64 = 3.0 * 86_400.0;
+const DISK_WARNING_SECONDS: f64 = 3.0 * 86_400.0;
 
 /// The severity of a problem, with the same names as in `doctor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Level {
+pub enum ProblemLevel {
     /// An operator must act, or nothing is published until the problem ends.
     Fail,
     #[default]
@@ -27,47 +27,47 @@ pub enum Level {
 
 /// A problem that an operator should know about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble {
+pub struct StatusProblem {
     /// A machine-readable topic, such as `nats`, `failed` or `disk`.
     pub about: String,
-    pub level: Level,
+    pub level: ProblemLevel,
     pub text: String,
     /// The cause, the consequence or the remedy. May be empty.
     pub detail: String,
 }
 
 /// Returns all problems, most severe first. Within a severity, problems that stop everything come before partial ones.
-pub fn find(status: &Status) -> Vec<Trouble> {
+pub fn find(status: &Status) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     let mut add = |about: &str, level, text: String, detail: String| {
-        problems.push(Trouble { about: about.into(), level, text, detail });
+        problems.push(StatusProblem { about: about.into(), level, text, detail });
     };
     let Status { outbox, relay, inbox, database, nats, .. } = status;
-    let (halted, relays) = (status.state == State::Halted.as_str(), relay.role != "off");
+    let (halted, relays) = (status.state == DaemonState::Halted.as_str(), relay.role != "off");
     for stuck in &status.stuck {
-        add("stuck", Level::Fail, "A task of the daemon is stuck".into(), stuck.clone());
+        add("stuck", ProblemLevel::Fail, "A task of the daemon is stuck".into(), stuck.clone());
     }
     if !database.facts.dropped.is_empty() {
-        add("dropped", Level::Fail, "outboxd's tables were dropped".into(), database.facts.dropped.clone());
+        add("dropped", ProblemLevel::Fail, "outboxd's tables were dropped".into(), database.facts.dropped.clone());
     }
     if !database.missing.is_empty() {
         let detail = format!(
             "{}. The daemon will restore them shortly; run `outboxd db init` to restore them now.",
             database.missing
         );
-        add("schema", Level::Fail, "Some of outboxd's views, triggers or indexes are missing".into(), detail);
+        add("schema", ProblemLevel::Fail, "Some of outboxd's views, triggers or indexes are missing".into(), detail);
     }
     if halted {
-        add("halted", Level::Fail, "The daemon has halted".into(), status.last_error.clone());
+        add("halted", ProblemLevel::Fail, "The daemon has halted".into(), status.last_error.clone());
     } else if !database.facts.unwritable.is_empty() {
         let detail = format!("{}. Publishing resumes automatically once it is writable.", database.facts.unwritable);
-        add("unwritable", Level::Fail, "The database is not writable".into(), detail);
+        add("unwritable", ProblemLevel::Fail, "The database is not writable".into(), detail);
     }
     let locked = database.locked_seconds;
     if locked > 1.0 {
         let by = if database.facts.locked_by.is_empty() { "Another program" } else { &database.facts.locked_by };
-        let text = format!("{by} has held the write lock for {}", span(locked));
-        let level = if locked > LOCKED_SECONDS { Level::Fail } else { Level::Warn };
+        let text = format!("{by} has held the write lock for {}", duration(locked));
+        let level = if locked > LOCKED_SECONDS { ProblemLevel::Fail } else { ProblemLevel::Warn };
         add("locked", level, text, "All other writes are blocked until it is released. No events are lost.".into());
     }
     let can_publish = nats.connected && nats.reason.is_empty();
@@ -76,18 +76,18 @@ pub fn find(status: &Status) -> Vec<Trouble> {
         let since = nats.since.as_ref().map_or(String::new(), |since| format!("Since {since}. "));
         let reason = if nats.reason.is_empty() { String::new() } else { format!(" ({})", nats.reason) };
         let detail = format!("{since}Events are kept and will be published in order.{reason}");
-        add("nats", Level::Fail, text.into(), detail);
+        add("nats", ProblemLevel::Fail, text.into(), detail);
     }
     if let Some(free) = database.sizes.disk_free_bytes.filter(|_| database.sizes.is_disk_low()) {
         let detail = format!("Only {} is free. A full disk also stops the application.", bytes(free));
-        add("disk", Level::Fail, "The disk is nearly full".into(), detail);
+        add("disk", ProblemLevel::Fail, "The disk is nearly full".into(), detail);
     }
     let age = outbox.counts.oldest_pending_age_seconds;
-    if !relays && status.state == State::Running.as_str() && age > LATE_SECONDS {
-        let text = format!("Events have been pending for {}, and this daemon does not publish", span(age));
-        add("late", Level::Fail, text, "relay.enabled is false in its configuration.".into());
+    if !relays && status.state == DaemonState::Running.as_str() && age > LATE_SECONDS {
+        let text = format!("Events have been pending for {}, and this daemon does not publish", duration(age));
+        add("late", ProblemLevel::Fail, text, "relay.enabled is false in its configuration.".into());
     }
-    let is_publishing = can_publish && relay.role == "active" && status.state == State::Running.as_str();
+    let is_publishing = can_publish && relay.role == "active" && status.state == DaemonState::Running.as_str();
     // Parked events are also late, but they are reported separately below.
     if is_publishing
         && locked <= 1.0
@@ -95,12 +95,12 @@ pub fn find(status: &Status) -> Vec<Trouble> {
         && outbox.parked_aggregates == 0
         && age > LATE_SECONDS
     {
-        let text = format!("Publishing is behind: the oldest event has been due for {}", span(age));
+        let text = format!("Publishing is behind: the oldest event has been due for {}", duration(age));
         let limit = relay.path.split(", ").find(|part| part.starts_with("at most "));
         let rate_limited = |limit| format!("relay.max_rate allows {limit}.");
         add(
             "late",
-            Level::Fail,
+            ProblemLevel::Fail,
             text,
             limit.map_or("Events are arriving faster than they are published.".into(), rate_limited),
         );
@@ -113,22 +113,22 @@ pub fn find(status: &Status) -> Vec<Trouble> {
                 count(blocked, "aggregate")
             ),
         };
-        add("failed", Level::Fail, format!("{} failed", count(outbox.counts.failed, "event")), detail);
+        add("failed", ProblemLevel::Fail, format!("{} failed", count(outbox.counts.failed, "event")), detail);
     }
-    if status.state == State::Maintenance.as_str() {
+    if status.state == DaemonState::Maintenance.as_str() {
         let detail = "Events are kept and will be published when `outboxd maintenance` has finished.".into();
-        add("maintenance", Level::Warn, "The database is closed for maintenance".into(), detail);
+        add("maintenance", ProblemLevel::Warn, "The database is closed for maintenance".into(), detail);
     }
-    if status.state == State::Paused.as_str() {
+    if status.state == DaemonState::Paused.as_str() {
         let detail = match status.paused_until.as_deref() {
             None | Some("until resume") => "Until it is resumed.".into(),
             Some(until) => format!("Until {until}."),
         };
-        add("paused", Level::Warn, "Publishing is paused".into(), detail);
+        add("paused", ProblemLevel::Warn, "Publishing is paused".into(), detail);
     }
-    if let Some(left) = database.disk_full_in_seconds.filter(|left| *left < FORESEEN_SECONDS) {
-        let text = format!("The disk will be full in {}", span(left));
-        add("disk", Level::Warn, text, "This estimate assumes the current rate of growth.".into());
+    if let Some(left) = database.disk_full_in_seconds.filter(|left| *left < DISK_WARNING_SECONDS) {
+        let text = format!("The disk will be full in {}", duration(left));
+        add("disk", ProblemLevel::Warn, text, "This estimate assumes the current rate of growth.".into());
     }
     for (about, text, detail) in [
         ("log", "The write-ahead log cannot be truncated", &database.facts.wal_kept),
@@ -136,17 +136,17 @@ pub fn find(status: &Status) -> Vec<Trouble> {
         ("capture", "A capture is out of date", &database.facts.capture_drift),
     ] {
         if !detail.is_empty() {
-            add(about, Level::Warn, text.into(), detail.clone());
+            add(about, ProblemLevel::Warn, text.into(), detail.clone());
         }
     }
     if !relay.twin.is_empty() {
         let detail =
             format!("It runs on {}. One of the two databases is a copy and needs its own `source`.", relay.twin);
-        add("twin", Level::Warn, "Another relay publishes under the same source".into(), detail);
+        add("twin", ProblemLevel::Warn, "Another relay publishes under the same source".into(), detail);
     }
     // Do not report a NATS outage a second time for the inbox.
     if !inbox.reason.is_empty() && (nats.connected || !relays) {
-        add("inbox", Level::Warn, "The inbox is not receiving messages".into(), inbox.reason.clone());
+        add("inbox", ProblemLevel::Warn, "The inbox is not receiving messages".into(), inbox.reason.clone());
     }
     for durable in inbox.durables.iter().filter(|durable| !durable.facts.trouble.is_empty()) {
         let text = match durable.facts.waiting {
@@ -154,12 +154,12 @@ pub fn find(status: &Status) -> Vec<Trouble> {
             1 => "1 inbound message is waiting".into(),
             waiting => format!("{waiting} inbound messages are waiting"),
         };
-        add("inbox", Level::Warn, text, format!("{}: {}", durable.counts.durable, durable.facts.trouble));
+        add("inbox", ProblemLevel::Warn, text, format!("{}: {}", durable.counts.durable, durable.facts.trouble));
     }
     if outbox.parked_aggregates > 0 {
         let text = format!("NATS is not accepting the events of {}", count(outbox.parked_aggregates, "aggregate"));
         let named = outbox.parked.iter().take(3).map(|parked| format!("{}: {}", parked.aggregate, parked.reason));
-        add("parked", Level::Warn, text, named.collect::<Vec<_>>().join("; "));
+        add("parked", ProblemLevel::Warn, text, named.collect::<Vec<_>>().join("; "));
     }
     if inbox.counts.dead > 0 {
         let text = count(inbox.counts.dead, "inbound dead letter");
@@ -169,13 +169,13 @@ pub fn find(status: &Status) -> Vec<Trouble> {
                 format!("There are too many, so {emptied} of them keep only their subject, sequence and reason.")
             }
         };
-        add("dead", Level::Warn, text, detail);
+        add("dead", ProblemLevel::Warn, text, detail);
     }
     if status.config.last_reload == "rejected" {
         let config = &status.config;
         let detail =
             format!("Configuration generation {} remains in effect. {}", config.generation, config.last_reload_message);
-        add("reload", Level::Warn, "The last reload was rejected".into(), detail);
+        add("reload", ProblemLevel::Warn, "The last reload was rejected".into(), detail);
     }
     problems.sort_by_key(|problem| problem.level);
     problems
@@ -184,25 +184,25 @@ pub fn find(status: &Status) -> Vec<Trouble> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::board::{Facts, Nats};
-    use outboxd_core::outbox::figures::{Figures, Sizes};
+    use crate::telemetry::shared_status::{LiveStatus, NatsStatus};
+    use outboxd_core::outbox::figures::{DatabaseStats, FileSizes};
 
     const GIB: u64 = 1 << 30;
 
     /// Returns a healthy leader with one failed event that blocks its aggregate.
-    fn fixture() -> (Facts, Figures) {
-        let live = Facts {
-            state: State::Running,
-            nats: Nats { connected: true, ..Nats::default() },
+    fn fixture() -> (LiveStatus, DatabaseStats) {
+        let live = LiveStatus {
+            state: DaemonState::Running,
+            nats: NatsStatus { connected: true, ..NatsStatus::default() },
             relay_role: "active".into(),
-            ..Facts::default()
+            ..LiveStatus::default()
         };
-        let mut stats = Figures::default();
+        let mut stats = DatabaseStats::default();
         (stats.counts.outbox.failed, stats.counts.outbox.held_aggregates) = (1, 1);
         (live, stats)
     }
 
-    fn problem_texts((live, stats): &(Facts, Figures)) -> Vec<String> {
+    fn problem_texts((live, stats): &(LiveStatus, DatabaseStats)) -> Vec<String> {
         let status = Status::running(live, stats, vec![], 100_000);
         status.troubles.into_iter().map(|problem| problem.text).collect()
     }
@@ -222,14 +222,14 @@ mod tests {
         assert_eq!(problem_texts(&fixture)[..2], ["The database is not writable", "NATS is unreachable"]);
         fixture.0.relay_role = "off".into();
         assert_eq!(problem_texts(&fixture)[1], "Events have been pending for 1m 30s, and this daemon does not publish");
-        fixture.0.state = State::Halted;
+        fixture.0.state = DaemonState::Halted;
         assert_eq!(problem_texts(&fixture), ["The daemon has halted", "1 event failed"]);
     }
 
     #[test]
     fn warnings_come_after_failures() {
         let mut fixture = fixture();
-        fixture.0.state = State::Paused;
+        fixture.0.state = DaemonState::Paused;
         fixture.0.config.last_reload = "rejected".into();
         assert_eq!(problem_texts(&fixture), ["1 event failed", "Publishing is paused", "The last reload was rejected"]);
     }
@@ -239,7 +239,7 @@ mod tests {
         let mut fixture = fixture();
         fixture.1.counts.outbox.failed = 0;
         let mut problem_texts = |free, all| {
-            fixture.1.sizes = Sizes { disk_free_bytes: Some(free), disk_bytes: Some(all), ..Sizes::default() };
+            fixture.1.sizes = FileSizes { disk_free_bytes: Some(free), disk_bytes: Some(all), ..FileSizes::default() };
             problem_texts(&fixture).len()
         };
         assert_eq!(

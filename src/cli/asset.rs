@@ -8,7 +8,7 @@ use std::path::Path;
 use serde_json::json;
 
 use crate::cli::{CliError, Exit, context, render};
-use outboxd_core::example::assets::{self, Asset, Change};
+use outboxd_core::example::assets::{self, Asset, AssetWrite};
 use outboxd_core::sqlite::direct;
 
 /// Runs `asset get`.
@@ -22,26 +22,26 @@ pub fn get(path: &Path, id: &str, json: bool) -> Result<Exit, CliError> {
 /// Runs `asset create`.
 pub fn create(path: &Path, id: &str, name: &str, material: &str, json: bool) -> Result<Exit, CliError> {
     let now = context::now();
-    match direct::change(path, |tx| assets::create(tx, id, name, material, now))? {
-        Change::Written { asset, event_id } => show(&asset, Some(&event_id), json),
-        Change::Conflict { current } => {
+    match direct::write(path, |tx| assets::create(tx, id, name, material, now))? {
+        AssetWrite::Written { asset, event_id } => show(&asset, Some(&event_id), json),
+        AssetWrite::Conflict { current } => {
             Err(CliError::failure(format!("asset {id} already exists at version {current}; nothing was written"))
                 .fix(format!("outboxd asset update {id} --expected-version {current} --name .. --material ..")))
         }
-        Change::Missing => Err(missing(path, id)),
+        AssetWrite::Missing => Err(missing(path, id)),
     }
 }
 
 /// Runs `asset update`.
 pub fn update(path: &Path, id: &str, expected: i64, name: &str, material: &str, json: bool) -> Result<Exit, CliError> {
     let now = context::now();
-    match direct::change(path, |tx| assets::update(tx, id, expected, name, material, now))? {
-        Change::Written { asset, event_id } => show(&asset, Some(&event_id), json),
-        Change::Conflict { current } => Err(CliError::failure(format!(
+    match direct::write(path, |tx| assets::update(tx, id, expected, name, material, now))? {
+        AssetWrite::Written { asset, event_id } => show(&asset, Some(&event_id), json),
+        AssetWrite::Conflict { current } => Err(CliError::failure(format!(
             "version conflict: asset {id} is at version {current}, not {expected}; nothing was written"
         ))
         .fix(format!("check its current state with `outboxd asset get {id}` and try again"))),
-        Change::Missing => Err(missing(path, id)),
+        AssetWrite::Missing => Err(missing(path, id)),
     }
 }
 
@@ -61,5 +61,5 @@ fn show(asset: &Asset, event_id: Option<&str>, json: bool) -> Result<Exit, CliEr
     let event = event_id.map(|id| format!(", event {id}")).unwrap_or_default();
     let Asset { asset_id, name, material, version, updated_at } = asset;
     let text = format!("{asset_id}: {name} / {material}, version {version}, {updated_at}{event}");
-    render::text(&(render::visible(&text) + "\n"))
+    render::text(&(render::escape_control(&text) + "\n"))
 }

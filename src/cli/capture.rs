@@ -13,30 +13,40 @@ use serde_json::json;
 
 use crate::admin::protocol::Request;
 use crate::cli::context::{self, Context};
-use crate::cli::verbs::Change;
+use crate::cli::verbs::ChangeFlags;
 use crate::cli::{CliError, Exit, control, db, render};
-use backfill::Tables;
+use backfill::TableSelection;
 use outboxd_core::capture;
 use outboxd_core::sqlite::direct;
-use report::Report;
-pub(super) use verbs::CaptureVerb;
+use report::CaptureReport;
+pub(super) use verbs::CaptureCommand;
 
-pub(super) fn dispatch(context: &Context, command: CaptureVerb) -> Result<Exit, CliError> {
+pub(super) fn dispatch(context: &Context, command: CaptureCommand) -> Result<Exit, CliError> {
     match command {
-        CaptureVerb::Add { table: None, all: _, options, change: Change { dry_run, json } } => {
+        CaptureCommand::Add { table: None, all: _, options, change: ChangeFlags { dry_run, json } } => {
             add_all::run(context, &options.definition(String::new()), dry_run, json.json)
         }
-        CaptureVerb::Add { table: Some(table), all: _, options, change: Change { dry_run, json } } => {
+        CaptureCommand::Add { table: Some(table), all: _, options, change: ChangeFlags { dry_run, json } } => {
             let request = Request::CaptureAdd { definition: options.definition(table), dry_run, skip_refused: false };
             change(context, &request, dry_run, json.json)
         }
-        CaptureVerb::List { json } => list(context.database(), json.json),
-        CaptureVerb::Refresh { tables, json } => change(context, &Request::CaptureRefresh { tables }, false, json.json),
-        CaptureVerb::Backfill { table, all, missed: _, kind, change: Change { dry_run, json } } => match table {
-            Some(table) => backfill::one(context, &table, kind, dry_run, json.json),
-            None => backfill::many(context, if all { Tables::All } else { Tables::Missed }, kind, dry_run, json.json),
-        },
-        CaptureVerb::Remove { table, forget_versions, change: Change { dry_run, json } } => {
+        CaptureCommand::List { json } => list(context.database(), json.json),
+        CaptureCommand::Refresh { tables, json } => {
+            change(context, &Request::CaptureRefresh { tables }, false, json.json)
+        }
+        CaptureCommand::Backfill { table, all, missed: _, kind, change: ChangeFlags { dry_run, json } } => {
+            match table {
+                Some(table) => backfill::backfill_table(context, &table, kind, dry_run, json.json),
+                None => backfill::backfill_tables(
+                    context,
+                    if all { TableSelection::All } else { TableSelection::Missed },
+                    kind,
+                    dry_run,
+                    json.json,
+                ),
+            }
+        }
+        CaptureCommand::Remove { table, forget_versions, change: ChangeFlags { dry_run, json } } => {
             change(context, &Request::CaptureRemove { table, forget_versions, dry_run }, dry_run, json.json)
         }
     }
@@ -54,7 +64,7 @@ pub fn change(context: &Context, request: &Request, dry_run: bool, as_json: bool
     if as_json {
         return render::with_exit(render::json(&result), exit);
     }
-    let reports: Vec<Report> = context::parsed(result)?;
+    let reports: Vec<CaptureReport> = context::parse_result(result)?;
     let mut text = report::text(&reports, dry_run);
     if matches!(request, Request::CaptureAdd { .. }) && !dry_run {
         text.push_str(&db::migration_tools(context.database())?);

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::cli::{CliError, Exit, render};
-use crate::config::{self, LoadOptions, Loaded};
+use crate::config::{self, LoadOptions, LoadedConfig};
 use crate::telemetry::words::count;
 
 /// Runs `config check`. Prints each problem as `file:line:column: message` and exits with 78 if there are errors.
@@ -13,7 +13,7 @@ pub fn check(options: &LoadOptions) -> Result<Exit, CliError> {
         0 => String::new(),
         number => format!(", {}", count(number, "warning")),
     };
-    render::text(&format!("{}: ok{warnings}\n", loaded.file()))
+    render::text(&format!("{}: ok{warnings}\n", loaded.display_path()))
 }
 
 /// Runs `config show`, which prints the effective values and their origins as TOML or JSON.
@@ -22,26 +22,26 @@ pub fn show(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
     if !json {
         return render::text(&listing_text(&loaded));
     }
-    let shown = loaded.shown().into_iter();
+    let shown = loaded.effective_values().into_iter();
     let rows = shown.map(|entry| json!({"key": entry.key, "value": json_value(&entry.value), "origin": entry.origin}));
     render::json(&rows.collect())
 }
 
 /// Loads the configuration as the daemon would, and prints errors and warnings to standard error.
-fn load(options: &LoadOptions) -> Option<Loaded> {
+fn load(options: &LoadOptions) -> Option<LoadedConfig> {
     // The lines have no prefix, so that editors can parse `file:line:column`.
-    let loaded = config::load(options).inspect_err(|problems| render::complain(&problems.to_string())).ok()?;
+    let loaded = config::load(options).inspect_err(|problems| render::stderr(&problems.to_string())).ok()?;
     for warning in &loaded.warnings {
-        render::complain(&format!("{}: warning: {}", warning.place, warning.message));
+        render::stderr(&format!("{}: warning: {}", warning.location, warning.message));
     }
     Some(loaded)
 }
 
 /// Formats the configuration as TOML, with each value's origin as a comment.
-fn listing_text(loaded: &Loaded) -> String {
-    let mut text = format!("# {}\n# digest {}\n", loaded.file(), loaded.digest);
+fn listing_text(loaded: &LoadedConfig) -> String {
+    let mut text = format!("# {}\n# digest {}\n", loaded.display_path(), loaded.digest);
     let mut table = String::new();
-    for shown in loaded.shown() {
+    for shown in loaded.effective_values() {
         let (key_table, name) = shown.key.rsplit_once('.').unwrap_or(("", &shown.key));
         if key_table != table {
             // Multiple inboxes are written as an array of tables.

@@ -9,7 +9,7 @@ use rusqlite::Connection;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::admin::client::{self, Answer};
+use crate::admin::client::{self, RequestOutcome};
 use crate::admin::protocol::{Fault, Reply, Request};
 use crate::admin::socket;
 use crate::cli::error::{CliError, Exit};
@@ -35,8 +35,8 @@ impl Context {
     /// # Errors
     /// Prints the problems and fails with exit code 78 if the configuration is invalid.
     pub fn load(options: &LoadOptions) -> Result<Self, CliError> {
-        let context = Self::find(options)?;
-        context.require_sound()?;
+        let context = Self::load_lenient(options)?;
+        context.require_valid()?;
         Ok(context)
     }
 
@@ -46,18 +46,18 @@ impl Context {
     ///
     /// # Errors
     /// Prints the problems and fails with exit code 78 if the database cannot be determined.
-    pub fn find(options: &LoadOptions) -> Result<Self, CliError> {
-        Self::look_for(options).map_err(|problems| refused(&problems))
+    pub fn load_lenient(options: &LoadOptions) -> Result<Self, CliError> {
+        Self::load_quietly(options).map_err(|problems| report_problems(&problems))
     }
 
     /// Like [`Context::load_lenient`], but prints nothing.
     ///
     /// # Errors
     /// Returns the problems if the database cannot be determined.
-    pub fn look_for(options: &LoadOptions) -> Result<Self, Problems> {
+    pub fn load_quietly(options: &LoadOptions) -> Result<Self, Problems> {
         let (config, problems) = match config::load(options) {
             Ok(loaded) => (loaded.config, None),
-            Err(problems) => match config::salvage(options) {
+            Err(problems) => match config::load_lenient(options) {
                 Some(config) => (config, Some(problems)),
                 None => return Err(problems),
             },
@@ -73,8 +73,8 @@ impl Context {
     ///
     /// # Errors
     /// Prints the problems and fails with exit code 78 if the configuration is invalid.
-    pub fn require_sound(&self) -> Result<(), CliError> {
-        self.problems.as_ref().map_or(Ok(()), |problems| Err(refused(problems)))
+    pub fn require_valid(&self) -> Result<(), CliError> {
+        self.problems.as_ref().map_or(Ok(()), |problems| Err(report_problems(problems)))
     }
 
     pub fn config(&self) -> &Config {
@@ -95,8 +95,8 @@ impl Context {
     }
 
     /// Sends a request to the daemon, if one is running.
-    pub fn ask(&self, request: &Request) -> Answer {
-        client::ask(&self.sockets, socket::owner(self.database()), request, now())
+    pub fn send(&self, request: &Request) -> RequestOutcome {
+        client::send_request(&self.sockets, socket::owner(self.database()), request, now())
     }
 
     /// Sends a request to the daemon and returns its result, or `None` if no daemon is running.
@@ -104,18 +104,20 @@ impl Context {
     /// # Errors
     /// Fails if the daemon rejects the request, does not respond, or denies this user access. Callers must not fall
     /// back to the database in these cases.
-    pub fn answer(&self, request: &Request) -> Result<Option<(Exit, Value)>, CliError> {
-        match self.ask(request) {
-            Answer::Replied(reply) => result(reply).map(Some),
-            Answer::Absent => Ok(None),
-            Answer::Forbidden(fault) | Answer::Silent(fault) | Answer::Unknown(fault) => Err(fault.into()),
+    pub fn call_daemon(&self, request: &Request) -> Result<Option<(Exit, Value)>, CliError> {
+        match self.send(request) {
+            RequestOutcome::Replied(reply) => into_result(reply).map(Some),
+            RequestOutcome::NoDaemon => Ok(None),
+            RequestOutcome::Forbidden(fault) | RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => {
+                Err(fault.into())
+            }
         }
     }
 }
 
 /// Prints the problems without a prefix, so that editors can parse `file:line:column`, and returns a silent error.
-pub(super) fn refused(problems: &Problems) -> CliError {
-    render::complain(&problems.to_string());
+pub(super) fn report_problems(problems: &Problems) -> CliError {
+    render::stderr(&problems.to_string());
     CliError::new(Exit::Config, String::new())
 }
 
@@ -131,7 +133,7 @@ pub fn now() -> Millis {
 }
 
 /// Converts a reply from the daemon to a subcommand's result.
-pub fn result(reply: Reply) -> Result<(Exit, Value), CliError> {
+pub fn into_result(reply: Reply) -> Result<(Exit, Value), CliError> {
     match reply.error {
         Some(fault) => Err(fault.into()),
         None => Ok((Exit::from_code(reply.exit), reply.result)),
@@ -139,13 +141,13 @@ pub fn result(reply: Reply) -> Result<(Exit, Value), CliError> {
 }
 
 /// Deserializes the result of a reply.
-pub fn parsed<T: DeserializeOwned>(result: Value) -> Result<T, CliError> {
+pub fn parse_result<T: DeserializeOwned>(result: Value) -> Result<T, CliError> {
     serde_json::from_value(result).map_err(|e| CliError::internal(format!("cannot parse the daemon's reply: {e}")))
 }
 
 impl From<Fault> for CliError {
     fn from(fault: Fault) -> Self {
-        Self { exit: Exit::from_code(fault.exit), what: fault.what, fix: fault.fix }
+        Self { exit: Exit::from_code(fault.exit), message: fault.what, fix: fault.fix }
     }
 }
 
@@ -164,9 +166,9 @@ mod tests {
     fn invalid_file_can_only_locate_the_daemon() {
         for end in ["[relay]\nbatchh = 3\n", "[relay\n", "[relay]\nlease = \"0s\"\n", "[nats]\nurls = 3\n"] {
             let (dir, options) = file(&format!("[database]\npath = \"app.db\"\n{end}"));
-            let context = Context::find(&options).unwrap_or_else(|e| panic!("{end}: {e}"));
+            let context = Context::load_lenient(&options).unwrap_or_else(|e| panic!("{end}: {e}"));
             assert_eq!(context.database(), dir.path().join("app.db"), "{end}");
-            assert_eq!(context.require_sound().unwrap_err().exit, Exit::Config, "{end}");
+            assert_eq!(context.require_valid().unwrap_err().exit, Exit::Config, "{end}");
             assert_eq!(Context::load(&options).unwrap_err().exit, Exit::Config, "{end}");
         }
     }
@@ -175,7 +177,7 @@ mod tests {
     fn invalid_file_without_a_database_path_is_an_error() {
         for text in ["[relay\n", "[database]\npath = 3\n", "[relay]\nbatchh = 3\n"] {
             let (_dir, options) = file(text);
-            assert_eq!(Context::find(&options).unwrap_err().exit, Exit::Config, "{text}");
+            assert_eq!(Context::load_lenient(&options).unwrap_err().exit, Exit::Config, "{text}");
         }
     }
 }

@@ -10,18 +10,18 @@ use serde_json::Value;
 
 use crate::admin::http::{self, Role};
 use crate::admin::protocol::{Reply, Request};
-use crate::admin::{Reloaded, operate};
+use crate::admin::{ReloadResult, operate};
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::progress::Progress;
-use crate::cli::render::{self, Listing, cell, visible};
-use crate::config::Change;
+use crate::cli::render::{self, Listing, cell, escape_control};
+use crate::config::KeyChange;
 use crate::limits;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::outbox::pause;
 use outboxd_core::schema;
-use outboxd_core::sqlite::connection::{self, Access, Settings};
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Step, StoreError};
 use outboxd_core::sqlite::writes::yielder::Yielder;
 
@@ -47,26 +47,27 @@ impl<'a> Session<'a> {
 
     /// Like [`change`].
     pub fn change(&mut self, request: &Request) -> Result<(Exit, Value), CliError> {
-        if let Some(result) = self.context.answer(request)? {
+        if let Some(result) = self.context.call_daemon(request)? {
             return Ok(result);
         }
-        self.context.require_sound()?;
+        self.context.require_valid()?;
         let conn = match &mut self.conn {
             Some(conn) => conn,
             none => none.insert(open(self.context)?),
         };
         if !matches!(request, Request::CaptureAdd { .. } | Request::CaptureBackfill { .. }) {
-            return context::result(on_file(self.context, conn, request)?);
+            return context::into_result(apply_directly(self.context, conn, request)?);
         }
         let path = self.context.database();
         let yielder = self.yielder.get_or_insert_with(|| Yielder::new(&path.canonicalize().unwrap_or(path.into())));
-        context::result(in_a_gap(self.context, conn, yielder, request)?)
+        context::into_result(apply_yielding(self.context, conn, yielder, request)?)
     }
 }
 
 fn open(context: &Context) -> Result<Connection, StoreError> {
     let path = context.database();
-    let settings = Settings { busy_timeout: context.config().database.busy_timeout, ..Settings::default() };
+    let settings =
+        ConnectionSettings { busy_timeout: context.config().database.busy_timeout, ..ConnectionSettings::default() };
     let mut conn = connection::open(path, Access::Write, &settings)?.conn;
     schema::upgrade::prepare_to_write(&mut conn, path)?;
     Ok(conn)
@@ -80,10 +81,15 @@ fn inboxes(context: &Context, conn: &Connection) -> Result<Inboxes, StoreError> 
 
 /// Like [`apply_directly`], for long series of requests. Like the daemon, it yields to the open transactions of other
 /// processes, because a commit makes a deferred transaction fail.
-fn in_a_gap(context: &Context, conn: &Connection, yielder: &Yielder, request: &Request) -> Result<Reply, StoreError> {
+fn apply_yielding(
+    context: &Context,
+    conn: &Connection,
+    yielder: &Yielder,
+    request: &Request,
+) -> Result<Reply, StoreError> {
     loop {
-        let tx = yielder.begin(conn).map_err(|error| error.of_file(context.database()))?;
-        let outcome = operate::perform(&tx, request, &inboxes(context, &tx)?, &context::actor(), context::now())?;
+        let tx = yielder.begin(conn).map_err(|error| error.with_path(context.database()))?;
+        let outcome = operate::execute(&tx, request, &inboxes(context, &tx)?, &context::actor(), context::now())?;
         if yielder.may_commit(&tx)? {
             tx.commit().step(COMMIT)?;
             yielder.finish();
@@ -92,13 +98,13 @@ fn in_a_gap(context: &Context, conn: &Connection, yielder: &Yielder, request: &R
     }
 }
 
-fn on_file(context: &Context, conn: &mut Connection, request: &Request) -> Result<Reply, StoreError> {
+fn apply_directly(context: &Context, conn: &mut Connection, request: &Request) -> Result<Reply, StoreError> {
     let tx = connection::begin(conn, context.database())?;
     let inboxes = inboxes(context, &tx)?;
-    let outcome = operate::perform(&tx, request, &inboxes, &context::actor(), context::now());
+    let outcome = operate::execute(&tx, request, &inboxes, &context::actor(), context::now());
     let outcome = outcome.and_then(|outcome| tx.commit().step(COMMIT).map(|()| outcome));
     let mut result = Value::Null;
-    operate::add(&mut result, request, outcome)?;
+    operate::merge_result(&mut result, request, outcome)?;
     if matches!(request, Request::Pause { .. }) {
         result["obeyed"] = await_pause(conn)?.into();
     }
@@ -108,20 +114,20 @@ fn on_file(context: &Context, conn: &mut Connection, request: &Request) -> Resul
 /// Waits until the pause is in effect. A daemon with a different socket, or none, may be publishing from this database.
 fn await_pause(conn: &Connection) -> Result<bool, StoreError> {
     let deadline = Instant::now() + limits::PAUSE_WAIT;
-    while !pause::is_obeyed(conn)? {
+    while !pause::has_taken_effect(conn)? {
         if Instant::now() > deadline {
             return Ok(false);
         }
-        std::thread::sleep(pause::LOOK);
+        std::thread::sleep(pause::POLL_INTERVAL);
     }
     Ok(true)
 }
 
 /// The number of rows per request. Each request is one transaction, which must not noticeably block the application.
-const CHUNK: usize = 250;
+const ROWS_PER_REQUEST: usize = 250;
 
 /// The number of rows printed as text. JSON output has all rows.
-const SHOWN: usize = 50;
+const MAX_PRINTED_ROWS: usize = 50;
 
 /// Applies a change to many rows in chunks and prints the result for each row.
 ///
@@ -134,29 +140,29 @@ pub fn bulk<I: Clone>(
     json: bool,
 ) -> Result<Exit, CliError> {
     // A dead letter's handler can take seconds, so each retry gets its own request to stay within the timeout.
-    let size = if matches!(request(Vec::new()), Request::InboxRetry { .. }) { 1 } else { CHUNK };
-    let progress = (ids.len() > CHUNK).then(|| Progress::of(action, ids.len() as u64, "rows"));
+    let size = if matches!(request(Vec::new()), Request::InboxRetry { .. }) { 1 } else { ROWS_PER_REQUEST };
+    let progress = (ids.len() > ROWS_PER_REQUEST).then(|| Progress::bar(action, ids.len() as u64, "rows"));
     let mut rows: Vec<Value> = Vec::new();
     for chunk in ids.chunks(size) {
         let (_, result) = change(context, &request(chunk.to_vec())).map_err(|error| match rows.len() {
             0 => error,
-            done => CliError { what: format!("{} (the first {done} rows were processed)", error.what), ..error },
+            done => CliError { message: format!("{} (the first {done} rows were processed)", error.message), ..error },
         })?;
         rows.extend(result.as_array().into_iter().flatten().cloned());
         if let Some(progress) = &progress {
-            progress.add(chunk.len() as u64);
+            progress.advance(chunk.len() as u64);
         }
     }
     drop(progress);
-    outcome(rows, json)
+    print_results(rows, json)
 }
 
 /// Prints the per-row results of a bulk change and returns the corresponding exit code.
-pub fn outcome(rows: Vec<Value>, json: bool) -> Result<Exit, CliError> {
-    let shown = if json { rows.len() } else { SHOWN.min(rows.len()) };
-    let written = render::list(&Listing::of(&["id", "state", "detail"], &rows[..shown]), json);
+pub fn print_results(rows: Vec<Value>, json: bool) -> Result<Exit, CliError> {
+    let shown = if json { rows.len() } else { MAX_PRINTED_ROWS.min(rows.len()) };
+    let written = render::list(&Listing::from_rows(&["id", "state", "detail"], &rows[..shown]), json);
     if !json && !rows.is_empty() {
-        render::complain(&tally(&rows));
+        render::stderr(&tally(&rows));
     }
     render::with_exit(written, Exit::from_code(operate::reply(Value::Array(rows)).exit))
 }
@@ -181,11 +187,11 @@ pub fn pause(context: &Context, period: Option<Duration>) -> Result<Exit, CliErr
     let (exit, result) = change(context, &Request::Pause { for_ms })?;
     let written = render::text(&format!("paused: {}\n", cell(&result["paused_until"])));
     if result["obeyed"] == false {
-        render::complain(
+        render::stderr(
             "a relay has not confirmed the pause yet, because it is waiting for NATS or is stuck; leased events may \
              still be published until relay.leased in `outboxd status` is 0",
         );
-        return render::with_exit(written, Exit::Partly);
+        return render::with_exit(written, Exit::Partial);
     }
     render::with_exit(written, exit)
 }
@@ -198,7 +204,7 @@ pub fn resume(context: &Context) -> Result<Exit, CliError> {
 
 /// Runs `dashboard`. Only users with access to the daemon's socket can obtain a key.
 pub fn dashboard(context: &Context) -> Result<Exit, CliError> {
-    let Some((_, result)) = context.answer(&Request::Dashboard)? else {
+    let Some((_, result)) = context.call_daemon(&Request::Dashboard)? else {
         return Err(CliError::unavailable("no daemon is running on this database, so there is no dashboard")
             .fix("start it with `outboxd run`, or use `outboxd status`"));
     };
@@ -221,7 +227,7 @@ pub fn token(context: &Context, name: &str, role: Role) -> Result<Exit, CliError
     let write_error = |error| CliError::failure(format!("cannot write {path}: {error}"));
     let token = http::issue(file, name, role).map_err(write_error)?;
     render::text(&format!("{token}\n"))?;
-    render::complain(&format!(
+    render::stderr(&format!(
         "the token is shown only once; its hash is stored in {path}, and deleting that line revokes it"
     ));
     Ok(Exit::Ok)
@@ -230,18 +236,18 @@ pub fn token(context: &Context, name: &str, role: Role) -> Result<Exit, CliError
 /// Runs `reload`. The daemon replies once the reload has finished, so `--wait` has no effect.
 pub fn reload(context: Result<Context, CliError>, json: bool) -> Result<Exit, CliError> {
     let context = context.inspect_err(|_| signal_main_process())?;
-    let Some((exit, result)) = context.answer(&Request::Reload)? else {
+    let Some((exit, result)) = context.call_daemon(&Request::Reload)? else {
         return Err(CliError::unavailable("no daemon is running on this database, so there is nothing to reload")
             .fix("the daemon reads the configuration when it starts; validate it with `outboxd config check`"));
     };
     if json {
         return render::with_exit(render::json(&result), exit);
     }
-    let output = report(&context::parsed::<Reloaded>(result)?);
+    let output = format_reload(&context::parse_result::<ReloadResult>(result)?);
     if exit == Exit::Ok {
         return render::text(&output);
     }
-    render::complain(output.trim_end());
+    render::stderr(output.trim_end());
     Ok(exit)
 }
 
@@ -257,17 +263,17 @@ fn signal_main_process() {
     }
 }
 
-fn report(reloaded: &Reloaded) -> String {
-    let Reloaded { result, generation, digest, message, changed } = reloaded;
+fn format_reload(reloaded: &ReloadResult) -> String {
+    let ReloadResult { result, generation, digest, message, changed } = reloaded;
     let mut text = match result.as_str() {
         "rejected" => format!("reload rejected, generation {generation} remains active\n"),
         other => format!("reload {other}: generation {generation}, digest {digest}\n"),
     };
     for line in message.lines() {
-        text.push_str(&format!("  {}\n", visible(line)));
+        text.push_str(&format!("  {}\n", escape_control(line)));
     }
-    for Change { key, old, new, class } in changed {
-        text.push_str(&format!("  {key}: {} -> {} ({})\n", visible(old), visible(new), class.as_str()));
+    for KeyChange { key, old, new, class } in changed {
+        text.push_str(&format!("  {key}: {} -> {} ({})\n", escape_control(old), escape_control(new), class.as_str()));
     }
     text
 }
@@ -275,17 +281,17 @@ fn report(reloaded: &Reloaded) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::keys::Class;
+    use crate::config::keys::ReloadClass;
 
     #[test]
     fn rejected_reload_shows_the_active_generation_and_all_problems() {
-        let reloaded = Reloaded {
+        let reloaded = ReloadResult {
             result: "rejected".into(),
             generation: 3,
             message: "config.toml:4:1: unknown key \"batchh\"\nconfig.toml:9:1: lease is 0s".into(),
-            ..Reloaded::default()
+            ..ReloadResult::default()
         };
-        let text = report(&reloaded);
+        let text = format_reload(&reloaded);
         assert_eq!(text.lines().count(), 3, "{text}");
         assert!(text.starts_with("reload rejected, generation 3 remains active\n"), "{text}");
     }
@@ -298,14 +304,15 @@ mod tests {
 
     #[test]
     fn accepted_reload_shows_the_changes() {
-        let changed = Change { key: "relay.batch".into(), old: "512".into(), new: "64".into(), class: Class::Hot };
-        let reloaded = Reloaded {
+        let changed =
+            KeyChange { key: "relay.batch".into(), old: "512".into(), new: "64".into(), class: ReloadClass::Hot };
+        let reloaded = ReloadResult {
             result: "ok".into(),
             generation: 2,
             digest: "ab".into(),
             changed: vec![changed],
-            ..Reloaded::default()
+            ..ReloadResult::default()
         };
-        assert_eq!(report(&reloaded), "reload ok: generation 2, digest ab\n  relay.batch: 512 -> 64 (hot)\n");
+        assert_eq!(format_reload(&reloaded), "reload ok: generation 2, digest ab\n  relay.batch: 512 -> 64 (hot)\n");
     }
 }

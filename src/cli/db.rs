@@ -12,20 +12,20 @@ use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit, findings, verify};
 use crate::daemon::rewound;
-use crate::database::janitor::Keep;
+use crate::database::janitor::RetentionPeriods;
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::restore::Candidate;
+use outboxd_core::outbox::restore::PreparedRestore;
 use outboxd_core::schema::check::{self, Level};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE};
-use outboxd_core::schema::migrate::{self, MigrateOptions, Migration};
-use outboxd_core::schema::takeover::Plan;
-use outboxd_core::schema::upkeep::{self, Uninstall};
-use outboxd_core::schema::{self as tables, Layout, ddl, tools};
+use outboxd_core::schema::migrate::{self, MigrateOptions, MigrationReport};
+use outboxd_core::schema::takeover::ConversionPlan;
+use outboxd_core::schema::upkeep::{self, UninstallPlan};
+use outboxd_core::schema::{self as tables, SchemaLayout, ddl, tools};
 use outboxd_core::sqlite::{connection, direct};
 
 /// Runs `db init`, the only command that creates a missing database. It is idempotent.
 pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> {
-    let is_announced = tell_switch(path)?;
+    let is_announced = announce_wal_switch(path)?;
     let is_new = !path.exists();
     let result = tables::init(path, source, example)?;
     let mut lines = Vec::new();
@@ -34,7 +34,7 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> 
     }
     lines.extend(result.notes.into_iter().filter(|note| !(is_announced && note.contains("is now in WAL mode"))));
     lines.extend(result.restored);
-    lines.push(if result.tables {
+    lines.push(if result.created_tables {
         format!(
             "{}: created outboxd's tables, schema version {}, source {}",
             path.display(),
@@ -44,7 +44,7 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> 
     } else {
         format!("{}: already initialized, source {}", path.display(), result.source)
     });
-    if result.example {
+    if result.created_example {
         lines.push("created the example table assets".into());
     }
     render::text(&(lines.join("\n") + "\n" + &migration_tools(path)? + &application_advice(path)?))
@@ -52,7 +52,7 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> 
 
 /// Returns the settings that the application needs to run alongside outboxd, and a pointer to the other limitations.
 fn application_advice(path: &Path) -> Result<String, CliError> {
-    let conn = connection::open(path, connection::Access::Read, &connection::Settings::default())?.conn;
+    let conn = connection::open(path, connection::Access::Read, &connection::ConnectionSettings::default())?.conn;
     let mut lines: Vec<String> = frameworks::detect(&conn).iter().map(ToString::to_string).collect();
     lines.extend(frameworks::encoding_warning(&conn)?.map(|warning| format!("warning: {warning}")));
     lines.push(format!(
@@ -64,20 +64,22 @@ fn application_advice(path: &Path) -> Result<String, CliError> {
 
 /// Lists the migration tools detected in the database, each with the setting that makes it ignore outboxd's tables.
 pub(super) fn migration_tools(path: &Path) -> Result<String, CliError> {
-    let found = tools::find(&connection::open(path, connection::Access::Read, &connection::Settings::default())?.conn)?;
+    let found = tools::find(
+        &connection::open(path, connection::Access::Read, &connection::ConnectionSettings::default())?.conn,
+    )?;
     Ok(found.iter().map(|tool| format!("{tool}\n")).collect())
 }
 
 /// Runs `db migrate`.
 pub fn migrate(path: &Path, options: &MigrateOptions, dry_run: bool, json: bool) -> Result<Exit, CliError> {
     if !dry_run && !json {
-        tell_switch(path)?;
+        announce_wal_switch(path)?;
     }
-    let progress = Progress::endless(if dry_run { "plan" } else { "migrate" });
+    let progress = Progress::spinner(if dry_run { "plan" } else { "migrate" });
     let migration = if dry_run {
-        migrate::examine(path, options)?
+        migrate::dry_run(path, options)?
     } else {
-        migrate::migrate_telling(path, options, &|step| progress.say(step))?
+        migrate::migrate_with_progress(path, options, &|step| progress.set_message(step))?
     };
     drop(progress);
     if json {
@@ -89,29 +91,29 @@ pub fn migrate(path: &Path, options: &MigrateOptions, dry_run: bool, json: bool)
 }
 
 /// Warns of an upcoming switch to WAL mode, which affects other programs. Returns whether there is one.
-fn tell_switch(path: &Path) -> Result<bool, CliError> {
-    let Some(warning) = connection::switch_ahead(path)? else { return Ok(false) };
+fn announce_wal_switch(path: &Path) -> Result<bool, CliError> {
+    let Some(warning) = connection::wal_conversion_notice(path)? else { return Ok(false) };
     // A closed standard output must not abort the command.
     let written = render::text(&format!("{warning}\n"));
     render::with_exit(written, Exit::Ok).map(|_| true)
 }
 
-fn migration_text(migration: &Migration, dry_run: bool) -> String {
+fn migration_text(migration: &MigrationReport, dry_run: bool) -> String {
     let path = migration.path.display();
     let mut lines = Vec::new();
     match (&migration.plan, &migration.from) {
         (Some(plan), _) if dry_run => lines.extend(plan_lines(&path.to_string(), plan)),
-        (None, Layout::Ours { version }) if dry_run && *version < ddl::VERSION => {
+        (None, SchemaLayout::Ours { version }) if dry_run && *version < ddl::VERSION => {
             lines.push(format!("{path}: schema version {version} would be upgraded to {}", ddl::VERSION));
         }
         _ if !migration.repairs.is_empty() => lines.extend(migration.repairs.iter().map(|r| format!("{path}: {r}"))),
-        _ if migration.done.is_empty() => {
+        _ if migration.changes.is_empty() => {
             lines.push(format!("{path}: up to date at schema version {}, nothing to do", ddl::VERSION));
         }
         _ => {
-            lines.extend(migration.done.iter().map(|d| format!("{path}: {d}")));
-            if let Some(locked) = migration.locked {
-                lines.push(format!("the write lock was held for {}", render::span(locked.as_secs_f64())));
+            lines.extend(migration.changes.iter().map(|d| format!("{path}: {d}")));
+            if let Some(locked) = migration.lock_duration {
+                lines.push(format!("the write lock was held for {}", render::duration(locked.as_secs_f64())));
             }
         }
     }
@@ -120,8 +122,8 @@ fn migration_text(migration: &Migration, dry_run: bool) -> String {
     lines.join("\n") + "\n"
 }
 
-fn plan_lines(path: &str, plan: &Plan) -> Vec<String> {
-    let Plan { rows, pending, published, failed, .. } = plan;
+fn plan_lines(path: &str, plan: &ConversionPlan) -> Vec<String> {
+    let ConversionPlan { rows, pending, published, failed, .. } = plan;
     let counts = format!("{pending} pending, {published} published, {failed} failed");
     let mut lines = vec![
         format!("{path}: a classic outbox with {rows} rows ({counts}) in {}", render::bytes(plan.file_bytes)),
@@ -130,7 +132,7 @@ fn plan_lines(path: &str, plan: &Plan) -> Vec<String> {
     if let Some(estimate) = plan.estimate {
         lines.push(format!(
             "writers would be blocked for about {} (estimated from a sample in memory; longer on a slow disk)",
-            render::span(estimate.as_secs_f64())
+            render::duration(estimate.as_secs_f64())
         ));
     }
     for (rows, what) in [
@@ -138,8 +140,11 @@ fn plan_lines(path: &str, plan: &Plan) -> Vec<String> {
         (plan.reordered_aggregates, "aggregates were not inserted in version order; seq will follow the versions"),
         (plan.times_rewritten, "rows have a timestamp in another format; it will be normalized"),
         (plan.times_unreadable, "rows have a timestamp that cannot be parsed"),
-        (plan.unscheduled, "pending rows have an available_at that cannot be parsed; they will be marked failed"),
-        (plan.withdrawn, "pending rows can never be published; they will be marked failed with the reason"),
+        (
+            plan.invalid_available_at,
+            "pending rows have an available_at that cannot be parsed; they will be marked failed",
+        ),
+        (plan.unpublishable, "pending rows can never be published; they will be marked failed with the reason"),
         (plan.not_json, "rows have a payload that is not JSON; it will be kept unchanged"),
     ] {
         if rows > 0 {
@@ -147,9 +152,11 @@ fn plan_lines(path: &str, plan: &Plan) -> Vec<String> {
         }
     }
     const SHOWN: usize = 10;
-    let shown = plan.odd.iter().take(SHOWN);
-    lines.extend(shown.map(|(id, what)| format!("  row {}: {}", render::visible(id), render::visible(what))));
-    if plan.odd.len() > SHOWN {
+    let shown = plan.anomalies.iter().take(SHOWN);
+    lines.extend(
+        shown.map(|(id, what)| format!("  row {}: {}", render::escape_control(id), render::escape_control(what))),
+    );
+    if plan.anomalies.len() > SHOWN {
         lines.push("  use --json to list up to 100 of them".into());
     }
     let dependents = &plan.dependents;
@@ -166,16 +173,16 @@ fn plan_lines(path: &str, plan: &Plan) -> Vec<String> {
     lines
 }
 
-fn migration_json(migration: &Migration, dry_run: bool) -> Value {
+fn migration_json(migration: &MigrationReport, dry_run: bool) -> Value {
     let plan = migration.plan.as_ref().map(|plan| {
         let names = |list: &[(String, String)]| list.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>();
         json!({
             "rows": plan.rows, "pending": plan.pending, "published": plan.published, "failed": plan.failed,
             "file_bytes": plan.file_bytes, "held_aggregates": plan.held_aggregates,
             "reordered_aggregates": plan.reordered_aggregates, "times_rewritten": plan.times_rewritten,
-            "times_unreadable": plan.times_unreadable, "unscheduled": plan.unscheduled,
-            "withdrawn": plan.withdrawn, "not_json": plan.not_json,
-            "odd": plan.odd.iter().map(|(id, what)| json!({"event_id": id, "what": what})).collect::<Vec<_>>(),
+            "times_unreadable": plan.times_unreadable, "unscheduled": plan.invalid_available_at,
+            "withdrawn": plan.unpublishable, "not_json": plan.not_json,
+            "odd": plan.anomalies.iter().map(|(id, what)| json!({"event_id": id, "what": what})).collect::<Vec<_>>(),
             "indexes": names(&plan.dependents.indexes), "triggers": names(&plan.dependents.triggers),
             "outer_triggers": names(&plan.dependents.outer_triggers), "views": plan.dependents.views,
             "references": plan.dependents.references.iter().map(|r| json!({"table": r.table, "column": r.column})).collect::<Vec<_>>(),
@@ -185,8 +192,8 @@ fn migration_json(migration: &Migration, dry_run: bool) -> Value {
     });
     let notes = [&migration.repairs[..], &migration.notes[..]].concat();
     json!({
-        "path": migration.path.display().to_string(), "dry_run": dry_run, "done": migration.done,
-        "notes": notes, "locked_seconds": migration.locked.map(|l| l.as_secs_f64()), "plan": plan,
+        "path": migration.path.display().to_string(), "dry_run": dry_run, "done": migration.changes,
+        "notes": notes, "locked_seconds": migration.lock_duration.map(|l| l.as_secs_f64()), "plan": plan,
     })
 }
 
@@ -197,7 +204,7 @@ pub fn schema() -> Result<Exit, CliError> {
 
 /// Runs `db check`. Exits with 1 if a check fails.
 pub fn check(path: &Path, json: bool) -> Result<Exit, CliError> {
-    let progress = Progress::endless("check");
+    let progress = Progress::spinner("check");
     let findings = check::check(path)?;
     drop(progress);
     let exit = if findings.iter().any(|f| f.level == Level::Fail) { Exit::Failure } else { Exit::Ok };
@@ -206,39 +213,41 @@ pub fn check(path: &Path, json: bool) -> Result<Exit, CliError> {
 
 /// Runs `db backup`.
 pub fn backup(path: &Path, file: &Path) -> Result<Exit, CliError> {
-    let progress = Progress::endless("backup");
+    let progress = Progress::spinner("backup");
     let copied = upkeep::backup(path, file)?;
     drop(progress);
     let (file, size) = (copied.file.display(), render::bytes(copied.bytes));
     let mut lines = vec![format!("{file}: {size} with {} events, verified", copied.events)];
-    lines.extend(copied.notes.iter().map(|note| render::visible(note)));
+    lines.extend(copied.notes.iter().map(|note| render::escape_control(note)));
     render::text(&(lines.join("\n") + "\n"))
 }
 
 /// Runs `db restore`. The backup is reconciled with the stream before it replaces the database.
 pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     let (path, config) = (context.database(), context.config());
-    let processes = neighbours::of(path, None);
+    let processes = neighbours::list(path, None);
     if let Some(process) = processes.first() {
         let message = format!("{process} has {} open; nothing was changed", path.display());
         return Err(CliError::failure(message).fix("stop every process that uses the database and try again"));
     }
-    let progress = Progress::endless("restore");
-    progress.say("copying".into());
-    let candidate = Candidate::prepare(path, copy)?;
+    let progress = Progress::spinner("restore");
+    progress.set_message("copying".into());
+    let candidate = PreparedRestore::prepare(path, copy)?;
     let (events, notes) = (candidate.events, candidate.notes.clone());
-    progress.say("comparing with the stream".into());
+    progress.set_message("comparing with the stream".into());
     let source = direct::read(&candidate.file, |conn| context.source(conn))?;
     let compared =
         verify::runtime()?.block_on(rewound::compare_file(config, &candidate.file, &source, &context::actor()));
-    let kept = candidate.take_place(context::now())?;
+    let kept = candidate.install(context::now())?;
     drop(progress);
     let mut lines = vec![format!("{}: restored from {} with {events} events", path.display(), copy.display())];
-    lines.extend(notes.iter().map(|note| render::visible(note)));
+    lines.extend(notes.iter().map(|note| render::escape_control(note)));
     lines.extend(kept.map(|kept| format!("the previous file was saved as {}", kept.display())));
     lines.push(match compared {
         Ok(None) => "nothing was published since the backup was made".into(),
-        Ok(Some(lost)) => format!("{}; new events continue with higher versions", render::visible(&lost.to_string())),
+        Ok(Some(lost)) => {
+            format!("{}; new events continue with higher versions", render::escape_control(&lost.to_string()))
+        }
         Err(reason) => {
             format!("not yet compared with the stream ({reason}); the daemon does this before it publishes anything")
         }
@@ -248,7 +257,7 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
 
 /// Runs `db prune`, which applies retention once. After each transaction it sleeps at least as long as it held the
 /// lock.
-pub fn prune(path: &Path, keep: Keep, json: bool) -> Result<Exit, CliError> {
+pub fn prune(path: &Path, keep: RetentionPeriods, json: bool) -> Result<Exit, CliError> {
     let now = context::now();
     let mut before = Vec::new();
     for (class, kept) in keep {
@@ -263,7 +272,7 @@ pub fn prune(path: &Path, keep: Keep, json: bool) -> Result<Exit, CliError> {
 
 /// Runs `db uninstall`, which lists outboxd's objects and removes them if `yes` is set.
 pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit, CliError> {
-    let Uninstall { removes, keeps, blockers, unpublished, done } = upkeep::uninstall(path, yes, force)?;
+    let UninstallPlan { removes, keeps, blockers, unpublished, done } = upkeep::uninstall(path, yes, force)?;
     if json {
         let removes: Vec<Value> = removes.iter().map(|(kind, name)| json!({"kind": kind, "name": name})).collect();
         return render::json(&json!({

@@ -14,7 +14,7 @@ pub enum Exit {
     /// The arguments are invalid. clap uses the same code.
     Usage = 2,
     /// Partial success: `doctor` has warnings, `verify` found missing events, or only some IDs were changed.
-    Partly = 3,
+    Partial = 3,
     /// The database or the daemon is currently unavailable (`EX_UNAVAILABLE`).
     Unavailable = 69,
     /// A bug in outboxd (`EX_SOFTWARE`).
@@ -31,7 +31,7 @@ impl Exit {
 
     /// Converts a numeric code. Unknown codes map to [`Exit::Failure`].
     pub fn from_code(code: u8) -> Self {
-        let known = [Exit::Ok, Exit::Usage, Exit::Partly, Exit::Unavailable, Exit::Internal, Exit::Config];
+        let known = [Exit::Ok, Exit::Usage, Exit::Partial, Exit::Unavailable, Exit::Internal, Exit::Config];
         known.into_iter().find(|exit| exit.code() == code).unwrap_or(Exit::Failure)
     }
 }
@@ -47,14 +47,14 @@ impl From<Exit> for std::process::ExitCode {
 pub struct CliError {
     pub exit: Exit,
     /// What happened, and to which file, key or row. Lower case, without a final period.
-    pub what: String,
+    pub message: String,
     /// One instruction for fixing the problem, preferably a command.
     pub fix: Option<String>,
 }
 
 impl CliError {
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Self { exit, what: message.into(), fix: None }
+        Self { exit, message: message.into(), fix: None }
     }
 
     /// Creates an error with exit code 1.
@@ -91,7 +91,7 @@ impl CliError {
 
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.what)?;
+        f.write_str(&self.message)?;
         if let Some(fix) = &self.fix {
             write!(f, "\n  what to do: {fix}")?;
         }
@@ -118,7 +118,7 @@ impl From<StoreError> for CliError {
             StoreError::NoFile { .. }
             | StoreError::NoTables { .. }
             | StoreError::Replaced { .. }
-            | StoreError::Unsynced { .. }
+            | StoreError::SyncFailed { .. }
             | StoreError::Busy(_)
             | StoreError::Full(_)
             | StoreError::ReadOnly(_)
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn exit_codes_round_trip() {
         for exit in
-            [Exit::Ok, Exit::Failure, Exit::Usage, Exit::Partly, Exit::Unavailable, Exit::Internal, Exit::Config]
+            [Exit::Ok, Exit::Failure, Exit::Usage, Exit::Partial, Exit::Unavailable, Exit::Internal, Exit::Config]
         {
             assert_eq!(Exit::from_code(exit.code()), exit);
         }
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn broken_pipe_is_not_a_failure() {
         let error = CliError::from(std::io::Error::from(std::io::ErrorKind::BrokenPipe));
-        assert_eq!((error.exit, error.what.as_str()), (Exit::Ok, ""));
+        assert_eq!((error.exit, error.message.as_str()), (Exit::Ok, ""));
     }
 
     #[test]
@@ -175,9 +175,13 @@ mod tests {
         let path = std::path::PathBuf::from("/srv/app.db");
         let missing = CliError::from(StoreError::NoFile { path: path.clone() });
         assert_eq!(missing.exit, Exit::Unavailable);
-        assert!(missing.what.contains("/srv/app.db") && missing.what.contains("outboxd db init"), "{}", missing.what);
+        assert!(
+            missing.message.contains("/srv/app.db") && missing.message.contains("outboxd db init"),
+            "{}",
+            missing.message
+        );
         let classic = CliError::from(StoreError::Classic { path });
         assert_eq!(classic.exit, Exit::Config);
-        assert!(classic.what.contains("outboxd db migrate"), "{}", classic.what);
+        assert!(classic.message.contains("outboxd db migrate"), "{}", classic.message);
     }
 }

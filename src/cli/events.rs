@@ -11,7 +11,7 @@ use crate::cli::verbs::ListOptions;
 use crate::cli::{CliError, Exit};
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::outbox::audit as audit_log;
-use outboxd_core::outbox::figures::{self, EventLine, Filter};
+use outboxd_core::outbox::figures::{self, EventFilter, EventSummary};
 use outboxd_core::sqlite::direct;
 
 impl ListOptions {
@@ -19,25 +19,25 @@ impl ListOptions {
     ///
     /// # Errors
     /// Returns a usage error for an unknown status or an aggregate without a slash.
-    fn filter(&self, now: Millis) -> Result<Filter, CliError> {
+    fn filter(&self, now: Millis) -> Result<EventFilter, CliError> {
         if let Some(status) = self.status.as_deref().filter(|s| !matches!(*s, "pending" | "published" | "failed")) {
             return Err(CliError::usage(format!("unknown status {status}")).fix("use pending, published or failed"));
         }
         let no_slash = || CliError::usage("an aggregate must be written as TYPE/ID").fix("--aggregate asset/asset-042");
         let aggregate = self.aggregate.as_deref().map(|a| a.split_once('/').ok_or_else(no_slash)).transpose()?;
         let age = |d: Duration| i64::try_from(d.as_millis()).unwrap_or(i64::MAX);
-        Ok(Filter {
+        Ok(EventFilter {
             status: self.status.clone(),
             aggregate: aggregate.map(|(kind, id)| (kind.to_owned(), id.to_owned())),
             event_type: self.event_type.clone(),
             created_before: self.older_than.map(|d| now.saturating_sub(age(d))),
-            ..Filter::default()
+            ..EventFilter::default()
         })
     }
 }
 
 /// The order of the fields in `events show`. A JSON object does not preserve it.
-const MEMBERS: [&str; 23] = [
+const SHOW_FIELDS: [&str; 23] = [
     "seq",
     "event_id",
     "aggregate_type",
@@ -69,15 +69,15 @@ pub(super) fn list(path: &Path, options: &ListOptions, now: Millis, json: bool) 
     if json {
         return render::json(&json!(lines));
     }
-    render::list(&short(&lines), false)?;
+    render::list(&listing(&lines), false)?;
     if lines.len() == options.limit as usize {
-        render::complain(&format!("showing the first {} events; use --limit to see more", options.limit));
+        render::stderr(&format!("showing the first {} events; use --limit to see more", options.limit));
     }
     Ok(Exit::Ok)
 }
 
 /// Returns the events that match the options, in the order of `events list`.
-pub(super) fn find(path: &Path, options: &ListOptions, now: Millis) -> Result<Vec<EventLine>, CliError> {
+pub(super) fn find(path: &Path, options: &ListOptions, now: Millis) -> Result<Vec<EventSummary>, CliError> {
     let filter = options.filter(now)?;
     Ok(direct::read(path, |conn| figures::list(conn, &filter, options.limit))?)
 }
@@ -90,7 +90,7 @@ pub(super) fn default_reason(path: &Path, ids: &[String], now: Millis) -> Result
     let conn = direct::open(path)?;
     let mut all_failed = !ids.is_empty();
     for id in ids {
-        all_failed &= figures::show(&conn, id, now)?.is_some_and(|event| event.line.status == "failed");
+        all_failed &= figures::event_details(&conn, id, now)?.is_some_and(|event| event.line.status == "failed");
     }
     if !all_failed {
         let message = "a reason is required, except for failed events given by ID";
@@ -100,20 +100,20 @@ pub(super) fn default_reason(path: &Path, ids: &[String], now: Millis) -> Result
 }
 
 /// Builds the table of `events list`, which has only the most useful columns.
-fn short(lines: &[EventLine]) -> Listing {
-    let row = |line: &EventLine| {
+fn listing(lines: &[EventSummary]) -> Listing {
+    let row = |line: &EventSummary| {
         let mut row = json!(line);
         row["aggregate"] = format!("{}/{}", line.aggregate_type, line.aggregate_id).into();
         row["version"] = line.aggregate_version.into();
         row
     };
     let rows: Vec<Value> = lines.iter().map(row).collect();
-    Listing::of(&["seq", "event_id", "aggregate", "version", "event_type", "status", "last_error"], &rows)
+    Listing::from_rows(&["seq", "event_id", "aggregate", "version", "event_type", "status", "last_error"], &rows)
 }
 
 /// Runs `events show`, which prints every column of an event, its lease and its crash count.
 pub fn show(path: &Path, event_id: &str, now: Millis, json: bool) -> Result<Exit, CliError> {
-    let Some(event) = direct::read(path, |conn| figures::show(conn, event_id, now))? else {
+    let Some(event) = direct::read(path, |conn| figures::event_details(conn, event_id, now))? else {
         return Err(CliError::failure(format!("event {event_id} not found in {}", path.display()))
             .fix("list the IDs with `outboxd events list`; published events are removed after retention.published"));
     };
@@ -121,31 +121,31 @@ pub fn show(path: &Path, event_id: &str, now: Millis, json: bool) -> Result<Exit
     if json {
         return render::json(&event);
     }
-    let lines = MEMBERS.map(|name| format!("{name:<18} {}\n", render::cell(&event[name])));
+    let lines = SHOW_FIELDS.map(|name| format!("{name:<18} {}\n", render::cell(&event[name])));
     render::text(&lines.concat())
 }
 
 /// The polling interval of `tail`. It feels immediate and puts little load on the database.
-const REST: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs `events tail`, which prints new events until standard output is closed.
 pub fn tail(path: &Path, json: bool) -> Result<Exit, CliError> {
-    let newest = |conn: &_| Ok(figures::list(conn, &Filter::default(), 1)?.first().map_or(0, |line| line.seq));
+    let newest = |conn: &_| Ok(figures::list(conn, &EventFilter::default(), 1)?.first().map_or(0, |line| line.seq));
     let mut after: Seq = direct::read(path, newest)?;
     loop {
-        for line in direct::read(path, |conn| figures::newer(conn, after, 1_000))? {
+        for line in direct::read(path, |conn| figures::list_after(conn, after, 1_000))? {
             after = line.seq;
-            render::text(&if json { protocol::line(&line) } else { brief(&line) })?;
+            render::text(&if json { protocol::encode_line(&line) } else { format_line(&line) })?;
         }
-        std::thread::sleep(REST);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Formats an event as one line of text.
-fn brief(event: &EventLine) -> String {
-    let EventLine { seq, event_id, event_type, created_at, .. } = event;
+fn format_line(event: &EventSummary) -> String {
+    let EventSummary { seq, event_id, event_type, created_at, .. } = event;
     let (kind, id, version) = (&event.aggregate_type, &event.aggregate_id, event.aggregate_version);
-    render::visible(&format!("{created_at} {seq} {event_type} {kind}/{id} v{version} {event_id}")) + "\n"
+    render::escape_control(&format!("{created_at} {seq} {event_type} {kind}/{id} v{version} {event_id}")) + "\n"
 }
 
 /// Runs `audit`, which lists the audit log, newest first.
@@ -155,13 +155,13 @@ pub fn audit(path: &Path, limit: u32, json: bool) -> Result<Exit, CliError> {
         return render::json(&json!(changes));
     }
     for change in &mut changes {
-        change.detail = cut(&change.detail);
+        change.detail = truncate(&change.detail);
     }
-    render::list(&Listing::of(&["id", "at", "actor", "verb", "target", "detail"], &changes), false)
+    render::list(&Listing::from_rows(&["id", "at", "actor", "verb", "target", "detail"], &changes), false)
 }
 
 /// Truncates an audit detail, which can contain the whole payload of a discarded event.
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     const MAX_CHARS: usize = 200;
     match text.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{} ... (use --json for the full text)", &text[..end]),

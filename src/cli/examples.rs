@@ -18,7 +18,7 @@ Exit codes: 0 ok, 1 failure, 2 usage, 3 partial, 69 unavailable, 70 internal, 78
 See `outboxd explain CODE` for details.";
 
 /// The examples and notes of each subcommand, under a `## name` heading.
-const VERBS: &str = r#"
+const EXAMPLES: &str = r#"
 ## run
   outboxd run
   outboxd --config plant-a.toml run --grace 5s
@@ -302,7 +302,7 @@ pub(super) fn add(command: Command) -> Command {
 
 fn with_examples(name: &str, command: Command) -> Command {
     let matching_section = |section: &'static str| section.strip_prefix(name)?.strip_prefix('\n');
-    match VERBS.split("\n## ").find_map(matching_section) {
+    match EXAMPLES.split("\n## ").find_map(matching_section) {
         Some(text) => command.after_help(format!("Examples:\n{}", text.trim_end())),
         None => command,
     }
@@ -366,6 +366,6 @@ mod tests {
     fn every_example_section_belongs_to_a_subcommand() {
         let (root, mut all) = (Cli::command(), Vec::new());
         leaves(&root, &mut all);
-        assert_eq!(super::VERBS.matches("\n## ").count(), all.len());
+        assert_eq!(super::EXAMPLES.matches("\n## ").count(), all.len());
     }
 }

@@ -1,12 +1,12 @@
 //! `outboxd explain`: describes an exit code, a JetStream error code or an alert, and what to do about it.
 //!
-//! The text of `docs/codes.md` and `docs/runbook.md` is compiled in, so that it is available offline. `explain
+//! The text of `docs/reference/codes.md` and `docs/troubleshooting.md` is compiled in, so that it is available offline. `explain
 //! compatibility` prints `docs/compatibility.md`.
 
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render;
 
-const PAGES: [&str; 2] = [include_str!("../../docs/codes.md"), include_str!("../../docs/runbook.md")];
+const PAGES: [&str; 2] = [include_str!("../../docs/reference/codes.md"), include_str!("../../docs/troubleshooting.md")];
 
 const COMPATIBILITY: &str = include_str!("../../docs/compatibility.md");
 
@@ -86,12 +86,12 @@ fn find(code: &str) -> Option<Section> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::relay::codes::CODES;
+    use outboxd_core::relay::codes::ERROR_CODES;
 
     #[test]
     fn every_exit_code_has_an_explanation() {
         for exit in
-            [Exit::Ok, Exit::Failure, Exit::Usage, Exit::Partly, Exit::Unavailable, Exit::Internal, Exit::Config]
+            [Exit::Ok, Exit::Failure, Exit::Usage, Exit::Partial, Exit::Unavailable, Exit::Internal, Exit::Config]
         {
             let section = find(&exit.code().to_string()).unwrap_or_else(|| panic!("{exit:?} is not explained"));
             assert!(section.heading.starts_with(&format!("exit {}:", exit.code())), "{}", section.heading);
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn every_rejection_code_has_an_explanation() {
-        let classified = CODES.iter().filter(|(_, class, _)| class.is_some());
+        let classified = ERROR_CODES.iter().filter(|(_, class, _)| class.is_some());
         let known: Vec<u32> = classified.flat_map(|(codes, ..)| codes.clone()).chain([503, 10_060, 10_158]).collect();
         assert!(known.len() > 50, "{known:?}");
         let missing: Vec<u32> = known.into_iter().filter(|code| find(&code.to_string()).is_none()).collect();

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 
 use serde_json::json;
 
-use crate::cli::render::{self, visible};
+use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
 use outboxd_core::schema::check::{Finding, Level};
 
@@ -28,11 +28,11 @@ fn text(findings: &[Finding], colours: bool) -> String {
             Level::Fail => ("fail", "\u{1b}[1;31m"),
         };
         let (on, off) = if colours { (colour, "\u{1b}[0m") } else { ("", "") };
-        let line = format!("{on}{label:<4}{off}  {check:<width$}  {}", visible(detail));
+        let line = format!("{on}{label:<4}{off}  {check:<width$}  {}", escape_control(detail));
         text.push_str(line.trim_end());
         text.push('\n');
         if !fix.is_empty() {
-            text.push_str(&format!("      what to do: {}\n", visible(fix)));
+            text.push_str(&format!("      what to do: {}\n", escape_control(fix)));
         }
     }
     let count = |level: Level| findings.iter().filter(|f| f.level == level).count();

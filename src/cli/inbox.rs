@@ -5,9 +5,9 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::admin::operate;
-use crate::cli::render::{self, Listing, visible};
+use crate::cli::render::{self, Listing, escape_control};
 use crate::cli::{CliError, Exit, control};
-use outboxd_core::inbox::letters::{self, Row, Whole};
+use outboxd_core::inbox::letters::{self, MessageDetails, MessageSummary};
 use outboxd_core::sqlite::direct::open;
 
 /// States that can be listed.
@@ -26,27 +26,27 @@ pub fn list(database: &Path, state: &str, limit: usize, as_json: bool) -> Result
 }
 
 /// Builds a table with the columns that fit a terminal.
-fn listing(rows: &[Row]) -> Listing {
-    Listing::of(&["id", "received_at", "subject", "event_id", "reason"], rows)
+fn listing(rows: &[MessageSummary]) -> Listing {
+    Listing::from_rows(&["id", "received_at", "subject", "event_id", "reason"], rows)
 }
 
 /// Returns the IDs of the dead letters, optionally of one event type, oldest first.
 ///
 /// # Errors
 /// Fails with exit code 69 if the database does not exist.
-pub fn dead(database: &Path, event_type: Option<&str>) -> Result<Vec<i64>, CliError> {
+pub fn dead_letter_ids(database: &Path, event_type: Option<&str>) -> Result<Vec<i64>, CliError> {
     let rows = letters::list(&open(database)?, "dead", 0, usize::MAX)?;
-    let is_match = |row: &Row| event_type.is_none_or(|t| row.event_type.as_deref() == Some(t));
+    let is_match = |row: &MessageSummary| event_type.is_none_or(|t| row.event_type.as_deref() == Some(t));
     let ids: Vec<i64> = rows.into_iter().filter(is_match).map(|row| row.id).collect();
     if ids.is_empty() {
-        render::complain("no dead letters match");
+        render::stderr("no dead letters match");
     }
     Ok(ids)
 }
 
 /// Prints what a retry (`state` is `done`) or a discard (`discarded`) would do, without changing anything.
-pub fn rehearse(database: &Path, ids: &[i64], state: &str, as_json: bool) -> Result<Exit, CliError> {
-    control::outcome(operate::would_settle(&open(database)?, ids, state)?, as_json)
+pub fn dry_run(database: &Path, ids: &[i64], state: &str, as_json: bool) -> Result<Exit, CliError> {
+    control::print_results(operate::dry_run_dead_letters(&open(database)?, ids, state)?, as_json)
 }
 
 /// Runs `inbox show`, which prints a message with its payload.
@@ -59,7 +59,7 @@ pub fn show(database: &Path, id: i64, as_json: bool) -> Result<Exit, CliError> {
 }
 
 /// Formats a message with one line per column. Control characters are escaped, because the content is untrusted.
-fn text(message: &Whole) -> String {
+fn text(message: &MessageDetails) -> String {
     let mut text = String::new();
     let Value::Object(fields) = json!(message) else { return text };
     for (name, value) in &fields {
@@ -67,7 +67,7 @@ fn text(message: &Whole) -> String {
             text.push_str(&format!("{name:<18} {}\n", render::cell(value)));
         }
     }
-    text.push_str(&format!("\n{}\n", visible(&message.payload)));
+    text.push_str(&format!("\n{}\n", escape_control(&message.payload)));
     text
 }
 
@@ -76,8 +76,8 @@ mod tests {
     use super::*;
     use outboxd_core::schema;
 
-    fn row() -> Row {
-        Row {
+    fn row() -> MessageSummary {
+        MessageSummary {
             id: 7,
             source: None,
             event_id: None,
@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn control_characters_in_messages_are_escaped() {
-        let message = Whole { row: row(), headers_json: None, payload: "\u{1b}]0;x\u{7}".into(), payload_bytes: 6 };
+        let message =
+            MessageDetails { row: row(), headers_json: None, payload: "\u{1b}]0;x\u{7}".into(), payload_bytes: 6 };
         let text = text(&message);
         assert!(!text.contains(['\u{1b}', '\u{7}']), "{text:?}");
         assert!(!listing(&[row()]).to_table(Some(200)).contains('\u{1b}'));

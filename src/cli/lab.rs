@@ -3,21 +3,21 @@
 use clap::ValueEnum;
 use outboxd_lab::{bench, demo};
 
-use crate::cli::verbs::{Bench, Measure, Server};
+use crate::cli::verbs::{BenchArgs, Benchmark, ServerProfile};
 use crate::cli::{CliError, Exit};
 
 pub(super) fn demo(fast: bool, keep: bool) -> Result<Exit, CliError> {
     Ok(Exit::from_code(demo::run(demo::DemoOptions { fast, keep })))
 }
 
-pub(super) fn bench(options: Bench) -> Result<Exit, CliError> {
-    let measures = if options.measures.is_empty() { Measure::value_variants() } else { &options.measures };
+pub(super) fn bench(options: BenchArgs) -> Result<Exit, CliError> {
+    let measures = if options.measures.is_empty() { Benchmark::value_variants() } else { &options.measures };
     let code = bench::run(bench::BenchOptions {
-        measures: measures.iter().copied().map(measure).collect(),
+        benchmarks: measures.iter().copied().map(measure).collect(),
         server: match options.server {
-            Server::Default => bench::Setting::Default,
-            Server::Always => bench::Setting::Always,
-            Server::R3 => bench::Setting::R3,
+            ServerProfile::Default => bench::ServerProfile::Default,
+            ServerProfile::Always => bench::ServerProfile::Always,
+            ServerProfile::R3 => bench::ServerProfile::R3,
         },
         events: options.events,
         rounds: options.rounds,
@@ -29,19 +29,19 @@ pub(super) fn bench(options: Bench) -> Result<Exit, CliError> {
     Ok(Exit::from_code(code))
 }
 
-fn measure(measure: Measure) -> bench::Measure {
+fn measure(measure: Benchmark) -> bench::Benchmark {
     match measure {
-        Measure::Drain => bench::Measure::DRAIN,
-        Measure::OneAggregate => bench::Measure::ONE_AGGREGATE,
-        Measure::Latency => bench::Measure::LATENCY,
-        Measure::Trickle => bench::Measure::TRICKLE,
-        Measure::Scheduled => bench::Measure::SCHEDULED,
-        Measure::Flatness => bench::Measure::FLATNESS,
-        Measure::Impact => bench::Measure::IMPACT,
-        Measure::Retention => bench::Measure::RETENTION,
-        Measure::Memory => bench::Measure::MEMORY,
-        Measure::Idle => bench::Measure::IDLE,
-        Measure::Inbox => bench::Measure::INBOX,
-        Measure::Ingest => bench::Measure::INGEST,
+        Benchmark::Drain => bench::Benchmark::DRAIN,
+        Benchmark::OneAggregate => bench::Benchmark::ONE_AGGREGATE,
+        Benchmark::Latency => bench::Benchmark::LATENCY,
+        Benchmark::Trickle => bench::Benchmark::TRICKLE,
+        Benchmark::Scheduled => bench::Benchmark::SCHEDULED,
+        Benchmark::Flatness => bench::Benchmark::FLATNESS,
+        Benchmark::Impact => bench::Benchmark::IMPACT,
+        Benchmark::Retention => bench::Benchmark::RETENTION,
+        Benchmark::Memory => bench::Benchmark::MEMORY,
+        Benchmark::Idle => bench::Benchmark::IDLE,
+        Benchmark::Inbox => bench::Benchmark::INBOX,
+        Benchmark::Ingest => bench::Benchmark::INGEST,
     }
 }

@@ -14,14 +14,14 @@ use crate::cli::context::{self, Context};
 use crate::cli::{CliError, Exit, render};
 use outboxd_core::maintenance::lock::{self, ExclusiveLock};
 use outboxd_core::maintenance::{Maintenance, Observer};
-use outboxd_core::sqlite::connection::Settings;
+use outboxd_core::sqlite::connection::ConnectionSettings;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// The minimum time to wait for the application's lock. Giving up could leave the triggers missing.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Options {
+pub(super) struct MaintenanceArgs {
     /// Remove the capture triggers while COMMAND runs, for statements that fail with them
     #[arg(long)]
     drop_triggers: bool,
@@ -31,23 +31,24 @@ pub(super) struct Options {
 }
 
 /// Rejects a command that would open the database during maintenance.
-pub(super) fn refuse_during(context: Context) -> Result<Context, CliError> {
+pub(super) fn reject_during_maintenance(context: Context) -> Result<Context, CliError> {
     lock::check(context.database())?;
     Ok(context)
 }
 
 /// Exits the process with the command's exit code, unless that is 0.
-pub(super) fn run(context: &Context, options: &Options) -> Result<Exit, CliError> {
+pub(super) fn run(context: &Context, options: &MaintenanceArgs) -> Result<Exit, CliError> {
     let (program, arguments) = options.command.split_first().ok_or_else(|| CliError::usage("COMMAND is missing"))?;
     let busy_timeout = context.config().database.busy_timeout.max(BUSY_TIMEOUT);
     let maintenance = Maintenance {
         database: context.database().to_owned(),
-        settings: Settings { busy_timeout, ..Settings::default() },
+        settings: ConnectionSettings { busy_timeout, ..ConnectionSettings::default() },
         source: context.config().source.clone(),
         actor: context::actor(),
     };
     let terminal = Terminal::default();
-    let not_run = |error: CliError| CliError { what: format!("{}; the command was not run", error.what), ..error };
+    let not_run =
+        |error: CliError| CliError { message: format!("{}; the command was not run", error.message), ..error };
 
     let _lock = ExclusiveLock::acquire(context.database()).map_err(|error| not_run(error.into()))?;
     // The arguments may hold secrets, so only the program goes into the audit log.
@@ -55,18 +56,18 @@ pub(super) fn run(context: &Context, options: &Options) -> Result<Exit, CliError
     maintenance.prepare(&name, options.drop_triggers, &terminal).map_err(|error| not_run(error.into()))?;
 
     let code = child::run(program, arguments, terminal.is_interrupted.clone()).unwrap_or_else(|error| {
-        render::complain(&format!("outboxd: cannot run {name}: {error}"));
+        render::stderr(&format!("outboxd: cannot run {name}: {error}"));
         if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 }
     });
 
     if let Err(error) = maintenance.finish(&terminal) {
         let what = format!("the command exited with {code}, but the maintenance is not finished: {}", chain(&error));
-        let error = CliError { what, ..error.into() }
+        let error = CliError { message: what, ..error.into() }
             .fix("the daemon finishes it as soon as it can; without a daemon, run `outboxd maintenance -- true`");
         if code == 0 {
             return Err(error);
         }
-        render::complain(&format!("outboxd: {error}"));
+        render::stderr(&format!("outboxd: {error}"));
     }
     if code != 0 {
         std::process::exit(code);
@@ -82,11 +83,11 @@ struct Terminal {
 
 impl Observer for Terminal {
     fn info(&self, message: &str) {
-        render::complain(&format!("outboxd: {message}"));
+        render::stderr(&format!("outboxd: {message}"));
     }
 
     fn warn(&self, message: &str) {
-        render::complain(&format!("outboxd: warning: {message}"));
+        render::stderr(&format!("outboxd: warning: {message}"));
     }
 
     fn check(&self) -> Result<(), StoreError> {

@@ -39,9 +39,12 @@ use clap::{Parser, ValueHint};
 
 use context::Context;
 pub use error::{CliError, Exit};
-use verbs::{AssetVerb, ConfigVerb, DbVerb, EventsVerb, InboxVerb, Letters, ListOptions, Verb, Which};
+use verbs::{
+    AssetCommand, Command, ConfigCommand, DbCommand, DeadLetterSelector, EventSelector, EventsCommand, InboxCommand,
+    ListOptions,
+};
 
-use crate::admin::client::Answer;
+use crate::admin::client::RequestOutcome;
 use crate::admin::protocol::Request;
 use crate::config::LoadOptions;
 use crate::daemon;
@@ -61,12 +64,12 @@ pub struct Cli {
     database: Option<PathBuf>,
 
     #[command(subcommand)]
-    command: Verb,
+    command: Command,
 }
 
 /// Parses the arguments, runs the subcommand and prints any error.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
-    hush_client();
+    silence_nats_header_panics();
     let cli = match Cli::try_parse_from(args) {
         Ok(cli) => cli,
         Err(error) => {
@@ -77,8 +80,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
         }
     };
     dispatch(cli).unwrap_or_else(|error| {
-        if !error.what.is_empty() {
-            render::complain(&format!("outboxd: {error}"));
+        if !error.message.is_empty() {
+            render::stderr(&format!("outboxd: {error}"));
         }
         error.exit
     })
@@ -88,7 +91,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
 ///
 /// Any publisher can write such headers. The panic only closes a connection, and readers recover by working around the
 /// message, so the output would be a false alarm.
-fn hush_client() {
+fn silence_nats_header_panics() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| match panic.location().map(|at| at.file()) {
         Some(file) if file.contains("async-nats") && file.ends_with("header.rs") => {
@@ -101,51 +104,51 @@ fn hush_client() {
 fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     // Commands that talk to the daemon load leniently, so that an invalid file does not lock the operator out.
     let load = LoadOptions::from_process(cli.config, cli.database);
-    let find = || Context::find(&load);
-    let available = || find().and_then(maintenance::refuse_during);
-    let loaded = || Context::load(&load).and_then(maintenance::refuse_during);
+    let find = || Context::load_lenient(&load);
+    let available = || find().and_then(maintenance::reject_during_maintenance);
+    let loaded = || Context::load(&load).and_then(maintenance::reject_during_maintenance);
     match cli.command {
-        Verb::Run { grace } => run::run(load, grace),
-        Verb::Status { json, check: true, .. } => status::check(&find()?, json.json),
-        Verb::Status { json, watch, .. } => status::status(&find()?, json.json, watch),
+        Command::Run { grace } => run::run(load, grace),
+        Command::Status { json, check: true, .. } => status::check(&find()?, json.json),
+        Command::Status { json, watch, .. } => status::status(&find()?, json.json, watch),
         // This command needs no configuration.
-        Verb::Db(DbVerb::Schema) => db::schema(),
-        Verb::Db(command) => db_verb(load, command),
-        Verb::Events(command) => events_verb(&available()?, command),
-        Verb::Inbox(command) => inbox_verb(&available()?, command),
-        Verb::Capture(command) => capture::dispatch(&available()?, command),
-        Verb::Maintenance(options) => maintenance::run(&Context::load(&load)?, &options),
-        Verb::Asset(command) => asset_verb(&loaded()?, command),
-        Verb::Pause { period } => control::pause(&available()?, period),
-        Verb::Resume => control::resume(&available()?),
-        Verb::Reload { wait: _, json } => control::reload(find(), json.json),
-        Verb::Dashboard => control::dashboard(&find()?),
-        Verb::Token { name, role } => control::token(&Context::load(&load)?, &name, role),
-        Verb::Audit { limit, json } => events::audit(available()?.database(), limit, json.json),
-        Verb::Config(ConfigVerb::Check) => config::check(&load),
-        Verb::Config(ConfigVerb::Show { json }) => config::show(&load, json.json),
-        Verb::Config(ConfigVerb::Schema) => render::json(&crate::config::schema()),
-        Verb::Config(ConfigVerb::Default) => render::text(&crate::config::shipped_file()),
-        Verb::Verify { since, repair, json } => verify::verify(&loaded()?, since, repair, json.json),
-        Verb::Doctor { json } => doctor::doctor(&load, json.json),
-        Verb::Demo { fast, keep } => lab::demo(fast, keep),
-        Verb::Bench(options) => lab::bench(options),
-        Verb::Explain { code } => explain::explain(&code),
-        Verb::Completions { shell } => shell::completions(shell),
-        Verb::Man { dir } => shell::man(&dir),
-        Verb::Version => shell::version(),
+        Command::Db(DbCommand::Schema) => db::schema(),
+        Command::Db(command) => dispatch_db(load, command),
+        Command::Events(command) => dispatch_events(&available()?, command),
+        Command::Inbox(command) => dispatch_inbox(&available()?, command),
+        Command::Capture(command) => capture::dispatch(&available()?, command),
+        Command::Maintenance(options) => maintenance::run(&Context::load(&load)?, &options),
+        Command::Asset(command) => dispatch_asset(&loaded()?, command),
+        Command::Pause { period } => control::pause(&available()?, period),
+        Command::Resume => control::resume(&available()?),
+        Command::Reload { wait: _, json } => control::reload(find(), json.json),
+        Command::Dashboard => control::dashboard(&find()?),
+        Command::Token { name, role } => control::token(&Context::load(&load)?, &name, role),
+        Command::Audit { limit, json } => events::audit(available()?.database(), limit, json.json),
+        Command::Config(ConfigCommand::Check) => config::check(&load),
+        Command::Config(ConfigCommand::Show { json }) => config::show(&load, json.json),
+        Command::Config(ConfigCommand::Schema) => render::json(&crate::config::schema()),
+        Command::Config(ConfigCommand::Default) => render::text(&crate::config::default_file()),
+        Command::Verify { since, repair, json } => verify::verify(&loaded()?, since, repair, json.json),
+        Command::Doctor { json } => doctor::doctor(&load, json.json),
+        Command::Demo { fast, keep } => lab::demo(fast, keep),
+        Command::Bench(options) => lab::bench(options),
+        Command::Explain { code } => explain::explain(&code),
+        Command::Completions { shell } => shell::completions(shell),
+        Command::Man { dir } => shell::man(&dir),
+        Command::Version => shell::version(),
     }
 }
 
-fn db_verb(mut load: LoadOptions, command: DbVerb) -> Result<Exit, CliError> {
-    if let DbVerb::Init { file: Some(file), .. } = &command {
+fn dispatch_db(mut load: LoadOptions, command: DbCommand) -> Result<Exit, CliError> {
+    if let DbCommand::Init { file: Some(file), .. } = &command {
         load.database = Some(file.clone());
     }
     let context = Context::load(&load)?;
     let path = context.database();
     match command {
-        DbVerb::Init { file: _, example } => db::init(path, &context.config().source, example),
-        DbVerb::Migrate { dry_run, failed, compat, json } => {
+        DbCommand::Init { file: _, example } => db::init(path, &context.config().source, example),
+        DbCommand::Migrate { dry_run, failed, compat, json } => {
             let options = MigrateOptions {
                 failed_hold: failed.is_some(),
                 debezium: compat.is_some(),
@@ -154,15 +157,15 @@ fn db_verb(mut load: LoadOptions, command: DbVerb) -> Result<Exit, CliError> {
             };
             db::migrate(path, &options, dry_run, json.json)
         }
-        DbVerb::Schema => db::schema(),
-        DbVerb::Check { json } => db::check(path, json.json),
-        DbVerb::Backup { file } => db::backup(path, &file),
-        DbVerb::Restore { copy } => {
+        DbCommand::Schema => db::schema(),
+        DbCommand::Check { json } => db::check(path, json.json),
+        DbCommand::Backup { file } => db::backup(path, &file),
+        DbCommand::Restore { copy } => {
             require_no_daemon(&context)?;
             db::restore(&context, &copy)
         }
-        DbVerb::Prune { json } => db::prune(path, daemon::keep(context.config()), json.json),
-        DbVerb::Uninstall { yes, force, json } => {
+        DbCommand::Prune { json } => db::prune(path, daemon::retention_policy(context.config()), json.json),
+        DbCommand::Uninstall { yes, force, json } => {
             if yes {
                 require_no_daemon(&context)?;
             }
@@ -173,36 +176,36 @@ fn db_verb(mut load: LoadOptions, command: DbVerb) -> Result<Exit, CliError> {
 
 /// Fails if a daemon is running, so that its tables or its file are not removed while it uses them.
 fn require_no_daemon(context: &Context) -> Result<(), CliError> {
-    if matches!(context.ask(&Request::Status), Answer::Absent) {
+    if matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
         return Ok(());
     }
     let message = format!("a daemon is running on {}; nothing was changed", context.database().display());
     Err(CliError::failure(message).fix("stop it with `systemctl stop outboxd` and try again"))
 }
 
-fn events_verb(context: &Context, command: EventsVerb) -> Result<Exit, CliError> {
+fn dispatch_events(context: &Context, command: EventsCommand) -> Result<Exit, CliError> {
     let path = context.database();
     match command {
-        EventsVerb::List { options, json } => events::list(path, &options, context::now(), json.json),
-        EventsVerb::Show { id, json } => events::show(path, &id, context::now(), json.json),
-        EventsVerb::Tail { json } => events::tail(path, json),
-        EventsVerb::Retry { which, change } => {
+        EventsCommand::List { options, json } => events::list(path, &options, context::now(), json.json),
+        EventsCommand::Show { id, json } => events::show(path, &id, context::now(), json.json),
+        EventsCommand::Tail { json } => events::tail(path, json),
+        EventsCommand::Retry { which, change } => {
             let request = |ids| Request::EventsRetry { ids, dry_run: change.dry_run };
-            control::bulk(context, "retry", chosen(path, which)?, request, change.json.json)
+            control::bulk(context, "retry", select_events(path, which)?, request, change.json.json)
         }
-        EventsVerb::Discard { which, reason, even_if_stored, change } => {
+        EventsCommand::Discard { which, reason, even_if_stored, change } => {
             let dry_run = change.dry_run;
             let reason = reason.map_or_else(|| events::default_reason(path, &which.ids, context::now()), Ok)?;
             let request = |ids| Request::EventsDiscard { ids, reason: reason.clone(), even_if_stored, dry_run };
-            control::bulk(context, "discard", chosen(path, which)?, request, change.json.json)
+            control::bulk(context, "discard", select_events(path, which)?, request, change.json.json)
         }
-        EventsVerb::Replay(options) => replay::replay(context, &options),
+        EventsCommand::Replay(options) => replay::replay(context, &options),
     }
 }
 
 /// Returns the given IDs, or the IDs of the failed events that match the filter.
-fn chosen(path: &Path, which: Which) -> Result<Vec<String>, CliError> {
-    let Which { ids, aggregate, event_type, older_than, all: _ } = which;
+fn select_events(path: &Path, which: EventSelector) -> Result<Vec<String>, CliError> {
+    let EventSelector { ids, aggregate, event_type, older_than, all: _ } = which;
     if !ids.is_empty() {
         return Ok(ids);
     }
@@ -210,26 +213,26 @@ fn chosen(path: &Path, which: Which) -> Result<Vec<String>, CliError> {
     let options = ListOptions { status, aggregate, event_type, older_than, limit: u32::MAX };
     let found = events::find(path, &options, context::now())?;
     if found.is_empty() {
-        render::complain("no failed events match");
+        render::stderr("no failed events match");
     }
     Ok(found.into_iter().map(|event| event.event_id).collect())
 }
 
-fn inbox_verb(context: &Context, command: InboxVerb) -> Result<Exit, CliError> {
+fn dispatch_inbox(context: &Context, command: InboxCommand) -> Result<Exit, CliError> {
     match command {
-        InboxVerb::List { state, limit, json } => inbox::list(context.database(), &state, limit, json.json),
-        InboxVerb::Show { id, json } => inbox::show(context.database(), id, json.json),
-        InboxVerb::Retry { which, change } => {
-            let ids = letters(context.database(), which)?;
+        InboxCommand::List { state, limit, json } => inbox::list(context.database(), &state, limit, json.json),
+        InboxCommand::Show { id, json } => inbox::show(context.database(), id, json.json),
+        InboxCommand::Retry { which, change } => {
+            let ids = select_dead_letters(context.database(), which)?;
             if change.dry_run {
-                return inbox::rehearse(context.database(), &ids, "done", change.json.json);
+                return inbox::dry_run(context.database(), &ids, "done", change.json.json);
             }
             control::bulk(context, "retry", ids, |ids| Request::InboxRetry { ids }, change.json.json)
         }
-        InboxVerb::Discard { which, reason, change } => {
-            let ids = letters(context.database(), which)?;
+        InboxCommand::Discard { which, reason, change } => {
+            let ids = select_dead_letters(context.database(), which)?;
             if change.dry_run {
-                return inbox::rehearse(context.database(), &ids, "discarded", change.json.json);
+                return inbox::dry_run(context.database(), &ids, "discarded", change.json.json);
             }
             let request = |ids| Request::InboxDiscard { ids, reason: reason.clone() };
             control::bulk(context, "discard", ids, request, change.json.json)
@@ -238,17 +241,17 @@ fn inbox_verb(context: &Context, command: InboxVerb) -> Result<Exit, CliError> {
 }
 
 /// Returns the given IDs, or the IDs of the dead letters that match the filter.
-fn letters(path: &Path, which: Letters) -> Result<Vec<i64>, CliError> {
-    let Letters { ids, event_type, all: _ } = which;
-    if ids.is_empty() { inbox::dead(path, event_type.as_deref()) } else { Ok(ids) }
+fn select_dead_letters(path: &Path, which: DeadLetterSelector) -> Result<Vec<i64>, CliError> {
+    let DeadLetterSelector { ids, event_type, all: _ } = which;
+    if ids.is_empty() { inbox::dead_letter_ids(path, event_type.as_deref()) } else { Ok(ids) }
 }
 
-fn asset_verb(context: &Context, command: AssetVerb) -> Result<Exit, CliError> {
+fn dispatch_asset(context: &Context, command: AssetCommand) -> Result<Exit, CliError> {
     let path = context.database();
     match command {
-        AssetVerb::Get { id, json } => asset::get(path, &id, json.json),
-        AssetVerb::Create { id, name, material, json } => asset::create(path, &id, &name, &material, json.json),
-        AssetVerb::Update { id, expected_version, name, material, json } => {
+        AssetCommand::Get { id, json } => asset::get(path, &id, json.json),
+        AssetCommand::Create { id, name, material, json } => asset::create(path, &id, &name, &material, json.json),
+        AssetCommand::Update { id, expected_version, name, material, json } => {
             asset::update(path, &id, expected_version, &name, &material, json.json)
         }
     }

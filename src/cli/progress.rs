@@ -11,57 +11,57 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use crate::cli::render;
 
 /// Work of at least this many steps is announced with a line before the first step.
-const ANNOUNCED: u64 = 10_000;
+const ANNOUNCE_THRESHOLD: u64 = 10_000;
 
 /// The interval between lines doubles from `FIRST_INTERVAL` up to `MAX_INTERVAL`.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
-const LONGEST_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A progress indicator that is cleared when dropped.
 #[derive(Clone, Debug)]
-pub(super) struct Progress(ProgressBar, Option<Lines>);
+pub(super) struct Progress(ProgressBar, Option<LineReporter>);
 
 /// Reports progress as lines, for log files.
 #[derive(Clone, Debug)]
-struct Lines {
-    what: &'static str,
+struct LineReporter {
+    label: &'static str,
     unit: &'static str,
     /// When the next line is due, counted from the start.
     due: Cell<Duration>,
 }
 
-impl Lines {
+impl LineReporter {
     fn is_due(&self, elapsed: Duration) -> bool {
         let is_due = elapsed >= self.due.get();
         if is_due {
-            self.due.set(elapsed + elapsed.min(LONGEST_INTERVAL));
+            self.due.set(elapsed + elapsed.min(MAX_INTERVAL));
         }
         is_due
     }
 
     fn print(&self, bar: &ProgressBar) {
         let (done, total) = (bar.position(), bar.length().unwrap_or_default());
-        let line = format!("{}: {done} of {} {} {}", self.what, total.max(done), self.unit, bar.message());
-        render::complain(line.trim_end());
+        let line = format!("{}: {done} of {} {} {}", self.label, total.max(done), self.unit, bar.message());
+        render::stderr(line.trim_end());
     }
 }
 
 impl Progress {
     /// Creates a bar for `total` steps, counted in `unit`, such as `rows`.
-    pub(super) fn of(label: &str, total: u64, unit: &str) -> Self {
+    pub(super) fn bar(label: &str, total: u64, unit: &str) -> Self {
         let style =
             format!("{label} {{bar:30}} {{human_pos}}/{{human_len}} {unit}, {{per_sec:.0}}, {{eta}} left {{msg}}");
-        Self::shown(Some(total), &style)
+        Self::with_template(Some(total), &style)
     }
 
     /// Creates a spinner for work of unknown length, such as a long SQL statement.
-    pub(super) fn endless(label: &str) -> Self {
-        let bar = Self::shown(None, &format!("{label} {{spinner}} {{elapsed}} {{msg}}"));
+    pub(super) fn spinner(label: &str) -> Self {
+        let bar = Self::with_template(None, &format!("{label} {{spinner}} {{elapsed}} {{msg}}"));
         bar.0.enable_steady_tick(Duration::from_millis(200));
         bar
     }
 
-    fn shown(total: Option<u64>, template: &str) -> Self {
+    fn with_template(total: Option<u64>, template: &str) -> Self {
         // This target draws nothing if standard error is not a terminal.
         let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr_with_hz(10));
         // An invalid template falls back to the default style instead of failing the command.
@@ -74,8 +74,8 @@ impl Progress {
     /// Prints occasional lines if standard error is not a terminal.
     pub(super) fn or_lines(mut self, what: &'static str, unit: &'static str) -> Self {
         if self.0.is_hidden() {
-            let lines = Lines { what, unit, due: Cell::new(FIRST_INTERVAL) };
-            if self.0.length() >= Some(ANNOUNCED) {
+            let lines = LineReporter { label: what, unit, due: Cell::new(FIRST_INTERVAL) };
+            if self.0.length() >= Some(ANNOUNCE_THRESHOLD) {
                 lines.print(&self.0);
             }
             self.1 = Some(lines);
@@ -83,7 +83,7 @@ impl Progress {
         self
     }
 
-    pub(super) fn add(&self, steps: u64) {
+    pub(super) fn advance(&self, steps: u64) {
         self.0.inc(steps);
         if let Some(lines) = self.1.as_ref().filter(|lines| lines.is_due(self.0.elapsed())) {
             lines.print(&self.0);
@@ -91,7 +91,7 @@ impl Progress {
     }
 
     /// Sets the text that follows the counters.
-    pub(super) fn say(&self, message: String) {
+    pub(super) fn set_message(&self, message: String) {
         self.0.set_message(message);
     }
 }
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn interval_between_lines_grows() {
-        let lines = Lines { what: "backfill", unit: "rows", due: Cell::new(FIRST_INTERVAL) };
+        let lines = LineReporter { label: "backfill", unit: "rows", due: Cell::new(FIRST_INTERVAL) };
         let printed: Vec<u64> = (0..130).filter(|second| lines.is_due(Duration::from_secs(*second))).collect();
         assert_eq!(printed, [1, 2, 4, 8, 16, 32, 62, 92, 122]);
     }
@@ -121,10 +121,10 @@ mod tests {
         ] {
             assert!(ProgressStyle::with_template(template).is_ok(), "{template}");
         }
-        let bar = Progress::of("verify", 3, "rows");
-        bar.add(2);
-        bar.say("1 missing".into());
+        let bar = Progress::bar("verify", 3, "rows");
+        bar.advance(2);
+        bar.set_message("1 missing".into());
         assert_eq!(bar.0.position(), 2);
-        Progress::endless("copy").say("half".into());
+        Progress::spinner("copy").set_message("half".into());
     }
 }

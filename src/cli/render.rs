@@ -7,11 +7,11 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::error::{CliError, Exit};
-use crate::telemetry::logging::turns_text;
-pub use crate::telemetry::words::{bytes, span};
+use crate::telemetry::logging::is_bidi_control;
+pub use crate::telemetry::words::{bytes, duration};
 
 /// The minimum width of the last column, in characters.
-const LEAST_WORDS: usize = 20;
+const MIN_LAST_COLUMN_WIDTH: usize = 20;
 
 /// A table with named columns. Every row has one value per column.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -26,17 +26,17 @@ impl Listing {
     }
 
     /// Builds a table from the fields of `rows` that are named in `columns`.
-    pub fn of(columns: &[&'static str], rows: &[impl Serialize]) -> Self {
+    pub fn from_rows(columns: &[&'static str], rows: &[impl Serialize]) -> Self {
         let mut listing = Self::new(columns);
         for row in rows {
             let fields = serde_json::json!(row);
-            listing.row(columns.iter().map(|column| fields[*column].clone()).collect());
+            listing.push_row(columns.iter().map(|column| fields[*column].clone()).collect());
         }
         listing
     }
 
     /// Adds a row, which must have one value per column.
-    pub fn row(&mut self, values: Vec<Value>) {
+    pub fn push_row(&mut self, values: Vec<Value>) {
         debug_assert_eq!(values.len(), self.columns.len());
         self.rows.push(values);
     }
@@ -63,7 +63,7 @@ impl Listing {
         let leading_columns = self.columns.len().saturating_sub(1);
         let widths = table.column_max_content_widths().into_iter().take(leading_columns);
         let fixed: usize = widths.map(|width| usize::from(width) + 2).sum();
-        if width.is_some_and(|width| fixed + LEAST_WORDS <= usize::from(width)) {
+        if width.is_some_and(|width| fixed + MIN_LAST_COLUMN_WIDTH <= usize::from(width)) {
             for column in table.column_iter_mut().take(leading_columns) {
                 column.set_constraint(ColumnConstraint::ContentWidth);
             }
@@ -78,21 +78,21 @@ impl Listing {
 pub fn cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::String(text) => visible(text),
+        Value::String(text) => escape_control(text),
         Value::Array(values) => values.iter().map(cell).collect::<Vec<_>>().join(", "),
-        Value::Bool(_) | Value::Number(_) | Value::Object(_) => visible(&value.to_string()),
+        Value::Bool(_) | Value::Number(_) | Value::Object(_) => escape_control(&value.to_string()),
     }
 }
 
 /// Escapes control and bidirectional formatting characters, so that event data cannot manipulate the terminal.
-pub fn visible(text: &str) -> String {
+pub fn escape_control(text: &str) -> String {
     escaped(text, |_| false)
 }
 
 fn escaped(text: &str, is_kept: impl Fn(char) -> bool) -> String {
     let mut output = String::with_capacity(text.len());
     for c in text.chars() {
-        let needs_escape = (c.is_control() || turns_text(c)) && !is_kept(c);
+        let needs_escape = (c.is_control() || is_bidi_control(c)) && !is_kept(c);
         if needs_escape { output.extend(c.escape_default()) } else { output.push(c) }
     }
     output
@@ -104,7 +104,7 @@ pub fn list(listing: &Listing, json: bool) -> Result<Exit, CliError> {
         return self::json(&listing.to_json());
     }
     if listing.rows.is_empty() {
-        complain("none");
+        stderr("none");
         return Ok(Exit::Ok);
     }
     let width = io::stdout().is_terminal().then(terminal_width).flatten();
@@ -133,7 +133,7 @@ pub fn with_exit(written: Result<Exit, CliError>, exit: Exit) -> Result<Exit, Cl
 
 /// Writes a line to standard error, escaping control characters other than newline and tab. Write errors are ignored,
 /// since there is nowhere to report them.
-pub fn complain(text: &str) {
+pub fn stderr(text: &str) {
     let text = escaped(text, |c| matches!(c, '\n' | '\t'));
     if cfg!(test) {
         // The test harness captures only the macro, which would panic on a closed pipe in production.
@@ -158,8 +158,8 @@ mod tests {
 
     fn listing() -> Listing {
         let mut listing = Listing::new(&["seq", "event_id", "last_error"]);
-        listing.row(vec![json!(7), json!("evt-7"), Value::Null]);
-        listing.row(vec![json!(12), json!("evt-12"), json!("too large\u{1b}[2J")]);
+        listing.push_row(vec![json!(7), json!("evt-7"), Value::Null]);
+        listing.push_row(vec![json!(12), json!("evt-12"), json!("too large\u{1b}[2J")]);
         listing
     }
 
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn control_characters_are_escaped() {
         assert!(!listing().to_table(None).contains('\u{1b}'));
-        assert_eq!(visible("a\nb\u{9b}c\u{202e}ü"), "a\\nb\\u{9b}c\\u{202e}ü");
+        assert_eq!(escape_control("a\nb\u{9b}c\u{202e}ü"), "a\\nb\\u{9b}c\\u{202e}ü");
     }
 
     #[test]
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn narrow_terminal_wraps_and_does_not_overflow() {
         let mut listing = Listing::new(&["id", "payload"]);
-        listing.row(vec![json!(1), json!("word ".repeat(40))]);
+        listing.push_row(vec![json!(1), json!("word ".repeat(40))]);
         let table = listing.to_table(Some(40));
         assert!(table.lines().all(|l| l.chars().count() <= 40), "{table}");
     }
@@ -204,7 +204,7 @@ mod tests {
     fn only_the_last_column_wraps() {
         let id = "01a282b5-2466-734d-8250-a56c336a89c5";
         let mut listing = Listing::new(&["event_id", "last_error"]);
-        listing.row(vec![json!(id), json!("word ".repeat(40))]);
+        listing.push_row(vec![json!(id), json!("word ".repeat(40))]);
         let table = listing.to_table(Some(70));
         assert!(table.lines().nth(1).is_some_and(|line| line.starts_with(id)), "{table}");
         assert!(table.lines().all(|l| l.chars().count() <= 70), "{table}");

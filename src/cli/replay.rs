@@ -12,40 +12,44 @@ use crate::cli::verbs::ReplayOptions;
 use crate::cli::{CliError, Exit, control, verify, when};
 use crate::nats::inspect::Inspector;
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::replay::{self, Outgoing, Page};
+use outboxd_core::outbox::replay::{self, OutboxRecord, PageRequest};
 use outboxd_core::sqlite::direct;
 use outboxd_core::subject;
 
 /// The timeout for querying the stream's duplicate window.
-const ASK: Duration = Duration::from_secs(5);
+const STREAM_INFO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server expires message IDs on a timer, so they can outlive the window.
-const MARGIN: Duration = Duration::from_secs(5);
+const DUPLICATE_WINDOW_MARGIN: Duration = Duration::from_secs(5);
 
-const PAGE: Page = Page { after: 0, rows: 5_000, bytes: usize::MAX };
+const PAGE: PageRequest = PageRequest { after: 0, rows: 5_000, bytes: usize::MAX };
 
 /// Runs `events replay`.
 pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<Exit, CliError> {
     let (dry_run, json) = (options.change.dry_run, options.change.json.json);
     let now = context::now();
-    let from = when::instant(&options.from, now)?;
-    let to = options.to.as_deref().map(|text| when::end_of_range(text, now)).transpose()?;
+    let from = when::parse_time(&options.from, now)?;
+    let to = options.to.as_deref().map(|text| when::parse_range_end(text, now)).transpose()?;
     if to.is_some_and(|to| to < from) {
         return Err(CliError::usage("--to is before --from"));
     }
     if let Some(pattern) = &options.subject {
         subject::check_filter(pattern).map_err(|e| CliError::usage(format!("--subject {pattern}: {e}")))?;
     }
-    let ids = choose(context, from, to, options.subject.as_deref())?;
+    let ids = select_events(context, from, to, options.subject.as_deref())?;
     if ids.is_empty() {
-        render::complain("no published events match; events older than retention.published have been removed");
+        render::stderr("no published events match; events older than retention.published have been removed");
     }
-    let window = if options.as_new_msg_id || ids.is_empty() { Duration::ZERO } else { window(context)? + MARGIN };
+    let window = if options.as_new_msg_id || ids.is_empty() {
+        Duration::ZERO
+    } else {
+        duplicate_window(context)? + DUPLICATE_WINDOW_MARGIN
+    };
     let window_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
     let request = |ids| Request::EventsReplay { ids, new_id: options.as_new_msg_id, window_ms, dry_run };
     let exit = control::bulk(context, "replay", ids, request, json)?;
     if !dry_run && exit != Exit::Failure && !json {
-        render::complain(
+        render::stderr(
             "replayed events enter the stream after later events of their aggregate; consumers can recognize them by \
              ce-id and version",
         );
@@ -54,17 +58,22 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<Exit,
 }
 
 /// Returns the IDs of the matching events in outbox order.
-fn choose(context: &Context, from: Millis, to: Option<Millis>, pattern: Option<&str>) -> Result<Vec<String>, CliError> {
+fn select_events(
+    context: &Context,
+    from: Millis,
+    to: Option<Millis>,
+    pattern: Option<&str>,
+) -> Result<Vec<String>, CliError> {
     let conn = direct::open(context.database())?;
     let (template, source) = (context.config().relay.template(), context.source(&conn)?);
-    let is_match = |event: &Outgoing| {
+    let is_match = |event: &OutboxRecord| {
         let Some(pattern) = pattern else { return true };
-        let subject = template.render(&verify::fields(event, &source));
+        let subject = template.render(&verify::subject_fields(event, &source));
         subject.is_ok_and(|subject| subject::matches(pattern, &subject))
     };
     let (mut ids, mut page) = (Vec::new(), PAGE);
     loop {
-        let events = replay::replayable(&conn, from, to, page)?;
+        let events = replay::read_replayable(&conn, from, to, page)?;
         let Some(last) = events.last() else { return Ok(ids) };
         page.after = last.seq;
         ids.extend(events.into_iter().filter(|event| is_match(event)).map(|event| event.event_id));
@@ -72,23 +81,23 @@ fn choose(context: &Context, from: Millis, to: Option<Millis>, pattern: Option<&
 }
 
 /// Returns the stream's duplicate window, or the configured one if the stream cannot be queried.
-fn window(context: &Context) -> Result<Duration, CliError> {
+fn duplicate_window(context: &Context) -> Result<Duration, CliError> {
     let config = context.config();
     let query = async {
         let inspector = Inspector::connect(&config.nats).await.map_err(|e| e.to_string())?;
-        let found = inspector.witness(&config.stream.name, &config.stream.domain).await.map_err(|e| e.to_string())?;
+        let found = inspector.verifier(&config.stream.name, &config.stream.domain).await.map_err(|e| e.to_string())?;
         Ok::<_, String>(found.map(|witness| witness.duplicate_window()))
     };
-    let result = verify::runtime()?.block_on(async { tokio::time::timeout(ASK, query).await });
+    let result = verify::runtime()?.block_on(async { tokio::time::timeout(STREAM_INFO_TIMEOUT, query).await });
     let reason = match result {
         Ok(Ok(Some(window))) => return Ok(window),
         // A missing stream is recreated with no message IDs to deduplicate against.
         Ok(Ok(None)) => return Ok(Duration::ZERO),
         Ok(Err(reason)) => reason,
-        Err(_) => format!("no response within {} s", ASK.as_secs()),
+        Err(_) => format!("no response within {} s", STREAM_INFO_TIMEOUT.as_secs()),
     };
     let window = config.stream.duplicate_window;
-    render::complain(&format!(
+    render::stderr(&format!(
         "cannot query the stream's duplicate window ({reason}); using the configured value of {}",
         humantime::format_duration(window)
     ));

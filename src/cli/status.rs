@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::admin::client::Answer;
+use crate::admin::client::RequestOutcome;
 use crate::admin::protocol::Request;
-use crate::admin::status::{BACKFILL_MISSED, CaptureStatus, Durable, Status, WithheldColumns};
-use crate::admin::trouble::{self, Level, Trouble};
+use crate::admin::status::{BACKFILL_MISSED, CaptureStatus, DurableStatus, Status, WithheldColumns};
+use crate::admin::trouble::{self, ProblemLevel, StatusProblem};
 use crate::admin::{Health, figures};
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
-use crate::cli::render::{self, bytes, span, visible};
-use crate::telemetry::board::{Listener, State};
+use crate::cli::render::{self, bytes, duration, escape_control};
+use crate::telemetry::shared_status::{DaemonState, ListenerStatus};
 use crate::telemetry::words::{abridged, count};
 use outboxd_core::maintenance::lock;
-use outboxd_core::outbox::figures::{DurableCounts, Figures, InboxCounts, OutboxCounts};
+use outboxd_core::outbox::figures::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
 
 /// The refresh interval of `--watch`.
-const PACE: Duration = Duration::from_secs(2);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How many tables with withheld columns the text output lists. The JSON output has all of them.
 const WITHHELD_SHOWN: usize = 5;
@@ -40,41 +40,43 @@ pub fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliErr
         if !watch {
             return Ok(exit);
         }
-        std::thread::sleep(PACE);
+        std::thread::sleep(WATCH_INTERVAL);
     }
 }
 
 /// Prints one line for a liveness probe: what the daemon is doing, or why it should be restarted. Exits with 0 or 69.
 pub fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
     let not_alive = |doing: String| Health { alive: false, doing, stuck: vec![] };
-    let health = match context.ask(&Request::Health) {
-        Answer::Replied(reply) => context::parsed(context::result(reply)?.1)?,
-        Answer::Absent => not_alive(format!("no daemon is running on {}", context.database().display())),
-        Answer::Forbidden(fault) | Answer::Silent(fault) | Answer::Unknown(fault) => not_alive(fault.what),
+    let health = match context.send(&Request::Health) {
+        RequestOutcome::Replied(reply) => context::parse_result(context::into_result(reply)?.1)?,
+        RequestOutcome::NoDaemon => not_alive(format!("no daemon is running on {}", context.database().display())),
+        RequestOutcome::Forbidden(fault) | RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => {
+            not_alive(fault.what)
+        }
     };
     let why = health.stuck.first().unwrap_or(&health.doing);
-    let line = if json { serde_json::json!(health).to_string() } else { visible(why) };
+    let line = if json { serde_json::json!(health).to_string() } else { escape_control(why) };
     render::with_exit(render::text(&format!("{line}\n")), if health.alive { Exit::Ok } else { Exit::Unavailable })
 }
 
 /// Returns the status together with its raw JSON, which may have more fields if the daemon is a different version.
 fn read(context: &Context) -> Result<(Status, Value), CliError> {
-    let (state, why) = match context.ask(&Request::Status) {
-        Answer::Replied(reply) => {
-            let (_, raw) = context::result(reply)?;
+    let (state, why) = match context.send(&Request::Status) {
+        RequestOutcome::Replied(reply) => {
+            let (_, raw) = context::into_result(reply)?;
             let status = serde_json::from_value(raw.clone())
                 .map_err(|e| CliError::internal(format!("cannot parse the daemon's status: {e}")))?;
             return Ok((status, raw));
         }
-        Answer::Absent => ("stopped", "no daemon is running".to_owned()),
-        Answer::Forbidden(fault) => ("running", fault.what),
-        Answer::Silent(fault) | Answer::Unknown(fault) => ("halted", fault.what),
+        RequestOutcome::NoDaemon => ("stopped", "no daemon is running".to_owned()),
+        RequestOutcome::Forbidden(fault) => ("running", fault.what),
+        RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => ("halted", fault.what),
     };
     if let Err(request) = lock::check(context.database()) {
         // Opening the database could get in the way of the migration.
-        let mut status = Status::stopped(&Figures::default(), &context.config().http.listen);
+        let mut status = Status::stopped(&DatabaseStats::default(), &context.config().http.listen);
         (status.state, status.doing) =
-            (State::Maintenance.as_str().into(), format!("{why}; statistics are unavailable: {request}"));
+            (DaemonState::Maintenance.as_str().into(), format!("{why}; statistics are unavailable: {request}"));
         status.troubles = trouble::find(&status);
         let raw = serde_json::json!(status);
         return Ok((status, raw));
@@ -91,11 +93,11 @@ pub fn text(status: &Status) -> String {
     let Status { outbox, relay, inbox, config, database, .. } = status;
     let mut lines = vec![headline(status)];
     // Some values come from other programs, so control characters are escaped to protect the terminal.
-    let mut line = |name: &str, text: &str| lines.push(format!("  {name:<10} {}", visible(text)));
+    let mut line = |name: &str, text: &str| lines.push(format!("  {name:<10} {}", escape_control(text)));
     line("nats", &nats(status));
     let OutboxCounts { pending, pending_bytes, failed, held_aggregates: held, .. } = outbox.counts;
     let size = if pending_bytes == 0 { String::new() } else { format!(" ({})", bytes(pending_bytes)) };
-    let (due, published) = (span(outbox.counts.oldest_pending_age_seconds), outbox.published);
+    let (due, published) = (duration(outbox.counts.oldest_pending_age_seconds), outbox.published);
     line("outbox", &format!("{pending} pending{size}, oldest due {due}; {failed} failed; {published} published"));
     let parked = outbox.parked_aggregates;
     line(
@@ -119,15 +121,18 @@ pub fn text(status: &Status) -> String {
     };
     let InboxCounts { processed, duplicates, stale, missed, dead, emptied } = inbox.counts;
     let summary = format!("{processed} processed, {duplicates} duplicates, {dead} dead");
-    let emptied = some(emptied, "of them stored without content");
-    let stale = some(stale, "stale");
-    let missed = some(missed, "removed from the stream before they were received");
+    let emptied = count_if_nonzero(emptied, "of them stored without content");
+    let stale = count_if_nonzero(stale, "stale");
+    let missed = count_if_nonzero(missed, "removed from the stream before they were received");
     line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed]));
-    for Durable { counts, facts } in &inbox.durables {
+    for DurableStatus { counts, facts } in &inbox.durables {
         if inbox.durables.len() > 1 || !facts.trouble.is_empty() || facts.to_post > 0 {
             let DurableCounts { durable, settled_seq, inbox: InboxCounts { processed, dead, .. }, .. } = counts;
             let summary = format!("{durable}: {processed} processed, {dead} dead, acknowledged up to {settled_seq}");
-            let (waiting, to_post) = (some(facts.waiting, "waiting"), some(facts.to_post, "queued for HTTP delivery"));
+            let (waiting, to_post) = (
+                count_if_nonzero(facts.waiting, "waiting"),
+                count_if_nonzero(facts.to_post, "queued for HTTP delivery"),
+            );
             line("", &join(&[&summary, &waiting, &to_post, &facts.trouble]));
         }
     }
@@ -137,21 +142,21 @@ pub fn text(status: &Status) -> String {
     let generation = format!("generation {}", config.generation);
     let last_reload = format!("last reload {}", config.last_reload);
     line("config", &join(&[&generation, &last_reload, &config.last_reload_message]));
-    line("http", served(&status.http));
-    line("socket", served(&status.admin));
+    line("http", describe_listener(&status.http));
+    line("socket", describe_listener(&status.admin));
     let size = bytes(database.sizes.bytes);
     let wal = format!("write-ahead log {}", bytes(database.sizes.wal_bytes));
     let free = database.sizes.disk_free_bytes.map_or(String::new(), |free| format!("{} free on disk", bytes(free)));
     line("database", &join(&[&database.path, &size, &wal, &free]));
     if database.locked_seconds > 0.0 {
         let by = if database.facts.locked_by.is_empty() { "another process" } else { &database.facts.locked_by };
-        line("locked", &format!("by {by} for {}", span(database.locked_seconds)));
+        line("locked", &format!("by {by} for {}", duration(database.locked_seconds)));
     }
     for problem in [&database.facts.unwritable, &database.facts.wal_kept].into_iter().filter(|text| !text.is_empty()) {
         line("disk", problem);
     }
     if let Some(left) = database.disk_full_in_seconds {
-        line("disk", &format!("full in {} at the current rate of growth", span(left)));
+        line("disk", &format!("full in {} at the current rate of growth", duration(left)));
     }
     let CaptureStatus { missed, withheld } = &status.capture;
     // A recent gap is already listed among the problems.
@@ -180,7 +185,7 @@ pub fn text(status: &Status) -> String {
 fn headline(status: &Status) -> String {
     let mut line = format!("outboxd {} {}", status.version, status.state);
     if let (Some(pid), Some(since)) = (status.pid, &status.started_at) {
-        let uptime = span(status.uptime_seconds);
+        let uptime = duration(status.uptime_seconds);
         // "paused for 3h" would be read as the length of the pause.
         let uptime =
             if status.state == "running" { format!(" for {uptime}") } else { format!(", started {uptime} ago") };
@@ -189,12 +194,12 @@ fn headline(status: &Status) -> String {
     // A description from the daemon starts with the state, which the headline already shows.
     let doing = status.doing.strip_prefix(&status.state).unwrap_or(&status.doing).trim_start_matches("; ");
     if !doing.is_empty() && (status.troubles.is_empty() || status.pid.is_none()) {
-        line.push_str(&format!("\n  {}", visible(doing)));
+        line.push_str(&format!("\n  {}", escape_control(doing)));
     }
-    for Trouble { level, text, detail, .. } in &status.troubles {
-        let mark = if *level == Level::Fail { "!!" } else { "!" };
+    for StatusProblem { level, text, detail, .. } in &status.troubles {
+        let mark = if *level == ProblemLevel::Fail { "!!" } else { "!" };
         let colon = if detail.is_empty() { "" } else { ": " };
-        line.push_str(&format!("\n  {mark:<2} {}{colon}{}", visible(text), visible(detail)));
+        line.push_str(&format!("\n  {mark:<2} {}{colon}{}", escape_control(text), escape_control(detail)));
     }
     line
 }
@@ -211,7 +216,7 @@ fn nats(status: &Status) -> String {
     join(&[&state, &nats.reason, &nats.server, &format!("{} reconnects", nats.reconnects)])
 }
 
-fn served(listener: &Listener) -> &str {
+fn describe_listener(listener: &ListenerStatus) -> &str {
     match (listener.listen.as_str(), listener.problem.as_str()) {
         ("", "") => "off",
         ("", problem) => problem,
@@ -226,30 +231,30 @@ fn join(parts: &[&str]) -> String {
 }
 
 /// Formats a number with its label, or returns an empty string if it is zero.
-fn some(number: u64, label: &str) -> String {
+fn count_if_nonzero(number: u64, label: &str) -> String {
     if number == 0 { String::new() } else { format!("{number} {label}") }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::Parked;
-    use crate::telemetry::board::{Config, Facts, Nats, State};
-    use outboxd_core::outbox::figures::{Figures, OutboxCounts};
+    use crate::admin::status::ParkedStatus;
+    use crate::telemetry::shared_status::{ConfigStatus, DaemonState, LiveStatus, NatsStatus};
+    use outboxd_core::outbox::figures::{DatabaseStats, OutboxCounts};
 
     #[test]
     fn running_daemon_is_rendered() {
-        let live = Facts {
-            state: State::Running,
+        let live = LiveStatus {
+            state: DaemonState::Running,
             started_at: 1_800_000_000_000,
-            nats: Nats { connected: true, server: "nats-server 2.15.1".into(), ..Nats::default() },
+            nats: NatsStatus { connected: true, server: "nats-server 2.15.1".into(), ..NatsStatus::default() },
             relay_role: "active".into(),
             relay_path: "pipelined".into(),
-            config: Config { generation: 2, last_reload: "ok".into(), ..Config::default() },
-            http: Listener { listen: "127.0.0.1:8787".into(), problem: String::new() },
-            ..Facts::default()
+            config: ConfigStatus { generation: 2, last_reload: "ok".into(), ..ConfigStatus::default() },
+            http: ListenerStatus { listen: "127.0.0.1:8787".into(), problem: String::new() },
+            ..LiveStatus::default()
         };
-        let mut stats = Figures { path: "/srv/app.db".into(), published: 5_000, ..Figures::default() };
+        let mut stats = DatabaseStats { path: "/srv/app.db".into(), published: 5_000, ..DatabaseStats::default() };
         stats.counts.outbox = OutboxCounts { pending: 12, oldest_pending_age_seconds: 0.25, ..Default::default() };
         stats.counts.leased = 24;
         stats.sizes.bytes = 1_572_864;
@@ -271,11 +276,15 @@ mod tests {
 
     #[test]
     fn problems_come_first_and_uptime_is_not_shown_as_pause_length() {
-        let mut live =
-            Facts { state: State::Paused, started_at: 1_000, relay_role: "active".into(), ..Facts::default() };
+        let mut live = LiveStatus {
+            state: DaemonState::Paused,
+            started_at: 1_000,
+            relay_role: "active".into(),
+            ..LiveStatus::default()
+        };
         live.nats.reason = "connection refused".into();
         live.nats.since = Some(outboxd_core::time::rfc3339(1_800_000_000_000));
-        let mut stats = Figures::default();
+        let mut stats = DatabaseStats::default();
         stats.counts.outbox.failed = 1;
         stats.counts.paused_until = Some(1_800_000_060_000);
         let text = text(&Status::running(&live, &stats, vec![], 1_800_000_000_000));
@@ -290,12 +299,12 @@ mod tests {
 
     #[test]
     fn problems_get_their_own_lines_with_control_characters_escaped() {
-        let mut status = Status::stopped(&Figures::default(), "");
+        let mut status = Status::stopped(&DatabaseStats::default(), "");
         status.stuck = vec!["loop writer has not been running".into()];
         status.last_error = "a\u{1b}[2Jb".into();
         status.http.problem = "cannot listen on 127.0.0.1:80: permission denied".into();
         status.outbox.parked =
-            vec![Parked { aggregate: "asset/1".into(), since: None, reason: "no permission".into() }];
+            vec![ParkedStatus { aggregate: "asset/1".into(), since: None, reason: "no permission".into() }];
         let text = text(&status);
         for part in
             ["stuck      loop writer has not been running", "http       cannot listen", "asset/1: no permission"]

@@ -7,7 +7,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Subcommand, ValueEnum, ValueHint};
 
 use crate::admin::http::Role;
-use crate::cli::capture::CaptureVerb;
+use crate::cli::capture::CaptureCommand;
 use crate::cli::render;
 use crate::config::value::{months_warning, parse_any_duration};
 
@@ -15,13 +15,13 @@ use crate::config::value::{months_warning, parse_any_duration};
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_any_duration(text)?;
     if let Some(warning) = months_warning(text) {
-        render::complain(&format!("outboxd: warning: {warning}"));
+        render::stderr(&format!("outboxd: warning: {warning}"));
     }
     Ok(duration)
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum Command {
     /// Run the daemon, which publishes the outbox and consumes into the inbox
     Run {
         /// Maximum time for a graceful shutdown after SIGTERM or SIGINT
@@ -31,7 +31,7 @@ pub(super) enum Verb {
     /// Show the state of the daemon, the NATS connection, the outbox and the inbox
     Status {
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
         /// Refresh every two seconds until interrupted
         #[arg(long)]
         watch: bool,
@@ -41,21 +41,21 @@ pub(super) enum Verb {
     },
     /// Initialize, migrate, check, back up and restore the database
     #[command(subcommand)]
-    Db(DbVerb),
+    Db(DbCommand),
     /// Inspect, retry, replay and discard outbox events
     #[command(subcommand)]
-    Events(EventsVerb),
+    Events(EventsCommand),
     /// Inspect, retry and discard inbound dead letters
     #[command(subcommand)]
-    Inbox(InboxVerb),
+    Inbox(InboxCommand),
     /// Capture changes to a table as events, using triggers
     #[command(subcommand)]
-    Capture(CaptureVerb),
+    Capture(CaptureCommand),
     /// Run a migration while daemons have the database closed, then emit events for changed rows
-    Maintenance(crate::cli::maintenance::Options),
+    Maintenance(crate::cli::maintenance::MaintenanceArgs),
     /// Manage the example `assets` table, writing each row and its event in one transaction
     #[command(subcommand)]
-    Asset(AssetVerb),
+    Asset(AssetCommand),
     /// Pause publishing; the pause survives restarts
     Pause {
         /// Resume automatically after this time, such as 30m
@@ -70,7 +70,7 @@ pub(super) enum Verb {
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Print the dashboard URL, with a key that allows retrying, discarding and pausing
     Dashboard,
@@ -79,7 +79,7 @@ pub(super) enum Verb {
         /// Name of the client, recorded in the audit log
         name: String,
         /// What the token allows
-        #[arg(value_parser = PossibleValuesParser::new(Role::NAMES).try_map(|n| Role::named(&n).ok_or("unknown role")))]
+        #[arg(value_parser = PossibleValuesParser::new(Role::NAMES).try_map(|n| Role::from_name(&n).ok_or("unknown role")))]
         role: Role,
     },
     /// Show the audit log of operator actions, newest first
@@ -88,7 +88,7 @@ pub(super) enum Verb {
         #[arg(long, default_value_t = 100)]
         limit: u32,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Check that the stream contains every published event
     Verify {
@@ -99,16 +99,16 @@ pub(super) enum Verb {
         #[arg(long)]
         repair: bool,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Diagnose the configuration, database, NATS and daemon, and suggest fixes
     Doctor {
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Validate and inspect the configuration
     #[command(subcommand)]
-    Config(ConfigVerb),
+    Config(ConfigCommand),
     /// Run a local demo with crashes and outages, and verify that no event is lost
     Demo {
         /// Use fewer events and shorter outages
@@ -119,7 +119,7 @@ pub(super) enum Verb {
         keep: bool,
     },
     /// Benchmark throughput and latency on this machine against raw SQLite and NATS
-    Bench(Bench),
+    Bench(BenchArgs),
     /// Explain an exit code, a JetStream error code or an alert
     Explain {
         /// An exit code such as 78, a JetStream error code such as 10077, an alert name, `compatibility`, or `all`
@@ -139,19 +139,19 @@ pub(super) enum Verb {
 
 /// The `--json` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(super) struct Json {
+pub(super) struct JsonFlag {
     /// Print JSON (see docs/json.md)
     #[arg(long)]
     pub(super) json: bool,
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Bench {
+pub(super) struct BenchArgs {
     /// Benchmarks to run [default: all]
-    pub(super) measures: Vec<Measure>,
+    pub(super) measures: Vec<Benchmark>,
     /// Durability setting of the NATS servers
     #[arg(long, value_name = "SETTING", default_value = "default")]
-    pub(super) server: Server,
+    pub(super) server: ServerProfile,
     /// Number of events in the backlog
     #[arg(long, default_value_t = 50_000)]
     pub(super) events: usize,
@@ -174,11 +174,11 @@ pub(super) struct Bench {
     #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
     pub(super) pending: usize,
     #[command(flatten)]
-    pub(super) json: Json,
+    pub(super) json: JsonFlag,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum Server {
+pub(super) enum ServerProfile {
     /// One server that syncs every two minutes
     Default,
     /// One server with `sync_interval: always`
@@ -188,7 +188,7 @@ pub(super) enum Server {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum Measure {
+pub(super) enum Benchmark {
     /// Throughput of a backlog with many aggregates
     Drain,
     /// Throughput of a backlog with a single aggregate
@@ -216,7 +216,7 @@ pub(super) enum Measure {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum DbVerb {
+pub(super) enum DbCommand {
     /// Create outboxd's tables, and the database file if it does not exist
     Init {
         /// Database file [default: database.path]
@@ -238,14 +238,14 @@ pub(super) enum DbVerb {
         #[arg(long, value_name = "LAYOUT", value_parser = ["debezium"])]
         compat: Option<String>,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Print the schema as SQL, for use in your own migrations
     Schema,
     /// Check the database's integrity, tables, triggers and indexes; exit with 1 on failure
     Check {
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Back up the database while it is in use
     Backup {
@@ -262,7 +262,7 @@ pub(super) enum DbVerb {
     /// Remove old rows now, according to the [retention] settings
     Prune {
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// List outboxd's objects in the database, and remove them with --yes
     Uninstall {
@@ -273,25 +273,25 @@ pub(super) enum DbVerb {
         #[arg(long, requires = "yes")]
         force: bool,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum EventsVerb {
+pub(super) enum EventsCommand {
     /// List events, newest first (oldest first for pending and failed events)
     List {
         #[command(flatten)]
         options: ListOptions,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Show all details of an event
     Show {
         /// Event ID
         id: String,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Print new events as they are committed, until interrupted
     Tail {
@@ -302,16 +302,16 @@ pub(super) enum EventsVerb {
     /// Retry failed events and reset their attempt count
     Retry {
         #[command(flatten)]
-        which: Which,
+        which: EventSelector,
         #[command(flatten)]
-        change: Change,
+        change: ChangeFlags,
     },
     /// Republish published events; they enter the stream after later events of their aggregate
     Replay(ReplayOptions),
     /// Remove failed or pending events, keeping their payloads in the audit log
     Discard {
         #[command(flatten)]
-        which: Which,
+        which: EventSelector,
         /// Reason for the audit log; optional for failed events given by ID
         #[arg(long)]
         reason: Option<String>,
@@ -319,7 +319,7 @@ pub(super) enum EventsVerb {
         #[arg(long)]
         even_if_stored: bool,
         #[command(flatten)]
-        change: Change,
+        change: ChangeFlags,
     },
 }
 
@@ -358,12 +358,12 @@ pub(super) struct ReplayOptions {
     #[arg(long)]
     pub(super) as_new_msg_id: bool,
     #[command(flatten)]
-    pub(super) change: Change,
+    pub(super) change: ChangeFlags,
 }
 
 /// Selects events by ID, or failed events by a filter.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(super) struct Which {
+pub(super) struct EventSelector {
     /// Event IDs
     #[arg(required_unless_present_any = ["aggregate", "event_type", "older_than", "all"])]
     pub(super) ids: Vec<String>,
@@ -383,16 +383,16 @@ pub(super) struct Which {
 
 /// The flags shared by commands that modify the database.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(super) struct Change {
+pub(super) struct ChangeFlags {
     /// Show what would be done without changing anything
     #[arg(long)]
     pub(super) dry_run: bool,
     #[command(flatten)]
-    pub(super) json: Json,
+    pub(super) json: JsonFlag,
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum InboxVerb {
+pub(super) enum InboxCommand {
     /// List the inbound messages stored in the database, oldest first
     List {
         /// Only list messages in this state
@@ -402,37 +402,37 @@ pub(super) enum InboxVerb {
         #[arg(long, default_value_t = 1_000)]
         limit: usize,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Show all details of a message
     Show {
         /// Message ID from `inbox list`
         id: i64,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Run the handlers of dead letters again
     Retry {
         #[command(flatten)]
-        which: Letters,
+        which: DeadLetterSelector,
         #[command(flatten)]
-        change: Change,
+        change: ChangeFlags,
     },
     /// Remove dead letters, keeping them in the audit log
     Discard {
         #[command(flatten)]
-        which: Letters,
+        which: DeadLetterSelector,
         /// Reason for the audit log
         #[arg(long, default_value = "discarded by an operator")]
         reason: String,
         #[command(flatten)]
-        change: Change,
+        change: ChangeFlags,
     },
 }
 
 /// Selects dead letters by ID or by a filter.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub(super) struct Letters {
+pub(super) struct DeadLetterSelector {
     /// Message IDs from `inbox list`
     #[arg(required_unless_present_any = ["event_type", "all"])]
     pub(super) ids: Vec<i64>,
@@ -445,13 +445,13 @@ pub(super) struct Letters {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum AssetVerb {
+pub(super) enum AssetCommand {
     /// Show an asset
     Get {
         /// Asset ID
         id: String,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Create an asset and emit asset.created
     Create {
@@ -464,7 +464,7 @@ pub(super) enum AssetVerb {
         #[arg(long)]
         material: String,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Update an asset and emit asset.updated
     Update {
@@ -480,18 +480,18 @@ pub(super) enum AssetVerb {
         #[arg(long)]
         material: String,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum ConfigVerb {
+pub(super) enum ConfigCommand {
     /// Validate the configuration and print each problem; exit with 78 if it is invalid
     Check,
     /// Print the effective values and their origins, with secrets masked
     Show {
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Print the JSON Schema of the configuration file
     Schema,

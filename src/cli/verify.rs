@@ -14,27 +14,27 @@ use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit, control, when};
-use crate::nats::inspect::{Inspector, NotRead};
-use crate::nats::witness::{Claim, Held, Witness};
+use crate::nats::inspect::{Inspector, StreamReadError};
+use crate::nats::witness::{PublishedEvent, StreamVerifier, VerifyResult};
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::replay::{self, Missing, Outgoing, Page};
+use outboxd_core::outbox::replay::{self, MissingEvent, OutboxRecord, PageRequest};
 use outboxd_core::outbox::subjects;
 use outboxd_core::sqlite::direct;
-use outboxd_core::subject::{Fields, Template};
+use outboxd_core::subject::{SubjectFields, SubjectTemplate};
 use outboxd_core::{message, time};
 
 /// The rows compared at a time, limited because their payloads are held in memory.
-const PAGE: Page = Page { after: 0, rows: 2_000, bytes: 16 << 20 };
+const PAGE: PageRequest = PageRequest { after: 0, rows: 2_000, bytes: 16 << 20 };
 
 /// The maximum number of mismatches to list. The rest are only counted.
-const NAMED: usize = 1_000;
+const MAX_LISTED_ROWS: usize = 1_000;
 
 /// The server expires message IDs on a timer, so they can outlive the duplicate window.
-const MARGIN: Millis = 10_000;
+const DUPLICATE_WINDOW_MARGIN: Millis = 10_000;
 
 /// A row that does not match the stream.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-struct Row {
+struct Mismatch {
     seq: i64,
     event_id: String,
     stream: String,
@@ -45,7 +45,7 @@ struct Row {
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
-struct Report {
+struct VerifyReport {
     checked: u64,
     held: u64,
     missing: u64,
@@ -54,7 +54,7 @@ struct Report {
     expired: u64,
     unproven: u64,
     repaired: u64,
-    rows: Vec<Row>,
+    rows: Vec<Mismatch>,
     seconds: f64,
 }
 
@@ -62,34 +62,34 @@ struct Report {
 /// stream cannot be read.
 pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: bool) -> Result<Exit, CliError> {
     let now = context::now();
-    let since = since.map(|text| when::instant(&text, now)).transpose()?;
+    let since = since.map(|text| when::parse_time(&text, now)).transpose()?;
     let runtime = runtime()?;
     let conn = direct::open(context.database())?;
     let (total, unproven) = replay::count_published(&conn)?;
-    let (source, used) = (context.source(&conn)?, subjects::used(&conn)?);
+    let (source, used) = (context.source(&conn)?, subjects::read(&conn)?);
     let inspector = runtime
         .block_on(Inspector::connect(&context.config().nats))
         .map_err(|e| CliError::unavailable(format!("cannot query the stream: {e}")).fix("outboxd doctor"))?;
-    let mut run = Run::new(context, source, &used, inspector);
+    let mut run = Verification::new(context, source, &used, inspector);
     run.report.unproven = unproven;
     let started = Instant::now();
-    let progress = Progress::of("verify", total, "rows");
+    let progress = Progress::bar("verify", total, "rows");
     let mut page = PAGE;
     loop {
-        let rows = replay::proven(&conn, since, page)?;
+        let rows = replay::read_verifiable(&conn, since, page)?;
         let Some(last) = rows.last() else { break };
         page.after = last.seq;
         let found = runtime.block_on(run.compare(&rows)).map_err(|error| {
             CliError::unavailable(error.to_string())
                 .fix("try again when NATS is available; the verification is incomplete")
         })?;
-        run.take(&rows, found, repair, now)?;
-        progress.add(rows.len() as u64);
-        progress.say(format!("{} missing", run.report.missing));
+        run.record(&rows, found, repair, now)?;
+        progress.advance(rows.len() as u64);
+        progress.set_message(format!("{} missing", run.report.missing));
     }
     drop(progress);
     run.report.seconds = started.elapsed().as_secs_f64();
-    let exit = if run.report.rows.is_empty() { Exit::Ok } else { Exit::Partly };
+    let exit = if run.report.rows.is_empty() { Exit::Ok } else { Exit::Partial };
     render::with_exit(show(&run.report, repair, as_json), exit)
 }
 
@@ -102,8 +102,8 @@ pub(super) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
 }
 
 /// Returns the values for the placeholders of the subject template.
-pub(super) fn fields<'a>(event: &'a Outgoing, source: &'a str) -> Fields<'a> {
-    Fields {
+pub(super) fn subject_fields<'a>(event: &'a OutboxRecord, source: &'a str) -> SubjectFields<'a> {
+    SubjectFields {
         aggregate_type: &event.aggregate_type,
         aggregate_id: &event.aggregate_id,
         event_type: &event.event_type,
@@ -114,37 +114,38 @@ pub(super) fn fields<'a>(event: &'a Outgoing, source: &'a str) -> Fields<'a> {
 }
 
 /// The state of one `verify` run.
-struct Run<'a> {
+struct Verification<'a> {
     context: &'a Context,
     source: String,
     /// The current subject template, followed by those used earlier.
-    templates: Vec<Template>,
+    templates: Vec<SubjectTemplate>,
     inspector: Inspector,
     /// One verifier per stream, since older rows may have gone to another stream. `None` if the stream does not exist.
-    witnesses: HashMap<String, Option<Witness>>,
-    report: Report,
+    verifiers: HashMap<String, Option<StreamVerifier>>,
+    report: VerifyReport,
 }
 
-impl<'a> Run<'a> {
+impl<'a> Verification<'a> {
     fn new(context: &'a Context, source: String, used: &[String], inspector: Inspector) -> Self {
         let current = context.config().relay.template();
-        let former = used.iter().filter_map(|text| Template::parse(text).ok()).filter(|template| *template != current);
+        let former =
+            used.iter().filter_map(|text| SubjectTemplate::parse(text).ok()).filter(|template| *template != current);
         let templates = std::iter::once(current.clone()).chain(former).collect();
-        Self { context, source, templates, inspector, witnesses: HashMap::new(), report: Report::default() }
+        Self { context, source, templates, inspector, verifiers: HashMap::new(), report: VerifyReport::default() }
     }
 
     /// Compares a page of rows with their streams and returns one result per row, in order.
-    async fn compare(&mut self, rows: &[Outgoing]) -> Result<Vec<Held>, NotRead> {
+    async fn compare(&mut self, rows: &[OutboxRecord]) -> Result<Vec<VerifyResult>, StreamReadError> {
         let mut by_stream: HashMap<String, Vec<usize>> = HashMap::new();
         for (index, row) in rows.iter().enumerate() {
             by_stream.entry(self.stream_of(row).to_owned()).or_default().push(index);
         }
-        let mut results = vec![Held::Expired; rows.len()];
+        let mut results = vec![VerifyResult::Expired; rows.len()];
         for (stream, indexes) in by_stream {
-            let claims: Vec<Claim> = indexes.iter().map(|i| self.claim(&rows[*i])).collect();
-            let held = match self.witness(&stream).await? {
-                Some(witness) => witness.compare(&claims).await?,
-                None => vec![Held::Missing(format!("stream {stream} does not exist")); claims.len()],
+            let claims: Vec<PublishedEvent> = indexes.iter().map(|i| self.claim(&rows[*i])).collect();
+            let held = match self.verifier(&stream).await? {
+                Some(witness) => witness.verify(&claims).await?,
+                None => vec![VerifyResult::Missing(format!("stream {stream} does not exist")); claims.len()],
             };
             for (index, held) in indexes.into_iter().zip(held) {
                 results[index] = held;
@@ -153,27 +154,27 @@ impl<'a> Run<'a> {
         Ok(results)
     }
 
-    fn stream_of<'r>(&'r self, row: &'r Outgoing) -> &'r str {
+    fn stream_of<'r>(&'r self, row: &'r OutboxRecord) -> &'r str {
         row.stream.as_deref().unwrap_or(&self.context.config().stream.name)
     }
 
-    async fn witness(&mut self, stream: &str) -> Result<Option<&mut Witness>, NotRead> {
-        if !self.witnesses.contains_key(stream) {
-            let found = self.inspector.witness(stream, &self.context.config().stream.domain).await?;
-            self.witnesses.insert(stream.to_owned(), found);
+    async fn verifier(&mut self, stream: &str) -> Result<Option<&mut StreamVerifier>, StreamReadError> {
+        if !self.verifiers.contains_key(stream) {
+            let found = self.inspector.verifier(stream, &self.context.config().stream.domain).await?;
+            self.verifiers.insert(stream.to_owned(), found);
         }
-        Ok(self.witnesses.get_mut(stream).and_then(Option::as_mut))
+        Ok(self.verifiers.get_mut(stream).and_then(Option::as_mut))
     }
 
-    fn claim(&self, row: &Outgoing) -> Claim {
-        let fields = fields(row, &self.source);
+    fn claim(&self, row: &OutboxRecord) -> PublishedEvent {
+        let fields = subject_fields(row, &self.source);
         let mut subjects: Vec<String> =
             self.templates.iter().filter_map(|template| template.render(&fields).ok()).collect();
         if subjects.is_empty() {
             // No template yields a subject for this event, so search all subjects.
             subjects.push(">".into());
         }
-        Claim {
+        PublishedEvent {
             stream_seq: row.stream_seq.unwrap_or(0),
             event_id: row.event_id.clone(),
             subjects,
@@ -184,36 +185,42 @@ impl<'a> Run<'a> {
     }
 
     /// Adds the results to the report, and repairs the rows if `repair` is set.
-    fn take(&mut self, rows: &[Outgoing], found: Vec<Held>, repair: bool, now: Millis) -> Result<(), CliError> {
+    fn record(
+        &mut self,
+        rows: &[OutboxRecord],
+        found: Vec<VerifyResult>,
+        repair: bool,
+        now: Millis,
+    ) -> Result<(), CliError> {
         let mut missing = Vec::new();
         for (row, held) in rows.iter().zip(found) {
             self.report.checked += 1;
             let (count, finding, detail, found_at) = match held {
-                Held::Same => {
+                VerifyResult::Matches => {
                     self.report.held += 1;
                     continue;
                 }
-                Held::Expired => {
+                VerifyResult::Expired => {
                     self.report.expired += 1;
                     continue;
                 }
-                Held::Moved(at) => {
+                VerifyResult::Moved(at) => {
                     (&mut self.report.moved, "moved", format!("found at stream sequence {at}"), Some(at))
                 }
-                Held::Differs(detail) => (&mut self.report.differs, "differs", detail, None),
-                Held::Missing(detail) => (&mut self.report.missing, "missing", detail, None),
+                VerifyResult::Differs(detail) => (&mut self.report.differs, "differs", detail, None),
+                VerifyResult::Missing(detail) => (&mut self.report.missing, "missing", detail, None),
             };
             *count += 1;
             let stream = self.stream_of(row).to_owned();
             let stream_seq = row.stream_seq.unwrap_or(0);
             // Events of another stream must not be republished to the configured one.
             if finding != "differs" && stream == self.context.config().stream.name {
-                let new_id = found_at.is_none() && self.remembers(&stream, row, now);
-                missing.push(Missing { event_id: row.event_id.clone(), stream_seq, new_id, found_at });
+                let new_id = found_at.is_none() && self.is_in_duplicate_window(&stream, row, now);
+                missing.push(MissingEvent { event_id: row.event_id.clone(), stream_seq, new_id, found_at });
             }
-            if self.report.rows.len() < NAMED {
+            if self.report.rows.len() < MAX_LISTED_ROWS {
                 let event_id = row.event_id.clone();
-                self.report.rows.push(Row { seq: row.seq, event_id, stream, stream_seq, finding, detail });
+                self.report.rows.push(Mismatch { seq: row.seq, event_id, stream, stream_seq, finding, detail });
             }
         }
         if repair && !missing.is_empty() {
@@ -225,15 +232,15 @@ impl<'a> Run<'a> {
     }
 
     /// Returns whether the stream may still drop this event's ID as a duplicate.
-    fn remembers(&self, stream: &str, row: &Outgoing, now: Millis) -> bool {
-        let window = self.witnesses.get(stream).and_then(Option::as_ref).map(Witness::duplicate_window);
+    fn is_in_duplicate_window(&self, stream: &str, row: &OutboxRecord, now: Millis) -> bool {
+        let window = self.verifiers.get(stream).and_then(Option::as_ref).map(StreamVerifier::duplicate_window);
         let window = window.unwrap_or(self.context.config().stream.duplicate_window);
-        let until = Millis::try_from(window.as_millis()).unwrap_or(Millis::MAX).saturating_add(MARGIN);
+        let until = Millis::try_from(window.as_millis()).unwrap_or(Millis::MAX).saturating_add(DUPLICATE_WINDOW_MARGIN);
         row.published_at.as_deref().and_then(time::parse).is_none_or(|at| now < at.saturating_add(until))
     }
 }
 
-fn show(report: &Report, repair: bool, as_json: bool) -> Result<Exit, CliError> {
+fn show(report: &VerifyReport, repair: bool, as_json: bool) -> Result<Exit, CliError> {
     let rate = if report.seconds > 0.0 { report.checked as f64 / report.seconds } else { 0.0 };
     if as_json {
         let mut value = json!(report);
@@ -242,14 +249,14 @@ fn show(report: &Report, repair: bool, as_json: bool) -> Result<Exit, CliError> 
     }
     if !report.rows.is_empty() {
         let columns = ["seq", "event_id", "stream", "stream_seq", "finding", "detail"];
-        render::list(&Listing::of(&columns, &report.rows), false)?;
+        render::list(&Listing::from_rows(&columns, &report.rows), false)?;
     }
     render::text(&summary(report, rate, repair))
 }
 
-fn summary(report: &Report, rate: f64, repair: bool) -> String {
-    let Report { checked, held, missing, moved, differs, expired, unproven, repaired, rows, seconds } = report;
-    let (wrong, listed, took) = (missing + moved + differs, rows.len(), render::span(*seconds));
+fn summary(report: &VerifyReport, rate: f64, repair: bool) -> String {
+    let VerifyReport { checked, held, missing, moved, differs, expired, unproven, repaired, rows, seconds } = report;
+    let (wrong, listed, took) = (missing + moved + differs, rows.len(), render::duration(*seconds));
     let mut lines = vec![format!("{checked} rows compared in {took} ({rate:.0} per second): {held} are in the stream")];
     for (count, what) in [
         (missing, "are missing from the stream"),
@@ -282,7 +289,7 @@ mod tests {
 
     #[test]
     fn summary_lists_only_nonzero_counts_and_the_next_step() {
-        let mut report = Report { checked: 10, held: 10, seconds: 2.0, ..Report::default() };
+        let mut report = VerifyReport { checked: 10, held: 10, seconds: 2.0, ..VerifyReport::default() };
         assert_eq!(summary(&report, 5.0, false), "10 rows compared in 2s (5 per second): 10 are in the stream\n");
         (report.held, report.missing, report.expired) = (7, 1, 2);
         let text = summary(&report, 5.0, false);

@@ -5,7 +5,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::limits::SOCKET_PATH;
-use outboxd_core::subject::{Template, check_filter};
+use outboxd_core::subject::{SubjectTemplate, check_filter};
 
 /// Validates `source`. It is part of the message ID header, which loses control characters and surrounding white space.
 pub(super) fn source(text: &str) -> Result<(), String> {
@@ -33,7 +33,7 @@ pub(super) fn is_uri_reference(text: &str) -> bool {
         None => ("", rest),
     };
     let (user, server) = authority.split_once('@').unwrap_or(("", authority));
-    let (host, port) = split(server);
+    let (host, port) = split_host_port(server);
     scheme.starts_with(|c: char| c.is_ascii_alphabetic())
         && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
         && consists_of(user, ":")
@@ -82,12 +82,12 @@ pub(super) fn prefix(text: &str) -> Result<(), String> {
 
 /// Validates a subject template.
 pub(super) fn template(text: &str) -> Result<(), String> {
-    Template::parse(text).map(|_| ()).map_err(|e| e.to_string())
+    SubjectTemplate::parse(text).map(|_| ()).map_err(|e| e.to_string())
 }
 
 /// Validates an OTLP collector URL, `http://host[:port][/path]`. TLS is not supported, so the collector should be on
 /// this machine or the local network.
-pub(super) fn collector(text: &str) -> Result<(), String> {
+pub(super) fn collector_url(text: &str) -> Result<(), String> {
     match text.strip_prefix("http://") {
         _ if text.is_empty() => Ok(()),
         Some(rest) if !rest.is_empty() && !rest.starts_with([':', '/']) && !rest.contains([' ', '@']) => Ok(()),
@@ -112,7 +112,7 @@ pub(super) fn url(text: &str) -> Result<(), String> {
     if rest.contains(',') {
         return Err("it contains a comma; write each URL as a separate string".into());
     }
-    let (host, port) = split(rest);
+    let (host, port) = split_host_port(rest);
     let bracketed = rest.starts_with('[');
     if bracketed && host.parse::<std::net::Ipv6Addr>().is_err() {
         return Err(format!("{host:?} is not an IPv6 address"));
@@ -130,15 +130,15 @@ pub(super) fn url(text: &str) -> Result<(), String> {
 }
 
 /// Returns whether a URL accepted by [`url`] points to another machine without requiring TLS.
-pub(super) fn is_plain_and_far(url: &str) -> bool {
+pub(super) fn is_remote_without_tls(url: &str) -> bool {
     let (scheme, rest) = url.split_once("://").unwrap_or(("nats", url));
-    let (host, _) = split(rest);
+    let (host, _) = split_host_port(rest);
     let is_local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     scheme == "nats" && !is_local
 }
 
 /// Splits the part of a URL after the scheme into host and port.
-fn split(rest: &str) -> (&str, Option<&str>) {
+fn split_host_port(rest: &str) -> (&str, Option<&str>) {
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     match rest.strip_prefix('[').and_then(|inner| inner.split_once(']')) {
         Some((host, "")) => (host, None),
@@ -201,7 +201,7 @@ pub(super) fn level(text: &str) -> Result<(), String> {
 
 /// Validates a handler URL, `http://host[:port][/path]`. Events are posted unencrypted, so the host must be a loopback
 /// address.
-pub(super) fn application(text: &str) -> Result<(), String> {
+pub(super) fn application_url(text: &str) -> Result<(), String> {
     let rest = text.strip_prefix("http://").ok_or("it must start with http://")?;
     if let Some(bad) = rest.chars().find(|c| !c.is_ascii_graphic() || "#@\"<>\\^`{|}".contains(*c)) {
         return Err(format!("it contains {bad:?}"));
@@ -236,12 +236,12 @@ mod tests {
     #[test]
     fn remote_urls_without_tls_are_detected() {
         for remote in ["nats://hub:4222", "10.0.0.7", "nats://[2001:db8::1]:4222/"] {
-            assert!(is_plain_and_far(remote), "{remote}");
+            assert!(is_remote_without_tls(remote), "{remote}");
         }
         for safe in
             ["tls://hub:4222", "nats://127.0.0.1:4222", "localhost", "nats://[::1]:4222", "nats://[::1]", "127.0.0.1/"]
         {
-            assert!(!is_plain_and_far(safe), "{safe}");
+            assert!(!is_remote_without_tls(safe), "{safe}");
         }
     }
 
@@ -308,7 +308,7 @@ mod tests {
             "http://localhost",
             "http://[::1]",
         ] {
-            assert_eq!(application(good), Ok(()), "{good}");
+            assert_eq!(application_url(good), Ok(()), "{good}");
         }
         for bad in [
             "",
@@ -328,7 +328,7 @@ mod tests {
             "http://127.0.0.1:3000/a b",
             "http://127.0.0.1:3000/#a",
         ] {
-            assert!(application(bad).is_err(), "{bad}");
+            assert!(application_url(bad).is_err(), "{bad}");
         }
         let hosts = ["http://[::1]:3000/a?b=c", "http://[::1]/", "http://localhost"].map(host_and_port);
         assert_eq!(hosts, ["[::1]:3000", "[::1]:80", "localhost:80"]);

@@ -6,7 +6,7 @@ use std::net::Ipv6Addr;
 use toml::Spanned;
 use toml::de::DeValue;
 
-use crate::config::keys::Kind;
+use crate::config::keys::ValueKind;
 use crate::config::problem::did_you_mean;
 use crate::config::value::{Apply, Field, Value, names, parse_duration, parse_size, quoted};
 use crate::config::{check, spelling};
@@ -17,22 +17,24 @@ pub(super) fn string(text: &str) -> Spanned<DeValue<'_>> {
 }
 
 /// Reads an environment variable as a TOML value or, failing that, as bare text.
-pub(super) fn variable_value<'a>(kind: &Kind, text: &'a str) -> Spanned<DeValue<'a>> {
+pub(super) fn parse_env_value<'a>(kind: &ValueKind, text: &'a str) -> Spanned<DeValue<'a>> {
     let unquoted = spelling::unquote(text.trim());
     match kind {
         // For these kinds, bare text is the value even if it looks like a number.
-        Kind::Text { .. } | Kind::Path { .. } | Kind::Choice(_) | Kind::Duration { .. } => {
+        ValueKind::Text { .. } | ValueKind::Path { .. } | ValueKind::Choice(_) | ValueKind::Duration { .. } => {
             let quoted = DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
             quoted.unwrap_or_else(|| string(text))
         }
-        Kind::Texts { .. } => {
+        ValueKind::TextList { .. } => {
             let list = DeValue::parse(unquoted).ok().filter(|value| value.get_ref().is_array());
             let quoted = || DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
             list.or_else(quoted).unwrap_or_else(|| string(text))
         }
-        Kind::Bool | Kind::Count { .. } | Kind::Size { .. } | Kind::Factor | Kind::Handlers => {
-            DeValue::parse(unquoted).unwrap_or_else(|_| string(unquoted))
-        }
+        ValueKind::Bool
+        | ValueKind::Count { .. }
+        | ValueKind::Size { .. }
+        | ValueKind::Factor
+        | ValueKind::Handlers => DeValue::parse(unquoted).unwrap_or_else(|_| string(unquoted)),
     }
 }
 
@@ -40,29 +42,29 @@ pub(super) fn variable_value<'a>(kind: &Kind, text: &'a str) -> Spanned<DeValue<
 ///
 /// # Panics
 /// Panics if the default is not a valid value. A test parses every default.
-pub(super) fn initial<T: Field + Default>(kind: &Kind, default: &str) -> T {
+pub(super) fn default_field<T: Field + Default>(kind: &ValueKind, default: &str) -> T {
     let default = DeValue::parse(default).expect("defaults are valid TOML");
     let value = match default.get_ref() {
-        DeValue::Array(_) if matches!(kind, Kind::Handlers) => Value::Handlers(Vec::new()),
+        DeValue::Array(_) if matches!(kind, ValueKind::Handlers) => Value::Handlers(Vec::new()),
         DeValue::Array(texts) => {
             Value::List(texts.iter().filter_map(|text| text.get_ref().as_str()).map(str::to_owned).collect())
         }
         value => scalar(kind, value).expect("defaults are valid values"),
     };
     let mut field = T::default();
-    field.put(value);
+    field.set(value);
     field
 }
 
 /// Converts a value that is neither a list nor a table. The error is the text that follows "must be {description}".
-pub(super) fn scalar(kind: &Kind, value: &DeValue<'_>) -> Result<Value, String> {
-    let mismatch = || format!(", not {}", given(value));
+pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, String> {
+    let mismatch = || format!(", not {}", describe_value(value));
     match kind {
-        Kind::Text { normalize, check, .. } => {
+        ValueKind::Text { normalize, check, .. } => {
             text(value.as_str().ok_or_else(mismatch)?, *normalize, *check).map(Value::Text)
         }
-        Kind::Path { .. } => value.as_str().map(|text| Value::Text(text.to_owned())).ok_or_else(mismatch),
-        Kind::Bool => {
+        ValueKind::Path { .. } => value.as_str().map(|text| Value::Text(text.to_owned())).ok_or_else(mismatch),
+        ValueKind::Bool => {
             let boolean = match value {
                 DeValue::String(text) => spelling::boolean(text),
                 DeValue::Integer(number) => spelling::boolean(number.as_str()),
@@ -70,21 +72,21 @@ pub(super) fn scalar(kind: &Kind, value: &DeValue<'_>) -> Result<Value, String> 
             };
             boolean.map(Value::Bool).ok_or_else(mismatch)
         }
-        Kind::Count { min, max } => {
+        ValueKind::Count { min, max } => {
             integer(value).filter(|n| (min..=max).contains(&n)).map(Value::Count).ok_or_else(mismatch)
         }
-        Kind::Size { min } => {
+        ValueKind::Size { min } => {
             let size = match value.as_str() {
                 Some(text) => parse_size(text).map_err(|reason| format!(": {reason}"))?,
                 None => integer(value).filter(|n| i64::try_from(*n).is_ok()).ok_or_else(mismatch)?,
             };
             if size < *min { Err(mismatch()) } else { Ok(Value::Bytes(size)) }
         }
-        Kind::Duration { zero } => {
+        ValueKind::Duration { allow_zero: zero } => {
             let text = value.as_str().ok_or_else(mismatch)?;
             parse_duration(text, *zero).map(Value::Duration).map_err(|reason| format!(": {reason}"))
         }
-        Kind::Factor => {
+        ValueKind::Factor => {
             let number = match value {
                 DeValue::Float(float) => float.as_str().parse().ok(),
                 DeValue::String(text) => text.trim().parse().ok(),
@@ -92,7 +94,7 @@ pub(super) fn scalar(kind: &Kind, value: &DeValue<'_>) -> Result<Value, String> 
             };
             number.filter(|x: &f64| x.is_finite() && *x >= 1.0).map(Value::Float).ok_or_else(mismatch)
         }
-        Kind::Choice(names) => {
+        ValueKind::Choice(names) => {
             let text = value.as_str().ok_or_else(mismatch)?;
             let (names, name) = (names(), spelling::lowercase(text));
             if names.contains(&name.as_str()) {
@@ -100,11 +102,11 @@ pub(super) fn scalar(kind: &Kind, value: &DeValue<'_>) -> Result<Value, String> 
             }
             Err(format!(", not {}{}", quoted(text), did_you_mean(&name, names)))
         }
-        Kind::Texts { least, normalize, check, .. } => {
+        ValueKind::TextList { min_len: least, normalize, check, .. } => {
             let texts = comma_list(value.as_str().ok_or_else(mismatch)?, *normalize, *check)?;
             if texts.len() < *least { Err(", not an empty list".into()) } else { Ok(Value::List(texts)) }
         }
-        Kind::Handlers => Err(mismatch()),
+        ValueKind::Handlers => Err(mismatch()),
     }
 }
 
@@ -134,7 +136,7 @@ fn comma_list(list: &str, normalize: Normalize, check: Check) -> Result<Vec<Stri
 
 /// Reads one item of a TOML list. It is split at commas only if it is not valid as a whole.
 pub(super) fn list_item(item: &DeValue<'_>, normalize: Normalize, check: Check) -> Result<Vec<String>, String> {
-    let item = item.as_str().ok_or_else(|| format!(", not {}", given(item)))?;
+    let item = item.as_str().ok_or_else(|| format!(", not {}", describe_value(item)))?;
     match text(item, normalize, check) {
         Err(_) if item.contains(',') && !spelling::split_list(item).is_empty() => comma_list(item, normalize, check),
         whole => whole.map(|text| vec![text]),
@@ -152,7 +154,7 @@ fn integer(value: &DeValue<'_>) -> Option<u64> {
 
 /// Converts the value of an `[[inbox.handler]]` key. The error is the text that follows "must be".
 pub(super) fn handler_text(name: &str, value: &DeValue<'_>) -> Result<String, String> {
-    let raw = value.as_str().ok_or_else(|| format!("a string, not {}", given(value)))?;
+    let raw = value.as_str().ok_or_else(|| format!("a string, not {}", describe_value(value)))?;
     let (allowed, checked) = match name {
         "event_type" => {
             let allowed = "an event type, a prefix followed by '*', or \"*\"";
@@ -160,11 +162,11 @@ pub(super) fn handler_text(name: &str, value: &DeValue<'_>) -> Result<String, St
         }
         "url" if !raw.trim().is_empty() => {
             let allowed = "a loopback URL such as \"http://127.0.0.1:3000/outbox\"";
-            (allowed.to_owned(), text(raw, spelling::http_url, check::application))
+            (allowed.to_owned(), text(raw, spelling::http_url, check::application_url))
         }
         "apply" => {
-            let kind = Kind::Choice(names::<Apply>);
-            (kind.allowed(), scalar(&kind, value).map(|_| spelling::lowercase(raw)))
+            let kind = ValueKind::Choice(names::<Apply>);
+            (kind.describe(), scalar(&kind, value).map(|_| spelling::lowercase(raw)))
         }
         _ => return Ok(raw.to_owned()),
     };
@@ -172,7 +174,7 @@ pub(super) fn handler_text(name: &str, value: &DeValue<'_>) -> Result<String, St
 }
 
 /// Describes a TOML value for an error message.
-pub(super) fn given(value: &DeValue<'_>) -> String {
+pub(super) fn describe_value(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => format!("the string {}", quoted(text)),
         DeValue::Integer(n) => n.to_string(),

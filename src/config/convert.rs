@@ -9,13 +9,13 @@ use crate::config::check;
 use crate::config::keys::{self, Config, Http, Inbox, MaxRate, Relay};
 use crate::config::value::{Apply, Handler, OnFailed};
 use outboxd_core::backoff::Backoff;
-use outboxd_core::inbox::progress::{Action, InboxRules, PatienceRules, Target};
-use outboxd_core::relay::decide::RetryRules;
-use outboxd_core::subject::Template;
+use outboxd_core::inbox::progress::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings};
+use outboxd_core::relay::decide::RetryPolicy;
+use outboxd_core::subject::SubjectTemplate;
 
 impl MaxRate {
     /// Describes the limit for `status`. Returns an empty string if there is none.
-    pub fn words(&self) -> String {
+    pub fn describe(&self) -> String {
         let events = (self.events > 0).then(|| format!("{} events", self.events));
         let bytes = (self.bytes > 0).then(|| format!("{} bytes", self.bytes));
         let limits: Vec<String> = events.into_iter().chain(bytes).collect();
@@ -28,29 +28,32 @@ impl Relay {
     ///
     /// # Panics
     /// Panics if the backoff settings are invalid, which loading rules out.
-    pub fn retry_rules(&self) -> RetryRules {
+    pub fn retry_rules(&self) -> RetryPolicy {
         let keys::Backoff { initial, factor, cap, jitter } = self.backoff;
         let backoff = Backoff::new(initial, factor, cap, jitter)
             .expect("initial <= cap and factor >= 1 were checked when the configuration was loaded");
-        RetryRules { backoff, max_attempts: self.max_attempts, min_failing_for: self.min_failing_for }
+        RetryPolicy { backoff, max_attempts: self.max_attempts, min_failing_for: self.min_failing_for }
     }
 
     /// Returns the parsed subject template.
     ///
     /// # Panics
     /// Panics if the template is invalid, which loading rules out.
-    pub fn template(&self) -> Template {
-        Template::parse(&self.subject).expect("the template was checked when the configuration was loaded")
+    pub fn template(&self) -> SubjectTemplate {
+        SubjectTemplate::parse(&self.subject).expect("the template was checked when the configuration was loaded")
     }
 }
 
 impl Config {
     /// Returns the settings of every inbox that is enabled or has handlers, in file order. `is_first` is a placeholder,
     /// since it depends on what the database has recorded.
-    pub fn inbox_rules(&self, source: &str) -> Vec<InboxRules> {
+    pub fn inbox_rules(&self, source: &str) -> Vec<InboxSettings> {
         let has_rules = |inbox: &&Inbox| inbox.enabled || !inbox.handler.is_empty();
         let remembers = self.retention.processed;
-        self.inboxes().filter(has_rules).map(|inbox| InboxRules { remembers, ..inbox.rules(source) }).collect()
+        self.inboxes()
+            .filter(has_rules)
+            .map(|inbox| InboxSettings { dedupe_retention: remembers, ..inbox.rules(source) })
+            .collect()
     }
 }
 
@@ -61,23 +64,25 @@ impl Inbox {
     }
 
     /// Returns the settings for processing inbound messages. `source` identifies this database.
-    pub fn rules(&self, source: &str) -> InboxRules {
+    pub fn rules(&self, source: &str) -> InboxSettings {
         let action = |handler: &Handler| match handler.apply {
-            Apply::Assets => Action::Assets,
-            Apply::Store => Action::Store,
-            Apply::Sql => Action::Sql(handler.sql.clone()),
-            Apply::Http => Action::Post(Target { url: handler.url.clone(), secret_file: handler.secret_file.clone() }),
+            Apply::Assets => HandlerAction::Assets,
+            Apply::Store => HandlerAction::Store,
+            Apply::Sql => HandlerAction::Sql(handler.sql.clone()),
+            Apply::Http => {
+                HandlerAction::Http(HttpTarget { url: handler.url.clone(), secret_file: handler.secret_file.clone() })
+            }
         };
-        InboxRules {
+        InboxSettings {
             durable: self.durable.clone(),
             name: self.name().to_owned(),
             is_first: true,
             own_source: source.to_owned(),
             own_events: self.own_events,
             unmatched: self.unmatched,
-            hold: self.on_failed == OnFailed::Hold,
-            patience: PatienceRules::new(self.max_deliver),
-            remembers: Duration::ZERO,
+            block_on_dead: self.on_failed == OnFailed::Hold,
+            retry: HandlerRetryPolicy::new(self.max_deliver),
+            dedupe_retention: Duration::ZERO,
             handlers: self.handler.iter().map(|handler| (handler.event_type.clone(), action(handler))).collect(),
         }
     }
@@ -85,7 +90,7 @@ impl Inbox {
 
 impl Handler {
     /// Returns `host:port` of the application that an HTTP handler posts to, or `None` for other handlers.
-    pub fn application(&self) -> Option<String> {
+    pub fn http_authority(&self) -> Option<String> {
         (self.apply == Apply::Http).then(|| check::host_and_port(&self.url))
     }
 }

@@ -2,10 +2,10 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::config::keys::{Class, KEYS, Key, Kind, tables};
+use crate::config::keys::{KEYS, Key, ReloadClass, ValueKind, tables};
 use crate::config::value::{Apply, names};
 
-const HEAD: &str = "\
+const HEADER: &str = "\
 # outboxd configuration, with every key set to its default. Omitted keys keep their defaults; unknown keys are errors.
 #
 # Relative paths are relative to this file. Durations: \"200ms\", \"30s\", \"5m\", \"7d\". Sizes: 4096 or \"4MiB\".
@@ -16,7 +16,7 @@ const HEAD: &str = "\
 # connection. Changing a key marked [restart] makes the whole reload fail; restart the daemon instead.
 ";
 
-const HANDLERS: &str = "\
+const HANDLER_EXAMPLE: &str = "\
 # [[inbox.handler]]
 # event_type = \"asset.*\"  # An exact type, a prefix followed by *, or \"*\".
 # apply = \"assets\"        # \"assets\" updates the example table, \"store\" saves the event in inbox_events, \"sql\" runs
@@ -29,8 +29,8 @@ const HANDLERS: &str = "\
 ";
 
 /// Returns the default `config.toml`, which lists every key with its default and description.
-pub fn shipped_file() -> String {
-    let mut text = HEAD.to_owned();
+pub fn default_file() -> String {
+    let mut text = HEADER.to_owned();
     for table in tables() {
         text.push('\n');
         if !table.is_empty() {
@@ -38,14 +38,14 @@ pub fn shipped_file() -> String {
         }
         for key in KEYS.iter().filter(|key| key.split().0 == table) {
             let class = match key.class {
-                Class::Hot => String::new(),
-                Class::Reconnect | Class::Restart => format!(" [{}]", key.class.as_str()),
+                ReloadClass::Hot => String::new(),
+                ReloadClass::Reconnect | ReloadClass::Restart => format!(" [{}]", key.class.as_str()),
             };
-            for line in wrapped(&format!("{}{class}", key.doc), 116) {
+            for line in wrap(&format!("{}{class}", key.doc), 116) {
                 text.push_str(&format!("# {line}\n"));
             }
             match key.kind {
-                Kind::Handlers => text.push_str(HANDLERS),
+                ValueKind::Handlers => text.push_str(HANDLER_EXAMPLE),
                 _ => text.push_str(&format!("{} = {}\n", key.split().1, key.default)),
             }
         }
@@ -54,7 +54,7 @@ pub fn shipped_file() -> String {
 }
 
 /// Wraps text at spaces into lines of at most `width` characters. A longer word gets a line of its own.
-fn wrapped(text: &str, width: usize) -> Vec<String> {
+fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
         match lines.last_mut() {
@@ -98,20 +98,22 @@ fn property(key: &Key) -> Json {
     const DURATION: &str = r"^\s*([0-9]+(\.[0-9]+)?\s*[A-Za-zµ]+\s*)+$";
     const SIZE: &str = r"^\s*[0-9]+(\.[0-9]+)?\s*([kKmMgGtT][iI]?)?[bB]?\s*$";
     let mut property = match &key.kind {
-        Kind::Text { .. } | Kind::Path { required: false } => json!({ "type": "string" }),
-        Kind::Path { required: true } => json!({ "type": "string", "minLength": 1 }),
-        Kind::Bool => json!({ "type": "boolean" }),
-        Kind::Count { min, max } => json!({ "type": "integer", "minimum": min, "maximum": max }),
-        Kind::Size { min } => json!({ "oneOf": [
+        ValueKind::Text { .. } | ValueKind::Path { required: false } => json!({ "type": "string" }),
+        ValueKind::Path { required: true } => json!({ "type": "string", "minLength": 1 }),
+        ValueKind::Bool => json!({ "type": "boolean" }),
+        ValueKind::Count { min, max } => json!({ "type": "integer", "minimum": min, "maximum": max }),
+        ValueKind::Size { min } => json!({ "oneOf": [
             { "type": "integer", "minimum": min },
             { "type": "string", "pattern": SIZE },
         ] }),
-        Kind::Duration { .. } => json!({ "type": "string", "pattern": DURATION }),
-        Kind::Factor => json!({ "type": "number", "minimum": 1 }),
-        Kind::Choice(names) => json!({ "enum": names() }),
-        Kind::Texts { least: 0, .. } => json!({ "type": "array", "items": { "type": "string" } }),
-        Kind::Texts { least, .. } => json!({ "type": "array", "minItems": least, "items": { "type": "string" } }),
-        Kind::Handlers => json!({ "type": "array", "items": {
+        ValueKind::Duration { .. } => json!({ "type": "string", "pattern": DURATION }),
+        ValueKind::Factor => json!({ "type": "number", "minimum": 1 }),
+        ValueKind::Choice(names) => json!({ "enum": names() }),
+        ValueKind::TextList { min_len: 0, .. } => json!({ "type": "array", "items": { "type": "string" } }),
+        ValueKind::TextList { min_len: least, .. } => {
+            json!({ "type": "array", "minItems": least, "items": { "type": "string" } })
+        }
+        ValueKind::Handlers => json!({ "type": "array", "items": {
             "type": "object",
             "additionalProperties": false,
             "required": ["event_type", "apply"],
@@ -125,7 +127,7 @@ fn property(key: &Key) -> Json {
         } }),
     };
     property["default"] = json!(key.default.parse::<toml::Value>().expect("defaults are valid TOML"));
-    let description = format!("{}\nMust be {}. On reload: {}.", key.doc, key.kind.allowed(), key.class.as_str());
+    let description = format!("{}\nMust be {}. On reload: {}.", key.doc, key.kind.describe(), key.class.as_str());
     property["description"] = description.into();
     property
 }

@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::coerce::initial;
+use crate::config::coerce::default_field;
 use crate::config::value::{Checkpoint, Deliver, Field, Handler, LogFormat, Manage, OnFailed, OnGap, Ordering, names};
 use crate::config::{check, spelling};
 use outboxd_core::backoff::Jitter;
-use outboxd_core::inbox::progress::{OwnEvents, Unmatched};
-use outboxd_core::message::Format;
+use outboxd_core::inbox::progress::{OwnEventsPolicy, UnmatchedPolicy};
+use outboxd_core::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
 
 /// How a reload applies a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Class {
+pub enum ReloadClass {
     /// Applied in place.
     Hot,
     /// Applied by opening a new NATS connection before closing the old one.
@@ -30,21 +30,21 @@ pub enum Class {
     Restart,
 }
 
-impl Class {
+impl ReloadClass {
     pub fn as_str(self) -> &'static str {
         match self {
-            Class::Hot => "hot",
-            Class::Reconnect => "reconnect",
-            Class::Restart => "restart",
+            ReloadClass::Hot => "hot",
+            ReloadClass::Reconnect => "reconnect",
+            ReloadClass::Restart => "restart",
         }
     }
 }
 
 /// The values that a key accepts.
 #[derive(Clone, Copy)]
-pub enum Kind {
+pub enum ValueKind {
     /// A string, normalized before it is checked. `description` is shown in errors.
-    Text { what: &'static str, normalize: fn(&str) -> String, check: fn(&str) -> Result<(), String> },
+    Text { description: &'static str, normalize: fn(&str) -> String, check: fn(&str) -> Result<(), String> },
     /// A path. If it is not required, the empty string means none.
     Path { required: bool },
     /// `true` or `false`.
@@ -54,37 +54,44 @@ pub enum Kind {
     /// A size in bytes: an integer or a string such as "4MiB".
     Size { min: u64 },
     /// A duration in `humantime` syntax.
-    Duration { zero: bool },
+    Duration { allow_zero: bool },
     /// A finite number of at least 1.
     Factor,
     /// One of a fixed set of names.
     Choice(fn() -> Vec<&'static str>),
     /// A list of at least `min_len` strings, each normalized and checked.
-    Texts { least: usize, what: &'static str, normalize: fn(&str) -> String, check: fn(&str) -> Result<(), String> },
+    TextList {
+        min_len: usize,
+        description: &'static str,
+        normalize: fn(&str) -> String,
+        check: fn(&str) -> Result<(), String>,
+    },
     /// `[[inbox.handler]]`.
     Handlers,
 }
 
-impl Kind {
+impl ValueKind {
     /// Describes the accepted values as a phrase that follows "must be".
-    pub fn allowed(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
-            Kind::Text { what, .. } => format!("a string ({what})"),
-            Kind::Path { required: true } => "a string (the path of a file)".into(),
-            Kind::Path { required: false } => "a string (the path of a file, or \"\" for none)".into(),
-            Kind::Bool => "true or false".into(),
-            Kind::Count { min, max } => format!("an integer from {min} to {max}"),
-            Kind::Size { min } => format!("a size of at least {min} bytes, such as 4194304 or \"4MiB\""),
-            Kind::Duration { zero: false } => "a duration greater than zero, such as \"30s\" or \"5m\"".into(),
-            Kind::Duration { zero: true } => "a duration such as \"30s\" or \"7d\", or \"0s\"".into(),
-            Kind::Factor => "a number of at least 1".into(),
-            Kind::Choice(names) => {
+            ValueKind::Text { description: what, .. } => format!("a string ({what})"),
+            ValueKind::Path { required: true } => "a string (the path of a file)".into(),
+            ValueKind::Path { required: false } => "a string (the path of a file, or \"\" for none)".into(),
+            ValueKind::Bool => "true or false".into(),
+            ValueKind::Count { min, max } => format!("an integer from {min} to {max}"),
+            ValueKind::Size { min } => format!("a size of at least {min} bytes, such as 4194304 or \"4MiB\""),
+            ValueKind::Duration { allow_zero: false } => {
+                "a duration greater than zero, such as \"30s\" or \"5m\"".into()
+            }
+            ValueKind::Duration { allow_zero: true } => "a duration such as \"30s\" or \"7d\", or \"0s\"".into(),
+            ValueKind::Factor => "a number of at least 1".into(),
+            ValueKind::Choice(names) => {
                 let quoted: Vec<String> = names().iter().map(|n| format!("\"{n}\"")).collect();
                 format!("one of {}", quoted.join(", "))
             }
-            Kind::Texts { least: 0, what, .. } => format!("a list of strings ({what})"),
-            Kind::Texts { what, .. } => format!("a non-empty list of strings ({what})"),
-            Kind::Handlers => {
+            ValueKind::TextList { min_len: 0, description: what, .. } => format!("a list of strings ({what})"),
+            ValueKind::TextList { description: what, .. } => format!("a non-empty list of strings ({what})"),
+            ValueKind::Handlers => {
                 "[[inbox.handler]] tables with event_type and apply, plus sql for \"sql\" or url and secret_file for \
                  \"http\""
                     .into()
@@ -97,10 +104,10 @@ impl Kind {
 pub struct Key {
     /// The dotted path, such as `relay.batch`.
     pub path: &'static str,
-    pub kind: Kind,
+    pub kind: ValueKind,
     /// The default value as TOML.
     pub default: &'static str,
-    pub class: Class,
+    pub class: ReloadClass,
     /// Whether the value is masked in output.
     pub secret: bool,
     /// The description shown in `config.toml`, the JSON Schema and the reference page.
@@ -116,16 +123,16 @@ impl Key {
     }
 
     /// Returns the name of the environment variable that overrides the key.
-    pub fn variable(&self) -> String {
-        format!("{PREFIX}{}", self.path.replace('.', "_").to_uppercase())
+    pub fn env_var(&self) -> String {
+        format!("{ENV_PREFIX}{}", self.path.replace('.', "_").to_uppercase())
     }
 }
 
 /// The prefix of outboxd's environment variables.
-pub const PREFIX: &str = "OUTBOXD_";
+pub const ENV_PREFIX: &str = "OUTBOXD_";
 
 /// Variables that have the prefix but do not correspond to a key.
-pub const RESERVED: [&str; 2] = ["OUTBOXD_CONFIG", "OUTBOXD_NATS_SERVER"];
+pub const RESERVED_ENV_VARS: [&str; 2] = ["OUTBOXD_CONFIG", "OUTBOXD_NATS_SERVER"];
 
 /// Returns the key with the given dotted path.
 pub fn find(path: &str) -> Option<&'static Key> {
@@ -171,7 +178,7 @@ macro_rules! keys {
             impl Default for $Table {
                 fn default() -> Self {
                     Self {
-                        $($name: initial::<$type>(&$kind, $default),)*
+                        $($name: default_field::<$type>(&$kind, $default),)*
                         $($inner: <$Inner>::default(),)*
                     }
                 }
@@ -183,39 +190,43 @@ macro_rules! keys {
             $at $name,
             kind: $kind,
             default: $default,
-            class: Class::$class,
+            class: ReloadClass::$class,
             secret: !concat!($(stringify!($secret))?).is_empty(),
             doc: $doc
         ),)*)*];
     };
 }
 
-use Kind::{Bool, Choice, Count, Factor, Handlers, Path, Size, Text, Texts};
+use ValueKind::{Bool, Choice, Count, Factor, Handlers, Path, Size, Text, TextList};
 
-const FILE: Kind = Path { required: false };
-const POSITIVE: Kind = Kind::Duration { zero: false };
-const OR_ZERO: Kind = Kind::Duration { zero: true };
-const NAME: Kind = Text {
-    what: "a JetStream name without spaces, dots, wildcards or slashes",
+const OPTIONAL_PATH: ValueKind = Path { required: false };
+const POSITIVE_DURATION: ValueKind = ValueKind::Duration { allow_zero: false };
+const DURATION_OR_ZERO: ValueKind = ValueKind::Duration { allow_zero: true };
+const NAME: ValueKind = Text {
+    description: "a JetStream name without spaces, dots, wildcards or slashes",
     normalize: spelling::trim,
     check: check::name,
 };
-const DOMAIN: Kind =
-    Text { what: "a JetStream domain, or \"\" for none", normalize: spelling::trim, check: check::domain };
-const INBOX_NAME: Kind = Text {
-    what: "an inbox name without spaces, dots, wildcards or slashes, or \"\" to use inbox.durable",
+const DOMAIN: ValueKind =
+    Text { description: "a JetStream domain, or \"\" for none", normalize: spelling::trim, check: check::domain };
+const INBOX_NAME: ValueKind = Text {
+    description: "an inbox name without spaces, dots, wildcards or slashes, or \"\" to use inbox.durable",
     normalize: spelling::trim,
     check: check::inbox_name,
 };
-const FILTERS: Kind =
-    Texts { least: 1, what: "subjects such as \"events.>\"", normalize: spelling::trim, check: check::filter };
-const ATTEMPTS: Kind = Count { min: 1, max: 1_000_000 };
+const FILTERS: ValueKind = TextList {
+    min_len: 1,
+    description: "subjects such as \"events.>\"",
+    normalize: spelling::trim,
+    check: check::filter,
+};
+const ATTEMPTS: ValueKind = Count { min: 1, max: 1_000_000 };
 
 keys! {
     // The root table. In a loaded configuration, every key and every relation between keys is valid.
     [] Config {
         source: String,
-            Text { what: "an identifier of at most 256 bytes", normalize: spelling::trim, check: check::source },
+            Text { description: "an identifier of at most 256 bytes", normalize: spelling::trim, check: check::source },
             "\"\"", Restart,
             "Identifies this database in ce-source and Nats-Msg-Id. If empty, the ID that `db init` stored in the \
              database is used, so databases that share a configuration file still have distinct sources.";
@@ -241,7 +252,7 @@ keys! {
             "Durability of recorded publish results. \"full\" syncs every commit. With \"normal\", a power failure \
              can lose results, and those events are republished within the duplicate window. Leases and inbox, \
              ingest and asset writes always use \"full\".";
-        busy_timeout: Duration, POSITIVE, "\"5s\"", Restart,
+        busy_timeout: Duration, POSITIVE_DURATION, "\"5s\"", Restart,
             "How long a statement waits for another process's write lock before the daemon reports the delay. The \
              daemon keeps waiting, and the wait does not count as an attempt of any event.";
         readers: usize, Count { min: 1, max: 64 }, "2", Restart,
@@ -253,48 +264,48 @@ keys! {
 
     [nats] Nats {
         urls: Vec<String>,
-            Texts {
-                least: 1,
-                what: "URLs without credentials, such as \"nats://127.0.0.1:4222\" or \"tls://nats.example:4222\"",
+            TextList {
+                min_len: 1,
+                description: "URLs without credentials, such as \"nats://127.0.0.1:4222\" or \"tls://nats.example:4222\"",
                 normalize: spelling::lowercase,
                 check: check::url,
             },
             "[\"nats://127.0.0.1:4222\"]", Reconnect,
             "Servers of one NATS cluster, tried in turn. URLs are logged, so they must not contain credentials.";
         user(secret): String,
-            Text { what: "a user name, or \"\" for none", normalize: spelling::trim, check: |_| Ok(()) },
+            Text { description: "a user name, or \"\" for none", normalize: spelling::trim, check: |_| Ok(()) },
             "\"\"", Reconnect,
             "User name. Requires password_file.";
-        password_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
+        password_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Reconnect,
             "File that contains the user's password. Read on every connection attempt.";
-        token_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
+        token_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Reconnect,
             "File that contains an authentication token. Read on every connection attempt.";
-        nkey_seed_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
+        nkey_seed_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Reconnect,
             "File that contains an NKey seed (SU...). Read on every connection attempt.";
-        credentials_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
+        credentials_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Reconnect,
             "Credentials file created by `nsc` (JWT and seed). Read on every connection attempt.";
         inbox_prefix: String,
             Text {
-                what: "a subject without wildcards, such as \"_INBOX.plant-a\"",
+                description: "a subject without wildcards, such as \"_INBOX.plant-a\"",
                 normalize: spelling::trim,
                 check: check::prefix,
             },
             "\"_INBOX\"", Reconnect,
             "Prefix of reply subjects. Give each node its own prefix so that other nodes cannot read or forge its \
              replies (see docs/security.md).";
-        ping_interval: Duration, POSITIVE, "\"5s\"", Reconnect,
+        ping_interval: Duration, POSITIVE_DURATION, "\"5s\"", Reconnect,
             "Interval between pings. The connection is closed after two unanswered pings. The NATS client's default \
              of one minute would take minutes to detect a frozen server.";
         + tls: Tls;
     }
 
     [nats.tls] Tls {
-        ca_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
+        ca_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Reconnect,
             "PEM file of the CA that signed the server's certificate. If empty, the system's root certificates are \
              used.";
-        cert_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
+        cert_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Reconnect,
             "PEM file of the client certificate for mutual TLS. Requires key_file.";
-        key_file: Option<PathBuf>, FILE, "\"\"", Reconnect,
+        key_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Reconnect,
             "PEM file of the client certificate's private key.";
         first: bool, Bool, "false", Reconnect,
             "Perform the TLS handshake before the server sends INFO. Use this if the server sets handshake_first.";
@@ -313,12 +324,12 @@ keys! {
              the check. An existing stream is never modified.";
         replicas: usize, Count { min: 1, max: 5 }, "1", Reconnect,
             "Number of replicas if outboxd creates the stream. Use 3 in a cluster.";
-        max_age: Duration, OR_ZERO, "\"0s\"", Reconnect,
+        max_age: Duration, DURATION_OR_ZERO, "\"0s\"", Reconnect,
             "Maximum message age if outboxd creates the stream, or \"0s\" for no limit. Choose it by how long \
              consumers may be offline. `outboxd doctor` warns about a stream without any limit.";
         max_bytes: u64, Size { min: 0 }, "0", Reconnect,
             "Maximum size if outboxd creates the stream, or 0 for no limit.";
-        duplicate_window: Duration, POSITIVE, "\"2m\"", Reconnect,
+        duplicate_window: Duration, POSITIVE_DURATION, "\"2m\"", Reconnect,
             "How long the server deduplicates by message ID. It should exceed relay.lease + 2 x relay.ack_wait, so \
              that an event republished after a crash is deduplicated without a lookup.";
     }
@@ -335,18 +346,18 @@ keys! {
              JetStream gets no faster.";
         batch_bytes: u64, Size { min: 1 }, "\"4MiB\"", Hot,
             "Maximum size of a batch. A larger event is leased on its own.";
-        linger: Duration, OR_ZERO, "\"0s\"", Hot,
+        linger: Duration, DURATION_OR_ZERO, "\"0s\"", Hot,
             "How long new events wait so that they can be published together. At low event rates, \"100ms\" saves \
              most of the work, which helps on battery power (see docs/sizing.md).";
-        lease: Duration, POSITIVE, "\"30s\"", Reconnect,
+        lease: Duration, POSITIVE_DURATION, "\"30s\"", Reconnect,
             "How long a publisher holds the lease on a batch. A standby replaces a frozen daemon after this time, \
              and a dead one immediately.";
-        ack_wait: Duration, POSITIVE, "\"5s\"", Reconnect,
+        ack_wait: Duration, POSITIVE_DURATION, "\"5s\"", Reconnect,
             "How long to wait for the next acknowledgement before the results of in-flight events count as unknown. \
              Must be shorter than relay.lease.";
         subject: String,
             Text {
-                what: "a subject template that starts with a literal token",
+                description: "a subject template that starts with a literal token",
                 normalize: spelling::trim,
                 check: check::template,
             },
@@ -354,7 +365,7 @@ keys! {
             "Subject template. The placeholders are {aggregate_type}, {aggregate_id}, {event_type}, {event} (the \
              event type without its aggregate type prefix), {event_id}, {schema_version} and {source} (to separate \
              sites behind leaf nodes). Characters that are not allowed in a subject token are escaped as %XX.";
-        format: Format, Choice(names::<Format>), "\"envelope\"", Hot,
+        format: BodyFormat, Choice(names::<BodyFormat>), "\"envelope\"", Hot,
             "Message body. \"envelope\" publishes payload_json unchanged, and \"cloudevents\" wraps it in a \
              structured CloudEvent.";
         ordering: Ordering, Choice(names::<Ordering>), "\"aggregate\"", Restart,
@@ -366,7 +377,7 @@ keys! {
         max_attempts: u32, ATTEMPTS, "10", Hot,
             "An event is marked failed once it has been rejected this many times and has been failing for \
              min_failing_for. Attempts during an outage do not count.";
-        min_failing_for: Duration, POSITIVE, "\"5m\"", Hot,
+        min_failing_for: Duration, POSITIVE_DURATION, "\"5m\"", Hot,
             "Minimum time an event must keep failing before it is marked failed, so that a brief problem cannot use \
              up max_attempts.";
         barrier: bool, Bool, "true", Hot,
@@ -377,11 +388,11 @@ keys! {
     }
 
     [relay.backoff] Backoff {
-        initial: Duration, POSITIVE, "\"200ms\"", Hot,
+        initial: Duration, POSITIVE_DURATION, "\"200ms\"", Hot,
             "Delay before the first retry of an event, or of an aggregate whose subject was rejected or unanswered.";
         factor: f64, Factor, "2.0", Hot,
             "Multiplier applied to the delay after each attempt.";
-        cap: Duration, POSITIVE, "\"1m\"", Hot,
+        cap: Duration, POSITIVE_DURATION, "\"1m\"", Hot,
             "Maximum delay. Must be at least `initial`.";
         jitter: Jitter, Choice(names::<Jitter>), "\"full\"", Hot,
             "\"full\" picks a random delay up to the computed one, so that aggregates do not retry in lockstep. \
@@ -417,15 +428,15 @@ keys! {
         batch: usize, Count { min: 1, max: 10_000 }, "256", Hot,
             "Maximum number of messages per transaction. The default amortizes the fsync while holding the write \
              lock for only milliseconds.";
-        ack_wait: Duration, POSITIVE, "\"30s\"", Reconnect,
+        ack_wait: Duration, POSITIVE_DURATION, "\"30s\"", Reconnect,
             "The server redelivers a message that is not acknowledged within this time.";
         max_deliver: u32, ATTEMPTS, "10", Hot,
             "Number of handler failures after which a message becomes a dead letter. Failures are counted in the \
              database. The JetStream consumer has no delivery limit, because the server would drop the message \
              silently.";
-        own_events: OwnEvents, Choice(names::<OwnEvents>), "\"skip\"", Hot,
+        own_events: OwnEventsPolicy, Choice(names::<OwnEventsPolicy>), "\"skip\"", Hot,
             "Whether to \"skip\" or \"apply\" events that have this database's own source.";
-        unmatched: Unmatched, Choice(names::<Unmatched>), "\"skip\"", Hot,
+        unmatched: UnmatchedPolicy, Choice(names::<UnmatchedPolicy>), "\"skip\"", Hot,
             "What to do with events that match no handler: \"skip\" them, \"store\" them, or make them \"dead\" \
              letters. Events without an ID or a type always become dead letters.";
         on_failed: OnFailed, Choice(names::<OnFailed>), "\"skip\"", Hot,
@@ -434,7 +445,7 @@ keys! {
         on_gap: OnGap, Choice(names::<OnGap>), "\"apply\"", Hot,
             "Has no effect and is accepted for compatibility. Events are applied in stream order, regardless of \
              their versions.";
-        gap_wait: Duration, POSITIVE, "\"1m\"", Hot,
+        gap_wait: Duration, POSITIVE_DURATION, "\"1m\"", Hot,
             "Has no effect and is accepted for compatibility.";
         handler: Vec<Handler>, Handlers, "[]", Hot,
             "Handlers for inbound events. An exact event type takes precedence, then the longest prefix, then \"*\". \
@@ -448,23 +459,23 @@ keys! {
     }
 
     [retention] Retention {
-        published: Duration, OR_ZERO, "\"7d\"", Hot,
+        published: Duration, DURATION_OR_ZERO, "\"7d\"", Hot,
             "How long published events are kept, which is how far back `verify` and `events replay` reach. Only rows \
              with a stream_seq are removed. In this table, \"0s\" keeps rows forever.";
-        processed: Duration, OR_ZERO, "\"30d\"", Hot,
+        processed: Duration, DURATION_OR_ZERO, "\"30d\"", Hot,
             "How long deduplication records are kept. They detect events that arrive again with a different stream \
              sequence.";
-        inbox: Duration, OR_ZERO, "\"30d\"", Hot,
+        inbox: Duration, DURATION_OR_ZERO, "\"30d\"", Hot,
             "How long inbox messages in the state \"done\" are kept. Dead letters are kept until they are retried or \
              discarded.";
-        audit: Duration, OR_ZERO, "\"365d\"", Hot,
+        audit: Duration, DURATION_OR_ZERO, "\"365d\"", Hot,
             "How long audit log entries are kept.";
     }
 
     [http] Http {
         listen: String,
             Text {
-                what: "an address such as \"127.0.0.1:8787\", \":0\" or \"unix:/run/outboxd/http.sock\", or \"\" to \
+                description: "an address such as \"127.0.0.1:8787\", \":0\" or \"unix:/run/outboxd/http.sock\", or \"\" to \
                      disable HTTP",
                 normalize: spelling::listen_address,
                 check: |text| check::address(text).map(|_| ()),
@@ -473,19 +484,19 @@ keys! {
             "Address of the HTTP listener. \"\" disables it, \":0\" picks a free port (shown by `outboxd status`), \
              and \"unix:/PATH\" listens on a Unix socket for a proxy. If binding fails, the daemon reports the error \
              in its status, retries, and keeps publishing.";
-        token_file: Option<PathBuf>, FILE, "\"\"", Hot,
+        token_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
             "File that contains a single bearer token with full access. Use `tokens` to give each client a name and \
              a role.";
-        tokens: Option<PathBuf>, FILE, "\"\"", Hot,
+        tokens: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
             "File of named tokens, written by `outboxd token NAME ROLE`. Writes require a token. If `listen` is not \
              a loopback address, so does everything except the health checks.";
         produce_without_token: bool, Bool, "false", Hot,
             "Accept events and asset changes without a token if `listen` is a loopback address. Any local process \
              can then insert events.";
         hosts: Vec<String>,
-            Texts {
-                least: 0,
-                what: "host names without a port, such as \"outboxd\" or \"events.example.com\"",
+            TextList {
+                min_len: 0,
+                description: "host names without a port, such as \"outboxd\" or \"events.example.com\"",
                 normalize: spelling::lowercase,
                 check: check::host_name,
             },
@@ -498,7 +509,7 @@ keys! {
     }
 
     [admin] Admin {
-        socket: Option<PathBuf>, FILE, "\"\"", Restart,
+        socket: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Restart,
             "Unix socket that the command line uses to reach the daemon. If empty, it is created next to the \
              database, or in the runtime directory if that path would exceed 107 bytes.";
     }
@@ -506,7 +517,7 @@ keys! {
     [log] Log {
         level: String,
             Text {
-                what: "trace, debug, info, warn, error or off, or directives such as \"info,outboxd::relay=debug\"",
+                description: "trace, debug, info, warn, error or off, or directives such as \"info,outboxd::relay=debug\"",
                 normalize: spelling::log_filter,
                 check: check::level,
             },
@@ -518,9 +529,9 @@ keys! {
              journal, and text otherwise.";
         otlp: String,
             Text {
-                what: "a collector URL such as \"http://127.0.0.1:4318\", or \"\" for none",
+                description: "a collector URL such as \"http://127.0.0.1:4318\", or \"\" for none",
                 normalize: spelling::http_url,
-                check: check::collector,
+                check: check::collector_url,
             },
             "\"\"", Restart,
             "OpenTelemetry collector that receives the relay's traces over OTLP/HTTP. Requires a build with the \
@@ -535,7 +546,7 @@ impl Config {
     }
 
     /// Returns one copy of the configuration per inbox, each with that inbox as its only one.
-    pub(super) fn of_each_inbox(&self) -> impl Iterator<Item = Config> {
+    pub(super) fn per_inbox(&self) -> impl Iterator<Item = Config> {
         let shared = Config { more_inboxes: Vec::new(), ..self.clone() };
         self.inboxes().map(move |inbox| Config { inbox: inbox.clone(), ..shared.clone() })
     }
@@ -547,8 +558,8 @@ mod tests {
 
     #[test]
     fn env_vars_are_unique_and_not_reserved() {
-        let mut variables: Vec<String> = KEYS.iter().map(Key::variable).collect();
-        assert!(RESERVED.iter().all(|reserved| !variables.iter().any(|v| v == reserved)));
+        let mut variables: Vec<String> = KEYS.iter().map(Key::env_var).collect();
+        assert!(RESERVED_ENV_VARS.iter().all(|reserved| !variables.iter().any(|v| v == reserved)));
         variables.sort();
         let total = variables.len();
         variables.dedup();
@@ -557,10 +568,10 @@ mod tests {
 
     #[test]
     fn key_path_addresses_its_field() {
-        assert_eq!(find("relay.backoff.cap").unwrap().variable(), "OUTBOXD_RELAY_BACKOFF_CAP");
+        assert_eq!(find("relay.backoff.cap").unwrap().env_var(), "OUTBOXD_RELAY_BACKOFF_CAP");
         let mut config = Config::default();
         let key = find("relay.batch").unwrap();
-        (key.field)(&mut config).put(crate::config::value::Value::Count(7));
+        (key.field)(&mut config).set(crate::config::value::Value::Count(7));
         assert_eq!(config.relay.batch, 7);
     }
 

@@ -6,21 +6,21 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::config::keys::{Config, Key, Kind};
-use crate::config::paths::{Origin, Resolver};
-use crate::config::problem::{MAX_PROBLEMS, Place, Problem, Problems};
-use crate::config::read::{Marks, Reading, Source};
+use crate::config::keys::{Config, Key, ValueKind};
+use crate::config::paths::{PathOrigin, PathResolver};
+use crate::config::problem::{Location, MAX_PROBLEMS, Problem, Problems};
+use crate::config::read::{ConfigParser, KeyStates, ValueSource};
 use crate::config::relations;
-use crate::config::reload::{Entry, entries};
+use crate::config::reload::{KeyEntry, entries};
 use crate::config::value::Value;
-use outboxd_core::event::fnv;
+use outboxd_core::event::fnv1a;
 use outboxd_core::text::{self, DecodeError};
 
 /// The maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// How much of a credentials or certificate file is fingerprinted.
-const MAX_STAMP_BYTES: usize = 4 << 20;
+const MAX_FINGERPRINT_BYTES: usize = 4 << 20;
 
 /// The inputs of [`load`].
 #[derive(Clone, Debug, Default)]
@@ -32,11 +32,11 @@ pub struct LoadOptions {
     /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.
     pub environment: Vec<(String, String)>,
     /// Paths to try if neither `--config` nor `OUTBOXD_CONFIG` is set. Only the first existing file is read.
-    pub places: Vec<PathBuf>,
+    pub search_paths: Vec<PathBuf>,
     /// TOML text from a program that embeds the daemon. If set, no file is read.
     pub text: Option<String>,
     /// Whether the embedding program registers inbox handlers, in which case the configuration needs none.
-    pub brings_handlers: bool,
+    pub has_custom_handlers: bool,
 }
 
 impl LoadOptions {
@@ -49,7 +49,7 @@ impl LoadOptions {
             path,
             database,
             environment: std::env::vars_os().map(utf8).collect(),
-            places: vec!["/etc/outboxd/config.toml".into(), "config.toml".into()],
+            search_paths: vec!["/etc/outboxd/config.toml".into(), "config.toml".into()],
             ..Self::default()
         }
     }
@@ -70,39 +70,39 @@ const NO_FILE: &str = "(no configuration file)";
 
 /// A valid configuration and the origin of each value.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     pub config: Config,
     /// The absolute path of the file.
     pub path: PathBuf,
     /// Where each key was set. Keys that are absent have their defaults.
-    pub origins: BTreeMap<&'static str, Place>,
+    pub origins: BTreeMap<&'static str, Location>,
     /// The origins for each `[[inbox]]` table after the first.
-    pub more_origins: Vec<BTreeMap<&'static str, Place>>,
+    pub extra_inbox_origins: Vec<BTreeMap<&'static str, Location>>,
     pub warnings: Vec<Problem>,
     /// A hash of the effective values as 16 hex digits, used to detect changes.
     pub digest: String,
     /// Fingerprints of the files named in `[nats]`, taken at load time.
-    pub(super) stamps: Vec<Stamp>,
+    pub(super) fingerprints: Vec<FileFingerprint>,
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// Returns whether all values come from overrides and defaults.
     pub fn is_without_file(&self) -> bool {
         self.path.ends_with(NO_FILE)
     }
 
     /// Returns the file's path for display.
-    pub fn file(&self) -> String {
+    pub fn display_path(&self) -> String {
         if self.is_without_file() { NO_FILE.into() } else { self.path.display().to_string() }
     }
 
     /// Returns every key with its effective value and origin, in file order.
-    pub fn shown(&self) -> Vec<Shown> {
-        let shown = |entry: Entry| {
-            let mut origins = std::iter::once(&self.origins).chain(&self.more_origins);
-            let place = origins.nth(entry.table).and_then(|origins| origins.get(entry.key.path));
+    pub fn effective_values(&self) -> Vec<EffectiveValue> {
+        let shown = |entry: KeyEntry| {
+            let mut origins = std::iter::once(&self.origins).chain(&self.extra_inbox_origins);
+            let place = origins.nth(entry.inbox_index).and_then(|origins| origins.get(entry.key.path));
             let origin = place.map_or("default".into(), ToString::to_string);
-            Shown { value: entry.text(), key: entry.name, origin }
+            EffectiveValue { value: entry.text(), key: entry.name, origin }
         };
         entries(&self.config).into_iter().map(shown).collect()
     }
@@ -110,7 +110,7 @@ impl Loaded {
 
 /// One line of `config show`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Shown {
+pub struct EffectiveValue {
     /// The dotted path. `inbox[1].batch` belongs to the second `[[inbox]]` table.
     pub key: String,
     /// The value as TOML, masked if the key is secret.
@@ -120,11 +120,11 @@ pub struct Shown {
 }
 
 /// Loads and validates the configuration, reporting all problems at once.
-pub fn load(options: &LoadOptions) -> Result<Loaded, Problems> {
+pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
     let (path, text) = match &options.text {
         // The pseudo path makes relative paths resolve against the current directory.
         Some(text) => (std::path::absolute("configuration").unwrap_or_default(), text.clone()),
-        None => match find(options)? {
+        None => match find_file(options)? {
             Some(path) => {
                 let path = std::path::absolute(&path).unwrap_or(path);
                 let text = decode(&path, &read_file(&path)?)?;
@@ -133,17 +133,18 @@ pub fn load(options: &LoadOptions) -> Result<Loaded, Problems> {
             None => (std::path::absolute(NO_FILE).unwrap_or_default(), String::new()),
         },
     };
-    let mut loaded = judged(&path, &text, options)?;
-    loaded.stamps = stamps(&loaded.config);
-    for stamp in &loaded.stamps {
-        if let Err(reason) = &stamp.content {
-            let place = loaded.origins.get(stamp.key).cloned().unwrap_or_else(|| Place::Whole(loaded.path.clone()));
+    let mut loaded = parse_and_validate(&path, &text, options)?;
+    loaded.fingerprints = fingerprint_files(&loaded.config);
+    for stamp in &loaded.fingerprints {
+        if let Err(reason) = &stamp.hash {
+            let place =
+                loaded.origins.get(stamp.key).cloned().unwrap_or_else(|| Location::WholeFile(loaded.path.clone()));
             let message = format!("{}: cannot read {}: {reason}", stamp.key, stamp.path.display());
-            loaded.warnings.push(Problem { place, message });
+            loaded.warnings.push(Problem { location: place, message });
         }
     }
     if loaded.is_without_file() {
-        loaded.warnings.extend(ignored(options));
+        loaded.warnings.extend(untrusted_file_problem(options));
     }
     loaded.warnings.sort();
     Ok(loaded)
@@ -177,7 +178,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, Problems> {
             format!("cannot read the configuration: {error}{help}")
         }
     };
-    Err(Problems::one(Place::Whole(path.to_owned()), message))
+    Err(Problems::single(Location::WholeFile(path.to_owned()), message))
 }
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<String, Problems> {
@@ -185,29 +186,30 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<String, Problems> {
         DecodeError::NotUtf8 { .. } => {
             let valid = text::strip_bom(bytes).utf8_chunks().next().map_or("", |chunk| chunk.valid());
             let offset = valid.find('\0').unwrap_or(valid.len());
-            let place = Source::File { path, text: valid }.place(offset..offset);
-            Problems::one(place, "not UTF-8 text; save the file as UTF-8")
+            let place = ValueSource::File { path, text: valid }.location(offset..offset);
+            Problems::single(place, "not UTF-8 text; save the file as UTF-8")
         }
-        DecodeError::NotUtf16 => Problems::one(Place::Whole(path.to_owned()), error.to_string()),
+        DecodeError::NotUtf16 => Problems::single(Location::WholeFile(path.to_owned()), error.to_string()),
     })
 }
 
 /// A fingerprint of a credentials, key or certificate file. It lets a reload detect new contents at the same path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct FileFingerprint {
     pub(super) key: &'static str,
     pub(super) path: PathBuf,
     /// The hash of its bytes, or why it could not be read.
-    pub(super) content: Result<u64, String>,
+    pub(super) hash: Result<u64, String>,
 }
 
 /// Fingerprints every file named in `[nats]`. The files are opened read-only.
-fn stamps(config: &Config) -> Vec<Stamp> {
-    let is_file = |key: &Key| key.path.starts_with("nats.") && matches!(key.kind, Kind::Path { .. });
-    let stamp = |entry: Entry| match entry.value {
+fn fingerprint_files(config: &Config) -> Vec<FileFingerprint> {
+    let is_file = |key: &Key| key.path.starts_with("nats.") && matches!(key.kind, ValueKind::Path { .. });
+    let stamp = |entry: KeyEntry| match entry.value {
         Value::Text(path) if is_file(entry.key) && !path.is_empty() => {
-            let content = read_prefix(Path::new(&path), MAX_STAMP_BYTES).map(fnv).map_err(|error| error.to_string());
-            Some(Stamp { key: entry.key.path, path: path.into(), content })
+            let content =
+                read_prefix(Path::new(&path), MAX_FINGERPRINT_BYTES).map(fnv1a).map_err(|error| error.to_string());
+            Some(FileFingerprint { key: entry.key.path, path: path.into(), hash: content })
         }
         _ => None,
     };
@@ -215,18 +217,18 @@ fn stamps(config: &Config) -> Vec<Stamp> {
 }
 
 /// Parses `text` as the configuration file at the absolute `path`, which need not exist.
-pub fn parse(path: &Path, text: &str, environment: &[(String, String)]) -> Result<Loaded, Problems> {
-    judged(path, text, &LoadOptions { environment: environment.to_vec(), ..LoadOptions::default() })
+pub fn parse(path: &Path, text: &str, environment: &[(String, String)]) -> Result<LoadedConfig, Problems> {
+    parse_and_validate(path, text, &LoadOptions { environment: environment.to_vec(), ..LoadOptions::default() })
 }
 
-fn judged(path: &Path, text: &str, options: &LoadOptions) -> Result<Loaded, Problems> {
-    let mut reading = Reading::new(path, options);
-    let is_toml = reading.file(text);
-    reading.outside(options);
+fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<LoadedConfig, Problems> {
+    let mut reading = ConfigParser::new(path, options);
+    let is_toml = reading.read_file(text);
+    reading.read_overrides(options);
     if is_toml {
-        relations::judge(&mut reading, options.brings_handlers);
+        relations::validate(&mut reading, options.has_custom_handlers);
     }
-    let Reading { config, path, mut problems, mut warnings, marks, more, .. } = reading;
+    let ConfigParser { config, path, mut problems, mut warnings, keys: marks, extra_inbox_keys: more, .. } = reading;
     problems.iter_mut().chain(&mut warnings).for_each(Problem::shorten);
     if !problems.is_empty() {
         problems.sort();
@@ -234,43 +236,51 @@ fn judged(path: &Path, text: &str, options: &LoadOptions) -> Result<Loaded, Prob
         if problems.len() > MAX_PROBLEMS {
             problems.truncate(MAX_PROBLEMS);
             let message = format!("only the first {MAX_PROBLEMS} problems are shown");
-            problems.push(Problem { place: Place::Whole(path), message });
+            problems.push(Problem { location: Location::WholeFile(path), message });
         }
         return Err(Problems(problems));
     }
     warnings.sort();
     // Passwords and tokens are stored in separate files, so they are not part of the digest.
     let values: String = entries(&config).iter().map(|entry| format!("{} = {}\n", entry.name, entry.value)).collect();
-    let digest = format!("{:016x}", fnv(values.bytes()));
-    let more_origins = more.into_iter().map(|marks| marks.places).collect();
-    Ok(Loaded { config, path, origins: marks.places, more_origins, warnings, digest, stamps: Vec::new() })
+    let digest = format!("{:016x}", fnv1a(values.bytes()));
+    let more_origins = more.into_iter().map(|marks| marks.locations).collect();
+    Ok(LoadedConfig {
+        config,
+        path,
+        origins: marks.locations,
+        extra_inbox_origins: more_origins,
+        warnings,
+        digest,
+        fingerprints: Vec::new(),
+    })
 }
 
 /// Returns the readable part of a configuration that [`load`] rejects, or `None` if it does not name a database.
 ///
 /// The result is only for locating a running daemon and its database. Never run the daemon with it.
-pub fn salvage(options: &LoadOptions) -> Option<Config> {
-    let path = std::path::absolute(find(options).ok()?.unwrap_or_default()).ok()?;
+pub fn load_lenient(options: &LoadOptions) -> Option<Config> {
+    let path = std::path::absolute(find_file(options).ok()?.unwrap_or_default()).ok()?;
     let bytes = read_file(&path).unwrap_or_default();
-    let mut reading = Reading::new(&path, options);
-    reading.file(&text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)));
-    reading.outside(options);
-    let Marks { places, broken } = reading.marks;
+    let mut reading = ConfigParser::new(&path, options);
+    reading.read_file(&text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)));
+    reading.read_overrides(options);
+    let KeyStates { locations: places, invalid: broken } = reading.keys;
     (places.contains_key("database.path") && !broken.contains("database.path")).then_some(reading.config)
 }
 
 /// Returns the file to read, or `None` if there is none and an override names the database.
 ///
 /// An explicitly named file must exist. Falling back to another one would silently start a different configuration.
-fn find(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
+fn find_file(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
     let flag = options.path.as_ref().map(|path| ("--config", path.clone()));
     let named = flag.or_else(|| options.variable("OUTBOXD_CONFIG").map(|value| ("OUTBOXD_CONFIG", value.into())));
     if let Some((origin, path)) = named {
-        let resolver = Resolver { origin: Origin::Argument, home: options.variable("HOME") };
+        let resolver = PathResolver { origin: PathOrigin::Argument, home: options.variable("HOME") };
         let path = path.to_str().and_then(|text| resolver.file(text).ok()).map_or(path, |resolved| resolved.path);
         return match std::fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Err(Problems::one(Place::Whole(path), format!("no such file (named by {origin})")))
+                Err(Problems::single(Location::WholeFile(path), format!("no such file (named by {origin})")))
             }
             // Other errors are reported when the file is read.
             Ok(_) | Err(_) => Ok(Some(path)),
@@ -278,35 +288,35 @@ fn find(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
     }
     // An inaccessible path counts as existing, so that its error is reported instead of another file being used.
     let may_exist = |path: &&PathBuf| !matches!(std::fs::metadata(path), Err(e) if e.kind() == io::ErrorKind::NotFound);
-    let found = options.places.iter().find(|path| may_exist(path) && distrusted(path).is_none()).cloned();
+    let found = options.search_paths.iter().find(|path| may_exist(path) && untrusted_reason(path).is_none()).cloned();
     if found.is_some() || options.database.is_some() || options.variable("OUTBOXD_DATABASE_PATH").is_some() {
         return Ok(found);
     }
-    if let Some(problem) = ignored(options) {
+    if let Some(problem) = untrusted_file_problem(options) {
         return Err(Problems(vec![problem]));
     }
-    let tried: Vec<String> = options.places.iter().map(|p| p.display().to_string()).collect();
+    let tried: Vec<String> = options.search_paths.iter().map(|p| p.display().to_string()).collect();
     let message = format!(
         "no file found at {}, and neither --config nor OUTBOXD_CONFIG is set; pass --database FILE to run with the \
          defaults, or create a file with `outboxd config default`",
         tried.join(" or ")
     );
-    Err(Problems::one(Place::Nowhere, message))
+    Err(Problems::single(Location::Unknown, message))
 }
 
 /// Returns a problem for a file in the current directory that was ignored because root does not trust it.
-fn ignored(options: &LoadOptions) -> Option<Problem> {
-    let (path, reason) = options.places.iter().find_map(|path| Some((path, distrusted(path)?)))?;
+fn untrusted_file_problem(options: &LoadOptions) -> Option<Problem> {
+    let (path, reason) = options.search_paths.iter().find_map(|path| Some((path, untrusted_reason(path)?)))?;
     let message = format!(
         "ignored when running as root because {reason}; to use it, pass --config {0} or set OUTBOXD_CONFIG={0}",
         path.display()
     );
-    Some(Problem { place: Place::Whole(path.clone()), message })
+    Some(Problem { location: Location::WholeFile(path.clone()), message })
 }
 
 /// Returns why root must not implicitly load this file. The current directory may belong to another user, who would
 /// then control the configuration.
-fn distrusted(path: &Path) -> Option<String> {
+fn untrusted_reason(path: &Path) -> Option<String> {
     if !path.is_relative() || !rustix::process::geteuid().is_root() {
         return None;
     }

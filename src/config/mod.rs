@@ -19,10 +19,10 @@ mod reload;
 mod spelling;
 pub mod value;
 
-pub use document::{schema, shipped_file};
+pub use document::{default_file, schema};
 pub use keys::{Config, Http, Inbox, Nats, Stream};
-pub use load::{LoadOptions, Loaded, MAX_FILE_BYTES, Shown, load, parse, salvage};
+pub use load::{EffectiveValue, LoadOptions, LoadedConfig, MAX_FILE_BYTES, load, load_lenient, parse};
 pub use outboxd_core::sqlite::connection::Synchronous;
-pub use problem::{MAX_PROBLEMS, Place, Problem, Problems};
-pub use reload::{Change, Plan, diff, plan};
+pub use problem::{Location, MAX_PROBLEMS, Problem, Problems};
+pub use reload::{KeyChange, ReloadPlan, diff, plan};
 pub use value::{Apply, Checkpoint, Deliver, Handler, LogFormat, Manage, OnFailed, Ordering};

@@ -11,7 +11,7 @@ use crate::config::spelling::unquote;
 
 /// Where a path was written, which decides what it is relative to.
 #[derive(Clone, Copy)]
-pub(super) enum Origin<'a> {
+pub(super) enum PathOrigin<'a> {
     /// Relative to the directory of this configuration file.
     File(&'a Path),
     /// Relative to the current directory, unless the file exists beside this configuration file. Existing deployments
@@ -22,44 +22,44 @@ pub(super) enum Origin<'a> {
 }
 
 /// An absolute path, and a warning if the user may have meant another file.
-pub(super) struct Resolved {
+pub(super) struct ResolvedPath {
     pub(super) path: PathBuf,
     pub(super) warning: Option<String>,
 }
 
-pub(super) struct Resolver<'a> {
-    pub(super) origin: Origin<'a>,
+pub(super) struct PathResolver<'a> {
+    pub(super) origin: PathOrigin<'a>,
     /// The value of `HOME`.
     pub(super) home: Option<&'a str>,
 }
 
-impl Resolver<'_> {
+impl PathResolver<'_> {
     /// Resolves the path of any file other than the database.
-    pub(super) fn file(&self, text: &str) -> Result<Resolved, String> {
+    pub(super) fn file(&self, text: &str) -> Result<ResolvedPath, String> {
         self.prefer_literal(text, self.expand(clean(text)))
     }
 
     /// Resolves the path or connection string of the database.
-    pub(super) fn database(&self, text: &str) -> Result<Resolved, String> {
+    pub(super) fn database(&self, text: &str) -> Result<ResolvedPath, String> {
         self.prefer_literal(text, self.connection_string(clean(text)))
     }
 
-    fn prefer_literal(&self, text: &str, interpreted: Result<Resolved, String>) -> Result<Resolved, String> {
+    fn prefer_literal(&self, text: &str, interpreted: Result<ResolvedPath, String>) -> Result<ResolvedPath, String> {
         let literal = self.locate(Path::new(text)).path;
         if text.is_empty() || !exists(&literal) {
             return interpreted;
         }
         let warning = match interpreted {
             Ok(resolved) if resolved.path == literal => return Ok(resolved),
-            Ok(Resolved { path, .. }) if exists(&path) => {
+            Ok(ResolvedPath { path, .. }) if exists(&path) => {
                 Some(format!("a file with exactly this name exists, so it is used instead of {}", path.display()))
             }
             Ok(_) | Err(_) => None,
         };
-        Ok(Resolved { path: literal, warning })
+        Ok(ResolvedPath { path: literal, warning })
     }
 
-    fn connection_string(&self, text: &str) -> Result<Resolved, String> {
+    fn connection_string(&self, text: &str) -> Result<ResolvedPath, String> {
         if text.is_empty() {
             return Err("it is empty".into());
         }
@@ -79,7 +79,7 @@ impl Resolver<'_> {
         if candidates.len() > 1 {
             candidates.retain(|candidate| exists(&candidate.path));
         }
-        match <[Resolved; 1]>::try_from(candidates) {
+        match <[ResolvedPath; 1]>::try_from(candidates) {
             Ok([only]) => Ok(only),
             Err(existing) => Err(format!(
                 "depending on the driver, this URL means {}, and {}; write the plain path",
@@ -89,7 +89,7 @@ impl Resolver<'_> {
         }
     }
 
-    fn expand(&self, text: &str) -> Result<Resolved, String> {
+    fn expand(&self, text: &str) -> Result<ResolvedPath, String> {
         if text.is_empty() {
             return Err("it is empty".into());
         }
@@ -98,7 +98,7 @@ impl Resolver<'_> {
         }
         match (text.strip_prefix("~/"), self.origin, self.home) {
             (None, ..) => Ok(self.locate(Path::new(text))),
-            (Some(_), Origin::File(_), _) => {
+            (Some(_), PathOrigin::File(_), _) => {
                 Err("~ is a different directory for each user who reads this file; write the full path".into())
             }
             (Some(_), _, None) => Err("it starts with ~, but HOME is not set; write the full path".into()),
@@ -106,21 +106,21 @@ impl Resolver<'_> {
         }
     }
 
-    fn locate(&self, path: &Path) -> Resolved {
+    fn locate(&self, path: &Path) -> ResolvedPath {
         let here = || std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let (path, warning) = match self.origin {
-            Origin::File(file) => (beside(file, path), None),
-            Origin::Environment(file) if exists(&beside(file, path)) => {
-                let (old, here) = (beside(file, path), here());
+            PathOrigin::File(file) => (resolve_against_file(file, path), None),
+            PathOrigin::Environment(file) if exists(&resolve_against_file(file, path)) => {
+                let (old, here) = (resolve_against_file(file, path), here());
                 let is_hidden = exists(&here) && here.canonicalize().ok() != old.canonicalize().ok();
                 let warning = is_hidden.then(|| {
                     format!("{} is used, not {}; write an absolute path to choose", old.display(), here.display())
                 });
                 (old, warning)
             }
-            Origin::Environment(_) | Origin::Argument => (here(), None),
+            PathOrigin::Environment(_) | PathOrigin::Argument => (here(), None),
         };
-        Resolved { path, warning }
+        ResolvedPath { path, warning }
     }
 }
 
@@ -130,6 +130,6 @@ pub(super) fn clean(text: &str) -> &str {
 }
 
 /// Resolves `path` against the directory of `file`.
-pub(super) fn beside(file: &Path, path: &Path) -> PathBuf {
+pub(super) fn resolve_against_file(file: &Path, path: &Path) -> PathBuf {
     file.parent().map_or_else(|| path.to_owned(), |directory| directory.join(path))
 }

@@ -11,36 +11,36 @@ const MAX_MESSAGE_CHARS: usize = 600;
 
 /// The location of a value or a problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Location {
     /// A position in a file. Line and column (in characters) start at 1.
     File { path: PathBuf, line: usize, column: usize },
     /// A whole file, which may be missing.
-    Whole(PathBuf),
+    WholeFile(PathBuf),
     /// An environment variable.
     Environment(String),
     /// A command-line argument.
     Argument(&'static str),
     /// No location, because no configuration was found.
-    Nowhere,
+    Unknown,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::File { path, line, column } => write!(f, "{}:{line}:{column}", path.display()),
-            Place::Whole(path) => write!(f, "{}", path.display()),
-            Place::Environment(name) => write!(f, "environment variable {name}"),
-            Place::Argument(name) => f.write_str(name),
-            Place::Nowhere => f.write_str("configuration"),
+            Location::File { path, line, column } => write!(f, "{}:{line}:{column}", path.display()),
+            Location::WholeFile(path) => write!(f, "{}", path.display()),
+            Location::Environment(name) => write!(f, "environment variable {name}"),
+            Location::Argument(name) => f.write_str(name),
+            Location::Unknown => f.write_str("configuration"),
         }
     }
 }
 
 /// An error or a warning.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-#[error("{place}: {message}")]
+#[error("{location}: {message}")]
 pub struct Problem {
-    pub place: Place,
+    pub location: Location,
     pub message: String,
 }
 
@@ -62,8 +62,8 @@ pub struct Problems(pub Vec<Problem>);
 
 impl Problems {
     /// Creates a list with a single problem.
-    pub fn one(place: Place, message: impl Into<String>) -> Self {
-        Self(vec![Problem { place, message: message.into() }])
+    pub fn single(place: Location, message: impl Into<String>) -> Self {
+        Self(vec![Problem { location: place, message: message.into() }])
     }
 }
 
@@ -107,10 +107,10 @@ mod tests {
 
     #[test]
     fn problems_display_as_file_line_column() {
-        let place = Place::File { path: "/etc/outboxd/config.toml".into(), line: 3, column: 1 };
+        let place = Location::File { path: "/etc/outboxd/config.toml".into(), line: 3, column: 1 };
         let problems = Problems(vec![
-            Problem { place, message: "first".into() },
-            Problem { place: Place::Environment("OUTBOXD_X".into()), message: "second".into() },
+            Problem { location: place, message: "first".into() },
+            Problem { location: Location::Environment("OUTBOXD_X".into()), message: "second".into() },
         ]);
         assert_eq!(problems.to_string(), "/etc/outboxd/config.toml:3:1: first\nenvironment variable OUTBOXD_X: second");
     }

@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use crate::config::check;
 use crate::config::keys::Config;
-use crate::config::problem::{MAX_PROBLEMS, Place, Problem};
-use crate::config::read::Reading;
-use crate::config::value::{Handler, Manage, OnGap, duration_text};
-use outboxd_core::subject::{Template, overlap};
+use crate::config::problem::{Location, MAX_PROBLEMS, Problem};
+use crate::config::read::ConfigParser;
+use crate::config::value::{Handler, Manage, OnGap, format_duration};
+use outboxd_core::subject::{SubjectTemplate, overlap};
 
 /// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.
-type Finding = (&'static [&'static str], String);
+type Violation = (&'static [&'static str], String);
 
 /// Checks all relations and adds the errors and warnings to the parser.
-pub(super) fn judge(parser: &mut Reading, brings_handlers: bool) {
-    let first = &parser.marks;
+pub(super) fn validate(parser: &mut ConfigParser, brings_handlers: bool) {
+    let first = &parser.keys;
     // Each `[[inbox]]` table is checked as if it were the only one. Violations that involve no inbox key are reported
     // for the first table only.
-    let tables = parser.config.of_each_inbox().zip(std::iter::once(first).chain(&parser.more));
+    let tables = parser.config.per_inbox().zip(std::iter::once(first).chain(&parser.extra_inbox_keys));
     for (index, (config, marks)) in tables.enumerate() {
         if parser.problems.len() > MAX_PROBLEMS {
             break;
@@ -28,28 +28,28 @@ pub(super) fn judge(parser: &mut Reading, brings_handlers: bool) {
         let others: Vec<&str> =
             parser.config.inboxes().take(index).flat_map(|inbox| [inbox.durable.as_str(), inbox.name()]).collect();
         for (findings, list) in [
-            (impossible(&config, &others, brings_handlers), &mut parser.problems),
-            (unwise(&config), &mut parser.warnings),
+            (errors(&config, &others, brings_handlers), &mut parser.problems),
+            (warnings(&config), &mut parser.warnings),
         ] {
             for (keys, message) in findings {
                 let is_duplicate = index > 0 && !keys.iter().any(|key| key.starts_with("inbox."));
-                if is_duplicate || keys.iter().any(|key| marks.broken.contains(key) || first.broken.contains(key)) {
+                if is_duplicate || keys.iter().any(|key| marks.invalid.contains(key) || first.invalid.contains(key)) {
                     continue;
                 }
-                let place = keys.iter().find_map(|key| marks.places.get(key).or_else(|| first.places.get(key)));
-                let place = place.cloned().unwrap_or_else(|| Place::Whole(parser.path.clone()));
-                list.push(Problem { place, message });
+                let place = keys.iter().find_map(|key| marks.locations.get(key).or_else(|| first.locations.get(key)));
+                let place = place.cloned().unwrap_or_else(|| Location::WholeFile(parser.path.clone()));
+                list.push(Problem { location: place, message });
             }
         }
     }
 }
 
 /// Returns the combinations that cannot work. `others` holds the durables and names of the preceding inboxes.
-fn impossible(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Finding> {
+fn errors(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Violation> {
     let Config { source, stream, relay, inbox, http, .. } = config;
-    let mut violations: Vec<Finding> = Vec::new();
+    let mut violations: Vec<Violation> = Vec::new();
     if relay.ack_wait >= relay.lease {
-        let (ack_wait, lease) = (duration_text(relay.ack_wait), duration_text(relay.lease));
+        let (ack_wait, lease) = (format_duration(relay.ack_wait), format_duration(relay.lease));
         let message = format!(
             "relay.ack_wait ({ack_wait}) must be shorter than relay.lease ({lease}), so that acknowledgements arrive \
              before the lease expires"
@@ -57,11 +57,11 @@ fn impossible(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Fi
         violations.push((&["relay.ack_wait", "relay.lease"], message));
     }
     if relay.backoff.initial > relay.backoff.cap {
-        let (initial, cap) = (duration_text(relay.backoff.initial), duration_text(relay.backoff.cap));
+        let (initial, cap) = (format_duration(relay.backoff.initial), format_duration(relay.backoff.cap));
         let message = format!("relay.backoff.initial ({initial}) must not exceed relay.backoff.cap ({cap})");
         violations.push((&["relay.backoff.initial", "relay.backoff.cap"], message));
     }
-    if relay.enabled && Template::parse(&relay.subject).is_ok_and(|t| !t.covered_by(&stream.subjects, source)) {
+    if relay.enabled && SubjectTemplate::parse(&relay.subject).is_ok_and(|t| !t.covered_by(&stream.subjects, source)) {
         let unknown = source.is_empty() && relay.subject.contains("{source}");
         let message = format!(
             "relay.subject ({}) can produce subjects that stream.subjects ({}) does not cover, so no stream would \
@@ -87,7 +87,7 @@ fn impossible(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Fi
             "inbox.enabled needs at least one [[inbox.handler]], such as event_type = \"*\" with apply = \"store\"";
         violations.push((&["inbox.enabled", "inbox.handler"], message.into()));
     }
-    let mut applications: Vec<String> = inbox.handler.iter().filter_map(Handler::application).collect();
+    let mut applications: Vec<String> = inbox.handler.iter().filter_map(Handler::http_authority).collect();
     applications.dedup();
     if let [one, other, ..] = &applications[..] {
         let message = format!(
@@ -107,7 +107,7 @@ fn impossible(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Fi
 }
 
 /// Returns the questionable combinations. The daemon logs them and starts anyway.
-fn unwise(config: &Config) -> Vec<Finding> {
+fn warnings(config: &Config) -> Vec<Violation> {
     let mut violations = Vec::new();
     stream_warnings(config, &mut violations);
     inbox_warnings(config, &mut violations);
@@ -131,11 +131,11 @@ fn unwise(config: &Config) -> Vec<Finding> {
     violations
 }
 
-fn stream_warnings(config: &Config, violations: &mut Vec<Finding>) {
+fn stream_warnings(config: &Config, violations: &mut Vec<Violation>) {
     let Config { stream, relay, .. } = config;
     let needed = relay.lease + 2 * relay.ack_wait;
     if relay.enabled && stream.duplicate_window <= needed {
-        let (window, needed) = (duration_text(stream.duplicate_window), duration_text(needed));
+        let (window, needed) = (format_duration(stream.duplicate_window), format_duration(needed));
         let message = format!(
             "stream.duplicate_window ({window}) should exceed relay.lease + 2 x relay.ack_wait ({needed}); otherwise \
              every in-doubt event must be looked up in the stream after a crash"
@@ -143,7 +143,7 @@ fn stream_warnings(config: &Config, violations: &mut Vec<Finding>) {
         violations.push((&["stream.duplicate_window", "relay.lease", "relay.ack_wait"], message));
     }
     if !stream.max_age.is_zero() && stream.duplicate_window > stream.max_age && stream.manage == Manage::Create {
-        let (window, age) = (duration_text(stream.duplicate_window), duration_text(stream.max_age));
+        let (window, age) = (format_duration(stream.duplicate_window), format_duration(stream.max_age));
         let message = format!(
             "stream.duplicate_window ({window}) is longer than stream.max_age ({age}), so the server will refuse to \
              create the stream"
@@ -165,7 +165,7 @@ fn stream_warnings(config: &Config, violations: &mut Vec<Finding>) {
     }
 }
 
-fn inbox_warnings(config: &Config, violations: &mut Vec<Finding>) {
+fn inbox_warnings(config: &Config, violations: &mut Vec<Violation>) {
     let Config { stream, inbox, .. } = config;
     if !inbox.enabled && !inbox.handler.is_empty() {
         violations
@@ -200,7 +200,7 @@ fn inbox_warnings(config: &Config, violations: &mut Vec<Finding>) {
     }
 }
 
-fn nats_warnings(config: &Config, violations: &mut Vec<Finding>) {
+fn nats_warnings(config: &Config, violations: &mut Vec<Violation>) {
     let nats = &config.nats;
     if nats.user.is_empty() != nats.password_file.is_none() {
         let message = "nats.user and nats.password_file must be set together";
@@ -214,7 +214,7 @@ fn nats_warnings(config: &Config, violations: &mut Vec<Finding>) {
         violations.push((keys, message.into()));
     }
     let has_secret = nats.password_file.is_some() || nats.token_file.is_some();
-    let is_unencrypted = |url: &&String| !nats.tls.first && check::is_plain_and_far(url);
+    let is_unencrypted = |url: &&String| !nats.tls.first && check::is_remote_without_tls(url);
     if has_secret && let Some(url) = nats.urls.iter().find(is_unencrypted) {
         let message = format!("{url}: the password or token may be sent unencrypted; use tls:// instead of nats://");
         violations.push((&["nats.urls", "nats.password_file", "nats.token_file"], message));
@@ -224,13 +224,13 @@ fn nats_warnings(config: &Config, violations: &mut Vec<Finding>) {
         violations.push((&["nats.tls.cert_file", "nats.tls.key_file"], message.into()));
     }
     if nats.ping_interval > Duration::from_secs(30) {
-        let interval = duration_text(nats.ping_interval);
+        let interval = format_duration(nats.ping_interval);
         let message = format!("nats.ping_interval = {interval}: detecting a frozen server takes two such intervals");
         violations.push((&["nats.ping_interval"], message));
     }
 }
 
-fn http_warnings(config: &Config, violations: &mut Vec<Finding>) {
+fn http_warnings(config: &Config, violations: &mut Vec<Violation>) {
     let http = &config.http;
     let is_loopback = check::address(&http.listen).ok().flatten().is_some_and(|address| address.ip().is_loopback());
     if http.produce_without_token && !http.listen.is_empty() && !is_loopback {
@@ -244,24 +244,24 @@ fn http_warnings(config: &Config, violations: &mut Vec<Finding>) {
 }
 
 /// Events that a server loses after acknowledging them can only be republished while their rows exist.
-const SHORTEST_PUBLISHED: Duration = Duration::from_secs(600);
+const MIN_PUBLISHED_RETENTION: Duration = Duration::from_secs(600);
 /// A shorter deduplication horizon expires before an operator is likely to retry a dead letter.
-const SHORTEST_PROCESSED: Duration = Duration::from_secs(86_400);
+const MIN_PROCESSED_RETENTION: Duration = Duration::from_secs(86_400);
 
-fn retention_warnings(config: &Config, violations: &mut Vec<Finding>) {
+fn retention_warnings(config: &Config, violations: &mut Vec<Violation>) {
     let retention = &config.retention;
-    if !retention.published.is_zero() && retention.published < SHORTEST_PUBLISHED {
+    if !retention.published.is_zero() && retention.published < MIN_PUBLISHED_RETENTION {
         let message = format!(
             "retention.published = {}: keep published events for at least 10m, so that they can be republished if \
              the server loses them",
-            duration_text(retention.published)
+            format_duration(retention.published)
         );
         violations.push((&["retention.published"], message));
     }
-    if config.inbox.enabled && !retention.processed.is_zero() && retention.processed < SHORTEST_PROCESSED {
+    if config.inbox.enabled && !retention.processed.is_zero() && retention.processed < MIN_PROCESSED_RETENTION {
         let message = format!(
             "retention.processed = {}: an event that is republished after this time is applied twice",
-            duration_text(retention.processed)
+            format_duration(retention.processed)
         );
         violations.push((&["retention.processed"], message));
     }

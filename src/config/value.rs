@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outboxd_core::backoff::Jitter;
-use outboxd_core::inbox::progress::{OwnEvents, Unmatched};
-use outboxd_core::message::Format;
+use outboxd_core::inbox::progress::{OwnEventsPolicy, UnmatchedPolicy};
+use outboxd_core::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
 
 /// The value of one key.
@@ -45,9 +45,9 @@ impl fmt::Display for Value {
             Value::Text(text) => f.write_str(&quoted(text)),
             Value::Bool(flag) => write!(f, "{flag}"),
             Value::Count(n) => write!(f, "{n}"),
-            Value::Bytes(n) => f.write_str(&size_text(*n)),
+            Value::Bytes(n) => f.write_str(&format_size(*n)),
             Value::Float(x) => write!(f, "{x:?}"),
-            Value::Duration(d) => write!(f, "\"{}\"", duration_text(*d)),
+            Value::Duration(d) => write!(f, "\"{}\"", format_duration(*d)),
             Value::List(items) => {
                 let items: Vec<String> = items.iter().map(|item| quoted(item)).collect();
                 write!(f, "[{}]", items.join(", "))
@@ -89,7 +89,7 @@ pub fn quoted(text: &str) -> String {
 }
 
 /// Formats a duration exactly, in the largest unit that divides it, such as `90s`, `2m` or `7d`.
-pub fn duration_text(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     const UNITS: [(u128, &str); 7] = [
         (86_400_000_000_000, "d"),
         (3_600_000_000_000, "h"),
@@ -109,7 +109,7 @@ pub fn duration_text(duration: Duration) -> String {
 }
 
 /// The longest duration that a key accepts. Ten years cannot overflow a millisecond timestamp.
-pub const LONGEST: Duration = Duration::from_secs(10 * 366 * 86_400);
+pub const MAX_DURATION: Duration = Duration::from_secs(10 * 366 * 86_400);
 
 /// Splits a duration such as `1h 30m` into its units.
 fn duration_units(text: &str) -> impl Iterator<Item = &str> {
@@ -144,7 +144,7 @@ pub fn parse_duration(text: &str, allow_zero: bool) -> Result<Duration, String> 
     if !duration.is_zero() && duration < Duration::from_millis(1) {
         return Err(format!("{text:?} is shorter than a millisecond"));
     }
-    if duration > LONGEST {
+    if duration > MAX_DURATION {
         return Err(format!("{text:?} is longer than ten years"));
     }
     Ok(duration)
@@ -162,7 +162,7 @@ const SIZES: [(u64, &str); 8] = [
 ];
 
 /// Formats a size as TOML, in the largest binary unit that divides it or as plain bytes.
-fn size_text(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     match SIZES[..4].iter().find(|(unit, _)| bytes != 0 && bytes.is_multiple_of(*unit)) {
         Some((unit, name)) => format!("\"{}{name}\"", bytes / unit),
         None => bytes.to_string(),
@@ -198,14 +198,14 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 ///
 /// `set` panics if the value does not match the field's type. A test sets the default of every key.
 pub trait Field {
-    fn put(&mut self, value: Value);
+    fn set(&mut self, value: Value);
     fn value(&self) -> Value;
 }
 
 macro_rules! field {
     ($type:ty, $variant:ident, $value:ident => $put:expr, $this:ident => $get:expr) => {
         impl Field for $type {
-            fn put(&mut self, value: Value) {
+            fn set(&mut self, value: Value) {
                 match value {
                     Value::$variant($value) => *self = $put,
                     other => unreachable!("the key's kind does not match its field: {other:?}"),
@@ -257,10 +257,10 @@ macro_rules! choices {
 
 choices! {
     Synchronous { Full = "full", Normal = "normal" }
-    Format { Envelope = "envelope", CloudEvents = "cloudevents" }
+    BodyFormat { Envelope = "envelope", CloudEvents = "cloudevents" }
     Jitter { Full = "full", None = "none" }
-    OwnEvents { Skip = "skip", Apply = "apply" }
-    Unmatched { Skip = "skip", Store = "store", Dead = "dead" }
+    OwnEventsPolicy { Skip = "skip", Apply = "apply" }
+    UnmatchedPolicy { Skip = "skip", Store = "store", Dead = "dead" }
 }
 
 /// Declares enums that exist only for the configuration and implements [`Choice`] for them.
@@ -309,7 +309,7 @@ mod tests {
             (365 * 86_400_000, "365d"),
         ];
         for (millis, text) in cases {
-            assert_eq!(duration_text(Duration::from_millis(millis)), text);
+            assert_eq!(format_duration(Duration::from_millis(millis)), text);
             assert_eq!(parse_duration(text, true), Ok(Duration::from_millis(millis)));
         }
     }
@@ -352,7 +352,7 @@ mod tests {
     proptest! {
         #[test]
         fn formatted_values_round_trip(
-            text in any::<String>(), millis in 0u64..=LONGEST.as_millis() as u64, n in 0u64..1 << 63,
+            text in any::<String>(), millis in 0u64..=MAX_DURATION.as_millis() as u64, n in 0u64..1 << 63,
         ) {
             let table: toml::Table = toml::from_str(&format!(
                 "text = {}\nduration = {}\nsize = {}\nlist = {}\n",

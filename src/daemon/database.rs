@@ -8,37 +8,37 @@ use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-use crate::config::{Config, Plan};
+use crate::config::{Config, ReloadPlan};
 use crate::daemon::captures;
-use crate::daemon::inboxes::{self, Consuming, Problem};
-use crate::daemon::parts::{crew, durability, keep, rules};
+use crate::daemon::inboxes::{self, HandlerProblem, RunningInboxes};
+use crate::daemon::parts::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::pause::follow_pause;
-use crate::daemon::rewound::Gate;
-use crate::daemon::root::{Change, RootArgs, Tree};
-use crate::daemon::{Failure, exit, fail, schema_repair, store_failure};
+use crate::daemon::rewound::RestoreGate;
+use crate::daemon::root::{ActorTree, RootArgs, SettingsUpdate};
+use crate::daemon::{StartError, exit, fail, schema_repair, store_failure};
 use crate::database::pool::Store;
-use crate::database::watch::{self as file_watch, Seen, Watcher};
-use crate::database::{Slot, Tools};
+use crate::database::watch::{self as file_watch, CommitWatcher, WatchEvent};
+use crate::database::{ActorSlot, DatabaseContext};
 use crate::limits;
 use crate::nats::JetStream;
-use crate::ports::{Broker, Clock, Link};
-use crate::relay::{Refresh, RelayArgs, RelayMsg};
-use crate::telemetry::board::{Board, State};
+use crate::ports::{Broker, Clock, ConnectionState};
+use crate::relay::{RelayArgs, RelayMsg, ReloadFn};
+use crate::telemetry::shared_status::{DaemonState, SharedStatus};
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::outbox::pause;
-use outboxd_core::relay::owner::OwnerInput;
+use outboxd_core::relay::owner::LeaderInput;
 
 /// A handle to an open database and everything that runs on it.
 pub(super) struct Database {
     pub(super) store: Store,
     /// The source name that identifies this database's events.
     pub(super) source: String,
-    pub(super) tree: Tree,
-    pub(super) consuming: Consuming,
+    pub(super) actors: ActorTree,
+    pub(super) inboxes: RunningInboxes,
     /// Notified when the pause stored in the database may have changed.
-    pub(super) pause: Arc<Notify>,
-    watcher: Option<Watcher>,
+    pub(super) pause_changed: Arc<Notify>,
+    watcher: Option<CommitWatcher>,
     /// Background tasks, which are aborted when the handle is dropped.
     tasks: JoinSet<()>,
 }
@@ -49,74 +49,67 @@ impl Database {
     /// `refresh` asks the daemon to reload its configuration. `is_embedded` means that the application may have the
     /// database open in this same process.
     pub(super) async fn start(
-        tools: Tools,
+        context: DatabaseContext,
         config: Config,
         handlers: Handlers,
         broker: Arc<JetStream>,
-        refresh: Refresh,
+        refresh: ReloadFn,
         is_embedded: bool,
-    ) -> Result<Self, Failure> {
-        let Tools { store, clock, board, .. } = &tools;
-        let source = source(&config, store).await?;
+    ) -> Result<Self, StartError> {
+        let DatabaseContext { store, clock, shared_status, .. } = &context;
+        let source = resolve_source(&config, store).await?;
         let paused = store.read(pause::read).await.map_err(store_failure)?;
         let (inboxes, problems) = inboxes::load(&config, &source, &handlers, store).await.map_err(store_failure)?;
-        for Problem { text, may_pass } in problems {
+        for HandlerProblem { text, is_transient: may_pass } in problems {
             if !may_pass {
                 return Err(fail(exit::CONFIGURATION, "invalid inbox handler", &text));
             }
             // Not fatal: a running daemon also tolerates this while a migration changes the schema.
             tracing::error!(reason = text, "an inbox handler does not match the schema; its events wait until it does");
         }
-        let relay = Slot::default();
+        let relay = ActorSlot::default();
         let relays = config.relay.enabled;
         // Without a relay there is no leader election, so the consumers need not wait for one.
         let owns = watch::Sender::new(!relays);
-        let (inboxes, consumers) = Consuming::new(&config, &source, inboxes, &tools, &owns);
-        let gate = Arc::new(Gate::new(broker, clock.clone()));
+        let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &owns);
+        let gate = Arc::new(RestoreGate::new(broker, clock.clone()));
         let args = RootArgs {
-            tools: tools.clone(),
+            context: context.clone(),
             durability: durability(&config),
-            keep: keep(&config),
+            retention: retention_policy(&config),
             relay: relays.then(|| RelayArgs {
-                tools: tools.clone(),
+                context: context.clone(),
                 broker: gate.clone(),
-                dice: rand::random,
-                rules: Arc::new(rules(&config, &source)),
-                crew: crew(&config),
+                rng: rand::random,
+                settings: Arc::new(relay_settings(&config, &source)),
+                partitioning: publisher_counts(&config),
                 paused: paused.is_some(),
-                refresh,
-                owns,
+                reload: refresh,
+                is_leader: owns,
             }),
             relay_slot: relay.clone(),
             consumers,
         };
         let actors =
-            Tree::start(args).await.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))?;
+            ActorTree::start(args).await.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))?;
         let pause_changed = Arc::new(Notify::new());
-        let watcher = watch_file(&tools, is_embedded, relay, pause_changed.clone())?;
+        let watcher = start_watcher(&context, is_embedded, relay, pause_changed.clone())?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(gate.clone().keep(tools.clone(), source.clone(), relays));
-        tasks.spawn(mirror_link(gate.link(), board.clone(), clock.clone()));
-        tasks.spawn(captures::guard(tools.clone(), config.capture.restore));
-        tasks.spawn(schema_repair::run(tools.clone()));
-        board.write(|status| status.state = if paused.is_some() { State::Paused } else { State::Running });
-        tasks.spawn(follow_pause(tools.clone(), paused, pause_changed.clone(), actors.adopter()));
-        Ok(Self {
-            store: store.clone(),
-            source,
-            tree: actors,
-            consuming: inboxes,
-            pause: pause_changed,
-            watcher: Some(watcher),
-            tasks,
-        })
+        tasks.spawn(gate.clone().run(context.clone(), source.clone(), relays));
+        tasks.spawn(track_connection(gate.connection_state(), shared_status.clone(), clock.clone()));
+        tasks.spawn(captures::run(context.clone(), config.capture.restore));
+        tasks.spawn(schema_repair::run(context.clone()));
+        shared_status
+            .update(|status| status.state = if paused.is_some() { DaemonState::Paused } else { DaemonState::Running });
+        tasks.spawn(follow_pause(context.clone(), paused, pause_changed.clone(), actors.reconfigure_fn()));
+        Ok(Self { store: store.clone(), source, actors, inboxes, pause_changed, watcher: Some(watcher), tasks })
     }
 
     /// Stops all actors and tasks and closes all connections. See [`ActorTree::stop`] for `in_flight`.
     pub(super) async fn close(&mut self, in_flight: bool) {
         self.tasks.shutdown().await;
-        self.tree.stop(in_flight).await;
-        self.tree.given_up().await;
+        self.actors.stop(in_flight).await;
+        self.actors.stopped().await;
         let watcher = self.watcher.take();
         // Dropping the watcher joins its thread, which blocks.
         let _ = tokio::task::spawn_blocking(move || drop(watcher)).await;
@@ -124,18 +117,18 @@ impl Database {
     }
 
     /// Applies a new configuration. It governs everything that is committed after this returns.
-    pub(super) async fn adopt(&self, config: &Config, inboxes: Inboxes, plan: &Plan) {
-        self.tree.adopt(Change::Durability(durability(config)));
-        self.tree.adopt(Change::Rules(Arc::new(rules(config, &self.source))));
+    pub(super) async fn reconfigure(&self, config: &Config, inboxes: Inboxes, plan: &ReloadPlan) {
+        self.actors.reconfigure(SettingsUpdate::Durability(durability(config)));
+        self.actors.reconfigure(SettingsUpdate::Relay(Arc::new(relay_settings(config, &self.source))));
         // A secret file may have new contents under the same path, so the settings alone do not show every change.
-        self.consuming.adopt(config, &self.source, inboxes, &self.tree, plan.touches("nats."));
-        self.tree.adopt(Change::Keep(keep(config)));
-        self.tree.adopted().await;
+        self.inboxes.reconfigure(config, &self.source, inboxes, &self.actors, plan.affects("nats."));
+        self.actors.reconfigure(SettingsUpdate::Retention(retention_policy(config)));
+        self.actors.flush().await;
     }
 }
 
 /// Returns the configured source, or else the one that `db init` stored.
-async fn source(config: &Config, store: &Store) -> Result<String, Failure> {
+async fn resolve_source(config: &Config, store: &Store) -> Result<String, StartError> {
     if !config.source.is_empty() {
         return Ok(config.source.clone());
     }
@@ -149,31 +142,35 @@ async fn source(config: &Config, store: &Store) -> Result<String, Failure> {
     })
 }
 
-fn watch_file(
-    tools: &Tools,
+fn start_watcher(
+    context: &DatabaseContext,
     is_embedded: bool,
-    relay: Slot<RelayMsg>,
+    relay: ActorSlot<RelayMsg>,
     pause_changed: Arc<Notify>,
-) -> Result<Watcher, Failure> {
-    let heartbeat = tools.board.loops().register("watch", limits::STALL);
+) -> Result<CommitWatcher, StartError> {
+    let heartbeat = context.shared_status.loops().register("watch", limits::STALL);
     let report = move |event| match event {
-        Seen::Work { touched } => relay.cast(RelayMsg::Hear(OwnerInput::Wake { touched })),
-        Seen::Schema(end) => relay.cast(RelayMsg::Hear(OwnerInput::Marked(end))),
-        Seen::Pause => pause_changed.notify_one(),
-        Seen::Looking => heartbeat.beat(),
+        WatchEvent::Work { touched } => relay.cast(RelayMsg::Input(LeaderInput::Wake { modified: touched })),
+        WatchEvent::SchemaChanged(end) => relay.cast(RelayMsg::Input(LeaderInput::GenerationObserved(end))),
+        WatchEvent::PauseChanged => pause_changed.notify_one(),
+        WatchEvent::Heartbeat => heartbeat.beat(),
     };
-    file_watch::start(&tools.store, is_embedded, report).map_err(store_failure)
+    file_watch::spawn(&context.store, is_embedded, report).map_err(store_failure)
 }
 
 /// Copies every change of the NATS connection state to the shared status.
-async fn mirror_link(mut connection: watch::Receiver<Link>, board: Board, clock: Arc<dyn Clock>) {
+async fn track_connection(
+    mut connection: watch::Receiver<ConnectionState>,
+    shared_status: SharedStatus,
+    clock: Arc<dyn Clock>,
+) {
     connection.mark_changed();
     while connection.changed().await.is_ok() {
         let state = connection.borrow_and_update().clone();
         // Shutdown closes the connection deliberately, which is not an outage.
-        board.write(|status| {
-            if status.state != State::Draining {
-                status.note_link(&state, clock.now());
+        shared_status.update(|status| {
+            if status.state != DaemonState::Draining {
+                status.record_connection_state(&state, clock.now());
             }
         });
     }

@@ -5,26 +5,26 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::config::{Config, Inbox};
-use crate::daemon::root::{Change, Tree};
+use crate::daemon::root::{ActorTree, SettingsUpdate};
 use crate::database::pool::Store;
-use crate::database::{Slot, Tools};
+use crate::database::{ActorSlot, DatabaseContext};
 use crate::inbox::consumer::{ConsumerArgs, ConsumerMsg};
 use crate::nats::consume::{JetStreamSource, PullSettings};
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::progress::Action;
+use outboxd_core::inbox::progress::HandlerAction;
 use outboxd_core::inbox::sql;
 use outboxd_core::sqlite::error::StoreError;
 
 /// The enabled inboxes, which can be reconfigured while they run.
-pub(super) struct Consuming {
+pub(super) struct RunningInboxes {
     /// The message source of each inbox, keyed by durable consumer name.
-    feeds: Vec<(String, Arc<JetStreamSource>)>,
+    sources: Vec<(String, Arc<JetStreamSource>)>,
     /// The current settings and handlers. Operator commands use them to retry dead letters.
-    running: watch::Sender<Inboxes>,
+    current: watch::Sender<Inboxes>,
 }
 
-impl Consuming {
+impl RunningInboxes {
     /// Prepares the enabled inboxes and returns the arguments with which the supervisor starts their consumers.
     ///
     /// `owns` reports whether this daemon is the leader.
@@ -32,60 +32,72 @@ impl Consuming {
         config: &Config,
         source: &str,
         inboxes: Inboxes,
-        tools: &Tools,
+        context: &DatabaseContext,
         owns: &watch::Sender<bool>,
-    ) -> (Self, Vec<(ConsumerArgs, Slot<ConsumerMsg>)>) {
+    ) -> (Self, Vec<(ConsumerArgs, ActorSlot<ConsumerMsg>)>) {
         let (mut sources, mut consumers) = (Vec::new(), Vec::new());
         for inbox in config.inboxes().filter(|inbox| inbox.enabled) {
             // List the inbox in the status before its consumer has started.
-            tools.board.inbox(&inbox.durable, |status| status.reason = "not connected yet".into());
-            let message_source = Arc::new(JetStreamSource::new(settings(config, inbox, source), tools.board.clone()));
+            context.shared_status.update_inbox(&inbox.durable, |status| status.reason = "not connected yet".into());
+            let message_source =
+                Arc::new(JetStreamSource::new(pull_settings(config, inbox, source), context.shared_status.clone()));
             if let Some(inbox) = inboxes.get(&inbox.durable).cloned() {
-                let (tools, source, owns) = (tools.clone(), message_source.clone(), owns.subscribe());
-                consumers.push((ConsumerArgs { tools, source, inbox, owns }, Slot::default()));
+                let (context, source, owns) = (context.clone(), message_source.clone(), owns.subscribe());
+                consumers.push((ConsumerArgs { context, source, inbox, is_leader: owns }, ActorSlot::default()));
             }
             sources.push((inbox.durable.clone(), message_source));
         }
-        (Self { feeds: sources, running: watch::Sender::new(inboxes) }, consumers)
+        (Self { sources, current: watch::Sender::new(inboxes) }, consumers)
     }
 
     /// Returns a receiver of the current settings and handlers.
-    pub(super) fn running(&self) -> watch::Receiver<Inboxes> {
-        self.running.subscribe()
+    pub(super) fn current(&self) -> watch::Receiver<Inboxes> {
+        self.current.subscribe()
     }
 
     /// Takes over the channel of `predecessor`, so that its subscribers see the settings of `self`.
     pub(super) fn keep_subscribers_of(&mut self, predecessor: &Self) {
-        predecessor.running.send_replace(self.running.borrow().clone());
-        self.running = predecessor.running.clone();
+        predecessor.current.send_replace(self.current.borrow().clone());
+        self.current = predecessor.current.clone();
     }
 
     /// Applies new settings to the existing inboxes. With `reconnect`, they reconnect even if their settings are
     /// unchanged.
-    pub(super) fn adopt(&self, config: &Config, source: &str, inboxes: Inboxes, actors: &Tree, reconnect: bool) {
-        for (durable, message_source) in &self.feeds {
+    pub(super) fn reconfigure(
+        &self,
+        config: &Config,
+        source: &str,
+        inboxes: Inboxes,
+        actors: &ActorTree,
+        reconnect: bool,
+    ) {
+        for (durable, message_source) in &self.sources {
             if let Some(inbox) = inboxes.get(durable) {
-                actors.adopt(Change::Inbox(Arc::clone(inbox)));
+                actors.reconfigure(SettingsUpdate::Inbox(Arc::clone(inbox)));
             }
             if let Some(inbox) = config.inboxes().find(|inbox| inbox.durable == *durable) {
-                let settings = settings(config, inbox, source);
-                if reconnect { message_source.renew(settings) } else { message_source.adopt(settings) }
+                let settings = pull_settings(config, inbox, source);
+                if reconnect {
+                    message_source.force_reconfigure(settings)
+                } else {
+                    message_source.reconfigure(settings)
+                }
             }
         }
-        self.running.send_replace(inboxes);
+        self.current.send_replace(inboxes);
     }
 }
 
-pub(super) fn settings(config: &Config, inbox: &Inbox, source: &str) -> PullSettings {
+pub(super) fn pull_settings(config: &Config, inbox: &Inbox, source: &str) -> PullSettings {
     let owns = config.relay.enabled;
-    PullSettings { nats: config.nats.clone(), inbox: inbox.clone(), source: source.to_owned(), owns }
+    PullSettings { nats: config.nats.clone(), inbox: inbox.clone(), source: source.to_owned(), is_leader: owns }
 }
 
 /// A problem with a statement of an `sql` handler.
-pub(super) struct Problem {
+pub(super) struct HandlerProblem {
     pub(super) text: String,
     /// The statement refers to something that is missing from the schema, which a migration may still add.
-    pub(super) may_pass: bool,
+    pub(super) is_transient: bool,
 }
 
 /// Builds the inboxes with their handlers, and checks the statements of `sql` handlers against the schema.
@@ -94,7 +106,7 @@ pub(super) async fn load(
     source: &str,
     handlers: &Handlers,
     store: &Store,
-) -> Result<(Inboxes, Vec<Problem>), StoreError> {
+) -> Result<(Inboxes, Vec<HandlerProblem>), StoreError> {
     let (rules, handlers, has_several) = (config.inbox_rules(source), handlers.clone(), config.inboxes().count() > 1);
     store
         .read(move |conn| {
@@ -102,10 +114,10 @@ pub(super) async fn load(
             for inbox in &rules {
                 let suffix = if has_several { format!(" of {}", inbox.durable) } else { String::new() };
                 for (event_type, action) in &inbox.handlers {
-                    let Action::Sql(statements) = action else { continue };
-                    problems.extend(sql::check(conn, statements).into_iter().map(|problem| Problem {
+                    let HandlerAction::Sql(statements) = action else { continue };
+                    problems.extend(sql::check(conn, statements).into_iter().map(|problem| HandlerProblem {
                         text: format!("inbox.handler {event_type:?}{suffix}: {problem}"),
-                        may_pass: problem.may_pass(),
+                        is_transient: problem.is_transient(),
                     }));
                 }
             }

@@ -11,27 +11,27 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::Control;
+use crate::admin::ControlMsg;
 use crate::config::{Checkpoint, Config};
 use crate::daemon::database::Database;
 use crate::daemon::shutdown::locked_out;
-use crate::daemon::start::{refresh, store_failure};
-use crate::daemon::{Daemon, Failure, TURN, exit, fail, reload};
-use crate::database::Tools;
+use crate::daemon::start::{reload_before_takeover, store_failure};
+use crate::daemon::{Daemon, MAIN_LOOP_TIMEOUT, StartError, exit, fail, reload};
+use crate::database::DatabaseContext;
 use crate::database::pool::{Store, StoreOptions};
 use crate::limits;
 use crate::signals::Signal;
-use crate::telemetry::board::{Board, State};
+use crate::telemetry::shared_status::{DaemonState, SharedStatus};
 use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::maintenance::{self, Maintenance, Observer};
-use outboxd_core::sqlite::connection::Settings;
+use outboxd_core::sqlite::connection::ConnectionSettings;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// Interval between two checks for a maintenance request.
-pub(super) const POLL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Interval between two attempts to open a database that maintenance left unusable.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens the store, after finishing an interrupted maintenance. The lock must be held until the store is closed.
 ///
@@ -42,7 +42,7 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
         path: path.to_owned(),
         busy_timeout: config.database.busy_timeout,
         readers: config.database.readers,
-        log_patience: match config.database.checkpoint {
+        truncate_timeout: match config.database.checkpoint {
             Checkpoint::Truncate => Some(Duration::from_millis(50)),
             Checkpoint::Passive => Some(limits::WRITER_HOLD),
             Checkpoint::Off => None,
@@ -53,7 +53,10 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
         other => other,
     };
     if maintenance::is_unfinished(path) {
-        let settings = Settings { busy_timeout: options.busy_timeout, autocheckpoint: options.log_patience.is_some() };
+        let settings = ConnectionSettings {
+            busy_timeout: options.busy_timeout,
+            autocheckpoint: options.truncate_timeout.is_some(),
+        };
         finish(Maintenance {
             database: path.to_owned(),
             settings,
@@ -73,7 +76,7 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
 
 /// Finishes an interrupted maintenance on a blocking thread, which stops when this future is dropped.
 async fn finish(maintenance: Maintenance) -> Result<(), StoreError> {
-    let observer = Recovery { database: maintenance.database.clone(), dropped: CancellationToken::new() };
+    let observer = RecoveryObserver { database: maintenance.database.clone(), dropped: CancellationToken::new() };
     let _guard = observer.dropped.clone().drop_guard();
     let finished = tokio::task::spawn_blocking(move || maintenance.finish(&observer)).await;
     finished.map_err(|error| StoreError::Crashed(format!("while finishing a maintenance: {error}")))??;
@@ -81,12 +84,12 @@ async fn finish(maintenance: Maintenance) -> Result<(), StoreError> {
     Ok(())
 }
 
-struct Recovery {
+struct RecoveryObserver {
     database: PathBuf,
     dropped: CancellationToken,
 }
 
-impl Observer for Recovery {
+impl Observer for RecoveryObserver {
     fn info(&self, message: &str) {
         tracing::info!("{message}");
     }
@@ -106,18 +109,23 @@ impl Observer for Recovery {
 
 /// Waits for the end of the maintenance and opens the store. A database that may still become usable is waited for too: the
 /// command of a killed `maintenance` can be running, or the operator can run `db init`.
-async fn reopen(path: &Path, config: &Config, board: &Board) -> Result<(Store, Option<SharedLock>), Failure> {
+async fn reopen(
+    path: &Path,
+    config: &Config,
+    shared_status: &SharedStatus,
+) -> Result<(Store, Option<SharedLock>), StartError> {
     loop {
         let pause = match open(path, config).await {
             Ok(opened) => return Ok(opened),
-            Err(StoreError::Maintenance { .. }) => limits::PROBE,
-            Err(error) if error.is_damage() => return Err(store_failure(error)),
+            Err(StoreError::Maintenance { .. }) => limits::PROBE_INTERVAL,
+            Err(error) if error.is_corruption() => return Err(store_failure(error)),
             Err(error) => {
                 let why = chain(&error);
-                if board.write(|status| std::mem::replace(&mut status.database.unwritable, why.clone())) != why {
+                if shared_status.update(|status| std::mem::replace(&mut status.database.unwritable, why.clone())) != why
+                {
                     tracing::error!(error = why, "cannot open the database after maintenance; retrying");
                 }
-                RETRY
+                RETRY_INTERVAL
             }
         };
         tokio::time::sleep(pause).await;
@@ -129,17 +137,20 @@ impl Daemon {
     /// exit.
     pub(super) async fn yield_to_maintenance(&mut self, pid: Option<i32>) -> ControlFlow<u8> {
         tracing::info!(requested_by = pid, "closing the database for maintenance");
-        self.services.board.write(|status| status.state = State::Maintenance);
+        self.services.shared_status.update(|status| status.state = DaemonState::Maintenance);
         self.store.set(None);
         let Some(is_drained) = self.drain().await else { return ControlFlow::Continue(()) };
         self.close(is_drained).await;
 
-        let board = self.services.board.clone();
+        let shared_status = self.services.shared_status.clone();
         let path = self.database.store.path().to_owned();
         // The copies of root-only files were made for the initial configuration and do not apply after a reload.
-        let config =
-            if self.generation == 1 { self.user.readable(&self.loaded.config) } else { self.loaded.config.clone() };
-        let mut reopening = pin!(reopen(&path, &config, &board));
+        let config = if self.generation == 1 {
+            self.user.with_readable_files(&self.loaded.config)
+        } else {
+            self.loaded.config.clone()
+        };
+        let mut reopening = pin!(reopen(&path, &config, &shared_status));
         let mut wants_reload = false;
         let opened = loop {
             tokio::select! {
@@ -148,20 +159,20 @@ impl Daemon {
                     Signal::Reload => wants_reload = true,
                     Signal::Stop | Signal::StopNow => return ControlFlow::Break(self.stop_closed().await),
                 },
-                Some(control) = self.control.recv() => if let Control::Reload { reply } = control {
+                Some(control) = self.handle_control.recv() => if let ControlMsg::Reload { reply } = control {
                     let why = "maintenance is in progress; reload when it has finished";
-                    let _ = reply.send(reload::rejected(&board, why));
+                    let _ = reply.send(reload::rejected(&shared_status, why));
                 },
                 opened = &mut reopening => break opened,
             }
         };
-        self.heart.beat();
+        self.heartbeat.beat();
         let resumed = match opened {
             Ok((store, lock)) => self.resume(store, lock, config.clone()).await,
             Err(failure) => Err(failure),
         };
         if let Err(failure) = resumed {
-            self.notifier.stopping(&failure.why);
+            self.notifier.stopping(&failure.message);
             return ControlFlow::Break(failure.code);
         }
         if wants_reload {
@@ -173,17 +184,17 @@ impl Daemon {
     /// Drains the work in flight and returns whether all results were recorded, or `None` if the daemon is asked to
     /// stop.
     async fn drain(&mut self) -> Option<bool> {
-        let Database { store, tree: actors, .. } = &self.database;
+        let Database { store, actors, .. } = &self.database;
         let drain = async {
-            self.services.ingest.idle().await;
+            self.services.ingest.wait_idle().await;
             actors.drain().await;
         };
         tokio::select! {
             biased;
-            () = self.signals.stop_asked() => None,
+            () = self.signals.stop_requested() => None,
             drained = tokio::time::timeout(self.options.grace.min(lock::RELEASE_TIMEOUT / 2), drain) => Some(drained.is_ok()),
             _ = locked_out(store) => Some(false),
-            _ = store.failed() => Some(false),
+            _ = store.fatal_error() => Some(false),
         }
     }
 
@@ -196,12 +207,12 @@ impl Daemon {
         }
         self.database.close(!is_drained).await;
         self.maintenance_lock = None;
-        let board = &self.services.board;
-        board.loops().forget();
-        self.heart = board.loops().register("main", TURN);
-        self.heart.rest();
-        board.write(|status| {
-            status.state = State::Maintenance;
+        let shared_status = &self.services.shared_status;
+        shared_status.loops().clear();
+        self.heartbeat = shared_status.loops().register("main", MAIN_LOOP_TIMEOUT);
+        self.heartbeat.set_idle();
+        shared_status.update(|status| {
+            status.state = DaemonState::Maintenance;
             status.relay_role = "off".into();
             status.database = Default::default();
             (status.locked_since, status.unwritable_since) = (0, 0);
@@ -211,16 +222,23 @@ impl Daemon {
         tracing::info!("the database is closed");
     }
 
-    async fn resume(&mut self, store: Store, lock: Option<SharedLock>, config: Config) -> Result<(), Failure> {
+    async fn resume(&mut self, store: Store, lock: Option<SharedLock>, config: Config) -> Result<(), StartError> {
         let services = &self.services;
-        services.board.write(|status| status.database.unwritable.clear());
+        services.shared_status.update(|status| status.database.unwritable.clear());
         self.maintenance_lock = lock;
         self.store.set(Some(store.clone()));
         let (writer, clock) = (services.writer.clone(), services.clock.clone());
-        let tools = Tools { store, writer, clock, board: services.board.clone(), metrics: services.metrics.clone() };
+        let context = DatabaseContext {
+            store,
+            writer,
+            clock,
+            shared_status: services.shared_status.clone(),
+            metrics: services.metrics.clone(),
+        };
         let (handlers, broker) = (self.options.handlers.clone(), self.broker.clone());
-        let (refresh, is_embedded) = (refresh(services.control.clone()), !self.signals.are_of_process());
-        let started = self.work.spawn(Database::start(tools, config, handlers, broker, refresh, is_embedded)).await;
+        let (refresh, is_embedded) =
+            (reload_before_takeover(services.control.clone()), !self.signals.is_from_process());
+        let started = self.work.spawn(Database::start(context, config, handlers, broker, refresh, is_embedded)).await;
         let mut database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         if database.source != self.database.source {
             database.close(true).await;
@@ -230,7 +248,7 @@ impl Daemon {
                 &database.source,
             ));
         }
-        database.consuming.keep_subscribers_of(&self.database.consuming);
+        database.inboxes.keep_subscribers_of(&self.database.inboxes);
         self.database = database;
         tracing::info!("resumed after maintenance");
         Ok(())
@@ -239,8 +257,8 @@ impl Daemon {
     /// Stops a daemon that has nothing in flight.
     async fn stop_closed(&mut self) -> u8 {
         self.notifier.stopping("stopping");
-        self.stop_admin.cancel();
-        let _ = tokio::time::timeout(super::shutdown::ANSWERS, &mut self.http).await;
+        self.stop_listeners.cancel();
+        let _ = tokio::time::timeout(super::shutdown::HTTP_DRAIN_TIMEOUT, &mut self.http).await;
         self.broker.close();
         tracing::info!(code = exit::OK, "stopped");
         exit::OK

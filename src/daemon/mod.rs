@@ -39,28 +39,28 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::{Control, Services};
-use crate::config::{Http, LoadOptions, Loaded};
+use crate::admin::{ControlMsg, Services};
+use crate::config::{Http, LoadOptions, LoadedConfig};
 use crate::database::current::CurrentStore;
 use crate::nats::JetStream;
 use crate::ports::Clock;
 use crate::signals::{Signal, Signals};
-use crate::telemetry::board::State;
-use crate::telemetry::logging::Logging;
+use crate::telemetry::logging::LogHandle;
 use crate::telemetry::notify::Notifier;
-use crate::telemetry::progress::Heart;
+use crate::telemetry::progress::Heartbeat;
+use crate::telemetry::shared_status::DaemonState;
 use crate::telemetry::{repeats, trace};
 use database::Database;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::sqlite::error::{StoreError, chain};
-pub use parts::{broker_settings, keep};
+pub use parts::{broker_settings, retention_policy};
 use start::store_failure;
-use user::User;
+use user::DaemonUser;
 
 /// The longest that one iteration of the main loop may take. The slowest is a reload, which waits for NATS.
-const TURN: Duration = Duration::from_secs(60);
+const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for starting the daemon.
 #[derive(Clone, Debug)]
@@ -96,13 +96,13 @@ impl Clock for SystemClock {
 /// Runs the daemon until it stops, and returns the process exit code.
 ///
 /// The caller initializes logging and passes the handle so that a reload can change the level.
-pub fn run(loaded: Loaded, options: RunOptions, logging: Option<Logging>) -> u8 {
+pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>) -> u8 {
     // On systems that enable transparent huge pages for all processes, 2 MiB pages triple the memory use.
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         tracing::debug!(%error, "cannot disable transparent huge pages");
     }
     // The user must be switched before any thread is spawned.
-    let user = match User::of_database(&loaded.config) {
+    let user = match DaemonUser::drop_privileges(&loaded.config) {
         Ok(user) => user,
         Err(error) => {
             let what = "cannot switch to the owner of the database; start outboxd as that user";
@@ -117,12 +117,12 @@ pub fn run(loaded: Loaded, options: RunOptions, logging: Option<Logging>) -> u8 
         // Install the handlers before any slow step, so that a signal during startup is not lost.
         let signals =
             Signals::install().map_err(|error| fail(exit::INTERNAL, "cannot install signal handlers", &error))?;
-        let environment = Surroundings { signals, notifier: Notifier::from_env(), logging, user, work };
-        Ok(Daemon::start(loaded, options, environment).await?.live().await)
+        let environment = Environment { signals, notifier: Notifier::from_env(), logging, user, work };
+        Ok(Daemon::start(loaded, options, environment).await?.run().await)
     };
-    let code = in_runtimes(threads, daemon).unwrap_or_else(|failure: Failure| failure.code);
+    let code = run_on_runtimes(threads, daemon).unwrap_or_else(|failure: StartError| failure.code);
     trace::stop();
-    repeats::tell(true);
+    repeats::flush(true);
     code
 }
 
@@ -130,15 +130,18 @@ pub fn run(loaded: Loaded, options: RunOptions, logging: Option<Logging>) -> u8 
 ///
 /// A second thread pays off only with two or more publishers. Otherwise the threads would wake each other for every
 /// single event.
-fn work_threads(loaded: &Loaded) -> usize {
-    parts::crew(&loaded.config).publishers.min(2)
+fn work_threads(loaded: &LoadedConfig) -> usize {
+    parts::publisher_counts(&loaded.config).publishers.min(2)
 }
 
 /// Runs `daemon` with two runtimes, each with its own threads.
 ///
 /// Events are processed on the work runtime, whose handle `daemon` receives. Signals, the watchdog, HTTP and the
 /// control socket run on the other one, so that a stuck loop cannot block them.
-fn in_runtimes<T>(threads: usize, daemon: impl AsyncFnOnce(Handle) -> Result<T, Failure>) -> Result<T, Failure> {
+fn run_on_runtimes<T>(
+    threads: usize,
+    daemon: impl AsyncFnOnce(Handle) -> Result<T, StartError>,
+) -> Result<T, StartError> {
     let runtime = |threads: usize, name: &str| {
         let built = Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build();
         built.map_err(|error| fail(exit::INTERNAL, "cannot start a runtime", &error))
@@ -152,32 +155,32 @@ fn in_runtimes<T>(threads: usize, daemon: impl AsyncFnOnce(Handle) -> Result<T, 
 }
 
 /// What the daemon needs from its host, which is either its own process or an embedding program.
-struct Surroundings {
+struct Environment {
     signals: Signals,
     notifier: Notifier,
-    logging: Option<Logging>,
-    user: User,
+    logging: Option<LogHandle>,
+    user: DaemonUser,
     /// The runtime that processes events.
     work: Handle,
 }
 
 /// A startup failure that has already been logged.
-struct Failure {
+struct StartError {
     code: u8,
-    why: String,
+    message: String,
 }
 
-fn fail(code: u8, what: &str, error: &dyn std::fmt::Display) -> Failure {
+fn fail(code: u8, what: &str, error: &dyn std::fmt::Display) -> StartError {
     tracing::error!(%error, "{what}");
-    Failure { code, why: format!("{what}: {error}") }
+    StartError { code, message: format!("{what}: {error}") }
 }
 
 /// A running daemon.
 struct Daemon {
-    loaded: Loaded,
+    loaded: LoadedConfig,
     options: RunOptions,
-    logging: Option<Logging>,
-    user: User,
+    logging: Option<LogHandle>,
+    user: DaemonUser,
     generation: u64,
     broker: Arc<JetStream>,
     database: Database,
@@ -188,47 +191,47 @@ struct Daemon {
     /// The runtime of the actors.
     work: Handle,
     signals: Signals,
-    control: mpsc::Receiver<Control>,
+    handle_control: mpsc::Receiver<ControlMsg>,
     services: Services,
     http: JoinHandle<()>,
-    http_rules: watch::Sender<Http>,
-    stop_admin: CancellationToken,
+    http_settings: watch::Sender<Http>,
+    stop_listeners: CancellationToken,
     notifier: Notifier,
     /// The heartbeat of the main loop.
-    heart: Heart,
+    heartbeat: Heartbeat,
 }
 
 impl Daemon {
     /// Runs the main loop, which handles signals and control messages, and returns the exit code.
-    async fn live(mut self) -> u8 {
-        let mut maintenance_poll = tokio::time::interval(maintenance::POLL);
+    async fn run(mut self) -> u8 {
+        let mut maintenance_poll = tokio::time::interval(maintenance::POLL_INTERVAL);
         maintenance_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            self.heart.rest();
+            self.heartbeat.set_idle();
             tokio::select! {
                 biased;
                 signal = self.signals.next() => match signal {
                     Signal::Reload => {
-                        self.heart.beat();
+                        self.heartbeat.beat();
                         self.reload().await;
                     }
                     Signal::Stop => return self.stop().await,
                     Signal::StopNow => return exit::FORCED,
                 },
-                error = self.database.store.failed() => {
-                    return if error.is_damage() { self.halt(&error).await } else { self.give_up(&error).await };
+                error = self.database.store.fatal_error() => {
+                    return if error.is_corruption() { self.halt(&error).await } else { self.abort(&error).await };
                 }
-                () = self.database.tree.given_up() => {
+                () = self.database.actors.stopped() => {
                     tracing::error!("actors crashed too often; exiting so that the service manager can restart the daemon");
                     return exit::INTERNAL;
                 }
-                Some(control) = self.control.recv() => {
-                    self.heart.beat();
-                    self.control(control).await;
+                Some(control) = self.handle_control.recv() => {
+                    self.heartbeat.beat();
+                    self.handle_control(control).await;
                 }
                 _ = maintenance_poll.tick() => {
                     if let Err(StoreError::Maintenance { pid }) = lock::check(self.database.store.path()) {
-                        self.heart.beat();
+                        self.heartbeat.beat();
                         if let ControlFlow::Break(code) = self.yield_to_maintenance(pid).await {
                             return code;
                         }
@@ -238,22 +241,22 @@ impl Daemon {
         }
     }
 
-    async fn control(&mut self, control: Control) {
+    async fn handle_control(&mut self, control: ControlMsg) {
         match control {
-            Control::Reload { reply } => {
+            ControlMsg::Reload { reply } => {
                 // The client may have disconnected. The result is also in the status and the log.
                 let _ = reply.send(self.reload().await);
             }
-            Control::PauseChanged => self.database.pause.notify_one(),
-            Control::InboxChanged => self.database.tree.inbox_changed(),
+            ControlMsg::PauseChanged => self.database.pause_changed.notify_one(),
+            ControlMsg::InboxChanged => self.database.actors.inbox_changed(),
         }
     }
 
     /// Exits because the database file was replaced or removed, or the disk is failing.
     ///
     /// No further results are recorded and no leases are released. The next process opens whatever file is there.
-    async fn give_up(self, error: &StoreError) -> u8 {
-        self.database.tree.stop(true).await;
+    async fn abort(self, error: &StoreError) -> u8 {
+        self.database.actors.stop(true).await;
         tracing::error!(error = %chain(error), "the database is no longer usable; stopping");
         self.notifier.stopping("the database is no longer usable");
         exit::UNAVAILABLE
@@ -265,11 +268,11 @@ impl Daemon {
     /// An operator must restore the database and restart the daemon.
     async fn halt(mut self, error: &StoreError) -> u8 {
         const LOG_INTERVAL: Duration = Duration::from_secs(600);
-        self.database.tree.stop(true).await;
+        self.database.actors.stop(true).await;
         self.broker.close();
-        self.services.board.loops().forget();
-        self.services.board.write(|status| {
-            status.state = State::Halted;
+        self.services.shared_status.loops().clear();
+        self.services.shared_status.update(|status| {
+            status.state = DaemonState::Halted;
             status.last_error = chain(error);
             status.database.unwritable = chain(error);
         });
@@ -289,9 +292,9 @@ impl Daemon {
                         return exit::FORCED;
                     }
                 },
-                Some(control) = self.control.recv() => if let Control::Reload { reply } = control {
+                Some(control) = self.handle_control.recv() => if let ControlMsg::Reload { reply } = control {
                     // The client may have disconnected.
-                    let _ = reply.send(reload::rejected(&self.services.board, reason));
+                    let _ = reply.send(reload::rejected(&self.services.shared_status, reason));
                 },
             }
         }

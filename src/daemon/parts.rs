@@ -5,32 +5,32 @@
 use std::sync::Arc;
 
 use crate::config::{Config, Http, OnFailed, Ordering};
-use crate::database::janitor::Keep;
+use crate::database::janitor::RetentionPeriods;
 use crate::database::writer::Durability;
-use crate::nats::Settings;
-use outboxd_core::outbox::retention::Class;
-use outboxd_core::relay::rules::{Crew, MaxRate, RelayRules};
+use crate::nats::PublishSettings;
+use outboxd_core::outbox::retention::RetentionClass;
+use outboxd_core::relay::rules::{MaxRate, Partitioning, RelaySettings};
 
 pub(super) fn durability(config: &Config) -> Durability {
-    Durability { settle: config.database.synchronous, barrier: config.relay.barrier }
+    Durability { record_results: config.database.synchronous, barrier: config.relay.barrier }
 }
 
-pub(super) fn crew(config: &Config) -> Crew {
-    Crew::new(config.relay.publishers)
+pub(super) fn publisher_counts(config: &Config) -> Partitioning {
+    Partitioning::new(config.relay.publishers)
 }
 
 /// Returns the relay's settings.
-pub(super) fn rules(config: &Config, source: &str) -> RelayRules {
+pub(super) fn relay_settings(config: &Config, source: &str) -> RelaySettings {
     let relay = &config.relay;
-    RelayRules {
+    RelaySettings {
         barrier: config.relay.barrier,
         source: source.to_owned(),
         stream: config.stream.name.clone(),
         template: relay.template(),
-        formerly: Vec::new(),
+        previous_templates: Vec::new(),
         format: relay.format,
         ordered: relay.ordering == Ordering::Aggregate,
-        hold: relay.on_failed == OnFailed::Hold,
+        block_on_failure: relay.on_failed == OnFailed::Hold,
         batch: relay.batch,
         batch_bytes: usize::try_from(relay.batch_bytes).unwrap_or(usize::MAX),
         linger: relay.linger,
@@ -42,53 +42,54 @@ pub(super) fn rules(config: &Config, source: &str) -> RelayRules {
 }
 
 /// Returns the retention periods, for the retention worker and `db prune`.
-pub fn keep(config: &Config) -> Keep {
+pub fn retention_policy(config: &Config) -> RetentionPeriods {
     let retention = &config.retention;
     [
-        (Class::Published, retention.published),
-        (Class::Processed, retention.processed),
-        (Class::Inbox, retention.inbox),
-        (Class::Audit, retention.audit),
+        (RetentionClass::Published, retention.published),
+        (RetentionClass::Processed, retention.processed),
+        (RetentionClass::Inbox, retention.inbox),
+        (RetentionClass::Audit, retention.audit),
     ]
 }
 
 /// Returns the HTTP settings. Host names are lowercased, so that a reload that only changes their case has no effect.
-pub(super) fn http_rules(config: &Config) -> Http {
+pub(super) fn http_settings(config: &Config) -> Http {
     let hosts = config.http.hosts.iter().map(|host| host.to_ascii_lowercase()).collect();
     Http { hosts, ..config.http.clone() }
 }
 
 /// Returns the settings of the relay's NATS connection. `doctor` connects with the same settings.
-pub fn broker_settings(config: &Config) -> Settings {
+pub fn broker_settings(config: &Config) -> PublishSettings {
     let (template, source) = (config.relay.template(), config.source.clone());
-    Settings {
+    PublishSettings {
         nats: config.nats.clone(),
         stream: config.stream.clone(),
         ack_wait: config.relay.ack_wait,
         lease: config.relay.lease,
         subject: config.relay.subject.clone(),
-        covers: Arc::new(move |subjects| template.covered_by(subjects, &source)),
+        covers_subjects: Arc::new(move |subjects| template.covered_by(subjects, &source)),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::keys::{Class, KEYS, Key, Kind};
+    use crate::config::keys::{KEYS, Key, ReloadClass, ValueKind};
     use crate::config::value::Value;
     use crate::config::{Apply, Handler};
-    use crate::daemon::inboxes::settings;
+    use crate::daemon::inboxes::pull_settings;
 
     /// Formats all settings that a reload passes to the components.
     fn component_settings(config: &Config) -> String {
-        let Settings { nats, stream, ack_wait, lease, subject, covers: _ } = broker_settings(config);
+        let PublishSettings { nats, stream, ack_wait, lease, subject, covers_subjects: _ } = broker_settings(config);
         let connection = (nats, stream, ack_wait, lease, subject);
         let (inbox, subscription) =
-            (config.inbox.rules("plant-a"), settings(config, &config.inbox, "plant-a").of_pulling());
-        let (rules, durability, keep) = (rules(config, "plant-a"), durability(config), keep(config));
+            (config.inbox.rules("plant-a"), pull_settings(config, &config.inbox, "plant-a").normalized());
+        let (rules, durability, keep) =
+            (relay_settings(config, "plant-a"), durability(config), retention_policy(config));
         format!(
             "{connection:?} {inbox:?} {subscription:?} {rules:?} {durability:?} {keep:?} {:?} {}",
-            http_rules(config),
+            http_settings(config),
             config.log.level
         )
     }
@@ -96,7 +97,7 @@ mod tests {
     /// Returns a value that differs from `value`. It need not pass validation.
     fn different(key: &Key, value: Value) -> Value {
         match (value, &key.kind) {
-            (Value::Text(old), Kind::Choice(names)) => {
+            (Value::Text(old), ValueKind::Choice(names)) => {
                 let different = names().into_iter().find(|name| *name != old);
                 Value::Text(different.expect("a choice has at least two values").into())
             }
@@ -118,12 +119,12 @@ mod tests {
     #[test]
     fn every_reloadable_key_reaches_a_component() {
         let is_ignored = |key: &Key| ["inbox.on_gap", "inbox.gap_wait"].contains(&key.path);
-        for key in KEYS.iter().filter(|key| key.class != Class::Restart && !is_ignored(key)) {
+        for key in KEYS.iter().filter(|key| key.class != ReloadClass::Restart && !is_ignored(key)) {
             let mut config = Config::default();
             let before = component_settings(&config);
             let field = (key.field)(&mut config);
             let value = different(key, field.value());
-            field.put(value);
+            field.set(value);
             assert_ne!(
                 component_settings(&config),
                 before,

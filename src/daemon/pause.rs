@@ -10,30 +10,30 @@ use futures_util::future::OptionFuture;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::daemon::root::Change;
-use crate::database::Tools;
-use crate::database::writer::Kind;
-use crate::telemetry::board::{Board, State};
+use crate::daemon::root::SettingsUpdate;
+use crate::database::DatabaseContext;
+use crate::database::writer::JobKind;
+use crate::telemetry::shared_status::{DaemonState, SharedStatus};
 use outboxd_core::outbox::pause::{self, Pause};
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// The delay before retrying after a database error.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks the pause until the task is dropped.
 ///
 /// `known` is the pause that the relay and the shared status already reflect. `changed` is notified when the stored
 /// pause may have changed.
 pub(super) async fn follow_pause(
-    tools: Tools,
+    context: DatabaseContext,
     mut known: Option<Pause>,
     changed: Arc<Notify>,
-    reconfigure: impl Fn(Change),
+    reconfigure: impl Fn(SettingsUpdate),
 ) {
-    let Tools { store, writer, clock, board, .. } = &tools;
+    let DatabaseContext { store, writer, clock, shared_status, .. } = &context;
     // Use the monotonic clock, so that adjusting the system clock does not move the deadline.
     let deadline_of = |pause: Pause| {
-        let remaining = Duration::from_millis(pause.left(clock.now()).unsigned_abs());
+        let remaining = Duration::from_millis(pause.remaining(clock.now()).unsigned_abs());
         Instant::now().checked_add(remaining)
     };
     let mut deadline = known.and_then(deadline_of);
@@ -42,42 +42,42 @@ pub(super) async fn follow_pause(
             Ok(stored) if stored != known => {
                 deadline = stored.and_then(deadline_of);
                 if stored.is_some() != known.is_some() {
-                    tell(board, stored.is_some());
-                    reconfigure(Change::Paused(stored.is_some()));
+                    report_pause(shared_status, stored.is_some());
+                    reconfigure(SettingsUpdate::Paused(stored.is_some()));
                 }
                 known = stored;
             }
             Ok(_) => {}
             Err(error) => {
-                put_off(&error).await;
+                back_off(&error).await;
                 continue;
             }
         }
         tokio::select! {
             () = changed.notified() => {}
             Some(()) = OptionFuture::from(deadline.map(tokio::time::sleep_until)) => if let Some(pause) = known {
-                let ended = writer.write(Kind::Operate, move |tx| pause::end(tx, pause)).await;
+                let ended = writer.write(JobKind::Operate, move |tx| pause::expire(tx, pause)).await;
                 if let Err(error) = ended {
-                    put_off(&error).await;
+                    back_off(&error).await;
                 }
             }
         }
     }
 }
 
-fn tell(board: &Board, paused: bool) {
+fn report_pause(shared_status: &SharedStatus, paused: bool) {
     tracing::info!(paused, "publishing was {}", if paused { "paused" } else { "resumed" });
-    board.write(|status| {
-        if matches!(status.state, State::Running | State::Paused) {
-            status.state = if paused { State::Paused } else { State::Running };
+    shared_status.update(|status| {
+        if matches!(status.state, DaemonState::Running | DaemonState::Paused) {
+            status.state = if paused { DaemonState::Paused } else { DaemonState::Running };
         }
     });
 }
 
 /// Logs at debug level only, because the relay and the writer already report database errors.
-async fn put_off(error: &StoreError) {
+async fn back_off(error: &StoreError) {
     tracing::debug!(error = %chain(error), "cannot read or end the pause in the database; retrying");
-    tokio::time::sleep(AGAIN).await;
+    tokio::time::sleep(RETRY_INTERVAL).await;
 }
 
 #[cfg(test)]
@@ -108,28 +108,34 @@ mod tests {
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
-        let (board, writer, clock) =
-            (Board::default(), Writer::default(), Arc::new(FrozenClock(PAUSED_AT - 3_600_000)));
-        let durability = Durability { settle: Synchronous::Full, barrier: true };
+        let (shared_status, writer, clock) =
+            (SharedStatus::default(), Writer::default(), Arc::new(FrozenClock(PAUSED_AT - 3_600_000)));
+        let durability = Durability { record_results: Synchronous::Full, barrier: true };
         let args = WriterArgs {
             store: store.clone(),
-            board: board.clone(),
+            shared_status: shared_status.clone(),
             metrics: Metrics::new(),
             clock: clock.clone(),
             durability,
         };
-        writer.seat(WriterActor::spawn(None, WriterActor, args).await.unwrap().0);
-        board.write(|status| status.state = State::Running);
+        writer.set(WriterActor::spawn(None, WriterActor, args).await.unwrap().0);
+        shared_status.update(|status| status.state = DaemonState::Running);
         let changed = Arc::new(Notify::new());
         let (updates_tx, mut updates) = tokio::sync::mpsc::unbounded_channel();
         let adopt = move |change| {
-            let Change::Paused(paused) = change else { panic!("{change:?}") };
+            let SettingsUpdate::Paused(paused) = change else { panic!("{change:?}") };
             updates_tx.send(paused).unwrap();
         };
-        let tools = Tools { store: store.clone(), writer: writer.clone(), clock, board, metrics: Metrics::new() };
-        tokio::spawn(follow_pause(tools, None, changed.clone(), adopt));
+        let context = DatabaseContext {
+            store: store.clone(),
+            writer: writer.clone(),
+            clock,
+            shared_status,
+            metrics: Metrics::new(),
+        };
+        tokio::spawn(follow_pause(context, None, changed.clone(), adopt));
 
-        writer.write(Kind::Operate, |tx| pause::begin(tx, "ann", PAUSED_AT, Some(300))).await.unwrap();
+        writer.write(JobKind::Operate, |tx| pause::begin(tx, "ann", PAUSED_AT, Some(300))).await.unwrap();
         changed.notify_one();
         let started = Instant::now();
         assert_eq!(updates.recv().await, Some(true));

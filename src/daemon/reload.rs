@@ -7,63 +7,63 @@
 //! Reloads run one at a time. Signals that arrive during a reload are coalesced into one more, and shutdown does not
 //! wait for a reload in progress.
 
-use crate::admin::Reloaded;
-use crate::config::{self, Loaded, Plan};
+use crate::admin::ReloadResult;
+use crate::config::{self, LoadedConfig, ReloadPlan};
 use crate::daemon::Daemon;
 use crate::daemon::inboxes;
-use crate::daemon::parts::{broker_settings, http_rules};
-use crate::telemetry::board::{self, Board};
+use crate::daemon::parts::{broker_settings, http_settings};
 use crate::telemetry::logging::check_level;
 use crate::telemetry::notify::status_line;
+use crate::telemetry::shared_status::{self, SharedStatus};
 use crate::telemetry::words::count;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::sqlite::error::chain;
 
 /// The configuration tables whose keys affect the relay's NATS connection.
-const LINKED: [&str; 3] = ["nats.", "stream.", "relay."];
+const CONNECTION_TABLES: [&str; 3] = ["nats.", "stream.", "relay."];
 
 /// The reason given for rejecting a reload during shutdown.
 pub(super) const STOPPING: &str = "the daemon is stopping; the configuration will be read at the next start";
 
 impl Daemon {
     /// Reloads the configuration and reports the result to the service manager, the log and the shared status.
-    pub(super) async fn reload(&mut self) -> Reloaded {
+    pub(super) async fn reload(&mut self) -> ReloadResult {
         self.notifier.reloading();
-        let mut plan = Plan::default();
+        let mut plan = ReloadPlan::default();
         let (result, message) = match self.try_reload(&mut plan).await {
             Ok(()) if plan.is_empty() => ("unchanged", "nothing changed".into()),
             Ok(()) => ("ok", format!("{} changed", count(plan.changed.len() as u64, "key"))),
             Err(why) => ("rejected", why),
         };
-        let reloaded = Reloaded {
+        let reloaded = ReloadResult {
             result: result.into(),
             generation: self.generation,
             digest: self.loaded.digest.clone(),
             message,
             changed: plan.changed,
         };
-        tell(&self.services.board, self.services.clock.now(), &reloaded);
+        report_reload(&self.services.shared_status, self.services.clock.now(), &reloaded);
         // Send the full status line: the next periodic update may be a second away, and another reload may come first.
-        self.notifier.ready(&status_line(&self.services.board.read()));
+        self.notifier.ready(&status_line(&self.services.shared_status.snapshot()));
         reloaded
     }
 
     /// Attempts the reload. `plan` receives the differences even if they are rejected.
-    async fn try_reload(&mut self, plan: &mut Plan) -> Result<(), String> {
-        self.user.can_read("the configuration", &self.loaded.path)?;
+    async fn try_reload(&mut self, plan: &mut ReloadPlan) -> Result<(), String> {
+        self.user.check_readable("the configuration", &self.loaded.path)?;
         let new = config::load(&self.options.load).map_err(|problems| problems.to_string())?;
         let has_file = self.options.load.text.is_none() && !self.loaded.is_without_file();
         if has_file && new.path != self.loaded.path {
-            let (was, now) = (self.loaded.file(), new.file());
+            let (was, now) = (self.loaded.display_path(), new.display_path());
             return Err(format!(
                 "the running configuration was loaded from {was}, but a reload would read {now}; restore {was}, or \
                  restart to switch files"
             ));
         }
-        self.user.can_read_files(&new.config)?;
+        self.user.check_files_readable(&new.config)?;
         *plan = config::plan(&self.loaded, &new);
-        if let Some(why) = plan.refusal() {
+        if let Some(why) = plan.rejection_reason() {
             return Err(why);
         }
         let (config, handlers, database) = (&new.config, &self.options.handlers, &self.database);
@@ -78,18 +78,18 @@ impl Daemon {
             return Ok(());
         }
         // This is the last step that can fail. Nothing has changed up to here.
-        if plan.reconnects(&LINKED) {
+        if plan.needs_reconnect(&CONNECTION_TABLES) {
             tokio::select! {
                 result = self.broker.reconfigure(broker_settings(config)) => result.map_err(|error| error.to_string())?,
-                () = self.signals.stop_asked() => return Err(STOPPING.into()),
+                () = self.signals.stop_requested() => return Err(STOPPING.into()),
             }
         }
-        self.adopt(new, inboxes, plan).await;
+        self.apply_config(new, inboxes, plan).await;
         Ok(())
     }
 
     /// Puts the validated configuration into effect.
-    async fn adopt(&mut self, new: Loaded, inboxes: Inboxes, plan: &Plan) {
+    async fn apply_config(&mut self, new: LoadedConfig, inboxes: Inboxes, plan: &ReloadPlan) {
         for warning in &new.warnings {
             tracing::warn!("{warning}");
         }
@@ -100,31 +100,31 @@ impl Daemon {
         {
             tracing::error!(%error, "cannot change the log level");
         }
-        self.database.adopt(config, inboxes, plan).await;
+        self.database.reconfigure(config, inboxes, plan).await;
         self.services.ingest.set_subject_rule(config.relay.template(), &self.database.source);
-        self.services.board.write(|status| status.relay_limit = config.relay.max_rate.words());
+        self.services.shared_status.update(|status| status.relay_limit = config.relay.max_rate.describe());
         // The send fails only if the HTTP server has exited.
-        let _ = self.http_rules.send(http_rules(config));
+        let _ = self.http_settings.send(http_settings(config));
         self.loaded = new;
     }
 }
 
 /// Rejects a reload because the daemon is stopping, and reports the rejection.
-pub(super) fn refuse(board: &Board, now: Millis) -> Reloaded {
-    let reloaded = rejected(board, STOPPING);
-    tell(board, now, &reloaded);
+pub(super) fn reject_while_stopping(shared_status: &SharedStatus, now: Millis) -> ReloadResult {
+    let reloaded = rejected(shared_status, STOPPING);
+    report_reload(shared_status, now, &reloaded);
     reloaded
 }
 
 /// Builds the result of a rejected reload.
-pub(super) fn rejected(board: &Board, why: &str) -> Reloaded {
-    let board::Config { generation, digest, .. } = board.read().config;
-    Reloaded { result: "rejected".into(), generation, digest, message: why.into(), changed: Vec::new() }
+pub(super) fn rejected(shared_status: &SharedStatus, why: &str) -> ReloadResult {
+    let shared_status::ConfigStatus { generation, digest, .. } = shared_status.snapshot().config;
+    ReloadResult { result: "rejected".into(), generation, digest, message: why.into(), changed: Vec::new() }
 }
 
 /// Logs the result and stores it in the shared status, where `status`, the metrics and the service manager read it.
-fn tell(board: &Board, now: Millis, reloaded: &Reloaded) {
-    let Reloaded { result, generation, digest, message, changed } = reloaded;
+fn report_reload(shared_status: &SharedStatus, now: Millis, reloaded: &ReloadResult) {
+    let ReloadResult { result, generation, digest, message, changed } = reloaded;
     let rejected = result == "rejected";
     if rejected {
         tracing::error!(generation, why = %message, "reload rejected; the running configuration remains in effect");
@@ -132,7 +132,7 @@ fn tell(board: &Board, now: Millis, reloaded: &Reloaded) {
         let keys: Vec<String> = changed.iter().map(ToString::to_string).collect();
         tracing::info!(generation, changed = ?keys, "reload {result}");
     }
-    board.write(|status| {
+    shared_status.update(|status| {
         status.config.generation = *generation;
         status.config.digest = digest.clone();
         status.config.last_reload = if rejected { "rejected".into() } else { "ok".into() };

@@ -12,89 +12,92 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::config::Config;
-use crate::database::Tools;
-use crate::database::writer::Kind;
+use crate::database::DatabaseContext;
+use crate::database::writer::JobKind;
 use crate::limits;
 use crate::nats::JetStream;
 use crate::nats::inspect::Inspector;
-use crate::nats::recall::Recall;
-use crate::ports::{Broker, Clock, Found, Link, Outlet, ReportSink, Sought, Unreadable};
+use crate::nats::recall::ReverseScan;
+use crate::ports::{
+    Broker, Clock, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender,
+};
 use outboxd_core::outbox::lease::Epoch;
-use outboxd_core::outbox::rewound::{Comparison, Lost};
-use outboxd_core::relay::recalled::Page;
+use outboxd_core::outbox::rewound::{LostEvents, Reconciliation};
+use outboxd_core::relay::recalled::StoredEventPage;
 use outboxd_core::sqlite::direct;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// How long to scan the stream for evidence of a restore when nothing else suggests one.
 ///
 /// The limit is needed because a stream shared by many sources may have none of this source's events near its end.
-const LOOK: Duration = Duration::from_secs(2);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the connection is reported as down at startup, so that the takeover happens first. After that, a standby
 /// reports the actual state.
-const TAKE_OVER: Duration = Duration::from_secs(1);
+const TAKEOVER_WAIT: Duration = Duration::from_secs(1);
 
 /// The number of failed comparisons after which the stream that a backup used to publish to is skipped if it is
 /// unreadable.
-const PATIENCE: u32 = 3;
+const MAX_FAILURES: u32 = 3;
 
 /// The [`Broker`] given to the relay. It hides a working connection until the comparison is complete.
-pub(super) struct Gate {
+pub(super) struct RestoreGate {
     broker: Arc<JetStream>,
-    link: watch::Sender<Link>,
+    connection: watch::Sender<ConnectionState>,
     /// The epoch in which this daemon became the leader, or 0. Every new epoch requires a new comparison.
-    owner: watch::Sender<Epoch>,
+    epoch: watch::Sender<Epoch>,
     clock: Arc<dyn Clock>,
 }
 
-impl Gate {
+impl RestoreGate {
     pub(super) fn new(broker: Arc<JetStream>, clock: Arc<dyn Clock>) -> Self {
-        let connection = watch::Sender::new(Link::Down { since: clock.now(), reason: "not connected yet".into() });
-        Self { broker, link: connection, owner: watch::Sender::new(0), clock }
+        let connection =
+            watch::Sender::new(ConnectionState::Down { since: clock.now(), reason: "not connected yet".into() });
+        Self { broker, connection, epoch: watch::Sender::new(0), clock }
     }
 
     /// Forwards the connection state to the relay. An `Up` state is withheld unless `compared` is still the current
     /// epoch.
-    fn show(&self, state: Link, compared: Epoch) {
-        self.link.send_modify(|reported| {
-            if compared == *self.owner.borrow() || state.topology().is_none() {
+    fn forward_state(&self, state: ConnectionState, compared: Epoch) {
+        self.connection.send_modify(|reported| {
+            if compared == *self.epoch.borrow() || state.capabilities().is_none() {
                 *reported = state;
             }
         });
     }
 
     /// Reports the connection as unusable, which stops publishing.
-    fn wait(&self, reason: &str) {
-        self.link.send_modify(|reported| {
+    fn block(&self, reason: &str) {
+        self.connection.send_modify(|reported| {
             let since = reported.outage().map_or_else(|| self.clock.now(), |outage| outage.since);
-            *reported = Link::Unusable { since, reason: reason.to_owned() };
+            *reported = ConnectionState::Unusable { since, reason: reason.to_owned() };
         });
     }
 
     /// Forwards the connection state and runs the comparison after every takeover. Returns when the broker is closed.
     ///
     /// `relays` is true if this daemon is a candidate for leader.
-    pub(super) async fn keep(self: Arc<Self>, tools: Tools, source: String, relays: bool) {
-        let (mut connection, mut epochs) = (self.broker.link(), self.owner.subscribe());
+    pub(super) async fn run(self: Arc<Self>, context: DatabaseContext, source: String, relays: bool) {
+        let (mut connection, mut epochs) = (self.broker.connection_state(), self.epoch.subscribe());
         if relays {
-            let _ = tokio::time::timeout(TAKE_OVER, epochs.wait_for(|epoch| *epoch > 0)).await;
+            let _ = tokio::time::timeout(TAKEOVER_WAIT, epochs.wait_for(|epoch| *epoch > 0)).await;
         }
         let (mut compared, mut failures) = (0, 0_u32);
         loop {
             let (state, epoch) = (connection.borrow_and_update().clone(), *epochs.borrow_and_update());
-            let is_up = state.topology().is_some();
+            let is_up = state.capabilities().is_some();
             if compared != epoch && is_up {
-                if self.compare(&tools, &source, epoch, &connection, failures).await {
+                if self.compare(&context, &source, epoch, &connection, failures).await {
                     (compared, failures) = (epoch, 0);
                 } else {
                     failures = failures.saturating_add(1);
                 }
             }
-            self.show(state, compared);
+            self.forward_state(state, compared);
             tokio::select! {
                 changed = connection.changed() => if changed.is_err() { return },
                 _ = epochs.changed() => {}
-                () = tokio::time::sleep(limits::PROBE), if compared != epoch && is_up => {}
+                () = tokio::time::sleep(limits::PROBE_INTERVAL), if compared != epoch && is_up => {}
             }
         }
     }
@@ -105,24 +108,27 @@ impl Gate {
     /// the meantime, a failed comparison is retried on the new connection.
     async fn compare(
         &self,
-        tools: &Tools,
+        context: &DatabaseContext,
         source: &str,
         epoch: Epoch,
-        connection: &watch::Receiver<Link>,
+        connection: &watch::Receiver<ConnectionState>,
         failures: u32,
     ) -> bool {
-        let apply_page = |comparison: Comparison, page: Page| {
+        let apply_page = |comparison: Reconciliation, page: StoredEventPage| {
             if comparison.is_needed() {
-                self.wait("the database may be older than the stream; comparing them before publishing");
+                self.block("the database may be older than the stream; comparing them before publishing");
             }
-            tools.writer.write(Kind::Operate, move |tx| comparison.clone().take(tx, &page, "outboxd"))
+            context.writer.write(JobKind::Operate, move |tx| comparison.clone().process_page(tx, &page, "outboxd"))
         };
         let compared = async {
-            let comparison =
-                tools.store.read(move |conn| Comparison::begin(conn, Some(epoch))).await.map_err(Unfinished::early)?;
+            let comparison = context
+                .store
+                .read(move |conn| Reconciliation::begin(conn, Some(epoch)))
+                .await
+                .map_err(CompareError::from_store)?;
             let required = comparison.is_needed();
             let scan =
-                self.broker.recall().await.map_err(|error| Unfinished { needed: required, why: error.to_string() })?;
+                self.broker.reverse_scan().await.map_err(|error| CompareError { required, why: error.to_string() })?;
             compare(scan, source, failures, comparison, apply_page).await
         };
         match compared.await {
@@ -134,14 +140,14 @@ impl Gate {
                 );
                 true
             }
-            Err(Unfinished { needed: true, why }) => {
-                self.wait(&format!(
+            Err(CompareError { required: true, why }) => {
+                self.block(&format!(
                     "the database may be older than the stream, and the comparison has not succeeded yet: {why}"
                 ));
                 false
             }
-            Err(Unfinished { needed: false, .. }) if connection.has_changed().unwrap_or(true) => false,
-            Err(Unfinished { needed: false, why }) => {
+            Err(CompareError { required: false, .. }) if connection.has_changed().unwrap_or(true) => false,
+            Err(CompareError { required: false, why }) => {
                 tracing::warn!(why, "cannot check whether the database is older than the stream; publishing anyway");
                 true
             }
@@ -149,28 +155,28 @@ impl Gate {
     }
 }
 
-impl Broker for Gate {
-    fn link(&self) -> watch::Receiver<Link> {
-        self.link.subscribe()
+impl Broker for RestoreGate {
+    fn connection_state(&self) -> watch::Receiver<ConnectionState> {
+        self.connection.subscribe()
     }
 
-    fn outlet(&self, reports: ReportSink) -> Box<dyn Outlet> {
-        self.broker.outlet(reports)
+    fn sender(&self, reports: CompletionSink) -> Box<dyn PublishSender> {
+        self.broker.sender(reports)
     }
 
-    fn look_up(&self, sought: Vec<Sought>) -> BoxFuture<'static, Result<Found, Unreadable>> {
+    fn look_up(&self, sought: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
         self.broker.look_up(sought)
     }
 
-    fn suspect(&self) {
-        self.broker.suspect();
+    fn check_stream(&self) {
+        self.broker.check_stream();
     }
 
-    fn taken_over(&self, epoch: Epoch) {
+    fn on_takeover(&self, epoch: Epoch) {
         // Set the epoch first, so that `forward_state` cannot report the connection as up between the two steps.
-        self.owner.send_replace(epoch);
-        if self.link.borrow().topology().is_some() {
-            self.wait("comparing the database with the stream before publishing");
+        self.epoch.send_replace(epoch);
+        if self.connection.borrow().capabilities().is_some() {
+            self.block("comparing the database with the stream before publishing");
         }
     }
 }
@@ -179,58 +185,64 @@ impl Broker for Gate {
 ///
 /// # Errors
 /// Returns a description of why the comparison failed. The next daemon to publish from the database then performs it.
-pub async fn compare_file(config: &Config, file: &Path, source: &str, actor: &str) -> Result<Option<Lost>, String> {
+pub async fn compare_file(
+    config: &Config,
+    file: &Path,
+    source: &str,
+    actor: &str,
+) -> Result<Option<LostEvents>, String> {
     let inspector = Inspector::connect(&config.nats).await.map_err(|error| error.to_string())?;
     let stream = &config.stream;
-    let Some(scan) = inspector.recall(&stream.name, &stream.domain).await.map_err(|error| error.to_string())? else {
+    let Some(scan) = inspector.reverse_scan(&stream.name, &stream.domain).await.map_err(|error| error.to_string())?
+    else {
         return Err(format!("stream {} does not exist", stream.name));
     };
-    let comparison = direct::read(file, |conn| Comparison::begin(conn, None)).map_err(|error| chain(&error))?;
-    let apply_page = |comparison: Comparison, page: Page| {
-        std::future::ready(direct::change(file, |tx| comparison.take(tx, &page, actor)))
+    let comparison = direct::read(file, |conn| Reconciliation::begin(conn, None)).map_err(|error| chain(&error))?;
+    let apply_page = |comparison: Reconciliation, page: StoredEventPage| {
+        std::future::ready(direct::write(file, |tx| comparison.process_page(tx, &page, actor)))
     };
     compare(scan, source, 0, comparison, apply_page).await.map_err(|error| error.why)
 }
 
 /// A comparison that could not be completed.
-struct Unfinished {
+struct CompareError {
     /// The database was restored or is a backup, so nothing may be published until a comparison succeeds.
-    needed: bool,
+    required: bool,
     why: String,
 }
 
-impl Unfinished {
+impl CompareError {
     /// A database error leaves it unknown whether there was a restore, so the comparison stays required.
-    fn early(error: StoreError) -> Self {
-        Self { needed: true, why: chain(&error) }
+    fn from_store(error: StoreError) -> Self {
+        Self { required: true, why: chain(&error) }
     }
 }
 
 /// Scans the stream backwards until it reaches events that the database knows. `apply_page` processes one page in one
 /// transaction.
-async fn compare<F: Future<Output = Result<Comparison, StoreError>>>(
-    mut scan: Recall,
+async fn compare<F: Future<Output = Result<Reconciliation, StoreError>>>(
+    mut scan: ReverseScan,
     source: &str,
     failures: u32,
-    mut comparison: Comparison,
-    apply_page: impl Fn(Comparison, Page) -> F,
-) -> Result<Option<Lost>, Unfinished> {
+    mut comparison: Reconciliation,
+    apply_page: impl Fn(Reconciliation, StoredEventPage) -> F,
+) -> Result<Option<LostEvents>, CompareError> {
     let started = Instant::now();
-    let mut former = match comparison.former.take() {
-        Some(name) if name != scan.stream() => scan.of_stream(&name).await,
+    let mut former = match comparison.former_stream.take() {
+        Some(name) if name != scan.stream() => scan.for_stream(&name).await,
         Some(_) | None => None,
     };
-    comparison.former = former.as_ref().map(|former| former.stream().to_owned());
-    while !comparison.is_done() && (comparison.is_needed() || started.elapsed() < LOOK) {
+    comparison.former_stream = former.as_ref().map(|former| former.stream().to_owned());
+    while !comparison.is_done() && (comparison.is_needed() || started.elapsed() < SCAN_TIMEOUT) {
         let required = comparison.is_needed();
-        let stream = former.as_mut().filter(|_| comparison.former.is_some()).unwrap_or(&mut scan);
-        let page = match stream.older(source).await {
+        let stream = former.as_mut().filter(|_| comparison.former_stream.is_some()).unwrap_or(&mut scan);
+        let page = match stream.next_page(source).await {
             Ok(page) => page,
             // Skipping the former stream is safe because nothing is published to it any more.
-            Err(_) if failures >= PATIENCE && comparison.former.take().is_some() => continue,
-            Err(error) => return Err(Unfinished { needed: required, why: error.to_string() }),
+            Err(_) if failures >= MAX_FAILURES && comparison.former_stream.take().is_some() => continue,
+            Err(error) => return Err(CompareError { required, why: error.to_string() }),
         };
-        comparison = apply_page(comparison, page).await.map_err(Unfinished::early)?;
+        comparison = apply_page(comparison, page).await.map_err(CompareError::from_store)?;
     }
-    Ok(comparison.lost())
+    Ok(comparison.into_lost())
 }

@@ -16,49 +16,49 @@ use std::time::{Duration, Instant};
 use futures_util::future::{OptionFuture, join, join_all};
 use ractor::{Actor, ActorCell, ActorRef, RpcReplyPort, SupervisionEvent};
 
-use crate::database::janitor::{Janitor, JanitorMsg, Keep};
-use crate::database::keeper::Keeper;
+use crate::database::janitor::{RetentionMsg, RetentionPeriods, RetentionWorker};
+use crate::database::keeper::Checkpointer;
 use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs, WriterMsg};
-use crate::database::{ActorResult, Slot, Tools};
+use crate::database::{ActorResult, ActorSlot, DatabaseContext};
 use crate::inbox::consumer::{Consumer, ConsumerArgs, ConsumerMsg};
 use crate::limits;
-use crate::relay::{Relay, RelayArgs, RelayMsg};
+use crate::relay::{RelayArgs, RelayMsg, RelaySupervisor};
 use outboxd_core::inbox::apply::Inbox;
-use outboxd_core::relay::owner::OwnerInput;
-use outboxd_core::relay::rules::RelayRules;
+use outboxd_core::relay::owner::LeaderInput;
+use outboxd_core::relay::rules::RelaySettings;
 
 /// Arguments of the supervisor and its children.
 pub struct RootArgs {
-    pub tools: Tools,
+    pub context: DatabaseContext,
     pub durability: Durability,
-    pub keep: Keep,
+    pub retention: RetentionPeriods,
     /// `None` if `relay.enabled = false`.
     pub relay: Option<RelayArgs>,
-    pub relay_slot: Slot<RelayMsg>,
+    pub relay_slot: ActorSlot<RelayMsg>,
     /// One entry per enabled inbox.
-    pub consumers: Vec<(ConsumerArgs, Slot<ConsumerMsg>)>,
+    pub consumers: Vec<(ConsumerArgs, ActorSlot<ConsumerMsg>)>,
 }
 
 /// An actor that the supervisor restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum Child {
     Writer,
     Relay,
-    Janitor,
-    Keeper,
+    Retention,
+    Checkpointer,
     /// The index into [`RootArgs::consumers`].
     Consumer(usize),
 }
 
-impl Part {
+impl Child {
     /// Returns the name used in the log and in the `actor` metric label.
     fn name(self) -> &'static str {
         match self {
-            Part::Writer => "writer",
-            Part::Relay => "relay",
-            Part::Janitor => "janitor",
-            Part::Keeper => "keeper",
-            Part::Consumer(_) => "consumer",
+            Child::Writer => "writer",
+            Child::Relay => "relay",
+            Child::Retention => "janitor",
+            Child::Checkpointer => "keeper",
+            Child::Consumer(_) => "consumer",
         }
     }
 }
@@ -66,13 +66,13 @@ impl Part {
 /// A setting that changes at run time. The supervisor keeps it, so that a restarted actor starts with the current
 /// value.
 #[derive(Debug)]
-pub enum Change {
-    Rules(Arc<RelayRules>),
+pub enum SettingsUpdate {
+    Relay(Arc<RelaySettings>),
     /// Pauses or resumes publishing.
     Paused(bool),
     /// New settings for the inbox with the same durable consumer name.
     Inbox(Arc<Inbox>),
-    Keep(Keep),
+    Retention(RetentionPeriods),
     Durability(Durability),
 }
 
@@ -80,37 +80,37 @@ pub enum Change {
 #[derive(Debug)]
 pub enum RootMsg {
     /// Restarts a child.
-    Respawn(Part),
+    Respawn(Child),
     /// Stores an update and forwards it to the child that it affects.
-    Adopt(Change),
+    Reconfigure(SettingsUpdate),
     /// Replies once all earlier updates have been forwarded.
-    Told(RpcReplyPort<()>),
+    Flush(RpcReplyPort<()>),
     /// Announces shutdown. Children that exit afterwards are not restarted.
     Quiesce,
 }
 
 /// The root supervisor actor.
-pub struct Root;
+pub struct RootSupervisor;
 
 /// State of [`RootSupervisor`].
 pub struct RootState {
     args: RootArgs,
-    janitor: Slot<JanitorMsg>,
-    children: Vec<(Part, ActorCell)>,
+    retention: ActorSlot<RetentionMsg>,
+    children: Vec<(Child, ActorCell)>,
     crashes: Vec<Instant>,
     quiescing: bool,
 }
 
-impl Actor for Root {
+impl Actor for RootSupervisor {
     type Msg = RootMsg;
     type State = RootState;
     type Arguments = RootArgs;
 
     async fn pre_start(&self, myself: ActorRef<RootMsg>, args: RootArgs) -> ActorResult<RootState> {
-        let (retention, children, crashes) = (Slot::default(), Vec::new(), Vec::new());
-        let mut state = RootState { args, janitor: retention, children, crashes, quiescing: false };
-        let consumers = (0..state.args.consumers.len()).map(Part::Consumer);
-        for child in [Part::Writer, Part::Janitor, Part::Keeper, Part::Relay].into_iter().chain(consumers) {
+        let (retention, children, crashes) = (ActorSlot::default(), Vec::new(), Vec::new());
+        let mut state = RootState { args, retention, children, crashes, quiescing: false };
+        let consumers = (0..state.args.consumers.len()).map(Child::Consumer);
+        for child in [Child::Writer, Child::Retention, Child::Checkpointer, Child::Relay].into_iter().chain(consumers) {
             state.start(&myself, child).await?;
         }
         Ok(state)
@@ -120,11 +120,11 @@ impl Actor for Root {
         match message {
             RootMsg::Respawn(child) if !state.quiescing => state.start(&myself, child).await?,
             RootMsg::Respawn(_) => {}
-            RootMsg::Told(reply) => {
+            RootMsg::Flush(reply) => {
                 // It does not matter if the caller has stopped waiting.
                 let _ = reply.send(());
             }
-            RootMsg::Adopt(update) => state.adopt(update),
+            RootMsg::Reconfigure(update) => state.reconfigure(update),
             RootMsg::Quiesce => state.quiescing = true,
         }
         Ok(())
@@ -137,10 +137,10 @@ impl Actor for Root {
         state: &mut RootState,
     ) -> ActorResult {
         match event {
-            SupervisionEvent::ActorFailed(actor, error) => state.ended(&myself, &actor, &error.to_string()),
+            SupervisionEvent::ActorFailed(actor, error) => state.handle_child_exit(&myself, &actor, &error.to_string()),
             // A killed actor is also reported as terminated.
             SupervisionEvent::ActorTerminated(actor, _, reason) => {
-                state.ended(&myself, &actor, reason.as_deref().unwrap_or("terminated"))
+                state.handle_child_exit(&myself, &actor, reason.as_deref().unwrap_or("terminated"))
             }
             SupervisionEvent::ActorStarted(_) | SupervisionEvent::ProcessGroupChanged(_) => Ok(()),
         }
@@ -148,26 +148,30 @@ impl Actor for Root {
 }
 
 impl RootState {
-    async fn start(&mut self, myself: &ActorRef<RootMsg>, child: Part) -> ActorResult {
-        let (tools, supervisor) = (self.args.tools.clone(), myself.get_cell());
+    async fn start(&mut self, myself: &ActorRef<RootMsg>, child: Child) -> ActorResult {
+        let (context, supervisor) = (self.args.context.clone(), myself.get_cell());
         let cell = match child {
-            Part::Writer => {
-                let Tools { store, writer, clock, board, metrics } = tools;
-                let args = WriterArgs { store, board, metrics, clock, durability: self.args.durability };
-                writer.seat(WriterActor::spawn_linked(None, WriterActor, args, supervisor).await?.0)
+            Child::Writer => {
+                let DatabaseContext { store, writer, clock, shared_status, metrics } = context;
+                let args = WriterArgs { store, shared_status, metrics, clock, durability: self.args.durability };
+                writer.set(WriterActor::spawn_linked(None, WriterActor, args, supervisor).await?.0)
             }
-            Part::Relay => {
+            Child::Relay => {
                 let Some(args) = self.args.relay.clone() else { return Ok(()) };
-                self.args.relay_slot.seat(Relay::spawn_linked(None, Relay, args, supervisor).await?.0)
+                self.args
+                    .relay_slot
+                    .set(RelaySupervisor::spawn_linked(None, RelaySupervisor, args, supervisor).await?.0)
             }
-            Part::Janitor => {
-                let args = (tools, self.args.keep);
-                self.janitor.seat(Janitor::spawn_linked(None, Janitor, args, supervisor).await?.0)
+            Child::Retention => {
+                let args = (context, self.args.retention);
+                self.retention.set(RetentionWorker::spawn_linked(None, RetentionWorker, args, supervisor).await?.0)
             }
-            Part::Keeper => Keeper::spawn_linked(None, Keeper, tools, supervisor).await?.0.get_cell(),
-            Part::Consumer(index) => {
+            Child::Checkpointer => {
+                Checkpointer::spawn_linked(None, Checkpointer, context, supervisor).await?.0.get_cell()
+            }
+            Child::Consumer(index) => {
                 let Some((args, slot)) = self.args.consumers.get(index).cloned() else { return Ok(()) };
-                slot.seat(Consumer::spawn_linked(None, Consumer, args, supervisor).await?.0)
+                slot.set(Consumer::spawn_linked(None, Consumer, args, supervisor).await?.0)
             }
         };
         self.children.push((child, cell));
@@ -176,39 +180,39 @@ impl RootState {
 
     /// Stores the update before forwarding it. A child that has just crashed misses the message but restarts with the
     /// new value.
-    fn adopt(&mut self, update: Change) {
+    fn reconfigure(&mut self, update: SettingsUpdate) {
         match update {
-            Change::Rules(settings) => {
+            SettingsUpdate::Relay(settings) => {
                 if let Some(relay) = &mut self.args.relay {
-                    relay.rules = settings.clone();
+                    relay.settings = settings.clone();
                 }
-                self.args.relay_slot.cast(RelayMsg::Hear(OwnerInput::Adopt(settings)));
+                self.args.relay_slot.cast(RelayMsg::Input(LeaderInput::Reconfigure(settings)));
             }
-            Change::Paused(paused) => {
+            SettingsUpdate::Paused(paused) => {
                 if let Some(relay) = &mut self.args.relay {
                     relay.paused = paused;
                 }
-                self.args.relay_slot.cast(RelayMsg::Hear(OwnerInput::Pause(paused)));
+                self.args.relay_slot.cast(RelayMsg::Input(LeaderInput::SetPaused(paused)));
             }
-            Change::Inbox(inbox) => {
-                let same = |args: &ConsumerArgs| args.inbox.rules.durable == inbox.rules.durable;
+            SettingsUpdate::Inbox(inbox) => {
+                let same = |args: &ConsumerArgs| args.inbox.settings.durable == inbox.settings.durable;
                 if let Some((args, slot)) = self.args.consumers.iter_mut().find(|(args, _)| same(args)) {
                     args.inbox = inbox.clone();
-                    slot.cast(ConsumerMsg::Adopt(inbox));
+                    slot.cast(ConsumerMsg::Reconfigure(inbox));
                 }
             }
-            Change::Keep(policy) => {
-                self.args.keep = policy;
-                self.janitor.cast(JanitorMsg::Adopt(policy));
+            SettingsUpdate::Retention(policy) => {
+                self.args.retention = policy;
+                self.retention.cast(RetentionMsg::Reconfigure(policy));
             }
-            Change::Durability(durability) => {
+            SettingsUpdate::Durability(durability) => {
                 self.args.durability = durability;
-                self.args.tools.writer.cast(WriterMsg::Adopt(durability));
+                self.args.context.writer.cast(WriterMsg::Reconfigure(durability));
             }
         }
     }
 
-    fn ended(&mut self, myself: &ActorRef<RootMsg>, actor: &ActorCell, reason: &str) -> ActorResult {
+    fn handle_child_exit(&mut self, myself: &ActorRef<RootMsg>, actor: &ActorCell, reason: &str) -> ActorResult {
         let Some(index) = self.children.iter().position(|(_, cell)| cell.get_id() == actor.get_id()) else {
             return Ok(());
         };
@@ -220,7 +224,7 @@ impl RootState {
         self.crashes.retain(|crash| now - *crash <= limits::RESTART_WINDOW);
         self.crashes.push(now);
         let (name, crashes) = (child.name(), self.crashes.len());
-        self.args.tools.metrics.actor_restarted(name);
+        self.args.context.metrics.actor_restarted(name);
         tracing::error!(part = name, error = reason, crashes, "an actor crashed");
         if crashes > limits::RESTARTS {
             return Err(format!("{crashes} crashes within a minute, most recently in the {name}: {reason}").into());
@@ -232,53 +236,54 @@ impl RootState {
 }
 
 /// A handle to the running actors.
-pub struct Tree {
+pub struct ActorTree {
     root: ActorRef<RootMsg>,
     task: tokio::task::JoinHandle<()>,
-    consumers: Vec<Slot<ConsumerMsg>>,
-    relay: Slot<RelayMsg>,
+    consumers: Vec<ActorSlot<ConsumerMsg>>,
+    relay: ActorSlot<RelayMsg>,
     writer: Writer,
 }
 
-impl Tree {
+impl ActorTree {
     /// Starts the supervisor and its children.
     ///
     /// # Errors
     /// Returns the reason if an actor fails to start.
     pub async fn start(args: RootArgs) -> Result<Self, String> {
         let consumers = args.consumers.iter().map(|(_, slot)| slot.clone()).collect();
-        let (relay, writer) = (args.relay_slot.clone(), args.tools.writer.clone());
-        let (root, task) = Root::spawn(None, Root, args).await.map_err(|error| error.to_string())?;
+        let (relay, writer) = (args.relay_slot.clone(), args.context.writer.clone());
+        let (root, task) =
+            RootSupervisor::spawn(None, RootSupervisor, args).await.map_err(|error| error.to_string())?;
         Ok(Self { root, task, consumers, relay, writer })
     }
 
     /// Completes when the supervisor has stopped. This method is cancel safe.
-    pub async fn given_up(&mut self) {
+    pub async fn stopped(&mut self) {
         let _ = (&mut self.task).await;
     }
 
     /// Applies an update, including to children that are restarted later.
-    pub fn adopt(&self, update: Change) {
-        self.adopter()(update);
+    pub fn reconfigure(&self, update: SettingsUpdate) {
+        self.reconfigure_fn()(update);
     }
 
     /// Returns a closure that calls [`ActorTree::reconfigure`] without borrowing `self`.
-    pub fn adopter(&self) -> impl Fn(Change) + Send + 'static {
+    pub fn reconfigure_fn(&self) -> impl Fn(SettingsUpdate) + Send + 'static {
         let root = self.root.clone();
         move |update| {
             // The cast fails only if the supervisor has stopped, in which case the daemon is exiting.
-            let _ = root.cast(RootMsg::Adopt(update));
+            let _ = root.cast(RootMsg::Reconfigure(update));
         }
     }
 
     /// Notifies the consumers that an operator has retried or discarded inbox messages.
     pub fn inbox_changed(&self) {
-        self.consumers.iter().for_each(|consumer| consumer.cast(ConsumerMsg::Changed));
+        self.consumers.iter().for_each(|consumer| consumer.cast(ConsumerMsg::WaitingChanged));
     }
 
     /// Waits until all earlier updates have been forwarded. They apply to everything that is committed afterwards.
-    pub async fn adopted(&self) {
-        let _ = self.root.call(RootMsg::Told, None).await;
+    pub async fn flush(&self) {
+        let _ = self.root.call(RootMsg::Flush, None).await;
     }
 
     /// Drains the actors in the order of the data flow.
@@ -287,11 +292,11 @@ impl Tree {
     /// writer commits its queue. The caller sets the time limit, and cancelling the drain loses nothing.
     pub async fn drain(&self) {
         let _ = self.root.cast(RootMsg::Quiesce);
-        let consumers: Vec<_> = self.consumers.iter().filter_map(Slot::get).collect();
+        let consumers: Vec<_> = self.consumers.iter().filter_map(ActorSlot::get).collect();
         let consumers = consumers.iter().map(|consumer| consumer.call(ConsumerMsg::Quiesce, None));
         // The relay replies when every publisher has released its leases.
         let relay = self.relay.get();
-        let relay = OptionFuture::from(relay.as_ref().map(|relay| relay.call(RelayMsg::Quiesce, None)));
+        let relay = OptionFuture::from(relay.as_ref().map(|relay| relay.call(RelayMsg::Drain, None)));
         join(join_all(consumers), relay).await;
         if let Some(writer) = self.writer.get() {
             let _ = writer.drain_and_wait(None).await;
@@ -304,7 +309,7 @@ impl Tree {
     /// file, so that the exit is not counted as a crash.
     pub async fn stop(&self, in_flight: bool) {
         if in_flight && let Some(relay) = self.relay.get() {
-            let _ = relay.call(RelayMsg::End, Some(Duration::from_millis(200))).await;
+            let _ = relay.call(RelayMsg::MarkCleanShutdown, Some(Duration::from_millis(200))).await;
         }
         self.root.stop(None);
     }

@@ -6,19 +6,19 @@
 
 use std::time::{Duration, Instant};
 
-use crate::database::Tools;
-use crate::database::writer::Kind;
-use outboxd_core::schema::{self, ddl::Object, repair};
+use crate::database::DatabaseContext;
+use crate::database::writer::JobKind;
+use outboxd_core::schema::{self, ddl::SchemaObject, repair};
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// How often the schema version is read.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often other writers are sampled while something is missing.
 const POLL_WHILE_MISSING: Duration = Duration::from_millis(200);
 
 /// The delay after a failed repair.
-const RETRY: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A repair that has waited longer for the write lock is cancelled, because it may be between two statements of a migration.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ impl Delay {
         Self { unchanged: Duration::from_secs(unchanged), idle: Duration::from_secs(idle) }
     }
 
-    fn of(object: &Object) -> Self {
+    fn for_object(object: &SchemaObject) -> Self {
         match object.kind {
             // Views are dropped before a migration and created after it, and it may copy rows for a long time in between.
             "view" => Self::seconds(60, 5),
@@ -50,7 +50,7 @@ impl Delay {
 
 /// A sample of what other processes are doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Others {
+enum OtherWriters {
     Idle,
     CommittedRecently,
     HoldWriteLock,
@@ -66,33 +66,33 @@ struct Timer {
 
 impl Timer {
     /// Returns `None` if nothing is missing.
-    fn start(missing: &[&Object], now: Instant) -> Option<Self> {
-        let delay = missing.iter().map(|object| Delay::of(object)).max()?;
+    fn start(missing: &[&SchemaObject], now: Instant) -> Option<Self> {
+        let delay = missing.iter().map(|object| Delay::for_object(object)).max()?;
         Some(Self { delay, started: now, last_write: now })
     }
 
-    fn is_due(&mut self, others: Others, now: Instant) -> bool {
-        if others != Others::Idle {
+    fn is_due(&mut self, others: OtherWriters, now: Instant) -> bool {
+        if others != OtherWriters::Idle {
             self.last_write = now;
         }
         // Waiting for the lock would put the repair right behind the other process's statement.
-        others != Others::HoldWriteLock
+        others != OtherWriters::HoldWriteLock
             && (now - self.started >= self.delay.unchanged || now - self.last_write >= self.delay.idle)
     }
 }
 
 /// Watches the schema until the task is dropped.
-pub(super) async fn run(tools: Tools) {
+pub(super) async fn run(context: DatabaseContext) {
     let mut reported = String::new();
     let mut checked = None;
     loop {
-        match check(&tools, &mut checked, &mut reported).await {
-            Ok(()) => tokio::time::sleep(POLL).await,
+        match check(&context, &mut checked, &mut reported).await {
+            Ok(()) => tokio::time::sleep(POLL_INTERVAL).await,
             // Other tasks report a database that cannot be read.
-            Err(_) if reported.is_empty() => tokio::time::sleep(POLL).await,
+            Err(_) if reported.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
             Err(error) => {
                 tracing::error!(objects = reported, error = %chain(&error), "cannot restore schema objects; will retry");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
@@ -100,13 +100,13 @@ pub(super) async fn run(tools: Tools) {
 
 /// Repairs the current version of the schema, unless it changes first. `checked` is the last version that was complete, and
 /// `reported` is what the log last named as missing.
-async fn check(tools: &Tools, checked: &mut Option<i64>, reported: &mut String) -> Result<(), StoreError> {
-    let Tools { store, writer, .. } = tools;
-    let version = store.look(schema::changes).await?;
+async fn check(context: &DatabaseContext, checked: &mut Option<i64>, reported: &mut String) -> Result<(), StoreError> {
+    let DatabaseContext { store, writer, .. } = context;
+    let version = store.read_for_monitoring(schema::cookie).await?;
     if *checked == Some(version) {
         return Ok(());
     }
-    let missing = store.look(repair::missing).await?;
+    let missing = store.read_for_monitoring(repair::missing).await?;
     let objects = repair::describe(&missing);
     if !objects.is_empty() && objects != *reported {
         tracing::warn!(
@@ -119,15 +119,15 @@ async fn check(tools: &Tools, checked: &mut Option<i64>, reported: &mut String) 
         *checked = Some(version);
         return Ok(());
     };
-    while !timer.is_due(others(tools), Instant::now()) {
+    while !timer.is_due(sample_other_writers(context), Instant::now()) {
         tokio::time::sleep(POLL_WHILE_MISSING).await;
-        if store.look(schema::changes).await? != version {
+        if store.read_for_monitoring(schema::cookie).await? != version {
             return Ok(());
         }
     }
     let requested = Instant::now();
-    let restore = writer.write(Kind::Operate, move |tx| {
-        let is_safe = requested.elapsed() < MAX_LOCK_WAIT && schema::changes(tx)? == version;
+    let restore = writer.write(JobKind::Operate, move |tx| {
+        let is_safe = requested.elapsed() < MAX_LOCK_WAIT && schema::cookie(tx)? == version;
         if is_safe { repair::run(tx, "outboxd") } else { Ok(Vec::new()) }
     });
     if !restore.await?.is_empty() {
@@ -136,13 +136,13 @@ async fn check(tools: &Tools, checked: &mut Option<i64>, reported: &mut String) 
     Ok(())
 }
 
-fn others(tools: &Tools) -> Others {
-    if tools.store.holders().is_writing() {
-        Others::HoldWriteLock
-    } else if tools.store.writes().others_write() {
-        Others::CommittedRecently
+fn sample_other_writers(context: &DatabaseContext) -> OtherWriters {
+    if context.store.holders().is_writing() {
+        OtherWriters::HoldWriteLock
+    } else if context.store.writes().has_external_writer() {
+        OtherWriters::CommittedRecently
     } else {
-        Others::Idle
+        OtherWriters::Idle
     }
 }
 
@@ -153,7 +153,7 @@ mod tests {
 
     /// Returns the first second at which the repair is due. `others` gives the activity of other processes in each
     /// second.
-    fn due_at(missing: &[&Object], others: impl Fn(u64) -> Others) -> Option<u64> {
+    fn due_at(missing: &[&SchemaObject], others: impl Fn(u64) -> OtherWriters) -> Option<u64> {
         let start = Instant::now();
         let mut timer = Timer::start(missing, start)?;
         (0..600).find(|second| timer.is_due(others(*second), start + Duration::from_secs(*second)))
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn triggers_and_indexes_are_restored_while_the_application_is_busy() {
-        let busy = |_| Others::CommittedRecently;
+        let busy = |_| OtherWriters::CommittedRecently;
         assert_eq!(due_at(&[], busy), None);
         assert_eq!(due_at(&[&EMIT_ID], busy), Some(1));
         assert_eq!(due_at(&[&GUARD_INSERT, &EMIT_ID], busy), Some(5));
@@ -171,16 +171,16 @@ mod tests {
     #[test]
     fn a_view_waits_for_other_writers_for_a_limited_time() {
         let missing = [&EMIT_VIEW, &EMIT_ID];
-        assert_eq!(due_at(&missing, |_| Others::Idle), Some(5));
+        assert_eq!(due_at(&missing, |_| OtherWriters::Idle), Some(5));
         assert_eq!(
-            due_at(&missing, |second| if second <= 20 { Others::CommittedRecently } else { Others::Idle }),
+            due_at(&missing, |second| if second <= 20 { OtherWriters::CommittedRecently } else { OtherWriters::Idle }),
             Some(25)
         );
-        assert_eq!(due_at(&missing, |_| Others::CommittedRecently), Some(60));
+        assert_eq!(due_at(&missing, |_| OtherWriters::CommittedRecently), Some(60));
     }
 
     #[test]
     fn repair_is_not_due_while_another_process_holds_the_lock() {
-        assert_eq!(due_at(&[&EMIT_VIEW], |_| Others::HoldWriteLock), None);
+        assert_eq!(due_at(&[&EMIT_VIEW], |_| OtherWriters::HoldWriteLock), None);
     }
 }

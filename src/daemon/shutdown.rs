@@ -16,34 +16,34 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use crate::admin::Control;
+use crate::admin::ControlMsg;
 use crate::daemon::{Daemon, exit, reload};
 use crate::database::pool::Store;
 use crate::signals::Signal;
-use crate::telemetry::board::State;
+use crate::telemetry::shared_status::DaemonState;
 use outboxd_core::sqlite::error::chain;
 
 /// The time limit for sending the last HTTP responses.
-pub(super) const ANSWERS: Duration = Duration::from_secs(2);
+pub(super) const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time limit for the final checkpoint.
-const LOG: Duration = Duration::from_secs(1);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long shutdown waits for another process's lock. With the remaining steps, the daemon exits within two seconds.
-const LOCKED: Duration = Duration::from_millis(1_500);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Daemon {
     /// Shuts down gracefully and returns the exit code.
     pub(super) async fn stop(mut self) -> u8 {
         let grace = self.options.grace;
-        self.services.board.write(|status| status.state = State::Draining);
+        self.services.shared_status.update(|status| status.state = DaemonState::Draining);
         self.notifier.stopping("draining");
-        self.notifier.extend(grace.saturating_add(Duration::from_secs(5)));
+        self.notifier.extend_timeout(grace.saturating_add(Duration::from_secs(5)));
         tracing::info!(grace_s = grace.as_secs(), "stopping: waiting for events in flight");
-        self.broker.finish();
+        self.broker.drain();
         let mut drain = pin!(async {
             self.services.ingest.close().await;
-            self.database.tree.drain().await;
+            self.database.actors.drain().await;
         });
         let mut deadline = pin!(tokio::time::sleep(grace));
         let mut locked = pin!(locked_out(&self.database.store));
@@ -54,10 +54,10 @@ impl Daemon {
                     tracing::warn!("the grace period ended with events in flight; their leases will be taken over later");
                     break exit::FORCED;
                 }
-                Some(control) = self.control.recv() => {
+                Some(control) = self.handle_control.recv() => {
                     // The other messages announce changes in the database, which the next start reads anyway.
-                    if let Control::Reload { reply } = control {
-                        let _ = reply.send(reload::refuse(&self.services.board, self.services.clock.now()));
+                    if let ControlMsg::Reload { reply } = control {
+                        let _ = reply.send(reload::reject_while_stopping(&self.services.shared_status, self.services.clock.now()));
                     }
                 }
                 by = &mut locked => {
@@ -65,12 +65,12 @@ impl Daemon {
                          start");
                     break exit::FORCED;
                 }
-                error = self.database.store.failed() => {
+                error = self.database.store.fatal_error() => {
                     tracing::error!(error = %chain(&error), "the database is no longer usable; stopping immediately");
                     break exit::FORCED;
                 }
                 signal = self.signals.next() => match signal {
-                    Signal::Reload => drop(reload::refuse(&self.services.board, self.services.clock.now())),
+                    Signal::Reload => drop(reload::reject_while_stopping(&self.services.shared_status, self.services.clock.now())),
                     Signal::Stop | Signal::StopNow => {
                         tracing::warn!("received another stop request; stopping immediately");
                         break exit::FORCED;
@@ -78,16 +78,16 @@ impl Daemon {
                 },
             }
         };
-        self.stop_admin.cancel();
+        self.stop_listeners.cancel();
         // Give HTTP clients a moment to read their last responses.
-        if code == exit::OK && tokio::time::timeout(ANSWERS, &mut self.http).await.is_err() {
+        if code == exit::OK && tokio::time::timeout(HTTP_DRAIN_TIMEOUT, &mut self.http).await.is_err() {
             tracing::debug!("closed HTTP connections that were still active");
         }
         if code == exit::OK {
             // After a checkpoint the main file holds the whole database, so it can be copied while nothing is running.
-            let _ = tokio::time::timeout(LOG, self.database.store.tidy_log()).await;
+            let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, self.database.store.truncate_wal()).await;
         }
-        self.database.tree.stop(code != exit::OK).await;
+        self.database.actors.stop(code != exit::OK).await;
         self.broker.close();
         tracing::info!(code, "stopped");
         code
@@ -101,7 +101,7 @@ impl Daemon {
 pub(super) async fn locked_out(store: &Store) -> String {
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let started = Instant::now();
-    while store.writes().waiting_since().is_none_or(|since| since.max(started).elapsed() < LOCKED) {
+    while store.writes().waiting_since().is_none_or(|since| since.max(started).elapsed() < LOCK_TIMEOUT) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     store.holders().writer().unwrap_or_else(|| "another process".into())

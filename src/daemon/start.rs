@@ -7,97 +7,101 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::history::{self, History};
 use crate::admin::ingest::Ingest;
-use crate::admin::keys::Keys;
-use crate::admin::rates::Meter;
-use crate::admin::{self, Control, Services, http};
-use crate::config::{Config, Loaded};
+use crate::admin::keys::DashboardKeys;
+use crate::admin::rates::RateMeter;
+use crate::admin::{self, ControlMsg, Services, http};
+use crate::config::{Config, LoadedConfig};
 use crate::daemon::database::Database;
-use crate::daemon::parts::{broker_settings, http_rules};
-use crate::daemon::{Daemon, Failure, RunOptions, Surroundings, SystemClock, exit, fail, maintenance, twin};
-use crate::database::Tools;
+use crate::daemon::parts::{broker_settings, http_settings};
+use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, exit, fail, maintenance, twin};
+use crate::database::DatabaseContext;
 use crate::database::current::CurrentStore;
 use crate::database::pool::Store;
 use crate::database::writer::Writer;
 use crate::limits;
 use crate::nats::JetStream;
 use crate::ports::Clock;
-use crate::relay::Refresh;
+use crate::relay::ReloadFn;
 use crate::signals::Signals;
-use crate::telemetry::board::{Board, State};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::notify::{Notifier, status_line};
+use crate::telemetry::shared_status::{DaemonState, SharedStatus};
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 impl Daemon {
-    pub(super) async fn start(loaded: Loaded, options: RunOptions, environment: Surroundings) -> Result<Self, Failure> {
-        let Surroundings { mut signals, notifier, logging, user, work } = environment;
+    pub(super) async fn start(
+        loaded: LoadedConfig,
+        options: RunOptions,
+        environment: Environment,
+    ) -> Result<Self, StartError> {
+        let Environment { mut signals, notifier, logging, user, work } = environment;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-        let (board, metrics) = (Board::default(), Metrics::new());
-        board.write(|status| {
-            status.state = State::Starting;
+        let (shared_status, metrics) = (SharedStatus::default(), Metrics::new());
+        shared_status.update(|status| {
+            status.state = DaemonState::Starting;
             status.started_at = clock.now();
             status.config.generation = 1;
             status.config.digest = loaded.digest.clone();
             status.config.last_reload = "none".into();
             status.relay_role = "off".into();
-            status.relay_limit = loaded.config.relay.max_rate.words();
+            status.relay_limit = loaded.config.relay.max_rate.describe();
         });
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
         }
-        let config = &user.readable(&loaded.config);
+        let config = &user.with_readable_files(&loaded.config);
         let (store, maintenance_lock) =
-            notifier.patiently("opening the database", open(config, &mut signals, &notifier)).await?;
+            notifier.with_extended_timeout("opening the database", open(config, &mut signals, &notifier)).await?;
         let broker = JetStream::start(broker_settings(config), clock.clone())
             .map_err(|error| fail(exit::INTERNAL, "cannot start the connection to NATS", &error))?;
         let broker = Arc::new(broker);
         let (control_sender, control) = mpsc::channel(16);
-        let tools = Tools { store, writer: Writer::default(), clock, board, metrics };
+        let context = DatabaseContext { store, writer: Writer::default(), clock, shared_status, metrics };
         let (owned_config, handlers) = (config.clone(), options.handlers.clone());
-        let (refresh, is_embedded) = (refresh(control_sender.clone()), !signals.are_of_process());
-        let start = Database::start(tools.clone(), owned_config, handlers, broker.clone(), refresh, is_embedded);
+        let (refresh, is_embedded) = (reload_before_takeover(control_sender.clone()), !signals.is_from_process());
+        let start = Database::start(context.clone(), owned_config, handlers, broker.clone(), refresh, is_embedded);
         let started = work.spawn(start).await;
         let database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
-        let Tools { store, writer, clock, board, metrics } = tools;
+        let DatabaseContext { store, writer, clock, shared_status, metrics } = context;
         let source = &database.source;
         let current = CurrentStore::from(store.clone());
 
         let services = Services {
-            board: board.clone(),
+            shared_status: shared_status.clone(),
             metrics,
-            rates: Meter::default(),
+            rates: RateMeter::default(),
             history: History::default(),
-            keys: Keys::default(),
+            keys: DashboardKeys::default(),
             sockets: user.sockets.clone(),
             clock: clock.clone(),
-            figures: admin::figures::reader(current.clone(), source.clone(), clock),
+            stats: admin::figures::reader(current.clone(), source.clone(), clock),
             writer: writer.clone(),
             ingest: Ingest::new(current.clone(), writer),
             control: control_sender,
-            inboxes: database.consuming.running(),
+            inboxes: database.inboxes.current(),
         };
         services.ingest.set_subject_rule(config.relay.template(), source);
         let sampled = services.clone();
         tokio::spawn(async move { sampled.rates.run(&sampled.metrics).await });
         tokio::spawn(history::run(services.clone(), current.clone()));
         let stop_listeners = CancellationToken::new();
-        let (http_settings, settings_rx) = watch::channel(http_rules(config));
+        let (http_settings, settings_rx) = watch::channel(http_settings(config));
         let http = tokio::spawn(http::run(services.clone(), settings_rx, stop_listeners.clone()));
         let sockets = admin::socket::candidates(config.admin.socket.as_deref(), store.path());
         tokio::spawn(admin::server::run(services.clone(), sockets, store.path().to_owned(), stop_listeners.clone()));
-        twin::listen(broker.clone(), source.clone(), board.clone(), stop_listeners.clone());
+        twin::spawn(broker.clone(), source.clone(), shared_status.clone(), stop_listeners.clone());
 
-        notifier.ready(&status_line(&board.read()));
-        tokio::spawn(notifier.clone().accompany(board.clone()));
+        notifier.ready(&status_line(&shared_status.snapshot()));
+        tokio::spawn(notifier.clone().run_watchdog(shared_status.clone()));
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
             source,
             database = %store.path().display(),
-            config = loaded.file(),
+            config = loaded.display_path(),
             "outboxd started"
         );
-        let heartbeat = board.loops().register("main", crate::daemon::TURN);
+        let heartbeat = shared_status.loops().register("main", crate::daemon::MAIN_LOOP_TIMEOUT);
         Ok(Self {
             loaded,
             options,
@@ -110,22 +114,22 @@ impl Daemon {
             maintenance_lock,
             work,
             signals,
-            control,
+            handle_control: control,
             services,
             http,
-            http_rules: http_settings,
-            stop_admin: stop_listeners,
+            http_settings,
+            stop_listeners,
             notifier,
-            heart: heartbeat,
+            heartbeat,
         })
     }
 }
 
-pub(super) fn store_failure(error: StoreError) -> Failure {
+pub(super) fn store_failure(error: StoreError) -> StartError {
     let code = match &error {
         StoreError::Classic { .. } | StoreError::Newer { .. } | StoreError::Foreign { .. } => exit::CONFIGURATION,
         // Restarting would not repair a corrupt database.
-        damage if damage.is_damage() => exit::CONFIGURATION,
+        damage if damage.is_corruption() => exit::CONFIGURATION,
         StoreError::Crashed(_) => exit::INTERNAL,
         _ => exit::UNAVAILABLE,
     };
@@ -139,8 +143,8 @@ async fn open(
     config: &Config,
     signals: &mut Signals,
     notifier: &Notifier,
-) -> Result<(Store, Option<SharedLock>), Failure> {
-    let (path, may_wait) = (&config.database.path, signals.are_of_process());
+) -> Result<(Store, Option<SharedLock>), StartError> {
+    let (path, may_wait) = (&config.database.path, signals.is_from_process());
     let attempts = async {
         let mut reported = "";
         loop {
@@ -157,15 +161,15 @@ async fn open(
                 tracing::warn!(error = %chain(&error), database = %path.display(), "{status}");
                 notifier.status(status);
             }
-            tokio::time::sleep(limits::PROBE).await;
+            tokio::time::sleep(limits::PROBE_INTERVAL).await;
         }
     };
     tokio::select! {
         opened = attempts => opened,
-        () = signals.stop_asked() => {
+        () = signals.stop_requested() => {
             const STOPPED: &str = "stopped during startup";
             tracing::info!("{STOPPED}");
-            Err(Failure { code: exit::OK, why: STOPPED.into() })
+            Err(StartError { code: exit::OK, message: STOPPED.into() })
         }
     }
 }
@@ -173,14 +177,14 @@ async fn open(
 /// Returns the callback that reloads the configuration before a standby takes over.
 ///
 /// An invalid configuration is reported like any rejected reload, and the running one remains in effect.
-pub(super) fn refresh(control: mpsc::Sender<Control>) -> Refresh {
+pub(super) fn reload_before_takeover(control: mpsc::Sender<ControlMsg>) -> ReloadFn {
     Arc::new(move || {
         let control = control.clone();
         Box::pin(async move {
             tracing::info!("the relay has no leader; reloading the configuration before taking over");
             let (reply, reloaded) = oneshot::channel();
             // The send fails only if the daemon is exiting, in which case there is no takeover.
-            if control.send(Control::Reload { reply }).await.is_ok() {
+            if control.send(ControlMsg::Reload { reply }).await.is_ok() {
                 let _ = reloaded.await;
             }
         })

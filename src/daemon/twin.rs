@@ -5,18 +5,19 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use crate::nats::JetStream;
-use crate::nats::presence::{self, Sign};
-use crate::telemetry::board::Board;
+use crate::nats::presence::{self, Announcement};
+use crate::telemetry::shared_status::SharedStatus;
 
 /// Spawns a task that records the other relay's host in the shared status until `stop` is cancelled.
-pub(super) fn listen(broker: Arc<JetStream>, source: String, board: Board, stop: CancellationToken) {
+pub(super) fn spawn(broker: Arc<JetStream>, source: String, shared_status: SharedStatus, stop: CancellationToken) {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let identity = Sign { instance: uuid::Uuid::now_v7().to_string(), host };
+    let identity = Announcement { instance: uuid::Uuid::now_v7().to_string(), host };
     tokio::spawn(async move {
-        let is_active = || board.read().relay_role == "active";
+        let is_active = || shared_status.snapshot().relay_role == "active";
         let report = |other_host: Option<String>| {
             let other_host = other_host.unwrap_or_default();
-            let before = board.write(|status| std::mem::replace(&mut status.twin, other_host.clone()));
+            let before =
+                shared_status.update(|status| std::mem::replace(&mut status.duplicate_source_host, other_host.clone()));
             if !other_host.is_empty() && before.is_empty() {
                 tracing::warn!(
                     source,
@@ -26,6 +27,6 @@ pub(super) fn listen(broker: Arc<JetStream>, source: String, board: Board, stop:
                 );
             }
         };
-        presence::attend(&broker, &source, identity, is_active, report, stop).await;
+        presence::monitor(&broker, &source, identity, is_active, report, stop).await;
     });
 }

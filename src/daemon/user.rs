@@ -19,25 +19,25 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Gid, Uid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
-use crate::admin::socket::Held;
+use crate::admin::socket::PreboundSockets;
 use crate::admin::{http, server};
-use crate::config::keys::{KEYS, Kind};
+use crate::config::keys::{KEYS, ValueKind};
 use crate::config::value::Value;
 use crate::config::{Apply, Config};
 use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
 
 /// What the daemon retains after dropping root privileges. Empty if it did not switch users.
 #[derive(Default)]
-pub(super) struct User {
+pub(super) struct DaemonUser {
     /// The new uid and gid.
-    became: Option<(u32, u32)>,
+    switched_to: Option<(u32, u32)>,
     /// In-memory copies of the files that only root can read.
     copies: Vec<(PathBuf, File)>,
     /// The configured Unix sockets.
-    pub(super) sockets: Held,
+    pub(super) sockets: PreboundSockets,
 }
 
-impl User {
+impl DaemonUser {
     /// Switches to the owner of the database, if the process is root and the owner is not.
     ///
     /// A root process without the capabilities to switch, as in some containers, is left unchanged. It has no power
@@ -45,7 +45,7 @@ impl User {
     ///
     /// # Errors
     /// Fails if the kernel rejects a step. Some privileges may have been dropped by then.
-    pub(super) fn of_database(config: &Config) -> io::Result<Self> {
+    pub(super) fn drop_privileges(config: &Config) -> io::Result<Self> {
         let needed = CapabilitySet::SETUID | CapabilitySet::SETGID;
         if !rustix::process::geteuid().is_root() || !thread::capabilities(None)?.effective.contains(needed) {
             return Ok(Self::default());
@@ -53,21 +53,21 @@ impl User {
         // A missing database is reported when it is opened.
         let owner = std::fs::metadata(&config.database.path).ok().map(|file| (file.uid(), file.gid()));
         let Some((uid, gid)) = owner.filter(|(uid, _)| *uid != 0) else { return Ok(Self::default()) };
-        let configured = files(config).into_iter().filter(|(_, path)| path.is_file());
-        let opened: Vec<_> = configured.map(|(_, path)| (open(&path), path)).collect();
-        let control_socket = config.admin.socket.clone().map(|path| (path, server::mode(&config.database.path)));
-        let socket_paths: Vec<_> = control_socket.into_iter().chain(http::socket(&config.http.listen)).collect();
+        let configured = configured_files(config).into_iter().filter(|(_, path)| path.is_file());
+        let opened: Vec<_> = configured.map(|(_, path)| (open_trusted(&path), path)).collect();
+        let control_socket = config.admin.socket.clone().map(|path| (path, server::socket_mode(&config.database.path)));
+        let socket_paths: Vec<_> = control_socket.into_iter().chain(http::unix_socket(&config.http.listen)).collect();
         // An NSS module may start a thread, so the lookup must precede the check.
         let groups = supplementary_groups(uid);
         if std::fs::read_dir("/proc/self/task")?.count() != 1 {
             return Err(io::Error::other("the process has more than one thread"));
         }
-        let sockets = Held::place(&socket_paths, (uid, gid));
-        change(uid, gid, &groups)?;
+        let sockets = PreboundSockets::bind(&socket_paths, (uid, gid));
+        switch_user(uid, gid, &groups)?;
         let mut copies = Vec::new();
         for (file, path) in opened.into_iter().filter(|(_, path)| is_denied(path)) {
             match file {
-                Some(file) => copies.push((path, copy(file)?)),
+                Some(file) => copies.push((path, copy_to_memory(file)?)),
                 None => tracing::warn!(
                     path = %path.display(),
                     "skipping a file that only root can read, because its path contains another user's symbolic link"
@@ -80,13 +80,13 @@ impl User {
             database = %config.database.path.display(),
             "dropped root privileges and switched to the owner of the database"
         );
-        Ok(Self { became: Some((uid, gid)), copies, sockets })
+        Ok(Self { switched_to: Some((uid, gid)), copies, sockets })
     }
 
     /// Returns the startup configuration, with files that are no longer readable replaced by their in-memory copies.
-    pub(super) fn readable(&self, config: &Config) -> Config {
+    pub(super) fn with_readable_files(&self, config: &Config) -> Config {
         let mut config = config.clone();
-        each_file(&mut config, |_, path| {
+        visit_files(&mut config, |_, path| {
             let (_, copy) = self.copies.iter().find(|(original, _)| original == path)?;
             Some(format!("/proc/self/fd/{}", copy.as_raw_fd()).into())
         });
@@ -95,13 +95,13 @@ impl User {
 
     /// Checks that the daemon can read every file in `config` as its current user. The error explains why a reload
     /// would need root.
-    pub(super) fn can_read_files(&self, config: &Config) -> Result<(), String> {
-        files(config).iter().try_for_each(|(key, path)| self.can_read(key, path))
+    pub(super) fn check_files_readable(&self, config: &Config) -> Result<(), String> {
+        configured_files(config).iter().try_for_each(|(key, path)| self.check_readable(key, path))
     }
 
     /// Checks that the daemon can read one file. `key` names the setting in the error message.
-    pub(super) fn can_read(&self, key: &str, path: &Path) -> Result<(), String> {
-        let Some((uid, gid)) = self.became.filter(|_| is_denied(path)) else { return Ok(()) };
+    pub(super) fn check_readable(&self, key: &str, path: &Path) -> Result<(), String> {
+        let Some((uid, gid)) = self.switched_to.filter(|_| is_denied(path)) else { return Ok(()) };
         let path = path.display();
         Err(format!(
             "{key}: the daemon dropped root privileges and cannot read {path} as uid {uid}; grant access (`chgrp \
@@ -111,9 +111,9 @@ impl User {
 }
 
 /// Returns the key and path of each file in the configuration.
-fn files(config: &Config) -> Vec<(&'static str, PathBuf)> {
+fn configured_files(config: &Config) -> Vec<(&'static str, PathBuf)> {
     let mut found = Vec::new();
-    each_file(&mut config.clone(), |key, path| {
+    visit_files(&mut config.clone(), |key, path| {
         found.push((key, path.to_path_buf()));
         None
     });
@@ -121,14 +121,14 @@ fn files(config: &Config) -> Vec<(&'static str, PathBuf)> {
 }
 
 /// Calls `visit` for each file in the configuration except the database. A returned path replaces the configured one.
-fn each_file(config: &mut Config, mut visit: impl FnMut(&'static str, &Path) -> Option<PathBuf>) {
-    for key in KEYS.iter().filter(|key| matches!(key.kind, Kind::Path { required: false })) {
+fn visit_files(config: &mut Config, mut visit: impl FnMut(&'static str, &Path) -> Option<PathBuf>) {
+    for key in KEYS.iter().filter(|key| matches!(key.kind, ValueKind::Path { required: false })) {
         let field = (key.field)(config);
         if let Value::Text(path) = field.value()
             && !path.is_empty()
             && let Some(replacement) = visit(key.path, Path::new(&path))
         {
-            field.put(Value::Text(replacement.display().to_string()));
+            field.set(Value::Text(replacement.display().to_string()));
         }
     }
     let inboxes = std::iter::once(&mut config.inbox).chain(&mut config.more_inboxes);
@@ -141,15 +141,15 @@ fn each_file(config: &mut Config, mut visit: impl FnMut(&'static str, &Path) -> 
 
 /// Opens a file as root, unless its path contains another user's symbolic link. That user could otherwise have any file
 /// sent over the network as a password.
-fn open(path: &Path) -> Option<File> {
+fn open_trusted(path: &Path) -> Option<File> {
     let file = File::open(path).ok()?;
     // Compare with the file that was actually opened, because a link may have existed only during the open.
     let opened = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
-    (by_links_of_root(path)? == opened).then_some(file)
+    (resolve_root_links(path)? == opened).then_some(file)
 }
 
 /// Resolves a path, following only symbolic links that root owns. Returns `None` for any other link.
-fn by_links_of_root(path: &Path) -> Option<PathBuf> {
+fn resolve_root_links(path: &Path) -> Option<PathBuf> {
     const MAX_LINKS: usize = 40;
     let (mut resolved, mut rest, mut links) = (PathBuf::new(), std::path::absolute(path).ok()?, 0);
     loop {
@@ -183,7 +183,7 @@ fn is_denied(path: &Path) -> bool {
 
 /// Copies a file into a memfd. Only this process can open it, because the kernel hides the descriptors of a process
 /// that has switched users.
-fn copy(mut file: File) -> io::Result<File> {
+fn copy_to_memory(mut file: File) -> io::Result<File> {
     const NAME: &str = "outboxd";
     // Some systems require `NOEXEC_SEAL`, but kernels before 6.3 reject it.
     let sealed = memfd_create(NAME, MemfdFlags::CLOEXEC | MemfdFlags::NOEXEC_SEAL);
@@ -193,7 +193,7 @@ fn copy(mut file: File) -> io::Result<File> {
 }
 
 /// Permanently switches to this user. Keeps only `CAP_NET_BIND_SERVICE`, so that a reload can bind a port below 1024.
-fn change(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
+fn switch_user(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
     let kept = thread::capabilities(None)?.permitted & CapabilitySet::NET_BIND_SERVICE;
     thread::set_keep_capabilities(true)?;
     thread::set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
@@ -232,14 +232,14 @@ mod tests {
         let [secret, link] = ["secret", "link"].map(|name| dir.join(name));
         std::fs::write(&secret, "s").unwrap();
         let indirect = dir.join("..").join(dir.file_name().unwrap()).join("secret");
-        assert!(open(&secret).is_some() && open(&indirect).is_some());
+        assert!(open_trusted(&secret).is_some() && open_trusted(&indirect).is_some());
         std::os::unix::fs::symlink("secret", &link).unwrap();
         // If the test does not run as root, its own link belongs to another user.
         let is_root = rustix::process::geteuid().is_root();
-        assert_eq!(open(&link).is_some(), is_root);
+        assert_eq!(open_trusted(&link).is_some(), is_root);
         if is_root {
             std::os::unix::fs::lchown(&link, Some(65_534), None).unwrap();
-            assert!(open(&link).is_none());
+            assert!(open_trusted(&link).is_none());
         }
     }
 
@@ -251,7 +251,8 @@ mod tests {
         let (sql, url, secret_file) = (String::new(), "http://127.0.0.1:3000".into(), "/etc/secret".into());
         let handler = Handler { event_type: "*".into(), apply: Apply::Http, sql, url, secret_file };
         config.more_inboxes = vec![crate::config::Inbox { handler: vec![handler], ..config.inbox.clone() }];
-        let found: Vec<_> = files(&config).iter().map(|(key, path)| format!("{key} {}", path.display())).collect();
+        let found: Vec<_> =
+            configured_files(&config).iter().map(|(key, path)| format!("{key} {}", path.display())).collect();
         assert_eq!(found, ["nats.tls.key_file /etc/key", "http.tokens /etc/tokens", "secret_file /etc/secret"]);
     }
 }

@@ -17,35 +17,35 @@ use crate::limits;
 use outboxd_core::sqlite::error::{Result, Step};
 
 /// Pages by which the snapshot advances at a time. Syncing many more would delay the application's fsyncs.
-const STEP: i32 = 250;
+const STEP_PAGES: i32 = 250;
 /// The WAL length at which pinning starts: one step before SQLite's default automatic checkpoint.
-const SHORTEST: i32 = 1_000 - STEP;
+const MIN_WAL_PAGES: i32 = 1_000 - STEP_PAGES;
 /// The WAL size at which pinning stops, so that the WAL can restart before the checkpointer has to truncate it.
-const LONGEST: u64 = limits::LOG_LARGE / 4 * 3;
+const MAX_WAL_BYTES: u64 = limits::WAL_TRUNCATE_BYTES / 4 * 3;
 /// How long after the last [`PinnedSnapshot::pin`] the snapshot is released automatically.
 ///
 /// An application that truncates the WAL waits for the snapshot, and the writer waits for that application, so the
 /// release cannot be left to the writer.
-const HELD_FOR: Duration = Duration::from_millis(100);
+const PIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A shared handle to the connection and the snapshot it may have pinned.
 #[derive(Clone, Debug)]
-pub(super) struct Anchor {
-    state: Arc<Mutex<State>>,
+pub(super) struct PinnedSnapshot {
+    state: Arc<Mutex<SnapshotState>>,
     /// The WAL lengths, in pages, at which a snapshot is pinned.
-    lengths: Range<i32>,
+    pin_range: Range<i32>,
 }
 
 #[derive(Debug)]
-struct State {
+struct SnapshotState {
     conn: Connection,
     /// The WAL length in pages when the snapshot was taken, and the timer that releases it.
-    held: Option<(i32, AbortHandle)>,
+    pinned: Option<(i32, AbortHandle)>,
 }
 
-impl State {
-    fn let_go(&mut self) {
-        if let Some((_, timer)) = self.held.take() {
+impl SnapshotState {
+    fn release(&mut self) {
+        if let Some((_, timer)) = self.pinned.take() {
             timer.abort();
         }
         if !self.conn.is_autocommit() {
@@ -55,41 +55,41 @@ impl State {
     }
 }
 
-impl Anchor {
+impl PinnedSnapshot {
     pub(super) fn new(conn: Connection) -> Result<Self> {
         let page_size: u32 = conn.query_row("PRAGMA page_size", [], |row| row.get(0)).step("read the page size")?;
-        let lengths = SHORTEST..(LONGEST / u64::from(page_size)) as i32;
-        Ok(Self { state: Arc::new(Mutex::new(State { conn, held: None })), lengths })
+        let lengths = MIN_WAL_PAGES..(MAX_WAL_BYTES / u64::from(page_size)) as i32;
+        Ok(Self { state: Arc::new(Mutex::new(SnapshotState { conn, pinned: None })), pin_range: lengths })
     }
 
     /// Pins or advances the snapshot for a WAL of `pages` pages. A short or very long WAL is not pinned.
     ///
     /// Returns `false` if the previous snapshot was kept, in which case there is nothing new to checkpoint.
-    pub(super) fn hold(&self, pages: i32) -> bool {
+    pub(super) fn pin(&self, pages: i32) -> bool {
         // The lock is held while the WAL is being truncated, and the writer must not wait for that.
         let Ok(mut state) = self.state.try_lock() else { return true };
-        if let Some((at, timer)) = &mut state.held
-            && (*at..self.lengths.end.min(*at + STEP)).contains(&pages)
+        if let Some((at, timer)) = &mut state.pinned
+            && (*at..self.pin_range.end.min(*at + STEP_PAGES)).contains(&pages)
         {
-            std::mem::replace(timer, self.timer()).abort();
+            std::mem::replace(timer, self.spawn_release_timer()).abort();
             return false;
         }
-        state.let_go();
-        if self.lengths.contains(&pages) && state.conn.execute_batch("BEGIN").is_ok() {
+        state.release();
+        if self.pin_range.contains(&pages) && state.conn.execute_batch("BEGIN").is_ok() {
             match data_version(&state.conn) {
-                Ok(_) => state.held = Some((pages, self.timer())),
+                Ok(_) => state.pinned = Some((pages, self.spawn_release_timer())),
                 // Without a snapshot the application runs its own checkpoints, as it does without the daemon.
-                Err(_) => state.let_go(),
+                Err(_) => state.release(),
             }
         }
         true
     }
 
-    fn timer(&self) -> AbortHandle {
+    fn spawn_release_timer(&self) -> AbortHandle {
         let snapshot = self.clone();
         let timer = async move {
-            tokio::time::sleep(HELD_FOR).await;
-            snapshot.let_go();
+            tokio::time::sleep(PIN_TIMEOUT).await;
+            snapshot.release();
         };
         tokio::spawn(timer).abort_handle()
     }
@@ -97,23 +97,23 @@ impl Anchor {
     /// Releases the snapshot without blocking.
     ///
     /// If the lock is taken, its holder either releases the snapshot or sets a new timer.
-    pub(super) fn let_go(&self) {
+    pub(super) fn release(&self) {
         if let Ok(mut state) = self.state.try_lock() {
-            state.let_go();
+            state.release();
         }
     }
 
     /// Closes the connection.
     pub(super) fn close(&self) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.let_go();
+        state.release();
         super::close_in_place(&mut state.conn);
     }
 
     /// Releases the snapshot and runs `job` on the connection.
-    pub(super) fn lend<T>(&self, job: impl FnOnce(&Connection) -> T) -> T {
+    pub(super) fn with_connection<T>(&self, job: impl FnOnce(&Connection) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.let_go();
+        state.release();
         job(&state.conn)
     }
 }
@@ -123,17 +123,17 @@ mod tests {
     use super::*;
 
     /// Creates a database with the given page size, and returns an application connection and an unpinned snapshot.
-    fn setup(page_size: u32) -> (tempfile::TempDir, Connection, Anchor) {
+    fn setup(page_size: u32) -> (tempfile::TempDir, Connection, PinnedSnapshot) {
         let dir = tempfile::tempdir().unwrap();
         let open = || Connection::open(dir.path().join("a.db")).unwrap();
         let application = open();
         let sql = format!("PRAGMA page_size = {page_size}; PRAGMA journal_mode = WAL; CREATE TABLE t (a)");
         application.execute_batch(&sql).unwrap();
-        let snapshot = Anchor::new(open()).unwrap();
+        let snapshot = PinnedSnapshot::new(open()).unwrap();
         (dir, application, snapshot)
     }
 
-    fn is_pinned(snapshot: &Anchor) -> bool {
+    fn is_pinned(snapshot: &PinnedSnapshot) -> bool {
         !snapshot.state.lock().unwrap().conn.is_autocommit()
     }
 
@@ -145,14 +145,14 @@ mod tests {
             application.execute_batch("INSERT INTO t VALUES (zeroblob(4096000))").unwrap();
             dir.path().join("a.db").metadata().unwrap().len() / 4_096_000
         };
-        assert_eq!((snapshot.hold(SHORTEST), commit()), (true, 0));
-        assert_eq!((snapshot.hold(SHORTEST + STEP - 1), commit()), (false, 0));
-        assert_eq!((snapshot.hold(SHORTEST + STEP), commit()), (true, 2));
-        snapshot.let_go();
+        assert_eq!((snapshot.pin(MIN_WAL_PAGES), commit()), (true, 0));
+        assert_eq!((snapshot.pin(MIN_WAL_PAGES + STEP_PAGES - 1), commit()), (false, 0));
+        assert_eq!((snapshot.pin(MIN_WAL_PAGES + STEP_PAGES), commit()), (true, 2));
+        snapshot.release();
         assert_eq!(commit(), 4);
-        assert!(snapshot.hold(SHORTEST) && snapshot.lend(Connection::is_autocommit));
+        assert!(snapshot.pin(MIN_WAL_PAGES) && snapshot.with_connection(Connection::is_autocommit));
         assert!(
-            snapshot.lend(|_| snapshot.hold(SHORTEST)) && !is_pinned(&snapshot),
+            snapshot.with_connection(|_| snapshot.pin(MIN_WAL_PAGES)) && !is_pinned(&snapshot),
             "pinning must not block while the connection is in use"
         );
     }
@@ -164,7 +164,7 @@ mod tests {
         {
             let (_dir, _application, snapshot) = setup(page_size);
             assert_eq!(
-                [700, 1_500, 3_000, 3_100].map(|pages| snapshot.hold(pages) && is_pinned(&snapshot)),
+                [700, 1_500, 3_000, 3_100].map(|pages| snapshot.pin(pages) && is_pinned(&snapshot)),
                 expected,
                 "{page_size}"
             );
@@ -175,12 +175,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn snapshot_is_released_soon_after_the_last_pin() {
         let (_dir, _application, snapshot) = setup(4_096);
-        for pages in [SHORTEST, SHORTEST + STEP, SHORTEST + STEP] {
-            snapshot.hold(pages);
-            tokio::time::sleep(HELD_FOR * 3 / 4).await;
+        for pages in [MIN_WAL_PAGES, MIN_WAL_PAGES + STEP_PAGES, MIN_WAL_PAGES + STEP_PAGES] {
+            snapshot.pin(pages);
+            tokio::time::sleep(PIN_TIMEOUT * 3 / 4).await;
             assert!(is_pinned(&snapshot));
         }
-        tokio::time::sleep(HELD_FOR / 2).await;
+        tokio::time::sleep(PIN_TIMEOUT / 2).await;
         assert!(!is_pinned(&snapshot));
     }
 }

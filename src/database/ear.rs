@@ -14,17 +14,17 @@ use std::time::Duration;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
-use outboxd_core::sqlite::connection::{folder, sidecar};
+use outboxd_core::sqlite::connection::{parent_dir, sidecar};
 use outboxd_core::sqlite::error::{Result, StoreError};
 
 /// An inotify watch on the WAL, plus an eventfd for explicit wake-ups.
 #[derive(Debug)]
-pub(super) struct Ear {
+pub(super) struct WalWatcher {
     /// `None` if inotify is unavailable.
     inotify: Option<OwnedFd>,
-    log: PathBuf,
+    wal_path: PathBuf,
     /// The file name of the database, without its directory.
-    name: Vec<u8>,
+    database_name: Vec<u8>,
     wakeup: OwnedFd,
 }
 
@@ -37,60 +37,60 @@ const NO_WRITES: WatchFlags = WatchFlags::DELETE_SELF;
 ///
 /// Dropping the guard without calling [`unmute`](Self::unmute) assumes that a write was missed and wakes the watcher.
 #[derive(Debug)]
-pub(super) struct Closed<'a> {
-    ear: &'a Ear,
-    has_missed: bool,
+pub(super) struct MuteGuard<'a> {
+    watcher: &'a WalWatcher,
+    missed_writes: bool,
 }
 
-impl Closed<'_> {
+impl MuteGuard<'_> {
     /// Resumes watching, then wakes the watcher if `missed_writes` reports that another process wrote in the meantime
     /// or is still writing.
-    pub(super) fn open(mut self, missed_writes: impl FnOnce() -> bool) {
-        self.ear.hear(WRITES);
-        self.has_missed = missed_writes();
+    pub(super) fn unmute(mut self, missed_writes: impl FnOnce() -> bool) {
+        self.watcher.set_watch_flags(WRITES);
+        self.missed_writes = missed_writes();
     }
 }
 
-impl Drop for Closed<'_> {
+impl Drop for MuteGuard<'_> {
     fn drop(&mut self) {
-        if self.has_missed {
-            self.ear.hear(WRITES);
-            self.ear.call();
+        if self.missed_writes {
+            self.watcher.set_watch_flags(WRITES);
+            self.watcher.wake();
         }
     }
 }
 
-impl Ear {
+impl WalWatcher {
     /// Creates a watcher. The WAL must exist, which it does while any connection is open.
     pub(super) fn new(database: &Path) -> Result<Self> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let wakeup = eventfd(0, flags).map_err(|e| StoreError::Crashed(format!("eventfd: {e}")))?;
         let log = sidecar(database, "-wal");
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
-        let inotify = inotify.filter(|fd| inotify::add_watch(fd, folder(database), NEW_FILES).is_ok());
+        let inotify = inotify.filter(|fd| inotify::add_watch(fd, parent_dir(database), NEW_FILES).is_ok());
         let inotify = inotify.filter(|fd| inotify::add_watch(fd, &log, WRITES).is_ok());
         let name = database.file_name().map(|name| name.as_encoded_bytes().to_owned()).unwrap_or_default();
-        Ok(Self { inotify, log, name, wakeup })
+        Ok(Self { inotify, wal_path: log, database_name: name, wakeup })
     }
 
-    pub(super) fn works(&self) -> bool {
+    pub(super) fn uses_inotify(&self) -> bool {
         self.inotify.is_some()
     }
 
     /// Wakes [`wait`](Self::wait) for a change that inotify did not report.
-    pub(super) fn call(&self) {
+    pub(super) fn wake(&self) {
         let _ = rustix::io::write(&self.wakeup, &1u64.to_ne_bytes());
     }
 
     /// Ignores writes to the WAL until the returned guard is dropped.
-    pub(super) fn close(&self) -> Closed<'_> {
-        self.hear(NO_WRITES);
-        Closed { ear: self, has_missed: true }
+    pub(super) fn mute(&self) -> MuteGuard<'_> {
+        self.set_watch_flags(NO_WRITES);
+        MuteGuard { watcher: self, missed_writes: true }
     }
 
-    fn hear(&self, flags: WatchFlags) {
+    fn set_watch_flags(&self, flags: WatchFlags) {
         // Adding a watch for the same file replaces its mask. If that fails, the fallback poll still notices commits.
-        let _ = self.inotify.as_ref().map(|fd| inotify::add_watch(fd, &self.log, flags));
+        let _ = self.inotify.as_ref().map(|fd| inotify::add_watch(fd, &self.wal_path, flags));
     }
 
     /// Blocks until the WAL is written or [`wake`](Self::wake) is called. Returns `false` on timeout or for an
@@ -101,18 +101,18 @@ impl Ear {
         fds.extend(self.inotify.as_ref().map(|inotify| PollFd::new(inotify, PollFlags::IN)));
         let is_ready = poll(&mut fds, Some(&timeout)).unwrap_or(0) > 0;
         let is_woken = fds.first().is_some_and(|wakeup| !wakeup.revents().is_empty());
-        is_ready && (self.empty() || (is_woken && rustix::io::read(&self.wakeup, &mut [0; 8]).is_ok()))
+        is_ready && (self.drain_events() || (is_woken && rustix::io::read(&self.wakeup, &mut [0; 8]).is_ok()))
     }
 
     /// Discards the queued inotify events, and returns whether any of them concerned the database.
-    pub(super) fn empty(&self) -> bool {
+    pub(super) fn drain_events(&self) -> bool {
         let Some(inotify) = &self.inotify else { return false };
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(inotify, &mut buffer);
         let mut is_relevant = false;
         while let Ok(event) = reader.next() {
             // Events from the watch on the WAL itself carry no file name.
-            is_relevant |= event.file_name().is_none_or(|file| file.to_bytes().starts_with(&self.name));
+            is_relevant |= event.file_name().is_none_or(|file| file.to_bytes().starts_with(&self.database_name));
         }
         is_relevant
     }
@@ -129,7 +129,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let write = |name| std::fs::write(dir.path().join(name), "1").unwrap();
         ["a.db", "a.db-wal", "app.log"].into_iter().for_each(write);
-        let watcher = Ear::new(&dir.path().join("a.db")).unwrap();
+        let watcher = WalWatcher::new(&dir.path().join("a.db")).unwrap();
         for (name, wakes) in [("a.db", false), ("app.log", false), ("a.db-wal", true)] {
             write(name);
             assert_eq!(rustix::io::ioctl_fionread(watcher.inotify.as_ref().unwrap()).unwrap() > 0, wakes, "{name}");
@@ -141,8 +141,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [database, wal] = ["a.db", "a.db-wal"].map(|name| dir.path().join(name));
         std::fs::write(&wal, "1").unwrap();
-        let watcher = Ear::new(&database).unwrap();
-        assert!(watcher.works());
+        let watcher = WalWatcher::new(&database).unwrap();
+        assert!(watcher.uses_inotify());
         let write = |path: &Path| std::fs::write(path, "2").unwrap();
         let is_woken_by = |path: &Path| {
             write(path);
@@ -150,13 +150,13 @@ mod tests {
         };
         assert!(is_woken_by(&wal) && !is_woken_by(&dir.path().join("b.db")));
         for others_wrote in [false, true] {
-            let guard = watcher.close();
+            let guard = watcher.mute();
             assert!(!is_woken_by(&wal), "the watcher is muted");
-            guard.open(|| others_wrote);
+            guard.unmute(|| others_wrote);
             assert_eq!(watcher.wait(TIMEOUT), others_wrote);
             assert!(is_woken_by(&wal), "the watcher is unmuted");
         }
-        drop(watcher.close());
+        drop(watcher.mute());
         assert!(watcher.wait(TIMEOUT), "a dropped guard assumes a missed write");
         assert!(!watcher.wait(TIMEOUT) && is_woken_by(&wal));
     }

@@ -12,85 +12,94 @@ use std::time::{Duration, Instant};
 use ractor::{Actor, ActorRef};
 use tokio::task::JoinSet;
 
-use crate::database::writer::Kind;
-use crate::database::{ActorResult, Tools};
+use crate::database::writer::JobKind;
+use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
 use crate::telemetry::repeats;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::figures;
 use outboxd_core::schema::upkeep;
 use outboxd_core::sqlite::error::chain;
-use outboxd_core::sqlite::outlook::Outlook;
-use outboxd_core::sqlite::wal::Tidied;
+use outboxd_core::sqlite::outlook::DiskForecast;
+use outboxd_core::sqlite::wal::TruncateResult;
 
 /// Messages handled by the [`Checkpointer`].
-pub enum KeeperMsg {
+pub enum CheckpointerMsg {
     /// The periodic check is due.
-    Look,
+    Tick,
     /// The WAL is large and has grown.
-    LogGrew,
+    WalGrew,
 }
 
 /// The checkpointer actor.
-pub struct Keeper;
+pub struct Checkpointer;
 
 /// The state of the [`Checkpointer`].
-pub struct KeeperState {
-    tools: Tools,
-    next_look: tokio::time::Instant,
+pub struct CheckpointerState {
+    context: DatabaseContext,
+    next_tick: tokio::time::Instant,
     /// The task that sends the next message. It is aborted when the actor stops.
     timer: JoinSet<()>,
     /// The WAL size in the last warning, or 0 if there is no active warning.
-    log_told: u64,
-    outlook: Outlook,
-    sampled: Option<Instant>,
+    logged_wal_bytes: u64,
+    forecast: DiskForecast,
+    disk_sampled_at: Option<Instant>,
     /// The time until the disk is full, as of the last warning.
-    left_told: Option<Millis>,
+    logged_full_in: Option<Millis>,
 }
 
-const PACE: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the free disk space is sampled.
-const SAMPLE: Duration = Duration::from_secs(10);
+const DISK_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a probe write waits for another process's lock. The probe is retried on the next tick.
-const TRIAL: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Actor for Keeper {
-    type Msg = KeeperMsg;
-    type State = KeeperState;
-    type Arguments = Tools;
+impl Actor for Checkpointer {
+    type Msg = CheckpointerMsg;
+    type State = CheckpointerState;
+    type Arguments = DatabaseContext;
 
-    async fn pre_start(&self, myself: ActorRef<KeeperMsg>, tools: Tools) -> ActorResult<KeeperState> {
-        let (next_look, outlook) = (tokio::time::Instant::now() + PACE, Outlook::default());
-        let mut state = KeeperState {
-            tools,
-            next_look,
+    async fn pre_start(
+        &self,
+        myself: ActorRef<CheckpointerMsg>,
+        context: DatabaseContext,
+    ) -> ActorResult<CheckpointerState> {
+        let (next_look, outlook) = (tokio::time::Instant::now() + TICK_INTERVAL, DiskForecast::default());
+        let mut state = CheckpointerState {
+            context,
+            next_tick: next_look,
             timer: JoinSet::new(),
-            log_told: 0,
-            outlook,
-            sampled: None,
-            left_told: None,
+            logged_wal_bytes: 0,
+            forecast: outlook,
+            disk_sampled_at: None,
+            logged_full_in: None,
         };
         state.schedule(myself);
         Ok(state)
     }
 
-    async fn handle(&self, myself: ActorRef<KeeperMsg>, message: KeeperMsg, state: &mut KeeperState) -> ActorResult {
-        let is_in_place = state.tools.store.assert_in_place().is_ok();
+    async fn handle(
+        &self,
+        myself: ActorRef<CheckpointerMsg>,
+        message: CheckpointerMsg,
+        state: &mut CheckpointerState,
+    ) -> ActorResult {
+        let is_in_place = state.context.store.ensure_not_replaced().is_ok();
         match message {
-            KeeperMsg::Look => {
-                repeats::tell(false);
+            CheckpointerMsg::Tick => {
+                repeats::flush(false);
                 if is_in_place {
-                    state.try_to_write().await;
-                    state.tidy_log().await;
-                    state.look_ahead().await;
+                    state.probe_writability().await;
+                    state.truncate_large_wal().await;
+                    state.forecast_disk_usage().await;
                 }
-                state.next_look = tokio::time::Instant::now() + PACE;
+                state.next_tick = tokio::time::Instant::now() + TICK_INTERVAL;
             }
-            KeeperMsg::LogGrew => {
-                if is_in_place && !state.tools.store.let_log_restart().await {
-                    state.tidy_log().await;
+            CheckpointerMsg::WalGrew => {
+                if is_in_place && !state.context.store.pause_for_wal_restart().await {
+                    state.truncate_large_wal().await;
                 }
-                state.tools.store.log_growth().handled();
+                state.context.store.wal_growth().mark_handled();
             }
         }
         state.schedule(myself);
@@ -98,16 +107,16 @@ impl Actor for Keeper {
     }
 }
 
-impl KeeperState {
+impl CheckpointerState {
     /// Schedules the next message: a tick, or `WalGrew` if the WAL grows first.
-    fn schedule(&mut self, myself: ActorRef<KeeperMsg>) {
-        let (store, next_look) = (self.tools.store.clone(), self.next_look);
+    fn schedule(&mut self, myself: ActorRef<CheckpointerMsg>) {
+        let (store, next_look) = (self.context.store.clone(), self.next_tick);
         self.timer = JoinSet::new();
         self.timer.spawn(async move {
             let message = tokio::select! {
                 biased;
-                () = tokio::time::sleep_until(next_look) => KeeperMsg::Look,
-                () = store.log_growth().exceeded(), if store.minds_log() => KeeperMsg::LogGrew,
+                () = tokio::time::sleep_until(next_look) => CheckpointerMsg::Tick,
+                () = store.wal_growth().exceeded(), if store.checkpoints_enabled() => CheckpointerMsg::WalGrew,
             };
             let _ = myself.cast(message);
         });
@@ -117,65 +126,69 @@ impl KeeperState {
     ///
     /// The application's writes may be failing while the daemon has nothing to write. The writer reports the result of
     /// the probe, whether it fails or succeeds.
-    async fn try_to_write(&self) {
-        let free = figures::sizes(self.tools.store.path()).disk_free_bytes;
-        if self.tools.board.read().unwritable_since > 0 || free.is_some_and(|free| free < limits::DISK_TIGHT) {
+    async fn probe_writability(&self) {
+        let free = figures::sizes(self.context.store.path()).disk_free_bytes;
+        if self.context.shared_status.snapshot().unwritable_since > 0
+            || free.is_some_and(|free| free < limits::LOW_DISK_BYTES)
+        {
             // On a full disk the WAL is the only file we can shrink. Recording results then needs no new space.
-            let _ = self.tools.store.tidy_log().await;
-            let probe = self.tools.writer.write(Kind::Operate, upkeep::try_to_write);
-            let _ = tokio::time::timeout(TRIAL, probe).await;
+            let _ = self.context.store.truncate_wal().await;
+            let probe = self.context.writer.write(JobKind::Operate, upkeep::probe_write);
+            let _ = tokio::time::timeout(PROBE_TIMEOUT, probe).await;
         }
     }
 
-    async fn tidy_log(&mut self) {
-        let bytes = self.tools.store.wal_bytes();
-        if bytes <= limits::LOG_LARGE && self.log_told == 0 {
+    async fn truncate_large_wal(&mut self) {
+        let bytes = self.context.store.wal_bytes();
+        if bytes <= limits::WAL_TRUNCATE_BYTES && self.logged_wal_bytes == 0 {
             return;
         }
-        match self.tools.store.tidy_log().await {
-            Ok(Tidied::Kept) => self.log_is_kept(bytes),
-            Ok(Tidied::Cut) => {
-                if std::mem::take(&mut self.log_told) > 0 {
-                    self.tools.board.write(|status| status.database.wal_kept.clear());
+        match self.context.store.truncate_wal().await {
+            Ok(TruncateResult::BlockedByReader) => self.report_blocking_reader(bytes),
+            Ok(TruncateResult::Truncated) => {
+                if std::mem::take(&mut self.logged_wal_bytes) > 0 {
+                    self.context.shared_status.update(|status| status.database.wal_kept.clear());
                     tracing::info!(bytes, "the WAL was checkpointed and truncated");
                 }
             }
-            Ok(Tidied::Busy | Tidied::NotOurs) => {}
+            Ok(TruncateResult::Busy | TruncateResult::Disabled) => {}
             // The writer and the readers hit the same error and report it.
             Err(error) => tracing::debug!(error = %chain(&error), "cannot checkpoint the WAL"),
         }
     }
 
-    fn log_is_kept(&mut self, bytes: u64) {
-        if bytes <= limits::LOG_ALARM {
+    fn report_blocking_reader(&mut self, bytes: u64) {
+        if bytes <= limits::WAL_WARN_BYTES {
             return;
         }
-        let by = self.tools.store.holders().reader().unwrap_or_else(|| "a long-running reader".into());
+        let by = self.context.store.holders().reader().unwrap_or_else(|| "a long-running reader".into());
         let mib = bytes >> 20;
         let text = format!("{by} holds an old snapshot, which keeps the WAL from being truncated (now {mib} MiB)");
-        self.tools.board.write(|status| status.database.wal_kept = text);
-        if bytes >= self.log_told.saturating_mul(2) {
-            self.log_told = bytes;
+        self.context.shared_status.update(|status| status.database.wal_kept = text);
+        if bytes >= self.logged_wal_bytes.saturating_mul(2) {
+            self.logged_wal_bytes = bytes;
             tracing::warn!(by, bytes, "the WAL keeps growing until a reader releases its old snapshot");
         }
     }
 
-    async fn look_ahead(&mut self) {
-        if self.sampled.is_some_and(|at| at.elapsed() < SAMPLE) {
+    async fn forecast_disk_usage(&mut self) {
+        if self.disk_sampled_at.is_some_and(|at| at.elapsed() < DISK_SAMPLE_INTERVAL) {
             return;
         }
-        self.sampled = Some(Instant::now());
-        let path = self.tools.store.path().to_owned();
-        let Ok(Some(left)) = self.tools.store.read(move |conn| figures::bytes_left(conn, &path)).await else { return };
-        let now = self.tools.clock.now();
-        self.outlook.note(now, left);
-        let full_in = self.outlook.full_in();
-        self.tools
-            .board
-            .write(|status| status.disk_full_at = full_in.map_or(0, |left| now.saturating_add(left).max(1)));
-        let Some(full_in) = full_in.filter(|_| self.outlook.is_alarming()) else { return };
-        if self.left_told.is_none_or(|logged| full_in <= logged / 2) {
-            self.left_told = Some(full_in);
+        self.disk_sampled_at = Some(Instant::now());
+        let path = self.context.store.path().to_owned();
+        let Ok(Some(left)) = self.context.store.read(move |conn| figures::available_bytes(conn, &path)).await else {
+            return;
+        };
+        let now = self.context.clock.now();
+        self.forecast.record(now, left);
+        let full_in = self.forecast.time_until_full();
+        self.context
+            .shared_status
+            .update(|status| status.disk_full_at = full_in.map_or(0, |left| now.saturating_add(left).max(1)));
+        let Some(full_in) = full_in.filter(|_| self.forecast.is_alarming()) else { return };
+        if self.logged_full_in.is_none_or(|logged| full_in <= logged / 2) {
+            self.logged_full_in = Some(full_in);
             let hours = full_in as f64 / 3_600_000.0;
             tracing::warn!(
                 bytes_left = left,

@@ -19,8 +19,8 @@ use rusqlite::Connection;
 use tokio::sync::watch::Receiver;
 
 use crate::ports::Clock;
-use crate::telemetry::board::Board;
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::shared_status::SharedStatus;
 use pool::Store;
 use writer::Writer;
 
@@ -29,30 +29,30 @@ pub type ActorResult<T = ()> = Result<T, ActorProcessingErr>;
 
 /// The handles shared by every component that works on the database. Cheap to clone.
 #[derive(Clone)]
-pub struct Tools {
+pub struct DatabaseContext {
     pub store: Store,
     pub writer: Writer,
     pub clock: Arc<dyn Clock>,
-    pub board: Board,
+    pub shared_status: SharedStatus,
     pub metrics: Metrics,
 }
 
 /// A handle to an actor that stays valid when the actor is restarted. Cheap to clone.
-pub struct Slot<M>(Arc<Mutex<Option<ActorRef<M>>>>);
+pub struct ActorSlot<M>(Arc<Mutex<Option<ActorRef<M>>>>);
 
-impl<M> Clone for Slot<M> {
+impl<M> Clone for ActorSlot<M> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<M> Default for Slot<M> {
+impl<M> Default for ActorSlot<M> {
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-impl<M: Message> Slot<M> {
+impl<M: Message> ActorSlot<M> {
     /// Returns the most recently started actor, which may have crashed, or `None` if none was started.
     pub fn get(&self) -> Option<ActorRef<M>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -66,7 +66,7 @@ impl<M: Message> Slot<M> {
     }
 
     /// Directs future messages to `actor`, and returns the cell that identifies it to its supervisor.
-    pub fn seat(&self, actor: ActorRef<M>) -> ActorCell {
+    pub fn set(&self, actor: ActorRef<M>) -> ActorCell {
         let cell = actor.get_cell();
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(actor);
         cell
@@ -74,7 +74,11 @@ impl<M: Message> Slot<M> {
 }
 
 /// Sends the current value of a watch channel to `actor`, and then every change, until either side is gone.
-pub async fn follow<T, M: Message>(mut receiver: Receiver<T>, actor: ActorRef<M>, to_message: impl Fn(&T) -> M) {
+pub async fn forward_changes<T, M: Message>(
+    mut receiver: Receiver<T>,
+    actor: ActorRef<M>,
+    to_message: impl Fn(&T) -> M,
+) {
     loop {
         let message = to_message(&receiver.borrow_and_update());
         if actor.cast(message).is_err() || receiver.changed().await.is_err() {

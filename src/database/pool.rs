@@ -18,28 +18,28 @@ use deadpool_sqlite::{Config, InteractError, Manager, Object, Pool, PoolError, R
 use rusqlite::Connection;
 use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 
-use crate::database::anchor::Anchor;
-use crate::database::ear::Ear;
-use growth::LogGrowth;
+use crate::database::anchor::PinnedSnapshot;
+use crate::database::ear::WalWatcher;
+use growth::WalGrowth;
 use outboxd_core::schema::upgrade;
-use outboxd_core::sqlite::connection::{self, Access, Identity, Settings};
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::sqlite::holders::Holders;
-use outboxd_core::sqlite::wal::{self, Tidied};
-use outboxd_core::sqlite::writes::Writes;
+use outboxd_core::sqlite::holders::LockInspector;
+use outboxd_core::sqlite::wal::{self, TruncateResult};
+use outboxd_core::sqlite::writes::WriteTracker;
 use outboxd_core::sqlite::writes::yielder::Yielder;
 
 /// Monitoring connections, opened on first use. With two, one is available while the other runs a search.
-const LOOKERS: usize = 2;
+const MONITOR_CONNECTIONS: usize = 2;
 
 /// The longest pause of our connections while another process restarts the WAL.
-const RESTART_TIME: Duration = Duration::from_millis(500);
+const RESTART_TIMEOUT: Duration = Duration::from_millis(500);
 /// The commits that process gets for the restart. It needs one to end the transaction in progress, and one whose
 /// checkpoint none of our snapshots limits.
 const RESTART_COMMITS: u32 = 3;
 /// Longest wait for a gap between other processes' read transactions before the WAL is truncated.
 const TRUNCATE_YIELD: Duration = Duration::from_millis(100);
-const POLL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Options for [`Store::open`].
 #[derive(Clone, Debug)]
@@ -52,14 +52,14 @@ pub struct StoreOptions {
     /// How long truncating a large WAL may hold the write lock while waiting for readers.
     ///
     /// `None` disables our checkpoints, for databases whose WAL is managed by a replicator.
-    pub log_patience: Option<Duration>,
+    pub truncate_timeout: Option<Duration>,
 }
 
 impl StoreOptions {
     /// Returns the default options for the database at `path`.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        let busy_timeout = Settings::default().busy_timeout;
-        Self { path: path.into(), busy_timeout, readers: 2, log_patience: Some(Duration::from_millis(5)) }
+        let busy_timeout = ConnectionSettings::default().busy_timeout;
+        Self { path: path.into(), busy_timeout, readers: 2, truncate_timeout: Some(Duration::from_millis(5)) }
     }
 }
 
@@ -70,28 +70,28 @@ pub struct Store(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     path: PathBuf,
-    writer: Connections,
-    readers: Connections,
-    lookers: Connections,
+    writer: ConnectionPool,
+    readers: ConnectionPool,
+    monitors: ConnectionPool,
     /// See [`StoreOptions::truncate_timeout`].
-    log_patience: Option<Duration>,
-    file: Identity,
-    wal: Mutex<Option<Identity>>,
+    truncate_timeout: Option<Duration>,
+    database_identity: FileIdentity,
+    wal_identity: Mutex<Option<FileIdentity>>,
     /// A second descriptor of the WAL, for fsync. Closing it is safe because SQLite holds no lock on that file.
-    log: Mutex<Option<(Identity, File)>>,
+    wal_file: Mutex<Option<(FileIdentity, File)>>,
     notes: Vec<String>,
     /// The first fatal error caused by a replaced file or a failing disk. See [`Store::record_if_fatal`].
-    loss: SetOnce<StoreError>,
+    loss_error: SetOnce<StoreError>,
     /// The first fatal error caused by corruption.
-    damage: SetOnce<StoreError>,
-    anchor: Anchor,
-    body: wal::Body,
-    holders: Holders,
-    writes: Writes,
+    corruption_error: SetOnce<StoreError>,
+    pinned_snapshot: PinnedSnapshot,
+    database_file: wal::DatabaseSyncer,
+    holders: LockInspector,
+    writes: WriteTracker,
     yielder: Yielder,
-    log_growth: LogGrowth,
+    wal_growth: WalGrowth,
     /// The watcher that the writer mutes during the relay's transactions, if any.
-    ear: OnceLock<Arc<Ear>>,
+    wal_watcher: OnceLock<Arc<WalWatcher>>,
 }
 
 impl Store {
@@ -108,42 +108,46 @@ impl Store {
     }
 
     fn open_blocking(options: &StoreOptions) -> Result<Self> {
-        let settings = Settings { busy_timeout: options.busy_timeout, autocheckpoint: options.log_patience.is_some() };
+        let settings = ConnectionSettings {
+            busy_timeout: options.busy_timeout,
+            autocheckpoint: options.truncate_timeout.is_some(),
+        };
         // The canonical path names the same file even if the working directory or a symbolic link changes.
-        let path = std::fs::canonicalize(&options.path).map_err(|_| StoreError::unseen(&options.path))?;
+        let path =
+            std::fs::canonicalize(&options.path).map_err(|_| StoreError::missing_or_inaccessible(&options.path))?;
         let mut opened = connection::open(&path, Access::Write, &settings)?;
         opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
-        prove_writable(&opened.conn).map_err(|e| e.of_file(&path))?;
-        let file = Identity::of(&path).ok_or_else(|| StoreError::unseen(&path))?;
-        let holders = Holders::of(&connection::sidecar(&path, "-shm"));
+        ensure_writable(&opened.conn).map_err(|e| e.with_path(&path))?;
+        let file = FileIdentity::from_path(&path).ok_or_else(|| StoreError::missing_or_inaccessible(&path))?;
+        let holders = LockInspector::new(&connection::sidecar(&path, "-shm"));
         Ok(Self(Arc::new(Inner {
-            writer: Connections::new(&path, Access::Write, settings, 1)?,
-            readers: Connections::new(&path, Access::Read, settings, options.readers.max(1))?,
-            lookers: Connections::new(&path, Access::Read, settings, LOOKERS)?,
-            log_patience: options.log_patience,
-            file,
-            wal: Mutex::new(None),
-            log: Mutex::new(None),
+            writer: ConnectionPool::new(&path, Access::Write, settings, 1)?,
+            readers: ConnectionPool::new(&path, Access::Read, settings, options.readers.max(1))?,
+            monitors: ConnectionPool::new(&path, Access::Read, settings, MONITOR_CONNECTIONS)?,
+            truncate_timeout: options.truncate_timeout,
+            database_identity: file,
+            wal_identity: Mutex::new(None),
+            wal_file: Mutex::new(None),
             notes: opened.notes,
-            loss: SetOnce::new(),
-            damage: SetOnce::new(),
-            body: wal::Body::of(&path),
+            loss_error: SetOnce::new(),
+            corruption_error: SetOnce::new(),
+            database_file: wal::DatabaseSyncer::new(&path),
             yielder: Yielder::new(&path),
-            log_growth: LogGrowth::new(holders.clone()),
+            wal_growth: WalGrowth::new(holders.clone()),
             holders,
-            writes: Writes::default(),
-            ear: OnceLock::new(),
-            anchor: Anchor::new(opened.conn)?,
+            writes: WriteTracker::default(),
+            wal_watcher: OnceLock::new(),
+            pinned_snapshot: PinnedSnapshot::new(opened.conn)?,
             path,
         })))
     }
 
     /// Waits for running jobs and closes every connection. Later jobs fail.
     pub async fn close(&self) {
-        for connections in [&self.0.lookers, &self.0.readers, &self.0.writer] {
+        for connections in [&self.0.monitors, &self.0.readers, &self.0.writer] {
             connections.close().await;
         }
-        let anchor = self.0.anchor.clone();
+        let anchor = self.0.pinned_snapshot.clone();
         let _ = tokio::task::spawn_blocking(move || anchor.close()).await;
     }
 
@@ -167,17 +171,17 @@ impl Store {
         &self,
         job: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.0.readers.run(move |conn| job(conn)).await.inspect_err(|error| self.note(error))
+        self.0.readers.run(move |conn| job(conn)).await.inspect_err(|error| self.record_if_fatal(error))
     }
 
     /// Like [`read`](Self::read), but on the connections reserved for metrics, status and the dashboard.
     ///
     /// Monitoring therefore never delays the relay or the inbox, and keeps working when one of them is stuck.
-    pub async fn look<T: Send + 'static>(
+    pub async fn read_for_monitoring<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.0.lookers.run(move |conn| job(conn)).await.inspect_err(|error| self.note(error))
+        self.0.monitors.run(move |conn| job(conn)).await.inspect_err(|error| self.record_if_fatal(error))
     }
 
     /// Runs `job` on the write connection, on a blocking thread. Dropping the future does not stop the job.
@@ -187,46 +191,46 @@ impl Store {
         &self,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.0.writer.run(job).await.inspect_err(|error| self.note(error))
+        self.0.writer.run(job).await.inspect_err(|error| self.record_if_fatal(error))
     }
 
     /// Records `error` if it means that the database can no longer be trusted. Nothing is written after that.
-    pub fn note(&self, error: &StoreError) {
+    pub fn record_if_fatal(&self, error: &StoreError) {
         if error.is_fatal() {
-            let slot = if error.is_damage() { &self.0.damage } else { &self.0.loss };
+            let slot = if error.is_corruption() { &self.0.corruption_error } else { &self.0.loss_error };
             let _ = slot.set(error.clone());
         }
     }
 
     /// Waits for a fatal error. Corruption takes precedence because it needs an operator, whereas a restart fixes the
     /// others.
-    pub async fn failed(&self) -> StoreError {
+    pub async fn fatal_error(&self) -> StoreError {
         tokio::select! {
             biased;
-            damage = self.0.damage.wait() => damage.clone(),
-            loss = self.0.loss.wait() => loss.clone(),
+            damage = self.0.corruption_error.wait() => damage.clone(),
+            loss = self.0.loss_error.wait() => loss.clone(),
         }
     }
 
     /// Returns `false` if checkpoints are left to a replicator.
-    pub(super) fn minds_log(&self) -> bool {
-        self.0.log_patience.is_some()
+    pub(super) fn checkpoints_enabled(&self) -> bool {
+        self.0.truncate_timeout.is_some()
     }
 
-    pub(super) fn anchor(&self) -> &Anchor {
-        &self.0.anchor
+    pub(super) fn pinned_snapshot(&self) -> &PinnedSnapshot {
+        &self.0.pinned_snapshot
     }
 
     /// Waits until checkpointed pages are on disk. See [`wal::Body`].
-    pub(super) fn sync_body(&self) {
-        self.0.body.sync();
+    pub(super) fn sync_database_file(&self) {
+        self.0.database_file.sync();
     }
 
     /// Pauses our connections so that a process that commits continuously can restart the WAL. Returns whether it can.
     ///
     /// The WAL restarts when a checkpoint has copied all of it and nobody reads it at the next write. The application's
     /// automatic checkpoints achieve that on their own, but not while the relay reads and commits after each of its commits.
-    pub(super) async fn let_log_restart(&self) -> bool {
+    pub(super) async fn pause_for_wal_restart(&self) -> bool {
         let holders = self.holders();
         // The WAL cannot restart while another process reads an old snapshot.
         if holders.locks().stale != 0 || !holders.is_writing_or_checkpointing() {
@@ -234,52 +238,56 @@ impl Store {
         }
         let restart = async {
             let _paused = tokio::join!(self.0.writer.reserve_all(), self.0.readers.reserve_all());
-            self.anchor().let_go();
+            self.pinned_snapshot().release();
             let first = holders.header();
             loop {
                 let header = holders.header();
-                if header.bytes() < crate::limits::LOG_LARGE || header.checkpointed == header.frames {
+                if header.bytes() < crate::limits::WAL_TRUNCATE_BYTES || header.checkpointed == header.frames {
                     return true;
                 }
                 if header.commits.wrapping_sub(first.commits) > RESTART_COMMITS {
                     return false;
                 }
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(RESTART_TIME, restart).await.unwrap_or(false)
+        tokio::time::timeout(RESTART_TIMEOUT, restart).await.unwrap_or(false)
     }
 
     /// Checkpoints the WAL and truncates it, unless a reader still needs it.
-    pub async fn tidy_log(&self) -> Result<Tidied> {
-        let Some(timeout) = self.0.log_patience else { return Ok(Tidied::NotOurs) };
+    pub async fn truncate_wal(&self) -> Result<TruncateResult> {
+        let Some(timeout) = self.0.truncate_timeout else { return Ok(TruncateResult::Disabled) };
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
             // Waiting for the write lock blocks the application's own checkpoints, so it ends when the WAL grows fast.
-            let (writers, limit) = (store.clone(), store.holders().header().bytes() + growth::STEP);
+            let (writers, limit) = (store.clone(), store.holders().header().bytes() + growth::STEP_BYTES);
             let grows_slowly = move |store: &Store| store.holders().header().bytes() < limit;
-            let others_write =
-                move || (writers.holders().is_writing() || writers.writes().beside_cut()) && grows_slowly(&writers);
+            let others_write = move || {
+                (writers.holders().is_writing() || writers.writes().is_writing_during_truncation())
+                    && grows_slowly(&writers)
+            };
             let begin_truncate = || {
-                store.sync_body();
+                store.sync_database_file();
                 // Truncation makes deferred transactions fail, just as a commit does.
                 let started = Instant::now();
                 let has_readers =
                     || matches!(store.holders().locks(), locks if locks.current != 0 && !locks.is_writing);
                 while has_readers() && grows_slowly(&store) && started.elapsed() < TRUNCATE_YIELD {
-                    std::thread::sleep(POLL);
+                    std::thread::sleep(POLL_INTERVAL);
                 }
-                store.writes().cut()
+                store.writes().begin_truncation()
             };
-            store.anchor().lend(|conn| wal::tidy(conn, timeout, Box::new(others_write), begin_truncate))
+            store
+                .pinned_snapshot()
+                .with_connection(|conn| wal::truncate(conn, timeout, Box::new(others_write), begin_truncate))
         })
         .await
         .unwrap_or_else(|e| Err(StoreError::Crashed(format!("while checkpointing the WAL: {e}"))))
-        .inspect_err(|error| self.note(error))
+        .inspect_err(|error| self.record_if_fatal(error))
     }
 
     /// Returns the tracker of write activity by this and other processes.
-    pub fn writes(&self) -> &Writes {
+    pub fn writes(&self) -> &WriteTracker {
         &self.0.writes
     }
 
@@ -287,21 +295,21 @@ impl Store {
         &self.0.yielder
     }
 
-    pub(super) fn log_growth(&self) -> &LogGrowth {
-        &self.0.log_growth
+    pub(super) fn wal_growth(&self) -> &WalGrowth {
+        &self.0.wal_growth
     }
 
     /// Registers the watcher that the writer mutes during the relay's transactions.
-    pub(super) fn stay_unheard(&self, watcher: Arc<Ear>) {
-        let _ = self.0.ear.set(watcher);
+    pub(super) fn set_wal_watcher(&self, watcher: Arc<WalWatcher>) {
+        let _ = self.0.wal_watcher.set(watcher);
     }
 
-    pub(super) fn ear(&self) -> Option<&Ear> {
-        self.0.ear.get().map(Arc::as_ref)
+    pub(super) fn wal_watcher(&self) -> Option<&WalWatcher> {
+        self.0.wal_watcher.get().map(Arc::as_ref)
     }
 
     /// Returns the view of the locks held by other processes.
-    pub fn holders(&self) -> &Holders {
+    pub fn holders(&self) -> &LockInspector {
         &self.0.holders
     }
 
@@ -312,16 +320,18 @@ impl Store {
     /// # Errors
     /// Returns the recorded fatal error if there is one. Otherwise returns [`StoreError::Replaced`] if further writes
     /// would go to a file that no other process sees.
-    pub fn assert_in_place(&self) -> Result<()> {
+    pub fn ensure_not_replaced(&self) -> Result<()> {
         let inner = &*self.0;
-        if let Some(error) = inner.damage.get().or_else(|| inner.loss.get()) {
+        if let Some(error) = inner.corruption_error.get().or_else(|| inner.loss_error.get()) {
             return Err(error.clone());
         }
-        let current = Identity::of(&connection::sidecar(&inner.path, "-wal"));
-        let mut known = inner.wal.lock().unwrap_or_else(PoisonError::into_inner);
-        if Identity::of(&inner.path) != Some(inner.file) || (known.is_some() && *known != current) {
+        let current = FileIdentity::from_path(&connection::sidecar(&inner.path, "-wal"));
+        let mut known = inner.wal_identity.lock().unwrap_or_else(PoisonError::into_inner);
+        if FileIdentity::from_path(&inner.path) != Some(inner.database_identity)
+            || (known.is_some() && *known != current)
+        {
             let replaced = StoreError::Replaced { path: inner.path.clone() };
-            self.note(&replaced);
+            self.record_if_fatal(&replaced);
             return Err(replaced);
         }
         *known = current;
@@ -336,12 +346,13 @@ impl Store {
     /// Returns [`StoreError::Unsynced`] or [`StoreError::Replaced`]. Both are fatal: the commits stay visible although
     /// they may never reach the disk, and a later fsync would not reveal that, because Linux reports a failed write
     /// only once.
-    pub fn sync_log(&self) -> Result<()> {
+    pub fn sync_wal(&self) -> Result<()> {
         let path = connection::sidecar(&self.0.path, "-wal");
-        let mut wal_file = self.0.log.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = Identity::of(&path).ok_or_else(|| StoreError::Replaced { path: self.0.path.clone() })?;
+        let mut wal_file = self.0.wal_file.lock().unwrap_or_else(PoisonError::into_inner);
+        let current =
+            FileIdentity::from_path(&path).ok_or_else(|| StoreError::Replaced { path: self.0.path.clone() })?;
         let unsynced =
-            |error: std::io::Error| StoreError::Unsynced { path: self.0.path.clone(), why: error.to_string() };
+            |error: std::io::Error| StoreError::SyncFailed { path: self.0.path.clone(), why: error.to_string() };
         let file = match wal_file.take().filter(|(known, _)| *known == current) {
             Some((_, file)) => file,
             None => File::open(&path).map_err(unsynced)?,
@@ -361,8 +372,8 @@ impl Store {
 ///
 /// With a read-only `-shm` file the database opens normally, but writes fail for as long as any connection of this
 /// process has that file open. This detects the problem up front.
-fn prove_writable(conn: &Connection) -> Result<()> {
-    connection::set_patience(Duration::ZERO);
+fn ensure_writable(conn: &Connection) -> Result<()> {
+    connection::set_busy_timeout(Duration::ZERO);
     match conn.execute_batch("BEGIN IMMEDIATE; ROLLBACK").step("write the database") {
         // If another process can take the write lock, so can we once it is released.
         Err(StoreError::Busy(_)) => Ok(()),
@@ -375,22 +386,22 @@ fn prove_writable(conn: &Connection) -> Result<()> {
 /// deadpool checks every connection that it recycles, which takes two round trips to a blocking thread and longer than
 /// reading an event. Connections that are healthy after a job are therefore kept in `ready` and bypass deadpool.
 #[derive(Debug)]
-struct Connections {
+struct ConnectionPool {
     pool: Pool,
     access: Access,
-    settings: Settings,
+    settings: ConnectionSettings,
     /// One permit per connection.
-    turns: Semaphore,
+    permits: Semaphore,
     ready: Mutex<Vec<Object>>,
 }
 
-impl Connections {
-    fn new(path: &Path, access: Access, settings: Settings, size: usize) -> Result<Self> {
+impl ConnectionPool {
+    fn new(path: &Path, access: Access, settings: ConnectionSettings, size: usize) -> Result<Self> {
         // deadpool's manager opens with `SQLITE_OPEN_CREATE`. The mode in the URI overrides that.
         let manager = Manager::from_config(&Config::new(connection::uri(path, access)), Runtime::Tokio1);
         let pool = Pool::builder(manager).max_size(size).runtime(Runtime::Tokio1).build();
         let pool = pool.map_err(|e| StoreError::Crashed(format!("cannot create the connection pool: {e}")))?;
-        Ok(Self { pool, access, settings, turns: Semaphore::new(size), ready: Mutex::default() })
+        Ok(Self { pool, access, settings, permits: Semaphore::new(size), ready: Mutex::default() })
     }
 
     fn ready(&self) -> std::sync::MutexGuard<'_, Vec<Object>> {
@@ -399,12 +410,12 @@ impl Connections {
 
     /// Waits for running jobs, and blocks new ones until the permit is dropped. Returns `None` if the pool is closed.
     async fn reserve_all(&self) -> Option<SemaphorePermit<'_>> {
-        self.turns.acquire_many(u32::try_from(self.pool.status().max_size).unwrap_or(u32::MAX)).await.ok()
+        self.permits.acquire_many(u32::try_from(self.pool.status().max_size).unwrap_or(u32::MAX)).await.ok()
     }
 
     async fn close(&self) {
         let Some(_all) = self.reserve_all().await else { return };
-        self.turns.close();
+        self.permits.close();
         self.ready().clear();
         for conn in self.pool.retain(|_, _| false).removed {
             let _ = conn.interact(super::close_in_place).await;
@@ -415,24 +426,24 @@ impl Connections {
         &self,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let _permit = self.turns.acquire().await.map_err(|error| StoreError::Crashed(error.to_string()))?;
+        let _permit = self.permits.acquire().await.map_err(|error| StoreError::Crashed(error.to_string()))?;
         let ready = self.ready().pop();
         let is_from_pool = ready.is_none();
         let conn = match ready {
             Some(conn) => conn,
             None => self.pool.get().await.map_err(|error| match error {
-                PoolError::Backend(cause) => StoreError::at("open a connection", cause),
+                PoolError::Backend(cause) => StoreError::classify("open a connection", cause),
                 other => StoreError::Crashed(other.to_string()),
             })?,
         };
         let (access, settings) = (self.access, self.settings);
         let work = move |conn: &mut Connection| -> (Result<T>, bool) {
-            let cache = |()| if access == Access::Read { connection::cache_little(conn) } else { Ok(()) };
+            let cache = |()| if access == Access::Read { connection::use_small_cache(conn) } else { Ok(()) };
             // A connection from deadpool may be newly opened.
             if is_from_pool && let Err(error) = connection::configure(conn, access, &settings).and_then(cache) {
                 return (Err(error), false);
             }
-            connection::set_patience(settings.busy_timeout);
+            connection::set_busy_timeout(settings.busy_timeout);
             let result = job(conn);
             // A transaction left open would keep the write lock or an old snapshot.
             let is_reusable = conn.is_autocommit() || conn.execute_batch("ROLLBACK").is_ok();
@@ -506,7 +517,8 @@ mod tests {
             })
             .collect();
         tokio::task::spawn_blocking(move || barrier.wait()).await.unwrap();
-        let query = store.look(|conn| conn.query_row("SELECT 1", [], |r| r.get::<_, i64>(0)).step("query"));
+        let query =
+            store.read_for_monitoring(|conn| conn.query_row("SELECT 1", [], |r| r.get::<_, i64>(0)).step("query"));
         assert_eq!(
             tokio::time::timeout(Duration::from_secs(10), query).await.expect("monitoring query timed out").unwrap(),
             1
@@ -543,29 +555,32 @@ mod tests {
     async fn replaced_database_and_deleted_wal_are_detected() {
         let (dir, store) = open_store().await;
         store.with_writer(|conn| conn.execute_batch("BEGIN IMMEDIATE; COMMIT").step("begin")).await.unwrap();
-        store.assert_in_place().unwrap();
+        store.ensure_not_replaced().unwrap();
         store
             .with_writer(|conn| conn.execute_batch("INSERT INTO outboxd_meta VALUES ('x', 1)").step("write"))
             .await
             .unwrap();
-        store.assert_in_place().unwrap();
+        store.ensure_not_replaced().unwrap();
         std::fs::remove_file(connection::sidecar(store.path(), "-wal")).unwrap();
-        assert!(matches!(store.assert_in_place(), Err(StoreError::Replaced { .. })));
-        assert!(matches!(store.failed().now_or_never(), Some(StoreError::Replaced { .. })), "the error must be fatal");
+        assert!(matches!(store.ensure_not_replaced(), Err(StoreError::Replaced { .. })));
+        assert!(
+            matches!(store.fatal_error().now_or_never(), Some(StoreError::Replaced { .. })),
+            "the error must be fatal"
+        );
 
         let (dir2, store) = open_store().await;
-        store.assert_in_place().unwrap();
+        store.ensure_not_replaced().unwrap();
         std::fs::rename(store.path(), dir2.path().join("away.db")).unwrap();
         std::fs::write(store.path(), "").unwrap();
-        assert!(matches!(store.assert_in_place(), Err(StoreError::Replaced { .. })));
+        assert!(matches!(store.ensure_not_replaced(), Err(StoreError::Replaced { .. })));
         drop(dir);
     }
 
     #[tokio::test]
     async fn corruption_takes_precedence_over_a_replaced_file() {
         let (_dir, store) = open_store().await;
-        store.note(&StoreError::Replaced { path: store.path().into() });
-        store.note(&StoreError::NotADatabase { path: store.path().into() });
-        assert!(store.failed().await.is_damage());
+        store.record_if_fatal(&StoreError::Replaced { path: store.path().into() });
+        store.record_if_fatal(&StoreError::NotADatabase { path: store.path().into() });
+        assert!(store.fatal_error().await.is_corruption());
     }
 }

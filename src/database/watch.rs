@@ -22,58 +22,58 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use crate::database::ear::Ear;
+use crate::database::ear::WalWatcher;
 use crate::database::pool::Store;
 use crate::limits;
 use outboxd_core::event::Seq;
-use outboxd_core::outbox::mark::{self, Mark};
+use outboxd_core::outbox::mark::{self, OutboxGeneration};
 use outboxd_core::outbox::pause::{self, Pause};
 use outboxd_core::outbox::rows;
 use outboxd_core::schema;
-use outboxd_core::sqlite::connection::{self, Access, Identity, Settings};
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::sqlite::statements::Statements;
+use outboxd_core::sqlite::statements::CachedStatements;
 
-const FIRST_LOOK: Duration = Duration::from_micros(50);
-const SLOWEST_LOOK: Duration = Duration::from_millis(2);
-const QUIET: Duration = Duration::from_millis(30);
+const MIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const QUIET_PERIOD: Duration = Duration::from_millis(30);
 /// How long to wait for a busy relay to read after it was notified. Until it does, further notifications are redundant.
-const UNREAD: Duration = Duration::from_millis(100);
+const UNREAD_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long to wait for one of our own transactions before polling anyway, because another process may have committed
 /// before it.
-const OWN_WRITE: Duration = Duration::from_millis(50);
+const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(50);
 /// A migration is considered finished this long after its last schema change.
-const SETTLED: Duration = Duration::from_secs(30);
+const MIGRATION_QUIET_PERIOD: Duration = Duration::from_secs(30);
 
 /// A notification from the commit watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum WatchEvent {
     /// Rows were inserted since the last report or, if `touched`, modified behind the read position.
     Work { touched: bool },
     /// The database was restored or migrated. The marker identifies the current end of its outbox.
-    Schema(Mark),
+    SchemaChanged(OutboxGeneration),
     /// Publishing was paused or resumed.
-    Pause,
+    PauseChanged,
     /// The thread is alive and about to poll. Sent at least every [`limits::SAFETY_POLL`].
-    Looking,
+    Heartbeat,
 }
 
 /// A handle to the watcher thread. Dropping it stops and joins the thread.
 #[derive(Debug)]
-pub struct Watcher {
+pub struct CommitWatcher {
     stop: Arc<AtomicBool>,
-    ear: Arc<Ear>,
+    wal_watcher: Arc<WalWatcher>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// The values whose changes are reported to the relay.
 #[derive(Clone, Copy, Debug, Default)]
-struct Marks {
-    end: Mark,
+struct OutboxMarkers {
+    end: OutboxGeneration,
     /// The sequence number and the schema version of `end`.
     seq: Seq,
     schema: i64,
-    touched: i64,
+    last_modified: i64,
     pause: Option<Pause>,
 }
 
@@ -81,124 +81,125 @@ struct Marks {
 ///
 /// `is_embedded` means that other connections in this process may write. `report` is called on the thread and must not
 /// block.
-pub fn start(store: &Store, is_embedded: bool, report: impl Fn(Seen) + Send + 'static) -> Result<Watcher> {
-    let mut watch = Watch::new(store.clone(), is_embedded)?;
-    let (stop, ear) = (watch.stop.clone(), watch.ear.clone());
+pub fn spawn(store: &Store, is_embedded: bool, report: impl Fn(WatchEvent) + Send + 'static) -> Result<CommitWatcher> {
+    let mut watch = WatcherThread::new(store.clone(), is_embedded)?;
+    let (stop, ear) = (watch.stop.clone(), watch.wal_watcher.clone());
     let thread = std::thread::Builder::new()
         .name("outboxd-watch".into())
         .spawn(move || watch.run(&report))
         .map_err(|e| StoreError::Crashed(format!("cannot start the commit watcher thread: {e}")))?;
-    Ok(Watcher { stop, ear, thread: Some(thread) })
+    Ok(CommitWatcher { stop, wal_watcher: ear, thread: Some(thread) })
 }
 
-impl Drop for Watcher {
+impl Drop for CommitWatcher {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.ear.call();
+        self.wal_watcher.wake();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-struct Watch {
+struct WatcherThread {
     store: Store,
     conn: Connection,
-    is_guest: bool,
+    is_embedded: bool,
     stop: Arc<AtomicBool>,
-    ear: Arc<Ear>,
-    identity: Option<Identity>,
+    wal_watcher: Arc<WalWatcher>,
+    identity: Option<FileIdentity>,
     data_version: i64,
-    last: Marks,
+    last: OutboxMarkers,
     /// When the postponed schema change is to be reported.
     postponed_until: Option<Instant>,
     /// The number of our own transactions seen so far, and whether they have all finished.
-    own: (u64, bool),
+    own_writes: (u64, bool),
     /// The shortest recent time from another process's first write to the end of its commit.
-    commit: Duration,
+    commit_time: Duration,
 }
 
-impl Watch {
+impl WatcherThread {
     fn new(store: Store, is_guest: bool) -> Result<Self> {
-        let conn = connection::open(store.path(), Access::Read, &Settings::default())?.conn;
-        let ear = Arc::new(Ear::new(store.path())?);
+        let conn = connection::open(store.path(), Access::Read, &ConnectionSettings::default())?.conn;
+        let ear = Arc::new(WalWatcher::new(store.path())?);
         if !is_guest {
-            store.stay_unheard(ear.clone());
+            store.set_wal_watcher(ear.clone());
         }
-        if !ear.works() {
+        if !ear.uses_inotify() {
             tracing::warn!(
                 path = %store.path().display(),
                 poll_ms = limits::SAFETY_POLL.as_millis() as u64,
                 "cannot watch the database directory with inotify; falling back to polling"
             );
         }
-        let (identity, data_version) = (Identity::of(store.path()), data_version(&conn)?);
+        let (identity, data_version) = (FileIdentity::from_path(store.path()), data_version(&conn)?);
         // The first poll reports all existing work. The pause is read now so that its end is reported too.
-        let last = Marks {
+        let last = OutboxMarkers {
             pause: pause::read(&conn)?,
-            seq: mark::highest(&conn)?,
-            schema: schema::changes(&conn)?,
-            ..Marks::default()
+            seq: mark::highest_seq(&conn)?,
+            schema: schema::cookie(&conn)?,
+            ..OutboxMarkers::default()
         };
         let (stop, commit) = (Arc::default(), Duration::ZERO);
         Ok(Self {
             store,
             conn,
-            is_guest,
+            is_embedded: is_guest,
             stop,
-            ear,
+            wal_watcher: ear,
             identity,
             data_version,
             last,
             postponed_until: None,
-            own: (0, true),
-            commit,
+            own_writes: (0, true),
+            commit_time: commit,
         })
     }
 
-    fn run(&mut self, report: &impl Fn(Seen)) {
+    fn run(&mut self, report: &impl Fn(WatchEvent)) {
         while !self.stop.load(Ordering::Relaxed) {
-            let is_woken = self.ear.wait(limits::SAFETY_POLL);
-            let identity = Identity::of(self.store.path());
+            let is_woken = self.wal_watcher.wait(limits::SAFETY_POLL);
+            let identity = FileIdentity::from_path(self.store.path());
             if std::mem::replace(&mut self.identity, identity) != identity {
-                self.store.note(&StoreError::Replaced { path: self.store.path().to_owned() });
+                self.store.record_if_fatal(&StoreError::Replaced { path: self.store.path().to_owned() });
             }
             if is_woken {
-                self.follow(report);
+                self.wait_for_commit(report);
             } else {
-                self.look(report);
+                self.poll(report);
             }
         }
     }
 
     /// Polls after a write to the WAL until the writer has committed.
-    fn follow(&mut self, report: &impl Fn(Seen)) {
+    fn wait_for_commit(&mut self, report: &impl Fn(WatchEvent)) {
         let (started, mut changed_at) = (Instant::now(), Instant::now());
-        let mut first_delay = Some((self.commit * 3 / 4).min(SLOWEST_LOOK));
-        let mut interval = FIRST_LOOK.max(self.commit / 6).min(SLOWEST_LOOK);
+        let mut first_delay = Some((self.commit_time * 3 / 4).min(MAX_POLL_INTERVAL));
+        let mut interval = MIN_POLL_INTERVAL.max(self.commit_time / 6).min(MAX_POLL_INTERVAL);
         loop {
-            let own @ (_, own_writes_finished) = self.store.writes().wait(OWN_WRITE);
-            let is_ours = std::mem::replace(&mut self.own, own) != own;
+            let own @ (_, own_writes_finished) = self.store.writes().wait_for_watched_writes(OWN_WRITE_TIMEOUT);
+            let is_ours = std::mem::replace(&mut self.own_writes, own) != own;
             // Every write reported so far is either visible or its writer still holds the lock.
-            self.ear.empty();
-            let lock_is_free = !self.is_guest && !self.store.holders().is_writing();
+            self.wal_watcher.drain_events();
+            let lock_is_free = !self.is_embedded && !self.store.holders().is_writing();
             let schema = self.last.schema;
             // Poll at the longest interval even if the lock is taken. A process may hold it for a long time without
             // writing, after another has committed.
-            let has_changed = (lock_is_free || self.is_guest || interval == SLOWEST_LOOK) && self.look(report);
+            let has_changed = (lock_is_free || self.is_embedded || interval == MAX_POLL_INTERVAL) && self.poll(report);
             // None of our transactions is in progress, and none has started in the meantime.
-            let no_own_write = own_writes_finished && self.store.writes().wait(Duration::ZERO) == own;
+            let no_own_write =
+                own_writes_finished && self.store.writes().wait_for_watched_writes(Duration::ZERO) == own;
             if has_changed {
                 changed_at = Instant::now();
                 if !is_ours && self.last.schema != schema {
                     self.store.yielder().schema_changed();
                 }
                 if !is_ours && no_own_write {
-                    self.store.writes().note_others();
-                    self.commit = started.elapsed().min(self.commit * 5 / 4 + FIRST_LOOK);
+                    self.store.writes().record_external_commit();
+                    self.commit_time = started.elapsed().min(self.commit_time * 5 / 4 + MIN_POLL_INTERVAL);
                 }
             }
-            let is_quiet = self.is_guest && changed_at.elapsed() > QUIET;
+            let is_quiet = self.is_embedded && changed_at.elapsed() > QUIET_PERIOD;
             let is_done = no_own_write && (lock_is_free || is_quiet || started.elapsed() > limits::SAFETY_POLL);
             if is_done || self.stop.load(Ordering::Relaxed) {
                 return;
@@ -212,14 +213,14 @@ impl Watch {
                 continue;
             }
             std::thread::sleep(interval);
-            interval = (interval * 3 / 2).min(SLOWEST_LOOK);
+            interval = (interval * 3 / 2).min(MAX_POLL_INTERVAL);
         }
     }
 
     /// Reports any changes, and returns whether another connection has committed since the last poll.
-    fn look(&mut self, report: &impl Fn(Seen)) -> bool {
-        self.store.writes().wait_for_read(UNREAD);
-        report(Seen::Looking);
+    fn poll(&mut self, report: &impl Fn(WatchEvent)) -> bool {
+        self.store.writes().wait_for_read(UNREAD_TIMEOUT);
+        report(WatchEvent::Heartbeat);
         // All values are read from one snapshot.
         let Ok(snapshot) = self.conn.unchecked_transaction() else { return false };
         let Ok(version) = data_version(&snapshot) else { return false };
@@ -228,45 +229,54 @@ impl Watch {
         if !has_changed && !is_due {
             return false;
         }
-        let markers = read_marks(&snapshot).map(|now| {
-            let due =
-                if now.schema == self.last.schema { self.postponed_until } else { Some(Instant::now() + SETTLED) };
+        let markers = read_markers(&snapshot).map(|now| {
+            let due = if now.schema == self.last.schema {
+                self.postponed_until
+            } else {
+                Some(Instant::now() + MIGRATION_QUIET_PERIOD)
+            };
             let is_idle = || now.seq == self.last.seq && mark::has_pending(&snapshot).is_ok_and(|pending| !pending);
             self.postponed_until = due.filter(|_| is_idle());
-            if self.postponed_until.is_some() { Marks { end: self.last.end, ..now } } else { now }
+            if self.postponed_until.is_some() { OutboxMarkers { end: self.last.end, ..now } } else { now }
         });
         drop(snapshot);
         match markers {
             Ok(now) => {
                 let before = std::mem::replace(&mut self.last, now);
-                let touched = now.touched > before.touched;
+                let touched = now.last_modified > before.last_modified;
                 if before.end.is_outdated_by(now.end) {
-                    report(Seen::Schema(now.end));
+                    report(WatchEvent::SchemaChanged(now.end));
                 }
                 if now.end != before.end || touched {
-                    self.store.writes().told();
-                    report(Seen::Work { touched });
+                    self.store.writes().mark_unread();
+                    report(WatchEvent::Work { touched });
                 }
                 if now.pause != before.pause {
-                    report(Seen::Pause);
+                    report(WatchEvent::PauseChanged);
                 }
             }
             // The relay diagnoses the error when it reads.
-            Err(_) => report(Seen::Work { touched: true }),
+            Err(_) => report(WatchEvent::Work { touched: true }),
         }
-        self.store.log_growth().check();
+        self.store.wal_growth().check();
         has_changed
     }
 }
 
 /// Returns `PRAGMA data_version`, which changes with every commit by another connection.
 pub(super) fn data_version(conn: &Connection) -> Result<i64> {
-    conn.one("PRAGMA data_version", [], |row| row.get(0)).step("check for commits")
+    conn.fetch_one("PRAGMA data_version", [], |row| row.get(0)).step("check for commits")
 }
 
-fn read_marks(conn: &Connection) -> Result<Marks> {
-    let (seq, schema) = (mark::highest(conn)?, schema::changes(conn)?);
-    Ok(Marks { end: Mark::of(conn)?, seq, schema, touched: rows::last_touched(conn)?, pause: pause::read(conn)? })
+fn read_markers(conn: &Connection) -> Result<OutboxMarkers> {
+    let (seq, schema) = (mark::highest_seq(conn)?, schema::cookie(conn)?);
+    Ok(OutboxMarkers {
+        end: OutboxGeneration::read(conn)?,
+        seq,
+        schema,
+        last_modified: rows::last_modification_id(conn)?,
+        pause: pause::read(conn)?,
+    })
 }
 
 #[cfg(test)]
@@ -301,15 +311,17 @@ mod tests {
     async fn own_commit_is_reported_after_a_slow_fsync() {
         let (_dir, store) = open_store().await;
         for is_embedded in [false, true] {
-            let mut watch = Watch::new(store.clone(), is_embedded).unwrap();
+            let mut watch = WatcherThread::new(store.clone(), is_embedded).unwrap();
             let own = store.writes().begin(true);
             let is_reported = std::thread::scope(|scope| {
                 let waiter = scope.spawn(|| {
                     let is_reported = Cell::new(false);
-                    watch.follow(&|event| is_reported.set(is_reported.get() || matches!(event, Seen::Work { .. })));
+                    watch.wait_for_commit(&|event| {
+                        is_reported.set(is_reported.get() || matches!(event, WatchEvent::Work { .. }))
+                    });
                     is_reported.get()
                 });
-                std::thread::sleep(OWN_WRITE * 3);
+                std::thread::sleep(OWN_WRITE_TIMEOUT * 3);
                 commit(&store, |tx| assert_eq!(tx.execute(EVENT, [is_embedded]).unwrap(), 1));
                 drop(own);
                 waiter.join().unwrap()
@@ -321,10 +333,13 @@ mod tests {
     #[tokio::test]
     async fn only_a_restore_is_reported_as_a_schema_change() {
         let (dir, store) = open_store().await;
-        let mut watch = Watch::new(store.clone(), false).unwrap();
+        let mut watch = WatcherThread::new(store.clone(), false).unwrap();
         let mut is_reported = || {
             let is_reported = Cell::new(false);
-            assert!(watch.look(&|event| is_reported.set(is_reported.get() || matches!(event, Seen::Schema(_)))));
+            assert!(
+                watch
+                    .poll(&|event| is_reported.set(is_reported.get() || matches!(event, WatchEvent::SchemaChanged(_))))
+            );
             is_reported.get()
         };
         commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
@@ -342,23 +357,25 @@ mod tests {
     #[tokio::test]
     async fn migration_is_reported_when_finished_or_at_the_next_event() {
         let (_dir, store) = open_store().await;
-        let mut watch = Watch::new(store.clone(), false).unwrap();
-        let poll = |watch: &mut Watch| {
+        let mut watch = WatcherThread::new(store.clone(), false).unwrap();
+        let poll = |watch: &mut WatcherThread| {
             let events = std::cell::RefCell::new(Vec::new());
-            watch.look(&|event| events.borrow_mut().push(event));
-            store.writes().read_begins();
+            watch.poll(&|event| events.borrow_mut().push(event));
+            store.writes().begin_read();
             events.into_inner()
         };
-        let is_reported = |events: Vec<Seen>| matches!(events[..], [Seen::Looking, Seen::Schema(_), Seen::Work { .. }]);
+        let is_reported = |events: Vec<WatchEvent>| {
+            matches!(events[..], [WatchEvent::Heartbeat, WatchEvent::SchemaChanged(_), WatchEvent::Work { .. }])
+        };
         for table in ["a", "b"] {
             commit(&store, |tx| tx.execute_batch(&format!("CREATE TABLE {table} (x)")).unwrap());
-            assert_eq!(poll(&mut watch), [Seen::Looking]);
+            assert_eq!(poll(&mut watch), [WatchEvent::Heartbeat]);
         }
         watch.postponed_until = Some(Instant::now());
         assert!(is_reported(poll(&mut watch)));
 
         commit(&store, |tx| tx.execute_batch("CREATE TABLE c (x)").unwrap());
-        assert_eq!(poll(&mut watch), [Seen::Looking]);
+        assert_eq!(poll(&mut watch), [WatchEvent::Heartbeat]);
         commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
         assert!(is_reported(poll(&mut watch)));
     }
@@ -367,10 +384,10 @@ mod tests {
     async fn end_of_a_preexisting_pause_is_reported() {
         let (_dir, store) = open_store().await;
         commit(&store, |tx| assert!(pause::begin(tx, "ann", 0, None).is_ok()));
-        let mut watch = Watch::new(store.clone(), false).unwrap();
+        let mut watch = WatcherThread::new(store.clone(), false).unwrap();
         commit(&store, |tx| assert!(pause::resume(tx, "ann").unwrap()));
         let is_reported = Cell::new(false);
-        watch.look(&|event| is_reported.set(is_reported.get() || event == Seen::Pause));
+        watch.poll(&|event| is_reported.set(is_reported.get() || event == WatchEvent::PauseChanged));
         assert!(is_reported.get());
     }
 }

@@ -29,29 +29,29 @@ use rusqlite::{Connection, Transaction};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use crate::database::ear::Ear;
+use crate::database::ear::WalWatcher;
 use crate::database::pool::Store;
 use crate::database::watch::data_version;
-use crate::database::{ActorResult, Slot};
+use crate::database::{ActorResult, ActorSlot};
 use crate::limits;
 use crate::ports::Clock;
-use crate::telemetry::board::Board;
-use crate::telemetry::metrics::{Holder, Metrics};
-use crate::telemetry::progress::Heart;
-use outboxd_core::outbox::mark::highest;
-use outboxd_core::relay::jobs::Follows;
+use crate::telemetry::metrics::{Metrics, WriteLockHolder};
+use crate::telemetry::progress::Heartbeat;
+use crate::telemetry::shared_status::SharedStatus;
+use outboxd_core::outbox::mark::highest_seq;
+use outboxd_core::relay::jobs::NextWrite;
 use outboxd_core::sqlite::connection::{self, Synchronous};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::sqlite::statements::Statements;
+use outboxd_core::sqlite::statements::CachedStatements;
 use outboxd_core::sqlite::wal;
-use outboxd_core::sqlite::writes::Writes;
+use outboxd_core::sqlite::writes::WriteTracker;
 
 mod kind;
 mod trouble;
 
-use kind::Due;
-pub use kind::{Durability, Kind};
-use trouble::Trouble;
+use kind::SyncPoint;
+pub use kind::{Durability, JobKind};
+use trouble::StallReporter;
 
 /// A type-erased write job.
 trait Job: Send {
@@ -99,26 +99,26 @@ impl<T: Send, F: FnMut(&Transaction<'_>) -> Result<T> + Send> Job for TypedJob<T
 /// Messages handled by the [`WriterActor`].
 pub enum WriterMsg {
     /// Queues a job for the next transaction.
-    Write(Entry),
+    Write(QueuedJob),
     /// Runs the jobs queued so far in one transaction.
     Commit,
     /// Replaces the durability settings.
-    Adopt(Durability),
+    Reconfigure(Durability),
 }
 
 /// A job waiting for its transaction.
-pub struct Entry {
-    kind: Kind,
+pub struct QueuedJob {
+    kind: JobKind,
     job: Box<dyn Job>,
     /// Set after a shared transaction failed because of one of its jobs. The job is run again by itself.
-    is_alone: bool,
+    run_alone: bool,
 }
 
 /// The jobs of one transaction. They stay in the batch if the transaction cannot begin.
-type Batch = Mutex<Vec<Entry>>;
+type Batch = Mutex<Vec<QueuedJob>>;
 
 /// A handle to the writer actor.
-pub type Writer = Slot<WriterMsg>;
+pub type Writer = ActorSlot<WriterMsg>;
 
 impl Writer {
     /// Runs `job` in the next transaction, and returns its result after the commit.
@@ -128,7 +128,7 @@ impl Writer {
     ///
     /// # Errors
     /// Returns the error of the job or of the commit, or [`StoreError::Crashed`] if the writer has stopped.
-    pub async fn write<T, F>(&self, kind: Kind, job: F) -> Result<T>
+    pub async fn write<T, F>(&self, kind: JobKind, job: F) -> Result<T>
     where
         T: Send + 'static,
         F: FnMut(&Transaction<'_>) -> Result<T> + Send + 'static,
@@ -136,7 +136,7 @@ impl Writer {
         let (reply, response) = oneshot::channel();
         let job = Box::new(TypedJob { work: job, result: None, reply });
         // If no writer is running, the job is dropped together with its reply sender.
-        self.cast(WriterMsg::Write(Entry { kind, job, is_alone: false }));
+        self.cast(WriterMsg::Write(QueuedJob { kind, job, run_alone: false }));
         response.await.unwrap_or_else(|_| Err(StoreError::Crashed("the writer has stopped".into())))
     }
 }
@@ -145,7 +145,7 @@ impl Writer {
 #[derive(Clone)]
 pub struct WriterArgs {
     pub store: Store,
-    pub board: Board,
+    pub shared_status: SharedStatus,
     pub metrics: Metrics,
     pub clock: Arc<dyn Clock>,
     pub durability: Durability,
@@ -157,20 +157,20 @@ pub struct WriterActor;
 /// The state of the [`WriterActor`].
 pub struct WriterState {
     args: WriterArgs,
-    queue: Vec<Entry>,
+    queue: Vec<QueuedJob>,
     /// When the pending `Commit` is due, and its timer if it is delayed.
-    coming: Option<(Instant, Option<AbortHandle>)>,
+    scheduled_commit: Option<(Instant, Option<AbortHandle>)>,
     /// Until when the lock should be left to other writing processes.
-    free_at: Instant,
-    level: Option<Synchronous>,
+    gap_ends_at: Instant,
+    synchronous: Option<Synchronous>,
     data_version: Option<i64>,
     /// When the last transaction ended.
-    last_at: Instant,
+    last_transaction_at: Instant,
     /// The moving average of the lock hold time of transactions that fsync under the lock.
     sync_hold: Duration,
-    trouble: Trouble,
+    stall: StallReporter,
     /// Shared with the blocking thread, which beats between the steps of a transaction.
-    heart: Arc<Heart>,
+    heartbeat: Arc<Heartbeat>,
 }
 
 impl Actor for WriterActor {
@@ -179,27 +179,27 @@ impl Actor for WriterActor {
     type Arguments = WriterArgs;
 
     async fn pre_start(&self, _: ActorRef<WriterMsg>, args: WriterArgs) -> ActorResult<WriterState> {
-        let heart = Arc::new(args.board.loops().register("writer", limits::STALL));
-        heart.rest();
+        let heart = Arc::new(args.shared_status.loops().register("writer", limits::STALL));
+        heart.set_idle();
         Ok(WriterState {
             args,
             queue: Vec::new(),
-            coming: None,
-            free_at: Instant::now(),
-            level: None,
+            scheduled_commit: None,
+            gap_ends_at: Instant::now(),
+            synchronous: None,
             data_version: None,
-            last_at: Instant::now(),
+            last_transaction_at: Instant::now(),
             sync_hold: Duration::ZERO,
-            trouble: Trouble::default(),
-            heart,
+            stall: StallReporter::default(),
+            heartbeat: heart,
         })
     }
 
     async fn handle(&self, myself: ActorRef<WriterMsg>, message: WriterMsg, state: &mut WriterState) -> ActorResult {
         match message {
-            WriterMsg::Write(entry) => state.take_in(entry, &myself),
+            WriterMsg::Write(entry) => state.enqueue(entry, &myself),
             WriterMsg::Commit => state.commit_all().await,
-            WriterMsg::Adopt(durability) => state.args.durability = durability,
+            WriterMsg::Reconfigure(durability) => state.args.durability = durability,
         }
         Ok(())
     }
@@ -208,18 +208,18 @@ impl Actor for WriterActor {
         // During a drain no `Commit` can be sent, so the last jobs and any delayed ones are still queued.
         state.commit_all().await;
         // A clean stop must not be reported as a stuck loop.
-        state.heart.retire();
+        state.heartbeat.deregister();
         Ok(())
     }
 }
 
 /// The result of one transaction.
-struct Done {
-    left: Vec<Entry>,
+struct TransactionResult {
+    remaining: Vec<QueuedJob>,
     data_version: Option<i64>,
     /// How long the write lock was held.
-    hold: Duration,
-    holder: Option<Holder>,
+    hold_time: Duration,
+    holder: Option<WriteLockHolder>,
     /// The hold time plus the time returned by [`checkpoint_if_needed`].
     cost: Duration,
     /// Whether changed rows were committed.
@@ -230,24 +230,24 @@ struct Done {
 
 /// The batching delay while another process writes, when results are recorded in many small jobs. The gap may extend
 /// it.
-const BRIEF_COMPANY: Duration = Duration::from_millis(8);
+const SHORT_BATCH_DELAY: Duration = Duration::from_millis(8);
 /// The gap after a transaction while another process writes, as a multiple of the transaction's cost. The daemon holds
 /// the lock at most a sixth of the time.
-const GAP: f64 = 5.0;
-const LONGEST_GAP: Duration = Duration::from_millis(50);
+const GAP_FACTOR: f64 = 5.0;
+const MAX_GAP: Duration = Duration::from_millis(50);
 /// How much gap time urgent jobs may skip. This lets a single event be leased immediately, but not a backlog.
-const CREDIT: Duration = Duration::from_millis(30);
+const GAP_CREDIT: Duration = Duration::from_millis(30);
 
 impl WriterState {
     /// Queues a job and schedules a `Commit`, unless one is already scheduled early enough.
-    fn take_in(&mut self, entry: Entry, myself: &ActorRef<WriterMsg>) {
-        let wait = self.gap(entry.kind).max(self.spacing(entry.kind));
+    fn enqueue(&mut self, entry: QueuedJob, myself: &ActorRef<WriterMsg>) {
+        let wait = self.commit_delay(entry.kind).max(self.remaining_spacing(entry.kind));
         self.queue.push(entry);
         let due = Instant::now() + wait;
-        if self.coming.as_ref().is_some_and(|(at, _)| *at <= due) {
+        if self.scheduled_commit.as_ref().is_some_and(|(at, _)| *at <= due) {
             return;
         }
-        if let Some((_, Some(timer))) = self.coming.take() {
+        if let Some((_, Some(timer))) = self.scheduled_commit.take() {
             timer.abort();
         }
         let timer = if wait.is_zero() {
@@ -257,84 +257,90 @@ impl WriterState {
         } else {
             Some(myself.send_after(wait, || WriterMsg::Commit).abort_handle())
         };
-        self.coming = Some((due, timer));
+        self.scheduled_commit = Some((due, timer));
     }
 
     /// Returns how long to delay the commit of a job, for batching and to leave the lock to other processes.
-    fn gap(&self, kind: Kind) -> Duration {
-        let is_contended = self.others_write();
-        let gap = if is_contended { self.free_at.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
-        match kind.patience() {
+    fn commit_delay(&self, kind: JobKind) -> Duration {
+        let is_contended = self.has_other_writers();
+        let gap =
+            if is_contended { self.gap_ends_at.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+        match kind.batch_delay() {
             // No other job will join, because the remaining parts wait for this one.
-            _ if kind == Kind::Settle(Follows::Part) => gap.min(LONGEST_GAP),
-            _ if kind == Kind::Settle(Follows::Nothing) && !is_contended => Duration::ZERO,
+            _ if kind == JobKind::Record(NextWrite::Chunk) => gap.min(MAX_GAP),
+            _ if kind == JobKind::Record(NextWrite::Nothing) && !is_contended => Duration::ZERO,
             delay if !is_contended => delay,
-            Duration::ZERO => gap.saturating_sub(CREDIT),
-            _ => gap.clamp(BRIEF_COMPANY, LONGEST_GAP),
+            Duration::ZERO => gap.saturating_sub(GAP_CREDIT),
+            _ => gap.clamp(SHORT_BATCH_DELAY, MAX_GAP),
         }
     }
 
     /// Returns the time left of [`JobKind::spacing`] since the last transaction.
-    fn spacing(&self, kind: Kind) -> Duration {
-        let applies = self.others_write() && self.args.store.yielder().has_deferred_writer();
-        if applies { kind.spacing(self.sync_hold).saturating_sub(self.last_at.elapsed()) } else { Duration::ZERO }
+    fn remaining_spacing(&self, kind: JobKind) -> Duration {
+        let applies = self.has_other_writers() && self.args.store.yielder().has_deferred_writer();
+        if applies {
+            kind.spacing(self.sync_hold).saturating_sub(self.last_transaction_at.elapsed())
+        } else {
+            Duration::ZERO
+        }
     }
 
-    fn others_write(&self) -> bool {
-        self.args.store.writes().others_write()
+    fn has_other_writers(&self) -> bool {
+        self.args.store.writes().has_external_writer()
     }
 
     async fn commit_all(&mut self) {
-        self.coming = None;
+        self.scheduled_commit = None;
         let mut batch = std::mem::take(&mut self.queue);
         while !batch.is_empty() {
             batch = self.commit(batch).await;
         }
-        self.heart.rest();
+        self.heartbeat.set_idle();
     }
 
     /// Runs one transaction, and returns the jobs that are still to be run.
-    async fn commit(&mut self, mut batch: Vec<Entry>) -> Vec<Entry> {
+    async fn commit(&mut self, mut batch: Vec<QueuedJob>) -> Vec<QueuedJob> {
         // A job that must run alone waits for the jobs before it, and then forms a batch of its own.
-        let alone = batch.iter().position(|entry| entry.is_alone);
+        let alone = batch.iter().position(|entry| entry.run_alone);
         let next = batch.split_off(alone.map_or(batch.len(), |alone| alone.max(1)));
         // Retention gets its own transaction, which needs no fsync and does not lengthen that of other jobs.
-        let only_prunes = batch.iter().all(|entry| entry.kind == Kind::Prune);
+        let only_prunes = batch.iter().all(|entry| entry.kind == JobKind::Prune);
         let (batch, mut later): (Vec<_>, Vec<_>) =
-            batch.into_iter().partition(|entry| only_prunes || entry.kind != Kind::Prune);
+            batch.into_iter().partition(|entry| only_prunes || entry.kind != JobKind::Prune);
         later.extend(next);
         let durability = self.args.durability;
-        let sync_point = batch.iter().map(|entry| durability.of(entry.kind)).max().unwrap_or(Due::Later);
-        let level = if sync_point == Due::Commit { Synchronous::Full } else { Synchronous::Normal };
+        let sync_point =
+            batch.iter().map(|entry| durability.sync_point(entry.kind)).max().unwrap_or(SyncPoint::Deferred);
+        let level = if sync_point == SyncPoint::AtCommit { Synchronous::Full } else { Synchronous::Normal };
         // The cached level is restored only if the transaction runs.
-        let is_new_level = self.level.take() != Some(level);
+        let is_new_level = self.synchronous.take() != Some(level);
         // Waiting for another process's lock does not count as being stuck.
-        self.heart.wait(self.args.store.busy_timeout() + limits::STALL);
+        self.heartbeat.expect_within(self.args.store.busy_timeout() + limits::STALL);
         // The batch is shared so that it survives a transaction that cannot begin.
         let shared = Arc::new(Mutex::new(batch));
-        let (job_batch, heartbeat, store) = (shared.clone(), self.heart.clone(), self.args.store.clone());
-        let job = move |conn: &mut Connection| -> Result<Done> {
+        let (job_batch, heartbeat, store) = (shared.clone(), self.heartbeat.clone(), self.args.store.clone());
+        let job = move |conn: &mut Connection| -> Result<TransactionResult> {
             if is_new_level {
                 // `PRAGMA synchronous` cannot be changed inside a transaction.
                 connection::set_synchronous(conn, level)?;
             }
-            transaction(conn, &store, &job_batch, sync_point, &heartbeat)
+            run_transaction(conn, &store, &job_batch, sync_point, &heartbeat)
         };
-        let result = match self.args.store.assert_in_place() {
+        let result = match self.args.store.ensure_not_replaced() {
             Ok(()) => self.args.store.with_writer(job).await,
             Err(error) => Err(error),
         };
         match result {
             Ok(mut committed) => {
-                self.level = Some(level);
-                if sync_point == Due::Commit && committed.wrote {
-                    self.sync_hold = (self.sync_hold * 3 + committed.hold) / 4;
+                self.synchronous = Some(level);
+                if sync_point == SyncPoint::AtCommit && committed.wrote {
+                    self.sync_hold = (self.sync_hold * 3 + committed.hold_time) / 4;
                 }
-                committed.left.extend(later);
-                self.after(committed).await
+                committed.remaining.extend(later);
+                self.after_transaction(committed).await
             }
             Err(error) => {
-                let mut left = self.refuse(take(&shared), error);
+                let mut left = self.handle_begin_error(take_jobs(&shared), error);
                 left.extend(later);
                 left
             }
@@ -342,76 +348,85 @@ impl WriterState {
     }
 
     /// Reports the result of a transaction, extends the gap for other processes, and returns the remaining jobs.
-    async fn after(&mut self, result: Done) -> Vec<Entry> {
-        let WriterArgs { store, board, metrics, clock, .. } = &self.args;
+    async fn after_transaction(&mut self, result: TransactionResult) -> Vec<QueuedJob> {
+        let WriterArgs { store, shared_status, metrics, clock, .. } = &self.args;
         if let Some(holder) = result.holder {
-            metrics.lock_held(holder, result.hold);
+            metrics.lock_held(holder, result.hold_time);
         }
         match &result.fault {
-            Some(fault) if fault.is_fatal() => store.note(fault),
-            Some(fault) => self.trouble.refused(fault, store, board, clock.now()),
-            None => self.trouble.over(board, result.wrote),
+            Some(fault) if fault.is_fatal() => store.record_if_fatal(fault),
+            Some(fault) => self.stall.report_unwritable(fault, store, shared_status, clock.now()),
+            None => self.stall.report_recovered(shared_status, result.wrote),
         }
         let before = std::mem::replace(&mut self.data_version, result.data_version);
         let is_foreign = before.is_some() && before != result.data_version;
         // After a long idle period, the other process's commit may be old. The commit watcher reports recent ones.
-        if is_foreign && !store.writes().was_cut() && self.last_at.elapsed() < Writes::LATELY {
-            store.writes().note_others();
+        if is_foreign
+            && !store.writes().take_truncated()
+            && self.last_transaction_at.elapsed() < WriteTracker::EXTERNAL_WRITER_WINDOW
+        {
+            store.writes().record_external_commit();
         }
-        self.last_at = Instant::now();
-        if self.others_write() {
+        self.last_transaction_at = Instant::now();
+        if self.has_other_writers() {
             let now = Instant::now();
-            self.free_at = self.free_at.max(now) + result.cost.mul_f64(GAP).min(LONGEST_GAP);
-            if !result.left.is_empty() {
+            self.gap_ends_at = self.gap_ends_at.max(now) + result.cost.mul_f64(GAP_FACTOR).min(MAX_GAP);
+            if !result.remaining.is_empty() {
                 // Leave the lock free for at least as long as it was held before running the remaining jobs.
-                tokio::time::sleep(result.hold).await;
+                tokio::time::sleep(result.hold_time).await;
             }
         }
-        result.left
+        result.remaining
     }
 
     /// Handles a transaction that could not begin.
     ///
     /// If the database is locked, returns the jobs for another attempt. Otherwise fails them, so that their callers
     /// decide what to do.
-    fn refuse(&mut self, batch: Vec<Entry>, error: StoreError) -> Vec<Entry> {
-        let WriterArgs { store, board, clock, .. } = &self.args;
+    fn handle_begin_error(&mut self, batch: Vec<QueuedJob>, error: StoreError) -> Vec<QueuedJob> {
+        let WriterArgs { store, shared_status, clock, .. } = &self.args;
         if matches!(error, StoreError::Busy(_)) {
-            self.trouble.locked(store, board, clock.now());
+            self.stall.report_locked(store, shared_status, clock.now());
             return batch;
         }
         // `data_version` is per connection, and the next connection may be a different one.
         self.data_version = None;
         if error.is_outage() {
-            self.trouble.refused(&error, store, board, clock.now());
+            self.stall.report_unwritable(&error, store, shared_status, clock.now());
         }
-        finish(batch, &Err(error));
+        finish_jobs(batch, &Err(error));
         Vec::new()
     }
 }
 
-fn take(batch: &Batch) -> Vec<Entry> {
+fn take_jobs(batch: &Batch) -> Vec<QueuedJob> {
     std::mem::take(&mut *batch.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 /// Runs one transaction on a blocking thread. An error means that it could not begin, and leaves `batch` untouched.
-fn transaction(conn: &Connection, store: &Store, batch: &Batch, sync_point: Due, heartbeat: &Heart) -> Result<Done> {
-    store.writes().wait_for_lock();
-    let tx = store.yielder().begin_reporting(conn, || heartbeat.wait(store.busy_timeout() + limits::STALL));
+fn run_transaction(
+    conn: &Connection,
+    store: &Store,
+    batch: &Batch,
+    sync_point: SyncPoint,
+    heartbeat: &Heartbeat,
+) -> Result<TransactionResult> {
+    store.writes().start_lock_wait();
+    let tx = store.yielder().begin_reporting(conn, || heartbeat.expect_within(store.busy_timeout() + limits::STALL));
     if !matches!(tx, Err(StoreError::Busy(_))) {
-        store.writes().lock_was_free();
+        store.writes().end_lock_wait();
     }
     let tx = tx?;
     // Take the jobs only now, so that the caller keeps them if the transaction cannot begin.
-    let batch = take(batch);
+    let batch = take_jobs(batch);
     // We hold the write lock, so no other process's write can be missed while the watcher is muted.
-    let is_relay_internal = batch.iter().all(|entry| entry.kind.is_relays());
-    let mute_guard = store.ear().filter(|_| is_relay_internal).map(Ear::close);
+    let is_relay_internal = batch.iter().all(|entry| entry.kind.is_relay_internal());
+    let mute_guard = store.wal_watcher().filter(|_| is_relay_internal).map(WalWatcher::mute);
     let writing = store.writes().begin(mute_guard.is_none());
     let started = Instant::now();
     let changes_before = tx.total_changes();
     let version = data_version(&tx).ok();
-    let end = if is_relay_internal { highest(&tx).ok() } else { None };
+    let end = if is_relay_internal { highest_seq(&tx).ok() } else { None };
     let (mut ran, mut rest) = (Vec::with_capacity(batch.len()), batch.into_iter());
     let mut result = Ok(());
     while let Some(mut entry) = rest.next() {
@@ -422,57 +437,67 @@ fn transaction(conn: &Connection, store: &Store, batch: &Batch, sync_point: Due,
         // A savepoint copies every page that is changed. A single job does not need one, and the relay's jobs skip it
         // because they rarely fail. If one does, it aborts the whole transaction.
         let is_only = ran.is_empty() && rest.len() == 0;
-        result = if is_only || is_relay_internal { entry.job.run(&tx) } else { in_savepoint(&tx, &mut *entry.job) };
+        result = if is_only || is_relay_internal { entry.job.run(&tx) } else { run_in_savepoint(&tx, &mut *entry.job) };
         ran.push(entry);
         if result.is_err() || started.elapsed() >= limits::WRITER_HOLD {
             break;
         }
     }
-    let mut left: Vec<Entry> = rest.collect();
+    let mut left: Vec<QueuedJob> = rest.collect();
     heartbeat.beat();
     let changes = tx.total_changes() - changes_before;
     // Inbox handlers are user code and may be slow, so they are repeated only for a known deferred writer.
     let is_repeatable =
-        store.yielder().has_deferred_writer() || ran.iter().all(|entry| entry.kind.holder() != Holder::inbox);
+        store.yielder().has_deferred_writer() || ran.iter().all(|entry| entry.kind.holder() != WriteLockHolder::inbox);
     let may_commit =
         result.and_then(|()| if changes > 0 && is_repeatable { store.yielder().may_commit(&tx) } else { Ok(true) });
     let has_yielded = matches!(may_commit, Ok(false));
     // After an error, or to yield, the transaction is dropped here. That rolls it back and releases the lock.
-    let result = may_commit.and_then(|may_commit| if may_commit { wal::commit_only(tx) } else { Ok(None) });
+    let result =
+        may_commit.and_then(|may_commit| if may_commit { wal::commit_without_checkpoint(tx) } else { Ok(None) });
     let logged = result.as_ref().ok().copied().flatten();
     let hold = logged.map_or_else(Instant::now, |logged| logged.released) - started;
-    let holder = holder(&ran);
+    let holder = lock_holder(&ran);
     drop(writing);
     if !has_yielded {
         store.yielder().finish();
-        if holder == Some(Holder::relay) {
-            store.writes().note_hold(changes, hold);
+        if holder == Some(WriteLockHolder::relay) {
+            store.writes().record_hold(changes, hold);
         }
         if let Some(end) = end {
-            store.writes().note_progress(changes, end);
+            store.writes().record_progress(changes, end);
         }
     }
     if let Some(mute_guard) = mute_guard {
         // A trigger of the application may have inserted events during our transaction.
-        let has_more = || end != highest(conn).ok();
-        mute_guard.open(|| store.holders().is_writing() || data_version(conn).ok() != version || has_more());
+        let has_more = || end != highest_seq(conn).ok();
+        mute_guard.unmute(|| store.holders().is_writing() || data_version(conn).ok() != version || has_more());
     }
     // One job caused the failure, but it is unknown which: deferred constraints are checked at commit, and
     // `RAISE(ROLLBACK)` undoes the other jobs too.
-    let has_culprit = ran.len() > 1 && matches!(&result, Err(error) if fault_of(error).is_none());
+    let has_culprit = ran.len() > 1 && matches!(&result, Err(error) if database_fault(error).is_none());
     if has_culprit || has_yielded {
-        ran.iter_mut().for_each(|entry| entry.is_alone |= has_culprit);
+        ran.iter_mut().for_each(|entry| entry.run_alone |= has_culprit);
         ran.append(&mut left);
-        return Ok(Done { left: ran, data_version: version, hold, cost: hold, holder, wrote: false, fault: None });
+        return Ok(TransactionResult {
+            remaining: ran,
+            data_version: version,
+            hold_time: hold,
+            cost: hold,
+            holder,
+            wrote: false,
+            fault: None,
+        });
     }
-    let result = result.and_then(|_| if sync_point == Due::Answer && changes > 0 { store.sync_log() } else { Ok(()) });
-    let (wrote, fault) = (result.is_ok() && changes > 0, result.as_ref().err().and_then(fault_of));
-    finish(ran, &result);
+    let result = result
+        .and_then(|_| if sync_point == SyncPoint::BeforeReply && changes > 0 { store.sync_wal() } else { Ok(()) });
+    let (wrote, fault) = (result.is_ok() && changes > 0, result.as_ref().err().and_then(database_fault));
+    finish_jobs(ran, &result);
     // Checkpoint after replying, so that the relay can publish its rows and read the next ones in the meantime.
     let pages = logged.filter(|_| fault.is_none()).map_or(0, |logged| logged.pages);
-    store.log_growth().check();
-    let cost = hold + mind_log(conn, store, pages, is_relay_internal);
-    Ok(Done { left, data_version: version, hold, cost, holder, wrote, fault })
+    store.wal_growth().check();
+    let cost = hold + checkpoint_if_needed(conn, store, pages, is_relay_internal);
+    Ok(TransactionResult { remaining: left, data_version: version, hold_time: hold, cost, holder, wrote, fault })
 }
 
 /// Checkpoints the WAL if `pages` has reached the threshold. Returns the time that counts towards the next gap.
@@ -480,35 +505,36 @@ fn transaction(conn: &Connection, store: &Store, batch: &Batch, sync_point: Due,
 /// A relay that drains a backlog fills the WAL faster than the application does. It therefore pins a snapshot to keep
 /// the application from checkpointing, syncs the checkpointed pages itself, and slows down on a slow disk. A relay that
 /// barely keeps up with the application only checkpoints.
-fn mind_log(conn: &Connection, store: &Store, pages: i32, is_relay_internal: bool) -> Duration {
-    let threshold = if store.writes().others_write() { wal::PAGES } else { wal::PAGES_ALONE };
-    if pages < threshold || !store.minds_log() {
+fn checkpoint_if_needed(conn: &Connection, store: &Store, pages: i32, is_relay_internal: bool) -> Duration {
+    let threshold =
+        if store.writes().has_external_writer() { wal::CHECKPOINT_PAGES } else { wal::CHECKPOINT_PAGES_UNCONTENDED };
+    if pages < threshold || !store.checkpoints_enabled() {
         return Duration::ZERO;
     }
-    if !(is_relay_internal && store.writes().outruns_others()) {
-        store.anchor().let_go();
-        wal::write_back(conn);
+    if !(is_relay_internal && store.writes().outruns_external_writer()) {
+        store.pinned_snapshot().release();
+        wal::checkpoint(conn);
         return Duration::ZERO;
     }
     let started = Instant::now();
-    if store.anchor().hold(pages) {
-        wal::write_back(conn);
-        store.sync_body();
+    if store.pinned_snapshot().pin(pages) {
+        wal::checkpoint(conn);
+        store.sync_database_file();
         // Renew the pin, because a slow disk may have used up most of its timeout.
-        store.anchor().hold(pages);
+        store.pinned_snapshot().pin(pages);
     }
     started.elapsed()
 }
 
 /// Returns the component on whose behalf a transaction held the lock, or `None` if no job ran.
-fn holder(ran: &[Entry]) -> Option<Holder> {
+fn lock_holder(ran: &[QueuedJob]) -> Option<WriteLockHolder> {
     let mut holders = ran.iter().map(|entry| entry.kind.holder());
     let first = holders.next()?;
-    Some(if holders.all(|other| other == first) { first } else { Holder::several })
+    Some(if holders.all(|other| other == first) { first } else { WriteLockHolder::several })
 }
 
 /// Returns `error` if it is a fault of the database rather than of the job.
-fn fault_of(error: &StoreError) -> Option<StoreError> {
+fn database_fault(error: &StoreError) -> Option<StoreError> {
     (error.is_outage() || error.is_fatal()).then(|| error.clone())
 }
 
@@ -516,12 +542,12 @@ fn fault_of(error: &StoreError) -> Option<StoreError> {
 ///
 /// An error means that the whole transaction is lost: the disk is full, I/O failed, or a statement rolled back more
 /// than itself.
-fn in_savepoint(tx: &Transaction<'_>, job: &mut dyn Job) -> Result<()> {
-    let sql = |text| tx.change(text, []).step("use a savepoint");
+fn run_in_savepoint(tx: &Transaction<'_>, job: &mut dyn Job) -> Result<()> {
+    let sql = |text| tx.execute_cached(text, []).step("use a savepoint");
     sql("SAVEPOINT job")?;
     if let Err(error) = job.run(tx) {
         // On a full disk SQLite has already rolled back the transaction, including the savepoint.
-        if let Some(fault) = fault_of(&error) {
+        if let Some(fault) = database_fault(&error) {
             return Err(fault);
         }
         sql("ROLLBACK TO job")?;
@@ -530,7 +556,7 @@ fn in_savepoint(tx: &Transaction<'_>, job: &mut dyn Job) -> Result<()> {
     Ok(())
 }
 
-fn finish(batch: Vec<Entry>, result: &Result<()>) {
+fn finish_jobs(batch: Vec<QueuedJob>, result: &Result<()>) {
     for entry in batch {
         entry.job.finish(result);
     }
@@ -553,7 +579,7 @@ mod tests {
     /// A job that fills the WAL, and sends the size of the database file at the time of its reply.
     struct FillWalJob(Store, oneshot::Sender<u64>);
 
-    const FILL_BYTES: u64 = 4_096 * wal::PAGES_ALONE as u64;
+    const FILL_BYTES: u64 = 4_096 * wal::CHECKPOINT_PAGES_UNCONTENDED as u64;
 
     fn size(store: &Store) -> u64 {
         store.path().metadata().unwrap().len()
@@ -574,34 +600,36 @@ mod tests {
     }
 
     /// Runs a [`FillWalJob`], and returns the result of its transaction and the size that it sent.
-    async fn fill(store: &Store, kind: Kind) -> (Done, u64) {
+    async fn fill(store: &Store, kind: JobKind) -> (TransactionResult, u64) {
         let ((reply, size), job_store) = (oneshot::channel(), store.clone());
-        let batch = Mutex::new(vec![Entry { kind, job: Box::new(FillWalJob(store.clone(), reply)), is_alone: false }]);
-        let heart = Board::default().loops().register("writer", limits::STALL);
-        let result = store.with_writer(move |conn| transaction(conn, &job_store, &batch, Due::Later, &heart)).await;
+        let batch =
+            Mutex::new(vec![QueuedJob { kind, job: Box::new(FillWalJob(store.clone(), reply)), run_alone: false }]);
+        let heart = SharedStatus::default().loops().register("writer", limits::STALL);
+        let result =
+            store.with_writer(move |conn| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heart)).await;
         (result.unwrap(), size.await.unwrap())
     }
 
     #[tokio::test]
     async fn job_gets_its_reply_before_the_checkpoint() {
         let (_dir, store) = store().await;
-        let (result, size_at_reply) = fill(&store, Kind::Lease).await;
+        let (result, size_at_reply) = fill(&store, JobKind::Lease).await;
         assert!(size_at_reply < FILL_BYTES && size(&store) > FILL_BYTES);
-        assert_eq!(result.cost, result.hold, "there is no other writer");
+        assert_eq!(result.cost, result.hold_time, "there is no other writer");
     }
 
     #[tokio::test]
     async fn checkpoint_time_counts_only_when_the_relay_outruns_other_writers() {
         for (kind, outruns, expected) in
-            [(Kind::Lease, true, true), (Kind::Lease, false, false), (Kind::Apply, true, false)]
+            [(JobKind::Lease, true, true), (JobKind::Lease, false, false), (JobKind::Apply, true, false)]
         {
             let (_dir, store) = store().await;
-            store.writes().note_progress(100, 0);
-            store.writes().note_progress(0, if outruns { 0 } else { 100 });
+            store.writes().record_progress(100, 0);
+            store.writes().record_progress(0, if outruns { 0 } else { 100 });
             let others_write = async {
                 loop {
-                    store.writes().note_others();
-                    tokio::time::sleep(Writes::LATELY / 100).await;
+                    store.writes().record_external_commit();
+                    tokio::time::sleep(WriteTracker::EXTERNAL_WRITER_WINDOW / 100).await;
                 }
             };
             let result = tokio::select! {
@@ -609,7 +637,7 @@ mod tests {
                 () = others_write => unreachable!(),
                 (result, _) = fill(&store, kind) => result,
             };
-            assert_eq!(result.cost > result.hold, expected, "{kind:?}, outruns: {outruns}");
+            assert_eq!(result.cost > result.hold_time, expected, "{kind:?}, outruns: {outruns}");
         }
     }
 
@@ -618,10 +646,10 @@ mod tests {
         let (_dir, store) = store().await;
         let conn = Connection::open(store.path()).unwrap();
         conn.execute_batch("PRAGMA busy_timeout = 0; CREATE TABLE t (a)").unwrap();
-        store.writes().note_progress(100, 0);
+        store.writes().record_progress(100, 0);
         for is_relay_internal in [true, false] {
-            store.writes().note_others();
-            mind_log(&conn, &store, wal::PAGES_ALONE, is_relay_internal);
+            store.writes().record_external_commit();
+            checkpoint_if_needed(&conn, &store, wal::CHECKPOINT_PAGES_UNCONTENDED, is_relay_internal);
             let is_busy: bool = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)).unwrap();
             assert_eq!(is_busy, is_relay_internal);
         }
@@ -632,16 +660,16 @@ mod tests {
         let (_dir, store) = store().await;
         let args = WriterArgs {
             store,
-            board: Board::default(),
+            shared_status: SharedStatus::default(),
             metrics: Metrics::new(),
             clock: Arc::new(SystemClock),
-            durability: Durability { settle: Synchronous::Full, barrier: true },
+            durability: Durability { record_results: Synchronous::Full, barrier: true },
         };
         let (actor, task) = Actor::spawn(None, WriterActor, args).await.unwrap();
         let writer = Writer::default();
-        writer.seat(actor.clone());
+        writer.set(actor.clone());
         let job = |tx: &Transaction<'_>| Ok(tx.execute("DELETE FROM processed_events", [])?);
-        let (result, drained) = tokio::join!(writer.write(Kind::Prune, job), async { actor.drain() });
+        let (result, drained) = tokio::join!(writer.write(JobKind::Prune, job), async { actor.drain() });
         drained.unwrap();
         assert_eq!(result.unwrap(), 0);
         task.await.unwrap();

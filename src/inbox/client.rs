@@ -21,79 +21,94 @@ use ring::hmac;
 
 use crate::limits;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::application::Answer;
-use outboxd_core::inbox::identity::{Event, Inbound};
-use outboxd_core::inbox::progress::Target;
+use outboxd_core::inbox::application::DeliveryResult;
+use outboxd_core::inbox::identity::{InboundEvent, InboundMessage};
+use outboxd_core::inbox::progress::HttpTarget;
 use outboxd_core::text;
 
 /// Shorter than the idle timeouts of common servers, such as 2 s in gunicorn and 5 s in Node.js.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum size of a response body that is read. A connection with a larger response is not reused.
-const LARGEST_ANSWER: usize = 64 * 1_024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1_024;
 
 /// How much of a response body is included in the failure reason.
-const WHY: usize = 200;
+const MAX_REASON_CHARS: usize = 200;
 
-type Post = Request<Full<Bytes>>;
+type DeliveryRequest = Request<Full<Bytes>>;
 
 /// An HTTP client with a connection pool. Cloning it is cheap.
 #[derive(Clone, Debug)]
-pub(super) struct Client(Http<HttpConnector, Full<Bytes>>);
+pub(super) struct DeliveryClient(Http<HttpConnector, Full<Bytes>>);
 
-impl Default for Client {
+impl Default for DeliveryClient {
     fn default() -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_local_addresses(Ipv4Addr::LOCALHOST, Ipv6Addr::LOCALHOST);
         let mut builder = Http::builder(TokioExecutor::new());
-        Self(builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE).build(connector))
+        Self(builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).build(connector))
     }
 }
 
-impl Client {
+impl DeliveryClient {
     /// Posts one event, with a timeout of [`limits::POST`].
-    pub(super) async fn post(&self, target: &Target, message: &Inbound, event: &Event<'_>, now: Millis) -> Answer {
+    pub(super) async fn post(
+        &self,
+        target: &HttpTarget,
+        message: &InboundMessage,
+        event: &InboundEvent<'_>,
+        now: Millis,
+    ) -> DeliveryResult {
         let with_url = |reason: String| format!("{}: {reason}", target.url);
-        let request = match request(target, message, event, now).await {
+        let request = match build_request(target, message, event, now).await {
             Ok(request) => request,
-            Err(reason) => return Answer::Away { reason: with_url(reason), pause: None },
+            Err(reason) => return DeliveryResult::Unavailable { reason: with_url(reason), pause: None },
         };
-        let timed_out = |_| Answer::Late(format!("no response within {} s", limits::POST.as_secs()));
-        match tokio::time::timeout(limits::POST, self.exchange(request)).await.unwrap_or_else(timed_out) {
-            Answer::Away { reason, pause } => Answer::Away { reason: with_url(reason), pause },
-            Answer::Unclear(reason) => Answer::Unclear(with_url(reason)),
-            Answer::Late(reason) => Answer::Late(with_url(reason)),
-            result @ (Answer::Taken | Answer::Refused(_)) => result,
+        let timed_out =
+            |_| DeliveryResult::TimedOut(format!("no response within {} s", limits::POST_TIMEOUT.as_secs()));
+        match tokio::time::timeout(limits::POST_TIMEOUT, self.send(request)).await.unwrap_or_else(timed_out) {
+            DeliveryResult::Unavailable { reason, pause } => {
+                DeliveryResult::Unavailable { reason: with_url(reason), pause }
+            }
+            DeliveryResult::Ambiguous(reason) => DeliveryResult::Ambiguous(with_url(reason)),
+            DeliveryResult::TimedOut(reason) => DeliveryResult::TimedOut(with_url(reason)),
+            result @ (DeliveryResult::Accepted | DeliveryResult::Rejected(_)) => result,
         }
     }
 
-    async fn exchange(&self, request: Post) -> Answer {
+    async fn send(&self, request: DeliveryRequest) -> DeliveryResult {
         let (head, body) = match self.0.request(request).await {
             Ok(response) => response.into_parts(),
-            Err(error) if error.is_connect() => return Answer::Away { reason: root(&error), pause: None },
+            Err(error) if error.is_connect() => {
+                return DeliveryResult::Unavailable { reason: root_cause(&error), pause: None };
+            }
             Err(error) => {
-                return Answer::Unclear(format!("the connection closed without a response: {}", root(&error)));
+                return DeliveryResult::Ambiguous(format!(
+                    "the connection closed without a response: {}",
+                    root_cause(&error)
+                ));
             }
         };
         // Read the body to the end so that the connection can be reused.
-        let body = Limited::new(body, LARGEST_ANSWER).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+        let body =
+            Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
         let retry_after = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
-        Answer::of_status(head.status.as_u16(), retry_after, &readable(&body))
+        DeliveryResult::from_status(head.status.as_u16(), retry_after, &body_excerpt(&body))
     }
 }
 
 /// Returns the start of a response body for an error message. HTML is omitted because it would only obscure the status.
-fn readable(body: &[u8]) -> String {
+fn body_excerpt(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
     if text.trim_start().starts_with('<') {
         return String::new();
     }
-    text.chars().take(WHY).map(|c| if c.is_control() { ' ' } else { c }).collect()
+    text.chars().take(MAX_REASON_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 /// Returns the message of the innermost error. The outer ones only name layers of the HTTP library.
-fn root(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         last = source;
@@ -103,7 +118,12 @@ fn root(error: &dyn std::error::Error) -> String {
 
 /// Builds a signed request from the message's body and its descriptive headers. An error here is never the event's
 /// fault.
-async fn request(target: &Target, message: &Inbound, event: &Event<'_>, now: Millis) -> Result<Post, String> {
+async fn build_request(
+    target: &HttpTarget,
+    message: &InboundMessage,
+    event: &InboundEvent<'_>,
+    now: Millis,
+) -> Result<DeliveryRequest, String> {
     let path = target.secret_file.display();
     let secrets = tokio::fs::read(&target.secret_file).await.map_err(|e| format!("secret_file {path}: {e}"))?;
     let secrets = text::decode(&secrets).map_err(|e| format!("secret_file {path}: {e}"))?;
@@ -118,7 +138,7 @@ async fn request(target: &Target, message: &Inbound, event: &Event<'_>, now: Mil
         .body(Full::new(payload))
         .map_err(|error| error.to_string())?;
     let headers = request.headers_mut();
-    for (name, value) in message.headers.iter().filter(|(name, _)| is_passed_on(name)) {
+    for (name, value) in message.headers.iter().filter(|(name, _)| is_forwarded(name)) {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) {
             headers.append(name, value);
         }
@@ -130,7 +150,7 @@ async fn request(target: &Target, message: &Inbound, event: &Event<'_>, now: Mil
 
 /// Returns whether a header describes the event. Others are dropped, because a producer must not be able to send
 /// headers such as `Authorization` or `X-Forwarded-For` to the application.
-fn is_passed_on(name: &str) -> bool {
+fn is_forwarded(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     ["content-type", "traceparent", "tracestate"].contains(&name.as_str())
         || ["ce-", "outboxd-"].iter().any(|prefix| name.starts_with(prefix))
@@ -141,7 +161,7 @@ fn is_passed_on(name: &str) -> bool {
 ///
 /// Everything but letters, digits, `-` and `_` is percent-encoded. A dot separates the signed fields, so a dot in the
 /// id would let two different requests have the same signature.
-fn webhook_id(event: &Event<'_>) -> String {
+fn webhook_id(event: &InboundEvent<'_>) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
     let id = utf8_percent_encode(&event.event_id, ESCAPED);
     if event.source.is_empty() {
@@ -175,10 +195,10 @@ mod tests {
     use super::*;
     use outboxd_core::inbox::identity::identify;
 
-    fn message(source: &str, id: &str) -> Inbound {
+    fn message(source: &str, id: &str) -> InboundMessage {
         let headers = [("ce-source", source), ("ce-id", id), ("ce-type", "order.placed"), ("Authorization", "root")];
         let headers = headers.into_iter().chain([("Nats-Msg-Id", "x"), ("traceparent", "00-1-2-01")]);
-        Inbound { headers: headers.collect(), payload: "{}".into(), ..Inbound::default() }
+        InboundMessage { headers: headers.collect(), payload: "{}".into(), ..InboundMessage::default() }
     }
 
     #[test]
@@ -210,13 +230,13 @@ mod tests {
     async fn request_has_only_descriptive_and_signature_headers() {
         let dir = tempfile::tempdir().unwrap();
         let secret_file = dir.path().join("secret");
-        let target = Target { url: "http://127.0.0.1:3000/outbox?a=b".into(), secret_file: secret_file.clone() };
+        let target = HttpTarget { url: "http://127.0.0.1:3000/outbox?a=b".into(), secret_file: secret_file.clone() };
         let message = message("shop", "e-1");
         let event = identify(&message).unwrap();
-        let error = request(&target, &message, &event, 1_000).await.unwrap_err();
+        let error = build_request(&target, &message, &event, 1_000).await.unwrap_err();
         assert!(error.starts_with(&format!("secret_file {}: ", secret_file.display())), "{error}");
         std::fs::write(&secret_file, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
-        let request = request(&target, &message, &event, 1_614_265_330_999).await.unwrap();
+        let request = build_request(&target, &message, &event, 1_614_265_330_999).await.unwrap();
         let mut names: Vec<&str> = request.headers().keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         let expected = ["ce-id", "ce-source", "ce-type", "content-type", "traceparent", "user-agent", "webhook-id"];
@@ -231,13 +251,13 @@ mod tests {
         const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
         const EVENT: &str = r#"{"specversion":"1.0","id":"1","source":"shop","type":"t"}"#;
         let dir = tempfile::tempdir().unwrap();
-        let target = Target { url: "http://127.0.0.1:3000/".into(), secret_file: dir.path().join("secret") };
-        let message = Inbound { payload: format!("\u{feff}{EVENT}").into(), ..Inbound::default() };
+        let target = HttpTarget { url: "http://127.0.0.1:3000/".into(), secret_file: dir.path().join("secret") };
+        let message = InboundMessage { payload: format!("\u{feff}{EVENT}").into(), ..InboundMessage::default() };
         let marked = format!("\u{feff}{SECRET} \r\n");
         let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for saved in [marked.as_bytes(), &utf16] {
             std::fs::write(&target.secret_file, saved).unwrap();
-            let request = request(&target, &message, &identify(&message).unwrap(), 1_000).await.unwrap();
+            let request = build_request(&target, &message, &identify(&message).unwrap(), 1_000).await.unwrap();
             assert_eq!(request.headers()["webhook-signature"], sign(SECRET, "shop:1", 1, EVENT.as_bytes()).unwrap());
             assert_eq!(request.headers()["content-type"], "application/cloudevents+json");
             assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), EVENT);
@@ -246,8 +266,8 @@ mod tests {
 
     #[test]
     fn body_excerpt_is_short_and_omits_html() {
-        assert_eq!(readable(b"no such\norder"), "no such order");
-        assert_eq!(readable(b"\n<!doctype html><title>500</title>"), "");
-        assert_eq!(readable(&[b'x'; 5_000]).len(), WHY);
+        assert_eq!(body_excerpt(b"no such\norder"), "no such order");
+        assert_eq!(body_excerpt(b"\n<!doctype html><title>500</title>"), "");
+        assert_eq!(body_excerpt(&[b'x'; 5_000]).len(), MAX_REASON_CHARS);
     }
 }

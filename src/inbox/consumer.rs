@@ -30,69 +30,69 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::database::writer::Kind;
-use crate::database::{ActorResult, Tools, follow};
+use crate::database::writer::JobKind;
+use crate::database::{ActorResult, DatabaseContext, forward_changes};
 use crate::limits;
-use crate::ports::{Delivery, Inlet, Receipt, STANDING_BY, Source, Tap};
-use crate::telemetry::progress::Heart;
+use crate::ports::{Delivery, DeliveryReceipt, DeliverySink, InboxSubscription, MessageSource, STANDING_BY};
+use crate::telemetry::progress::Heartbeat;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::{self, Applied, Batch, Inbox};
-use outboxd_core::inbox::identity::Cause;
+use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, Inbox};
+use outboxd_core::inbox::identity::DeadLetterCause;
 use outboxd_core::inbox::position;
-use outboxd_core::inbox::progress::{LOOK_AGAIN, Position, Verdict};
-use outboxd_core::inbox::versions::Versions;
-use outboxd_core::inbox::waiting::Waiting;
+use outboxd_core::inbox::progress::{Disposition, InboxPosition, RECHECK_INTERVAL};
+use outboxd_core::inbox::versions::VersionTracker;
+use outboxd_core::inbox::waiting::WaitingSummary;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
-pub use posts::Came;
-use posts::Posts;
+pub use posts::DeliveryAttempt;
+use posts::HttpDeliveries;
 
 /// The delay before a failed batch is retried. It doubles up to [`MAX_BACKOFF`].
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The minimum time between two retries of waiting events, which lets a new batch in between.
-const NEXT_LOOK: Duration = Duration::from_millis(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The same after a retry in which no event made progress.
-const NEXT_LOOK_IN_VAIN: Duration = Duration::from_millis(500);
+const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Describes the effect of too many waiting events, for the log and the status.
-const HELD_BACK: &str = "nothing more is taken from the stream until half of them are processed";
+const BACKPRESSURE_NOTE: &str = "nothing more is taken from the stream until half of them are processed";
 
 /// The maximum number of waiting events retried in one transaction.
-const MOST_TRIED: usize = 256;
+const RETRY_BATCH: usize = 256;
 
 /// How many writer crashes are tolerated before the batch is assumed to cause them. A crashed writer is restarted, but
 /// a job that panics would crash it every time.
-const CRASHES: u32 = 3;
+const MAX_WRITER_CRASHES: u32 = 3;
 
 /// The messages that the consumer handles.
 #[derive(Debug)]
 pub enum ConsumerMsg {
     /// This daemon has become, or is no longer, the leader.
-    Owns(bool),
+    Leadership(bool),
     /// A batch from the source.
     Inbound(Box<Delivery>),
     /// The writer's result for the current batch.
-    Done(Result<Applied>),
+    BatchWritten(Result<ApplyResult>),
     /// The writer's result for a retry of waiting events, with the number of HTTP delivery results that it included.
-    Tried(usize, Result<Applied>),
+    WaitingRetried(usize, Result<ApplyResult>),
     /// The backoff after a failed write has elapsed.
-    Again,
+    RetryWrite,
     /// A waiting event may be due.
-    Look,
+    Wake,
     /// An operator has retried or discarded a dead letter.
-    Changed,
+    WaitingChanged,
     /// The ids of rows that are ready for HTTP delivery.
-    ToPost(Result<Vec<i64>>),
+    Prefetched(Result<Vec<i64>>),
     /// The HTTP delivery of a row has finished.
-    Came(i64, Came),
+    DeliveryFinished(i64, DeliveryAttempt),
     /// Reads the recorded position at the start of a session.
-    Position(RpcReplyPort<Result<Option<Position>, String>>),
+    ReadPosition(RpcReplyPort<Result<Option<InboxPosition>, String>>),
     /// Overwrites the recorded position.
-    Establish(Position, RpcReplyPort<Result<(), String>>),
+    ResetPosition(InboxPosition, RpcReplyPort<Result<(), String>>),
     /// Replaces the settings and handlers for subsequent batches.
-    Adopt(Arc<Inbox>),
+    Reconfigure(Arc<Inbox>),
     /// Stops pulling, and replies once everything in flight has been applied and acknowledged.
     Quiesce(RpcReplyPort<()>),
 }
@@ -100,11 +100,11 @@ pub enum ConsumerMsg {
 /// The arguments for spawning a [`Consumer`].
 #[derive(Clone)]
 pub struct ConsumerArgs {
-    pub tools: Tools,
-    pub source: Arc<dyn Source>,
+    pub context: DatabaseContext,
+    pub source: Arc<dyn MessageSource>,
     pub inbox: Arc<Inbox>,
     /// Whether this daemon is the leader.
-    pub owns: watch::Receiver<bool>,
+    pub is_leader: watch::Receiver<bool>,
 }
 
 /// The actor that consumes one inbox.
@@ -112,64 +112,64 @@ pub struct Consumer;
 
 /// The batch that is being applied.
 #[derive(Debug)]
-struct Current {
-    batch: Batch,
-    receipt: Receipt,
+struct ActiveBatch {
+    batch: InboundBatch,
+    receipt: DeliveryReceipt,
     /// One for each message that has been committed so far.
-    verdicts: Vec<Verdict>,
+    dispositions: Vec<Disposition>,
     /// The database rejected the batch, so the remaining messages are written one at a time.
     one_by_one: bool,
     /// The error with which the next message was rejected on its own. The next write records it as that message's
     /// failure.
-    blame: Option<String>,
+    forced_failure: Option<String>,
     /// The index of the last message that was given a forced failure. If the same one is rejected again, the database
     /// cannot even record the failure.
-    blamed: Option<usize>,
+    last_failed_index: Option<usize>,
     crashes: u32,
 }
 
 /// How many waiting events are retried per transaction.
 #[derive(Clone, Debug, Default)]
-enum Tries {
+enum RetryMode {
     #[default]
-    Many,
+    Batch,
     /// A batch was rejected, so events are retried singly to find the cause.
-    One,
+    Single,
     /// Records `reason` as a failure of the next event: the first completed delivery if `posted`, and otherwise the
     /// first event that is due.
-    Blame { reason: String, posted: bool },
+    FailNext { reason: String, posted: bool },
 }
 
 /// When and how waiting events are retried.
 #[derive(Debug, Default)]
-struct Patience {
+struct RetrySchedule {
     /// The time of the next retry, or `None` if no event is waiting.
-    at: Option<Instant>,
+    next_at: Option<Instant>,
     not_before: Option<Instant>,
     timer: Option<AbortHandle>,
     /// A retry has been submitted to the writer.
-    is_asked: bool,
+    is_in_progress: bool,
     /// The last retry failed, so completed deliveries also wait until `next_at`.
-    is_refused: bool,
-    tries: Tries,
+    has_failed: bool,
+    mode: RetryMode,
 }
 
 /// The state of a [`Consumer`].
 pub struct ConsumerState {
     args: ConsumerArgs,
     myself: ActorRef<ConsumerMsg>,
-    heart: Heart,
-    tap: Option<Box<dyn Tap>>,
+    heartbeat: Heartbeat,
+    subscription: Option<Box<dyn InboxSubscription>>,
     queue: VecDeque<Delivery>,
-    current: Option<Current>,
-    patience: Patience,
-    posts: Posts,
+    current: Option<ActiveBatch>,
+    retries: RetrySchedule,
+    http: HttpDeliveries,
     /// The waiting events as of the last commit.
-    waiting: Waiting,
-    versions: Versions,
+    waiting: WaitingSummary,
+    versions: VersionTracker,
     /// Too many events are waiting, so no new batch is applied.
     is_full: bool,
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl Actor for Consumer {
@@ -179,60 +179,66 @@ impl Actor for Consumer {
 
     async fn pre_start(&self, myself: ActorRef<ConsumerMsg>, args: ConsumerArgs) -> ActorResult<ConsumerState> {
         // Each inbox has its own heartbeat.
-        let heart = args.tools.board.loops().register(&format!("consumer {}", args.inbox.rules.durable), limits::STALL);
-        heart.rest();
-        tokio::spawn(follow(args.owns.clone(), myself.clone(), |is_leader| ConsumerMsg::Owns(*is_leader)));
+        let heart = args
+            .context
+            .shared_status
+            .loops()
+            .register(&format!("consumer {}", args.inbox.settings.durable), limits::STALL);
+        heart.set_idle();
+        tokio::spawn(forward_changes(args.is_leader.clone(), myself.clone(), |is_leader| {
+            ConsumerMsg::Leadership(*is_leader)
+        }));
         Ok(ConsumerState {
             args,
             myself,
-            heart,
-            tap: None,
+            heartbeat: heart,
+            subscription: None,
             queue: VecDeque::new(),
             current: None,
-            patience: Patience::default(),
-            posts: Posts::default(),
-            waiting: Waiting::default(),
-            versions: Versions::default(),
+            retries: RetrySchedule::default(),
+            http: HttpDeliveries::default(),
+            waiting: WaitingSummary::default(),
+            versions: VersionTracker::default(),
             is_full: false,
-            pause: FIRST_PAUSE,
+            backoff: INITIAL_BACKOFF,
         })
     }
 
     async fn handle(&self, _: ActorRef<ConsumerMsg>, message: ConsumerMsg, state: &mut ConsumerState) -> ActorResult {
-        state.heart.beat();
+        state.heartbeat.beat();
         match message {
-            ConsumerMsg::Owns(is_leader) => state.own(is_leader),
+            ConsumerMsg::Leadership(is_leader) => state.set_leader(is_leader),
             ConsumerMsg::Inbound(delivery) => state.queue.push_back(*delivery),
-            ConsumerMsg::Done(Ok(applied)) => state.written(applied),
-            ConsumerMsg::Done(Err(error)) => state.refused(&error),
-            ConsumerMsg::Tried(posted, result) => state.tried(posted, result),
-            ConsumerMsg::Again => state.write(),
+            ConsumerMsg::BatchWritten(Ok(applied)) => state.on_batch_written(applied),
+            ConsumerMsg::BatchWritten(Err(error)) => state.on_write_failed(&error),
+            ConsumerMsg::WaitingRetried(posted, result) => state.on_waiting_retried(posted, result),
+            ConsumerMsg::RetryWrite => state.write_batch(),
             // Due work is started below, after every message.
-            ConsumerMsg::Look => {}
-            ConsumerMsg::Changed => state.patience.at = Some(Instant::now()),
-            ConsumerMsg::ToPost(result) => state.line_up(result),
-            ConsumerMsg::Came(id, attempt) => state.came(id, attempt),
-            ConsumerMsg::Position(reply) => state.position(reply),
-            ConsumerMsg::Establish(position, reply) => state.establish(position, reply),
-            ConsumerMsg::Adopt(inbox) => state.args.inbox = inbox,
+            ConsumerMsg::Wake => {}
+            ConsumerMsg::WaitingChanged => state.retries.next_at = Some(Instant::now()),
+            ConsumerMsg::Prefetched(result) => state.on_prefetched(result),
+            ConsumerMsg::DeliveryFinished(id, attempt) => state.on_delivery_finished(id, attempt),
+            ConsumerMsg::ReadPosition(reply) => state.read_position(reply),
+            ConsumerMsg::ResetPosition(position, reply) => state.reset_position(position, reply),
+            ConsumerMsg::Reconfigure(inbox) => state.args.inbox = inbox,
             ConsumerMsg::Quiesce(reply) => state.quiesce(reply),
         }
-        state.pump();
-        state.post();
-        state.posts.tell_the_end();
-        state.heart.rest();
+        state.submit_next();
+        state.start_deliveries();
+        state.http.notify_if_drained();
+        state.heartbeat.set_idle();
         Ok(())
     }
 
     async fn post_stop(&self, _: ActorRef<ConsumerMsg>, state: &mut ConsumerState) -> ActorResult {
         // Unregister the heartbeat, so that a clean stop is not reported as a stall.
-        state.heart.retire();
+        state.heartbeat.deregister();
         Ok(())
     }
 }
 
 /// Whether a batch is small and the inbox has caught up with the stream, so that delaying it costs no throughput.
-fn is_trickle(batch: &Batch, now: Millis) -> bool {
+fn is_low_traffic(batch: &InboundBatch, now: Millis) -> bool {
     const FEW: usize = 128;
     const RECENT_MILLIS: u64 = 1_000;
     let is_recent = batch.messages.last().is_some_and(|last| now.abs_diff(last.stored_at / 1_000_000) < RECENT_MILLIS);
@@ -240,124 +246,137 @@ fn is_trickle(batch: &Batch, now: Millis) -> bool {
 }
 
 impl ConsumerState {
-    fn own(&mut self, is_leader: bool) {
+    fn set_leader(&mut self, is_leader: bool) {
         if !is_leader {
-            self.tap = None;
+            self.subscription = None;
             self.queue.clear();
-            self.posts.forget();
+            self.http.reset();
             let reason = format!("{STANDING_BY}: this daemon is not the leader");
-            return self.args.tools.board.inbox(&self.args.inbox.rules.durable, |status| status.reason = reason);
+            return self
+                .args
+                .context
+                .shared_status
+                .update_inbox(&self.args.inbox.settings.durable, |status| status.reason = reason);
         }
-        if self.tap.is_none() {
-            self.tap = Some(self.args.source.open(Arc::new(Door(self.myself.clone()))));
-            self.patience.at = Some(Instant::now());
-            self.posts.expect_more();
+        if self.subscription.is_none() {
+            self.subscription = Some(self.args.source.subscribe(Arc::new(ConsumerSink(self.myself.clone()))));
+            self.retries.next_at = Some(Instant::now());
+            self.http.expect_more();
         }
     }
 
-    fn position(&self, reply: RpcReplyPort<Result<Option<Position>, String>>) {
-        let (store, inbox) = (self.args.tools.store.clone(), Arc::clone(&self.args.inbox));
+    fn read_position(&self, reply: RpcReplyPort<Result<Option<InboxPosition>, String>>) {
+        let (store, inbox) = (self.args.context.store.clone(), Arc::clone(&self.args.inbox));
         tokio::spawn(async move {
-            let result = store.read(move |conn| position::read(conn, &inbox.rules.durable)).await;
+            let result = store.read(move |conn| position::read(conn, &inbox.settings.durable)).await;
             // The session may have ended.
             let _ = reply.send(result.map_err(|error| chain(&error)));
         });
     }
 
-    fn establish(&self, position: Position, reply: RpcReplyPort<Result<(), String>>) {
-        let (writer, inbox) = (self.args.tools.writer.clone(), Arc::clone(&self.args.inbox));
+    fn reset_position(&self, position: InboxPosition, reply: RpcReplyPort<Result<(), String>>) {
+        let (writer, inbox) = (self.args.context.writer.clone(), Arc::clone(&self.args.inbox));
         tokio::spawn(async move {
-            let job = move |tx: &rusqlite::Transaction<'_>| position::establish(tx, &inbox.rules, &position);
-            let written = writer.write(Kind::Apply, job).await;
+            let job = move |tx: &rusqlite::Transaction<'_>| position::reset(tx, &inbox.settings, &position);
+            let written = writer.write(JobKind::Apply, job).await;
             let _ = reply.send(written.map_err(|error| chain(&error)));
         });
     }
 
     /// Submits the next piece of work, unless the writer already has one from this consumer.
-    fn pump(&mut self) {
-        let is_active = self.tap.is_some() || self.posts.is_ending();
-        if self.current.is_some() || self.patience.is_asked || !is_active {
+    fn submit_next(&mut self) {
+        let is_active = self.subscription.is_some() || self.http.is_draining();
+        if self.current.is_some() || self.retries.is_in_progress || !is_active {
             return;
         }
-        if self.patience.at.is_some_and(|at| at <= Instant::now()) || self.may_write_answers() {
-            return self.try_waiting();
+        if self.retries.next_at.is_some_and(|at| at <= Instant::now()) || self.can_record_deliveries() {
+            return self.retry_waiting();
         }
         if self.is_full {
             return;
         }
         let Some(delivery) = self.queue.pop_front() else { return };
-        let Delivery { stream, stream_created, after, whole, messages, receipt } = delivery;
-        self.current = Some(Current {
+        let Delivery { stream, stream_created, previous_seq: after, unfiltered: whole, messages, receipt } = delivery;
+        self.current = Some(ActiveBatch {
             receipt,
-            verdicts: Vec::with_capacity(messages.len()),
-            batch: Batch { stream, stream_created, after, whole, messages: Arc::new(messages) },
+            dispositions: Vec::with_capacity(messages.len()),
+            batch: InboundBatch {
+                stream,
+                stream_created,
+                previous_seq: after,
+                is_unfiltered: whole,
+                messages: Arc::new(messages),
+            },
             one_by_one: false,
-            blame: None,
-            blamed: None,
+            forced_failure: None,
+            last_failed_index: None,
             crashes: 0,
         });
-        self.write();
+        self.write_batch();
     }
 
     /// Returns whether completed HTTP deliveries should be recorded now. They are recorded immediately, except that
     /// queued batches get a turn in between.
-    fn may_write_answers(&self) -> bool {
+    fn can_record_deliveries(&self) -> bool {
         let is_idle = self.queue.is_empty() || self.is_full;
-        let is_next = || self.patience.not_before.is_none_or(|at| at <= Instant::now());
-        !self.posts.answers.is_empty() && !self.patience.is_refused && (is_idle || is_next())
+        let is_next = || self.retries.not_before.is_none_or(|at| at <= Instant::now());
+        !self.http.completed.is_empty() && !self.retries.has_failed && (is_idle || is_next())
     }
 
     /// Submits the next part of the current batch to the writer.
-    fn write(&mut self) {
+    fn write_batch(&mut self) {
         let Some(current) = &mut self.current else { return };
-        let (batch, blame, start) = (current.batch.clone(), current.blame.take(), current.verdicts.len());
+        let (batch, blame, start) = (current.batch.clone(), current.forced_failure.take(), current.dispositions.len());
         let end = if current.one_by_one { start + 1 } else { batch.messages.len() };
         let is_first_part = start == 0 && !current.one_by_one;
         // Delaying the commit would also delay the results of HTTP deliveries.
-        let may_wait = is_first_part && self.queue.is_empty() && !self.args.inbox.posts_events();
-        let kind =
-            if may_wait && is_trickle(&batch, self.args.tools.clock.now()) { Kind::ApplyFew } else { Kind::Apply };
-        self.ask(
+        let may_wait = is_first_part && self.queue.is_empty() && !self.args.inbox.has_http_handler();
+        let kind = if may_wait && is_low_traffic(&batch, self.args.context.clock.now()) {
+            JobKind::ApplyFew
+        } else {
+            JobKind::Apply
+        };
+        self.submit(
             kind,
             move |tx, inbox, now| apply::apply(tx, inbox, &batch, start..end, blame.as_deref(), now),
-            ConsumerMsg::Done,
+            ConsumerMsg::BatchWritten,
         );
     }
 
     /// Asks the writer to record completed HTTP deliveries and to retry the waiting events that are due.
-    fn try_waiting(&mut self) {
-        self.patience.is_asked = true;
-        let (limit, max_completed, blame) = match &self.patience.tries {
-            Tries::Many => (MOST_TRIED, MOST_TRIED, None),
-            Tries::One => (1, 1, None),
+    fn retry_waiting(&mut self) {
+        self.retries.is_in_progress = true;
+        let (limit, max_completed, blame) = match &self.retries.mode {
+            RetryMode::Batch => (RETRY_BATCH, RETRY_BATCH, None),
+            RetryMode::Single => (1, 1, None),
             // A delivery that completed after the failure cannot have caused it.
-            Tries::Blame { reason, posted } => (1, usize::from(*posted), Some(reason.clone())),
+            RetryMode::FailNext { reason, posted } => (1, usize::from(*posted), Some(reason.clone())),
         };
-        let posted: Vec<_> = self.posts.answers.iter().take(max_completed).cloned().collect();
+        let posted: Vec<_> = self.http.completed.iter().take(max_completed).cloned().collect();
         let count = posted.len();
-        self.ask(
-            Kind::Apply,
-            move |tx, inbox, now| apply::try_waiting(tx, inbox, &posted, limit, blame.as_deref(), now),
-            move |result| ConsumerMsg::Tried(count, result),
+        self.submit(
+            JobKind::Apply,
+            move |tx, inbox, now| apply::retry_waiting(tx, inbox, &posted, limit, blame.as_deref(), now),
+            move |result| ConsumerMsg::WaitingRetried(count, result),
         );
     }
 
     /// Runs `work` on the writer with capture suppressed, and sends the result back to this actor.
-    fn ask(
+    fn submit(
         &self,
-        kind: Kind,
-        mut work: impl FnMut(&rusqlite::Transaction<'_>, &Inbox, Millis) -> Result<Applied> + Send + 'static,
-        to_message: impl FnOnce(Result<Applied>) -> ConsumerMsg + Send + 'static,
+        kind: JobKind,
+        mut work: impl FnMut(&rusqlite::Transaction<'_>, &Inbox, Millis) -> Result<ApplyResult> + Send + 'static,
+        to_message: impl FnOnce(Result<ApplyResult>) -> ConsumerMsg + Send + 'static,
     ) {
-        let (inbox, clock) = (Arc::clone(&self.args.inbox), Arc::clone(&self.args.tools.clock));
-        let (writer, myself) = (self.args.tools.writer.clone(), self.myself.clone());
+        let (inbox, clock) = (Arc::clone(&self.args.inbox), Arc::clone(&self.args.context.clock));
+        let (writer, myself) = (self.args.context.writer.clone(), self.myself.clone());
         tokio::spawn(async move {
             let mut has_run = false;
             let job = move |tx: &rusqlite::Transaction<'_>| {
                 if std::mem::replace(&mut has_run, true) {
-                    inbox.rolled_back();
+                    inbox.on_rollback();
                 }
-                capture::silently(tx, || work(tx, &inbox, clock.now()))
+                capture::suppressed(tx, || work(tx, &inbox, clock.now()))
             };
             let result = writer.write(kind, job).await;
             // If the consumer has stopped, the messages are redelivered and recognized as duplicates.
@@ -365,87 +384,91 @@ impl ConsumerState {
         });
     }
 
-    fn written(&mut self, applied: Applied) {
-        self.pause = FIRST_PAUSE;
-        self.tell(&applied);
-        self.look_at(&applied.waiting);
+    fn on_batch_written(&mut self, applied: ApplyResult) {
+        self.backoff = INITIAL_BACKOFF;
+        self.report(&applied);
+        self.schedule_retry(&applied.waiting);
         let Some(current) = &mut self.current else { return };
-        current.verdicts.extend(applied.verdicts);
+        current.dispositions.extend(applied.dispositions);
         current.crashes = 0;
-        if current.verdicts.len() < current.batch.messages.len() {
-            return self.write();
+        if current.dispositions.len() < current.batch.messages.len() {
+            return self.write_batch();
         }
         if let Some(current) = self.current.take() {
-            current.receipt.settle(current.verdicts.iter().map(Verdict::fate).collect());
+            current.receipt.complete(current.dispositions.iter().map(Disposition::ack_action).collect());
         }
     }
 
-    fn tried(&mut self, posted: usize, result: Result<Applied>) {
-        (self.patience.is_asked, self.patience.is_refused) = (false, result.is_err());
-        let tries = std::mem::take(&mut self.patience.tries);
+    fn on_waiting_retried(&mut self, posted: usize, result: Result<ApplyResult>) {
+        (self.retries.is_in_progress, self.retries.has_failed) = (false, result.is_err());
+        let tries = std::mem::take(&mut self.retries.mode);
         match result {
             Ok(applied) => {
                 // The buffer is shorter if leadership was lost in the meantime.
-                let written = posted.min(self.posts.answers.len());
-                self.posts.answers.drain(..written);
-                self.tell(&applied);
-                if matches!(tries, Tries::One) && !applied.verdicts.is_empty() {
-                    self.patience.tries = tries;
+                let written = posted.min(self.http.completed.len());
+                self.http.completed.drain(..written);
+                self.report(&applied);
+                if matches!(tries, RetryMode::Single) && !applied.dispositions.is_empty() {
+                    self.retries.mode = tries;
                 }
-                let made_progress = applied.verdicts.iter().any(|verdict| !matches!(verdict, Verdict::Waiting(_)));
-                let pause = if made_progress { NEXT_LOOK } else { NEXT_LOOK_IN_VAIN };
-                self.patience.not_before = Some(Instant::now() + pause);
-                self.look_at(&applied.waiting);
+                let made_progress =
+                    applied.dispositions.iter().any(|verdict| !matches!(verdict, Disposition::Waiting(_)));
+                let pause = if made_progress { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL };
+                self.retries.not_before = Some(Instant::now() + pause);
+                self.schedule_retry(&applied.waiting);
             }
             Err(error) => {
-                self.patience.tries = match tries {
-                    tries if !is_of_content(&error) => tries,
-                    Tries::Many => Tries::One,
-                    Tries::One | Tries::Blame { .. } => Tries::Blame { reason: chain(&error), posted: posted > 0 },
+                self.retries.mode = match tries {
+                    tries if !is_caused_by_message(&error) => tries,
+                    RetryMode::Batch => RetryMode::Single,
+                    RetryMode::Single | RetryMode::FailNext { .. } => {
+                        RetryMode::FailNext { reason: chain(&error), posted: posted > 0 }
+                    }
                 };
-                self.look_in(LONGEST_PAUSE);
+                self.schedule_retry_in(MAX_BACKOFF);
             }
         }
     }
 
     /// Schedules a retry for when the first waiting event is due. The delay is capped, because an operator may unblock
     /// events at any time.
-    fn look_at(&mut self, waiting: &Waiting) {
+    fn schedule_retry(&mut self, waiting: &WaitingSummary) {
         if waiting.events == 0 {
-            self.patience.at = None;
+            self.retries.next_at = None;
             return;
         }
-        let remaining = waiting.due.map_or(Millis::MAX, |due| due.saturating_sub(self.args.tools.clock.now()));
-        self.look_in(Duration::from_millis(u64::try_from(remaining).unwrap_or(0)).min(LOOK_AGAIN));
+        let remaining =
+            waiting.next_retry_at.map_or(Millis::MAX, |due| due.saturating_sub(self.args.context.clock.now()));
+        self.schedule_retry_in(Duration::from_millis(u64::try_from(remaining).unwrap_or(0)).min(RECHECK_INTERVAL));
     }
 
-    fn look_in(&mut self, wait: Duration) {
+    fn schedule_retry_in(&mut self, wait: Duration) {
         let now = Instant::now();
-        let at = (now + wait).max(self.patience.not_before.unwrap_or(now));
-        let timer = self.myself.send_after(at - now, || ConsumerMsg::Look).abort_handle();
-        self.patience.at = Some(at);
-        if let Some(previous) = self.patience.timer.replace(timer) {
+        let at = (now + wait).max(self.retries.not_before.unwrap_or(now));
+        let timer = self.myself.send_after(at - now, || ConsumerMsg::Wake).abort_handle();
+        self.retries.next_at = Some(at);
+        if let Some(previous) = self.retries.timer.replace(timer) {
             previous.abort();
         }
     }
 
     /// Updates the metrics, the log and the status after a commit.
-    fn tell(&mut self, result: &Applied) {
+    fn report(&mut self, result: &ApplyResult) {
         let (mut applied, mut duplicates, mut stale) = (0u64, 0u64, 0u64);
-        let mut dead: Vec<&Cause> = Vec::new();
-        for verdict in &result.verdicts {
+        let mut dead: Vec<&DeadLetterCause> = Vec::new();
+        for verdict in &result.dispositions {
             match verdict {
-                Verdict::Applied | Verdict::Stored => applied += 1,
-                Verdict::Duplicate => duplicates += 1,
-                Verdict::Stale | Verdict::Unchanged => stale += 1,
-                Verdict::Skipped | Verdict::Waiting(_) => {}
-                Verdict::Dead(cause) => {
-                    self.args.tools.metrics.inbox_dead(cause.label());
+                Disposition::Applied | Disposition::Stored => applied += 1,
+                Disposition::Duplicate => duplicates += 1,
+                Disposition::Stale | Disposition::Unchanged => stale += 1,
+                Disposition::Skipped | Disposition::Waiting(_) => {}
+                Disposition::Dead(cause) => {
+                    self.args.context.metrics.inbox_dead(cause.label());
                     dead.push(cause);
                 }
             }
         }
-        let (metrics, durable) = (&self.args.tools.metrics, &self.args.inbox.rules.durable);
+        let (metrics, durable) = (&self.args.context.metrics, &self.args.inbox.settings.durable);
         metrics.inbox_applied(applied);
         metrics.inbox_duplicates(duplicates);
         metrics.inbox_unmatched(result.unmatched);
@@ -469,33 +492,33 @@ impl ConsumerState {
                 "inbox: events changed nothing; a newer version may already have been applied"
             );
         }
-        tell_jumps(&mut self.versions, &self.args, &result.versions);
+        report_version_jumps(&mut self.versions, &self.args, &result.versions);
         if result.missed > 0 {
             let events = result.missed;
             tracing::error!(durable, events, "inbox: the stream has dropped messages before they were delivered");
         }
-        if result.waiting.to_post > 0 {
-            self.posts.expect_more();
+        if result.waiting.awaiting_delivery > 0 {
+            self.http.expect_more();
         }
         self.waiting = result.waiting.clone();
-        self.show();
+        self.update_status();
     }
 
     /// Publishes the number of waiting events and the reason to the status. Events that are only queued for HTTP
     /// delivery are not reported as a problem.
-    fn show(&mut self) {
-        let (durable, Waiting { events, reason, .. }) = (&self.args.inbox.rules.durable, &self.waiting);
+    fn update_status(&mut self) {
+        let (durable, WaitingSummary { events, reason, .. }) = (&self.args.inbox.settings.durable, &self.waiting);
         let was_full = self.is_full;
         self.is_full = self.waiting.is_full(was_full);
-        let outage = self.posts.trouble();
+        let outage = self.http.problem();
         let reason = outage.as_ref().filter(|_| *events > 0).unwrap_or(reason);
         if self.is_full && !was_full {
-            tracing::error!(durable, events, reason, "inbox: too many events are waiting; {HELD_BACK}");
+            tracing::error!(durable, events, reason, "inbox: too many events are waiting; {BACKPRESSURE_NOTE}");
         }
-        let trouble = if self.is_full { format!("{HELD_BACK}: {reason}") } else { reason.clone() };
-        let is_flowing = trouble.is_empty() && self.waiting.to_post > 0;
+        let trouble = if self.is_full { format!("{BACKPRESSURE_NOTE}: {reason}") } else { reason.clone() };
+        let is_flowing = trouble.is_empty() && self.waiting.awaiting_delivery > 0;
         let (waiting, to_post) = if is_flowing { (0, *events) } else { (*events, 0) };
-        let before = self.args.tools.board.inbox(durable, |status| {
+        let before = self.args.context.shared_status.update_inbox(durable, |status| {
             (status.trouble, status.to_post) = (trouble, to_post);
             std::mem::replace(&mut status.waiting, waiting)
         });
@@ -510,7 +533,7 @@ impl ConsumerState {
     }
 
     /// Handles a failure to write part of the current batch.
-    fn refused(&mut self, error: &StoreError) {
+    fn on_write_failed(&mut self, error: &StoreError) {
         let Some(current) = &mut self.current else { return };
         match error {
             StoreError::Conflict(_) => {
@@ -519,45 +542,50 @@ impl ConsumerState {
                 self.current = None;
                 return;
             }
-            StoreError::Crashed(_) if current.crashes < CRASHES => current.crashes += 1,
-            error if is_of_content(error) => return self.suspect(error),
+            StoreError::Crashed(_) if current.crashes < MAX_WRITER_CRASHES => current.crashes += 1,
+            error if is_caused_by_message(error) => return self.isolate_failure(error),
             _ => {}
         }
-        self.wait(error);
+        self.back_off(error);
     }
 
     /// Retries the write after a delay, without counting a failure against any message.
-    fn wait(&mut self, error: &StoreError) {
+    fn back_off(&mut self, error: &StoreError) {
         let text = chain(error);
-        let durable = &self.args.inbox.rules.durable;
-        if self.args.tools.board.inbox(durable, |status| std::mem::replace(&mut status.trouble, text.clone()) != text) {
+        let durable = &self.args.inbox.settings.durable;
+        if self
+            .args
+            .context
+            .shared_status
+            .update_inbox(durable, |status| std::mem::replace(&mut status.trouble, text.clone()) != text)
+        {
             tracing::warn!(
                 durable,
                 error = text,
                 "inbox: cannot write to the database; retrying indefinitely without using up attempts"
             );
         }
-        self.myself.send_after(self.pause, || ConsumerMsg::Again);
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        self.myself.send_after(self.backoff, || ConsumerMsg::RetryWrite);
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }
 
     /// Finds the message that makes a healthy database reject the batch, by writing the messages one at a time.
-    fn suspect(&mut self, error: &StoreError) {
+    fn isolate_failure(&mut self, error: &StoreError) {
         let Some(current) = &mut self.current else { return };
-        let next = current.verdicts.len();
+        let next = current.dispositions.len();
         if !current.one_by_one && next + 1 < current.batch.messages.len() {
             current.one_by_one = true;
-            return self.write();
+            return self.write_batch();
         }
-        if current.blamed.replace(next) == Some(next) {
-            return self.wait(error);
+        if current.last_failed_index.replace(next) == Some(next) {
+            return self.back_off(error);
         }
-        current.blame = Some(chain(error));
-        self.write();
+        current.forced_failure = Some(chain(error));
+        self.write_batch();
     }
 
     fn quiesce(&mut self, reply: RpcReplyPort<()>) {
-        let Some(tap) = &self.tap else {
+        let Some(tap) = &self.subscription else {
             let _ = reply.send(());
             return;
         };
@@ -565,16 +593,16 @@ impl ConsumerState {
         let closed = (!self.is_full).then(|| tap.closed());
         if self.is_full {
             // The queued messages will be redelivered.
-            self.tap = None;
+            self.subscription = None;
             self.queue.clear();
         }
-        let drained = self.posts.end();
+        let drained = self.http.start_draining();
         tokio::spawn(async move {
             if let Some(closed) = closed {
                 closed.await;
             }
             // If the application takes longer than this, the event is delivered again later.
-            let _ = tokio::time::timeout(limits::POST_END, drained.notified()).await;
+            let _ = tokio::time::timeout(limits::POST_SHUTDOWN_TIMEOUT, drained.notified()).await;
             // The caller may have timed out.
             let _ = reply.send(());
         });
@@ -582,13 +610,13 @@ impl ConsumerState {
 }
 
 /// Counts the version jumps of a batch and logs the first one.
-fn tell_jumps(versions: &mut Versions, args: &ConsumerArgs, applied: &[(String, i64)]) {
-    let mut jumps = applied.iter().filter_map(|(name, to)| Some((name, versions.jump(name, *to)?, *to)));
+fn report_version_jumps(versions: &mut VersionTracker, args: &ConsumerArgs, applied: &[(String, i64)]) {
+    let mut jumps = applied.iter().filter_map(|(name, to)| Some((name, versions.record(name, *to)?, *to)));
     let Some((name, from, to)) = jumps.next() else { return };
     let events = 1 + jumps.count() as u64;
-    args.tools.metrics.inbox_version_jumps(events);
+    args.context.metrics.inbox_version_jumps(events);
     let (source, aggregate) = name.split_once('\n').unwrap_or_default();
-    let (durable, aggregate) = (&args.inbox.rules.durable, aggregate.replace('\n', "/"));
+    let (durable, aggregate) = (&args.inbox.settings.durable, aggregate.replace('\n', "/"));
     tracing::warn!(
         durable,
         events,
@@ -601,27 +629,27 @@ fn tell_jumps(versions: &mut Versions, args: &ConsumerArgs, applied: &[(String, 
 }
 
 /// Returns whether the error was caused by the content of a message rather than by the state of the database.
-fn is_of_content(error: &StoreError) -> bool {
+fn is_caused_by_message(error: &StoreError) -> bool {
     use StoreError::{Constraint, Crashed, Refused, Sqlite};
     matches!(error, Constraint(_) | Sqlite(_) | Refused(_) | Crashed(_))
 }
 
 /// The source's handle to the consumer. It holds only the actor reference, because the source runs on its own thread,
 /// which must not drop the last handle to the database.
-struct Door(ActorRef<ConsumerMsg>);
+struct ConsumerSink(ActorRef<ConsumerMsg>);
 
 const STOPPED: &str = "the consumer has stopped";
 
-impl Inlet for Door {
-    fn position(&self) -> BoxFuture<'static, Result<Option<Position>, String>> {
+impl DeliverySink for ConsumerSink {
+    fn position(&self) -> BoxFuture<'static, Result<Option<InboxPosition>, String>> {
         let actor = self.0.clone();
-        Box::pin(async move { ractor::call!(actor, ConsumerMsg::Position).unwrap_or_else(|_| Err(STOPPED.into())) })
+        Box::pin(async move { ractor::call!(actor, ConsumerMsg::ReadPosition).unwrap_or_else(|_| Err(STOPPED.into())) })
     }
 
-    fn establish(&self, position: Position) -> BoxFuture<'static, Result<(), String>> {
+    fn set_position(&self, position: InboxPosition) -> BoxFuture<'static, Result<(), String>> {
         let actor = self.0.clone();
         Box::pin(async move {
-            ractor::call!(actor, ConsumerMsg::Establish, position).unwrap_or_else(|_| Err(STOPPED.into()))
+            ractor::call!(actor, ConsumerMsg::ResetPosition, position).unwrap_or_else(|_| Err(STOPPED.into()))
         })
     }
 

@@ -8,12 +8,12 @@ use rusqlite::Transaction;
 
 use crate::config::{self, LoadOptions};
 use crate::daemon::RunOptions;
-use crate::daemon::inside::{self, Inside};
+use crate::daemon::inside::{self, EmbeddedDaemon};
 use crate::library::inbound::{self, Inbound};
 use outboxd_core::inbox::handlers::Handlers;
 
 /// The same default as in `outboxd run`.
-const GRACE: Duration = Duration::from_secs(20);
+const DEFAULT_GRACE: Duration = Duration::from_secs(20);
 
 /// A running outboxd daemon embedded in your process.
 ///
@@ -43,7 +43,7 @@ const GRACE: Duration = Duration::from_secs(20);
 /// # Ok::<(), outboxd::Error>(())
 /// ```
 #[derive(Debug)]
-pub struct Daemon(Option<Inside>);
+pub struct Daemon(Option<EmbeddedDaemon>);
 
 /// Configures and starts a [`Daemon`]. Created by [`Daemon::builder`].
 #[derive(Clone, Debug)]
@@ -96,7 +96,7 @@ impl Daemon {
     /// Returns a builder with the default configuration.
     pub fn builder() -> Builder {
         let load = LoadOptions { text: Some(String::new()), ..LoadOptions::default() };
-        Builder { options: RunOptions { grace: GRACE, load, handlers: Handlers::default() } }
+        Builder { options: RunOptions { grace: DEFAULT_GRACE, load, handlers: Handlers::default() } }
     }
 
     /// Returns the current status.
@@ -105,7 +105,7 @@ impl Daemon {
     ///
     /// Returns [`Error::Database`] if the database cannot be read, and [`Error::Ended`] if the daemon has stopped.
     pub fn status(&self) -> Result<Status, Error> {
-        let status = self.0.as_ref().map_or(Ok(None), Inside::status).map_err(Error::Database)?;
+        let status = self.0.as_ref().map_or(Ok(None), EmbeddedDaemon::status).map_err(Error::Database)?;
         let status = status.ok_or_else(|| Error::Ended("the daemon has stopped; see its log for the reason".into()))?;
         Ok(Status {
             state: status.state.clone(),
@@ -127,7 +127,7 @@ impl Daemon {
     /// Returns [`Error::Forced`] if the grace period expired, and [`Error::Ended`] if the daemon had already stopped
     /// because of an error.
     pub fn stop(mut self) -> Result<(), Error> {
-        match self.0.take().map_or(0, Inside::stop) {
+        match self.0.take().map_or(0, EmbeddedDaemon::stop) {
             0 => Ok(()),
             1 => Err(Error::Forced),
             code => Err(Error::Ended(format!(
@@ -139,7 +139,7 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        self.0.take().map(Inside::stop);
+        self.0.take().map(EmbeddedDaemon::stop);
     }
 }
 
@@ -193,7 +193,8 @@ impl Builder {
     where
         F: Fn(&Transaction<'_>, &Inbound<'_>) -> Result<(), Box<dyn StdError + Send + Sync>> + Send + Sync + 'static,
     {
-        self.options.handlers = self.options.handlers.on(event_type, move |tx, event| inbound::call(&apply, tx, event));
+        self.options.handlers =
+            self.options.handlers.on(event_type, move |tx, event| inbound::call_handler(&apply, tx, event));
         self
     }
 
@@ -213,9 +214,9 @@ impl Builder {
     /// example because the tables have not been created with [`init`](crate::init).
     pub fn start(self) -> Result<Daemon, Error> {
         let mut options = self.options;
-        options.load.brings_handlers = !options.handlers.is_empty();
+        options.load.has_custom_handlers = !options.handlers.is_empty();
         let loaded = config::load(&options.load).map_err(|problems| Error::Config(problems.to_string()))?;
-        if options.load.brings_handlers && !loaded.config.inboxes().any(|inbox| inbox.enabled) {
+        if options.load.has_custom_handlers && !loaded.config.inboxes().any(|inbox| inbox.enabled) {
             return Err(Error::Config("handlers are registered, but inbox.enabled is false".into()));
         }
         inside::start(loaded, options).map(|inside| Daemon(Some(inside))).map_err(Error::Ended)

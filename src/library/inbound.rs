@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rusqlite::Transaction;
 use serde::Deserialize;
 
-use outboxd_core::inbox::handlers::Trouble;
-use outboxd_core::inbox::identity::{Body, Event};
+use outboxd_core::inbox::handlers::HandlerError;
+use outboxd_core::inbox::identity::{EventBody, InboundEvent};
 use outboxd_core::sqlite::error::{chain, panic_text};
 
 /// An event received from the stream, as passed to a handler registered with [`Builder::on`](crate::Builder::on).
@@ -26,11 +26,11 @@ pub struct Inbound<'a> {
     pub aggregate_id: Option<&'a str>,
     /// The version of the aggregate after this event, if the message has one.
     pub aggregate_version: Option<i64>,
-    body: &'a Body<'a>,
+    body: &'a EventBody<'a>,
 }
 
 impl<'a> Inbound<'a> {
-    pub(super) fn of(event: &'a Event<'_>) -> Self {
+    pub(super) fn from_event(event: &'a InboundEvent<'_>) -> Self {
         Self {
             source: &event.source,
             event_id: &event.event_id,
@@ -52,31 +52,33 @@ impl<'a> Inbound<'a> {
     /// Returns an error if the data is missing, is not JSON, or cannot be deserialized as `T`.
     pub fn data<T: Deserialize<'a>>(&self) -> Result<T, Box<dyn Error + Send + Sync>> {
         match self.body {
-            Body::Json { data: Some(data), .. } => serde_json::from_str(data).map_err(|e| format!("data: {e}").into()),
-            Body::Json { data: None, .. } => Err("the event has no data".into()),
-            Body::Opaque(reason) => Err(reason.clone().into()),
+            EventBody::Json { data: Some(data), .. } => {
+                serde_json::from_str(data).map_err(|e| format!("data: {e}").into())
+            }
+            EventBody::Json { data: None, .. } => Err("the event has no data".into()),
+            EventBody::Opaque(reason) => Err(reason.clone().into()),
         }
     }
 }
 
 /// Calls a user handler. SQLite errors are classified like those of SQL handlers. Any other error or a panic counts
 /// against the event.
-pub(super) fn call<F>(apply: &F, tx: &Transaction<'_>, event: &Event<'_>) -> Result<(), Trouble>
+pub(super) fn call_handler<F>(apply: &F, tx: &Transaction<'_>, event: &InboundEvent<'_>) -> Result<(), HandlerError>
 where
     F: Fn(&Transaction<'_>, &Inbound<'_>) -> Result<(), Box<dyn Error + Send + Sync>>,
 {
     // Unwinding is safe because the handler's partial changes are rolled back.
-    let result = catch_unwind(AssertUnwindSafe(|| apply(tx, &Inbound::of(event)))).map_err(|panic| {
+    let result = catch_unwind(AssertUnwindSafe(|| apply(tx, &Inbound::from_event(event)))).map_err(|panic| {
         let text = panic_text(&*panic).unwrap_or("no message");
-        Trouble::own(format!("the handler panicked: {text}"))
+        HandlerError::failed(format!("the handler panicked: {text}"))
     })?;
     result.map_err(|error| {
         let error: &(dyn Error + 'static) = &*error;
         // The handler may have wrapped the SQLite error in its own error type.
         let mut causes = std::iter::successors(Some(error), |&error| error.source());
         match causes.find_map(|cause| cause.downcast_ref::<rusqlite::ffi::Error>()) {
-            Some(code) => Trouble::from(rusqlite::Error::SqliteFailure(*code, Some(chain(error)))),
-            None => Trouble::own(chain(error)),
+            Some(code) => HandlerError::from(rusqlite::Error::SqliteFailure(*code, Some(chain(error)))),
+            None => HandlerError::failed(chain(error)),
         }
     })
 }
@@ -84,7 +86,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::inbox::identity::{Inbound as Message, identify};
+    use outboxd_core::inbox::identity::{InboundMessage as Message, identify};
 
     #[derive(Debug, thiserror::Error)]
     #[error("cannot book the sale")]
@@ -100,9 +102,9 @@ mod tests {
         let mut db = rusqlite::Connection::open_in_memory().unwrap();
         let payload = bytes::Bytes::from_static(br#"{"event_id":"1","event_type":"order.placed"}"#);
         let message = Message { payload, ..Message::default() };
-        let result = call(&book, &db.transaction().unwrap(), &identify(&message).unwrap());
+        let result = call_handler(&book, &db.transaction().unwrap(), &identify(&message).unwrap());
         assert!(
-            matches!(&result, Err(Trouble::Blocked(reason)) if reason.contains("no such table: sales")),
+            matches!(&result, Err(HandlerError::Blocked(reason)) if reason.contains("no such table: sales")),
             "{result:?}"
         );
     }

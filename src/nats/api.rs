@@ -19,52 +19,52 @@ use serde_json::Value;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::limits;
-use crate::nats::connect::Denials;
-use crate::nats::denied::Denied;
-use outboxd_core::inbox::identity::Inbound;
+use crate::nats::connect::PermissionErrors;
+use crate::nats::denied::PermissionError;
+use outboxd_core::inbox::identity::InboundMessage;
 use outboxd_core::inbox::raw;
 use outboxd_core::relay::codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
 
 /// Timeout of an API request.
-pub(super) const ANSWER: Duration = Duration::from_secs(2);
+pub(super) const API_TIMEOUT: Duration = Duration::from_secs(2);
 
 const KIB: usize = 1_024;
 
 /// The API subject prefix if no domain is configured.
-const NO_DOMAIN: &str = "$JS.API";
+const DEFAULT_PREFIX: &str = "$JS.API";
 
 const MSG_GET: &str = "STREAM.MSG.GET";
 
 /// A failed API request. `what` names the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ApiFault {
-    #[error("JetStream does not respond ({what}, waited {ANSWER:?})")]
-    Silent { what: &'static str },
+pub(super) enum RequestError {
+    #[error("JetStream does not respond ({what}, waited {API_TIMEOUT:?})")]
+    Timeout { what: &'static str },
     /// Status 503: nothing is subscribed to the API subject. `why` lists the likely causes.
     #[error("{why} ({what})")]
-    Absent { what: &'static str, why: String },
+    NoResponders { what: &'static str, why: String },
     #[error("JetStream rejected {what}: {error}")]
-    Refused { what: &'static str, error: ApiError },
+    Rejected { what: &'static str, error: ApiError },
     #[error("{denied}")]
-    Denied { denied: Denied },
+    Denied { denied: PermissionError },
     #[error("invalid JetStream response to {what}: {detail}")]
-    Garbled { what: &'static str, detail: String },
+    InvalidResponse { what: &'static str, detail: String },
     #[error("the connection was lost ({what}: {detail})")]
-    Lost { what: &'static str, detail: String },
+    Disconnected { what: &'static str, detail: String },
     /// Reading the stream stopped before it had a result.
     #[error("{why}")]
     Incomplete { why: String },
 }
 
-impl ApiFault {
+impl RequestError {
     /// Returns the JetStream `err_code` of a rejection, or 0 for other errors.
     pub(super) fn code(&self) -> u32 {
-        if let ApiFault::Refused { error, .. } = self { error.err_code } else { 0 }
+        if let RequestError::Rejected { error, .. } = self { error.err_code } else { 0 }
     }
 }
 
 /// Maps a rejection with the "not found" code `missing` to `None`.
-pub(super) fn unless<T>(missing: u32, response: Result<T, ApiFault>) -> Result<Option<T>, ApiFault> {
+pub(super) fn none_if_missing<T>(missing: u32, response: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
     match response {
         Err(error) if error.code() == missing => Ok(None),
         response => response.map(Some),
@@ -75,7 +75,7 @@ pub(super) fn unless<T>(missing: u32, response: Result<T, ApiFault>) -> Result<O
 #[derive(Clone, Debug)]
 pub(super) struct Api {
     pub(super) client: Client,
-    pub(super) denials: Denials,
+    pub(super) denials: PermissionErrors,
     pub(super) prefix: String,
     /// Name of the stream.
     pub(super) stream: String,
@@ -87,21 +87,21 @@ pub(super) struct Api {
 
 impl Api {
     /// Creates a client. An empty `domain` selects the domain of the connected server.
-    pub(super) fn new(client: Client, denials: Denials, domain: &str, stream: &str) -> Self {
-        let prefix = if domain.is_empty() { NO_DOMAIN.to_owned() } else { format!("$JS.{domain}.API") };
+    pub(super) fn new(client: Client, denials: PermissionErrors, domain: &str, stream: &str) -> Self {
+        let prefix = if domain.is_empty() { DEFAULT_PREFIX.to_owned() } else { format!("$JS.{domain}.API") };
         let domain =
             if domain.is_empty() { client.server_info().domain.unwrap_or_default() } else { domain.to_owned() };
-        let room = Arc::new(Semaphore::new(limits::READ_BACK / KIB));
+        let room = Arc::new(Semaphore::new(limits::STREAM_READ_BYTES / KIB));
         Self { client, denials, prefix, stream: stream.to_owned(), domain, room }
     }
 
     /// Returns a client for another stream in the same domain.
-    pub(super) fn of_stream(&self, name: &str) -> Self {
+    pub(super) fn for_stream(&self, name: &str) -> Self {
         Self { stream: name.to_owned(), ..self.clone() }
     }
 
     /// Returns a client for the same stream that uses another connection.
-    pub(super) fn over(&self, client: Client, denials: Denials) -> Self {
+    pub(super) fn with_client(&self, client: Client, denials: PermissionErrors) -> Self {
         Self { client, denials, ..self.clone() }
     }
 
@@ -112,13 +112,17 @@ impl Api {
 
     /// Reserves `bytes` of the read budget, waiting until they are available.
     pub(super) async fn room(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
-        let kib = bytes.min(limits::READ_BACK).div_ceil(KIB);
+        let kib = bytes.min(limits::STREAM_READ_BYTES).div_ceil(KIB);
         // The semaphore is never closed.
         self.room.acquire_many(u32::try_from(kib).unwrap_or(u32::MAX)).await.ok()
     }
 
     /// Sends a request about the stream and decodes the response.
-    pub(super) async fn ask<T: DeserializeOwned>(&self, operation: &'static str, body: Bytes) -> Result<T, ApiFault> {
+    pub(super) async fn stream_request<T: DeserializeOwned>(
+        &self,
+        operation: &'static str,
+        body: Bytes,
+    ) -> Result<T, RequestError> {
         self.request(operation, self.subject(operation), body).await
     }
 
@@ -128,28 +132,28 @@ impl Api {
         what: &'static str,
         subject: String,
         body: Bytes,
-    ) -> Result<T, ApiFault> {
+    ) -> Result<T, RequestError> {
         let response = self.send(what, subject, body).await?;
         let size = response.payload.len();
-        if size > limits::API_ANSWER && what != MSG_GET {
-            return Err(ApiFault::Garbled { what, detail: format!("too large ({size} bytes)") });
+        if size > limits::API_RESPONSE_BYTES && what != MSG_GET {
+            return Err(RequestError::InvalidResponse { what, detail: format!("too large ({size} bytes)") });
         }
         decode(what, &response.payload)
     }
 
     /// Sends a request and returns the raw response.
-    pub(super) async fn send(&self, what: &'static str, subject: String, body: Bytes) -> Result<Message, ApiFault> {
-        let request = Request::new().payload(body).timeout(Some(ANSWER));
+    pub(super) async fn send(&self, what: &'static str, subject: String, body: Bytes) -> Result<Message, RequestError> {
+        let request = Request::new().payload(body).timeout(Some(API_TIMEOUT));
         let denied = self.denials.watch(&subject);
         let response = tokio::select! {
             response = self.client.send_request(subject, request) => response,
-            denied = denied => return Err(ApiFault::Denied { denied }),
+            denied = denied => return Err(RequestError::Denied { denied }),
         };
         response.map_err(|error| match error.kind() {
-            RequestErrorKind::TimedOut => ApiFault::Silent { what },
-            RequestErrorKind::NoResponders => self.absent(what),
+            RequestErrorKind::TimedOut => RequestError::Timeout { what },
+            RequestErrorKind::NoResponders => self.no_responders(what),
             RequestErrorKind::InvalidSubject | RequestErrorKind::MaxPayloadExceeded | RequestErrorKind::Other => {
-                ApiFault::Lost { what, detail: error.to_string() }
+                RequestError::Disconnected { what, detail: error.to_string() }
             }
         })
     }
@@ -161,29 +165,29 @@ impl Api {
         what: &'static str,
         subject: String,
         body: Bytes,
-    ) -> Result<impl Stream<Item = Result<Message, ApiFault>> + Send, ApiFault> {
-        let lost = move |error: &dyn std::fmt::Display| ApiFault::Lost { what, detail: error.to_string() };
+    ) -> Result<impl Stream<Item = Result<Message, RequestError>> + Send, RequestError> {
+        let lost = move |error: &dyn std::fmt::Display| RequestError::Disconnected { what, detail: error.to_string() };
         let inbox = self.client.new_inbox();
         let responses = self.client.subscribe(inbox.clone()).await.map_err(|error| lost(&error))?;
         let denied = Box::pin(self.denials.watch(&subject));
         self.client.publish_with_reply(subject, inbox, body).await.map_err(|error| lost(&error))?;
         Ok(stream::unfold((responses, denied), move |(mut responses, mut denied)| async move {
             let response = tokio::select! {
-                response = tokio::time::timeout(ANSWER, responses.next()) => match response {
-                    Ok(Some(response)) if is_no_responders(&response) => Err(self.absent(what)),
+                response = tokio::time::timeout(API_TIMEOUT, responses.next()) => match response {
+                    Ok(Some(response)) if is_no_responders(&response) => Err(self.no_responders(what)),
                     Ok(Some(response)) => Ok(response),
                     Ok(None) => Err(lost(&"the subscription was closed")),
-                    Err(_) => Err(ApiFault::Silent { what }),
+                    Err(_) => Err(RequestError::Timeout { what }),
                 },
-                denied = &mut denied => Err(ApiFault::Denied { denied }),
+                denied = &mut denied => Err(RequestError::Denied { denied }),
             };
             Some((response, (responses, denied)))
         }))
     }
 
-    fn absent(&self, what: &'static str) -> ApiFault {
+    fn no_responders(&self, what: &'static str) -> RequestError {
         let why = match self.prefix.as_str() {
-            NO_DOMAIN => {
+            DEFAULT_PREFIX => {
                 "no JetStream: it is disabled for this account or on the server (a full disk disables it until the \
                  server restarts)"
                     .into()
@@ -194,31 +198,35 @@ impl Api {
                 self.domain
             ),
         };
-        ApiFault::Absent { what, why }
+        RequestError::NoResponders { what, why }
     }
 
     /// Requests `STREAM.INFO` from the stream's leader.
-    pub(super) async fn info(&self) -> Result<StreamInfo, ApiFault> {
-        self.ask("STREAM.INFO", Bytes::new()).await
+    pub(super) async fn stream_info(&self) -> Result<StreamInfo, RequestError> {
+        self.stream_request("STREAM.INFO", Bytes::new()).await
     }
 
     /// Requests `STREAM.INFO`, and returns `None` if the stream does not exist.
-    pub(super) async fn find(&self) -> Result<Option<StreamInfo>, ApiFault> {
-        unless(STREAM_NOT_FOUND, self.info().await)
+    pub(super) async fn find_stream(&self) -> Result<Option<StreamInfo>, RequestError> {
+        none_if_missing(STREAM_NOT_FOUND, self.stream_info().await)
     }
 
     /// Reads one message from the stream's leader. `request` is the body of `STREAM.MSG.GET`.
     ///
     /// Call this only through a `StreamReader`, because the response can be too large for a leaf node connection.
-    pub(super) async fn stored(&self, request: Value) -> Result<Option<Inbound>, ApiFault> {
+    pub(super) async fn get_message(&self, request: Value) -> Result<Option<InboundMessage>, RequestError> {
         let _permit = self.room(self.client.max_payload()).await;
-        let found = match unless(NO_MESSAGE_FOUND, self.ask::<Got>(MSG_GET, request.to_string().into()).await) {
+        let found = match none_if_missing(
+            NO_MESSAGE_FOUND,
+            self.stream_request::<GetMessageResponse>(MSG_GET, request.to_string().into()).await,
+        ) {
             // Servers before 2.10 respond this way to a deleted sequence.
-            Err(ApiFault::Refused { error, .. }) if error.code == 404 && error.err_code == 0 => None,
+            Err(RequestError::Rejected { error, .. }) if error.code == 404 && error.err_code == 0 => None,
             response => response?,
         };
-        let invalid_base64 = || ApiFault::Garbled { what: MSG_GET, detail: "the message is not valid base64".into() };
-        found.map(|found| found.message.inbound().ok_or_else(invalid_base64)).transpose()
+        let invalid_base64 =
+            || RequestError::InvalidResponse { what: MSG_GET, detail: "the message is not valid base64".into() };
+        found.map(|found| found.message.into_inbound().ok_or_else(invalid_base64)).transpose()
     }
 }
 
@@ -231,12 +239,12 @@ fn is_no_responders(response: &Message) -> bool {
 
 /// The response to `STREAM.MSG.GET`.
 #[derive(Deserialize)]
-struct Got {
-    message: Stored,
+struct GetMessageResponse {
+    message: StoredMessage,
 }
 
 #[derive(Deserialize)]
-struct Stored {
+struct StoredMessage {
     subject: String,
     seq: u64,
     #[serde(default)]
@@ -247,11 +255,11 @@ struct Stored {
     time: String,
 }
 
-impl Stored {
+impl StoredMessage {
     /// Decodes the message. Returns `None` if it is not valid base64.
-    fn inbound(self) -> Option<Inbound> {
-        let (headers, unreadable) = raw::headers(&BASE64.decode(&self.hdrs).ok()?);
-        Some(Inbound {
+    fn into_inbound(self) -> Option<InboundMessage> {
+        let (headers, unreadable) = raw::parse(&BASE64.decode(&self.hdrs).ok()?);
+        Some(InboundMessage {
             stream_seq: self.seq,
             stored_at: unix_nanos(&self.time),
             subject: self.subject,
@@ -263,16 +271,16 @@ impl Stored {
 }
 
 #[derive(Deserialize)]
-struct Refusal {
+struct ErrorResponse {
     error: ApiError,
 }
 
-fn decode<T: DeserializeOwned>(what: &'static str, payload: &[u8]) -> Result<T, ApiFault> {
+fn decode<T: DeserializeOwned>(what: &'static str, payload: &[u8]) -> Result<T, RequestError> {
     // Check for an error first, because a type without required fields would decode it as its defaults.
-    if let Ok(Refusal { error }) = serde_json::from_slice(payload) {
-        return Err(ApiFault::Refused { what, error });
+    if let Ok(ErrorResponse { error }) = serde_json::from_slice(payload) {
+        return Err(RequestError::Rejected { what, error });
     }
-    serde_json::from_slice(payload).map_err(|error| ApiFault::Garbled { what, detail: error.to_string() })
+    serde_json::from_slice(payload).map_err(|error| RequestError::InvalidResponse { what, detail: error.to_string() })
 }
 
 /// Converts an RFC 3339 time to nanoseconds since the Unix epoch, or 0 if it is invalid.
@@ -377,7 +385,7 @@ mod tests {
             "an error must not decode as default values"
         );
         for bytes in [&b"hello"[..], b"{}", b"", b"[]", b"null"] {
-            assert!(matches!(decode::<StreamInfo>("", bytes), Err(ApiFault::Garbled { .. })), "{bytes:?}");
+            assert!(matches!(decode::<StreamInfo>("", bytes), Err(RequestError::InvalidResponse { .. })), "{bytes:?}");
         }
     }
 }

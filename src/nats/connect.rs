@@ -23,55 +23,55 @@ use tokio::time::{Instant, timeout};
 
 use crate::config::Nats;
 use crate::limits;
-use crate::nats::denied::{self, Denied};
+use crate::nats::denied::{self, PermissionError};
 pub(super) use files::Secrets;
 
 /// Timeout for one address, covering TCP, TLS, INFO and the reply to CONNECT.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for name resolution. The system resolver retries after 5 s and may keep trying for minutes.
-const LOOK_UP: Duration = Duration::from_secs(6);
+const DNS_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Capacity of the channel that broadcasts permission errors to pending requests.
-const DENIALS: usize = 64;
+const DENIAL_CAPACITY: usize = 64;
 
 /// How many commands the client buffers before they are written to the socket.
-const QUEUE: usize = 4_096;
+const CLIENT_CAPACITY: usize = 4_096;
 
 /// A failed connection attempt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct DialError {
     /// The credentials or a certificate were rejected. Frequent retries would be useless and look like an attack.
-    pub refused: bool,
+    pub rejected: bool,
     pub reason: String,
 }
 
 /// Returns an error that is not an authentication failure.
-fn fault(reason: String) -> DialError {
-    DialError { refused: false, reason }
+fn dial_error(reason: String) -> DialError {
+    DialError { rejected: false, reason }
 }
 
 /// Events of an established connection: disconnects, server errors and lame duck mode.
-pub(super) struct Events {
-    pub(super) heard: mpsc::UnboundedReceiver<Event>,
-    pub(super) denials: Denials,
+pub(super) struct ClientEvents {
+    pub(super) receiver: mpsc::UnboundedReceiver<Event>,
+    pub(super) permission_errors: PermissionErrors,
     /// How long it took to connect, which is at least two round trips.
     handshake: Duration,
 }
 
 /// The permission errors that the server has reported on one connection.
 #[derive(Clone, Debug)]
-pub(super) struct Denials {
-    heard: broadcast::Sender<Denied>,
+pub(super) struct PermissionErrors {
+    sender: broadcast::Sender<PermissionError>,
     /// Set if the reply inbox is denied, in which case no request can get a response.
-    pub(super) answers: Arc<OnceLock<Denied>>,
+    pub(super) inbox_denied: Arc<OnceLock<PermissionError>>,
     any: Arc<AtomicBool>,
 }
 
-impl Denials {
+impl PermissionErrors {
     fn new() -> Self {
-        Self { heard: broadcast::Sender::new(DENIALS), answers: Arc::default(), any: Arc::default() }
+        Self { sender: broadcast::Sender::new(DENIAL_CAPACITY), inbox_denied: Arc::default(), any: Arc::default() }
     }
 
     /// Returns whether any permission error has occurred.
@@ -79,26 +79,26 @@ impl Denials {
         self.any.load(Ordering::Relaxed)
     }
 
-    fn note(&self, denied: Denied) {
+    fn record(&self, denied: PermissionError) {
         self.any.store(true, Ordering::Relaxed);
-        if matches!(denied, Denied::Answers(_)) {
-            self.answers.get_or_init(|| denied.clone());
+        if matches!(denied, PermissionError::Inbox(_)) {
+            self.inbox_denied.get_or_init(|| denied.clone());
         }
         // There are no receivers unless a request is pending.
-        let _ = self.heard.send(denied);
+        let _ = self.sender.send(denied);
     }
 
     /// Resolves when the server denies a subsequent publish to `subject` or denies the reply inbox. Stays pending
     /// otherwise.
-    pub(super) fn watch(&self, subject: &str) -> impl Future<Output = Denied> + use<> {
-        let (mut heard, answers, subject) = (self.heard.subscribe(), self.answers.clone(), subject.to_owned());
+    pub(super) fn watch(&self, subject: &str) -> impl Future<Output = PermissionError> + use<> {
+        let (mut heard, answers, subject) = (self.sender.subscribe(), self.inbox_denied.clone(), subject.to_owned());
         async move {
             if let Some(denied) = answers.get() {
                 return denied.clone();
             }
             loop {
                 match heard.recv().await {
-                    Ok(Denied::Publish(other)) if other != subject => {}
+                    Ok(PermissionError::Publish(other)) if other != subject => {}
                     Ok(denied) => return denied,
                     Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => std::future::pending().await,
@@ -109,29 +109,32 @@ impl Denials {
 }
 
 /// The result of a connection attempt.
-pub(super) type Dialled = Result<(Client, Events), DialError>;
+pub(super) type DialResult = Result<(Client, ClientEvents), DialError>;
 
 /// Connects to the first address that responds, without retrying.
-pub(super) async fn dial(nats: &Nats, name: &str) -> Dialled {
-    dial_with(nats, &Secrets::read(nats)?, name).await
+pub(super) async fn dial(nats: &Nats, name: &str) -> DialResult {
+    dial_with_secrets(nats, &Secrets::read(nats)?, name).await
 }
 
 /// Like [`dial`], but with small subscription buffers, for a subject that any client can flood.
-pub(super) async fn dial_for_signs(nats: &Nats, name: &str) -> Dialled {
-    dial_as(nats, &Secrets::read(nats)?, name, |options| options.subscription_capacity(limits::SIGNS_UNREAD)).await
+pub(super) async fn dial_for_announcements(nats: &Nats, name: &str) -> DialResult {
+    dial_with_options(nats, &Secrets::read(nats)?, name, |options| {
+        options.subscription_capacity(limits::UNREAD_ANNOUNCEMENTS)
+    })
+    .await
 }
 
 /// Like [`dial`], but with secrets that have already been read.
-pub(super) async fn dial_with(nats: &Nats, secrets: &Secrets, name: &str) -> Dialled {
-    dial_as(nats, secrets, name, |options| options).await
+pub(super) async fn dial_with_secrets(nats: &Nats, secrets: &Secrets, name: &str) -> DialResult {
+    dial_with_options(nats, secrets, name, |options| options).await
 }
 
-async fn dial_as(
+async fn dial_with_options(
     nats: &Nats,
     secrets: &Secrets,
     name: &str,
     customize: fn(ConnectOptions) -> ConnectOptions,
-) -> Dialled {
+) -> DialResult {
     let resolve = |address: ServerAddr| async move {
         drop(address.socket_addrs().await);
         address
@@ -140,31 +143,36 @@ async fn dial_as(
         let mut candidate = 0;
         loop {
             let (sink, heard) = mpsc::unbounded_channel();
-            let (denials, connected) = (Denials::new(), Arc::new(AtomicBool::new(false)));
-            let options = customize(options(nats, name, sink, denials.clone(), connected.clone()));
+            let (denials, connected) = (PermissionErrors::new(), Arc::new(AtomicBool::new(false)));
+            let options = customize(base_options(nats, name, sink, denials.clone(), connected.clone()));
             let mut copies = Vec::new();
-            let options = with_tls(with_login(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
+            let options = with_tls(with_auth(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
             let started = Instant::now();
             match options.connect(addresses.as_slice()).await {
                 Ok(client) => {
                     // Nothing can run between the connect and this store, so the first reconnect attempt sees it.
                     connected.store(true, Ordering::SeqCst);
-                    return Ok((client, Events { heard, denials, handshake: started.elapsed() }));
+                    return Ok((
+                        client,
+                        ClientEvents { receiver: heard, permission_errors: denials, handshake: started.elapsed() },
+                    ));
                 }
-                Err(error) if denied::is_refusal(error.kind()) && candidate + 1 < secrets.readings() => candidate += 1,
-                Err(error) => return Err(explain(&error, nats)),
+                Err(error) if denied::is_auth_failure(error.kind()) && candidate + 1 < secrets.candidate_count() => {
+                    candidate += 1
+                }
+                Err(error) => return Err(describe_error(&error, nats)),
             }
         }
     };
-    let dns_timeout = || Err(fault(format!("{} does not resolve within {LOOK_UP:?}", nats.urls.join(", "))));
-    first(addresses(&nats.urls)?, resolve, connect).await.unwrap_or_else(dns_timeout)
+    let dns_timeout = || Err(dial_error(format!("{} does not resolve within {DNS_TIMEOUT:?}", nats.urls.join(", "))));
+    connect_first_resolved(parse_addresses(&nats.urls)?, resolve, connect).await.unwrap_or_else(dns_timeout)
 }
 
 /// Tries the addresses in the order in which their names resolve. Returns `None` if none resolves in time.
 ///
 /// The client itself would wait for the resolver indefinitely without trying other addresses. A failed resolution
 /// counts as resolved, so that the client reports the error.
-async fn first<T, L, C>(
+async fn connect_first_resolved<T, L, C>(
     addresses: Vec<ServerAddr>,
     resolve: impl Fn(ServerAddr) -> L,
     connect: impl Fn(Vec<ServerAddr>) -> C,
@@ -176,7 +184,7 @@ where
     let count = addresses.len();
     let lookups: FuturesUnordered<_> = addresses.into_iter().map(resolve).collect();
     let (mut resolved, mut last) = (lookups.ready_chunks(count), None);
-    while let Ok(Some(addresses)) = timeout(LOOK_UP, resolved.next()).await {
+    while let Ok(Some(addresses)) = timeout(DNS_TIMEOUT, resolved.next()).await {
         last = Some(connect(addresses).await);
         if matches!(last, Some(Ok(_))) {
             break;
@@ -185,30 +193,30 @@ where
     last
 }
 
-fn addresses(urls: &[String]) -> Result<Vec<ServerAddr>, DialError> {
+fn parse_addresses(urls: &[String]) -> Result<Vec<ServerAddr>, DialError> {
     let addresses: Result<Vec<ServerAddr>, _> = urls.iter().map(|url| url.parse()).collect();
-    let addresses = addresses.map_err(|error| fault(format!("nats.urls: {error}")))?;
-    if addresses.is_empty() { Err(fault("nats.urls is empty".into())) } else { Ok(addresses) }
+    let addresses = addresses.map_err(|error| dial_error(format!("nats.urls: {error}")))?;
+    if addresses.is_empty() { Err(dial_error("nats.urls is empty".into())) } else { Ok(addresses) }
 }
 
-fn options(
+fn base_options(
     nats: &Nats,
     name: &str,
     events: mpsc::UnboundedSender<Event>,
-    denials: Denials,
+    denials: PermissionErrors,
     connected: Arc<AtomicBool>,
 ) -> ConnectOptions {
     ConnectOptions::new()
         .name(name)
-        .connection_timeout(CONNECT)
+        .connection_timeout(CONNECT_TIMEOUT)
         .ping_interval(nats.ping_interval)
-        .client_capacity(QUEUE)
+        .client_capacity(CLIENT_CAPACITY)
         .custom_inbox_prefix(&nats.inbox_prefix)
         .event_callback(move |event| {
             if let Event::ServerError(error) = &event
-                && let Some(denied) = Denied::of(&error.to_string())
+                && let Some(denied) = PermissionError::parse(&error.to_string())
             {
-                denials.note(denied);
+                denials.record(denied);
             }
             // A flood produces one of these for every dropped message, and nothing uses them.
             if !matches!(event, Event::SlowConsumer(_)) {
@@ -224,7 +232,7 @@ fn options(
 }
 
 /// Adds the credentials. `candidate` selects one of the possible values of the password or token.
-fn with_login(
+fn with_auth(
     mut options: ConnectOptions,
     nats: &Nats,
     secrets: &Secrets,
@@ -241,7 +249,7 @@ fn with_login(
         options = options.nkey(seed.clone());
     }
     if let (Some(credentials), Some(path)) = (&secrets.credentials, &nats.credentials_file) {
-        let unreadable = |error| fault(format!("nats.credentials_file {}: {error}", path.display()));
+        let unreadable = |error| dial_error(format!("nats.credentials_file {}: {error}", path.display()));
         options = options.credentials(credentials).map_err(unreadable)?;
     }
     Ok(options)
@@ -263,14 +271,14 @@ fn with_tls(
         }
         (None, None) => {}
         (Some(_), None) | (None, Some(_)) => {
-            return Err(fault("nats.tls.cert_file and nats.tls.key_file must be set together".into()));
+            return Err(dial_error("nats.tls.cert_file and nats.tls.key_file must be set together".into()));
         }
     }
     Ok(if nats.tls.first { options.tls_first().require_tls(true) } else { options })
 }
 
 /// Converts a client error to a message that names the addresses and the cause.
-fn explain(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
+fn describe_error(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
     let urls = nats.urls.join(", ");
     let mut causes = String::new();
     for cause in std::iter::successors(std::error::Error::source(error), |&cause| cause.source()) {
@@ -286,7 +294,7 @@ fn explain(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
             format!("{urls} refuses the credentials in [nats]{causes}")
         }
         ConnectErrorKind::Dns => format!("{urls} does not resolve{causes}"),
-        ConnectErrorKind::TimedOut => format!("{urls} does not respond within {CONNECT:?}"),
+        ConnectErrorKind::TimedOut => format!("{urls} does not respond within {CONNECT_TIMEOUT:?}"),
         ConnectErrorKind::Tls => format!("TLS with {urls} failed{causes}"),
         ConnectErrorKind::ServerParse => format!("nats.urls {urls} is invalid{causes}"),
         ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => format!("cannot connect to {urls}{causes}"),
@@ -294,7 +302,7 @@ fn explain(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
     // Back off after certificate errors too, because TLS handshakes are expensive on a metered link.
     let alert = causes.to_lowercase();
     let is_certificate_error = ["certificate", "unknownca"].iter().any(|word| alert.contains(word));
-    DialError { refused: is_certificate_error || denied::is_refusal(error.kind()), reason }
+    DialError { rejected: is_certificate_error || denied::is_auth_failure(error.kind()), reason }
 }
 
 #[cfg(test)]
@@ -306,12 +314,12 @@ mod tests {
         let resolve = |address: ServerAddr| async move {
             match address.host() {
                 "silent" => std::future::pending().await,
-                "slow" => tokio::time::sleep(LOOK_UP / 2).await,
+                "slow" => tokio::time::sleep(DNS_TIMEOUT / 2).await,
                 _ => {}
             }
             address
         };
-        let unreachable = || DialError { refused: false, reason: "away".into() };
+        let unreachable = || DialError { rejected: false, reason: "away".into() };
         let connect = |addresses: Vec<ServerAddr>| async move {
             match addresses[0].host() {
                 "away" => Err(unreachable()),
@@ -320,7 +328,7 @@ mod tests {
         };
         let dial = async |urls: &[&str]| {
             let urls: Vec<String> = urls.iter().map(|url| (*url).to_owned()).collect();
-            first(addresses(&urls).unwrap(), resolve, connect).await
+            connect_first_resolved(parse_addresses(&urls).unwrap(), resolve, connect).await
         };
         let started = tokio::time::Instant::now();
         assert_eq!(dial(&["silent", "here"]).await, Some(Ok("here".into())));
@@ -328,12 +336,12 @@ mod tests {
         assert_eq!(dial(&["away", "slow"]).await, Some(Ok("slow".into())), "the only reachable server");
         assert_eq!(dial(&["silent", "away"]).await, Some(Err(unreachable())));
         assert_eq!(dial(&["silent"]).await, None);
-        assert_eq!(started.elapsed(), LOOK_UP / 2 + 2 * LOOK_UP);
+        assert_eq!(started.elapsed(), DNS_TIMEOUT / 2 + 2 * DNS_TIMEOUT);
     }
 
     #[test]
     fn parses_addresses_and_rejects_an_empty_list() {
-        assert_eq!(addresses(&["nats://a:4222".into(), "tls://b".into()]).map(|a| a.len()), Ok(2));
-        assert!(addresses(&[]).is_err());
+        assert_eq!(parse_addresses(&["nats://a:4222".into(), "tls://b".into()]).map(|a| a.len()), Ok(2));
+        assert!(parse_addresses(&[]).is_err());
     }
 }

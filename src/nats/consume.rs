@@ -15,11 +15,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Inbox, Nats};
 use crate::limits;
-use crate::nats::connect::Events;
-use crate::nats::connection::{self, End, Stop, Work};
-use crate::nats::consume_session::{self, History};
-use crate::ports::{Inlet, NOT_CONNECTED_YET, Source, Tap};
-use crate::telemetry::board::Board;
+use crate::nats::connect::ClientEvents;
+use crate::nats::connection::{self, ConnectionHandler, SessionEnd, Shutdown};
+use crate::nats::consume_session::{self, SessionHistory};
+use crate::ports::{DeliverySink, InboxSubscription, MessageSource, NOT_CONNECTED_YET};
+use crate::telemetry::shared_status::SharedStatus;
 
 /// Settings of a subscription. Only the fields of `inbox` that affect pulling are used.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,12 +29,12 @@ pub struct PullSettings {
     /// The database's source ID, which marks the durable consumer as belonging to it.
     pub source: String,
     /// This daemon is the leader while it pulls, so any other client of the durable consumer is there by mistake.
-    pub owns: bool,
+    pub is_leader: bool,
 }
 
 impl PullSettings {
     /// Resets the fields that only the consumer actor uses, so that changing them does not restart the session.
-    pub(crate) fn of_pulling(self) -> Self {
+    pub(crate) fn normalized(self) -> Self {
         let Inbox { enabled, stream, domain, durable, filter_subjects, deliver, batch, ack_wait, .. } = self.inbox;
         let defaults = Config::default().inbox;
         let inbox = Inbox { enabled, stream, domain, durable, filter_subjects, deliver, batch, ack_wait, ..defaults };
@@ -45,63 +45,70 @@ impl PullSettings {
 /// JetStream as a source of inbound messages.
 pub struct JetStreamSource {
     settings: watch::Sender<Arc<PullSettings>>,
-    board: Board,
+    status: SharedStatus,
 }
 
 impl JetStreamSource {
-    pub fn new(settings: PullSettings, board: Board) -> Self {
-        Self { settings: watch::Sender::new(Arc::new(settings.of_pulling())), board }
+    pub fn new(settings: PullSettings, shared_status: SharedStatus) -> Self {
+        Self { settings: watch::Sender::new(Arc::new(settings.normalized())), status: shared_status }
     }
 
     /// Restarts open subscriptions with these settings, at the database's position. Does nothing if the settings are
     /// unchanged.
-    pub fn adopt(&self, settings: PullSettings) {
-        let settings = settings.of_pulling();
+    pub fn reconfigure(&self, settings: PullSettings) {
+        let settings = settings.normalized();
         if **self.settings.borrow() != settings {
             self.settings.send_replace(Arc::new(settings));
         }
     }
 
     /// Restarts open subscriptions even if the settings are unchanged, because a credential file has changed.
-    pub fn renew(&self, settings: PullSettings) {
-        self.settings.send_replace(Arc::new(settings.of_pulling()));
+    pub fn force_reconfigure(&self, settings: PullSettings) {
+        self.settings.send_replace(Arc::new(settings.normalized()));
     }
 }
 
-impl Source for JetStreamSource {
-    fn open(&self, inlet: Arc<dyn Inlet>) -> Box<dyn Tap> {
-        let stop = Stop::new();
+impl MessageSource for JetStreamSource {
+    fn subscribe(&self, inlet: Arc<dyn DeliverySink>) -> Box<dyn InboxSubscription> {
+        let stop = Shutdown::new();
         let closed = CancellationToken::new();
         let closing = closed.clone().drop_guard();
         let durable = self.settings.borrow().inbox.durable.clone();
-        self.board.inbox(&durable, |status| status.reason = NOT_CONNECTED_YET.into());
+        self.status.update_inbox(&durable, |status| status.reason = NOT_CONNECTED_YET.into());
         let (settings, newest) = (self.settings.borrow().clone(), self.settings.subscribe());
-        let context = Context { inlet, settings, newest, board: self.board.clone(), stop: stop.finish.clone() };
-        let mut handler = Consuming { context, history: History::default() };
-        let (shutdown, board, name) = (stop.clone(), self.board.clone(), durable.clone());
+        let context = ConsumeContext {
+            inlet,
+            settings,
+            settings_rx: newest,
+            status: self.status.clone(),
+            stop: stop.drain.clone(),
+        };
+        let mut handler = ConsumeHandler { context, history: SessionHistory::default() };
+        let (shutdown, shared_status, name) = (stop.clone(), self.status.clone(), durable.clone());
         let work = move || {
-            let heartbeat = board.loops().register(&format!("inbox {name}"), limits::STALL);
-            connection::keep(&mut handler, &shutdown, Some(&heartbeat));
-            heartbeat.retire();
-            board.inbox(&name, |status| status.connected = false);
+            let heartbeat = shared_status.loops().register(&format!("inbox {name}"), limits::STALL);
+            connection::run(&mut handler, &shutdown, Some(&heartbeat));
+            heartbeat.deregister();
+            shared_status.update_inbox(&name, |status| status.connected = false);
             drop(closing);
         };
         if let Err(error) = std::thread::Builder::new().name("outboxd-inbox".into()).spawn(work) {
-            self.board.inbox(&durable, |status| status.reason = format!("cannot start the inbox thread: {error}"));
+            self.status
+                .update_inbox(&durable, |status| status.reason = format!("cannot start the inbox thread: {error}"));
         }
-        Box::new(Pull { stop, closed })
+        Box::new(PullHandle { stop, closed })
     }
 }
 
-struct Pull {
-    stop: Stop,
+struct PullHandle {
+    stop: Shutdown,
     /// Cancelled when the thread exits for any reason.
     closed: CancellationToken,
 }
 
-impl Tap for Pull {
+impl InboxSubscription for PullHandle {
     fn stop_pulling(&self) {
-        self.stop.finish.cancel();
+        self.stop.drain.cancel();
     }
 
     fn closed(&self) -> BoxFuture<'static, ()> {
@@ -109,36 +116,36 @@ impl Tap for Pull {
     }
 }
 
-impl Drop for Pull {
+impl Drop for PullHandle {
     fn drop(&mut self) {
-        self.stop.now.cancel();
+        self.stop.abort.cancel();
     }
 }
 
 /// State shared by all sessions of one subscription.
-pub(super) struct Context {
-    pub(super) inlet: Arc<dyn Inlet>,
+pub(super) struct ConsumeContext {
+    pub(super) inlet: Arc<dyn DeliverySink>,
     /// The settings of the current connection.
     pub(super) settings: Arc<PullSettings>,
-    newest: watch::Receiver<Arc<PullSettings>>,
-    board: Board,
+    settings_rx: watch::Receiver<Arc<PullSettings>>,
+    status: SharedStatus,
     /// Cancelled to stop pulling and finish the batches in progress.
     pub(super) stop: CancellationToken,
 }
 
-impl Context {
+impl ConsumeContext {
     /// Resolves when the settings change.
     pub(super) async fn changed(&self) {
-        if self.newest.clone().changed().await.is_err() {
+        if self.settings_rx.clone().changed().await.is_err() {
             // The sender is gone, so the settings can no longer change.
             std::future::pending().await
         }
     }
 
     /// Updates the inbox status, and logs it if it has changed.
-    pub(super) fn tell(&self, connected: bool, reason: &str) {
+    pub(super) fn report_state(&self, connected: bool, reason: &str) {
         let durable = &self.settings.inbox.durable;
-        let changed = self.board.inbox(durable, |status| {
+        let changed = self.status.update_inbox(durable, |status| {
             let changed = status.connected != connected || status.reason != reason;
             status.connected = connected;
             status.reason = reason.to_owned();
@@ -153,14 +160,14 @@ impl Context {
 }
 
 /// Runs a consume session on each connection of the inbox thread.
-struct Consuming {
-    context: Context,
-    history: History,
+struct ConsumeHandler {
+    context: ConsumeContext,
+    history: SessionHistory,
 }
 
-impl Work for Consuming {
+impl ConnectionHandler for ConsumeHandler {
     fn target(&mut self) -> (Nats, String) {
-        let settings = self.context.newest.borrow_and_update().clone();
+        let settings = self.context.settings_rx.borrow_and_update().clone();
         let target = (settings.nats.clone(), format!("outboxd inbox {}", settings.inbox.durable));
         self.context.settings = settings;
         target
@@ -170,22 +177,22 @@ impl Work for Consuming {
         self.context.changed().await;
     }
 
-    async fn run(&mut self, client: Client, events: Events) -> End {
+    async fn run(&mut self, client: Client, events: ClientEvents) -> SessionEnd {
         let end = consume_session::run(&self.context, &mut self.history, client, events).await;
         let progressed = std::mem::take(&mut self.history.progressed);
-        let End::Lost { reason } = end else { return end };
+        let SessionEnd::Lost { reason } = end else { return end };
         // An unparsable message can end the client with an error, a panic or silence, so suspect one after any loss.
-        self.history.broken = true;
+        self.history.connection_lost = true;
         if !progressed {
-            return End::Lost { reason };
+            return SessionEnd::Lost { reason };
         }
         // A stream may contain many such messages. If the session made progress, reconnect without delay.
-        self.tell(reason);
-        End::Again
+        self.report_down(reason);
+        SessionEnd::Reconnect
     }
 
-    fn tell(&self, reason: String) {
-        self.context.tell(false, &reason);
+    fn report_down(&self, reason: String) {
+        self.context.report_state(false, &reason);
     }
 }
 
@@ -196,15 +203,15 @@ mod tests {
     #[test]
     fn actor_only_settings_do_not_restart_the_session() {
         let Config { nats, inbox, .. } = Config::default();
-        let settings = |inbox| PullSettings { nats: nats.clone(), inbox, source: "hub".into(), owns: true };
-        let source = JetStreamSource::new(settings(inbox.clone()), Board::default());
+        let settings = |inbox| PullSettings { nats: nats.clone(), inbox, source: "hub".into(), is_leader: true };
+        let source = JetStreamSource::new(settings(inbox.clone()), SharedStatus::default());
         let mut receiver = source.settings.subscribe();
-        source.adopt(settings(Inbox { max_deliver: 3, ..inbox.clone() }));
+        source.reconfigure(settings(Inbox { max_deliver: 3, ..inbox.clone() }));
         assert!(!receiver.has_changed().unwrap());
-        source.adopt(settings(Inbox { batch: 3, ..inbox.clone() }));
+        source.reconfigure(settings(Inbox { batch: 3, ..inbox.clone() }));
         assert!(receiver.has_changed().unwrap());
         assert_eq!(receiver.borrow_and_update().inbox.batch, 3);
-        source.renew(settings(Inbox { batch: 3, ..inbox }));
+        source.force_reconfigure(settings(Inbox { batch: 3, ..inbox }));
         assert!(receiver.has_changed().unwrap(), "the password file may have changed");
     }
 }

@@ -17,19 +17,19 @@ use serde_json::{Value, json};
 
 use crate::config::{Deliver, Inbox};
 use crate::nats::api::{StreamInfo, nanos};
-use consumer_limits::{ACK_PENDING, DEFAULT_ACK_PENDING};
+use consumer_limits::{ACK_PENDING_KEY, DEFAULT_ACK_PENDING};
 pub(super) use consumer_limits::{PullLimits, lower_to_limit};
-use outboxd_core::inbox::progress::{Position, Seen};
+use outboxd_core::inbox::progress::{InboxPosition, MessageMarker};
 use outboxd_core::subject::matches;
 
 /// The consumer metadata key that records the original `inbox.deliver`.
-const DELIVER: &str = "outboxd.deliver";
+const DELIVER_KEY: &str = "outboxd.deliver";
 
 /// The consumer metadata key that records the source ID of the owning database.
-const SOURCE: &str = "outboxd.source";
+const SOURCE_KEY: &str = "outboxd.source";
 
 impl StreamInfo {
-    fn is_queue(&self) -> bool {
+    fn is_work_queue(&self) -> bool {
         self.config.retention == "workqueue"
     }
 
@@ -46,13 +46,13 @@ impl StreamInfo {
     }
 
     /// Returns whether the stream keeps each message until it is acked.
-    pub(super) fn keeps_what_is_unacked(&self) -> bool {
-        self.is_queue() || self.lives_by_interest()
+    pub(super) fn retains_until_acked(&self) -> bool {
+        self.is_work_queue() || self.has_interest_retention()
     }
 
     /// Returns whether retention is by interest. Deleting the only consumer of such a stream deletes its unacked
     /// messages.
-    pub(in crate::nats) fn lives_by_interest(&self) -> bool {
+    pub(in crate::nats) fn has_interest_retention(&self) -> bool {
         self.config.retention == "interest"
     }
 }
@@ -60,12 +60,12 @@ impl StreamInfo {
 /// The fields of `CONSUMER.INFO` that outboxd uses.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(in crate::nats) struct ConsumerFacts {
+pub(in crate::nats) struct ConsumerInfo {
     /// The creation time, which distinguishes consumers of the same name.
     pub(super) created: String,
     pub(in crate::nats) config: ConsumerConfig,
-    pub(super) delivered: Sequences,
-    pub(super) ack_floor: Sequences,
+    pub(super) delivered: SequencePair,
+    pub(super) ack_floor: SequencePair,
     pub(in crate::nats) num_ack_pending: u64,
     pub(super) num_waiting: u64,
     pub(super) paused: bool,
@@ -73,7 +73,7 @@ pub(in crate::nats) struct ConsumerFacts {
 
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Sequences {
+pub(super) struct SequencePair {
     pub(super) consumer_seq: u64,
     pub(super) stream_seq: u64,
 }
@@ -121,7 +121,7 @@ pub(in crate::nats) fn resume_advice(inbox: &Inbox) -> String {
     format!("run `nats consumer resume {} {}` to resume it earlier", inbox.stream, inbox.durable)
 }
 
-impl ConsumerFacts {
+impl ConsumerInfo {
     /// Returns when the pause ends, if the consumer is paused.
     pub(in crate::nats) fn paused_until(&self) -> Option<&str> {
         self.config.pause_until.as_deref().filter(|_| self.paused)
@@ -135,18 +135,18 @@ impl ConsumerFacts {
 
 /// What to do before the first pull.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::nats) struct Plan {
+pub(in crate::nats) struct StartPlan {
     /// The position to record in the database before anything else.
-    pub(super) establish: Option<Position>,
+    pub(super) new_position: Option<InboxPosition>,
     /// The last processed sequence. A new consumer starts after it.
-    pub(in crate::nats) floor: u64,
+    pub(in crate::nats) start_after: u64,
     /// The consumer is at another position and must be deleted and re-created. A consumer that is kept has its unacked
     /// messages nak'ed instead, so that they are redelivered first.
     pub(super) recreate: bool,
     /// Settings of the existing consumer that have to be changed.
-    pub(in crate::nats) update: Vec<&'static str>,
+    pub(in crate::nats) fields_to_update: Vec<&'static str>,
     /// A warning for the operator.
-    pub(in crate::nats) note: Option<String>,
+    pub(in crate::nats) warning: Option<String>,
 }
 
 /// Returns the `max_ack_pending` to request, which is more than a session ever has in flight.
@@ -167,9 +167,9 @@ pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, 
         "max_deliver": -1,
         "replay_policy": "instant",
         "max_ack_pending": ack_pending,
-        "metadata": { DELIVER: deliver(inbox.deliver), SOURCE: source, ACK_PENDING: ack_pending.to_string() },
+        "metadata": { DELIVER_KEY: deliver_name(inbox.deliver), SOURCE_KEY: source, ACK_PENDING_KEY: ack_pending.to_string() },
     });
-    if stream.is_queue() {
+    if stream.is_work_queue() {
         config["deliver_policy"] = json!("all");
     } else {
         config["deliver_policy"] = json!("by_start_sequence");
@@ -182,7 +182,7 @@ pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, 
     config
 }
 
-fn deliver(deliver: Deliver) -> &'static str {
+fn deliver_name(deliver: Deliver) -> &'static str {
     match deliver {
         Deliver::All => "all",
         Deliver::New => "new",
@@ -190,24 +190,24 @@ fn deliver(deliver: Deliver) -> &'static str {
 }
 
 /// Decides how to start. On error, returns a message for the operator, and nothing must be changed.
-pub(in crate::nats) fn plan(
+pub(in crate::nats) fn plan_start(
     inbox: &Inbox,
     source: &str,
     stream: &StreamInfo,
-    position: Option<&Position>,
-    consumer: Option<&ConsumerFacts>,
-) -> Result<Plan, String> {
-    if stream.is_queue() && inbox.deliver == Deliver::New {
+    position: Option<&InboxPosition>,
+    consumer: Option<&ConsumerInfo>,
+) -> Result<StartPlan, String> {
+    if stream.is_work_queue() && inbox.deliver == Deliver::New {
         return Err(format!(
             "stream {} is a work queue, so inbox.deliver = \"new\" would discard the messages waiting in it; set it \
              to \"all\"",
             inbox.stream
         ));
     }
-    let mut update = consumer.map_or(Ok(Vec::new()), |consumer| changes(inbox, &consumer.config))?;
+    let mut update = consumer.map_or(Ok(Vec::new()), |consumer| fields_to_update(inbox, &consumer.config))?;
     // Servers before 2.10 do not store metadata.
     if let Some(consumer) = consumer.filter(|c| !c.config.metadata.is_empty()) {
-        match consumer.config.metadata.get(SOURCE) {
+        match consumer.config.metadata.get(SOURCE_KEY) {
             Some(owner) if owner == source => {}
             Some(owner) if consumer.num_waiting > 0 || position.is_none() => {
                 return Err(format!(
@@ -228,15 +228,15 @@ pub(in crate::nats) fn plan(
                 inbox.stream, stream.created, p.stream_created
             )),
         ),
-        (Some(p), _) if p.settled_seq > stream.state.last_seq => (
+        (Some(p), _) if p.acked_seq > stream.state.last_seq => (
             stream.state.last_seq,
             Some(format!(
                 "stream {} was rolled back to sequence {}, but {} was already processed; continuing after its last \
                  message",
-                inbox.stream, stream.state.last_seq, p.settled_seq
+                inbox.stream, stream.state.last_seq, p.acked_seq
             )),
         ),
-        (Some(p), _) => (p.settled_seq, None),
+        (Some(p), _) => (p.acked_seq, None),
         (None, Some(consumer)) => (
             consumer.ack_floor.stream_seq,
             Some(format!(
@@ -249,17 +249,22 @@ pub(in crate::nats) fn plan(
             Deliver::New => (stream.state.last_seq, None),
         },
     };
-    let seen = known.filter(|p| p.stream_created == stream.created).map_or_else(Seen::default, |p| p.seen);
-    let target =
-        Position { stream: inbox.stream.clone(), stream_created: stream.created.clone(), settled_seq: floor, seen };
+    let seen =
+        known.filter(|p| p.stream_created == stream.created).map_or_else(MessageMarker::default, |p| p.last_seen);
+    let target = InboxPosition {
+        stream: inbox.stream.clone(),
+        stream_created: stream.created.clone(),
+        acked_seq: floor,
+        last_seen: seen,
+    };
     let establish = (position != Some(&target)).then_some(target);
-    let is_at_position = |c: &ConsumerFacts| c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == floor;
-    let recreate = consumer.is_some_and(|consumer| !is_at_position(consumer) && !stream.lives_by_interest());
-    Ok(Plan { establish, floor, recreate, update, note })
+    let is_at_position = |c: &ConsumerInfo| c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == floor;
+    let recreate = consumer.is_some_and(|consumer| !is_at_position(consumer) && !stream.has_interest_retention());
+    Ok(StartPlan { new_position: establish, start_after: floor, recreate, fields_to_update: update, warning: note })
 }
 
 /// Returns the settings of the existing consumer that need an update, or the reason why it cannot be used.
-fn changes(inbox: &Inbox, current: &ConsumerConfig) -> Result<Vec<&'static str>, String> {
+fn fields_to_update(inbox: &Inbox, current: &ConsumerConfig) -> Result<Vec<&'static str>, String> {
     let durable = &inbox.durable;
     let reject = |field: &str, old: &str, new: &str| {
         Err(format!(
@@ -276,11 +281,11 @@ fn changes(inbox: &Inbox, current: &ConsumerConfig) -> Result<Vec<&'static str>,
     if current.ack_policy != "explicit" {
         return reject("ack_policy", &current.ack_policy, "explicit");
     }
-    let previous = match current.metadata.get(DELIVER) {
+    let previous = match current.metadata.get(DELIVER_KEY) {
         Some(previous) => Some(previous.as_str()),
         None => Some(current.deliver_policy.as_str()).filter(|policy| matches!(*policy, "all" | "new")),
     };
-    let requested = deliver(inbox.deliver);
+    let requested = deliver_name(inbox.deliver);
     if let Some(previous) = previous.filter(|previous| *previous != requested) {
         return reject("inbox.deliver", &format!("{previous:?}"), &format!("{requested:?}"));
     }
@@ -325,17 +330,22 @@ mod tests {
         StreamInfo { config, created: "t1".into(), state, domain, ts, cluster: Cluster::default() }
     }
 
-    fn at(settled_seq: u64) -> Position {
-        Position { stream: "EVENTS".into(), stream_created: "t1".into(), settled_seq, seen: Seen::default() }
+    fn at(settled_seq: u64) -> InboxPosition {
+        InboxPosition {
+            stream: "EVENTS".into(),
+            stream_created: "t1".into(),
+            acked_seq: settled_seq,
+            last_seen: MessageMarker::default(),
+        }
     }
 
-    fn consumer(delivered: u64, acked: u64, pending: u64, waiting: u64) -> ConsumerFacts {
+    fn consumer(delivered: u64, acked: u64, pending: u64, waiting: u64) -> ConsumerInfo {
         let config = serde_json::from_value(consumer_config(&inbox(), "hub", &stream(0), 0)).unwrap();
-        ConsumerFacts {
+        ConsumerInfo {
             created: "t2".into(),
             config,
-            delivered: Sequences { consumer_seq: delivered + 1, stream_seq: delivered },
-            ack_floor: Sequences { consumer_seq: acked, stream_seq: acked },
+            delivered: SequencePair { consumer_seq: delivered + 1, stream_seq: delivered },
+            ack_floor: SequencePair { consumer_seq: acked, stream_seq: acked },
             num_ack_pending: pending,
             num_waiting: waiting,
             paused: false,
@@ -344,27 +354,27 @@ mod tests {
 
     #[test]
     fn new_consumer_starts_at_deliver_policy_and_records_it() {
-        let all = plan(&inbox(), "hub", &stream(100), None, None).unwrap();
-        assert_eq!((all.floor, all.establish), (4, Some(at(4))));
+        let all = plan_start(&inbox(), "hub", &stream(100), None, None).unwrap();
+        assert_eq!((all.start_after, all.new_position), (4, Some(at(4))));
         let new = Inbox { deliver: Deliver::New, ..inbox() };
-        let new = plan(&new, "hub", &stream(100), None, None).unwrap();
-        assert_eq!((new.floor, new.establish), (100, Some(at(100))));
+        let new = plan_start(&new, "hub", &stream(100), None, None).unwrap();
+        assert_eq!((new.start_after, new.new_position), (100, Some(at(100))));
     }
 
     #[test]
     fn lost_consumer_is_recreated_at_the_database_position() {
         for deliver in [Deliver::All, Deliver::New] {
             let inbox = Inbox { deliver, ..inbox() };
-            let p = plan(&inbox, "hub", &stream(100), Some(&at(42)), None).unwrap();
-            assert_eq!((p.floor, p.establish, p.note), (42, None, None));
+            let p = plan_start(&inbox, "hub", &stream(100), Some(&at(42)), None).unwrap();
+            assert_eq!((p.start_after, p.new_position, p.warning), (42, None, None));
         }
     }
 
     #[test]
     fn consumer_is_resumed_only_at_the_database_position() {
-        let start = |c: ConsumerFacts| {
-            let p = plan(&inbox(), "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap();
-            (p.floor, p.recreate)
+        let start = |c: ConsumerInfo| {
+            let p = plan_start(&inbox(), "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap();
+            (p.start_after, p.recreate)
         };
         assert_eq!(start(consumer(42, 42, 0, 0)), (42, false));
         assert_eq!(start(consumer(40, 40, 0, 0)), (42, true), "its acks were lost");
@@ -378,21 +388,21 @@ mod tests {
         recreated.created = "t2".into();
         for deliver in [Deliver::All, Deliver::New] {
             let inbox = Inbox { deliver, ..inbox() };
-            let p = plan(&inbox, "hub", &recreated, Some(&at(42)), None).unwrap();
-            assert_eq!(p.floor, 0);
-            assert_eq!(p.establish.map(|e| (e.stream_created, e.settled_seq)), Some(("t2".into(), 0)));
-            assert!(p.note.is_some_and(|n| n.contains("re-created")));
+            let p = plan_start(&inbox, "hub", &recreated, Some(&at(42)), None).unwrap();
+            assert_eq!(p.start_after, 0);
+            assert_eq!(p.new_position.map(|e| (e.stream_created, e.acked_seq)), Some(("t2".into(), 0)));
+            assert!(p.warning.is_some_and(|n| n.contains("re-created")));
         }
-        let rolled_back = plan(&inbox(), "hub", &stream(30), Some(&at(42)), None).unwrap();
-        assert_eq!((rolled_back.floor, rolled_back.establish), (30, Some(at(30))));
+        let rolled_back = plan_start(&inbox(), "hub", &stream(30), Some(&at(42)), None).unwrap();
+        assert_eq!((rolled_back.start_after, rolled_back.new_position), (30, Some(at(30))));
     }
 
     #[test]
     fn consumer_unknown_to_the_database_keeps_its_position() {
-        let p = plan(&inbox(), "hub", &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
-        assert_eq!((p.floor, p.recreate, p.establish), (60, false, Some(at(60))));
-        let moved = Position { stream: "OTHER".into(), ..at(7) };
-        assert_eq!(plan(&inbox(), "hub", &stream(100), Some(&moved), None).unwrap().floor, 4);
+        let p = plan_start(&inbox(), "hub", &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
+        assert_eq!((p.start_after, p.recreate, p.new_position), (60, false, Some(at(60))));
+        let moved = InboxPosition { stream: "OTHER".into(), ..at(7) };
+        assert_eq!(plan_start(&inbox(), "hub", &stream(100), Some(&moved), None).unwrap().start_after, 4);
     }
 
     #[test]
@@ -400,15 +410,15 @@ mod tests {
         let mut interest = stream(100);
         interest.config.retention = "interest".into();
         let c = consumer(60, 50, 10, 0);
-        let p = plan(&inbox(), "hub", &interest, Some(&at(42)), Some(&c)).unwrap();
-        assert_eq!((p.floor, p.recreate, c.unacked()), (42, false, Some(51..=60)));
+        let p = plan_start(&inbox(), "hub", &interest, Some(&at(42)), Some(&c)).unwrap();
+        assert_eq!((p.start_after, p.recreate, c.unacked()), (42, false, Some(51..=60)));
 
         let mut queue = stream(100);
         queue.config.retention = "workqueue".into();
         let config = consumer_config(&inbox(), "hub", &queue, 42);
         assert_eq!((&config["deliver_policy"], config.get("opt_start_seq")), (&json!("all"), None));
         let new = Inbox { deliver: Deliver::New, ..inbox() };
-        assert!(plan(&new, "hub", &queue, None, None).unwrap_err().contains("work queue"));
+        assert!(plan_start(&new, "hub", &queue, None, None).unwrap_err().contains("work queue"));
     }
 
     #[test]
@@ -440,7 +450,8 @@ mod tests {
             let inbox = Inbox { batch, ..inbox() };
             let mut config = consumer_config(&inbox, "hub", &stream(0), 0);
             current.config.carry_over(&mut config);
-            let update = plan(&inbox, "hub", &stream(100), Some(&at(42)), Some(&current)).unwrap().update;
+            let update =
+                plan_start(&inbox, "hub", &stream(100), Some(&at(42)), Some(&current)).unwrap().fields_to_update;
             (config["max_ack_pending"].as_i64().unwrap(), !update.is_empty())
         };
         assert_eq!(after(2_000, 16_000, 4_000), (32_000, true));
@@ -452,31 +463,37 @@ mod tests {
     fn mutable_settings_are_updated_and_others_rejected() {
         let c = consumer(42, 42, 0, 0);
         let slow = Inbox { ack_wait: Duration::from_secs(9), batch: 4_000, ..inbox() };
-        let p = plan(&slow, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap();
-        assert_eq!(p.update, ["ack_wait", "max_ack_pending"]);
+        let p = plan_start(&slow, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap();
+        assert_eq!(p.fields_to_update, ["ack_wait", "max_ack_pending"]);
 
         let new = Inbox { deliver: Deliver::New, ..inbox() };
-        let error = plan(&new, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
+        let error = plan_start(&new, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
         assert!(error.contains("inbox.deliver is \"all\" and cannot be changed to \"new\""), "{error}");
 
         let other = Inbox { filter_subjects: vec!["events.a.>".into(), "events.b.>".into()], ..inbox() };
-        let error = plan(&other, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
+        let error = plan_start(&other, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
         assert!(
             error.contains("inbox.filter_subjects is [\"events.>\"] and cannot be changed to [\"events.a.>\""),
             "{error}"
         );
 
-        let theirs = plan(&inbox(), "other", &stream(100), None, Some(&consumer(42, 42, 0, 1))).unwrap_err();
+        let theirs = plan_start(&inbox(), "other", &stream(100), None, Some(&consumer(42, 42, 0, 1))).unwrap_err();
         assert!(theirs.contains("belongs to another database (hub)"), "{theirs}");
-        assert!(plan(&inbox(), "other", &stream(100), None, Some(&c)).is_err(), "it would skip the other's messages");
-        let successor = plan(&inbox(), "other", &stream(100), Some(&at(42)), Some(&c)).unwrap();
-        assert_eq!(successor.update, ["metadata"], "an idle consumer is taken over");
+        assert!(
+            plan_start(&inbox(), "other", &stream(100), None, Some(&c)).is_err(),
+            "it would skip the other's messages"
+        );
+        let successor = plan_start(&inbox(), "other", &stream(100), Some(&at(42)), Some(&c)).unwrap();
+        assert_eq!(successor.fields_to_update, ["metadata"], "an idle consumer is taken over");
 
         let mut push = consumer(42, 42, 0, 0);
         push.config.deliver_subject = "x".into();
-        assert!(plan(&inbox(), "hub", &stream(100), None, Some(&push)).is_err());
+        assert!(plan_start(&inbox(), "hub", &stream(100), None, Some(&push)).is_err());
         let mut limited = consumer(42, 42, 0, 0);
         limited.config.max_deliver = 5;
-        assert_eq!(plan(&inbox(), "hub", &stream(100), Some(&at(42)), Some(&limited)).unwrap().update, ["max_deliver"]);
+        assert_eq!(
+            plan_start(&inbox(), "hub", &stream(100), Some(&at(42)), Some(&limited)).unwrap().fields_to_update,
+            ["max_deliver"]
+        );
     }
 }

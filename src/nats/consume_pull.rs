@@ -18,54 +18,54 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::limits;
-use crate::nats::connect::Events;
-use crate::nats::connection::End;
-use crate::nats::consume::Context;
-use crate::nats::consume_batches::Batches;
-use crate::nats::consume_plan::{ConsumerFacts, resume_advice};
-use crate::nats::consume_session::{History, LOST_BATCH, Ready};
-use crate::nats::denied::Denied;
-use crate::nats::durable::Durable;
+use crate::nats::connect::ClientEvents;
+use crate::nats::connection::SessionEnd;
+use crate::nats::consume::ConsumeContext;
+use crate::nats::consume_batches::BatchBuffer;
+use crate::nats::consume_plan::{ConsumerInfo, resume_advice};
+use crate::nats::consume_session::{LOST_BATCH, SessionHistory, SessionStart};
+use crate::nats::denied::PermissionError;
+use crate::nats::durable::DurableConsumer;
 use crate::ports::Delivery;
 use outboxd_core::inbox::deliveries;
-use outboxd_core::inbox::identity::{Headers, Inbound};
-use outboxd_core::inbox::progress::Fate;
-use requests::Requests;
+use outboxd_core::inbox::identity::{InboundHeaders, InboundMessage};
+use outboxd_core::inbox::progress::AckAction;
+use requests::PullRequests;
 
 /// Interval at which the consumer's state is read while no messages arrive.
-const POLL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The consumer is checked if nothing arrives for this long.
-const SILENCE: Duration = Duration::from_secs(11);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(11);
 /// The consumer is checked if an ack is not confirmed within this time.
-const CONFIRM: Duration = Duration::from_secs(10);
+const ACK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for space in the client's send queue.
-const SEND: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// This many consecutive failed checks end the session, which takes at most twice the silence timeout.
-const MISSES: u32 = 2;
+const MAX_FAILED_CHECKS: u32 = 2;
 /// Bounds of the timer interval.
-const TICK: Duration = Duration::from_secs(1);
-const SHORTEST_TICK: Duration = Duration::from_millis(50);
+const MAX_TICK: Duration = Duration::from_secs(1);
+const MIN_TICK: Duration = Duration::from_millis(50);
 
 /// Tracks whether the server is still responding.
-struct Signs {
-    last: Instant,
+struct Liveness {
+    last_received: Instant,
     /// Failed checks since `last_received`.
-    misses: u32,
+    failed_checks: u32,
     /// The server's last error, formatted as a suffix for our own message.
-    complaint: String,
+    last_error: String,
 }
 
 /// The state of the pull loop on one connection.
-pub(super) struct Pulling<'a> {
-    context: &'a Context,
-    durable: Durable,
-    ready: Ready,
-    events: Events,
+pub(super) struct PullSession<'a> {
+    context: &'a ConsumeContext,
+    durable: DurableConsumer,
+    ready: SessionStart,
+    events: ClientEvents,
     inbox: String,
     messages: Subscriber,
-    requests: Requests,
-    signs: Signs,
-    batches: Batches,
+    requests: PullRequests,
+    liveness: Liveness,
+    batches: BatchBuffer,
     /// The batch ID and deadline of each ack that the server has not confirmed yet.
     confirmations: VecDeque<(u64, Instant)>,
     /// Whether the status shows the inbox as connected.
@@ -73,38 +73,38 @@ pub(super) struct Pulling<'a> {
     paused: bool,
     next_poll: Instant,
     /// The server's reason for rejecting a request that was within the known limits.
-    refusal: Option<String>,
+    rejection: Option<String>,
 }
 
-type Step = Result<(), End>;
+type StepResult = Result<(), SessionEnd>;
 
-fn lost(reason: impl Into<String>) -> End {
-    End::Lost { reason: reason.into() }
+fn lost(reason: impl Into<String>) -> SessionEnd {
+    SessionEnd::Lost { reason: reason.into() }
 }
 
 /// Ends the session because a pull request was rejected. The next session starts after a backoff.
-fn refused(description: &str) -> End {
-    End::Down { refused: true, reason: format!("the server rejects pull requests: {description}") }
+fn rejected(description: &str) -> SessionEnd {
+    SessionEnd::Failed { rejected: true, reason: format!("the server rejects pull requests: {description}") }
 }
 
 /// Ends the session because the client's task has exited.
-fn cut_off(history: &History) -> End {
-    lost(format!("the connection was lost{}", history.blind))
+fn disconnected(history: &SessionHistory) -> SessionEnd {
+    lost(format!("the connection was lost{}", history.direct_read_error))
 }
 
-impl<'a> Pulling<'a> {
+impl<'a> PullSession<'a> {
     pub(super) async fn start(
-        context: &'a Context,
-        durable: Durable,
-        ready: Ready,
-        events: Events,
-    ) -> Result<Self, End> {
+        context: &'a ConsumeContext,
+        durable: DurableConsumer,
+        ready: SessionStart,
+        events: ClientEvents,
+    ) -> Result<Self, SessionEnd> {
         let client = &durable.api.client;
         let inbox = client.new_inbox();
         let messages = client.subscribe(format!("{inbox}.>")).await.map_err(|e| lost(e.to_string()))?;
         let now = Instant::now();
         let max_bytes = limits::INBOX_BATCH_BYTES.max(client.max_payload().saturating_mul(2));
-        let requests = Requests::new(ready.limits, max_bytes, now);
+        let requests = PullRequests::new(ready.limits, max_bytes, now);
         Ok(Self {
             context,
             durable,
@@ -113,51 +113,51 @@ impl<'a> Pulling<'a> {
             inbox,
             messages,
             requests,
-            signs: Signs { last: now, misses: 0, complaint: String::new() },
-            batches: Batches::new(),
+            liveness: Liveness { last_received: now, failed_checks: 0, last_error: String::new() },
+            batches: BatchBuffer::new(),
             confirmations: VecDeque::new(),
             flows: false,
             paused: false,
-            next_poll: now + POLL,
-            refusal: None,
+            next_poll: now + POLL_INTERVAL,
+            rejection: None,
         })
     }
 
     /// Pulls until the session ends. Returns `Ok` if it was asked to stop.
-    pub(super) async fn run(&mut self, history: &mut History) -> Step {
-        let mut tick = tokio::time::interval(self.beat());
+    pub(super) async fn run(&mut self, history: &mut SessionHistory) -> StepResult {
+        let mut tick = tokio::time::interval(self.tick_interval());
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.pull().await?;
         // The inbox counts as connected once the server has accepted a request, as shown by a message, a heartbeat or
         // `num_waiting`. Ignore `num_waiting` if an unparsable message may be breaking every connection.
         if let Ok(Some(consumer)) = self.durable.info().await {
             self.observe(&consumer);
-            if history.blind.is_empty() && consumer.num_waiting > 0 {
+            if history.direct_read_error.is_empty() && consumer.num_waiting > 0 {
                 self.flows();
             }
         }
         loop {
-            self.adapt().await?;
-            self.hand_over().await?;
+            self.handle_rejection().await?;
+            self.deliver_batches().await?;
             // Read this before pulling, so that a delay that ends in between still wakes the loop.
             let not_before = self.requests.not_before();
             let is_delayed = not_before > Instant::now();
             self.pull().await?;
             tokio::select! {
                 biased;
-                () = self.context.stop.cancelled() => return self.finish(history).await,
+                () = self.context.stop.cancelled() => return self.drain(history).await,
                 () = self.context.changed() => {
-                    self.finish(history).await?;
-                    return Err(End::Again);
+                    self.drain(history).await?;
+                    return Err(SessionEnd::Reconnect);
                 }
-                (batch_id, dispositions) = self.batches.answer() => self.answer(batch_id, dispositions, history).await?,
+                (batch_id, dispositions) = self.batches.next_result() => self.on_batch_result(batch_id, dispositions, history).await?,
                 message = self.messages.next() => {
-                    let Some(message) = message else { return Err(cut_off(history)) };
-                    self.take(message)?;
-                    self.take_ready()?;
+                    let Some(message) = message else { return Err(disconnected(history)) };
+                    self.on_message(message)?;
+                    self.drain_messages()?;
                 }
-                event = self.events.heard.recv() => self.event(event, history)?,
-                _ = tick.tick() => self.tick().await?,
+                event = self.events.receiver.recv() => self.on_event(event, history)?,
+                _ = tick.tick() => self.on_tick().await?,
                 () = tokio::time::sleep_until(not_before), if is_delayed => {}
             }
         }
@@ -165,17 +165,18 @@ impl<'a> Pulling<'a> {
 
     fn flows(&mut self) {
         if !self.paused && !std::mem::replace(&mut self.flows, true) {
-            self.context.tell(true, "");
+            self.context.report_state(true, "");
         }
     }
 
     /// Applies the consumer's current limits and pause. Returns whether the limits have changed.
-    fn observe(&mut self, consumer: &ConsumerFacts) -> bool {
+    fn observe(&mut self, consumer: &ConsumerInfo) -> bool {
         let inbox = &self.context.settings.inbox;
         let was_paused = std::mem::replace(&mut self.paused, consumer.paused);
         if let Some(until) = consumer.paused_until() {
             self.flows = false;
-            self.context.tell(false, &format!("the consumer is paused until {until}; {}", resume_advice(inbox)));
+            self.context
+                .report_state(false, &format!("the consumer is paused until {until}; {}", resume_advice(inbox)));
         } else if was_paused {
             self.flows();
         }
@@ -188,58 +189,58 @@ impl<'a> Pulling<'a> {
     }
 
     /// After a rejected request, continues under the consumer's new limits or ends the session.
-    async fn adapt(&mut self) -> Step {
-        let Some(description) = self.refusal.take() else { return Ok(()) };
+    async fn handle_rejection(&mut self) -> StepResult {
+        let Some(description) = self.rejection.take() else { return Ok(()) };
         match self.durable.info().await {
             Ok(Some(consumer)) if self.observe(&consumer) => Ok(()),
-            Ok(Some(_)) => Err(refused(&description)),
+            Ok(Some(_)) => Err(rejected(&description)),
             Ok(None) => Err(lost("the consumer was deleted")),
             Err(error) => Err(lost(error.to_string())),
         }
     }
 
     /// Returns the timer interval. A short `ack_wait` needs frequent progress acks.
-    fn beat(&self) -> Duration {
-        TICK.min(self.context.settings.inbox.ack_wait / 6).max(SHORTEST_TICK)
+    fn tick_interval(&self) -> Duration {
+        MAX_TICK.min(self.context.settings.inbox.ack_wait / 6).max(MIN_TICK)
     }
 
     /// Handles the messages that have already arrived, up to a full batch.
-    fn take_ready(&mut self) -> Step {
+    fn drain_messages(&mut self) -> StepResult {
         while self.batches.collected() < self.context.settings.inbox.batch
             && let Some(Some(message)) = self.messages.next().now_or_never()
         {
-            self.take(message)?;
+            self.on_message(message)?;
         }
         Ok(())
     }
 
-    fn take(&mut self, mut message: Message) -> Step {
+    fn on_message(&mut self, mut message: Message) -> StepResult {
         let now = Instant::now();
-        (self.signs.last, self.signs.misses) = (now, 0);
+        (self.liveness.last_received, self.liveness.failed_checks) = (now, 0);
         // Identify deliveries by their reply subject, because a publisher can put any status into a message.
         let reply = message.reply.take();
         let metadata = reply.as_ref().and_then(|reply| deliveries::parse(reply));
-        let (Some(metadata), Some(reply)) = (metadata, reply) else { return self.status(&message) };
-        (self.paused, self.next_poll) = (false, now + POLL);
+        let (Some(metadata), Some(reply)) = (metadata, reply) else { return self.on_status(&message) };
+        (self.paused, self.next_poll) = (false, now + POLL_INTERVAL);
         self.flows();
-        self.requests.delivered(message.length);
-        if !self.ready.deliveries.follows(metadata) {
+        self.requests.on_delivered(message.length);
+        if !self.ready.deliveries.advance(metadata) {
             return Err(lost("a delivery was lost or went to another client; resuming at the recorded position"));
         }
-        let inbound = Inbound {
+        let inbound = InboundMessage {
             stream_seq: metadata.stream_seq,
             stored_at: metadata.stored_at,
             subject: message.subject.to_string(),
-            headers: headers(message.headers.as_ref()),
+            headers: convert_headers(message.headers.as_ref()),
             payload: message.payload,
             unreadable: None,
         };
-        self.batches.collect(inbound, reply, now);
+        self.batches.push(inbound, reply, now);
         Ok(())
     }
 
     /// Handles the server's replies to pull requests and acks.
-    fn status(&mut self, message: &Message) -> Step {
+    fn on_status(&mut self, message: &Message) -> StepResult {
         let description = message.description.as_deref().unwrap_or_default();
         // An ended request reports its remaining messages and bytes in headers.
         let remaining = |name: &str| message.headers.as_ref()?.get(name)?.as_str().parse::<usize>().ok();
@@ -262,37 +263,37 @@ impl<'a> Pulling<'a> {
             Some(409) if description.contains("Consumer Deleted") => return Err(lost("the consumer was deleted")),
             // The request has expired.
             Some(408) => {
-                self.requests.ended(remaining("Nats-Pending-Messages"));
+                self.requests.on_ended(remaining("Nats-Pending-Messages"));
                 self.flows();
             }
             Some(409) if description.contains("Exceeds MaxBytes") => {
-                self.requests.out_of_bytes(remaining("Nats-Pending-Messages"), remaining("Nats-Pending-Bytes"));
+                self.requests.on_out_of_bytes(remaining("Nats-Pending-Messages"), remaining("Nats-Pending-Bytes"));
             }
             Some(409) if description.contains("Leadership Change") || description.contains("Server Shutdown") => {
                 tracing::debug!(description, "inbox: the server ended a pull request");
-                self.requests.ended(remaining("Nats-Pending-Messages"));
+                self.requests.on_ended(remaining("Nats-Pending-Messages"));
             }
             // One of MaxRequestBatch, MaxRequestMaxBytes, MaxRequestExpires and MaxWaiting.
             Some(409) if description.starts_with("Exceeded") => {
-                if self.requests.refused(subject.strip_prefix(".p.").unwrap_or_default()) {
-                    self.refusal = Some(description.to_owned());
+                if self.requests.on_rejected(subject.strip_prefix(".p.").unwrap_or_default()) {
+                    self.rejection = Some(description.to_owned());
                 }
             }
-            Some(code) => return Err(refused(&format!("{description} (status {code})"))),
+            Some(code) => return Err(rejected(&format!("{description} (status {code})"))),
         }
         Ok(())
     }
 
-    fn event(&mut self, event: Option<Event>, history: &mut History) -> Step {
+    fn on_event(&mut self, event: Option<Event>, history: &mut SessionHistory) -> StepResult {
         match event {
-            Some(Event::Disconnected | Event::Closed) | None => Err(cut_off(history)),
+            Some(Event::Disconnected | Event::Closed) | None => Err(disconnected(history)),
             Some(Event::ServerError(error)) => {
                 tracing::warn!(%error, "inbox: the server reported an error");
                 let text = error.to_string();
-                if let Some(denied) = Denied::of(&text) {
-                    return Err(End::Down { refused: true, reason: denied.to_string() });
+                if let Some(denied) = PermissionError::parse(&text) {
+                    return Err(SessionEnd::Failed { rejected: true, reason: denied.to_string() });
                 }
-                self.signs.complaint = format!(" (server error: {text})");
+                self.liveness.last_error = format!(" (server error: {text})");
                 Ok(())
             }
             Some(
@@ -306,7 +307,7 @@ impl<'a> Pulling<'a> {
     }
 
     /// If sequences were skipped, checks that the consumer has not been re-created since the session started.
-    async fn confirm(&mut self) -> Step {
+    async fn verify_consumer_identity(&mut self) -> StepResult {
         let ready = &mut self.ready;
         if !std::mem::take(&mut ready.deliveries.skipped) {
             return Ok(());
@@ -319,19 +320,19 @@ impl<'a> Pulling<'a> {
     }
 
     /// Passes the batches that are ready to the inbox.
-    async fn hand_over(&mut self) -> Step {
+    async fn deliver_batches(&mut self) -> StepResult {
         let batch = self.context.settings.inbox.batch;
-        while self.batches.is_due(batch) {
+        while self.batches.has_batch_ready(batch) {
             // Check once per batch rather than once per message.
-            self.confirm().await?;
-            let (messages, receipt) = self.batches.hand_over(batch);
+            self.verify_consumer_identity().await?;
+            let (messages, receipt) = self.batches.take_batch(batch);
             let ready = &mut self.ready;
             let last = messages.iter().map(|message| message.stream_seq).fold(ready.after, u64::max);
             self.context.inlet.deliver(Delivery {
                 stream: Arc::clone(&ready.stream),
                 stream_created: Arc::clone(&ready.stream_created),
-                after: std::mem::replace(&mut ready.after, last),
-                whole: ready.whole,
+                previous_seq: std::mem::replace(&mut ready.after, last),
+                unfiltered: ready.covers_stream,
                 messages,
                 receipt,
             });
@@ -340,27 +341,32 @@ impl<'a> Pulling<'a> {
     }
 
     /// Sends a pull request if one is due.
-    async fn pull(&mut self) -> Step {
+    async fn pull(&mut self) -> StepResult {
         let (batch, now) = (self.context.settings.inbox.batch, Instant::now());
-        if self.batches.is_heavy() {
+        if self.batches.is_at_byte_limit() {
             return Ok(());
         }
         let was_open = self.requests.is_open();
         let Some(request) = self.requests.next(batch, self.batches.collected(), now) else { return Ok(()) };
         if !was_open {
             // No request was open, so the silence so far was expected.
-            self.signs.last = now;
+            self.liveness.last_received = now;
         }
         let send = self.durable.api.client.publish_with_reply(
             self.durable.subject("CONSUMER.MSG.NEXT"),
             format!("{}.p.{}", self.inbox, request.tag),
             request.body.to_string().into(),
         );
-        sent(send).await
+        send_with_timeout(send).await
     }
 
     /// Acks or terminates the messages of a batch according to the inbox's result.
-    async fn answer(&mut self, batch_id: u64, dispositions: Option<Vec<Fate>>, history: &mut History) -> Step {
+    async fn on_batch_result(
+        &mut self,
+        batch_id: u64,
+        dispositions: Option<Vec<AckAction>>,
+        history: &mut SessionHistory,
+    ) -> StepResult {
         let Some(replies) = self.batches.close(batch_id) else { return Ok(()) };
         let Some(dispositions) = dispositions else { return Err(lost(LOST_BATCH)) };
         history.progressed = true;
@@ -371,27 +377,27 @@ impl<'a> Pulling<'a> {
             for (index, (reply, disposition)) in replies.into_iter().zip(&dispositions).enumerate() {
                 if index == last {
                     // The server processes acks in order, so the reply to the last one confirms them all.
-                    client.publish_with_reply(reply, confirm.clone(), ack(disposition)).await?;
+                    client.publish_with_reply(reply, confirm.clone(), ack_payload(disposition)).await?;
                 } else {
-                    client.publish(reply, ack(disposition)).await?;
+                    client.publish(reply, ack_payload(disposition)).await?;
                 }
             }
             Ok::<(), async_nats::PublishError>(())
         };
-        sent(send).await?;
-        self.confirmations.push_back((batch_id, Instant::now() + CONFIRM));
+        send_with_timeout(send).await?;
+        self.confirmations.push_back((batch_id, Instant::now() + ACK_CONFIRM_TIMEOUT));
         Ok(())
     }
 
-    async fn tick(&mut self) -> Step {
+    async fn on_tick(&mut self) -> StepResult {
         let now = Instant::now();
-        self.keep_alive(now).await?;
+        self.send_progress_acks(now).await?;
         let unconfirmed = self.confirmations.front().is_some_and(|(_, until)| now > *until);
-        let silent = self.requests.is_open() && now.duration_since(self.signs.last) > SILENCE;
+        let silent = self.requests.is_open() && now.duration_since(self.liveness.last_received) > SILENCE_TIMEOUT;
         if unconfirmed || silent {
-            self.look(silent).await?;
+            self.check_consumer(silent).await?;
         } else if now >= self.next_poll {
-            self.next_poll = now + POLL;
+            self.next_poll = now + POLL_INTERVAL;
             // A persistent failure is also detected as silence.
             if let Ok(Some(consumer)) = self.durable.info().await {
                 self.observe(&consumer);
@@ -402,14 +408,14 @@ impl<'a> Pulling<'a> {
     }
 
     /// Sends progress acks for the messages that have been pending for a third of `ack_wait`.
-    async fn keep_alive(&mut self, now: Instant) -> Step {
-        let replies = self.batches.touch(now, self.context.settings.inbox.ack_wait / 3);
-        self.say("+WPI", replies).await
+    async fn send_progress_acks(&mut self, now: Instant) -> StepResult {
+        let replies = self.batches.take_progress_due(now, self.context.settings.inbox.ack_wait / 3);
+        self.send_acks("+WPI", replies).await
     }
 
     /// Sends the same ack payload to each subject.
-    async fn say(&self, payload: &'static str, replies: Vec<Subject>) -> Step {
-        sent(async {
+    async fn send_acks(&self, payload: &'static str, replies: Vec<Subject>) -> StepResult {
+        send_with_timeout(async {
             for reply in replies {
                 self.durable.api.client.publish(reply, payload.into()).await?;
             }
@@ -419,46 +425,46 @@ impl<'a> Pulling<'a> {
     }
 
     /// Checks that the consumer still exists and that the server responds.
-    async fn look(&mut self, silent: bool) -> Step {
+    async fn check_consumer(&mut self, silent: bool) -> StepResult {
         let reason = match self.durable.info().await {
             Ok(Some(consumer)) if silent => {
-                self.requests.ended(None);
+                self.requests.on_ended(None);
                 match consumer.config.pull_limits.waiting().filter(|max| consumer.num_waiting >= *max as u64) {
                     Some(max) => {
                         format!("the server drops pull requests: the consumer's max_waiting of {max} is reached")
                     }
-                    None => format!("the server sends neither messages nor heartbeats{}", self.signs.complaint),
+                    None => format!("the server sends neither messages nor heartbeats{}", self.liveness.last_error),
                 }
             }
             Ok(Some(_)) => return Ok(()),
             Ok(None) => return Err(lost("the consumer was deleted")),
             Err(error) => error.to_string(),
         };
-        self.signs.misses += 1;
-        if self.signs.misses >= MISSES { Err(lost(reason)) } else { Ok(()) }
+        self.liveness.failed_checks += 1;
+        if self.liveness.failed_checks >= MAX_FAILED_CHECKS { Err(lost(reason)) } else { Ok(()) }
     }
 
     /// Stops pulling, acks the batches that the inbox still holds, and naks the remaining messages.
-    async fn finish(&mut self, history: &mut History) -> Step {
-        let interval = self.beat();
-        while !self.batches.is_answered() {
+    async fn drain(&mut self, history: &mut SessionHistory) -> StepResult {
+        let interval = self.tick_interval();
+        while !self.batches.is_idle() {
             tokio::select! {
-                (batch_id, dispositions) = self.batches.answer() => self.answer(batch_id, dispositions, history).await?,
-                event = self.events.heard.recv() => self.event(event, history)?,
-                () = tokio::time::sleep(interval) => self.keep_alive(Instant::now()).await?,
+                (batch_id, dispositions) = self.batches.next_result() => self.on_batch_result(batch_id, dispositions, history).await?,
+                event = self.events.receiver.recv() => self.on_event(event, history)?,
+                () = tokio::time::sleep(interval) => self.send_progress_acks(Instant::now()).await?,
             }
         }
-        let replies = self.batches.give_back();
-        self.say("-NAK", replies).await?;
+        let replies = self.batches.discard_collected();
+        self.send_acks("-NAK", replies).await?;
         // A failed flush only loses acks. Those messages are redelivered and deduplicated.
-        let _ = tokio::time::timeout(SEND, self.durable.api.client.flush()).await;
+        let _ = tokio::time::timeout(SEND_TIMEOUT, self.durable.api.client.flush()).await;
         Ok(())
     }
 
     /// Waits for the results of all open batches without acking them.
-    pub(super) async fn await_answers(&mut self, history: &mut History) {
-        while !self.batches.is_answered() {
-            let (batch_id, dispositions) = self.batches.answer().await;
+    pub(super) async fn await_results(&mut self, history: &mut SessionHistory) {
+        while !self.batches.is_idle() {
+            let (batch_id, dispositions) = self.batches.next_result().await;
             history.progressed |= dispositions.is_some();
             self.batches.close(batch_id);
         }
@@ -466,23 +472,23 @@ impl<'a> Pulling<'a> {
 }
 
 /// Returns the ack payload as specified in NATS ADR-13. `+TERM` accepts a reason since nats-server 2.10.4.
-fn ack(disposition: &Fate) -> Bytes {
+fn ack_payload(disposition: &AckAction) -> Bytes {
     match disposition {
-        Fate::Ack => Bytes::from_static(b"+ACK"),
-        Fate::Terminate { reason } => format!("+TERM {reason}").into(),
+        AckAction::Ack => Bytes::from_static(b"+ACK"),
+        AckAction::Terminate { reason } => format!("+TERM {reason}").into(),
     }
 }
 
-fn headers(map: Option<&HeaderMap>) -> Headers {
+fn convert_headers(map: Option<&HeaderMap>) -> InboundHeaders {
     let fields = map.into_iter().flat_map(HeaderMap::iter);
     fields.flat_map(|(name, values)| values.iter().map(move |value| (name, value))).collect()
 }
 
 /// Runs a send with a timeout, because it would hang if the connection is lost while the client's queue is full.
-async fn sent<E: std::fmt::Display>(send: impl Future<Output = Result<(), E>>) -> Step {
-    match tokio::time::timeout(SEND, send).await {
+async fn send_with_timeout<E: std::fmt::Display>(send: impl Future<Output = Result<(), E>>) -> StepResult {
+    match tokio::time::timeout(SEND_TIMEOUT, send).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(lost(format!("cannot send: {error}"))),
-        Err(_) => Err(lost(format!("cannot send within {SEND:?}"))),
+        Err(_) => Err(lost(format!("cannot send within {SEND_TIMEOUT:?}"))),
     }
 }

@@ -5,28 +5,28 @@
 use async_nats::ConnectErrorKind;
 
 /// Returns whether a connection failed because of its credentials, in which case retries back off.
-pub(super) fn is_refusal(kind: ConnectErrorKind) -> bool {
+pub(super) fn is_auth_failure(kind: ConnectErrorKind) -> bool {
     matches!(kind, ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation)
 }
 
 /// A permissions violation. The server reports it separately and never responds to the offending request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Denied {
+pub(super) enum PermissionError {
     #[error("the user in [nats] may not publish to {0}")]
     Publish(String),
     /// The inbox may not be subscribed to or used as a reply subject, so no ack can arrive.
     #[error(
         "the user in [nats] may not subscribe to {0}, which is used for replies: allow it, or set nats.inbox_prefix"
     )]
-    Answers(String),
+    Inbox(String),
 }
 
 /// The length of the NUID token that makes the client's inboxes unique.
-const TOKEN: usize = 22;
+const NUID_LEN: usize = 22;
 
-impl Denied {
+impl PermissionError {
     /// Parses a server error. Returns `None` if it is not a permissions violation.
-    pub(super) fn of(error: &str) -> Option<Self> {
+    pub(super) fn parse(error: &str) -> Option<Self> {
         if let Some(subject) = quoted_after(error, "Permissions Violation for Publish to ") {
             return Some(Self::Publish(subject));
         }
@@ -35,10 +35,10 @@ impl Denied {
         // The token differs for each connection, so report the wildcard that the user needs.
         let is_shared = |token: &&str| {
             let token = token.trim_end_matches('.');
-            token.len() != TOKEN || token.contains(|c: char| !c.is_ascii_alphanumeric())
+            token.len() != NUID_LEN || token.contains(|c: char| !c.is_ascii_alphanumeric())
         };
         let wildcard = |inbox: String| inbox.split_inclusive('.').take_while(is_shared).chain([">"]).collect();
-        inbox.or_else(reply).map(wildcard).map(Self::Answers)
+        inbox.or_else(reply).map(wildcard).map(Self::Inbox)
     }
 }
 
@@ -55,8 +55,8 @@ mod tests {
 
     #[test]
     fn parses_the_subject_of_a_violation() {
-        let publish = |subject: &str| Some(Denied::Publish(subject.into()));
-        let inbox = |subject: &str| Some(Denied::Answers(subject.into()));
+        let publish = |subject: &str| Some(PermissionError::Publish(subject.into()));
+        let inbox = |subject: &str| Some(PermissionError::Inbox(subject.into()));
         for (text, denied) in [
             (r#"Permissions Violation for Publish to "events.a.b""#, publish("events.a.b")),
             (r#"nats: permissions violation for publish to "E.x""#, publish("E.x")),
@@ -69,14 +69,14 @@ mod tests {
             (r#"Permissions Violation for Publish to "cut"#, None),
             ("Authorization Violation", None),
         ] {
-            assert_eq!(Denied::of(text), denied, "{text}");
+            assert_eq!(PermissionError::parse(text), denied, "{text}");
         }
     }
 
     #[test]
     fn only_auth_failures_back_off() {
-        assert!(is_refusal(ConnectErrorKind::AuthorizationViolation));
-        assert!(!is_refusal(ConnectErrorKind::Io));
-        assert!(!is_refusal(ConnectErrorKind::Tls));
+        assert!(is_auth_failure(ConnectErrorKind::AuthorizationViolation));
+        assert!(!is_auth_failure(ConnectErrorKind::Io));
+        assert!(!is_auth_failure(ConnectErrorKind::Tls));
     }
 }

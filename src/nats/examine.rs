@@ -13,33 +13,33 @@ use futures_util::StreamExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::nats::Settings;
+use crate::nats::PublishSettings;
 use crate::nats::api::{Api, StreamInfo};
 use crate::nats::consume::PullSettings;
-use crate::nats::consume_plan::{self, ConsumerFacts};
-use crate::nats::denied::Denied;
-use crate::nats::durable::Durable;
-use crate::nats::inspect::{Inspector, NotRead};
-use crate::nats::reader::{Entry, ReadContext, Reader, msg_id};
+use crate::nats::consume_plan::{self, ConsumerInfo};
+use crate::nats::denied::PermissionError;
+use crate::nats::durable::DurableConsumer;
+use crate::nats::inspect::{Inspector, StreamReadError};
+use crate::nats::reader::{ReadContext, StreamEntry, StreamReader, msg_id};
 use crate::nats::topology::{self, StreamView};
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::progress::Position;
-use outboxd_core::relay::belief::is_elsewhere;
+use outboxd_core::inbox::progress::InboxPosition;
+use outboxd_core::relay::belief::is_foreign_domain;
 use outboxd_core::time;
 
 /// How long to wait for the trace events of a test message, including those from behind a leaf node.
-const TRIAL: Duration = Duration::from_secs(2);
+const TRACE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of the stream that the relay publishes to.
 #[derive(Clone, Debug)]
-pub struct StreamExam {
+pub struct StreamDiagnostics {
     /// The result of the relay's own stream check.
-    pub seen: StreamView,
+    pub view: StreamView,
     /// The used fraction of the tightest limit, from 0 to 1. `None` if the stream never rejects messages for being
     /// full.
-    pub used: Option<f64>,
+    pub usage: Option<f64>,
     /// The server's time of the response.
-    pub now: Option<Millis>,
+    pub server_time: Option<Millis>,
     /// The consumers' filters, if retention is by interest and they do not cover all subjects of the relay.
     pub partial_interest: Option<Vec<String>>,
     /// Streams that listen on the destination of this stream's `republish`. They reject the relay's events.
@@ -48,7 +48,7 @@ pub struct StreamExam {
 
 /// What would have happened to a trace-only message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TrialPublish {
+pub enum TraceResult {
     /// Whether our stream would have stored it, and the other domains in which a stream of the same name would have.
     Stored { here: bool, copies: Vec<String> },
     /// Our stream would have acked and dropped it, because retention is by interest and no consumer matches the
@@ -61,19 +61,19 @@ pub enum TrialPublish {
     /// This user may not publish to the subject.
     Forbidden,
     /// The test could not be run, for the given reason.
-    Untried(String),
+    Skipped(String),
 }
 
 /// The state of the inbox's durable consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DurableExam {
+pub enum ConsumerDiagnostics {
     NoStream,
     /// The consumer conflicts with the settings. The message names the field and both values.
-    Refused(String),
+    Incompatible(String),
     /// The consumer does not exist, and the daemon will create it.
     Missing,
     /// The consumer does not exist, and the stream has reached `max_consumers`.
-    NoRoom {
+    LimitReached {
         max_consumers: usize,
     },
     Paused {
@@ -101,74 +101,78 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if JetStream is unavailable, a permission is missing, or the stream has no leader.
-    pub async fn examine(&self, settings: &Settings) -> Result<Option<StreamExam>, NotRead> {
+    pub async fn diagnose_stream(
+        &self,
+        settings: &PublishSettings,
+    ) -> Result<Option<StreamDiagnostics>, StreamReadError> {
         let api = self.api(settings);
-        let found = api.find().await.map_err(|error| NotRead(topology::explain(&error, settings)))?;
+        let found =
+            api.find_stream().await.map_err(|error| StreamReadError(topology::describe_error(&error, settings)))?;
         let Some(info) = found else { return Ok(None) };
-        Ok(Some(StreamExam {
-            seen: topology::judge(&info, settings, &self.server(), false),
-            used: used(&info),
-            now: time::parse(&info.ts),
+        Ok(Some(StreamDiagnostics {
+            view: topology::evaluate(&info, settings, &self.server_info(), false),
+            usage: usage(&info),
+            server_time: time::parse(&info.ts),
             partial_interest: partial_interest(&api, &info, settings).await,
             republished_to: republished_to(&api, &info).await.unwrap_or_default(),
         }))
     }
 
-    fn api(&self, settings: &Settings) -> Api {
-        Api::new(self.client.clone(), self.denials.clone(), &settings.stream.domain, &settings.stream.name)
+    fn api(&self, settings: &PublishSettings) -> Api {
+        Api::new(self.client.clone(), self.permission_errors.clone(), &settings.stream.domain, &settings.stream.name)
     }
 
     /// Publishes a message to `subject` that the server traces but neither stores nor delivers.
-    pub async fn try_publish(&self, settings: &Settings, subject: &str) -> TrialPublish {
-        let version = self.server().version;
-        if !topology::is_from(&version, [2, 11, 0]) {
-            return TrialPublish::Untried(format!(
+    pub async fn trace_publish(&self, settings: &PublishSettings, subject: &str) -> TraceResult {
+        let version = self.server_info().version;
+        if !topology::version_at_least(&version, [2, 11, 0]) {
+            return TraceResult::Skipped(format!(
                 "nats-server {version} does not support message tracing, which requires 2.11"
             ));
         }
-        let (api, denied) = (self.api(settings), self.denials.watch(subject));
+        let (api, denied) = (self.api(settings), self.permission_errors.watch(subject));
         tokio::select! {
             biased;
             denied = denied => match denied {
-                Denied::Publish(_) => TrialPublish::Forbidden,
-                Denied::Answers(_) => TrialPublish::Untried(denied.to_string()),
+                PermissionError::Publish(_) => TraceResult::Forbidden,
+                PermissionError::Inbox(_) => TraceResult::Skipped(denied.to_string()),
             },
-            result = self.trace(&api, subject) => result.unwrap_or_else(TrialPublish::Untried),
+            result = self.trace(&api, subject) => result.unwrap_or_else(TraceResult::Skipped),
         }
     }
 
     /// Sends the test message and collects the trace events of the servers on its route.
-    async fn trace(&self, api: &Api, subject: &str) -> Result<TrialPublish, String> {
-        let (inbox, mut collector) = (self.client.new_inbox(), Route::new(api));
-        let inbox_denied = self.denials.watch(&inbox);
+    async fn trace(&self, api: &Api, subject: &str) -> Result<TraceResult, String> {
+        let (inbox, mut collector) = (self.client.new_inbox(), TraceCollector::new(api));
+        let inbox_denied = self.permission_errors.watch(&inbox);
         let listening = async {
             let mut traces = self.client.subscribe(inbox.clone()).await.map_err(|e| e.to_string())?;
-            self.send_trial(subject, inbox.clone()).await?;
-            while !collector.is_whole() {
+            self.send_trace_message(subject, inbox.clone()).await?;
+            while !collector.is_complete() {
                 let trace = traces.next().await.ok_or("the connection was lost")?;
                 collector.add(&serde_json::from_slice(&trace.payload).map_err(|e| e.to_string())?);
             }
             Ok::<_, String>(())
         };
         tokio::select! {
-            result = tokio::time::timeout(TRIAL, listening) => match result {
+            result = tokio::time::timeout(TRACE_TIMEOUT, listening) => match result {
                 Ok(Err(reason)) => Err(reason),
                 // A server on the route did not report.
-                Err(_) if !collector.here => Ok(TrialPublish::Allowed),
-                Ok(Ok(())) | Err(_) => Ok(collector.trial()),
+                Err(_) if !collector.here => Ok(TraceResult::Allowed),
+                Ok(Ok(())) | Err(_) => Ok(collector.result()),
             },
             // This user may only publish to its event subjects and the API. Direct the trace to an allowed subject,
             // which at least tests the permission.
             _ = inbox_denied => {
-                self.send_trial(subject, api.subject("STREAM.INFO")).await?;
+                self.send_trace_message(subject, api.subject("STREAM.INFO")).await?;
                 // The server replies in order, so a permission error for the test message arrives before this response.
-                api.info().await.map_err(|error| error.to_string())?;
-                Ok(TrialPublish::Allowed)
+                api.stream_info().await.map_err(|error| error.to_string())?;
+                Ok(TraceResult::Allowed)
             }
         }
     }
 
-    async fn send_trial(&self, subject: &str, destination: String) -> Result<(), String> {
+    async fn send_trace_message(&self, subject: &str, destination: String) -> Result<(), String> {
         let mut headers = HeaderMap::new();
         headers.insert("Nats-Trace-Dest", destination.as_str());
         headers.insert("Nats-Trace-Only", "true");
@@ -182,34 +186,41 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if the stream or the consumer cannot be read.
-    pub async fn durable(&self, settings: PullSettings, position: Option<&Position>) -> Result<DurableExam, NotRead> {
+    pub async fn diagnose_consumer(
+        &self,
+        settings: PullSettings,
+        position: Option<&InboxPosition>,
+    ) -> Result<ConsumerDiagnostics, StreamReadError> {
         let settings = Arc::new(settings);
-        let durable = Durable::new(self.client.clone(), self.denials.clone(), &settings);
-        let Some(stream) = durable.api.find().await? else { return Ok(DurableExam::NoStream) };
+        let durable = DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings);
+        let Some(stream) = durable.api.find_stream().await? else { return Ok(ConsumerDiagnostics::NoStream) };
         let consumer = durable.info().await?;
-        let plan = match consume_plan::plan(&settings.inbox, &settings.source, &stream, position, consumer.as_ref()) {
-            Ok(plan) => plan,
-            Err(reason) => return Ok(DurableExam::Refused(reason)),
-        };
+        let plan =
+            match consume_plan::plan_start(&settings.inbox, &settings.source, &stream, position, consumer.as_ref()) {
+                Ok(plan) => plan,
+                Err(reason) => return Ok(ConsumerDiagnostics::Incompatible(reason)),
+            };
         let Some(consumer) = consumer else {
             return Ok(match usize::try_from(stream.config.max_consumers) {
-                Ok(max) if max > 0 && stream.state.consumer_count >= max => DurableExam::NoRoom { max_consumers: max },
-                _ => DurableExam::Missing,
+                Ok(max) if max > 0 && stream.state.consumer_count >= max => {
+                    ConsumerDiagnostics::LimitReached { max_consumers: max }
+                }
+                _ => ConsumerDiagnostics::Missing,
             });
         };
         if let Some(until) = consumer.paused_until() {
-            return Ok(DurableExam::Paused {
+            return Ok(ConsumerDiagnostics::Paused {
                 until: until.into(),
                 advice: consume_plan::resume_advice(&settings.inbox),
             });
         }
-        Ok(DurableExam::Usable {
-            update: plan.update,
-            behind: stream.state.last_seq.saturating_sub(plan.floor),
+        Ok(ConsumerDiagnostics::Usable {
+            update: plan.fields_to_update,
+            behind: stream.state.last_seq.saturating_sub(plan.start_after),
             unacked: consumer.num_ack_pending,
-            note: plan.note,
+            note: plan.warning,
             limits: consumer.config.limits(),
-            loses_messages_after: consumer.config.inactive_threshold().filter(|_| stream.lives_by_interest()),
+            loses_messages_after: consumer.config.inactive_threshold().filter(|_| stream.has_interest_retention()),
         })
     }
 
@@ -217,12 +228,17 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if the stream cannot be read.
-    pub async fn newest(&self, settings: &Settings, last_seq: u64, count: u64) -> Result<Vec<(u64, String)>, NotRead> {
+    pub async fn newest_ids(
+        &self,
+        settings: &PublishSettings,
+        last_seq: u64,
+        count: u64,
+    ) -> Result<Vec<(u64, String)>, StreamReadError> {
         let from = last_seq.saturating_sub(count).saturating_add(1).max(1);
-        let reader = Reader::open(ReadContext::new(self.api(settings), self.nats.clone())).await?;
+        let reader = StreamReader::open(ReadContext::new(self.api(settings), self.nats.clone())).await?;
         let mut newest = Vec::new();
         let on_entry =
-            |Entry { message, .. }| newest.extend(msg_id(&message).map(|id| (message.stream_seq, id.to_owned())));
+            |StreamEntry { message, .. }| newest.extend(msg_id(&message).map(|id| (message.stream_seq, id.to_owned())));
         reader.scan(from..=last_seq, on_entry).await?;
         newest.sort_unstable();
         Ok(newest)
@@ -230,19 +246,20 @@ impl Inspector {
 }
 
 /// Computes [`StreamDiagnostics::partial_interest`]. Also returns `None` if this user may not list the consumers.
-async fn partial_interest(api: &Api, info: &StreamInfo, settings: &Settings) -> Option<Vec<String>> {
+async fn partial_interest(api: &Api, info: &StreamInfo, settings: &PublishSettings) -> Option<Vec<String>> {
     #[derive(Deserialize)]
     struct Page {
         total: usize,
-        consumers: Vec<ConsumerFacts>,
+        consumers: Vec<ConsumerInfo>,
     }
     // Filters apply to transformed subjects, which the relay's template does not describe.
-    if !info.lives_by_interest() || info.state.consumer_count == 0 || info.config.subject_transform.is_some() {
+    if !info.has_interest_retention() || info.state.consumer_count == 0 || info.config.subject_transform.is_some() {
         return None;
     }
     let (mut filters, mut offset) = (BTreeSet::new(), 0);
     loop {
-        let page: Page = api.ask("CONSUMER.LIST", json!({ "offset": offset }).to_string().into()).await.ok()?;
+        let page: Page =
+            api.stream_request("CONSUMER.LIST", json!({ "offset": offset }).to_string().into()).await.ok()?;
         for consumer in &page.consumers {
             match consumer.config.filters() {
                 all_subjects if all_subjects.is_empty() => return None,
@@ -252,7 +269,7 @@ async fn partial_interest(api: &Api, info: &StreamInfo, settings: &Settings) -> 
         offset += page.consumers.len();
         if page.consumers.is_empty() || offset >= page.total {
             let filters: Vec<String> = filters.into_iter().collect();
-            return (!(settings.covers)(&filters)).then_some(filters);
+            return (!(settings.covers_subjects)(&filters)).then_some(filters);
         }
     }
 }
@@ -276,7 +293,7 @@ async fn republished_to(api: &Api, info: &StreamInfo) -> Option<Vec<String>> {
 }
 
 /// Returns the used fraction of the tightest limit at which the stream rejects messages.
-fn used(info: &StreamInfo) -> Option<f64> {
+fn usage(info: &StreamInfo) -> Option<f64> {
     let (config, state) = (&info.config, &info.state);
     let fraction = |used: u64, max: i64| (max > 0).then(|| used as f64 / max as f64);
     let fractions = [fraction(state.messages, config.max_msgs), fraction(state.bytes, config.max_bytes)];
@@ -284,11 +301,11 @@ fn used(info: &StreamInfo) -> Option<f64> {
 }
 
 /// Reconstructs the route of a test message from the trace events of its servers, which arrive in any order.
-struct Route<'a> {
+struct TraceCollector<'a> {
     api: &'a Api,
     /// The hop IDs, such as `1.2`, of the servers that the message was forwarded to. The first server's ID is empty.
-    sent_to: BTreeSet<String>,
-    heard_of: BTreeSet<String>,
+    expected_hops: BTreeSet<String>,
+    reported_hops: BTreeSet<String>,
     here: bool,
     /// Our stream has interest retention and no consumer for the subject.
     dropped: bool,
@@ -297,13 +314,13 @@ struct Route<'a> {
     account: Option<String>,
 }
 
-impl<'a> Route<'a> {
+impl<'a> TraceCollector<'a> {
     fn new(api: &'a Api) -> Self {
         let sent_to = BTreeSet::from([String::new()]);
         Self {
             api,
-            sent_to,
-            heard_of: BTreeSet::new(),
+            expected_hops: sent_to,
+            reported_hops: BTreeSet::new(),
             here: false,
             dropped: false,
             copies: BTreeSet::new(),
@@ -315,9 +332,9 @@ impl<'a> Route<'a> {
     /// stored it.
     fn add(&mut self, trace: &Value) {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        self.heard_of.insert(text(&trace["request"]["header"]["Nats-Trace-Hop"][0]));
+        self.reported_hops.insert(text(&trace["request"]["header"]["Nats-Trace-Hop"][0]));
         for event in trace["events"].as_array().into_iter().flatten() {
-            self.sent_to.extend(event["hop"].as_str().map(str::to_owned));
+            self.expected_hops.extend(event["hop"].as_str().map(str::to_owned));
             // A service import or a stream export.
             if event["type"] == "si" || event["type"] == "se" {
                 self.account = Some(text(&event["acc"]));
@@ -325,7 +342,7 @@ impl<'a> Route<'a> {
             // Other streams reject our events because of their `Nats-Expected-Stream` header.
             if event["stream"] == self.api.stream {
                 let domain = text(&trace["server"]["domain"]);
-                if is_elsewhere(&self.api.domain, &domain) {
+                if is_foreign_domain(&self.api.domain, &domain) {
                     self.copies.insert(domain);
                 } else {
                     self.here = true;
@@ -335,15 +352,15 @@ impl<'a> Route<'a> {
         }
     }
 
-    fn is_whole(&self) -> bool {
-        self.sent_to.is_subset(&self.heard_of)
+    fn is_complete(&self) -> bool {
+        self.expected_hops.is_subset(&self.reported_hops)
     }
 
-    fn trial(&self) -> TrialPublish {
+    fn result(&self) -> TraceResult {
         match &self.account {
-            Some(account) if !self.here => TrialPublish::Imported { account: account.clone() },
-            _ if self.dropped => TrialPublish::Dropped,
-            _ => TrialPublish::Stored { here: self.here, copies: self.copies.iter().cloned().collect() },
+            Some(account) if !self.here => TraceResult::Imported { account: account.clone() },
+            _ if self.dropped => TraceResult::Dropped,
+            _ => TraceResult::Stored { here: self.here, copies: self.copies.iter().cloned().collect() },
         }
     }
 }

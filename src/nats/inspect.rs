@@ -3,23 +3,23 @@
 use async_nats::{Client, ServerInfo};
 
 use crate::config::Nats;
-use crate::nats::api::ApiFault;
-use crate::nats::connect::{self, Denials, DialError};
+use crate::nats::api::RequestError;
+use crate::nats::connect::{self, DialError, PermissionErrors};
 
 /// A connection for inspecting the server and its streams. It does not reconnect.
 pub struct Inspector {
     pub(super) client: Client,
     pub(super) nats: Nats,
-    pub(super) denials: Denials,
+    pub(super) permission_errors: PermissionErrors,
 }
 
 /// The stream could not be read. Holds a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct NotRead(pub String);
+pub struct StreamReadError(pub String);
 
-impl From<ApiFault> for NotRead {
-    fn from(error: ApiFault) -> Self {
+impl From<RequestError> for StreamReadError {
+    fn from(error: RequestError) -> Self {
         Self(format!("the stream cannot be read: {error}"))
     }
 }
@@ -28,16 +28,16 @@ impl Inspector {
     /// Connects to the first address that responds.
     pub async fn connect(nats: &Nats) -> Result<Self, DialError> {
         let (client, events) = connect::dial(nats, "outboxd (command)").await?;
-        Ok(Self { client, nats: nats.clone(), denials: events.denials })
+        Ok(Self { client, nats: nats.clone(), permission_errors: events.permission_errors })
     }
 
     /// Returns the INFO of the connected server.
-    pub fn server(&self) -> ServerInfo {
+    pub fn server_info(&self) -> ServerInfo {
         self.client.server_info()
     }
 
     /// Returns whether the server has reported a permissions violation on this connection.
-    pub fn is_denied(&self) -> bool {
-        self.denials.any()
+    pub fn has_permission_errors(&self) -> bool {
+        self.permission_errors.any()
     }
 }

@@ -21,28 +21,28 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Nats;
 use crate::limits;
 use crate::nats::{JetStream, connect};
-use crate::ports::Link;
+use crate::ports::ConnectionState;
 use outboxd_core::subject;
 
 /// The source is appended as one token.
-const SUBJECT: &str = "_OUTBOXD.relay.";
+const SUBJECT_PREFIX: &str = "_OUTBOXD.relay.";
 
 /// The interval between announcements. The fast one applies after startup and after a new peer appears, so that both
 /// sides detect each other quickly.
-const PACE: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(2);
-const SOON_SIGNS: u32 = 4;
+const INTERVAL: Duration = Duration::from_secs(60);
+const FAST_INTERVAL: Duration = Duration::from_secs(2);
+const FAST_ANNOUNCEMENTS: u32 = 4;
 
 /// How many announcements a peer must send before it is reported. A single one may come from a leader that was just
 /// replaced.
-const BELIEVED: u32 = 2;
+const MIN_ANNOUNCEMENTS: u32 = 2;
 
 /// The server denied access to the subject, so this process stops using it.
 struct Forbidden;
 
 /// The message with which an active relay announces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sign {
+pub struct Announcement {
     /// Identifies the process. Generated at startup.
     pub instance: String,
     /// The host name, for display.
@@ -51,13 +51,13 @@ pub struct Sign {
 
 /// The host, announcement count and last announcement time of each peer, by instance.
 #[derive(Debug, Default)]
-struct Heard(HashMap<String, (String, u32, Instant)>);
+struct Peers(HashMap<String, (String, u32, Instant)>);
 
-impl Heard {
+impl Peers {
     /// Records an announcement and returns whether the peer is new. Any client can send announcements, so the number of
     /// tracked peers is limited.
-    fn note(&mut self, announcement: Sign, now: Instant) -> bool {
-        if self.0.len() >= limits::SIGNS && !self.0.contains_key(&announcement.instance) {
+    fn record(&mut self, announcement: Announcement, now: Instant) -> bool {
+        if self.0.len() >= limits::KNOWN_RELAYS && !self.0.contains_key(&announcement.instance) {
             return false;
         }
         let (_, count, last) = self.0.entry(announcement.instance).or_insert((announcement.host, 0, now));
@@ -69,72 +69,74 @@ impl Heard {
     ///
     /// A standby forgets all peers, because it receives the announcements of its own database's leader, which it may
     /// replace at any moment.
-    fn other(&mut self, now: Instant, active: bool) -> Option<String> {
-        self.0.retain(|_, (_, _, last)| active && now - *last < PACE * 3);
-        self.0.values().find(|(_, count, _)| *count >= BELIEVED).map(|(host, _, _)| host.clone())
+    fn duplicate_host(&mut self, now: Instant, active: bool) -> Option<String> {
+        self.0.retain(|_, (_, _, last)| active && now - *last < INTERVAL * 3);
+        self.0.values().find(|(_, count, _)| *count >= MIN_ANNOUNCEMENTS).map(|(host, _, _)| host.clone())
     }
 }
 
 /// Announces this relay while `active` returns true, and calls `report` with the host of any other relay for `source`.
 /// Runs until `stop` is cancelled.
-pub async fn attend(
+pub async fn monitor(
     broker: &JetStream,
     source: &str,
-    own: Sign,
+    own: Announcement,
     active: impl Fn() -> bool,
     report: impl Fn(Option<String>),
     stop: CancellationToken,
 ) {
-    let mut link = broker.shared.link.subscribe();
-    let mut subject = SUBJECT.to_owned();
+    let mut link = broker.shared.connection_state.subscribe();
+    let mut subject = SUBJECT_PREFIX.to_owned();
     subject::encode_token(source, &mut subject);
     let rounds = async {
         // Do not try to connect while the relay itself is disconnected.
-        while link.wait_for(Link::is_connected).await.is_ok() {
-            if let Err(Forbidden) = on_connection(&broker.nats(), &subject, &own, &active, &report).await {
+        while link.wait_for(ConnectionState::is_connected).await.is_ok() {
+            if let Err(Forbidden) = monitor_connection(&broker.nats_config(), &subject, &own, &active, &report).await {
                 return;
             }
-            sleep(SOON).await;
+            sleep(FAST_INTERVAL).await;
         }
     };
     stop.run_until_cancelled(rounds).await;
 }
 
 /// Announces and listens on one connection until it is closed.
-async fn on_connection(
+async fn monitor_connection(
     nats: &Nats,
     subject: &str,
-    own: &Sign,
+    own: &Announcement,
     active: &impl Fn() -> bool,
     report: &impl Fn(Option<String>),
 ) -> Result<(), Forbidden> {
-    let Ok((client, mut events)) = connect::dial_for_signs(nats, "outboxd presence").await else { return Ok(()) };
-    let mut forbidden = std::pin::pin!(events.denials.watch(subject));
+    let Ok((client, mut events)) = connect::dial_for_announcements(nats, "outboxd presence").await else {
+        return Ok(());
+    };
+    let mut forbidden = std::pin::pin!(events.permission_errors.watch(subject));
     let (Ok(payload), Ok(mut others)) = (serde_json::to_vec(own), client.subscribe(subject.to_owned()).await) else {
         return Ok(());
     };
-    let (mut peers, mut fast_rounds) = (Heard::default(), SOON_SIGNS);
+    let (mut peers, mut fast_rounds) = (Peers::default(), FAST_ANNOUNCEMENTS);
     loop {
         if active() {
             // If the client's queue fills up during an outage, the publish would block forever.
-            let sent = timeout(SOON, client.publish(subject.to_owned(), payload.clone().into())).await;
+            let sent = timeout(FAST_INTERVAL, client.publish(subject.to_owned(), payload.clone().into())).await;
             if !matches!(sent, Ok(Ok(()))) {
                 return Ok(());
             }
         }
         fast_rounds = fast_rounds.saturating_sub(1);
-        let until = Instant::now() + if fast_rounds > 0 { SOON } else { PACE };
+        let until = Instant::now() + if fast_rounds > 0 { FAST_INTERVAL } else { INTERVAL };
         loop {
             tokio::select! {
                 message = others.next() => {
                     let Some(message) = message else { return Ok(()) };
-                    if other(&message.payload, own).is_some_and(|other| peers.note(other, Instant::now())) {
-                        fast_rounds = SOON_SIGNS;
+                    if parse_peer(&message.payload, own).is_some_and(|other| peers.record(other, Instant::now())) {
+                        fast_rounds = FAST_ANNOUNCEMENTS;
                         break;
                     }
                 }
                 _ = &mut forbidden => return Err(Forbidden),
-                event = events.heard.recv() => {
+                event = events.receiver.recv() => {
                     if event.is_none_or(|event| matches!(event, Event::Disconnected | Event::Closed)) {
                         return Ok(());
                     }
@@ -142,57 +144,59 @@ async fn on_connection(
                 () = sleep_until(until) => break,
             }
         }
-        report(peers.other(Instant::now(), active()));
+        report(peers.duplicate_host(Instant::now(), active()));
     }
 }
 
 /// Parses an announcement, ignoring our own.
-fn other(payload: &[u8], own: &Sign) -> Option<Sign> {
-    if payload.len() > limits::SIGN {
+fn parse_peer(payload: &[u8], own: &Announcement) -> Option<Announcement> {
+    if payload.len() > limits::ANNOUNCEMENT_BYTES {
         return None;
     }
-    serde_json::from_slice(payload).ok().filter(|other: &Sign| other.instance != own.instance)
+    serde_json::from_slice(payload).ok().filter(|other: &Announcement| other.instance != own.instance)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn announcement(instance: &str) -> Sign {
-        Sign { instance: instance.into(), host: "edge-7".into() }
+    fn announcement(instance: &str) -> Announcement {
+        Announcement { instance: instance.into(), host: "edge-7".into() }
     }
 
     #[test]
     fn peer_is_reported_after_two_announcements_and_expires() {
-        let (mut peers, start) = (Heard::default(), Instant::now());
-        assert!(peers.note(announcement("a"), start));
-        assert_eq!(peers.other(start, true), None);
-        assert!(!peers.note(announcement("a"), start + SOON));
-        assert_eq!(peers.other(start + SOON, true).as_deref(), Some("edge-7"));
-        assert_eq!(peers.other(start + PACE * 4, true), None);
+        let (mut peers, start) = (Peers::default(), Instant::now());
+        assert!(peers.record(announcement("a"), start));
+        assert_eq!(peers.duplicate_host(start, true), None);
+        assert!(!peers.record(announcement("a"), start + FAST_INTERVAL));
+        assert_eq!(peers.duplicate_host(start + FAST_INTERVAL, true).as_deref(), Some("edge-7"));
+        assert_eq!(peers.duplicate_host(start + INTERVAL * 4, true), None);
     }
 
     #[test]
     fn previous_leader_is_not_reported_after_failover() {
-        let (mut peers, now) = (Heard::default(), Instant::now());
-        for _ in 0..BELIEVED {
-            peers.note(announcement("owner"), now);
+        let (mut peers, now) = (Peers::default(), Instant::now());
+        for _ in 0..MIN_ANNOUNCEMENTS {
+            peers.record(announcement("owner"), now);
         }
-        assert_eq!(peers.other(now, false), None);
-        assert_eq!(peers.other(now + SOON, true), None, "the leader was replaced");
+        assert_eq!(peers.duplicate_host(now, false), None);
+        assert_eq!(peers.duplicate_host(now + FAST_INTERVAL, true), None, "the leader was replaced");
     }
 
     #[test]
     fn peer_count_and_announcement_size_are_limited() {
-        let (mut peers, now) = (Heard::default(), Instant::now());
-        let new = (0..100_000).filter(|n| peers.note(announcement(&n.to_string()), now)).count();
-        assert_eq!((new, peers.0.len()), (limits::SIGNS, limits::SIGNS));
+        let (mut peers, now) = (Peers::default(), Instant::now());
+        let new = (0..100_000).filter(|n| peers.record(announcement(&n.to_string()), now)).count();
+        assert_eq!((new, peers.0.len()), (limits::KNOWN_RELAYS, limits::KNOWN_RELAYS));
         assert!(
-            peers.other(now + PACE * 4, true).is_none() && peers.note(announcement("later"), now + PACE * 4),
+            peers.duplicate_host(now + INTERVAL * 4, true).is_none()
+                && peers.record(announcement("later"), now + INTERVAL * 4),
             "expired peers free their slots"
         );
-        let payload = |host: &str| serde_json::to_vec(&Sign { instance: "a".into(), host: host.into() }).unwrap();
-        assert!(other(&payload(&"h".repeat(255)), &announcement("b")).is_some(), "the longest valid host name");
-        assert!(other(&payload(&"h".repeat(limits::SIGN)), &announcement("b")).is_none());
+        let payload =
+            |host: &str| serde_json::to_vec(&Announcement { instance: "a".into(), host: host.into() }).unwrap();
+        assert!(parse_peer(&payload(&"h".repeat(255)), &announcement("b")).is_some(), "the longest valid host name");
+        assert!(parse_peer(&payload(&"h".repeat(limits::ANNOUNCEMENT_BYTES)), &announcement("b")).is_none());
     }
 }

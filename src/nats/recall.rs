@@ -2,21 +2,21 @@
 //! backup.
 
 use crate::nats::JetStream;
-use crate::nats::inspect::{Inspector, NotRead};
-use crate::nats::reader::{ReadContext, Reader};
-use outboxd_core::relay::recalled::{Page, Recalled};
+use crate::nats::inspect::{Inspector, StreamReadError};
+use crate::nats::reader::{ReadContext, StreamReader};
+use outboxd_core::relay::recalled::{StoredEvent, StoredEventPage};
 
 /// The number of sequences in the first page. It is small because the newest message usually shows that the database is
 /// up to date. Later pages grow up to the maximum.
-const FIRST: u64 = 32;
-const LONGEST: u64 = 256;
+const FIRST_PAGE_LEN: u64 = 32;
+const MAX_PAGE_LEN: u64 = 256;
 
 /// Reads a stream page by page, newest first.
-pub struct Recall {
-    reader: Reader,
+pub struct ReverseScan {
+    reader: StreamReader,
     /// The highest sequence that has not been read yet.
     last: u64,
-    length: u64,
+    page_len: u64,
 }
 
 impl JetStream {
@@ -24,9 +24,9 @@ impl JetStream {
     ///
     /// # Errors
     /// Fails if there is no connection or the stream cannot be read.
-    pub async fn recall(&self) -> Result<Recall, NotRead> {
-        let context = self.read_context().await.ok_or_else(|| NotRead("the connection was lost".into()))?;
-        Ok(Recall::begin(Reader::open(context).await?))
+    pub async fn reverse_scan(&self) -> Result<ReverseScan, StreamReadError> {
+        let context = self.read_context().await.ok_or_else(|| StreamReadError("the connection was lost".into()))?;
+        Ok(ReverseScan::new(StreamReader::open(context).await?))
     }
 }
 
@@ -35,20 +35,20 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if the stream cannot be read.
-    pub async fn recall(&self, stream: &str, domain: &str) -> Result<Option<Recall>, NotRead> {
-        Ok(self.reader(stream, domain).await?.map(Recall::begin))
+    pub async fn reverse_scan(&self, stream: &str, domain: &str) -> Result<Option<ReverseScan>, StreamReadError> {
+        Ok(self.reader(stream, domain).await?.map(ReverseScan::new))
     }
 }
 
-impl Recall {
-    fn begin(reader: Reader) -> Self {
-        Self { last: reader.info.state.last_seq, reader, length: FIRST }
+impl ReverseScan {
+    fn new(reader: StreamReader) -> Self {
+        Self { last: reader.info.state.last_seq, reader, page_len: FIRST_PAGE_LEN }
     }
 
     /// Starts a scan of another stream in the same domain. Returns `None` if it does not exist or cannot be read.
-    pub async fn of_stream(&self, name: &str) -> Option<Self> {
+    pub async fn for_stream(&self, name: &str) -> Option<Self> {
         let ReadContext { api, nats, .. } = &*self.reader.context;
-        Reader::open(ReadContext::new(api.of_stream(name), nats.clone())).await.ok().map(Self::begin)
+        StreamReader::open(ReadContext::new(api.for_stream(name), nats.clone())).await.ok().map(Self::new)
     }
 
     /// Returns the name of the stream.
@@ -60,14 +60,16 @@ impl Recall {
     ///
     /// # Errors
     /// Fails if the stream cannot be read. The next call retries the same page.
-    pub async fn older(&mut self, source: &str) -> Result<Page, NotRead> {
+    pub async fn next_page(&mut self, source: &str) -> Result<StoredEventPage, StreamReadError> {
         let info = &self.reader.info;
         let first = info.state.first_seq.max(1);
-        let from = self.last.saturating_sub(self.length).saturating_add(1).max(first);
+        let from = self.last.saturating_sub(self.page_len).saturating_add(1).max(first);
         let mut events = Vec::new();
-        self.reader.scan(from..=self.last, |entry| events.extend(Recalled::of(&entry.message, source))).await?;
+        self.reader
+            .scan(from..=self.last, |entry| events.extend(StoredEvent::from_message(&entry.message, source)))
+            .await?;
         self.last = from.saturating_sub(1);
-        self.length = (self.length * 4).min(LONGEST);
-        Ok(Page { created: info.created.clone(), events, is_last: self.last < first })
+        self.page_len = (self.page_len * 4).min(MAX_PAGE_LEN);
+        Ok(StoredEventPage { stream_created: info.created.clone(), events, is_last: self.last < first })
     }
 }

@@ -25,183 +25,189 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::limits;
-use crate::nats::Settings;
-use crate::nats::answers::OpenAck;
-use crate::nats::api::{Api, ApiFault};
-use crate::nats::connect::Events;
+use crate::nats::PublishSettings;
+use crate::nats::answers::UnconfirmedAck;
+use crate::nats::api::{Api, RequestError};
+use crate::nats::connect::ClientEvents;
 use crate::nats::connect::probe::{self, CurrentLimits};
-use crate::nats::connection::End;
-use crate::nats::denied::Denied;
-use crate::nats::link::{self, Owner};
-use crate::nats::publish::{Consignment, Dispatch, Pumped};
+use crate::nats::connection::SessionEnd;
+use crate::nats::denied::PermissionError;
+use crate::nats::link::{self, StateReporter};
+use crate::nats::publish::{Pipeline, SendProgress, Submission};
 use crate::nats::readback;
 use crate::nats::reader::ReadContext;
-use crate::nats::standing::{Looks, Standing, Trial};
+use crate::nats::standing::{CheckSchedule, PublishHealth, SessionState};
 use crate::nats::topology::{self, StreamView};
-use crate::ports::{Found, Sought, Unreadable};
-use outboxd_core::relay::answers::Compared;
-use outboxd_core::relay::belief::Belief;
-use outboxd_core::relay::decide::Duplicate;
-use outboxd_core::relay::protocol_limits::{Limit, ProtocolLimits};
+use crate::ports::{LookupError, LookupRequest, LookupResponse};
+use outboxd_core::relay::answers::MessageComparison;
+use outboxd_core::relay::belief::AckValidator;
+use outboxd_core::relay::decide::DuplicateStatus;
+use outboxd_core::relay::protocol_limits::{ProtocolLimits, SizeLimit};
 
 /// A command from a publisher or the daemon.
-pub(in crate::nats) enum Command {
-    Ship {
-        over: u64,
-        consignment: Consignment,
+pub(in crate::nats) enum SessionCommand {
+    Publish {
+        generation: u64,
+        submission: Submission,
     },
-    LookUp(Vec<Sought>, oneshot::Sender<Result<Found, Unreadable>>),
-    Suspect,
+    LookUp(Vec<LookupRequest>, oneshot::Sender<Result<LookupResponse, LookupError>>),
+    CheckStream,
     /// Requests the context for reading the stream over this connection.
     ReadContext(oneshot::Sender<Arc<ReadContext>>),
 }
 
 /// How many acks, and how many commands, are handled in one turn.
-const TURN: usize = 256;
+const MAX_INPUTS_PER_TURN: usize = 256;
 
 /// How often an idle session checks its connection, because the client may drop the disconnect event under load.
-const CHECK: Duration = Duration::from_millis(500);
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The limit on concurrent reads for comparing duplicates.
-const READERS: usize = 64;
+const MAX_COMPARISONS: usize = 64;
 
 /// A connection whose reply inbox is denied is replaced after this many stream checks, at four per second.
-const DEAF: u64 = 40;
+const MAX_CHECKS_WITHOUT_INBOX: u64 = 40;
 
 /// The result of one of the session's background tasks.
-pub(super) enum Learned {
-    Looked(Box<Look>),
-    Compared { id: u64, seq: u64, as_: Duplicate, result: Result<Compared, ApiFault> },
+pub(super) enum TaskResult {
+    StreamChecked(Box<StreamCheck>),
+    Compared { id: u64, seq: u64, duplicate: DuplicateStatus, result: Result<MessageComparison, RequestError> },
     Limits(CurrentLimits),
 }
 
 /// A finished stream check.
-pub(super) struct Look {
+pub(super) struct StreamCheck {
     /// Checks are numbered from 1 in the order in which they start.
     number: u64,
     /// The number of completed messages when the check started.
-    settled: u64,
+    completed: u64,
     /// The highest known stream sequence when the check started.
-    known: u64,
+    known_seq: u64,
     result: Result<StreamView, String>,
 }
 
 /// The state of one publishing connection.
-pub(super) struct Session {
-    pub(super) owner: Owner,
-    pub(super) settings: Arc<Settings>,
+pub(super) struct PublishSession {
+    pub(super) reporter: StateReporter,
+    pub(super) settings: Arc<PublishSettings>,
     client: Client,
     api: Arc<Api>,
     pub(super) read_context: Arc<ReadContext>,
-    pub(super) dispatch: Dispatch,
-    standing: Standing,
-    pub(super) looks: Looks,
-    pub(super) trial: Trial,
-    pub(super) belief: Belief,
+    pub(super) pipeline: Pipeline,
+    state: SessionState,
+    pub(super) checks: CheckSchedule,
+    pub(super) health: PublishHealth,
+    pub(super) validator: AckValidator,
     /// Another domain in which a stream of this name stores our events too.
-    pub(super) copied: Option<String>,
-    asking_limit: bool,
+    pub(super) copy_domain: Option<String>,
+    checking_limits: bool,
     /// The stream's message size limit in bytes, including headers, as of the latest check.
     pub(super) max_message: usize,
     /// Maps requests that got a "no responders" status to the latest check at that time. A later check determines the
     /// cause.
-    pub(super) unheard: HashMap<u64, u64>,
-    pub(super) open_acks: Vec<OpenAck>,
-    pub(super) readers: Arc<Semaphore>,
+    pub(super) no_responders: HashMap<u64, u64>,
+    pub(super) unconfirmed_acks: Vec<UnconfirmedAck>,
+    pub(super) comparison_permits: Arc<Semaphore>,
     /// Background tasks, which are cancelled when the session ends.
-    pub(super) asked: FuturesUnordered<BoxFuture<'static, Learned>>,
-    pumped: Pumped,
+    pub(super) tasks: FuturesUnordered<BoxFuture<'static, TaskResult>>,
+    send_progress: SendProgress,
     last_error: Option<String>,
     /// Set while draining. The session ends when nothing is in flight, or at this deadline.
-    leave_by: Option<Instant>,
+    drain_deadline: Option<Instant>,
 }
 
 /// The inputs that wake a session.
-pub(super) struct Inlets {
-    pub(super) commands: mpsc::UnboundedReceiver<Command>,
-    pub(super) events: Events,
+pub(super) struct SessionInputs {
+    pub(super) commands: mpsc::UnboundedReceiver<SessionCommand>,
+    pub(super) events: ClientEvents,
     /// Cancelled to finish the in-flight requests and stop.
-    pub(super) retire: CancellationToken,
+    pub(super) drain: CancellationToken,
 }
 
-impl Session {
+impl PublishSession {
     /// Runs until the connection ends, and completes every request before returning. Updates `limits` with what was
     /// learned on this connection.
     pub(super) async fn run(
         client: Client,
-        owner: Owner,
-        settings: Arc<Settings>,
-        mut inputs: Inlets,
+        owner: StateReporter,
+        settings: Arc<PublishSettings>,
+        mut inputs: SessionInputs,
         limits: &mut ProtocolLimits,
-    ) -> End {
+    ) -> SessionEnd {
         let inbox = format!("{}.", client.new_inbox());
         let subscribed = client.subscribe(format!("{inbox}*")).await;
-        let denials = inputs.events.denials.clone();
+        let denials = inputs.events.permission_errors.clone();
         let api = Api::new(client.clone(), denials, &settings.stream.domain, &settings.stream.name);
         let mut session = Self::new(api, owner, settings, inbox, std::mem::take(limits));
         let end = match subscribed {
-            Ok(mut acks) => session.turns(&mut inputs, &mut acks).await,
-            Err(error) => End::Lost { reason: error.to_string() },
+            Ok(mut acks) => session.event_loop(&mut inputs, &mut acks).await,
+            Err(error) => SessionEnd::Lost { reason: error.to_string() },
         };
-        if let End::Lost { reason } = &end {
-            session.dispatch.suspect_unanswered(Limit::named_by(reason));
+        if let SessionEnd::Lost { reason } = &end {
+            session.pipeline.record_connection_loss(SizeLimit::from_server_error(reason));
         }
         session.close(&mut inputs.commands, &end).await;
-        *limits = std::mem::take(&mut session.dispatch.limits);
+        *limits = std::mem::take(&mut session.pipeline.limits);
         end
     }
 
-    fn new(api: Api, owner: Owner, settings: Arc<Settings>, inbox: String, limits: ProtocolLimits) -> Self {
+    fn new(
+        api: Api,
+        owner: StateReporter,
+        settings: Arc<PublishSettings>,
+        inbox: String,
+        limits: ProtocolLimits,
+    ) -> Self {
         let read_context = ReadContext::new(api.clone(), settings.nats.clone());
         let (client, api) = (api.client.clone(), Arc::new(api));
         let now = Instant::now();
         Self {
-            dispatch: Dispatch::new(inbox, &api.stream, settings.ack_wait, limits),
-            owner,
+            pipeline: Pipeline::new(inbox, &api.stream, settings.ack_wait, limits),
+            reporter: owner,
             settings,
             client,
-            standing: Standing::New,
-            looks: Looks::default(),
-            trial: Trial::new(now),
-            belief: Belief::new(api.domain.clone(), now.into_std()),
+            state: SessionState::New,
+            checks: CheckSchedule::default(),
+            health: PublishHealth::new(now),
+            validator: AckValidator::new(api.domain.clone(), now.into_std()),
             api,
             read_context,
-            copied: None,
-            asking_limit: false,
+            copy_domain: None,
+            checking_limits: false,
             max_message: 0,
-            unheard: HashMap::default(),
-            open_acks: Vec::new(),
-            readers: Arc::new(Semaphore::new(READERS)),
-            asked: FuturesUnordered::new(),
-            pumped: Pumped::Idle,
+            no_responders: HashMap::default(),
+            unconfirmed_acks: Vec::new(),
+            comparison_permits: Arc::new(Semaphore::new(MAX_COMPARISONS)),
+            tasks: FuturesUnordered::new(),
+            send_progress: SendProgress::Idle,
             last_error: None,
-            leave_by: None,
+            drain_deadline: None,
         }
     }
 
-    async fn turns(&mut self, inputs: &mut Inlets, acks: &mut Subscriber) -> End {
+    async fn event_loop(&mut self, inputs: &mut SessionInputs, acks: &mut Subscriber) -> SessionEnd {
         let timer = sleep(Duration::ZERO);
         tokio::pin!(timer);
         loop {
-            let Inlets { commands, events, retire } = &mut *inputs;
+            let SessionInputs { commands, events, drain: retire } = &mut *inputs;
             tokio::select! {
                 biased;
-                Some(event) = events.heard.recv() => self.on_event(event),
-                Some(result) = self.asked.next() => self.on_learned(result),
+                Some(event) = events.receiver.recv() => self.on_event(event),
+                Some(result) = self.tasks.next() => self.on_task_result(result),
                 ack = acks.next() => match ack {
                     Some(ack) => self.on_ack(&ack, Instant::now()),
                     None => return self.lost(),
                 },
                 Some(command) = commands.recv() => self.on_command(command),
-                () = retire.cancelled(), if self.leave_by.is_none() => {
-                    self.leave_by = Some(Instant::now() + self.settings.ack_wait);
+                () = retire.cancelled(), if self.drain_deadline.is_none() => {
+                    self.drain_deadline = Some(Instant::now() + self.settings.ack_wait);
                 }
                 () = timer.as_mut() => {}
-                _ = poll_fn(|cx| Pin::new(&mut self.client).poll_ready(cx)), if self.pumped == Pumped::Full => {}
-                () = tokio::task::yield_now(), if self.pumped == Pumped::More => {}
+                _ = poll_fn(|cx| Pin::new(&mut self.client).poll_ready(cx)), if self.send_progress == SendProgress::Full => {}
+                () = tokio::task::yield_now(), if self.send_progress == SendProgress::More => {}
             }
-            self.drain(inputs, acks);
-            if let Some(end) = self.turn(inputs).await {
+            self.drain_inputs(inputs, acks);
+            if let Some(end) = self.finish_turn(inputs).await {
                 return end;
             }
             let wake = self.next_wake();
@@ -212,238 +218,247 @@ impl Session {
     }
 
     /// Handles other inputs that are ready, so that one wake-up serves many.
-    fn drain(&mut self, inputs: &mut Inlets, acks: &mut Subscriber) {
+    fn drain_inputs(&mut self, inputs: &mut SessionInputs, acks: &mut Subscriber) {
         let now = Instant::now();
-        for _ in 0..TURN {
+        for _ in 0..MAX_INPUTS_PER_TURN {
             let Some(Some(ack)) = acks.next().now_or_never() else { break };
             self.on_ack(&ack, now);
         }
-        while let Some(Some(result)) = self.asked.next().now_or_never() {
-            self.on_learned(result);
+        while let Some(Some(result)) = self.tasks.next().now_or_never() {
+            self.on_task_result(result);
         }
-        for _ in 0..TURN {
+        for _ in 0..MAX_INPUTS_PER_TURN {
             let Ok(command) = inputs.commands.try_recv() else { break };
             self.on_command(command);
         }
     }
 
     /// Performs the work that follows every wake-up. Returns `Some` if the session ends.
-    async fn turn(&mut self, inputs: &mut Inlets) -> Option<End> {
+    async fn finish_turn(&mut self, inputs: &mut SessionInputs) -> Option<SessionEnd> {
         let now = Instant::now();
         if matches!(self.client.connection_state(), async_nats::connection::State::Disconnected) {
             return Some(self.lost());
         }
         // Expire before sending, because this process may have been suspended until after its lease ran out.
-        let expired = self.dispatch.expire(now, self.trial.last_ack());
+        let expired = self.pipeline.expire(now, self.health.last_ack());
         if expired > 0 {
-            self.on_silence(expired, now);
+            self.on_ack_timeouts(expired, now);
         }
-        if self.trial.is_over(now) {
-            self.owner.proven();
+        if self.health.expire_probation(now) {
+            self.reporter.confirm_recovery();
         }
         // Bypass Tokio's cooperative budget, so that `Pending` really means that the client's queue is full.
-        self.pumped = unconstrained(poll_fn(|cx| Poll::Ready(self.dispatch.pump(&mut self.client, cx, now)))).await;
-        self.look_if_due(now);
-        self.ask_limits(now);
-        self.dispatch.flush();
-        let deadline = self.leave_by?;
-        let is_done = self.dispatch.is_empty() && inputs.commands.is_empty();
-        let end = if inputs.retire.is_cancelled() { End::Stopped } else { End::Again };
+        self.send_progress =
+            unconstrained(poll_fn(|cx| Poll::Ready(self.pipeline.send_queued(&mut self.client, cx, now)))).await;
+        self.check_stream_if_due(now);
+        self.recheck_limits(now);
+        self.pipeline.flush();
+        let deadline = self.drain_deadline?;
+        let is_done = self.pipeline.is_empty() && inputs.commands.is_empty();
+        let end = if inputs.drain.is_cancelled() { SessionEnd::Stopped } else { SessionEnd::Reconnect };
         (is_done || deadline <= now).then_some(end)
     }
 
-    fn lost(&self) -> End {
+    fn lost(&self) -> SessionEnd {
         let reason = self.last_error.clone().unwrap_or_else(|| "the server closed the connection".into());
-        End::Lost { reason }
+        SessionEnd::Lost { reason }
     }
 
     fn next_wake(&self) -> Instant {
         let now = Instant::now();
-        let due = [self.dispatch.next_expiry(self.trial.last_ack()), self.look_due(now), self.leave_by];
-        due.into_iter().flatten().fold(now + CHECK, Instant::min)
+        let due = [self.pipeline.next_expiry(self.health.last_ack()), self.next_check(now), self.drain_deadline];
+        due.into_iter().flatten().fold(now + CONNECTION_CHECK_INTERVAL, Instant::min)
     }
 
-    fn on_command(&mut self, command: Command) {
+    fn on_command(&mut self, command: SessionCommand) {
         match command {
-            Command::Ship { over, consignment } if self.standing == Standing::Up && self.owner.generation == over => {
-                self.dispatch.accept(consignment, Instant::now());
+            SessionCommand::Publish { generation: over, submission: consignment }
+                if self.state == SessionState::Up && self.reporter.generation == over =>
+            {
+                self.pipeline.enqueue(consignment, Instant::now());
             }
             // Dropping the submission reports its requests as not sent.
-            Command::Ship { .. } => {}
-            Command::LookUp(requests, reply) => {
+            SessionCommand::Publish { .. } => {}
+            SessionCommand::LookUp(requests, reply) => {
                 let lookup = readback::look_up(self.read_context.clone(), requests);
                 tokio::spawn(async move {
                     // The caller may have stopped waiting.
                     let _ = reply.send(lookup.await);
                 });
             }
-            Command::Suspect => self.looks.want(),
+            SessionCommand::CheckStream => self.checks.request(),
             // The caller may have stopped waiting.
-            Command::ReadContext(reply) => drop(reply.send(self.read_context.clone())),
+            SessionCommand::ReadContext(reply) => drop(reply.send(self.read_context.clone())),
         }
     }
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::ServerError(ServerError::Other(text)) => match Denied::of(&text) {
-                Some(Denied::Publish(subject)) => self.dispatch.land_forbidden(&subject),
-                Some(denied @ Denied::Answers(_)) => self.unusable(denied.to_string()),
+            Event::ServerError(ServerError::Other(text)) => match PermissionError::parse(&text) {
+                Some(PermissionError::Publish(subject)) => self.pipeline.complete_forbidden(&subject),
+                Some(denied @ PermissionError::Inbox(_)) => self.set_unusable(denied.to_string()),
                 None => self.last_error = Some(text),
             },
             Event::ServerError(error) => self.last_error = Some(error.to_string()),
-            Event::LameDuckMode => self.leave("the server is shutting down (lame duck mode)"),
+            Event::LameDuckMode => self.start_draining("the server is shutting down (lame duck mode)"),
             Event::ClientError(error) => self.last_error = Some(error.to_string()),
             // The connection state is polled in every turn.
             Event::Connected | Event::Disconnected | Event::Draining | Event::Closed | Event::SlowConsumer(_) => {}
         }
     }
 
-    fn on_learned(&mut self, result: Learned) {
+    fn on_task_result(&mut self, result: TaskResult) {
         match result {
-            Learned::Looked(check) => self.on_look(*check),
-            Learned::Compared { id, seq, as_, result } => self.on_compared(id, seq, as_, result),
-            Learned::Limits(current) => self.on_limits(current),
+            TaskResult::StreamChecked(check) => self.on_stream_check(*check),
+            TaskResult::Compared { id, seq, duplicate: as_, result } => self.on_compared(id, seq, as_, result),
+            TaskResult::Limits(current) => self.on_limits(current),
         }
     }
 
     /// Confirms the known size limits on a new connection before failing oversized events, since the limits may have
     /// been raised. Events that arrive close together share one check.
-    fn ask_limits(&mut self, now: Instant) {
-        if self.asking_limit || !self.dispatch.has_oversized() {
+    fn recheck_limits(&mut self, now: Instant) {
+        if self.checking_limits || !self.pipeline.has_oversized() {
             return;
         }
-        let Some(probes) = self.dispatch.limits.recheck(now.into_std()) else {
-            return self.dispatch.settle_oversized(true);
+        let Some(probes) = self.pipeline.limits.recheck(now.into_std()) else {
+            return self.pipeline.resolve_oversized(true);
         };
-        self.asking_limit = true;
+        self.checking_limits = true;
         // The time limit ensures that the requests complete even if no server responds.
         let current = probe::current_limits(self.settings.nats.clone(), probes, self.settings.ack_wait);
-        self.asked.push(Box::pin(async move {
-            sleep(limits::PROBE).await;
-            Learned::Limits(current.await)
+        self.tasks.push(Box::pin(async move {
+            sleep(limits::PROBE_INTERVAL).await;
+            TaskResult::Limits(current.await)
         }));
     }
 
     fn on_limits(&mut self, CurrentLimits { max_payload, probed }: CurrentLimits) {
-        self.asking_limit = false;
+        self.checking_limits = false;
         let mut changed = max_payload.is_some_and(|limit| limit != self.client.max_payload());
         for (probe, result) in probed {
-            changed |= self.dispatch.limits.record(probe, result);
+            changed |= self.pipeline.limits.record(probe, result);
         }
-        self.dispatch.settle_oversized(!changed);
+        self.pipeline.resolve_oversized(!changed);
         if changed {
-            self.leave("the server's size limits have changed; reconnecting");
+            self.start_draining("the server's size limits have changed; reconnecting");
         }
     }
 
     /// Stops accepting requests, so that the session ends once those in flight have completed.
-    fn leave(&mut self, reason: &str) {
-        self.standing = Standing::Leaving;
-        self.dispatch.give_back_unsent();
-        self.leave_by.get_or_insert(Instant::now() + self.settings.ack_wait);
-        self.owner.down(reason.to_owned());
+    fn start_draining(&mut self, reason: &str) {
+        self.state = SessionState::Draining;
+        self.pipeline.cancel_unsent();
+        self.drain_deadline.get_or_insert(Instant::now() + self.settings.ack_wait);
+        self.reporter.report_down(reason.to_owned());
     }
 
-    fn look_due(&self, now: Instant) -> Option<Instant> {
-        self.looks.due(self.standing, !self.open_acks.is_empty(), now)
+    fn next_check(&self, now: Instant) -> Option<Instant> {
+        self.checks.due(self.state, !self.unconfirmed_acks.is_empty(), now)
     }
 
-    fn look_if_due(&mut self, now: Instant) {
-        if self.look_due(now).is_none_or(|due| due > now) {
+    fn check_stream_if_due(&mut self, now: Instant) {
+        if self.next_check(now).is_none_or(|due| due > now) {
             return;
         }
         let (number, settled, known) =
-            (self.looks.begin(self.standing, now), self.dispatch.settled(), self.belief.known());
+            (self.checks.begin(self.state, now), self.pipeline.settled(), self.validator.highest_known_seq());
         let (api, settings) = (self.api.clone(), self.settings.clone());
-        self.asked.push(Box::pin(async move {
-            let result = topology::look(&api, &settings).await;
-            Learned::Looked(Box::new(Look { number, settled, known, result }))
+        self.tasks.push(Box::pin(async move {
+            let result = topology::check_stream(&api, &settings).await;
+            TaskResult::StreamChecked(Box::new(StreamCheck { number, completed: settled, known_seq: known, result }))
         }));
     }
 
-    fn on_look(&mut self, Look { number, settled, known, result }: Look) {
-        if !self.looks.end(number, result.is_ok()) {
+    fn on_stream_check(&mut self, StreamCheck { number, completed: settled, known_seq: known, result }: StreamCheck) {
+        if !self.checks.end(number, result.is_ok()) {
             return;
         }
         match result {
-            Ok(view) if self.belief.is_cut(&view.topology.created, view.topology.last_seq, known) => {
+            Ok(view) if self.validator.is_truncated(&view.capabilities.created, view.capabilities.last_seq, known) => {
                 // A new connection generation makes the publishers discard the sequences that they rely on.
-                self.leave(&format!("stream {} has lost its last messages; reconnecting", view.topology.stream));
+                self.start_draining(&format!(
+                    "stream {} has lost its last messages; reconnecting",
+                    view.capabilities.stream
+                ));
             }
-            Ok(view) => self.on_seen(view, number, settled),
+            Ok(view) => self.on_stream_view(view, number, settled),
             // Acks are still arriving, so the API may just be slow.
-            Err(_) if self.standing == Standing::Up && self.trial.was_answered_since(&self.looks) => self.looks.want(),
+            Err(_) if self.state == SessionState::Up && self.health.has_reply_since_check(&self.checks) => {
+                self.checks.request()
+            }
             Err(reason) => {
                 let reason = match &self.last_error {
                     Some(error) => format!("{reason}; server error: {error}"),
                     None => reason,
                 };
-                self.unusable(reason);
+                self.set_unusable(reason);
                 // The server does not restore a denied subscription when the permission is granted, so only a new
                 // connection can recover.
-                if number >= DEAF && self.api.denials.answers.get().is_some() {
-                    self.leave_by = Some(Instant::now());
+                if number >= MAX_CHECKS_WITHOUT_INBOX && self.api.denials.inbox_denied.get().is_some() {
+                    self.drain_deadline = Some(Instant::now());
                 }
             }
         }
-        self.settle_unheard(number, self.standing == Standing::Up);
+        self.resolve_no_responders(number, self.state == SessionState::Up);
     }
 
-    fn on_seen(&mut self, mut view: StreamView, number: u64, settled: u64) {
+    fn on_stream_view(&mut self, mut view: StreamView, number: u64, settled: u64) {
         let now = Instant::now();
-        view.findings.extend(self.copied.as_deref().map(|other| topology::copied(&self.api.domain, other)));
-        let last_seq = view.topology.last_seq;
-        self.belief.learn(&view.topology.created, last_seq, settled, now.into_std());
-        self.belief.learn_domain(view.domain.take());
-        self.max_message = view.topology.max_message;
-        self.trial.see(view.size);
-        self.settle_open_acks(number, last_seq);
-        if self.standing == Standing::Leaving {
+        view.findings
+            .extend(self.copy_domain.as_deref().map(|other| topology::remote_copy_finding(&self.api.domain, other)));
+        let last_seq = view.capabilities.last_seq;
+        self.validator.observe_stream(&view.capabilities.created, last_seq, settled, now.into_std());
+        self.validator.observe_domain(view.domain.take());
+        self.max_message = view.capabilities.max_message_bytes;
+        self.health.set_size(view.size);
+        self.resolve_unconfirmed_acks(number, last_seq);
+        if self.state == SessionState::Draining {
             return;
         }
-        if let Some(reason) = view.obstacle() {
-            self.owner.findings(view.findings);
-            self.unusable(reason);
-        } else if self.trial.allow(now, self.settings.ack_wait) {
-            (self.last_error, self.standing) = (None, Standing::Up);
-            self.owner.up(view, self.trial.is_on());
+        if let Some(reason) = view.blocking_reason() {
+            self.reporter.set_findings(view.findings);
+            self.set_unusable(reason);
+        } else if self.health.try_resume(now, self.settings.ack_wait) {
+            (self.last_error, self.state) = (None, SessionState::Up);
+            self.reporter.report_up(view, self.health.is_on_probation());
         }
     }
 
     /// Handles ack timeouts, which may affect only some subjects or all of JetStream.
-    fn on_silence(&mut self, expired: usize, now: Instant) {
-        self.looks.want();
-        self.owner.note_expired(expired);
+    fn on_ack_timeouts(&mut self, expired: usize, now: Instant) {
+        self.checks.request();
+        self.reporter.count_ack_timeouts(expired);
         let wait = self.settings.ack_wait;
-        if self.standing == Standing::Up && self.trial.on_missed(now, wait) {
-            self.unusable(format!("nothing was acknowledged for {}", humantime::format_duration(wait)));
+        if self.state == SessionState::Up && self.health.on_ack_timeout(now, wait) {
+            self.set_unusable(format!("nothing was acknowledged for {}", humantime::format_duration(wait)));
         }
     }
 
-    pub(super) fn unusable(&mut self, reason: String) {
-        if self.standing == Standing::Leaving {
+    pub(super) fn set_unusable(&mut self, reason: String) {
+        if self.state == SessionState::Draining {
             return;
         }
-        self.standing = Standing::Unusable;
-        self.trial.fail();
-        self.dispatch.give_back_unsent();
-        self.owner.unusable(reason);
+        self.state = SessionState::Unusable;
+        self.health.cancel_probation();
+        self.pipeline.cancel_unsent();
+        self.reporter.report_unusable(reason);
     }
 
     /// Completes all remaining requests and stops accepting commands.
-    async fn close(&mut self, commands: &mut mpsc::UnboundedReceiver<Command>, end: &End) {
+    async fn close(&mut self, commands: &mut mpsc::UnboundedReceiver<SessionCommand>, end: &SessionEnd) {
         let reason = match end {
-            End::Lost { reason } | End::Down { reason, .. } => reason.clone(),
-            End::Again => "reconnecting".into(),
-            End::Stopped => link::STOPPED.into(),
+            SessionEnd::Lost { reason } | SessionEnd::Failed { reason, .. } => reason.clone(),
+            SessionEnd::Reconnect => "reconnecting".into(),
+            SessionEnd::Stopped => link::STOPPED.into(),
         };
         // A session that reconnects has already reported its reason when it started draining.
-        if !matches!(end, End::Again) {
-            self.owner.down(reason.clone());
+        if !matches!(end, SessionEnd::Reconnect) {
+            self.reporter.report_down(reason.clone());
         }
         commands.close();
         // Dropping the remaining commands reports publish requests as not sent and lookups as failed.
         while commands.recv().await.is_some() {}
-        self.dispatch.abandon(&reason);
+        self.pipeline.abandon(&reason);
     }
 }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use super::*;
 use crate::config::Config;
 
-fn settings() -> Settings {
+fn settings() -> PublishSettings {
     let config = Config::default();
-    Settings {
+    PublishSettings {
         nats: config.nats,
         stream: config.stream,
         ack_wait: config.relay.ack_wait,
         lease: config.relay.lease,
         subject: config.relay.subject,
-        covers: Arc::new(|subjects| subjects.iter().any(|s| s == "events.>" || s == ">")),
+        covers_subjects: Arc::new(|subjects| subjects.iter().any(|s| s == "events.>" || s == ">")),
     }
 }
 
@@ -45,7 +45,7 @@ fn valid_stream() -> StreamInfo {
 fn findings(change: impl FnOnce(&mut StreamInfo)) -> Vec<(Severity, &'static str)> {
     let mut info = valid_stream();
     change(&mut info);
-    judge(&info, &settings(), &server(), false).findings.iter().map(|f| (f.severity, f.field)).collect()
+    evaluate(&info, &settings(), &server(), false).findings.iter().map(|f| (f.severity, f.field)).collect()
 }
 
 /// The responses come from nats-server 2.15.1, after and before two of three servers were killed.
@@ -53,7 +53,7 @@ fn findings(change: impl FnOnce(&mut StreamInfo)) -> Vec<(Severity, &'static str
 fn leaderless_stream_is_fatal_and_names_the_missing_replicas() {
     let blocking_reason = |cluster: &str| {
         let info = StreamInfo { cluster: serde_json::from_str(cluster).unwrap(), ..valid_stream() };
-        judge(&info, &settings(), &server(), false).obstacle()
+        evaluate(&info, &settings(), &server(), false).blocking_reason()
     };
     let lost = r#"{"name":"c","raft_group":"S-R3F-D6cvcYJC","replicas":[
         {"name":"s0","current":false,"active":0,"peer":"oOmETQrn"},{"name":"s1","current":false,"active":0,"peer":"k2My6qdB"},
@@ -69,14 +69,14 @@ fn leaderless_stream_is_fatal_and_names_the_missing_replicas() {
 
 #[test]
 fn valid_stream_has_no_findings() {
-    let view = judge(&valid_stream(), &settings(), &server(), false);
+    let view = evaluate(&valid_stream(), &settings(), &server(), false);
     assert_eq!(view.findings, []);
-    assert_eq!(view.obstacle(), None);
-    assert!(view.topology.atomic);
-    assert_eq!(view.topology.max_batch, 1_000);
-    assert_eq!(view.topology.max_message, 1_048_576);
-    assert_eq!(view.topology.duplicate_window, Duration::from_secs(120));
-    assert_eq!(view.topology.created, "2026-12-01T00:00:00.5Z");
+    assert_eq!(view.blocking_reason(), None);
+    assert!(view.capabilities.atomic_batches);
+    assert_eq!(view.capabilities.max_batch, 1_000);
+    assert_eq!(view.capabilities.max_message_bytes, 1_048_576);
+    assert_eq!(view.capabilities.duplicate_window, Duration::from_secs(120));
+    assert_eq!(view.capabilities.created, "2026-12-01T00:00:00.5Z");
 }
 
 #[test]
@@ -109,9 +109,9 @@ fn settings_that_weaken_guarantees_are_warnings() {
 fn finding_names_field_values_and_fix() {
     let mut info = valid_stream();
     info.config.no_ack = true;
-    let view = judge(&info, &settings(), &server(), false);
+    let view = evaluate(&info, &settings(), &server(), false);
     assert_eq!(
-        view.obstacle().unwrap_or_default(),
+        view.blocking_reason().unwrap_or_default(),
         "stream EVENTS: no_ack is true, should be false: nats stream edit EVENTS --ack: without acks, publishing \
          cannot be confirmed"
     );
@@ -126,7 +126,7 @@ fn full_stream_blocks_publishing_only_with_discard_new() {
         info.config.max_bytes = max_bytes;
         info.state.messages = messages;
         info.state.bytes = bytes;
-        judge(&info, &settings(), &server(), false).full.is_some()
+        evaluate(&info, &settings(), &server(), false).full.is_some()
     };
     assert!(full("new", 2, 10, 2, -1));
     assert!(full("new", 1, 100, -1, 100));
@@ -141,10 +141,10 @@ fn atomic_batches_need_stream_and_server_support() {
         let mut info = valid_stream();
         info.config.allow_atomic = allow;
         info.config.metadata.insert("_nats.ver".into(), version.into());
-        let topology = judge(&info, &settings(), &server(), false).topology;
-        assert_eq!(topology.max_batch > 1, topology.atomic);
+        let topology = evaluate(&info, &settings(), &server(), false).capabilities;
+        assert_eq!(topology.max_batch > 1, topology.atomic_batches);
         assert_eq!(topology.server_version, version);
-        topology.atomic
+        topology.atomic_batches
     };
     assert!(atomic(true, "2.12.1"));
     assert!(atomic(true, "2.15.0-beta.1"));
@@ -159,7 +159,7 @@ fn smaller_size_limit_applies() {
     let max = |size| {
         let mut info = valid_stream();
         info.config.max_msg_size = size;
-        judge(&info, &settings(), &server(), false).topology.max_message
+        evaluate(&info, &settings(), &server(), false).capabilities.max_message_bytes
     };
     assert_eq!(max(1_000), 1_000);
     assert_eq!(max(-1), 1_048_576);
@@ -171,10 +171,10 @@ fn smaller_size_limit_applies() {
 fn duplicate_window_is_clamped_to_max_age() {
     let mut s = settings();
     s.stream.max_age = Duration::from_secs(60);
-    let config: serde_json::Value = serde_json::from_slice(&blueprint(&s, true)).unwrap();
+    let config: serde_json::Value = serde_json::from_slice(&create_request(&s, true)).unwrap();
     assert_eq!(config["duplicate_window"], 60_000_000_000u64);
     assert_eq!(config["allow_atomic"], true);
     assert_eq!(config["max_bytes"], -1);
-    let config: serde_json::Value = serde_json::from_slice(&blueprint(&s, false)).unwrap();
+    let config: serde_json::Value = serde_json::from_slice(&create_request(&s, false)).unwrap();
     assert_eq!(config.get("allow_atomic"), None);
 }

@@ -8,27 +8,27 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::nats::api::{ApiFault, StreamInfo};
-use crate::nats::inspect::{Inspector, NotRead};
-use crate::nats::reader::{Entry, Reader, msg_id};
+use crate::nats::api::{RequestError, StreamInfo};
+use crate::nats::inspect::{Inspector, StreamReadError};
+use crate::nats::reader::{StreamEntry, StreamReader, msg_id};
 use crate::nats::{readback, topology};
-use crate::ports::{Sought, Whereabouts};
+use crate::ports::{LookupRequest, LookupResult};
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::identity::Inbound;
+use outboxd_core::inbox::identity::InboundMessage;
 use outboxd_core::{message, time};
 
 /// Gaps of up to this many sequences between two events are read through rather than skipped with another request.
-const GAP: u64 = 64;
+const MAX_GAP: u64 = 64;
 
 /// The gap limit across a leaf node connection, where requests are more expensive and return only headers.
-const LEAF_GAP: u64 = 1_024;
+const MAX_LEAF_GAP: u64 = 1_024;
 
 /// How far the application's clock may lag behind the server's.
-const SKEW: Millis = 60_000;
+const MAX_CLOCK_SKEW: Millis = 60_000;
 
 /// An event that the outbox records as published.
 #[derive(Clone, Debug)]
-pub struct Claim {
+pub struct PublishedEvent {
     pub stream_seq: u64,
     pub event_id: String,
     /// The subjects that it may be stored on, the currently configured one first.
@@ -40,9 +40,9 @@ pub struct Claim {
 
 /// The result of verifying one event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Held {
+pub enum VerifyResult {
     /// The event is stored at its recorded sequence with the same payload.
-    Same,
+    Matches,
     /// The event is stored at another sequence.
     Moved(u64),
     /// The stream's retention policy or limits removed the event.
@@ -54,38 +54,38 @@ pub enum Held {
 }
 
 /// The index of an event that is not at its recorded sequence, and the reason.
-type Gone = (usize, String);
+type Misplaced = (usize, String);
 
 /// The result of reading an event's recorded sequence. The error says why the event is not there.
-type Verdict = Result<Held, String>;
+type SequenceCheck = Result<VerifyResult, String>;
 
 /// Compares published events with a stream.
-pub struct Witness {
-    reader: Reader,
+pub struct StreamVerifier {
+    reader: StreamReader,
 }
 
 impl Inspector {
     /// Returns a verifier for a stream, or `None` if the stream does not exist.
-    pub async fn witness(&self, stream: &str, domain: &str) -> Result<Option<Witness>, NotRead> {
-        Ok(self.reader(stream, domain).await?.map(|reader| Witness { reader }))
+    pub async fn verifier(&self, stream: &str, domain: &str) -> Result<Option<StreamVerifier>, StreamReadError> {
+        Ok(self.reader(stream, domain).await?.map(|reader| StreamVerifier { reader }))
     }
 }
 
-impl Witness {
+impl StreamVerifier {
     /// Returns how long the stream remembers message IDs.
     pub fn duplicate_window(&self) -> Duration {
-        topology::duration(self.reader.info.config.duplicate_window)
+        topology::duration_from_nanos(self.reader.info.config.duplicate_window)
     }
 
     /// Returns one result per event, in the same order.
     ///
     /// # Errors
     /// Fails without partial results if the stream cannot be read.
-    pub async fn compare(&mut self, events: &[Claim]) -> Result<Vec<Held>, NotRead> {
-        self.reader.info = self.reader.context.api.info().await?;
-        let mut results: Vec<Option<Held>> = vec![None; events.len()];
+    pub async fn verify(&mut self, events: &[PublishedEvent]) -> Result<Vec<VerifyResult>, StreamReadError> {
+        self.reader.info = self.reader.context.api.stream_info().await?;
+        let mut results: Vec<Option<VerifyResult>> = vec![None; events.len()];
         let mut misplaced = Vec::new();
-        for (index, result) in self.read_claimed(events).await?.into_iter().enumerate() {
+        for (index, result) in self.check_recorded_sequences(events).await?.into_iter().enumerate() {
             match result {
                 Ok(result) => results[index] = Some(result),
                 Err(reason) => misplaced.push((index, reason)),
@@ -94,26 +94,27 @@ impl Witness {
         if !misplaced.is_empty() {
             self.search(events, &misplaced, &mut results).await?;
         }
-        let no_result = || Held::Missing("no result was returned for it".into());
+        let no_result = || VerifyResult::Missing("no result was returned for it".into());
         Ok(results.into_iter().map(|result| result.unwrap_or_else(no_result)).collect())
     }
 
     /// Compares each event with the message at its recorded sequence.
-    async fn read_claimed(&self, events: &[Claim]) -> Result<Vec<Verdict>, ApiFault> {
+    async fn check_recorded_sequences(&self, events: &[PublishedEvent]) -> Result<Vec<SequenceCheck>, RequestError> {
         let (reader, state) = (&self.reader, &self.reader.info.state);
-        let absent = |event: &Claim| match event.stream_seq {
+        let absent = |event: &PublishedEvent| match event.stream_seq {
             seq if seq > state.last_seq => Err(format!("the stream ends at {}", state.last_seq)),
             seq if seq < state.first_seq => Err(format!("the stream begins at {}", state.first_seq)),
             _ => Err("no message is stored at its sequence".into()),
         };
-        let mut checks: Vec<Verdict> = events.iter().map(absent).collect();
+        let mut checks: Vec<SequenceCheck> = events.iter().map(absent).collect();
         let mut sequences: Vec<(u64, usize)> = events.iter().enumerate().map(|(i, c)| (c.stream_seq, i)).collect();
         sequences.retain(|(seq, _)| (state.first_seq..=state.last_seq).contains(seq));
         sequences.sort_unstable();
         // Across a leaf node connection each range needs a consumer, and the account may allow only a few.
-        let (gap, concurrency) = if reader.is_limited() { (LEAF_GAP, 1) } else { (GAP, reader.width()) };
+        let (gap, concurrency) = if reader.is_limited() { (MAX_LEAF_GAP, 1) } else { (MAX_GAP, reader.concurrency()) };
         let ranges = sequences.chunk_by(|a, b| b.0 - a.0 <= gap);
-        let mut read = stream::iter(ranges).map(|range| read_run(reader, range, events)).buffer_unordered(concurrency);
+        let mut read =
+            stream::iter(ranges).map(|range| check_range(reader, range, events)).buffer_unordered(concurrency);
         while let Some(found) = read.try_next().await? {
             found.into_iter().for_each(|(index, check)| checks[index] = check);
         }
@@ -123,34 +124,34 @@ impl Witness {
     /// Searches for the events that are not at their sequences, and distinguishes lost from expired ones.
     async fn search(
         &mut self,
-        events: &[Claim],
-        misplaced: &[Gone],
-        results: &mut [Option<Held>],
-    ) -> Result<(), NotRead> {
-        self.reader.info = self.reader.context.api.info().await?;
-        let lost: Vec<&Gone> = misplaced.iter().filter(|(index, _)| !self.has_expired(&events[*index])).collect();
+        events: &[PublishedEvent],
+        misplaced: &[Misplaced],
+        results: &mut [Option<VerifyResult>],
+    ) -> Result<(), StreamReadError> {
+        self.reader.info = self.reader.context.api.stream_info().await?;
+        let lost: Vec<&Misplaced> = misplaced.iter().filter(|(index, _)| !self.has_expired(&events[*index])).collect();
         let requests = lost.iter().map(|(index, _)| {
             let event = &events[*index];
-            Sought {
+            LookupRequest {
                 subjects: event.subjects.clone(),
                 msg_id: event.msg_id.clone(),
-                event: event.payload.clone(),
-                floor: 0,
+                payload: event.payload.clone(),
+                lower_bound: 0,
                 stream_created: String::new(),
             }
         });
-        let requests: Vec<Sought> = requests.collect();
+        let requests: Vec<LookupRequest> = requests.collect();
         let lookups = readback::search(self.reader.context.clone(), &requests, None).await?;
         // The results of the lost events are overwritten below.
         for (index, _) in misplaced {
-            results[*index] = Some(Held::Expired);
+            results[*index] = Some(VerifyResult::Expired);
         }
         for ((index, reason), lookup) in lost.into_iter().zip(lookups) {
             results[*index] = Some(match lookup {
-                Whereabouts::Stored { stream_seq } => Held::Moved(stream_seq),
-                Whereabouts::Differs { detail, .. } => Held::Differs(detail),
-                Whereabouts::Missing if self.was_replaced(&events[*index]).await? => Held::Expired,
-                Whereabouts::Missing => Held::Missing(reason.clone()),
+                LookupResult::Stored { stream_seq } => VerifyResult::Moved(stream_seq),
+                LookupResult::Collision { detail, .. } => VerifyResult::Differs(detail),
+                LookupResult::Missing if self.was_replaced(&events[*index]).await? => VerifyResult::Expired,
+                LookupResult::Missing => VerifyResult::Missing(reason.clone()),
             });
         }
         Ok(())
@@ -158,27 +159,27 @@ impl Witness {
 
     /// Returns whether the stream may have removed the event itself, either after an ack (work queue or interest
     /// retention) or because of its limits.
-    fn has_expired(&self, event: &Claim) -> bool {
+    fn has_expired(&self, event: &PublishedEvent) -> bool {
         let StreamInfo { config, state, .. } = &self.reader.info;
         let limited =
             config.max_age > 0 || config.max_msgs > 0 || config.max_bytes > 0 || config.max_msgs_per_subject > 0;
         let is_queue = config.retention != "limits" && !config.retention.is_empty();
         let may_be_acked = is_queue && event.stream_seq <= state.last_seq;
         let is_over_limit = limited && event.stream_seq < state.first_seq;
-        self.took(event) && (may_be_acked || is_over_limit)
+        self.existed_at_publish(event) && (may_be_acked || is_over_limit)
     }
 
     /// Returns whether the stream existed when the event was published. A stream that was created later never had it.
-    fn took(&self, event: &Claim) -> bool {
+    fn existed_at_publish(&self, event: &PublishedEvent) -> bool {
         match (time::parse(&self.reader.info.created), event.published_at) {
-            (Some(created), Some(published)) => created <= published.saturating_add(SKEW),
+            (Some(created), Some(published)) => created <= published.saturating_add(MAX_CLOCK_SKEW),
             _ => true,
         }
     }
 
     /// Returns whether a later message on the same subject displaced the event (`max_msgs_per_subject`).
-    async fn was_replaced(&self, event: &Claim) -> Result<bool, ApiFault> {
-        if self.reader.info.config.max_msgs_per_subject <= 0 || !self.took(event) {
+    async fn was_replaced(&self, event: &PublishedEvent) -> Result<bool, RequestError> {
+        if self.reader.info.config.max_msgs_per_subject <= 0 || !self.existed_at_publish(event) {
             return Ok(false);
         }
         for subject in &event.subjects {
@@ -191,41 +192,41 @@ impl Witness {
 }
 
 /// Reads a sorted range of recorded sequences. Returns a result for each event whose sequence holds a message.
-async fn read_run(
-    reader: &Reader,
+async fn check_range(
+    reader: &StreamReader,
     range: &[(u64, usize)],
-    events: &[Claim],
-) -> Result<Vec<(usize, Verdict)>, ApiFault> {
+    events: &[PublishedEvent],
+) -> Result<Vec<(usize, SequenceCheck)>, RequestError> {
     let (mut checks, mut incomplete) = (Vec::new(), Vec::new());
     let (Some(first), Some(last)) = (range.first(), range.last()) else { return Ok(checks) };
-    let on_entry = |Entry { message, size, has_payload }| {
+    let on_entry = |StreamEntry { message, size, has_payload }| {
         // Several rows can record the same sequence.
         let at = range.partition_point(|(seq, _)| *seq < message.stream_seq);
         for &(seq, index) in range[at..].iter().take_while(|(seq, _)| *seq == message.stream_seq) {
-            match judge(&events[index], &message) {
+            match compare(&events[index], &message) {
                 Ok(_) if !has_payload => incomplete.push((index, seq, size)),
                 check => checks.push((index, check)),
             }
         }
     };
     reader.scan(first.0..=last.0, on_entry).await?;
-    let fetch = |(index, seq, size)| async move { Ok::<_, ApiFault>((index, reader.fetch(seq, size).await?)) };
-    let mut fetched = stream::iter(incomplete).map(fetch).buffer_unordered(reader.width());
+    let fetch = |(index, seq, size)| async move { Ok::<_, RequestError>((index, reader.fetch(seq, size).await?)) };
+    let mut fetched = stream::iter(incomplete).map(fetch).buffer_unordered(reader.concurrency());
     while let Some((index, message)) = fetched.try_next().await? {
-        checks.extend(message.map(|message| (index, judge(&events[index], &message))));
+        checks.extend(message.map(|message| (index, compare(&events[index], &message))));
     }
     Ok(checks)
 }
 
 /// Compares an event with the message at its recorded sequence.
-fn judge(event: &Claim, stored: &Inbound) -> Verdict {
+fn compare(event: &PublishedEvent, stored: &InboundMessage) -> SequenceCheck {
     let id = msg_id(stored);
-    if !id.is_some_and(|id| message::names_event(id, &event.event_id)) {
+    if !id.is_some_and(|id| message::is_msg_id_of(id, &event.event_id)) {
         return Err(format!("another message is stored at its sequence ({})", id.unwrap_or("without id")));
     }
-    if message::carries(&stored.payload, &event.payload) {
-        return Ok(Held::Same);
+    if message::contains_payload(&stored.payload, &event.payload) {
+        return Ok(VerifyResult::Matches);
     }
     let (theirs, ours) = (stored.payload.len(), event.payload.len());
-    Ok(Held::Differs(format!("the payloads differ ({theirs} bytes in the stream, {ours} in the outbox)")))
+    Ok(VerifyResult::Differs(format!("the payloads differ ({theirs} bytes in the stream, {ours} in the outbox)")))
 }

@@ -12,4 +12,4 @@ pub mod publisher;
 pub mod reporter;
 mod supervisor;
 
-pub use supervisor::{Refresh, Relay, RelayArgs, RelayMsg, RelayState};
+pub use supervisor::{RelayArgs, RelayMsg, RelaySupervisor, ReloadFn, SupervisorState};

@@ -14,43 +14,43 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 use crate::database::pool::Store;
-use crate::database::writer::Kind;
-use crate::database::{ActorResult, follow};
-use crate::ports::{Link, Outlet};
-use crate::relay::reporter::Reporter;
+use crate::database::writer::JobKind;
+use crate::database::{ActorResult, forward_changes};
+use crate::ports::{ConnectionState, PublishSender};
+use crate::relay::reporter::TelemetryReporter;
 use crate::relay::{RelayArgs, RelayMsg};
-use crate::telemetry::progress::Heart;
+use crate::telemetry::progress::Heartbeat;
 use crate::telemetry::trace;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::lease::{Epoch, Fenced};
 use outboxd_core::outbox::rows;
-use outboxd_core::relay::machine::{Effect, Facts, Input, Machine};
-use outboxd_core::relay::owner::OwnerInput;
+use outboxd_core::relay::machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
+use outboxd_core::relay::owner::LeaderInput;
 use outboxd_core::sqlite::error::Result;
 
 /// A message to a publisher.
 #[derive(Debug)]
 pub enum PublisherMsg {
     /// An input for the state machine.
-    Hear(Input),
+    Input(PublisherInput),
     /// Finishes the requests in flight, releases all leases and then replies.
-    Quiesce(RpcReplyPort<()>),
+    Drain(RpcReplyPort<()>),
 }
 
 /// When any publisher of the relay last received an ack, in milliseconds on the system clock.
 #[derive(Debug, Default)]
-pub struct Pulse(AtomicI64);
+pub struct LastAck(AtomicI64);
 
 /// The dependencies of a publisher.
 pub struct PublisherArgs {
-    pub machine: Machine,
+    pub machine: PublisherStateMachine,
     pub epoch: Epoch,
-    pub pulse: Arc<Pulse>,
-    pub reporter: Reporter,
-    pub heart: Heart,
-    pub relay: ActorRef<RelayMsg>,
+    pub last_ack: Arc<LastAck>,
+    pub reporter: TelemetryReporter,
+    pub heartbeat: Heartbeat,
+    pub supervisor: ActorRef<RelayMsg>,
     /// The dependencies shared with the supervisor.
-    pub parts: RelayArgs,
+    pub shared: RelayArgs,
 }
 
 /// The actor that drives one [`PublisherStateMachine`].
@@ -59,20 +59,20 @@ pub struct Publisher;
 /// The state of a [`Publisher`].
 pub struct PublisherState {
     args: PublisherArgs,
-    began: Instant,
+    started_at: Instant,
     myself: ActorRef<PublisherMsg>,
-    link: watch::Receiver<Link>,
-    outlet: Box<dyn Outlet>,
+    connection: watch::Receiver<ConnectionState>,
+    sender: Box<dyn PublishSender>,
     /// Empty between messages, and kept to reuse its allocation.
-    effects: Vec<Effect>,
+    effects: Vec<PublisherEffect>,
     /// The time of the next [`PublisherInput::Tick`] and the task that sends it.
-    alarm: Option<(Millis, AbortHandle)>,
+    timer: Option<(Millis, AbortHandle)>,
     /// The callers that wait for the drain to finish.
-    draining: Vec<RpcReplyPort<()>>,
+    drain_replies: Vec<RpcReplyPort<()>>,
 }
 
 /// How much longer than twice `ack_wait` a publisher may wait for the broker before it counts as stuck.
-const ANSWER: Duration = Duration::from_secs(20);
+const LIVENESS_MARGIN: Duration = Duration::from_secs(20);
 
 impl Actor for Publisher {
     type Msg = PublisherMsg;
@@ -81,23 +81,16 @@ impl Actor for Publisher {
 
     async fn pre_start(&self, myself: ActorRef<PublisherMsg>, args: PublisherArgs) -> ActorResult<PublisherState> {
         let actor = myself.clone();
-        let sender = args.parts.broker.outlet(Arc::new(move |completions| {
+        let sender = args.shared.broker.sender(Arc::new(move |completions| {
             // If the publisher has stopped, its leases are recovered and these results are not needed.
-            let _ = actor.cast(PublisherMsg::Hear(Input::Reports(completions)));
+            let _ = actor.cast(PublisherMsg::Input(PublisherInput::PublishCompleted(completions)));
         }));
-        let connection = args.parts.broker.link();
-        tokio::spawn(follow(connection.clone(), myself.clone(), |_| PublisherMsg::Hear(Input::Wake)));
+        let connection = args.shared.broker.connection_state();
+        tokio::spawn(forward_changes(connection.clone(), myself.clone(), |_| {
+            PublisherMsg::Input(PublisherInput::Wake)
+        }));
         let (started_at, effects, drain_replies) = (Instant::now(), Vec::new(), Vec::new());
-        Ok(PublisherState {
-            args,
-            began: started_at,
-            myself,
-            link: connection,
-            outlet: sender,
-            effects,
-            alarm: None,
-            draining: drain_replies,
-        })
+        Ok(PublisherState { args, started_at, myself, connection, sender, effects, timer: None, drain_replies })
     }
 
     async fn handle(
@@ -106,153 +99,165 @@ impl Actor for Publisher {
         message: PublisherMsg,
         state: &mut PublisherState,
     ) -> ActorResult {
-        state.args.heart.beat();
+        state.args.heartbeat.beat();
         let input = match message {
-            PublisherMsg::Hear(input) => input,
-            PublisherMsg::Quiesce(reply) => {
-                state.draining.push(reply);
-                Input::Drain
+            PublisherMsg::Input(input) => input,
+            PublisherMsg::Drain(reply) => {
+                state.drain_replies.push(reply);
+                PublisherInput::Drain
             }
         };
-        if matches!(input, Input::Tick) {
-            state.alarm = None;
+        if matches!(input, PublisherInput::Tick) {
+            state.timer = None;
         }
         state.step(input);
-        let PublisherArgs { machine, heart: heartbeat, .. } = &state.args;
-        if machine.awaits_stream() {
-            heartbeat.wait(ANSWER + machine.rules().ack_wait * 2);
+        let PublisherArgs { machine, heartbeat, .. } = &state.args;
+        if machine.is_waiting_for_broker() {
+            heartbeat.expect_within(LIVENESS_MARGIN + machine.settings().ack_wait * 2);
         } else {
-            heartbeat.rest();
+            heartbeat.set_idle();
         }
         Ok(())
     }
 
     async fn post_stop(&self, _: ActorRef<PublisherMsg>, state: &mut PublisherState) -> ActorResult {
         // Stop the liveness check. A successor may be waiting for the write lock or run in another daemon.
-        state.args.heart.retire();
+        state.args.heartbeat.deregister();
         Ok(())
     }
 }
 
 impl PublisherState {
-    fn step(&mut self, input: Input) {
+    fn step(&mut self, input: PublisherInput) {
         let args = &mut self.args;
-        let connection = self.link.borrow().clone();
-        let env = Facts {
-            now: args.parts.tools.clock.now(),
-            steady: self.began.elapsed().as_millis().try_into().unwrap_or(Millis::MAX / 4),
-            link: &connection,
-            last_ack: args.pulse.0.load(Ordering::Relaxed),
-            brief: args.parts.tools.store.writes().brief(),
-            traced: trace::is_on(),
+        let connection = self.connection.borrow().clone();
+        let env = PublisherEnv {
+            now: args.shared.context.clock.now(),
+            monotonic: self.started_at.elapsed().as_millis().try_into().unwrap_or(Millis::MAX / 4),
+            connection: &connection,
+            last_ack: args.last_ack.0.load(Ordering::Relaxed),
+            max_rows_per_write: args.shared.context.store.writes().contended_row_limit(),
+            tracing_enabled: trace::is_on(),
         };
-        args.machine.step(input, &env, &mut args.parts.dice, &mut self.effects);
+        args.machine.step(input, &env, &mut args.shared.rng, &mut self.effects);
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             self.perform(effect, env.now);
         }
         self.effects = effects;
-        self.args.reporter.end_span(self.args.machine.rules().template.as_str(), env.now);
+        self.args.reporter.end_spans(self.args.machine.settings().template.as_str(), env.now);
     }
 
-    fn perform(&mut self, effect: Effect, now: Millis) {
+    fn perform(&mut self, effect: PublisherEffect, now: Millis) {
         let args = &mut self.args;
         match effect {
-            Effect::Read(job) => {
+            PublisherEffect::Read(job) => {
                 let read = move |store: &Store, conn: &Connection| {
-                    store.writes().read_begins();
+                    store.writes().begin_read();
                     job.run(conn)
                 };
-                self.read(read, Input::Read);
+                self.spawn_read(read, PublisherInput::RowsRead);
             }
-            Effect::Take(job) => {
-                let store = args.parts.tools.store.clone();
+            PublisherEffect::ReadAndLease(job) => {
+                let store = args.shared.context.store.clone();
                 let take = move |tx: &Transaction<'_>| {
-                    store.writes().read_begins();
+                    store.writes().begin_read();
                     job.run(tx)
                 };
-                self.write(Kind::Lease, take, Input::Taken);
+                self.spawn_write(JobKind::Lease, take, PublisherInput::RowsReadAndLeased);
             }
-            Effect::Join(job) => {
-                let barrier = args.machine.rules().barrier;
+            PublisherEffect::ReadUnderOpenLease(job) => {
+                let barrier = args.machine.settings().barrier;
                 let join = move |store: &Store, conn: &Connection| -> Result<_> {
-                    store.writes().read_begins();
+                    store.writes().begin_read();
                     let output = job.run(conn)?;
                     let grant = if let Fenced::Applied(read) = &output { read.grant.as_ref() } else { None };
                     let is_empty = grant.is_some_and(|grant| grant.seqs.is_empty());
                     if barrier && !is_empty {
-                        store.sync_log()?;
+                        store.sync_wal()?;
                     }
                     Ok(output)
                 };
-                self.read(join, Input::Taken);
+                self.spawn_read(join, PublisherInput::RowsReadAndLeased);
             }
-            Effect::Lease(job) => self.write(Kind::Lease, move |tx| job.run(tx), Input::Leased),
-            Effect::Renew(job) => self.write(Kind::Lease, move |tx| job.run(tx), Input::Renewed),
-            Effect::Settle(job) => self.write(Kind::Settle(job.follows), move |tx| job.run(tx), Input::Settled),
-            Effect::Identify(seq) => self.read(move |_, conn| rows::read_key(conn, seq), Input::Identified),
-            Effect::Release(job) => self.write(Kind::Release, move |tx| job.run(tx), Input::Released),
-            Effect::Ship { over: generation, shipments: requests } => self.outlet.ship(generation, requests),
-            Effect::LookUp { asked: groups, sought: lookups } => {
-                let broker = args.parts.broker.clone();
-                self.then(async move { Input::Found(groups, broker.look_up(lookups).await) });
+            PublisherEffect::Lease(job) => {
+                self.spawn_write(JobKind::Lease, move |tx| job.run(tx), PublisherInput::Leased)
             }
-            Effect::LookAtStream => args.parts.broker.suspect(),
-            Effect::Acked(at) => {
-                args.pulse.0.fetch_max(at, Ordering::Relaxed);
+            PublisherEffect::Renew(job) => {
+                self.spawn_write(JobKind::Lease, move |tx| job.run(tx), PublisherInput::Renewed)
             }
-            Effect::SetBack(at) => {
-                args.pulse.0.fetch_min(at, Ordering::Relaxed);
+            PublisherEffect::RecordResults(job) => self.spawn_write(
+                JobKind::Record(job.next_write),
+                move |tx| job.run(tx),
+                PublisherInput::ResultsRecorded,
+            ),
+            PublisherEffect::ReadAggregateKey(seq) => {
+                self.spawn_read(move |_, conn| rows::read_key(conn, seq), PublisherInput::AggregateKeyRead)
             }
-            Effect::WakeAt(at) => self.wake_at(at, now),
-            Effect::Tell(event) => args.reporter.tell(event, now),
-            Effect::Drained => self.draining.drain(..).for_each(|reply| {
+            PublisherEffect::Release(job) => {
+                self.spawn_write(JobKind::Release, move |tx| job.run(tx), PublisherInput::Released)
+            }
+            PublisherEffect::Publish { generation, requests } => self.sender.send(generation, requests),
+            PublisherEffect::LookUp { groups, lookups } => {
+                let broker = args.shared.broker.clone();
+                self.spawn_input(async move { PublisherInput::LookupCompleted(groups, broker.look_up(lookups).await) });
+            }
+            PublisherEffect::CheckStream => args.shared.broker.check_stream(),
+            PublisherEffect::AdvanceLastAck(at) => {
+                args.last_ack.0.fetch_max(at, Ordering::Relaxed);
+            }
+            PublisherEffect::RewindLastAck(at) => {
+                args.last_ack.0.fetch_min(at, Ordering::Relaxed);
+            }
+            PublisherEffect::WakeAt(at) => self.wake_at(at, now),
+            PublisherEffect::Telemetry(event) => args.reporter.report(event, now),
+            PublisherEffect::Drained => self.drain_replies.drain(..).for_each(|reply| {
                 let _ = reply.send(());
             }),
-            Effect::Lost => {
-                let _ = args.relay.cast(RelayMsg::Hear(OwnerInput::Lost(args.epoch)));
+            PublisherEffect::Fenced => {
+                let _ = args.supervisor.cast(RelayMsg::Input(LeaderInput::Fenced(args.epoch)));
             }
         }
     }
 
     /// Runs `work` in a task and sends its output to this actor.
-    fn then(&self, work: impl Future<Output = Input> + Send + 'static) {
+    fn spawn_input(&self, work: impl Future<Output = PublisherInput> + Send + 'static) {
         let actor = self.myself.clone();
         tokio::spawn(async move {
-            let _ = actor.cast(PublisherMsg::Hear(work.await));
+            let _ = actor.cast(PublisherMsg::Input(work.await));
         });
     }
 
-    fn read<T: Send + 'static>(
+    fn spawn_read<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Store, &Connection) -> Result<T> + Send + 'static,
-        into_input: fn(Result<T>) -> Input,
+        into_input: fn(Result<T>) -> PublisherInput,
     ) {
-        let store = self.args.parts.tools.store.clone();
+        let store = self.args.shared.context.store.clone();
         let job_store = store.clone();
-        self.then(async move { into_input(store.read(move |conn| job(&job_store, conn)).await) });
+        self.spawn_input(async move { into_input(store.read(move |conn| job(&job_store, conn)).await) });
     }
 
-    fn write<T: Send + 'static>(
+    fn spawn_write<T: Send + 'static>(
         &self,
-        kind: Kind,
+        kind: JobKind,
         job: impl FnMut(&Transaction<'_>) -> Result<T> + Send + 'static,
-        into_input: fn(Result<T>) -> Input,
+        into_input: fn(Result<T>) -> PublisherInput,
     ) {
-        let writer = self.args.parts.tools.writer.clone();
-        self.then(async move { into_input(writer.write(kind, job).await) });
+        let writer = self.args.shared.context.writer.clone();
+        self.spawn_input(async move { into_input(writer.write(kind, job).await) });
     }
 
     /// Arms the timer, unless it will already fire earlier. After an early tick the state machine requests another.
     fn wake_at(&mut self, at: Millis, now: Millis) {
-        if self.alarm.as_ref().is_some_and(|(armed, _)| *armed <= at && *armed > now) {
+        if self.timer.as_ref().is_some_and(|(armed, _)| *armed <= at && *armed > now) {
             return;
         }
-        if let Some((_, timer)) = self.alarm.take() {
+        if let Some((_, timer)) = self.timer.take() {
             timer.abort();
         }
         let wait = Duration::from_millis((at - now).max(1).unsigned_abs());
-        let timer = self.myself.send_after(wait, || PublisherMsg::Hear(Input::Tick));
-        self.alarm = Some((at, timer.abort_handle()));
+        let timer = self.myself.send_after(wait, || PublisherMsg::Input(PublisherInput::Tick));
+        self.timer = Some((at, timer.abort_handle()));
     }
 }

@@ -2,121 +2,130 @@
 
 use std::time::Duration;
 
-use crate::telemetry::board::{Board, Parked};
 use crate::telemetry::metrics::{FailReason, Metrics};
-use crate::telemetry::trace::{self, Sent};
+use crate::telemetry::shared_status::{ParkedAggregate, SharedStatus};
+use crate::telemetry::trace::{self, PublishSpan};
 use outboxd_core::event::{AggregateKey, Millis};
-use outboxd_core::relay::decide::{Decision, Duplicate, Outcome, Verdict, reason};
-use outboxd_core::relay::happening::{Because, Happening};
-use outboxd_core::relay::lanes::Row;
+use outboxd_core::relay::decide::{DuplicateStatus, NextAction, PublishResult, RowUpdate, sanitize_reason};
+use outboxd_core::relay::happening::{FailureCause, TelemetryEvent};
+use outboxd_core::relay::lanes::LeasedEvent;
 use outboxd_core::sqlite::error::chain;
 
 /// Reports the telemetry of one publisher.
-pub struct Reporter {
+pub struct TelemetryReporter {
     publisher: usize,
-    board: Board,
+    status: SharedStatus,
     metrics: Metrics,
     /// One span for all events stored in the current step.
-    stored: Sent,
+    stored_span: PublishSpan,
     /// One span for each request that was not stored in the current step.
-    refused: Vec<Sent>,
+    error_spans: Vec<PublishSpan>,
 }
 
-impl Reporter {
-    pub fn new(publisher: usize, status: Board, metrics: Metrics) -> Self {
-        Self { publisher, board: status, metrics, stored: Sent::default(), refused: Vec::new() }
+impl TelemetryReporter {
+    pub fn new(publisher: usize, status: SharedStatus, metrics: Metrics) -> Self {
+        Self { publisher, status, metrics, stored_span: PublishSpan::default(), error_spans: Vec::new() }
     }
 
-    pub fn tell(&mut self, event: Happening, now: Millis) {
+    pub fn report(&mut self, event: TelemetryEvent, now: Millis) {
         let publisher = self.publisher;
         match event {
-            Happening::Landed { outcome: result, events, sent_at, rows } => {
-                self.landed(&result, events, sent_at, &rows, now)
+            TelemetryEvent::RequestCompleted { result, events, sent_at, rows } => {
+                self.report_completion(&result, events, sent_at, &rows, now)
             }
-            Happening::FoundStored { created, stream_seq } => {
-                let result = Outcome::Stored { stream_seq, duplicate: Duplicate::Same };
+            TelemetryEvent::FoundInStream { created, stream_seq } => {
+                let result = PublishResult::Stored { stream_seq, duplicate: DuplicateStatus::Verified };
                 self.metrics.attempted(&result, 1, Duration::ZERO);
                 if let Some(created) = created {
                     self.metrics.delivered(created, now);
                 }
             }
-            Happening::Decided { seq, decision: action } => {
-                self.board.attempts().note(seq, now, &action);
-                if matches!(action, Decision::Settle(Verdict::RetryAt { .. })) {
+            TelemetryEvent::ActionChosen { seq, action } => {
+                self.status.attempts().record(seq, now, &action);
+                if matches!(action, NextAction::Record(RowUpdate::RetryAt { .. })) {
                     self.metrics.retries(1);
                 }
             }
-            Happening::Withdrawn { seq, event_id, reason, because: cause } => {
+            TelemetryEvent::EventFailed { seq, event_id, reason, cause } => {
                 tracing::warn!(seq, event_id, reason, "event failed");
                 self.metrics.failed(match cause {
-                    Because::Row => FailReason::row,
-                    Because::Collision => FailReason::collision,
-                    Because::Exhausted => FailReason::exhausted,
+                    FailureCause::InvalidEvent => FailReason::row,
+                    FailureCause::Collision => FailReason::collision,
+                    FailureCause::RetriesExhausted => FailReason::exhausted,
                 });
             }
-            Happening::Settled { published } => self.metrics.published(published as u64),
-            Happening::SentAlone { seq, event_id, crashes } => {
+            TelemetryEvent::ResultsRecorded { published } => self.metrics.published(published as u64),
+            TelemetryEvent::SentAlone { seq, event_id, crashes } => {
                 let text = "this event may have caused several crashes; publishing it alone";
                 tracing::warn!(seq, event_id, crashes, "{text}");
             }
-            Happening::NothingAcked { reason } => {
+            TelemetryEvent::AcksStopped { reason } => {
                 tracing::warn!(publisher, reason, "publishes are not being acknowledged; probing until one is");
             }
-            Happening::AckedAgain => tracing::info!(publisher, "publishes are being acknowledged again"),
-            Happening::PathChanged { path: mode } => self.board.write(|status| mode.clone_into(&mut status.relay_path)),
-            Happening::ParkedChanged { count, first: sample } => self.parked(count, sample),
-            Happening::StreamUnreadable { reason } => {
+            TelemetryEvent::AcksResumed => tracing::info!(publisher, "publishes are being acknowledged again"),
+            TelemetryEvent::PublishModeChanged { mode } => {
+                self.status.update(|status| mode.clone_into(&mut status.relay_path))
+            }
+            TelemetryEvent::ParkedChanged { count, sample } => self.report_parked(count, sample),
+            TelemetryEvent::LookupFailed { reason } => {
                 tracing::debug!(error = reason, "cannot look up in-doubt events in the stream");
             }
-            Happening::ClockSetBack { by } => {
+            TelemetryEvent::ClockSetBack { by } => {
                 tracing::info!(publisher, milliseconds = by, "the system clock jumped backwards")
             }
-            Happening::StoreTrouble { what: message, error } => {
+            TelemetryEvent::DatabaseError { message, error } => {
                 let text = chain(&error);
                 tracing::error!(publisher, error = text, "{message}");
-                self.board.write(|status| status.last_error = text);
+                self.status.update(|status| status.last_error = text);
             }
-            Happening::RowRefused { seq, aggregate, error, again_in: delay } => {
+            TelemetryEvent::RowUpdateRejected { seq, aggregate, error, retry_in: delay } => {
                 let error = chain(&error);
                 tracing::error!(seq, %aggregate, error, "the database rejected an event's status update; retrying");
                 let text = format!("the database rejected the status update of row {seq} of {aggregate}: {error}");
-                let action = Decision::Park { delay, reason: reason(&text), unknown: false };
-                self.board.attempts().note(seq, now, &action);
-                self.board.write(|status| status.last_error = text);
+                let action = NextAction::Park { delay, reason: sanitize_reason(&text), in_doubt: false };
+                self.status.attempts().record(seq, now, &action);
+                self.status.update(|status| status.last_error = text);
             }
-            Happening::NotReleased { error } => {
+            TelemetryEvent::ReleaseFailed { error } => {
                 tracing::warn!(error = chain(&error), "cannot release leases; the next leader will recover them");
             }
         }
     }
 
-    fn landed(&mut self, result: &Outcome, events: usize, sent_at: Millis, rows: &[Row], now: Millis) {
+    fn report_completion(
+        &mut self,
+        result: &PublishResult,
+        events: usize,
+        sent_at: Millis,
+        rows: &[LeasedEvent],
+        now: Millis,
+    ) {
         let elapsed = Duration::from_millis((now - sent_at).max(0).unsigned_abs());
         self.metrics.attempted(result, events as u64, elapsed);
-        if let Outcome::Stored { .. } = result {
+        if let PublishResult::Stored { .. } = result {
             rows.iter().filter_map(|row| row.event.created).for_each(|created| self.metrics.delivered(created, now));
-            add(&mut self.stored, rows, sent_at);
+            add_to_span(&mut self.stored_span, rows, sent_at);
         } else if trace::is_on() {
-            let mut span = Sent { error: trace::error_type(result), ..Sent::default() };
-            add(&mut span, rows, sent_at);
-            self.refused.push(span);
+            let mut span = PublishSpan { error: trace::error_type(result), ..PublishSpan::default() };
+            add_to_span(&mut span, rows, sent_at);
+            self.error_spans.push(span);
         }
     }
 
     /// Ends the spans of the current step. `destination` is the subject template.
-    pub fn end_span(&mut self, destination: &str, now: Millis) {
-        for span in self.refused.drain(..).chain([std::mem::take(&mut self.stored)]) {
+    pub fn end_spans(&mut self, destination: &str, now: Millis) {
+        for span in self.error_spans.drain(..).chain([std::mem::take(&mut self.stored_span)]) {
             span.end(destination, now);
         }
     }
 
-    fn parked(&self, count: usize, sample: Vec<(AggregateKey, Millis, String)>) {
+    fn report_parked(&self, count: usize, sample: Vec<(AggregateKey, Millis, String)>) {
         let sample = sample
             .into_iter()
-            .map(|(key, since, reason)| Parked { aggregate: key.to_string(), since, reason })
+            .map(|(key, since, reason)| ParkedAggregate { aggregate: key.to_string(), since, reason })
             .collect();
         let (index, count) = (self.publisher, count as u64);
-        self.board.write(|status| {
+        self.status.update(|status| {
             if status.parked.len() <= index {
                 status.parked.resize(index + 1, Vec::new());
                 status.parked_aggregates.resize(index + 1, 0);
@@ -127,7 +136,7 @@ impl Reporter {
     }
 }
 
-fn add(span: &mut Sent, rows: &[Row], sent_at: Millis) {
+fn add_to_span(span: &mut PublishSpan, rows: &[LeasedEvent], sent_at: Millis) {
     for row in rows {
         span.add(&row.event.event_id, row.event.headers_json.as_deref(), sent_at);
     }

@@ -12,88 +12,95 @@ use futures_util::future::BoxFuture;
 use ractor::{Actor, ActorRef, RpcReplyPort, SupervisionEvent};
 use tokio::sync::watch;
 
-use crate::database::writer::Kind;
-use crate::database::{ActorResult, Tools};
+use crate::database::writer::JobKind;
+use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
-use crate::ports::{Broker, Dice};
-use crate::relay::publisher::{Publisher, PublisherArgs, PublisherMsg, Pulse};
-use crate::relay::reporter::Reporter;
-use outboxd_core::outbox::owner::{self, Claim, OwnerLock};
-use outboxd_core::relay::owner::{Owner, OwnerEffect, OwnerInput};
-use outboxd_core::relay::rules::{Crew, RelayRules};
+use crate::ports::{Broker, RandomFn};
+use crate::relay::publisher::{LastAck, Publisher, PublisherArgs, PublisherMsg};
+use crate::relay::reporter::TelemetryReporter;
+use outboxd_core::outbox::owner::{self, LeaderLock, LeadershipClaim};
+use outboxd_core::relay::owner::{LeaderEffect, LeaderElection, LeaderInput};
+use outboxd_core::relay::rules::{Partitioning, RelaySettings};
 use outboxd_core::sqlite::error::{Result, chain};
 
 /// A message to the relay supervisor.
 #[derive(Debug)]
 pub enum RelayMsg {
     /// An input for the leader election.
-    Hear(OwnerInput),
+    Input(LeaderInput),
     /// Drains all publishers and replies when they have finished.
-    Quiesce(RpcReplyPort<()>),
+    Drain(RpcReplyPort<()>),
     /// Writes a clean-shutdown marker to the lock file, so that exiting with events in flight does not count as a
     /// crash.
-    End(RpcReplyPort<()>),
+    MarkCleanShutdown(RpcReplyPort<()>),
 }
 
 /// Reloads the daemon's configuration. The future completes when the reload is applied or rejected.
-pub type Refresh = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
+pub type ReloadFn = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The dependencies and settings of the relay supervisor.
 #[derive(Clone)]
 pub struct RelayArgs {
-    pub tools: Tools,
+    pub context: DatabaseContext,
     pub broker: Arc<dyn Broker>,
-    pub dice: Dice,
-    pub rules: Arc<RelayRules>,
-    pub crew: Crew,
+    pub rng: RandomFn,
+    pub settings: Arc<RelaySettings>,
+    pub partitioning: Partitioning,
     pub paused: bool,
     /// Called by a standby before it takes over.
-    pub refresh: Refresh,
+    pub reload: ReloadFn,
     /// Publishes whether this daemon is the leader, for components that only run on the leader.
-    pub owns: watch::Sender<bool>,
+    pub is_leader: watch::Sender<bool>,
 }
 
 /// The actor that runs the leader election and supervises the publishers.
-pub struct Relay;
+pub struct RelaySupervisor;
 
 /// The state of a [`RelaySupervisor`].
-pub struct RelayState {
+pub struct SupervisorState {
     args: RelayArgs,
     myself: ActorRef<RelayMsg>,
-    owner: Owner,
-    lock: Option<OwnerLock>,
+    election: LeaderElection,
+    lock: Option<LeaderLock>,
     /// Indexed by partition, with `None` for a publisher that crashed. Empty unless this daemon is the leader.
     publishers: Vec<Option<ActorRef<PublisherMsg>>>,
-    pulse: Arc<Pulse>,
+    last_ack: Arc<LastAck>,
 }
 
-impl Actor for Relay {
+impl Actor for RelaySupervisor {
     type Msg = RelayMsg;
-    type State = RelayState;
+    type State = SupervisorState;
     type Arguments = RelayArgs;
 
-    async fn pre_start(&self, myself: ActorRef<RelayMsg>, args: RelayArgs) -> ActorResult<RelayState> {
-        args.tools.board.write(|status| status.relay_role = "starting".into());
-        myself.cast(RelayMsg::Hear(OwnerInput::Tick))?;
-        let owner = Owner::new(args.crew, args.rules.clone(), args.paused);
-        Ok(RelayState { args, myself, owner, lock: None, publishers: Vec::new(), pulse: Arc::default() })
+    async fn pre_start(&self, myself: ActorRef<RelayMsg>, args: RelayArgs) -> ActorResult<SupervisorState> {
+        args.context.shared_status.update(|status| status.relay_role = "starting".into());
+        myself.cast(RelayMsg::Input(LeaderInput::Tick))?;
+        let owner = LeaderElection::new(args.partitioning, args.settings.clone(), args.paused);
+        Ok(SupervisorState {
+            args,
+            myself,
+            election: owner,
+            lock: None,
+            publishers: Vec::new(),
+            last_ack: Arc::default(),
+        })
     }
 
-    async fn handle(&self, _: ActorRef<RelayMsg>, message: RelayMsg, state: &mut RelayState) -> ActorResult {
+    async fn handle(&self, _: ActorRef<RelayMsg>, message: RelayMsg, state: &mut SupervisorState) -> ActorResult {
         match message {
-            RelayMsg::Hear(input) => state.step(input).await?,
-            RelayMsg::Quiesce(reply) => {
-                state.step(OwnerInput::Quiesce).await?;
+            RelayMsg::Input(input) => state.step(input).await?,
+            RelayMsg::Drain(reply) => {
+                state.step(LeaderInput::Drain).await?;
                 let publishers: Vec<_> = state.publishers.iter().flatten().cloned().collect();
                 tokio::spawn(async move {
-                    let waits = publishers.iter().map(|publisher| publisher.call(PublisherMsg::Quiesce, None));
+                    let waits = publishers.iter().map(|publisher| publisher.call(PublisherMsg::Drain, None));
                     futures_util::future::join_all(waits).await;
                     let _ = reply.send(());
                 });
             }
-            RelayMsg::End(reply) => {
+            RelayMsg::MarkCleanShutdown(reply) => {
                 if let Some(lock) = &state.lock {
-                    lock.end();
+                    lock.mark_clean_shutdown();
                 }
                 let _ = reply.send(());
             }
@@ -105,7 +112,7 @@ impl Actor for Relay {
         &self,
         _: ActorRef<RelayMsg>,
         event: SupervisionEvent,
-        state: &mut RelayState,
+        state: &mut SupervisorState,
     ) -> ActorResult {
         let (child, reason) = match event {
             SupervisionEvent::ActorFailed(child, error) => (child, error.to_string()),
@@ -117,81 +124,82 @@ impl Actor for Relay {
         // Publishers that were stopped on purpose are no longer in the list.
         let Some(publisher) = state.publishers.iter().position(is_child) else { return Ok(()) };
         state.publishers[publisher] = None;
-        state.step(OwnerInput::Crashed { publisher, why: reason }).await
+        state.step(LeaderInput::PublisherCrashed { publisher, reason }).await
     }
 }
 
-impl RelayState {
-    async fn step(&mut self, input: OwnerInput) -> ActorResult {
-        for effect in self.owner.step(input, Instant::now()) {
+impl SupervisorState {
+    async fn step(&mut self, input: LeaderInput) -> ActorResult {
+        for effect in self.election.step(input, Instant::now()) {
             self.perform(effect).await?;
         }
         let is_leader = !self.publishers.is_empty();
-        self.args.owns.send_if_modified(|current| std::mem::replace(current, is_leader) != is_leader);
+        self.args.is_leader.send_if_modified(|current| std::mem::replace(current, is_leader) != is_leader);
         Ok(())
     }
 
-    async fn perform(&mut self, effect: OwnerEffect) -> ActorResult {
-        let Tools { store, writer, clock, board: status, metrics } = &self.args.tools;
+    async fn perform(&mut self, effect: LeaderEffect) -> ActorResult {
+        let DatabaseContext { store, writer, clock, shared_status: status, metrics } = &self.args.context;
         match effect {
-            OwnerEffect::Wait(delay) => {
-                self.myself.send_after(delay, || RelayMsg::Hear(OwnerInput::Tick));
+            LeaderEffect::TickAfter(delay) => {
+                self.myself.send_after(delay, || RelayMsg::Input(LeaderInput::Tick));
             }
-            OwnerEffect::Look { longest: max_lease } => {
+            LeaderEffect::Poll { max_lease } => {
                 let (store, now) = (store.clone(), clock.now());
-                let lock = self.take_lock();
-                self.then(async move {
-                    let heartbeats = store.read(move |conn| owner::read_signs(conn, now, max_lease)).await;
-                    OwnerInput::Seen { lock, signs: heartbeats }
+                let lock = self.try_lock();
+                self.spawn_input(async move {
+                    let heartbeats = store.read(move |conn| owner::read_heartbeats(conn, now, max_lease)).await;
+                    LeaderInput::Polled { lock, heartbeats }
                 });
             }
-            OwnerEffect::Write(job, delay) => {
+            LeaderEffect::Write(job, delay) => {
                 let (writer, clock, retry) = (writer.clone(), clock.clone(), job.clone());
-                let random = ((self.args.dice)() * f64::from(u32::MAX)) as u32;
-                self.then(async move {
+                let random = ((self.args.rng)() * f64::from(u32::MAX)) as u32;
+                self.spawn_input(async move {
                     // Even a zero sleep lasts until the next millisecond.
                     if !delay.is_zero() {
                         tokio::time::sleep(delay).await;
                     }
-                    let result =
-                        writer.write(Kind::Own, move |tx| job.run(tx, Instant::now(), clock.now(), random)).await;
-                    result.unwrap_or_else(|error| OwnerInput::Failed(retry, error))
+                    let result = writer
+                        .write(JobKind::Leadership, move |tx| job.run(tx, Instant::now(), clock.now(), random))
+                        .await;
+                    result.unwrap_or_else(|error| LeaderInput::JobFailed(retry, error))
                 });
             }
-            OwnerEffect::Refresh => {
-                let reload = (self.args.refresh)();
-                self.then(async move {
+            LeaderEffect::ReloadConfig => {
+                let reload = (self.args.reload)();
+                self.spawn_input(async move {
                     reload.await;
-                    OwnerInput::Tick
+                    LeaderInput::Tick
                 });
             }
-            OwnerEffect::StandBy { lost: lost_epoch } => {
+            LeaderEffect::BecomeStandby { lost_epoch } => {
                 self.lock = None;
-                status.write(|status| status.relay_role = "standby".into());
+                status.update(|status| status.relay_role = "standby".into());
                 match lost_epoch {
                     None => tracing::info!("another daemon is the leader for this database; standing by"),
                     Some(epoch) => tracing::warn!(%epoch, "another daemon has taken over as leader; standing by"),
                 }
             }
-            OwnerEffect::Relay { epoch, claim } => {
-                status.write(|status| status.relay_role = "active".into());
-                tracing::info!(%epoch, publishers = self.args.crew.publishers, "this daemon is the leader");
+            LeaderEffect::BecomeLeader { epoch, claim } => {
+                status.update(|status| status.relay_role = "active".into());
+                tracing::info!(%epoch, publishers = self.args.partitioning.publishers, "this daemon is the leader");
                 match claim {
-                    Claim::Lock { .. } => {}
-                    Claim::Silence { silence, .. } => {
+                    LeadershipClaim::Lock { .. } => {}
+                    LeadershipClaim::HeartbeatTimeout { silence, .. } => {
                         let silent_ms = silence.as_millis();
                         tracing::warn!(
                             silent_ms,
                             "the previous leader holds the lock file but sends no heartbeats; took over"
                         );
                     }
-                    Claim::Back(_) => {
+                    LeadershipClaim::Reclaim(_) => {
                         tracing::info!("the database was migrated, emptied or restored; reading the outbox again");
                     }
                 }
-                self.args.broker.taken_over(epoch);
+                self.args.broker.on_takeover(epoch);
             }
-            OwnerEffect::Start { publisher, epoch, machine, rescued: recovered_rows } => {
+            LeaderEffect::StartPublisher { publisher, epoch, machine, recovered_rows } => {
                 if let Some(rows) = recovered_rows {
                     metrics.lease_expiries(1);
                     tracing::info!(publisher, rows, "recovered the leases of a crashed publisher");
@@ -199,31 +207,33 @@ impl RelayState {
                 let args = PublisherArgs {
                     machine: *machine,
                     epoch,
-                    pulse: self.pulse.clone(),
-                    reporter: Reporter::new(publisher, status.clone(), metrics.clone()),
-                    heart: status.loops().register(&format!("publisher-{publisher}"), limits::STALL),
-                    relay: self.myself.clone(),
-                    parts: self.args.clone(),
+                    last_ack: self.last_ack.clone(),
+                    reporter: TelemetryReporter::new(publisher, status.clone(), metrics.clone()),
+                    heartbeat: status.loops().register(&format!("publisher-{publisher}"), limits::STALL),
+                    supervisor: self.myself.clone(),
+                    shared: self.args.clone(),
                 };
                 let (actor, _) = Publisher::spawn_linked(None, Publisher, args, self.myself.get_cell()).await?;
                 self.publishers.resize(self.publishers.len().max(publisher + 1), None);
                 self.publishers[publisher] = Some(actor);
             }
-            OwnerEffect::Tell(publisher, input) => {
+            LeaderEffect::SendToPublisher(publisher, input) => {
                 if let Some(Some(publisher)) = self.publishers.get(publisher) {
-                    let _ = publisher.cast(PublisherMsg::Hear(input));
+                    let _ = publisher.cast(PublisherMsg::Input(input));
                 }
             }
-            OwnerEffect::Dismiss => {
+            LeaderEffect::StopPublishers => {
                 self.publishers.drain(..).flatten().for_each(|publisher| publisher.stop(Some("dismissed".into())));
-                status.write(|status| (status.parked, status.parked_aggregates) = Default::default());
+                status.update(|status| (status.parked, status.parked_aggregates) = Default::default());
             }
-            OwnerEffect::Crashed { publisher, why: reason, crashes } => {
+            LeaderEffect::ReportCrash { publisher, reason, crashes } => {
                 metrics.actor_restarted("publisher");
                 tracing::error!(publisher, error = reason, crashes, "a publisher crashed");
             }
-            OwnerEffect::Note(settings) => {
-                if let Err(error) = writer.write(Kind::Own, move |tx| owner::note(tx, &settings)).await {
+            LeaderEffect::RecordDestination(settings) => {
+                if let Err(error) =
+                    writer.write(JobKind::Leadership, move |tx| owner::record_destination(tx, &settings)).await
+                {
                     tracing::warn!(
                         error = %chain(&error),
                         "cannot record the new relay.subject or stream.name; after a restart, events will not be \
@@ -231,33 +241,33 @@ impl RelayState {
                     );
                 }
             }
-            OwnerEffect::Trouble(message, error) => {
+            LeaderEffect::ReportError(message, error) => {
                 let text = chain(&error);
                 tracing::error!(error = text, "{message}");
-                status.write(|status| status.last_error = text);
+                status.update(|status| status.last_error = text);
             }
-            OwnerEffect::GiveUp(reason) => return Err(reason.into()),
+            LeaderEffect::GiveUp(reason) => return Err(reason.into()),
         }
         Ok(())
     }
 
     /// Acquires the lock file unless another daemon holds it. If this daemon holds it, returns whether the previous
     /// holder crashed.
-    fn take_lock(&mut self) -> Result<Option<bool>> {
+    fn try_lock(&mut self) -> Result<Option<bool>> {
         if self.lock.is_none() {
-            self.lock = OwnerLock::try_take(self.args.tools.store.path())?;
+            self.lock = LeaderLock::try_acquire(self.args.context.store.path())?;
             if let Some(lock) = &self.lock {
-                lock.note_source(&self.args.rules.source);
+                lock.record_source(&self.args.settings.source);
             }
         }
-        Ok(self.lock.as_ref().map(|lock| lock.after_a_crash))
+        Ok(self.lock.as_ref().map(|lock| lock.previous_crashed))
     }
 
     /// Runs `work` in a task and sends its output to this actor.
-    fn then(&self, work: impl Future<Output = OwnerInput> + Send + 'static) {
+    fn spawn_input(&self, work: impl Future<Output = LeaderInput> + Send + 'static) {
         let myself = self.myself.clone();
         tokio::spawn(async move {
-            let _ = myself.cast(RelayMsg::Hear(work.await));
+            let _ = myself.cast(RelayMsg::Input(work.await));
         });
     }
 }

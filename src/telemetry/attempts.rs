@@ -9,20 +9,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crate::limits;
 use crate::telemetry::recent;
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::relay::decide::{Decision, Verdict};
+use outboxd_core::relay::decide::{NextAction, RowUpdate};
 
 /// An attempt that did not publish its event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attempt {
+pub struct FailedAttempt {
     pub seq: Seq,
     pub at: Millis,
     pub reason: String,
-    pub then: Then,
+    pub then: NextStep,
 }
 
 /// What happens to the event after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Then {
+pub enum NextStep {
     /// The event is retried at `at`. `counted` is true if the attempt counts towards the retry limit.
     Retry { at: Millis, counted: bool },
     /// The event has failed permanently.
@@ -31,29 +31,35 @@ pub enum Then {
 
 /// The most recent failed attempts. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Attempts(Arc<Mutex<VecDeque<Attempt>>>);
+pub struct AttemptLog(Arc<Mutex<VecDeque<FailedAttempt>>>);
 
-impl Attempts {
+impl AttemptLog {
     /// Records an attempt if it failed for a reason specific to the event or its subject.
-    pub fn note(&self, seq: Seq, at: Millis, decision: &Decision) {
+    pub fn record(&self, seq: Seq, at: Millis, decision: &NextAction) {
         let (reason, then) = match decision {
-            Decision::Settle(Verdict::RetryAt { available_at, reason }) => {
-                (reason, Then::Retry { at: *available_at, counted: true })
+            NextAction::Record(RowUpdate::RetryAt { available_at, reason }) => {
+                (reason, NextStep::Retry { at: *available_at, counted: true })
             }
-            Decision::Settle(Verdict::Failed { reason }) => (reason, Then::Failed),
-            Decision::Park { delay, reason, .. } => {
+            NextAction::Record(RowUpdate::Failed { reason }) => (reason, NextStep::Failed),
+            NextAction::Park { delay, reason, .. } => {
                 let delay = Millis::try_from(delay.as_millis()).unwrap_or(Millis::MAX);
-                (reason, Then::Retry { at: at.saturating_add(delay), counted: false })
+                (reason, NextStep::Retry { at: at.saturating_add(delay), counted: false })
             }
             // A connection failure is reported once in the status rather than for each event.
-            Decision::Settle(Verdict::Published { .. }) | Decision::AwaitLink { .. } | Decision::Unbundle => return,
+            NextAction::Record(RowUpdate::Published { .. })
+            | NextAction::AwaitConnection { .. }
+            | NextAction::SplitBatch => return,
         };
         let mut attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        recent::push(&mut attempts, Attempt { seq, at, reason: reason.clone(), then }, limits::ATTEMPTS);
+        recent::push_bounded(
+            &mut attempts,
+            FailedAttempt { seq, at, reason: reason.clone(), then },
+            limits::RECENT_ATTEMPTS,
+        );
     }
 
     /// Returns the recorded attempts of one event, oldest first.
-    pub fn of(&self, seq: Seq) -> Vec<Attempt> {
+    pub fn for_event(&self, seq: Seq) -> Vec<FailedAttempt> {
         let attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         attempts.iter().filter(|attempt| attempt.seq == seq).cloned().collect()
     }
@@ -67,17 +73,22 @@ mod tests {
 
     #[test]
     fn attempts_are_listed_per_event_and_the_oldest_are_evicted() {
-        let attempts = Attempts::default();
+        let attempts = AttemptLog::default();
         let reason = || "503".to_owned();
-        attempts.note(7, 1_000, &Decision::Park { delay: Duration::from_secs(2), reason: reason(), unknown: false });
-        attempts.note(8, 1_500, &Decision::Unbundle);
-        attempts.note(7, 2_000, &Decision::Settle(Verdict::Failed { reason: reason() }));
-        let parked = Attempt { seq: 7, at: 1_000, reason: reason(), then: Then::Retry { at: 3_000, counted: false } };
-        let failed = Attempt { seq: 7, at: 2_000, reason: reason(), then: Then::Failed };
-        assert_eq!((attempts.of(7), attempts.of(8)), (vec![parked, failed], vec![]));
-        for _ in 0..limits::ATTEMPTS {
-            attempts.note(9, 0, &Decision::Settle(Verdict::Failed { reason: reason() }));
+        attempts.record(
+            7,
+            1_000,
+            &NextAction::Park { delay: Duration::from_secs(2), reason: reason(), in_doubt: false },
+        );
+        attempts.record(8, 1_500, &NextAction::SplitBatch);
+        attempts.record(7, 2_000, &NextAction::Record(RowUpdate::Failed { reason: reason() }));
+        let parked =
+            FailedAttempt { seq: 7, at: 1_000, reason: reason(), then: NextStep::Retry { at: 3_000, counted: false } };
+        let failed = FailedAttempt { seq: 7, at: 2_000, reason: reason(), then: NextStep::Failed };
+        assert_eq!((attempts.for_event(7), attempts.for_event(8)), (vec![parked, failed], vec![]));
+        for _ in 0..limits::RECENT_ATTEMPTS {
+            attempts.record(9, 0, &NextAction::Record(RowUpdate::Failed { reason: reason() }));
         }
-        assert_eq!((attempts.of(7).len(), attempts.of(9).len()), (0, limits::ATTEMPTS));
+        assert_eq!((attempts.for_event(7).len(), attempts.for_event(9).len()), (0, limits::RECENT_ATTEMPTS));
     }
 }

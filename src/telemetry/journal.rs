@@ -18,13 +18,13 @@ use tracing_subscriber::layer::Context;
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 
 /// Longer values are truncated, because a whole datagram must fit into the socket buffer.
-const VALUE_MAX: usize = 32 * 1_024;
+const MAX_VALUE_BYTES: usize = 32 * 1_024;
 
 /// Sends every event of its subscriber to the journal.
 #[derive(Debug)]
-pub(super) struct Journal(UnixDatagram);
+pub(super) struct JournalLayer(UnixDatagram);
 
-impl Journal {
+impl JournalLayer {
     /// Connects to the journal at `socket`.
     pub(super) fn connect(socket: impl AsRef<Path>) -> io::Result<Self> {
         let datagram = UnixDatagram::unbound()?;
@@ -34,9 +34,9 @@ impl Journal {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Journal {
+impl<S: Subscriber> Layer<S> for JournalLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut fields = Said::default();
+        let mut fields = EventFields::default();
         event.record(&mut fields);
         let datagram = fields.datagram(*event.metadata().level(), event.metadata().target());
         if self.0.send(&datagram).is_err() {
@@ -47,12 +47,12 @@ impl<S: Subscriber> Layer<S> for Journal {
 
 /// The message and the fields of a `tracing` event.
 #[derive(Default)]
-pub(super) struct Said {
+pub(super) struct EventFields {
     pub(super) message: String,
     pub(super) fields: Vec<(&'static str, String)>,
 }
 
-impl Visit for Said {
+impl Visit for EventFields {
     fn record_str(&mut self, field: &Field, value: &str) {
         if field.name() == "message" {
             self.message = value.into()
@@ -66,7 +66,7 @@ impl Visit for Said {
     }
 }
 
-impl Said {
+impl EventFields {
     /// Formats each field as `name=value`.
     pub(super) fn details(&self) -> Vec<String> {
         self.fields.iter().map(|(name, value)| format!("{name}={value}")).collect()
@@ -75,13 +75,13 @@ impl Said {
     fn datagram(&self, level: Level, target: &str) -> Vec<u8> {
         let text = [vec![self.message.clone()], self.details()].concat().join(" ");
         let mut datagram = Vec::with_capacity(256 + text.len() * 2);
-        put(&mut datagram, "PRIORITY", priority(level));
-        put(&mut datagram, "SYSLOG_IDENTIFIER", "outboxd");
-        put(&mut datagram, "TARGET", target);
+        append_field(&mut datagram, "PRIORITY", priority(level));
+        append_field(&mut datagram, "SYSLOG_IDENTIFIER", "outboxd");
+        append_field(&mut datagram, "TARGET", target);
         for (name, value) in &self.fields {
-            put(&mut datagram, &format!("OUTBOXD_{}", key(name)), value);
+            append_field(&mut datagram, &format!("OUTBOXD_{}", field_name(name)), value);
         }
-        put(&mut datagram, "MESSAGE", &text);
+        append_field(&mut datagram, "MESSAGE", &text);
         datagram
     }
 }
@@ -98,13 +98,13 @@ fn priority(level: Level) -> &'static str {
 }
 
 /// Converts a field name to the journal's alphabet of uppercase letters, digits and underscores.
-fn key(name: &str) -> String {
+fn field_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }).take(48).collect()
 }
 
 /// Appends `KEY=value`, or the length-prefixed form if the value contains a newline.
-fn put(datagram: &mut Vec<u8>, name: &str, value: &str) {
-    let value = &value.as_bytes()[..value.floor_char_boundary(VALUE_MAX)];
+fn append_field(datagram: &mut Vec<u8>, name: &str, value: &str) {
+    let value = &value.as_bytes()[..value.floor_char_boundary(MAX_VALUE_BYTES)];
     datagram.extend_from_slice(name.as_bytes());
     if value.contains(&b'\n') {
         datagram.push(b'\n');
@@ -127,7 +127,7 @@ mod tests {
         let path = dir.path().join("journal");
         let journald = UnixDatagram::bind(&path).unwrap();
         journald.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let subscriber = tracing_subscriber::registry().with(Journal::connect(&path).unwrap());
+        let subscriber = tracing_subscriber::registry().with(JournalLayer::connect(&path).unwrap());
         tracing::subscriber::with_default(subscriber, log);
         let mut buffer = vec![0; 256 * 1_024];
         let size = journald.recv(&mut buffer).expect("no datagram within 10 s");
@@ -161,13 +161,13 @@ mod tests {
 
     #[test]
     fn long_value_is_truncated_and_full_journal_drops_events() {
-        let datagram = capture_datagram(|| tracing::info!("{}", "ü".repeat(VALUE_MAX)));
+        let datagram = capture_datagram(|| tracing::info!("{}", "ü".repeat(MAX_VALUE_BYTES)));
         assert!(String::from_utf8(datagram).unwrap().contains("MESSAGE=ü"));
 
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let _never_read = UnixDatagram::bind(&path).unwrap();
-        let subscriber = tracing_subscriber::registry().with(Journal::connect(&path).unwrap());
+        let subscriber = tracing_subscriber::registry().with(JournalLayer::connect(&path).unwrap());
         let before = crate::telemetry::logging::dropped_lines();
         tracing::subscriber::with_default(subscriber, || (0..10_000).for_each(|_| tracing::info!("nobody reads this")));
         assert!(crate::telemetry::logging::dropped_lines() > before);

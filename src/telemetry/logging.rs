@@ -14,13 +14,13 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::Registry;
 use tracing_subscriber::{Layer, reload};
 
-use crate::telemetry::journal::{self, Journal};
-use crate::telemetry::recent::Recent;
-use crate::telemetry::repeats::Repeats;
+use crate::telemetry::journal::{self, JournalLayer};
+use crate::telemetry::recent::RecentLogLayer;
+use crate::telemetry::repeats::RepeatFilter;
 
 /// The log output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub enum LogFormat {
     Text,
     Json,
     Journald,
@@ -40,12 +40,12 @@ pub enum LogError {
     #[error("cannot connect to the journal at /run/systemd/journal/socket (log.format = \"journald\")")]
     Journal(#[source] io::Error),
     #[error("logging is already initialized")]
-    Twice,
+    AlreadyInitialized,
 }
 
 /// A handle for changing the log level.
 #[derive(Debug)]
-pub struct Logging(reload::Handle<EnvFilter, Registry>);
+pub struct LogHandle(reload::Handle<EnvFilter, Registry>);
 
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
@@ -60,23 +60,24 @@ pub(super) fn count_dropped() {
 }
 
 /// Installs the global subscriber. Fails if one is already installed.
-pub fn init(level: &str, format: Format) -> Result<Logging, LogError> {
+pub fn init(level: &str, format: LogFormat) -> Result<LogHandle, LogError> {
     let (filter, handle) = reload::Layer::new(filter(level)?);
-    let format = if format == Format::Auto && stderr_is_journal() { Format::Journald } else { format };
+    let format = if format == LogFormat::Auto && stderr_is_journal() { LogFormat::Journald } else { format };
     // Internal errors are reported with `eprintln!`, which would panic on the closed pipe that caused them.
-    let lines =
-        || tracing_subscriber::fmt::layer().with_writer(Buffer::default).with_ansi(false).log_internal_errors(false);
-    let layer: Box<dyn Layer<_> + Send + Sync> = match format {
-        Format::Journald => Box::new(Journal::connect(journal::SOCKET).map_err(LogError::Journal)?),
-        Format::Json => Box::new(lines().json().flatten_event(true)),
-        Format::Text | Format::Auto => Box::new(lines().with_ansi(colours())),
+    let lines = || {
+        tracing_subscriber::fmt::layer().with_writer(LineBuffer::default).with_ansi(false).log_internal_errors(false)
     };
-    let subscriber = Registry::default().with(filter).with(layer).with(Recent).with(Repeats);
-    tracing::subscriber::set_global_default(subscriber).map_err(|_| LogError::Twice)?;
-    Ok(Logging(handle))
+    let layer: Box<dyn Layer<_> + Send + Sync> = match format {
+        LogFormat::Journald => Box::new(JournalLayer::connect(journal::SOCKET).map_err(LogError::Journal)?),
+        LogFormat::Json => Box::new(lines().json().flatten_event(true)),
+        LogFormat::Text | LogFormat::Auto => Box::new(lines().with_ansi(use_color())),
+    };
+    let subscriber = Registry::default().with(filter).with(layer).with(RecentLogLayer).with(RepeatFilter);
+    tracing::subscriber::set_global_default(subscriber).map_err(|_| LogError::AlreadyInitialized)?;
+    Ok(LogHandle(handle))
 }
 
-impl Logging {
+impl LogHandle {
     /// Changes the level with immediate effect.
     pub fn set_level(&self, level: &str) -> Result<(), LogError> {
         let new = filter(level)?;
@@ -106,7 +107,7 @@ fn filter(level: &str) -> Result<EnvFilter, LogError> {
     EnvFilter::try_new(directives).map_err(|e| bad(e.to_string()))
 }
 
-fn colours() -> bool {
+fn use_color() -> bool {
     io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty())
 }
 
@@ -119,20 +120,20 @@ fn stderr_is_journal() -> bool {
 }
 
 /// Returns whether `c` can disguise a line and is not among the control characters that `tracing-subscriber` escapes.
-fn steers(c: char) -> bool {
-    c == '\r' || turns_text(c)
+fn needs_escape(c: char) -> bool {
+    c == '\r' || is_bidi_control(c)
 }
 
 /// Returns whether `c` is a Unicode bidirectional control, which can make a line display as different text.
-pub fn turns_text(c: char) -> bool {
+pub fn is_bidi_control(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Buffers one log line and writes it to standard error on drop. A failed write loses the line and is not an error.
 #[derive(Debug, Default)]
-struct Buffer(Vec<u8>);
+struct LineBuffer(Vec<u8>);
 
-impl Write for Buffer {
+impl Write for LineBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.extend_from_slice(bytes);
         Ok(bytes.len())
@@ -143,45 +144,45 @@ impl Write for Buffer {
     }
 }
 
-impl Drop for Buffer {
+impl Drop for LineBuffer {
     fn drop(&mut self) {
-        static SINK: Sink = Sink { stalled: Mutex::new(false), torn: AtomicBool::new(false) };
+        static SINK: LossySink = LossySink { stalled: Mutex::new(false), torn: AtomicBool::new(false) };
         if let Ok(text) = std::str::from_utf8(&self.0)
-            && text.contains(steers)
+            && text.contains(needs_escape)
         {
             // This escape is valid in both the text and the JSON format.
-            let escape = |c: char| if steers(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
+            let escape = |c: char| if needs_escape(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
             self.0 = text.chars().map(escape).collect::<String>().into_bytes();
         }
-        if !self.0.is_empty() && !SINK.put(io::stderr().as_fd(), &self.0) {
+        if !self.0.is_empty() && !SINK.write_line(io::stderr().as_fd(), &self.0) {
             count_dropped();
         }
     }
 }
 
 /// How long to wait for a slow reader. After one timeout, writes do not wait again until the reader recovers.
-const PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
+const WRITE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 
 /// The number of bytes that can be written to a pipe without blocking once `poll` reports it writable (Linux).
-const CHUNK: usize = 4_096;
+const PIPE_BUF: usize = 4_096;
 
 /// Writes lines to a file descriptor, and drops them rather than block.
 #[derive(Debug)]
-struct Sink {
+struct LossySink {
     /// True while the reader is not keeping up. The mutex also serializes writes.
     stalled: Mutex<bool>,
     /// The previous line was only partly written, so the next one must start with a newline.
     torn: AtomicBool,
 }
 
-impl Sink {
+impl LossySink {
     /// Returns whether the whole line was written.
-    fn put(&self, fd: impl AsFd, line: &[u8]) -> bool {
+    fn write_line(&self, fd: impl AsFd, line: &[u8]) -> bool {
         let mut stalled = self.stalled.lock().unwrap_or_else(PoisonError::into_inner);
         if self.torn.load(Ordering::Relaxed) && self.write(&fd, b"\n", &mut stalled) {
             self.torn.store(false, Ordering::Relaxed);
         }
-        for (i, chunk) in line.chunks(CHUNK).enumerate() {
+        for (i, chunk) in line.chunks(PIPE_BUF).enumerate() {
             if !self.write(&fd, chunk, &mut stalled) {
                 self.torn.store(i > 0 || self.torn.load(Ordering::Relaxed), Ordering::Relaxed);
                 return false;
@@ -192,7 +193,7 @@ impl Sink {
 
     fn write(&self, fd: impl AsFd, mut bytes: &[u8], stalled: &mut bool) -> bool {
         while !bytes.is_empty() {
-            let wait = if *stalled { Timespec { tv_sec: 0, tv_nsec: 0 } } else { PATIENCE };
+            let wait = if *stalled { Timespec { tv_sec: 0, tv_nsec: 0 } } else { WRITE_TIMEOUT };
             let mut fds = [PollFd::new(&fd, PollFlags::OUT)];
             match poll(&mut fds, Some(&wait)) {
                 Ok(0) => {
@@ -223,8 +224,8 @@ mod tests {
     use std::io::Read;
     use std::time::Instant;
 
-    fn sink() -> Sink {
-        Sink { stalled: Mutex::new(false), torn: AtomicBool::new(false) }
+    fn sink() -> LossySink {
+        LossySink { stalled: Mutex::new(false), torn: AtomicBool::new(false) }
     }
 
     #[test]
@@ -255,13 +256,13 @@ mod tests {
     fn closed_pipe_drops_the_line() {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
-        assert!(!sink().put(&writer, b"hello\n"));
+        assert!(!sink().write_line(&writer, b"hello\n"));
     }
 
     #[test]
     fn full_disk_drops_the_line() {
         let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
-        assert!(!sink().put(&full, b"hello\n"));
+        assert!(!sink().write_line(&full, b"hello\n"));
     }
 
     #[test]
@@ -270,19 +271,19 @@ mod tests {
         let sink = sink();
         let line = [b"x".repeat(999), b"\n".to_vec()].concat();
         let mut written = 0;
-        while sink.put(&writer, &line) {
+        while sink.write_line(&writer, &line) {
             written += 1;
             assert!(written < 10_000, "the pipe never filled up");
         }
         let start = Instant::now();
         for _ in 0..1_000 {
-            assert!(!sink.put(&writer, &line));
+            assert!(!sink.write_line(&writer, &line));
         }
         // Only the line that found the pipe full has waited. A thousand waits would take 20 s.
         assert!(start.elapsed().as_secs() < 10, "{:?}", start.elapsed());
         let mut buffer = vec![0; written * line.len()];
         reader.read_exact(&mut buffer).unwrap();
-        assert!(sink.put(&writer, b"back\n"));
+        assert!(sink.write_line(&writer, b"back\n"));
         drop(writer);
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();
@@ -294,11 +295,11 @@ mod tests {
         let (mut reader, writer) = io::pipe().unwrap();
         let sink = sink();
         // The line is larger than any pipe buffer, so only its beginning is written.
-        assert!(!sink.put(&writer, &b"y".repeat(1 << 20)));
+        assert!(!sink.write_line(&writer, &b"y".repeat(1 << 20)));
         let mut head = vec![0; 1 << 19];
         let read = reader.read(&mut head).unwrap();
         assert!(head[..read].iter().all(|b| *b == b'y'));
-        assert!(sink.put(&writer, b"next\n"));
+        assert!(sink.write_line(&writer, b"next\n"));
         drop(writer);
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();

@@ -21,21 +21,21 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
 
-use crate::telemetry::board::Board;
+use crate::telemetry::shared_status::SharedStatus;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::identity::Cause;
-use outboxd_core::outbox::figures::Figures;
+use outboxd_core::inbox::identity::DeadLetterCause;
+use outboxd_core::outbox::figures::DatabaseStats;
 use outboxd_core::outbox::retention;
-use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
+use outboxd_core::relay::decide::{DuplicateStatus, ErrorClass, PublishResult};
 
 mod scraped;
 
-use scraped::Scraped;
+use scraped::ScrapedMetrics;
 
 /// The media type of the output of [`Metrics::render`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-type Float = Gauge<f64, AtomicU64>;
+type FloatGauge = Gauge<f64, AtomicU64>;
 
 /// Defines an enum of label values. The variant names are exported verbatim.
 macro_rules! values {
@@ -69,19 +69,21 @@ values! {
     }
 }
 
-impl From<&Outcome> for AttemptResult {
-    fn from(outcome: &Outcome) -> Self {
+impl From<&PublishResult> for AttemptResult {
+    fn from(outcome: &PublishResult) -> Self {
         match outcome {
-            Outcome::Stored { duplicate: Duplicate::No, .. } => Self::stored,
-            Outcome::Stored { duplicate: Duplicate::Same | Duplicate::Gone, .. } => Self::duplicate,
-            Outcome::Collision { .. } => Self::collision,
-            Outcome::NotSent => Self::not_sent,
-            Outcome::Unknown { .. } => Self::unknown,
-            Outcome::RunRefused => Self::known_id,
-            Outcome::Refused { class: Class::Outage, .. } => Self::refused_outage,
-            Outcome::Refused { class: Class::Subject | Class::Forbidden, .. } => Self::refused_subject,
-            Outcome::Refused { class: Class::Row, .. } => Self::refused_row,
-            Outcome::Refused { class: Class::Counted, .. } => Self::refused_counted,
+            PublishResult::Stored { duplicate: DuplicateStatus::New, .. } => Self::stored,
+            PublishResult::Stored { duplicate: DuplicateStatus::Verified | DuplicateStatus::Gone, .. } => {
+                Self::duplicate
+            }
+            PublishResult::Collision { .. } => Self::collision,
+            PublishResult::NotSent => Self::not_sent,
+            PublishResult::Unknown { .. } => Self::unknown,
+            PublishResult::BatchRejected => Self::known_id,
+            PublishResult::Rejected { class: ErrorClass::Outage, .. } => Self::refused_outage,
+            PublishResult::Rejected { class: ErrorClass::Subject | ErrorClass::Forbidden, .. } => Self::refused_subject,
+            PublishResult::Rejected { class: ErrorClass::Event, .. } => Self::refused_row,
+            PublishResult::Rejected { class: ErrorClass::Other, .. } => Self::refused_counted,
         }
     }
 }
@@ -100,7 +102,7 @@ values! {
 
 values! {
     /// The component on whose behalf a transaction held the write lock.
-    Holder {
+    WriteLockHolder {
         /// Leasing events and recording results.
         relay,
         inbox,
@@ -116,7 +118,7 @@ values! {
 
 values! {
     /// The result of ingesting an event over HTTP.
-    Taken {
+    IngestResult {
         created,
         exists,
         conflict,
@@ -126,7 +128,7 @@ values! {
 
 values! {
     /// Why an HTTP write request was rejected, regardless of its content.
-    Turned {
+    RejectReason {
         cross_site,
         unauthorised,
         /// Too many requests were waiting for the writer.
@@ -138,33 +140,33 @@ values! {
 }
 
 /// Registers a metric and returns a handle that updates it.
-fn registered<M: Metric + Clone>(r: &mut Registry, (name, help): (&str, &str), metric: M) -> M {
+fn register_metric<M: Metric + Clone>(r: &mut Registry, (name, help): (&str, &str), metric: M) -> M {
     r.register(name, help, metric.clone());
     metric
 }
 
 /// A metric family with one label.
-type By<T, M> = Family<[(&'static str, T); 1], M>;
+type LabelFamily<T, M> = Family<[(&'static str, T); 1], M>;
 
 /// A counter for each value of one label.
 #[derive(Debug)]
-struct Labelled<T> {
+struct LabelledCounter<T> {
     label: &'static str,
-    counters: By<T, Counter>,
+    counters: LabelFamily<T, Counter>,
     /// The counters of the values known in advance. Looking one up in the family would cost a lock and a hash.
-    known: Vec<(T, Counter)>,
+    cached: Vec<(T, Counter)>,
 }
 
-impl<T: Copy + Debug + Eq + Hash + EncodeLabelValue + Send + Sync + 'static> Labelled<T> {
+impl<T: Copy + Debug + Eq + Hash + EncodeLabelValue + Send + Sync + 'static> LabelledCounter<T> {
     /// Creates a series at zero for each of `values`, because alerts on an increase need an initial sample.
     fn new(r: &mut Registry, name_and_help: (&str, &str), label: &'static str, values: &[T]) -> Self {
-        let counters: By<T, Counter> = registered(r, name_and_help, Family::default());
+        let counters: LabelFamily<T, Counter> = register_metric(r, name_and_help, Family::default());
         let cached = values.iter().map(|value| (*value, counters.get_or_create_owned(&[(label, *value)]))).collect();
-        Self { label, counters, known: cached }
+        Self { label, counters, cached }
     }
 
     fn add(&self, value: T, amount: u64) {
-        match self.known.iter().find(|(known, _)| *known == value) {
+        match self.cached.iter().find(|(known, _)| *known == value) {
             Some((_, counter)) => counter.inc_by(amount),
             None => self.counters.get_or_create(&[(self.label, value)]).inc_by(amount),
         };
@@ -185,7 +187,7 @@ macro_rules! counters {
 
         impl Counters {
             fn new(r: &mut Registry) -> Self {
-                Self { $($name: registered(r, (stringify!($name), $help), Counter::default()),)* }
+                Self { $($name: register_metric(r, (stringify!($name), $help), Counter::default()),)* }
             }
         }
 
@@ -222,9 +224,9 @@ pub struct Totals {
 
 /// A snapshot of the delivery latency histogram: the number of events per bucket, from commit to acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Deliveries([u64; DELIVERY_BUCKETS.len() + 1]);
+pub struct LatencyCounts([u64; DELIVERY_BUCKETS.len() + 1]);
 
-impl Deliveries {
+impl LatencyCounts {
     /// Estimates a latency quantile in seconds for the events since `before`. Returns `None` if there were none.
     ///
     /// Values are interpolated linearly within a bucket. A quantile above the last bucket is reported as that bucket's
@@ -249,26 +251,26 @@ impl Deliveries {
 
 /// The handle through which actors record metrics. Cheap to clone. No update blocks for longer than a bucket search.
 #[derive(Clone, Debug)]
-pub struct Metrics(Arc<Registered>);
+pub struct Metrics(Arc<MetricsInner>);
 
 #[derive(Debug)]
-struct Registered {
+struct MetricsInner {
     counters: Counters,
-    attempts: Labelled<AttemptResult>,
-    failed: Labelled<FailReason>,
-    ingested: Labelled<Taken>,
-    http_turned_away: Labelled<Turned>,
-    inbox_dead: Labelled<&'static str>,
-    pruned: Labelled<&'static str>,
-    actor_restarts: Labelled<&'static str>,
+    attempts: LabelledCounter<AttemptResult>,
+    failed: LabelledCounter<FailReason>,
+    ingested: LabelledCounter<IngestResult>,
+    http_rejected: LabelledCounter<RejectReason>,
+    inbox_dead: LabelledCounter<&'static str>,
+    pruned: LabelledCounter<&'static str>,
+    actor_restarts: LabelledCounter<&'static str>,
     publish_duration: Histogram,
     delivery_latency: Histogram,
     /// The bucket counts of `delivery_latency` plus an overflow bucket, because the library's histogram cannot be read.
     delivered: [AtomicU64; DELIVERY_BUCKETS.len() + 1],
     ingest_commit: Histogram,
-    write_lock: By<Holder, Histogram>,
-    write_lock_longest: By<Holder, Float>,
-    scraped: Scraped,
+    write_lock: LabelFamily<WriteLockHolder, Histogram>,
+    write_lock_longest: LabelFamily<WriteLockHolder, FloatGauge>,
+    scraped: ScrapedMetrics,
     /// Locked for the duration of a scrape, so that concurrent scrapes do not mix their gauges.
     registry: Mutex<Registry>,
 }
@@ -311,26 +313,31 @@ impl Metrics {
             "Longest time that a transaction held the write lock since the daemon started",
         );
         // Metrics are exported in the order of registration.
-        let inner = Registered {
-            attempts: Labelled::new(r, attempts, "result", AttemptResult::ALL),
-            failed: Labelled::new(r, failed, "reason", FailReason::ALL),
-            ingested: Labelled::new(r, ingested, "result", Taken::ALL),
-            http_turned_away: Labelled::new(r, rejected, "reason", Turned::ALL),
-            inbox_dead: Labelled::new(r, inbox_dead, "reason", &Cause::LABELS),
-            pruned: Labelled::new(r, pruned, "table", &retention::Class::ALL.map(retention::Class::table)),
-            actor_restarts: Labelled::new(r, restarts, "actor", &ACTORS),
-            scraped: Scraped::new(r),
+        let inner = MetricsInner {
+            attempts: LabelledCounter::new(r, attempts, "result", AttemptResult::ALL),
+            failed: LabelledCounter::new(r, failed, "reason", FailReason::ALL),
+            ingested: LabelledCounter::new(r, ingested, "result", IngestResult::ALL),
+            http_rejected: LabelledCounter::new(r, rejected, "reason", RejectReason::ALL),
+            inbox_dead: LabelledCounter::new(r, inbox_dead, "reason", &DeadLetterCause::LABELS),
+            pruned: LabelledCounter::new(
+                r,
+                pruned,
+                "table",
+                &retention::RetentionClass::ALL.map(retention::RetentionClass::table),
+            ),
+            actor_restarts: LabelledCounter::new(r, restarts, "actor", &ACTORS),
+            scraped: ScrapedMetrics::new(r),
             counters: Counters::new(r),
-            publish_duration: registered(r, publish, Histogram::new(PUBLISH_BUCKETS)),
-            delivery_latency: registered(r, delivery, Histogram::new(DELIVERY_BUCKETS)),
+            publish_duration: register_metric(r, publish, Histogram::new(PUBLISH_BUCKETS)),
+            delivery_latency: register_metric(r, delivery, Histogram::new(DELIVERY_BUCKETS)),
             delivered: std::array::from_fn(|_| AtomicU64::new(0)),
-            ingest_commit: registered(r, commit, Histogram::new(PUBLISH_BUCKETS)),
-            write_lock: registered(r, lock, Family::new_with_constructor(|| Histogram::new(LOCK_BUCKETS))),
-            write_lock_longest: registered(r, longest, Family::default()),
+            ingest_commit: register_metric(r, commit, Histogram::new(PUBLISH_BUCKETS)),
+            write_lock: register_metric(r, lock, Family::new_with_constructor(|| Histogram::new(LOCK_BUCKETS))),
+            write_lock_longest: register_metric(r, longest, Family::default()),
             registry: Mutex::default(),
         };
         r.register("build", "Version of the running daemon", Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]));
-        for holder in Holder::ALL {
+        for holder in WriteLockHolder::ALL {
             drop(inner.write_lock.get_or_create(&[("holder", *holder)]));
             drop(inner.write_lock_longest.get_or_create(&[("holder", *holder)]));
         }
@@ -339,7 +346,7 @@ impl Metrics {
     }
 
     /// Records the result of a publish request that carried `events` events.
-    pub fn attempted(&self, outcome: &Outcome, events: u64, elapsed: Duration) {
+    pub fn attempted(&self, outcome: &PublishResult, events: u64, elapsed: Duration) {
         let result = AttemptResult::from(outcome);
         self.0.attempts.add(result, events);
         // These results have no duration, because nothing was sent or no reply arrived.
@@ -356,8 +363,8 @@ impl Metrics {
     }
 
     /// Returns the delivery latency histogram since the daemon started.
-    pub fn deliveries(&self) -> Deliveries {
-        Deliveries(self.0.delivered.each_ref().map(|count| count.load(Ordering::Relaxed)))
+    pub fn latency_counts(&self) -> LatencyCounts {
+        LatencyCounts(self.0.delivered.each_ref().map(|count| count.load(Ordering::Relaxed)))
     }
 
     /// Counts an event that failed permanently.
@@ -371,7 +378,7 @@ impl Metrics {
     }
 
     /// Counts events received over HTTP.
-    pub fn ingested(&self, result: Taken, events: u64) {
+    pub fn ingested(&self, result: IngestResult, events: u64) {
         self.0.ingested.add(result, events);
     }
 
@@ -381,12 +388,12 @@ impl Metrics {
     }
 
     /// Counts a rejected HTTP write request.
-    pub fn http_turned_away(&self, reason: Turned) {
-        self.0.http_turned_away.add(reason, 1);
+    pub fn http_rejected(&self, reason: RejectReason) {
+        self.0.http_rejected.add(reason, 1);
     }
 
     /// Records how long a transaction held the write lock.
-    pub fn lock_held(&self, holder: Holder, elapsed: Duration) {
+    pub fn lock_held(&self, holder: WriteLockHolder, elapsed: Duration) {
         let (seconds, label) = (elapsed.as_secs_f64(), [("holder", holder)]);
         self.0.write_lock.get_or_create(&label).observe(seconds);
         let longest = self.0.write_lock_longest.get_or_create(&label);
@@ -411,14 +418,14 @@ impl Metrics {
         Totals {
             published: self.0.counters.published.get(),
             applied: self.0.counters.inbox_applied.get(),
-            ingested: self.0.ingested.get(Taken::created) + self.0.ingested.get(Taken::exists),
+            ingested: self.0.ingested.get(IngestResult::created) + self.0.ingested.get(IngestResult::exists),
         }
     }
 
     /// Updates the gauges from the shared status and `stats`, and renders all metrics.
-    pub fn render(&self, board: &Board, stats: Option<&Figures>, now: Millis) -> String {
+    pub fn render(&self, shared_status: &SharedStatus, stats: Option<&DatabaseStats>, now: Millis) -> String {
         let registry = self.0.registry.lock().unwrap_or_else(PoisonError::into_inner);
-        self.0.scraped.set(board, stats, now);
+        self.0.scraped.update(shared_status, stats, now);
         let mut text = String::with_capacity(16 * 1024);
         if encode(&mut text, &registry).is_err() {
             // Writing to a `String` cannot fail, but a bug in the encoder must not take the endpoint down.

@@ -5,8 +5,8 @@ use outboxd_core::outbox::figures::OutboxCounts;
 
 const NOW: Millis = 1_800_000_000_000;
 
-fn rendered(metrics: &Metrics, board: &Board) -> String {
-    metrics.render(board, None, NOW)
+fn rendered(metrics: &Metrics, shared_status: &SharedStatus) -> String {
+    metrics.render(shared_status, None, NOW)
 }
 
 fn assert_line(text: &str, line: &str) {
@@ -16,14 +16,14 @@ fn assert_line(text: &str, line: &str) {
 #[test]
 fn counters_are_exported_and_start_at_zero() {
     let metrics = Metrics::new();
-    let board = Board::default();
+    let shared_status = SharedStatus::default();
     for line in ["outboxd_published_total 0", "outboxd_failed_total{reason=\"collision\"} 0"] {
-        assert_line(&rendered(&metrics, &board), line);
+        assert_line(&rendered(&metrics, &shared_status), line);
     }
     metrics.published(3);
     metrics.failed(FailReason::collision);
     metrics.inbox_dead("identity_mismatch");
-    let text = rendered(&metrics, &board);
+    let text = rendered(&metrics, &shared_status);
     assert_line(&text, "outboxd_published_total 3");
     assert_line(&text, "outboxd_failed_total{reason=\"collision\"} 1");
     assert_line(&text, "outboxd_inbox_dead_total{reason=\"identity_mismatch\"} 1");
@@ -33,9 +33,13 @@ fn counters_are_exported_and_start_at_zero() {
 #[test]
 fn an_unanswered_publish_is_counted_but_has_no_duration() {
     let metrics = Metrics::new();
-    metrics.attempted(&Outcome::Unknown { detail: String::new() }, 2, Duration::from_secs(5));
-    metrics.attempted(&Outcome::Stored { stream_seq: 1, duplicate: Duplicate::No }, 4, Duration::from_millis(4));
-    let text = rendered(&metrics, &Board::default());
+    metrics.attempted(&PublishResult::Unknown { detail: String::new() }, 2, Duration::from_secs(5));
+    metrics.attempted(
+        &PublishResult::Stored { stream_seq: 1, duplicate: DuplicateStatus::New },
+        4,
+        Duration::from_millis(4),
+    );
+    let text = rendered(&metrics, &SharedStatus::default());
     assert_line(&text, "outboxd_publish_attempts_total{result=\"unknown\"} 2");
     assert_line(&text, "outboxd_publish_attempts_total{result=\"stored\"} 4");
     assert_line(&text, "outboxd_publish_duration_seconds_count 1");
@@ -46,50 +50,50 @@ fn an_unanswered_publish_is_counted_but_has_no_duration() {
 #[test]
 fn quantiles_cover_deliveries_between_two_snapshots() {
     let metrics = Metrics::new();
-    let begin = metrics.deliveries();
+    let begin = metrics.latency_counts();
     assert_eq!(begin.quantile_since(&begin, 0.5), None);
     (0..50).for_each(|_| metrics.delivered(1_000, 1_003));
     (0..50).for_each(|_| metrics.delivered(1_000, 1_200));
-    let then = metrics.deliveries();
+    let then = metrics.latency_counts();
     let ms = |quantile| (then.quantile_since(&begin, quantile).unwrap() * 1_000.0).round();
     assert_eq!((ms(0.5), ms(0.95), ms(1.0)), (3.0, 190.0, 200.0));
     metrics.delivered(0, 200_000_000);
-    assert_eq!(metrics.deliveries().quantile_since(&then, 0.5), Some(86_400.0));
+    assert_eq!(metrics.latency_counts().quantile_since(&then, 0.5), Some(86_400.0));
 }
 
 #[test]
 fn unreadable_statistics_are_nan_rather_than_stale() {
     let metrics = Metrics::new();
-    let board = Board::default();
-    let mut stats = Figures::default();
+    let shared_status = SharedStatus::default();
+    let mut stats = DatabaseStats::default();
     stats.counts.outbox = OutboxCounts { oldest_pending_age_seconds: 1.5, pending: 7, ..Default::default() };
-    let text = metrics.render(&board, Some(&stats), NOW);
+    let text = metrics.render(&shared_status, Some(&stats), NOW);
     assert_line(&text, "outboxd_oldest_pending_age_seconds 1.5");
     assert_line(&text, "outboxd_events{state=\"pending\"} 7.0");
-    assert_line(&rendered(&metrics, &board), "outboxd_oldest_pending_age_seconds NaN");
+    assert_line(&rendered(&metrics, &shared_status), "outboxd_oldest_pending_age_seconds NaN");
 }
 
 #[test]
 fn mirrored_counters_follow_the_shared_status() {
     let metrics = Metrics::new();
-    let board = Board::default();
-    board.write(|f| f.nats.reconnects = 4);
-    rendered(&metrics, &board);
-    board.write(|f| f.nats.reconnects = 5);
-    assert_line(&rendered(&metrics, &board), "outboxd_nats_reconnects_total 5");
+    let shared_status = SharedStatus::default();
+    shared_status.update(|f| f.nats.reconnects = 4);
+    rendered(&metrics, &shared_status);
+    shared_status.update(|f| f.nats.reconnects = 5);
+    assert_line(&rendered(&metrics, &shared_status), "outboxd_nats_reconnects_total 5");
 }
 
 #[test]
 fn config_info_shows_only_the_current_generation() {
     let metrics = Metrics::new();
-    let board = Board::default();
-    board.write(|f| (f.config.generation, f.config.digest) = (1, "aa".into()));
-    rendered(&metrics, &board);
-    board.write(|f| {
+    let shared_status = SharedStatus::default();
+    shared_status.update(|f| (f.config.generation, f.config.digest) = (1, "aa".into()));
+    rendered(&metrics, &shared_status);
+    shared_status.update(|f| {
         (f.config.generation, f.config.digest) = (2, "bb".into());
         f.config.last_reload = "rejected".into();
     });
-    let text = rendered(&metrics, &board);
+    let text = rendered(&metrics, &shared_status);
     assert_line(&text, "outboxd_config_info{digest=\"bb\",generation=\"2\"} 1");
     assert!(!text.contains("digest=\"aa\""), "{text}");
     assert_line(&text, "outboxd_config_last_reload_successful 0");
@@ -99,24 +103,24 @@ fn config_info_shows_only_the_current_generation() {
 #[test]
 fn each_loop_exports_its_last_progress() {
     let metrics = Metrics::new();
-    let board = Board::default();
-    let heartbeat = board.loops().register("writer", Duration::from_secs(1));
-    heartbeat.rest();
+    let shared_status = SharedStatus::default();
+    let heartbeat = shared_status.loops().register("writer", Duration::from_secs(1));
+    heartbeat.set_idle();
     assert_line(
-        &rendered(&metrics, &board),
+        &rendered(&metrics, &shared_status),
         "outboxd_loop_last_progress_timestamp_seconds{loop=\"writer\"} 1800000000.0",
     );
-    heartbeat.retire();
-    assert!(!rendered(&metrics, &board).contains("loop=\"writer\""));
+    heartbeat.deregister();
+    assert!(!rendered(&metrics, &shared_status).contains("loop=\"writer\""));
 }
 
 /// Renders an exposition that contains every possible series.
 fn full_exposition() -> String {
     let metrics = Metrics::new();
-    let board = Board::default();
-    board.write(|facts| facts.config.digest = "..".into());
-    let _heartbeats = LOOPS.map(|name| board.loops().register(name, Duration::from_secs(1)));
-    rendered(&metrics, &board)
+    let shared_status = SharedStatus::default();
+    shared_status.update(|facts| facts.config.digest = "..".into());
+    let _heartbeats = LOOPS.map(|name| shared_status.loops().register(name, Duration::from_secs(1)));
+    rendered(&metrics, &shared_status)
 }
 
 const LOOPS: [&str; 2] = ["writer", "publisher-0"];
@@ -207,7 +211,7 @@ fn metrics_reference_matches_the_exposition() {
 fn labels_cannot_contain_event_data() {
     // The only free-form label values are the digest, the generation, the version and the loop names.
     let metrics = Metrics::new();
-    let text = rendered(&metrics, &Board::default());
+    let text = rendered(&metrics, &SharedStatus::default());
     let labels: std::collections::BTreeSet<&str> = text
         .lines()
         .filter(|l| !l.starts_with('#'))

@@ -1,7 +1,6 @@
 //! Observability: the shared status, heartbeats, metrics, logs, traces and service manager notifications.
 
 pub mod attempts;
-pub mod board;
 mod journal;
 pub mod logging;
 pub mod metrics;
@@ -9,5 +8,6 @@ pub mod notify;
 pub mod progress;
 pub mod recent;
 pub mod repeats;
+pub mod shared_status;
 pub mod trace;
 pub mod words;

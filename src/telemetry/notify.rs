@@ -10,24 +10,24 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::telemetry::board::{Board, Facts, State};
+use crate::telemetry::shared_status::{DaemonState, LiveStatus, SharedStatus};
 
 /// The maximum length of `STATUS=`. `systemctl status` shows it on one line.
-const STATUS_MAX: usize = 400;
+const MAX_STATUS_BYTES: usize = 400;
 
 /// How often the status is checked for changes, unless the watchdog needs a shorter interval.
-const PACE: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a timeout extension is requested. Each request asks for three times this interval.
-const STEP: Duration = Duration::from_secs(10);
+const EXTEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long extensions are requested before startup is considered hung. A migration copies gigabytes in minutes.
-const LONGEST: Duration = Duration::from_secs(3_600);
+const MAX_EXTENSION: Duration = Duration::from_secs(3_600);
 
 /// A client for the service manager's notification socket. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Notifier {
-    to: Option<Arc<(UnixDatagram, SocketAddr)>>,
+    target: Option<Arc<(UnixDatagram, SocketAddr)>>,
     watchdog: Option<Duration>,
 }
 
@@ -50,12 +50,12 @@ impl Notifier {
         let number = |name: &str| variable(name).and_then(|v| v.to_str()?.trim().parse::<u64>().ok());
         let ours = variable("WATCHDOG_PID").is_none() || number("WATCHDOG_PID") == Some(u64::from(pid));
         let watchdog = number("WATCHDOG_USEC").filter(|usec| ours && *usec > 0).map(Duration::from_micros);
-        Self { to: target, watchdog }
+        Self { target, watchdog }
     }
 
     /// Returns whether the process runs under a service manager.
     pub fn is_managed(&self) -> bool {
-        self.to.is_some()
+        self.target.is_some()
     }
 
     /// Returns the time after which the manager kills a daemon that has not pinged the watchdog.
@@ -88,18 +88,18 @@ impl Notifier {
     }
 
     /// Extends the start or stop timeout to `by` from now.
-    pub fn extend(&self, by: Duration) {
+    pub fn extend_timeout(&self, by: Duration) {
         self.send(&format!("EXTEND_TIMEOUT_USEC={}", by.as_micros()));
     }
 
     /// Runs slow `work` during startup or shutdown. Sets the status and keeps extending the timeout, for up to
     /// [`MAX_EXTENSION`].
-    pub async fn patiently<T>(&self, status: &str, work: impl Future<Output = T>) -> T {
+    pub async fn with_extended_timeout<T>(&self, status: &str, work: impl Future<Output = T>) -> T {
         self.status(status);
         tokio::pin!(work);
-        for _ in 0..LONGEST.as_secs() / STEP.as_secs() {
-            self.extend(STEP * 3);
-            if let Ok(output) = tokio::time::timeout(STEP, &mut work).await {
+        for _ in 0..MAX_EXTENSION.as_secs() / EXTEND_INTERVAL.as_secs() {
+            self.extend_timeout(EXTEND_INTERVAL * 3);
+            if let Ok(output) = tokio::time::timeout(EXTEND_INTERVAL, &mut work).await {
                 return output;
             }
         }
@@ -109,15 +109,15 @@ impl Notifier {
     /// Pings the watchdog and keeps the status line up to date. Never returns.
     ///
     /// Pings are sent at least twice per watchdog period, but only while every loop is making progress.
-    pub async fn accompany(self, board: Board) {
+    pub async fn run_watchdog(self, shared_status: SharedStatus) {
         if !self.is_managed() {
             return std::future::pending().await;
         }
-        let interval = self.watchdog().map_or(PACE, |limit| PACE.min(limit / 2));
+        let interval = self.watchdog().map_or(STATUS_INTERVAL, |limit| STATUS_INTERVAL.min(limit / 2));
         let (mut last_line, mut warned) = (String::new(), false);
         loop {
-            let stuck = board.loops().stuck();
-            let line = stuck.first().map_or_else(|| status_line(&board.read()), ToString::to_string);
+            let stuck = shared_status.loops().stuck();
+            let line = stuck.first().map_or_else(|| status_line(&shared_status.snapshot()), ToString::to_string);
             if self.watchdog().is_some() && stuck.is_empty() {
                 self.send("WATCHDOG=1");
             }
@@ -134,7 +134,7 @@ impl Notifier {
     }
 
     fn send(&self, message: &str) {
-        if let Some((socket, address)) = self.to.as_deref()
+        if let Some((socket, address)) = self.target.as_deref()
             && let Err(error) = socket.send_to_addr(message.as_bytes(), address)
         {
             tracing::debug!(%error, "cannot notify the service manager");
@@ -155,22 +155,22 @@ fn address(path: &OsStr) -> Option<SocketAddr> {
 /// Replaces control characters and limits the length, because newlines separate the assignments in a message.
 fn one_line(text: &str) -> String {
     let mut line: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    line.truncate(line.floor_char_boundary(STATUS_MAX));
+    line.truncate(line.floor_char_boundary(MAX_STATUS_BYTES));
     line
 }
 
 /// Summarizes the daemon's state in one line for `systemctl status`.
-pub fn status_line(status: &Facts) -> String {
+pub fn status_line(status: &LiveStatus) -> String {
     let mut parts =
         vec![status.state.as_str().to_owned(), status.database.dropped.clone(), status.database.unwritable.clone()];
-    if matches!(status.state, State::Running | State::Paused) {
+    if matches!(status.state, DaemonState::Running | DaemonState::Paused) {
         if !status.nats.reason.is_empty() {
             parts.push(format!("waiting for NATS: {}", status.nats.reason));
         } else if status.nats.connected {
             parts.push("connected to NATS".into());
         }
-        if !status.twin.is_empty() {
-            parts.push(format!("a relay on {} publishes under the same source", status.twin));
+        if !status.duplicate_source_host.is_empty() {
+            parts.push(format!("a relay on {} publishes under the same source", status.duplicate_source_host));
         }
         if status.relay_role == "standby" {
             parts.push("standing by while another daemon publishes from this database".into());
@@ -249,10 +249,10 @@ mod tests {
         assert_eq!(manager.next(), "READY=1\nSTATUS=generation 2 READY=0");
         notifier.stopping("draining");
         assert_eq!(manager.next(), "STOPPING=1\nSTATUS=draining");
-        notifier.extend(Duration::from_secs(30));
+        notifier.extend_timeout(Duration::from_secs(30));
         assert_eq!(manager.next(), "EXTEND_TIMEOUT_USEC=30000000");
         notifier.status(&"ü".repeat(1000));
-        assert_eq!(manager.next().len(), "STATUS=".len() + STATUS_MAX);
+        assert_eq!(manager.next().len(), "STATUS=".len() + MAX_STATUS_BYTES);
     }
 
     #[test]
@@ -292,7 +292,7 @@ mod tests {
         let manager = FakeManager::new();
         let notifier = notifier(&[("NOTIFY_SOCKET", &manager.path)]);
         let work = tokio::time::sleep(Duration::from_secs(25));
-        notifier.patiently("opening the database", work).await;
+        notifier.with_extended_timeout("opening the database", work).await;
         assert_eq!(manager.next(), "STATUS=opening the database");
         for _ in 0..3 {
             assert_eq!(manager.next(), "EXTEND_TIMEOUT_USEC=30000000");
@@ -300,17 +300,17 @@ mod tests {
         assert!(manager.is_silent());
     }
 
-    fn spawn_watchdog(manager: &FakeManager, board: &Board) -> tokio::task::JoinHandle<()> {
+    fn spawn_watchdog(manager: &FakeManager, shared_status: &SharedStatus) -> tokio::task::JoinHandle<()> {
         let notifier = notifier(&[("NOTIFY_SOCKET", &manager.path), ("WATCHDOG_USEC", "500000")]);
-        tokio::spawn(notifier.accompany(board.clone()))
+        tokio::spawn(notifier.run_watchdog(shared_status.clone()))
     }
 
     #[tokio::test(start_paused = true)]
     async fn watchdog_is_pinged_twice_per_period_while_loops_make_progress() {
-        let (manager, board) = (FakeManager::new(), Board::default());
-        board.loops().register("writer", Duration::from_secs(60)).rest();
-        let _heartbeat = board.loops().register("relay", Duration::from_secs(60));
-        let task = spawn_watchdog(&manager, &board);
+        let (manager, shared_status) = (FakeManager::new(), SharedStatus::default());
+        shared_status.loops().register("writer", Duration::from_secs(60)).set_idle();
+        let _heartbeat = shared_status.loops().register("relay", Duration::from_secs(60));
+        let task = spawn_watchdog(&manager, &shared_status);
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert_eq!([manager.next(), manager.next()], ["WATCHDOG=1", "STATUS=starting"]);
         tokio::time::sleep(Duration::from_millis(1_000)).await;
@@ -321,13 +321,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stuck_loop_stops_pings_and_appears_in_the_status() {
-        let (manager, board) = (FakeManager::new(), Board::default());
-        drop(board.loops().register("writer", Duration::ZERO));
+        let (manager, shared_status) = (FakeManager::new(), SharedStatus::default());
+        drop(shared_status.loops().register("writer", Duration::ZERO));
         // The monitor uses the real clock, so spin until a millisecond has passed.
-        while board.loops().stuck().is_empty() {
+        while shared_status.loops().stuck().is_empty() {
             std::thread::yield_now();
         }
-        let task = spawn_watchdog(&manager, &board);
+        let task = spawn_watchdog(&manager, &shared_status);
         tokio::time::sleep(Duration::from_millis(1)).await;
         let message = manager.next();
         assert!(message.starts_with("STATUS=loop writer has not been running"), "{message}");
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn status_line_names_what_the_daemon_waits_for() {
-        let mut status = Facts { state: State::Running, ..Facts::default() };
+        let mut status = LiveStatus { state: DaemonState::Running, ..LiveStatus::default() };
         status.nats.reason = "connection refused".into();
         assert_eq!(status_line(&status), "running; waiting for NATS: connection refused");
         status.nats.reason.clear();

@@ -15,31 +15,31 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The interval of [`Heartbeat::beat_forever`].
-const PULSE: Duration = Duration::from_secs(1);
+const BEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 const WORKING: u8 = 0;
-const RESTING: u8 = 1;
-const GONE: u8 = 2;
+const IDLE: u8 = 1;
+const EXITED: u8 = 2;
 
 /// Tracks the heartbeats of all loops. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Loops(Arc<Register>);
+pub struct LoopMonitor(Arc<LoopRegistry>);
 
 #[derive(Debug)]
-struct Register {
+struct LoopRegistry {
     origin: Instant,
-    entries: Mutex<Vec<Arc<Entry>>>,
+    entries: Mutex<Vec<Arc<LoopEntry>>>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct LoopEntry {
     name: String,
     /// The time limit for one iteration.
-    bound: Duration,
+    timeout: Duration,
     /// Milliseconds since the registry's origin.
-    last: AtomicU64,
+    last_beat: AtomicU64,
     /// Milliseconds after `last_beat` by which the next beat is due.
-    within: AtomicU64,
+    current_timeout: AtomicU64,
     mode: AtomicU8,
 }
 
@@ -47,85 +47,85 @@ struct Entry {
 ///
 /// Dropping it without calling [`Heartbeat::deregister`] marks the loop as exited.
 #[derive(Debug)]
-pub struct Heart {
-    register: Arc<Register>,
-    entry: Arc<Entry>,
+pub struct Heartbeat {
+    registry: Arc<LoopRegistry>,
+    entry: Arc<LoopEntry>,
 }
 
 /// The state of a loop at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sign {
+pub struct LoopStatus {
     pub name: String,
     /// The time since the last beat. Zero for an idle loop, because waiting for work counts as progress.
     pub age: Duration,
     /// The loop is stuck if `age` exceeds this.
-    pub bound: Duration,
+    pub timeout: Duration,
     /// The loop's task has exited and has not been restarted.
-    pub gone: bool,
+    pub exited: bool,
 }
 
-impl fmt::Display for Sign {
+impl fmt::Display for LoopStatus {
     /// Describes a loop that is stuck.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = if self.gone { "has not been running" } else { "has made no progress" };
-        write!(f, "loop {} {what} for {} s (limit {} s)", self.name, self.age.as_secs(), self.bound.as_secs())
+        let what = if self.exited { "has not been running" } else { "has made no progress" };
+        write!(f, "loop {} {what} for {} s (limit {} s)", self.name, self.age.as_secs(), self.timeout.as_secs())
     }
 }
 
-impl Default for Loops {
+impl Default for LoopMonitor {
     fn default() -> Self {
-        Self(Arc::new(Register { origin: Instant::now(), entries: Mutex::default() }))
+        Self(Arc::new(LoopRegistry { origin: Instant::now(), entries: Mutex::default() }))
     }
 }
 
-impl Loops {
+impl LoopMonitor {
     /// Registers a loop, replacing any with the same name. Registration counts as the first beat.
-    pub fn register(&self, name: &str, timeout: Duration) -> Heart {
-        let entry = Arc::new(Entry {
+    pub fn register(&self, name: &str, timeout: Duration) -> Heartbeat {
+        let entry = Arc::new(LoopEntry {
             name: name.to_string(),
-            bound: timeout,
-            last: AtomicU64::new(self.0.now()),
-            within: AtomicU64::new(millis(timeout)),
+            timeout,
+            last_beat: AtomicU64::new(self.0.now()),
+            current_timeout: AtomicU64::new(millis(timeout)),
             mode: AtomicU8::new(WORKING),
         });
         let mut entries = self.0.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|e| e.name != name);
         entries.push(entry.clone());
-        Heart { register: self.0.clone(), entry }
+        Heartbeat { registry: self.0.clone(), entry }
     }
 
     /// Returns the loops that have exceeded their timeout.
-    pub fn stuck(&self) -> Vec<Sign> {
+    pub fn stuck(&self) -> Vec<LoopStatus> {
         self.stuck_at(self.0.now())
     }
 
-    fn stuck_at(&self, now: u64) -> Vec<Sign> {
-        self.signs_at(now).into_iter().filter(|status| status.age > status.bound).collect()
+    fn stuck_at(&self, now: u64) -> Vec<LoopStatus> {
+        self.statuses_at(now).into_iter().filter(|status| status.age > status.timeout).collect()
     }
 
     /// Deregisters all loops after they were stopped deliberately.
-    pub fn forget(&self) {
+    pub fn clear(&self) {
         self.0.entries.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
     /// Returns the state of every loop.
-    pub fn signs(&self) -> Vec<Sign> {
-        self.signs_at(self.0.now())
+    pub fn statuses(&self) -> Vec<LoopStatus> {
+        self.statuses_at(self.0.now())
     }
 
-    fn signs_at(&self, now: u64) -> Vec<Sign> {
+    fn statuses_at(&self, now: u64) -> Vec<LoopStatus> {
         let entries = self.0.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let status = |entry: &Arc<Entry>| {
+        let status = |entry: &Arc<LoopEntry>| {
             let mode = entry.mode.load(Ordering::Acquire);
-            let age = if mode == RESTING { 0 } else { now.saturating_sub(entry.last.load(Ordering::Acquire)) };
-            let timeout = Duration::from_millis(entry.within.load(Ordering::Acquire));
-            Sign { name: entry.name.clone(), age: Duration::from_millis(age), bound: timeout, gone: mode == GONE }
+            let age = if mode == IDLE { 0 } else { now.saturating_sub(entry.last_beat.load(Ordering::Acquire)) };
+            let timeout = Duration::from_millis(entry.current_timeout.load(Ordering::Acquire));
+            LoopStatus { name: entry.name.clone(), age: Duration::from_millis(age), timeout, exited: mode == EXITED }
         };
         entries.iter().map(status).collect()
     }
 }
 
-impl Register {
+impl LoopRegistry {
     fn now(&self) -> u64 {
         millis(self.origin.elapsed())
     }
@@ -135,46 +135,46 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Heart {
+impl Heartbeat {
     /// Reports progress. The next beat is due within the loop's timeout.
     pub fn beat(&self) {
-        self.set(WORKING, self.entry.bound);
+        self.set(WORKING, self.entry.timeout);
     }
 
     /// Reports that the loop is waiting for a reply that will arrive or time out `within` this time.
-    pub fn wait(&self, within: Duration) {
+    pub fn expect_within(&self, within: Duration) {
         self.set(WORKING, within);
     }
 
     /// Reports that the loop is waiting for work. It may stay idle indefinitely, and must beat when work arrives.
-    pub fn rest(&self) {
-        self.set(RESTING, self.entry.bound);
+    pub fn set_idle(&self) {
+        self.set(IDLE, self.entry.timeout);
     }
 
     /// Beats periodically on behalf of a thread that only runs a runtime, which is alive as long as it polls its tasks.
-    pub async fn pulse(&self) -> Infallible {
+    pub async fn beat_forever(&self) -> Infallible {
         loop {
             self.beat();
-            tokio::time::sleep(PULSE).await;
+            tokio::time::sleep(BEAT_INTERVAL).await;
         }
     }
 
     /// Removes the loop from the monitor when it stops deliberately.
-    pub fn retire(&self) {
-        let mut entries = self.register.entries.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn deregister(&self) {
+        let mut entries = self.registry.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|e| !Arc::ptr_eq(e, &self.entry));
     }
 
     fn set(&self, mode: u8, within: Duration) {
-        self.entry.within.store(millis(within), Ordering::Release);
-        self.entry.last.store(self.register.now(), Ordering::Release);
+        self.entry.current_timeout.store(millis(within), Ordering::Release);
+        self.entry.last_beat.store(self.registry.now(), Ordering::Release);
         self.entry.mode.store(mode, Ordering::Release);
     }
 }
 
-impl Drop for Heart {
+impl Drop for Heartbeat {
     fn drop(&mut self) {
-        self.set(GONE, self.entry.bound);
+        self.set(EXITED, self.entry.timeout);
     }
 }
 
@@ -184,15 +184,15 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(5);
 
-    fn names(stuck: &[Sign]) -> Vec<&str> {
+    fn names(stuck: &[LoopStatus]) -> Vec<&str> {
         stuck.iter().map(|s| s.name.as_str()).collect()
     }
 
     #[test]
     fn loop_is_stuck_after_its_timeout() {
-        let loops = Loops::default();
+        let loops = LoopMonitor::default();
         let writer = loops.register("writer", TIMEOUT);
-        let now = writer.entry.last.load(Ordering::Acquire);
+        let now = writer.entry.last_beat.load(Ordering::Acquire);
         assert_eq!(loops.stuck_at(now + 5_000), []);
         let stuck = loops.stuck_at(now + 6_100);
         assert_eq!(names(&stuck), ["writer"]);
@@ -201,9 +201,9 @@ mod tests {
 
     #[test]
     fn waiting_loop_uses_the_timeout_of_its_reply() {
-        let loops = Loops::default();
+        let loops = LoopMonitor::default();
         let heartbeat = loops.register("publisher-0", TIMEOUT);
-        heartbeat.wait(TIMEOUT * 3);
+        heartbeat.expect_within(TIMEOUT * 3);
         let now = loops.0.now();
         assert_eq!(loops.stuck_at(now + 14_000), []);
         assert_eq!(names(&loops.stuck_at(now + 16_000)), ["publisher-0"]);
@@ -213,43 +213,43 @@ mod tests {
 
     #[test]
     fn idle_loop_is_never_stuck() {
-        let loops = Loops::default();
+        let loops = LoopMonitor::default();
         let heartbeat = loops.register("publisher-0", TIMEOUT);
-        heartbeat.rest();
+        heartbeat.set_idle();
         assert_eq!(loops.stuck_at(u64::MAX), []);
-        assert_eq!(loops.signs()[0].age, Duration::ZERO);
+        assert_eq!(loops.statuses()[0].age, Duration::ZERO);
         heartbeat.beat();
         assert_eq!(names(&loops.stuck_at(u64::MAX)), ["publisher-0"]);
     }
 
     #[test]
     fn exited_loop_is_stuck_after_its_timeout() {
-        let loops = Loops::default();
+        let loops = LoopMonitor::default();
         let heartbeat = loops.register("consumer", TIMEOUT);
-        heartbeat.rest();
+        heartbeat.set_idle();
         drop(heartbeat);
         let now = loops.0.now();
         assert_eq!(loops.stuck_at(now), []);
         let stuck = loops.stuck_at(now + 6_000);
-        assert!(stuck[0].gone && stuck[0].to_string().contains("has not been running"), "{stuck:?}");
+        assert!(stuck[0].exited && stuck[0].to_string().contains("has not been running"), "{stuck:?}");
     }
 
     #[test]
     fn restarted_loop_replaces_the_old_entry() {
-        let loops = Loops::default();
+        let loops = LoopMonitor::default();
         let first = loops.register("consumer", TIMEOUT);
         let second = loops.register("consumer", TIMEOUT);
-        second.rest();
+        second.set_idle();
         drop(first);
         assert_eq!(loops.stuck_at(u64::MAX), []);
-        assert_eq!(loops.signs().len(), 1);
+        assert_eq!(loops.statuses().len(), 1);
     }
 
     #[test]
     fn deregistered_loop_is_not_tracked() {
-        let loops = Loops::default();
-        loops.register("janitor", TIMEOUT).retire();
+        let loops = LoopMonitor::default();
+        loops.register("janitor", TIMEOUT).deregister();
         assert_eq!(loops.stuck_at(u64::MAX), []);
-        assert_eq!(loops.signs(), []);
+        assert_eq!(loops.statuses(), []);
     }
 }

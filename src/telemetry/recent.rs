@@ -11,12 +11,12 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 use crate::limits;
-use crate::telemetry::journal::Said;
+use crate::telemetry::journal::EventFields;
 use outboxd_core::event::Millis;
 
 /// A log line and the number of times it occurred.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct LogLine {
     /// When the line last occurred.
     pub at: Millis,
     pub is_error: bool,
@@ -26,51 +26,51 @@ pub struct Line {
     pub count: u64,
 }
 
-static LINES: Lines = Lines(Mutex::new(VecDeque::new()));
+static LINES: LogRing = LogRing(Mutex::new(VecDeque::new()));
 
 /// Returns the recent warnings and errors of this process, newest first.
-pub fn lines() -> Vec<Line> {
+pub fn lines() -> Vec<LogLine> {
     LINES.read()
 }
 
 /// A layer that records warnings and errors for [`lines`].
 #[derive(Debug)]
-pub(super) struct Recent;
+pub(super) struct RecentLogLayer;
 
-impl<S: Subscriber> Layer<S> for Recent {
+impl<S: Subscriber> Layer<S> for RecentLogLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let level = *event.metadata().level();
         // More verbose levels compare as greater.
         if level > Level::WARN {
             return;
         }
-        let mut fields = Said::default();
+        let mut fields = EventFields::default();
         event.record(&mut fields);
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = Millis::try_from(at).unwrap_or(Millis::MAX);
         let detail = fields.details().join(" ");
-        LINES.add(Line { at, is_error: level == Level::ERROR, message: fields.message, detail, count: 1 });
+        LINES.add(LogLine { at, is_error: level == Level::ERROR, message: fields.message, detail, count: 1 });
     }
 }
 
 /// A bounded buffer of lines, oldest first.
-struct Lines(Mutex<VecDeque<Line>>);
+struct LogRing(Mutex<VecDeque<LogLine>>);
 
-impl Lines {
-    fn add(&self, line: Line) {
+impl LogRing {
+    fn add(&self, line: LogLine) {
         let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let known = lines.iter().position(|l| l.message == line.message && l.detail == line.detail);
         let before = known.and_then(|at| lines.remove(at)).map_or(0, |known| known.count);
-        push(&mut lines, Line { count: before + line.count, ..line }, limits::RECENT_LINES);
+        push_bounded(&mut lines, LogLine { count: before + line.count, ..line }, limits::RECENT_LINES);
     }
 
-    fn read(&self) -> Vec<Line> {
+    fn read(&self) -> Vec<LogLine> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().rev().cloned().collect()
     }
 }
 
 /// Appends to a ring buffer, evicting the oldest entry if it already holds `limit` entries.
-pub fn push<T>(ring: &mut VecDeque<T>, entry: T, limit: usize) {
+pub fn push_bounded<T>(ring: &mut VecDeque<T>, entry: T, limit: usize) {
     if ring.len() == limit {
         ring.pop_front();
     }
@@ -81,17 +81,17 @@ pub fn push<T>(ring: &mut VecDeque<T>, entry: T, limit: usize) {
 mod tests {
     use super::*;
 
-    fn line(at: Millis, message: &str) -> Line {
-        Line { at, is_error: false, message: message.into(), detail: String::new(), count: 1 }
+    fn line(at: Millis, message: &str) -> LogLine {
+        LogLine { at, is_error: false, message: message.into(), detail: String::new(), count: 1 }
     }
 
     #[test]
     fn repeated_lines_are_merged_and_the_oldest_are_evicted() {
-        let lines = Lines(Mutex::default());
+        let lines = LogRing(Mutex::default());
         for (at, message) in [(1, "a"), (2, "b"), (3, "a")] {
             lines.add(line(at, message));
         }
-        assert_eq!(lines.read(), [Line { count: 2, ..line(3, "a") }, line(2, "b")]);
+        assert_eq!(lines.read(), [LogLine { count: 2, ..line(3, "a") }, line(2, "b")]);
         for at in 0..limits::RECENT_LINES as i64 * 2 {
             lines.add(line(at, &at.to_string()));
         }
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn warnings_and_errors_are_kept_with_their_fields() {
         use tracing_subscriber::layer::SubscriberExt as _;
-        let subscriber = tracing_subscriber::registry().with(Recent);
+        let subscriber = tracing_subscriber::registry().with(RecentLogLayer);
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!("all is well with the recent lines");
             tracing::warn!(event_id = "evt-1", reason = "too large", "a recent line");

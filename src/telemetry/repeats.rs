@@ -12,73 +12,80 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-use crate::telemetry::journal::Said;
+use crate::telemetry::journal::EventFields;
 
 /// The number of identical lines that are written before suppression starts.
 const BURST: u64 = 5;
 /// How long repeats are counted before they are summarized.
-const TIME: Duration = Duration::from_secs(30);
+const WINDOW: Duration = Duration::from_secs(30);
 /// The number of distinct lines that are tracked at once. Further lines are never suppressed.
-const CAUSES: usize = 256;
+const MAX_TRACKED: usize = 256;
 
 /// The fields that describe a cause, as opposed to a row or a duration.
-const CAUSE: [&str; 4] = ["error", "reason", "why", "cause"];
+const CAUSE_FIELDS: [&str; 4] = ["error", "reason", "why", "cause"];
 
 /// A layer that suppresses repeated lines. The program must call [`flush`] periodically.
 #[derive(Debug)]
-pub(super) struct Repeats;
+pub(super) struct RepeatFilter;
 
 #[derive(Debug)]
-struct Same {
+struct Repetition {
     since: Instant,
     lines: u64,
     level: Level,
     text: String,
 }
 
-static SEEN: LazyLock<Mutex<HashMap<u64, Same>>> = LazyLock::new(Mutex::default);
+static REPETITIONS: LazyLock<Mutex<HashMap<u64, Repetition>>> = LazyLock::new(Mutex::default);
 
-impl<S: Subscriber> Layer<S> for Repeats {
+impl<S: Subscriber> Layer<S> for RepeatFilter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let level = *event.metadata().level();
         // Debug and trace output is never suppressed.
         if level > Level::INFO {
             return true;
         }
-        let mut recorded = Said::default();
+        let mut recorded = EventFields::default();
         event.record(&mut recorded);
-        let causes = recorded.fields.into_iter().filter(|(name, _)| CAUSE.contains(name)).map(|(_, value)| value);
+        let causes =
+            recorded.fields.into_iter().filter(|(name, _)| CAUSE_FIELDS.contains(name)).map(|(_, value)| value);
         let text = std::iter::once(recorded.message).chain(causes).collect::<Vec<_>>().join(": ");
         let mut hasher = DefaultHasher::new();
         event.metadata().callsite().hash(&mut hasher);
         // Ignore digits, because sizes, IDs and times differ from line to line.
         text.chars().filter(|c| !c.is_ascii_digit()).for_each(|c| c.hash(&mut hasher));
-        count(&mut SEEN.lock().unwrap_or_else(PoisonError::into_inner), hasher.finish(), level, text, Instant::now())
+        admit(
+            &mut REPETITIONS.lock().unwrap_or_else(PoisonError::into_inner),
+            hasher.finish(),
+            level,
+            text,
+            Instant::now(),
+        )
     }
 }
 
 /// Counts a line and returns whether it should be written.
-fn count(tracked: &mut HashMap<u64, Same>, key: u64, level: Level, text: String, now: Instant) -> bool {
+fn admit(tracked: &mut HashMap<u64, Repetition>, key: u64, level: Level, text: String, now: Instant) -> bool {
     if let Some(entry) = tracked.get_mut(&key) {
         entry.lines += 1;
         return entry.lines <= BURST;
     }
-    if tracked.len() < CAUSES {
-        tracked.insert(key, Same { since: now, lines: 1, level, text });
+    if tracked.len() < MAX_TRACKED {
+        tracked.insert(key, Repetition { since: now, lines: 1, level, text });
     }
     true
 }
 
 /// Removes the entries whose window has ended, or all entries, and returns those with suppressed lines.
-fn over(tracked: &mut HashMap<u64, Same>, all: bool, now: Instant) -> Vec<Same> {
-    let expired = tracked.extract_if(|_, entry| all || now - entry.since >= TIME);
+fn take_expired(tracked: &mut HashMap<u64, Repetition>, all: bool, now: Instant) -> Vec<Repetition> {
+    let expired = tracked.extract_if(|_, entry| all || now - entry.since >= WINDOW);
     expired.map(|(_, entry)| entry).filter(|entry| entry.lines > BURST).collect()
 }
 
 /// Logs a summary for each window that has ended. Pass `all` at exit to include the open windows.
-pub fn tell(all: bool) {
-    let expired = over(&mut SEEN.lock().unwrap_or_else(PoisonError::into_inner), all, Instant::now());
-    for Same { since, lines, level, text } in expired {
+pub fn flush(all: bool) {
+    let expired = take_expired(&mut REPETITIONS.lock().unwrap_or_else(PoisonError::into_inner), all, Instant::now());
+    for Repetition { since, lines, level, text } in expired {
         let (times, seconds) = (lines - BURST, since.elapsed().as_secs());
         match level {
             Level::ERROR => tracing::error!(times, seconds, again = text, "repeated log lines were suppressed"),
@@ -106,7 +113,7 @@ mod tests {
 
     fn written(log: impl FnOnce()) -> usize {
         let lines = Arc::new(AtomicUsize::new(0));
-        let subscriber = tracing_subscriber::registry().with(LineCounter(lines.clone())).with(Repeats);
+        let subscriber = tracing_subscriber::registry().with(LineCounter(lines.clone())).with(RepeatFilter);
         tracing::subscriber::with_default(subscriber, log);
         lines.load(Ordering::Relaxed)
     }
@@ -134,12 +141,12 @@ mod tests {
     #[test]
     fn count_is_reported_when_the_window_ends() {
         let (mut tracked, start) = (HashMap::new(), Instant::now());
-        let written = (0..100).filter(|_| count(&mut tracked, 1, Level::WARN, "full".into(), start)).count();
+        let written = (0..100).filter(|_| admit(&mut tracked, 1, Level::WARN, "full".into(), start)).count();
         assert_eq!(written as u64, BURST);
-        assert!(count(&mut tracked, 2, Level::WARN, "once".into(), start));
-        assert!(over(&mut tracked, false, start).is_empty());
-        let expired = over(&mut tracked, false, start + TIME);
+        assert!(admit(&mut tracked, 2, Level::WARN, "once".into(), start));
+        assert!(take_expired(&mut tracked, false, start).is_empty());
+        let expired = take_expired(&mut tracked, false, start + WINDOW);
         assert_eq!(expired.iter().map(|entry| (entry.lines, entry.text.as_str())).collect::<Vec<_>>(), [(100, "full")]);
-        assert!(tracked.is_empty() && count(&mut tracked, 1, Level::WARN, "full".into(), start + TIME));
+        assert!(tracked.is_empty() && admit(&mut tracked, 1, Level::WARN, "full".into(), start + WINDOW));
     }
 }

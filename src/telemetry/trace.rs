@@ -7,7 +7,7 @@
 //! Export requires the cargo feature `otel` and the `log.otlp` key. Without them, these functions do nothing.
 
 use outboxd_core::event::Millis;
-use outboxd_core::relay::decide::Outcome;
+use outboxd_core::relay::decide::PublishResult;
 
 #[cfg(feature = "otel")]
 #[path = "trace_otlp.rs"]
@@ -26,7 +26,7 @@ mod otlp {
 
     pub fn stop() {}
 
-    pub(super) fn export(_: &super::Sent, _: &str, _: super::Millis) {}
+    pub(super) fn export(_: &super::PublishSpan, _: &str, _: super::Millis) {}
 }
 
 use otlp::export;
@@ -34,7 +34,7 @@ pub use otlp::{is_on, start, stop};
 
 /// The creation context of one event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct CreationContext {
     pub event_id: String,
     pub traceparent: String,
     pub tracestate: String,
@@ -42,24 +42,24 @@ pub struct Origin {
 
 /// A span for events that were sent together and had the same result.
 #[derive(Clone, Debug, Default)]
-pub struct Sent {
+pub struct PublishSpan {
     /// The creation contexts of the events that have one.
-    pub origins: Vec<Origin>,
+    pub contexts: Vec<CreationContext>,
     /// The total number of events.
     pub events: usize,
     /// When the first event was sent.
-    pub since: Millis,
+    pub started_at: Millis,
     /// The error type, or `None` if the stream stored the events.
     pub error: Option<&'static str>,
 }
 
-impl Sent {
+impl PublishSpan {
     /// Adds an event that was sent at `sent_at`. Returns immediately if export is disabled.
     pub fn add(&mut self, event_id: &str, headers_json: Option<&str>, sent_at: Millis) {
         if !is_on() {
             return;
         }
-        self.since = if self.events == 0 { sent_at } else { self.since.min(sent_at) };
+        self.started_at = if self.events == 0 { sent_at } else { self.started_at.min(sent_at) };
         self.events += 1;
         // Avoid parsing in the common case, where there is no trace header.
         let Some(json) = headers_json.filter(|json| json.to_ascii_lowercase().contains("traceparent")) else { return };
@@ -69,25 +69,25 @@ impl Sent {
             found.map(|(_, value)| value.clone()).unwrap_or_default()
         };
         let (traceparent, tracestate) = (value("traceparent"), value("tracestate"));
-        self.origins.push(Origin { event_id: event_id.to_owned(), traceparent, tracestate });
+        self.contexts.push(CreationContext { event_id: event_id.to_owned(), traceparent, tracestate });
     }
 
     /// Exports the span if any event has a creation context. `destination` is the subject template.
     pub fn end(self, destination: &str, now: Millis) {
-        if !self.origins.is_empty() {
+        if !self.contexts.is_empty() {
             export(&self, destination, now);
         }
     }
 }
 
 /// Returns the `error.type` attribute for a publish result, or `None` if the events were stored.
-pub fn error_type(outcome: &Outcome) -> Option<&'static str> {
+pub fn error_type(outcome: &PublishResult) -> Option<&'static str> {
     match outcome {
-        Outcome::Stored { .. } => None,
-        Outcome::Collision { .. } => Some("id_collision"),
-        Outcome::RunRefused => Some("known_id_in_run"),
-        Outcome::NotSent => Some("not_sent"),
-        Outcome::Unknown { .. } => Some("timeout"),
-        Outcome::Refused { .. } => Some("refused"),
+        PublishResult::Stored { .. } => None,
+        PublishResult::Collision { .. } => Some("id_collision"),
+        PublishResult::BatchRejected => Some("known_id_in_run"),
+        PublishResult::NotSent => Some("not_sent"),
+        PublishResult::Unknown { .. } => Some("timeout"),
+        PublishResult::Rejected { .. } => Some("refused"),
     }
 }

@@ -20,9 +20,9 @@ use crate::limits;
 use outboxd_core::event::Millis;
 
 /// The time limit for one export.
-const EXPORT: Duration = Duration::from_secs(5);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the process waits at exit for the last spans to be exported.
-const LAST: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 static PROVIDER: Mutex<Option<SdkTracerProvider>> = Mutex::new(None);
@@ -46,7 +46,7 @@ pub fn start(endpoint: &str, source: &str) -> Result<(), String> {
         .with_http()
         .with_protocol(Protocol::HttpBinary)
         .with_endpoint(format!("{}/v1/traces", endpoint.trim_end_matches('/')))
-        .with_timeout(EXPORT)
+        .with_timeout(EXPORT_TIMEOUT)
         .build()
         .map_err(|error| error.to_string())?;
     let resource = Resource::builder()
@@ -73,12 +73,12 @@ pub fn stop() {
     let (result_tx, result_rx) = mpsc::channel();
     // If the shutdown hangs, this thread is abandoned and ends with the process.
     std::thread::spawn(move || {
-        let _ = result_tx.send(provider.shutdown_with_timeout(LAST));
+        let _ = result_tx.send(provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT));
     });
-    let error = match result_rx.recv_timeout(LAST) {
+    let error = match result_rx.recv_timeout(SHUTDOWN_TIMEOUT) {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no response within {} s", LAST.as_secs()),
+        Err(_) => format!("no response within {} s", SHUTDOWN_TIMEOUT.as_secs()),
     };
     tracing::warn!(error, "cannot export the last spans to the trace collector");
 }
@@ -100,7 +100,7 @@ pub(super) fn export(sent: &Sent, destination: &str, now: Millis) {
     let span = tracer
         .span_builder(format!("publish {destination}"))
         .with_kind(SpanKind::Client)
-        .with_start_time(instant(sent.since))
+        .with_start_time(system_time(sent.since))
         .with_attributes(attributes)
         .with_links(links);
     // The span has no parent, because it is related to a different trace through each link.
@@ -108,7 +108,7 @@ pub(super) fn export(sent: &Sent, destination: &str, now: Millis) {
     if let Some(error) = sent.error {
         span.set_status(Status::error(error));
     }
-    span.end_with_timestamp(instant(now));
+    span.end_with_timestamp(system_time(now));
 }
 
 /// Returns a link to the span that created the event, or `None` if its `traceparent` is invalid.
@@ -128,6 +128,6 @@ fn link(origin: &Origin) -> Option<Link> {
     context.is_valid().then(|| Link::new(context, vec![id], 0))
 }
 
-fn instant(at: Millis) -> SystemTime {
+fn system_time(at: Millis) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(at.max(0).unsigned_abs())
 }

@@ -13,7 +13,7 @@ pub fn bytes(count: u64) -> String {
 }
 
 /// Formats a duration with at most two units, for example `250ms`, `12s`, `3m 20s`, `2h 5m` or `4d 1h`.
-pub fn span(seconds: f64) -> String {
+pub fn duration(seconds: f64) -> String {
     if !seconds.is_finite() || seconds < 0.0 {
         return "0s".into();
     }
@@ -52,7 +52,7 @@ mod tests {
     #[test]
     fn durations_and_sizes_are_formatted() {
         let durations: Vec<String> =
-            [0.0, 0.25, 12.9, 60.0, 200.0, 7_500.0, 349_200.0, f64::NAN, -1.0].map(span).into();
+            [0.0, 0.25, 12.9, 60.0, 200.0, 7_500.0, 349_200.0, f64::NAN, -1.0].map(duration).into();
         assert_eq!(durations, ["0ms", "250ms", "12s", "1m", "3m 20s", "2h 5m", "4d 1h", "0s", "0s"]);
         assert_eq!([0, 1023, 1536, 5 << 30].map(bytes), ["0 B", "1023 B", "1.5 KiB", "5.0 GiB"]);
     }

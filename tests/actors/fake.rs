@@ -6,30 +6,30 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use outboxd::daemon::root::{RootArgs, Tree};
+use outboxd::daemon::root::{ActorTree, RootArgs};
 use outboxd::database::pool::{Store, StoreOptions};
 use outboxd::database::writer::{Durability, Writer};
-use outboxd::database::{Slot, Tools};
+use outboxd::database::{ActorSlot, DatabaseContext};
 use outboxd::ports::{
-    Broker, Clock, Found, Link, Message, Outlet, Report, ReportSink, Shipment, Sought, Topology, Unreadable,
-    Whereabouts,
+    Broker, Clock, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, LookupResult, Message,
+    PublishCompletion, PublishRequest, PublishSender, StreamCapabilities,
 };
 use outboxd::relay::{RelayArgs, RelayMsg};
-use outboxd::telemetry::board::Board;
 use outboxd::telemetry::metrics::Metrics;
+use outboxd::telemetry::shared_status::SharedStatus;
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
-use outboxd_core::message::Format;
-use outboxd_core::outbox::retention::Class;
-use outboxd_core::relay::decide::{Duplicate, Outcome, RetryRules};
-use outboxd_core::relay::owner::OwnerInput;
-use outboxd_core::relay::rules::{Crew, MaxRate, RelayRules};
+use outboxd_core::message::BodyFormat;
+use outboxd_core::outbox::retention::RetentionClass;
+use outboxd_core::relay::decide::{DuplicateStatus, PublishResult, RetryPolicy};
+use outboxd_core::relay::owner::LeaderInput;
+use outboxd_core::relay::rules::{MaxRate, Partitioning, RelaySettings};
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::Synchronous;
-use outboxd_core::subject::Template;
+use outboxd_core::subject::SubjectTemplate;
 use tokio::sync::watch;
 
-type Judge = Box<dyn FnMut(&Message) -> Option<Outcome> + Send>;
+type Judge = Box<dyn FnMut(&Message) -> Option<PublishResult> + Send>;
 
 /// The stream and what happens to the next messages.
 pub(crate) struct World {
@@ -39,13 +39,13 @@ pub(crate) struct World {
     judge: Mutex<Judge>,
     /// The name of the stream that answers for a message id.
     answers: Mutex<fn(&str) -> &'static str>,
-    link: watch::Sender<Link>,
+    link: watch::Sender<ConnectionState>,
     pub(crate) looked_up: AtomicUsize,
     pub(crate) shipped: AtomicUsize,
 }
 
 impl World {
-    pub(crate) fn new(link: Link) -> Arc<Self> {
+    pub(crate) fn new(link: ConnectionState) -> Arc<Self> {
         Arc::new(Self {
             stream: Mutex::default(),
             judge: Mutex::new(Box::new(|_| None)),
@@ -56,7 +56,7 @@ impl World {
         })
     }
 
-    pub(crate) fn judge(&self, judge: impl FnMut(&Message) -> Option<Outcome> + Send + 'static) {
+    pub(crate) fn judge(&self, judge: impl FnMut(&Message) -> Option<PublishResult> + Send + 'static) {
         *self.judge.lock().unwrap() = Box::new(judge);
     }
 
@@ -65,9 +65,9 @@ impl World {
     }
 
     /// Stores a message whose ack never arrives.
-    pub(crate) fn store_unheard(&self, message: &Message) -> Option<Outcome> {
+    pub(crate) fn store_unheard(&self, message: &Message) -> Option<PublishResult> {
         self.store(message);
-        Some(Outcome::Unknown { detail: "no ack".into() })
+        Some(PublishResult::Unknown { detail: "no ack".into() })
     }
 
     /// The server starts again without the messages behind this sequence.
@@ -75,7 +75,7 @@ impl World {
         self.stream.lock().unwrap().truncate(last_seq);
     }
 
-    pub(crate) fn set_link(&self, link: Link) {
+    pub(crate) fn set_link(&self, link: ConnectionState) {
         self.link.send_replace(link);
     }
 
@@ -83,83 +83,83 @@ impl World {
         self.stream.lock().unwrap().clone()
     }
 
-    fn store(&self, message: &Message) -> Outcome {
+    fn store(&self, message: &Message) -> PublishResult {
         let mut stream = self.stream.lock().unwrap();
         if let Some(at) = stream.iter().position(|id| *id == message.head.msg_id()) {
-            return Outcome::Stored { stream_seq: at as u64 + 1, duplicate: Duplicate::Same };
+            return PublishResult::Stored { stream_seq: at as u64 + 1, duplicate: DuplicateStatus::Verified };
         }
         stream.push(message.head.msg_id().to_owned());
-        Outcome::Stored { stream_seq: stream.len() as u64, duplicate: Duplicate::No }
+        PublishResult::Stored { stream_seq: stream.len() as u64, duplicate: DuplicateStatus::New }
     }
 }
 
-pub(crate) fn up(generation: u64, atomic: bool) -> Link {
-    let topology = Topology {
+pub(crate) fn up(generation: u64, atomic: bool) -> ConnectionState {
+    let topology = StreamCapabilities {
         stream: "EVENTS".into(),
         created: "then".into(),
         last_seq: 0,
-        atomic,
+        atomic_batches: atomic,
         max_batch: if atomic { 500 } else { 1 },
-        max_message: 1 << 20,
+        max_message_bytes: 1 << 20,
         duplicate_window: Duration::from_secs(120),
         server_version: "2.15.1".into(),
         replicas: 1,
     };
-    Link::Up { generation, topology: Arc::new(topology), on_trial: None }
+    ConnectionState::Up { generation, capabilities: Arc::new(topology), unconfirmed_outage: None }
 }
 
 /// The same with another duplicate window.
-pub(crate) fn up_with_window(generation: u64, window: Duration) -> Link {
+pub(crate) fn up_with_window(generation: u64, window: Duration) -> ConnectionState {
     up_at(generation, window, 0)
 }
 
 /// The same, and the stream ends at `last_seq`.
-pub(crate) fn up_at(generation: u64, duplicate_window: Duration, last_seq: u64) -> Link {
+pub(crate) fn up_at(generation: u64, duplicate_window: Duration, last_seq: u64) -> ConnectionState {
     match up(generation, false) {
-        Link::Up { topology, .. } => {
-            let topology = Topology { duplicate_window, last_seq, ..(*topology).clone() };
-            Link::Up { generation, topology: Arc::new(topology), on_trial: None }
+        ConnectionState::Up { capabilities: topology, .. } => {
+            let topology = StreamCapabilities { duplicate_window, last_seq, ..(*topology).clone() };
+            ConnectionState::Up { generation, capabilities: Arc::new(topology), unconfirmed_outage: None }
         }
         other => other,
     }
 }
 
-pub(crate) fn down() -> Link {
-    Link::Down { since: 0, reason: "test".into() }
+pub(crate) fn down() -> ConnectionState {
+    ConnectionState::Down { since: 0, reason: "test".into() }
 }
 
 struct FakeBroker(Arc<World>);
 
 impl Broker for FakeBroker {
-    fn link(&self) -> watch::Receiver<Link> {
+    fn connection_state(&self) -> watch::Receiver<ConnectionState> {
         self.0.link.subscribe()
     }
 
-    fn outlet(&self, reports: ReportSink) -> Box<dyn Outlet> {
+    fn sender(&self, reports: CompletionSink) -> Box<dyn PublishSender> {
         Box::new(FakeOutlet { world: self.0.clone(), reports })
     }
 
-    fn look_up(&self, sought: Vec<Sought>) -> BoxFuture<'static, Result<Found, Unreadable>> {
+    fn look_up(&self, sought: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
         self.0.looked_up.fetch_add(sought.len(), Ordering::Relaxed);
         let stream = self.0.stored();
-        let find = |s: &Sought| match stream.iter().position(|id| *id == s.msg_id) {
-            Some(at) if at as u64 >= s.floor => Whereabouts::Stored { stream_seq: at as u64 + 1 },
-            Some(_) | None => Whereabouts::Missing,
+        let find = |s: &LookupRequest| match stream.iter().position(|id| *id == s.msg_id) {
+            Some(at) if at as u64 >= s.lower_bound => LookupResult::Stored { stream_seq: at as u64 + 1 },
+            Some(_) | None => LookupResult::Missing,
         };
         let places = sought.iter().map(find).collect();
-        Box::pin(async move { Ok(Found { stream: "EVENTS".into(), places }) })
+        Box::pin(async move { Ok(LookupResponse { stream: "EVENTS".into(), results: places }) })
     }
 
-    fn suspect(&self) {}
+    fn check_stream(&self) {}
 }
 
 struct FakeOutlet {
     world: Arc<World>,
-    reports: ReportSink,
+    reports: CompletionSink,
 }
 
-impl Outlet for FakeOutlet {
-    fn ship(&mut self, _: u64, shipments: Vec<Shipment>) {
+impl PublishSender for FakeOutlet {
+    fn send(&mut self, _: u64, shipments: Vec<PublishRequest>) {
         let mut reports = Vec::new();
         let answers = *self.world.answers.lock().unwrap();
         for shipment in shipments {
@@ -173,11 +173,11 @@ impl Outlet for FakeOutlet {
                 let stored = shipment.messages.iter().map(|message| self.world.store(message));
                 stored.last().expect("a shipment is never empty")
             });
-            reports.push(Report { ticket: shipment.ticket, outcome, stream });
+            reports.push(PublishCompletion { request_id: shipment.request_id, result: outcome, stream });
         }
         // that no answer comes is known only after a while
         let (late, prompt): (Vec<_>, Vec<_>) =
-            reports.into_iter().partition(|report| matches!(report.outcome, Outcome::Unknown { .. }));
+            reports.into_iter().partition(|report| matches!(report.result, PublishResult::Unknown { .. }));
         (self.reports)(prompt);
         let desk = self.reports.clone();
         tokio::spawn(async move {
@@ -200,11 +200,11 @@ impl Clock for TestClock {
 pub(crate) struct Rig {
     pub(crate) world: Arc<World>,
     pub(crate) store: Store,
-    pub(crate) tree: Tree,
-    pub(crate) relay: Slot<RelayMsg>,
+    pub(crate) tree: ActorTree,
+    pub(crate) relay: ActorSlot<RelayMsg>,
     pub(crate) writer: Writer,
     pub(crate) metrics: Metrics,
-    pub(crate) board: Board,
+    pub(crate) shared_status: SharedStatus,
     pub(crate) clock: Arc<TestClock>,
     _dir: Option<tempfile::TempDir>,
 }
@@ -227,24 +227,24 @@ impl Default for Wish {
 }
 
 /// The rules of a relay that a wish means.
-pub(crate) fn rules(wish: &Wish) -> RelayRules {
+pub(crate) fn rules(wish: &Wish) -> RelaySettings {
     let ms = Duration::from_millis;
-    RelayRules {
+    RelaySettings {
         barrier: true,
         source: "test".into(),
         stream: "EVENTS".into(),
-        template: Template::parse("events.{aggregate_type}.{aggregate_id}.{event}").unwrap(),
-        formerly: Vec::new(),
-        format: Format::Envelope,
+        template: SubjectTemplate::parse("events.{aggregate_type}.{aggregate_id}.{event}").unwrap(),
+        previous_templates: Vec::new(),
+        format: BodyFormat::Envelope,
         ordered: wish.ordered,
-        hold: wish.hold,
+        block_on_failure: wish.hold,
         batch: 32,
         batch_bytes: 1 << 20,
         linger: Duration::ZERO,
         max_rate: MaxRate::default(),
         lease: wish.lease,
         ack_wait: ms(500),
-        retry: RetryRules {
+        retry: RetryPolicy {
             backoff: Backoff::new(ms(5), 2.0, ms(20), Jitter::None).unwrap(),
             max_attempts: wish.max_attempts,
             min_failing_for: ms(1),
@@ -262,37 +262,37 @@ impl Rig {
 
     pub(crate) async fn on(path: &std::path::Path, world: Arc<World>, wish: Wish) -> Self {
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
-        let (board, metrics) = (Board::default(), Metrics::new());
+        let (shared_status, metrics) = (SharedStatus::default(), Metrics::new());
         let moved = Arc::new(TestClock(AtomicI64::new(0)));
         let clock: Arc<dyn Clock> = moved.clone();
-        let (writer, relay) = (Writer::default(), Slot::default());
+        let (writer, relay) = (Writer::default(), ActorSlot::default());
         let rules = rules(&wish);
-        let tools = Tools {
+        let context = DatabaseContext {
             store: store.clone(),
             writer: writer.clone(),
             clock,
-            board: board.clone(),
+            shared_status: shared_status.clone(),
             metrics: metrics.clone(),
         };
         let args = RootArgs {
-            tools: tools.clone(),
-            durability: Durability { settle: Synchronous::Full, barrier: true },
-            keep: Class::ALL.map(|class| (class, Duration::ZERO)),
+            context: context.clone(),
+            durability: Durability { record_results: Synchronous::Full, barrier: true },
+            retention: RetentionClass::ALL.map(|class| (class, Duration::ZERO)),
             relay: Some(RelayArgs {
-                tools,
+                context,
                 broker: Arc::new(FakeBroker(world.clone())),
-                dice: || 0.5,
-                rules: Arc::new(rules),
-                crew: Crew { publishers: wish.publishers, batches: wish.batches },
+                rng: || 0.5,
+                settings: Arc::new(rules),
+                partitioning: Partitioning { publishers: wish.publishers, batches_per_fetch: wish.batches },
                 paused: false,
-                refresh: Arc::new(|| Box::pin(async {})),
-                owns: watch::Sender::new(false),
+                reload: Arc::new(|| Box::pin(async {})),
+                is_leader: watch::Sender::new(false),
             }),
             relay_slot: relay.clone(),
             consumers: Vec::new(),
         };
-        let tree = Tree::start(args).await.unwrap();
-        Self { world, store, tree, relay, writer, metrics, board, clock: moved, _dir: None }
+        let tree = ActorTree::start(args).await.unwrap();
+        Self { world, store, tree, relay, writer, metrics, shared_status, clock: moved, _dir: None }
     }
 
     /// The application: commits events in one transaction, from a connection of its own, and the relay is woken.
@@ -309,14 +309,14 @@ impl Rig {
             .unwrap();
         }
         conn.execute_batch("COMMIT").unwrap();
-        self.relay.cast(RelayMsg::Hear(OwnerInput::Wake { touched: false }));
+        self.relay.cast(RelayMsg::Input(LeaderInput::Wake { modified: false }));
     }
 
     pub(crate) fn sql(&self, statement: &str) {
         let conn = rusqlite::Connection::open(self.store.path()).unwrap();
         conn.busy_timeout(Duration::from_secs(5)).unwrap();
         conn.execute_batch(statement).unwrap();
-        self.relay.cast(RelayMsg::Hear(OwnerInput::Wake { touched: true }));
+        self.relay.cast(RelayMsg::Input(LeaderInput::Wake { modified: true }));
     }
 
     pub(crate) fn count(&self, where_clause: &str) -> usize {

@@ -10,11 +10,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fake::{Rig, Wish, World, by_aggregate, down, up};
-use outboxd_core::relay::decide::{Class, Outcome};
-use outboxd_core::relay::owner::OwnerInput;
+use outboxd_core::relay::decide::{ErrorClass, PublishResult};
+use outboxd_core::relay::owner::LeaderInput;
 
-fn refused(class: Class) -> Option<Outcome> {
-    Some(Outcome::Refused { class, code: 10_077, detail: "test".into() })
+fn refused(class: ErrorClass) -> Option<PublishResult> {
+    Some(PublishResult::Rejected { class, code: 10_077, detail: "test".into() })
 }
 
 fn many(aggregates: usize, versions: i64) -> Vec<(String, i64)> {
@@ -66,7 +66,7 @@ async fn a_publisher_for_two_takes_two_batches_and_no_lease_is_larger_than_one()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_event_holds_its_aggregate_until_it_is_retried() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(ErrorClass::Event)).flatten());
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 3, 4);
     all_published(&rig, 9).await;
@@ -87,7 +87,7 @@ async fn a_failed_event_holds_its_aggregate_until_it_is_retried() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_discarded_event_sets_its_aggregate_free() {
     let world = World::new(up(1, true));
-    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(ErrorClass::Event)).flatten());
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 2, 6);
     all_published(&rig, 7).await;
@@ -100,7 +100,7 @@ async fn a_discarded_event_sets_its_aggregate_free() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn under_skip_a_failed_event_lets_the_others_pass() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(ErrorClass::Event)).flatten());
     let rig = Rig::start(world, Wish { hold: false, ..Wish::default() }).await;
     insert_many(&rig, 2, 4);
     all_published(&rig, 7).await;
@@ -114,7 +114,7 @@ async fn a_counted_failure_is_retried_and_holds_its_successors() {
     world.judge(move |m| {
         if m.head.msg_id() == "test:a0-2" && refusals < 3 {
             refusals += 1;
-            return refused(Class::Counted);
+            return refused(ErrorClass::Other);
         }
         None
     });
@@ -128,7 +128,7 @@ async fn a_counted_failure_is_retried_and_holds_its_successors() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attempts_that_are_used_up_make_a_dead_letter_with_its_reason() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.head.msg_id() == "test:a0-1").then(|| refused(Class::Counted)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a0-1").then(|| refused(ErrorClass::Other)).flatten());
     let rig = Rig::start(world, Wish { max_attempts: 3, ..Wish::default() }).await;
     insert_many(&rig, 2, 1);
     rig.eventually("it has failed", |rig| {
@@ -141,12 +141,12 @@ async fn attempts_that_are_used_up_make_a_dead_letter_with_its_reason() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_subject_parks_its_aggregate_and_costs_nothing() {
     let world = World::new(up(1, false));
-    world.judge(|m| m.head.msg_id().starts_with("test:a0-").then(|| refused(Class::Subject)).flatten());
+    world.judge(|m| m.head.msg_id().starts_with("test:a0-").then(|| refused(ErrorClass::Subject)).flatten());
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 4, 10);
     all_published(&rig, 30).await;
     rig.eventually("it is named", |rig| {
-        rig.board.read().parked.iter().flatten().any(|parked| parked.aggregate == "asset/a0")
+        rig.shared_status.snapshot().parked.iter().flatten().any(|parked| parked.aggregate == "asset/a0")
     })
     .await;
     assert_eq!(rig.count("outbox_events WHERE status = 'pending' AND attempt_count = 0"), 10);
@@ -159,7 +159,7 @@ async fn a_refused_subject_parks_its_aggregate_and_costs_nothing() {
 async fn an_outage_costs_no_event_anything() {
     let rig = Rig::start(World::new(down()), Wish { max_attempts: 1, ..Wish::default() }).await;
     insert_many(&rig, 3, 5);
-    rig.world.judge(|_| refused(Class::Outage));
+    rig.world.judge(|_| refused(ErrorClass::Outage));
     rig.world.set_link(up(1, false));
     rig.eventually("it was tried", |rig| rig.world.shipped.load(Ordering::Relaxed) > 0).await;
     rig.world.set_link(down());
@@ -183,7 +183,7 @@ async fn unknown_outcomes_are_sent_again_and_stored_once() {
             if !stream.iter().any(|id| id == m.head.msg_id()) {
                 stream.push(m.head.msg_id().to_owned());
             }
-            return Some(Outcome::Unknown { detail: "no ack".into() });
+            return Some(PublishResult::Unknown { detail: "no ack".into() });
         }
         None
     });
@@ -222,7 +222,7 @@ async fn a_publisher_that_always_crashes_ends_the_root() {
     let mut rig = Rig::start(world, Wish { publishers: 1, ..Wish::default() }).await;
     let mut events = 0;
     // an event that was in flight in several crashes waits: it is new ones that crash it again
-    while tokio::time::timeout(Duration::from_millis(50), rig.tree.given_up()).await.is_err() {
+    while tokio::time::timeout(Duration::from_millis(50), rig.tree.stopped()).await.is_err() {
         events += 1;
         assert!(events < 1_200, "the root does not give up");
         rig.insert(&[(&format!("a{events}"), 1)]);
@@ -233,7 +233,7 @@ async fn a_publisher_that_always_crashes_ends_the_root() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_gives_leases_back_and_keeps_the_doubt() {
     let world = World::new(up(1, false));
-    world.judge(|m| m.head.msg_id().ends_with("-1").then(|| Outcome::Unknown { detail: "no ack".into() }));
+    world.judge(|m| m.head.msg_id().ends_with("-1").then(|| PublishResult::Unknown { detail: "no ack".into() }));
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 3, 4);
     rig.eventually("it was tried", |rig| rig.world.shipped.load(Ordering::Relaxed) > 0).await;
@@ -250,11 +250,11 @@ async fn a_second_relay_stands_by_and_takes_over() {
     insert_many(&first, 2, 3);
     all_published(&first, 6).await;
     let second = Rig::on(first.store.path(), world, Wish::default()).await;
-    second.eventually("it stands by", |rig| rig.board.read().relay_role == "standby").await;
+    second.eventually("it stands by", |rig| rig.shared_status.snapshot().relay_role == "standby").await;
     first.tree.drain().await;
     first.tree.stop(false).await;
     drop(first.relay.get());
-    second.eventually("it takes over", |rig| rig.board.read().relay_role == "active").await;
+    second.eventually("it takes over", |rig| rig.shared_status.snapshot().relay_role == "active").await;
     second.insert(&[("a0", 4), ("a1", 4)]);
     all_published(&second, 8).await;
     assert_in_order(&second, 2, 4);
@@ -263,7 +263,7 @@ async fn a_second_relay_stands_by_and_takes_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_order_nothing_waits() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.head.msg_id() == "test:a0-1").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a0-1").then(|| refused(ErrorClass::Event)).flatten());
     let rig = Rig::start(world, Wish { ordered: false, ..Wish::default() }).await;
     insert_many(&rig, 2, 5);
     all_published(&rig, 9).await;
@@ -300,7 +300,7 @@ async fn a_database_that_was_replaced_is_not_written_any_more() {
         [],
     )
     .unwrap();
-    rig.relay.cast(outboxd::relay::RelayMsg::Hear(OwnerInput::Wake { touched: false }));
-    let error = tokio::time::timeout(Duration::from_secs(20), rig.store.failed()).await.expect("it is told");
+    rig.relay.cast(outboxd::relay::RelayMsg::Input(LeaderInput::Wake { modified: false }));
+    let error = tokio::time::timeout(Duration::from_secs(20), rig.store.fatal_error()).await.expect("it is told");
     assert!(matches!(error, outboxd_core::sqlite::error::StoreError::Replaced { .. }), "{error:?}");
 }

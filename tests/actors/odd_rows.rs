@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering;
 
 use super::fake::{Rig, Wish, World, by_aggregate, up};
 use super::{all_published, insert_many, refused};
-use outboxd_core::relay::decide::Class;
+use outboxd_core::relay::decide::ErrorClass;
 
 async fn named(rig: &Rig, text: &str) {
-    rig.eventually("the row is named", |rig| rig.board.read().last_error.contains(text)).await;
+    rig.eventually("the row is named", |rig| rig.shared_status.snapshot().last_error.contains(text)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,7 +33,7 @@ async fn a_row_whose_settlement_a_trigger_refuses_stops_no_other_and_is_not_sent
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_event_whose_failure_a_trigger_refuses_holds_its_aggregate_all_the_same() {
     let world = World::new(up(1, false));
-    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(Class::Row)).flatten());
+    world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(ErrorClass::Event)).flatten());
     let rig = Rig::start(world, Wish::default()).await;
     rig.sql(
         "CREATE TRIGGER theirs BEFORE UPDATE OF status ON outbox_events WHEN NEW.status = 'failed'
@@ -66,8 +66,8 @@ async fn a_payload_that_no_message_can_carry_holds_its_aggregate_and_is_named() 
     rig.insert(&[("a0", 2), ("a1", 1), ("a2", 1)]);
     all_published(&rig, 2).await;
     rig.eventually("the row is named", |rig| {
-        rig.board
-            .read()
+        rig.shared_status
+            .snapshot()
             .parked
             .iter()
             .flatten()

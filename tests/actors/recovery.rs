@@ -4,19 +4,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use outboxd::daemon::root::Change;
-use outboxd::database::writer::Kind;
+use outboxd::daemon::root::SettingsUpdate;
+use outboxd::database::writer::JobKind;
 use outboxd_core::backoff::{Backoff, Jitter};
-use outboxd_core::relay::decide::{Class, Outcome};
+use outboxd_core::relay::decide::{ErrorClass, PublishResult};
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::subject::Template;
+use outboxd_core::subject::SubjectTemplate;
 
 use super::fake::{Rig, Wish, World, down, rules, up, up_at, up_with_window};
 use super::{all_published, assert_in_order, insert_many};
 
 async fn await_another_relay(rig: &Rig, before: ractor::ActorId) {
     rig.eventually("another relay is active", |rig| {
-        rig.relay.get().is_some_and(|relay| relay.get_id() != before) && rig.board.read().relay_role == "active"
+        rig.relay.get().is_some_and(|relay| relay.get_id() != before)
+            && rig.shared_status.snapshot().relay_role == "active"
     })
     .await;
 }
@@ -35,14 +36,14 @@ async fn a_relay_that_is_started_again_has_the_rules_and_the_pause_of_now() {
     all_published(&rig, 1).await;
 
     let mut changed = rules(&Wish::default());
-    changed.template = Template::parse("events.v2.{aggregate_id}").unwrap();
-    rig.tree.adopt(Change::Rules(Arc::new(changed)));
-    rig.tree.adopt(Change::Paused(true));
+    changed.template = SubjectTemplate::parse("events.v2.{aggregate_id}").unwrap();
+    rig.tree.reconfigure(SettingsUpdate::Relay(Arc::new(changed)));
+    rig.tree.reconfigure(SettingsUpdate::Paused(true));
     // once for a crash that follows at once, once for a relay that has missed every message
     for _ in 0..2 {
         let relay = rig.relay.get().expect("a relay");
         let before = relay.get_id();
-        rig.board.write(|facts| facts.relay_role = "crashed".into());
+        rig.shared_status.update(|facts| facts.relay_role = "crashed".into());
         relay.kill();
         await_another_relay(&rig, before).await;
     }
@@ -51,7 +52,7 @@ async fn a_relay_that_is_started_again_has_the_rules_and_the_pause_of_now() {
     rig.eventually("asked and not sent", |rig| rig.count("outbox_events WHERE status = 'pending'") == 1).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(rig.count("outboxd_leases"), 0, "paused");
-    rig.tree.adopt(Change::Paused(false));
+    rig.tree.reconfigure(SettingsUpdate::Paused(false));
     all_published(&rig, 2).await;
     assert_eq!(*subjects.lock().unwrap(), ["events.asset.a0.updated", "events.v2.a0"]);
 }
@@ -61,7 +62,7 @@ async fn after_a_stall_beyond_the_duplicate_window_all_is_looked_for_together() 
     let world = World::new(up_with_window(1, Duration::from_millis(100)));
     let mute = Arc::new(AtomicBool::new(true));
     let is_mute = mute.clone();
-    world.judge(move |_| is_mute.load(Ordering::Relaxed).then(|| Outcome::Unknown { detail: "no ack".into() }));
+    world.judge(move |_| is_mute.load(Ordering::Relaxed).then(|| PublishResult::Unknown { detail: "no ack".into() }));
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 60, 1);
     rig.eventually("sent without an answer", |rig| rig.world.shipped.load(Ordering::Relaxed) >= 30).await;
@@ -100,7 +101,7 @@ async fn a_lock_held_by_another_program_is_not_taken_for_a_frozen_owner() {
         second.eventually("the owner shows life again", |rig| rig.number(OWNER_SEEN) > seen).await;
     }
     assert_eq!(epoch(&first), owner, "nobody took over");
-    assert_eq!(second.board.read().relay_role, "standby");
+    assert_eq!(second.shared_status.snapshot().relay_role, "standby");
     first.insert(&[("a0", 2), ("a1", 2)]);
     all_published(&first, 4).await;
 }
@@ -108,11 +109,12 @@ async fn a_lock_held_by_another_program_is_not_taken_for_a_frozen_owner() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_publisher_that_was_dismissed_is_no_loop_that_is_gone() {
     let rig = Rig::start(World::new(up(1, false)), Wish::default()).await;
-    let publishers = |rig: &Rig| rig.board.loops().signs().iter().filter(|sign| sign.name.starts_with("pub")).count();
+    let publishers =
+        |rig: &Rig| rig.shared_status.loops().statuses().iter().filter(|sign| sign.name.starts_with("pub")).count();
     rig.eventually("they publish", |rig| publishers(rig) > 0).await;
     rig.sql("UPDATE outboxd_meta SET value = value + 1000 WHERE key = 'epoch'");
     insert_many(&rig, 2, 1);
-    rig.eventually("another daemon relays", |rig| rig.board.read().relay_role == "standby").await;
+    rig.eventually("another daemon relays", |rig| rig.shared_status.snapshot().relay_role == "standby").await;
     rig.eventually("nobody waits for their signs of life", |rig| publishers(rig) == 0).await;
 }
 
@@ -137,7 +139,7 @@ async fn a_clock_that_jumps_ahead_relieves_no_living_owner() {
         }
         assert_eq!(first.number(EPOCH), epoch, "taken over with the clocks {owners} and {standbys} ms ahead");
     }
-    assert_eq!(second.board.read().relay_role, "standby");
+    assert_eq!(second.shared_status.snapshot().relay_role, "standby");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -146,7 +148,7 @@ async fn an_event_that_failed_by_a_collision_is_looked_for_when_it_is_retried() 
     let server = world.clone();
     world.judge(move |message| {
         server.store_unheard(message);
-        Some(Outcome::Collision { stream_seq: 1, detail: "test".into() })
+        Some(PublishResult::Collision { stream_seq: 1, detail: "test".into() })
     });
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 1, 1);
@@ -177,7 +179,7 @@ async fn what_is_sent_after_the_server_lost_its_last_messages_is_found_below_the
     insert_many(&rig, 20, 1);
     all_published(&rig, 20).await;
     // leased while the stream ends at 20, and never stored
-    world.judge(|_| Some(Outcome::Unknown { detail: "no ack".into() }));
+    world.judge(|_| Some(PublishResult::Unknown { detail: "no ack".into() }));
     rig.insert(&[("b0", 1)]);
     rig.eventually("in flight", |rig| rig.count("outboxd_leases WHERE floor = 20") == 1).await;
     world.set_link(down());
@@ -196,7 +198,7 @@ async fn what_is_sent_after_the_server_lost_its_last_messages_is_found_below_the
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attempts_without_end_neither_overflow_nor_hurry() {
     let world = World::new(up(1, false));
-    world.judge(|_| Some(Outcome::Refused { class: Class::Counted, code: 0, detail: "test".into() }));
+    world.judge(|_| Some(PublishResult::Rejected { class: ErrorClass::Other, code: 0, detail: "test".into() }));
     let rig = Rig::start(world, Wish { max_attempts: u32::MAX, ..Wish::default() }).await;
     let counts = [31, 32, 62, 64, 1_024, i64::from(i32::MAX), i64::MAX, -1];
     for (n, count) in counts.into_iter().enumerate() {
@@ -226,7 +228,7 @@ async fn attempts_without_end_neither_overflow_nor_hurry() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clock_that_is_set_back_holds_nothing_up() {
     let world = World::new(up(1, false));
-    world.judge(|_| Some(Outcome::Unknown { detail: "no ack".into() }));
+    world.judge(|_| Some(PublishResult::Unknown { detail: "no ack".into() }));
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 5, 2);
     rig.eventually("in doubt", |rig| rig.world.shipped.load(Ordering::Relaxed) >= 5).await;
@@ -271,21 +273,21 @@ async fn a_scheduled_event_goes_at_its_instant_without_anybody_asking() {
 async fn subjects_that_nobody_answers_take_no_room_from_the_others() {
     let world = World::new(up(1, false));
     world.judge(|message| {
-        message.head.msg_id().starts_with("test:b").then(|| Outcome::Unknown { detail: "no ack".into() })
+        message.head.msg_id().starts_with("test:b").then(|| PublishResult::Unknown { detail: "no ack".into() })
     });
     let rig = Rig::start(world, Wish::default()).await;
     let mut patient = rules(&Wish::default());
     let minute = Duration::from_secs(60);
     patient.retry.backoff = Backoff::new(minute, 2.0, minute, Jitter::None).unwrap();
-    rig.tree.adopt(Change::Rules(Arc::new(patient)));
+    rig.tree.reconfigure(SettingsUpdate::Relay(Arc::new(patient)));
     // more silent aggregates than two batches hold
     let silent: Vec<String> = (0..100).map(|n| format!("b{n}")).collect();
     let mut version = 0;
     rig.insert(&silent.iter().map(|id| (id.as_str(), 1)).collect::<Vec<_>>());
     let parked = "outbox_events WHERE aggregate_id LIKE 'b%' AND status = 'pending'";
-    while rig.board.read().parked_aggregates.iter().sum::<u64>() < 100 {
+    while rig.shared_status.snapshot().parked_aggregates.iter().sum::<u64>() < 100 {
         version += 1;
-        assert!(version < 2_000, "{} parked", rig.board.read().parked_aggregates.iter().sum::<u64>());
+        assert!(version < 2_000, "{} parked", rig.shared_status.snapshot().parked_aggregates.iter().sum::<u64>());
         rig.insert(&[("a0", version), ("a1", version), ("a2", version), ("a3", version)]);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -307,7 +309,7 @@ async fn a_job_that_takes_the_transaction_with_it_fails_alone() {
         CREATE TRIGGER strict BEFORE INSERT ON parts WHEN NEW.id = 4 BEGIN SELECT RAISE(ROLLBACK, 'never 4'); END";
     other.execute_batch(tables).unwrap();
     let write = |id: i64, whole: Option<i64>| {
-        rig.writer.write(Kind::Enqueue, move |tx| {
+        rig.writer.write(JobKind::Enqueue, move |tx| {
             tx.execute("INSERT INTO parts VALUES (?1, ?2)", (id, whole)).map_err(StoreError::from)
         })
     };
@@ -318,7 +320,7 @@ async fn a_job_that_takes_the_transaction_with_it_fails_alone() {
         let (before, refused, after, ()) =
             tokio::join!(write(guilty - 1, None), write(guilty, whole), write(guilty + 10, None), release);
         assert_eq!((before.unwrap(), after.unwrap()), (1, 1), "beside {guilty}");
-        assert_eq!(refused.unwrap_err().refusal().as_deref(), Some(why));
+        assert_eq!(refused.unwrap_err().constraint_message().as_deref(), Some(why));
     }
     assert_eq!(rig.count("parts WHERE id IN (1, 12, 3, 14)"), 4);
     assert_eq!(rig.count("parts"), 4);
@@ -340,10 +342,10 @@ async fn old_rows_go_in_a_transaction_of_their_own() {
     // all of them wait for the lock before it is free
     let release = async { other.execute_batch("ROLLBACK").unwrap() };
     let (apply, prune, more, ()) =
-        tokio::join!(write(Kind::Apply, "a"), write(Kind::Prune, "b"), write(Kind::Apply, "c"), release);
+        tokio::join!(write(JobKind::Apply, "a"), write(JobKind::Prune, "b"), write(JobKind::Apply, "c"), release);
     (apply.and(prune).and(more)).unwrap();
     assert_eq!(rig.count("outboxd_meta WHERE key IN ('a', 'b', 'c')"), 3);
     let alone = "outboxd_write_lock_seconds_count{holder=\"retention\"} 1";
     // it is noted after the answer
-    rig.eventually(alone, |rig| rig.metrics.render(&rig.board, None, 0).contains(alone)).await;
+    rig.eventually(alone, |rig| rig.metrics.render(&rig.shared_status, None, 0).contains(alone)).await;
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use outboxd::ports::Clock;
 use outboxd::relay::RelayMsg;
-use outboxd_core::outbox::owner::OwnerLock;
+use outboxd_core::outbox::owner::LeaderLock;
 use outboxd_core::outbox::{operate, pause};
-use outboxd_core::relay::decide::Outcome;
-use outboxd_core::relay::owner::OwnerInput;
+use outboxd_core::relay::decide::PublishResult;
+use outboxd_core::relay::owner::LeaderInput;
 use outboxd_core::schema;
 use rusqlite::Connection;
 
@@ -19,8 +19,8 @@ use super::{all_published, assert_in_order, insert_many};
 /// What the cleaner of a test suite does between two tests.
 const CLEAN: &str = "DELETE FROM outbox_events; DELETE FROM sqlite_sequence WHERE name = 'outbox_events'";
 
-fn no_ack() -> Option<Outcome> {
-    Some(Outcome::Unknown { detail: "no ack".into() })
+fn no_ack() -> Option<PublishResult> {
+    Some(PublishResult::Unknown { detail: "no ack".into() })
 }
 
 /// Puts a copy in place of what the file holds, and the relay is woken.
@@ -29,7 +29,7 @@ fn restore(rig: &Rig, copy: &Path) {
     to.busy_timeout(Duration::from_secs(5)).unwrap();
     let backup = rusqlite::backup::Backup::new(&from, &mut to).unwrap();
     backup.run_to_completion(1_000, Duration::from_millis(5), None).unwrap();
-    rig.relay.cast(RelayMsg::Hear(OwnerInput::Wake { touched: false }));
+    rig.relay.cast(RelayMsg::Input(LeaderInput::Wake { modified: false }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -131,7 +131,7 @@ async fn a_frozen_owner_is_relieved_after_its_last_lease_and_not_before() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.db");
     schema::init(&path, "test", false).unwrap();
-    let _frozen = OwnerLock::try_take(&path).unwrap().expect("nobody else");
+    let _frozen = LeaderLock::try_acquire(&path).unwrap().expect("nobody else");
     let rig = Rig::on(&path, World::new(up(1, false)), Wish { lease: Duration::from_secs(1), ..Wish::default() }).await;
     // its last sign of life is older than its last lease
     let until = rig.clock.now() + 1_600;
@@ -139,7 +139,7 @@ async fn a_frozen_owner_is_relieved_after_its_last_lease_and_not_before() {
         "INSERT INTO outboxd_leases (epoch, publisher, leased_at, expires_at, stream_created, floor, seqs)
          VALUES (0, 0, 0, {until}, '', 0, '1')"
     ));
-    rig.eventually("relieved", |rig| rig.board.read().relay_role == "active").await;
+    rig.eventually("relieved", |rig| rig.shared_status.snapshot().relay_role == "active").await;
     assert!(rig.clock.now() >= until, "{} ms too early", until - rig.clock.now());
 }
 
@@ -169,12 +169,12 @@ async fn a_pause_is_obeyed_once_nothing_is_in_hand() {
     // asked in the same transaction: the relay may see the pause in the database before it is told
     let begin = |tx: &rusqlite::Transaction<'_>| {
         pause::begin(tx, "ann", 0, None)?;
-        pause::is_obeyed(tx)
+        pause::has_taken_effect(tx)
     };
-    let is_obeyed = rig.writer.write(outboxd::database::writer::Kind::Operate, begin).await.unwrap();
+    let is_obeyed = rig.writer.write(outboxd::database::writer::JobKind::Operate, begin).await.unwrap();
     assert!(!is_obeyed, "the relay has events in hand");
-    let obeyed = |rig: &Rig| pause::is_obeyed(&Connection::open(rig.store.path()).unwrap()).unwrap();
-    rig.tree.adopt(outboxd::daemon::root::Change::Paused(true));
+    let obeyed = |rig: &Rig| pause::has_taken_effect(&Connection::open(rig.store.path()).unwrap()).unwrap();
+    rig.tree.reconfigure(outboxd::daemon::root::SettingsUpdate::Paused(true));
     rig.eventually("obeyed", obeyed).await;
     let sent = rig.world.shipped.load(Ordering::Relaxed);
     tokio::time::sleep(Duration::from_millis(600)).await;
@@ -195,7 +195,7 @@ async fn what_is_discarded_in_an_outage_never_goes_out() {
     rig.eventually("nothing is in hand", |rig| rig.count("outboxd_leases") == 0).await;
     let ids = ["a0-1".to_owned(), "a0-3".to_owned()];
     let job = move |tx: &rusqlite::Transaction<'_>| operate::discard(tx, "ann", &ids, "why", false);
-    let changed = rig.writer.write(outboxd::database::writer::Kind::Operate, job).await.unwrap();
+    let changed = rig.writer.write(outboxd::database::writer::JobKind::Operate, job).await.unwrap();
     assert_eq!(changed.done, ["a0-3"]);
     assert!(changed.left[0].1.contains("may hold it already"), "{changed:?}");
     rig.world.set_link(up(2, false));

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use outboxd::daemon::root::Change;
+use outboxd::daemon::root::SettingsUpdate;
 use outboxd_core::backoff::{Backoff, Jitter};
-use outboxd_core::relay::decide::{Class, Outcome};
+use outboxd_core::relay::decide::{ErrorClass, PublishResult};
 
 use super::fake::{Rig, Wish, World, rules, up};
 use super::{all_published, assert_in_order, insert_many, refused};
@@ -20,12 +20,12 @@ fn be_patient(rig: &Rig) {
     let mut patient = rules(&Wish::default());
     let minute = Duration::from_secs(60);
     patient.retry.backoff = Backoff::new(minute, 2.0, minute, Jitter::None).unwrap();
-    rig.tree.adopt(Change::Rules(Arc::new(patient)));
+    rig.tree.reconfigure(SettingsUpdate::Relay(Arc::new(patient)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_few_events_that_get_no_ack_never_keep_the_others_back() {
-    for answer in [refused(Class::Subject), Some(Outcome::Unknown { detail: "no ack".into() })] {
+    for answer in [refused(ErrorClass::Subject), Some(PublishResult::Unknown { detail: "no ack".into() })] {
         let world = World::new(up(1, false));
         let no_ack = answer.clone();
         world.judge(move |m| m.head.msg_id().starts_with("test:b").then(|| no_ack.clone()).flatten());
@@ -36,8 +36,10 @@ async fn a_few_events_that_get_no_ack_never_keep_the_others_back() {
         be_patient(&rig);
         insert_many(&rig, 50, 4);
         all_published(&rig, 200).await;
-        rig.eventually("they alone are parked", |rig| rig.board.read().parked_aggregates.iter().sum::<u64>() == 4)
-            .await;
+        rig.eventually("they alone are parked", |rig| {
+            rig.shared_status.snapshot().parked_aggregates.iter().sum::<u64>() == 4
+        })
+        .await;
         assert_eq!(rig.count("outbox_events WHERE status = 'pending' AND attempt_count = 0"), 4, "{answer:?}");
     }
 }
@@ -45,7 +47,7 @@ async fn a_few_events_that_get_no_ack_never_keep_the_others_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn where_everything_was_refused_all_go_on_as_soon_as_one_is_taken() {
     let world = World::new(up(1, false));
-    world.judge(|_| refused(Class::Subject));
+    world.judge(|_| refused(ErrorClass::Subject));
     let rig = Rig::start(world, Wish::default()).await;
     be_patient(&rig);
     insert_many(&rig, 60, 2);
@@ -65,7 +67,7 @@ async fn what_was_stored_before_its_subject_was_forbidden_is_not_sent_again() {
     world.judge(move |m| {
         seen.lock().unwrap().push(m.head.msg_id().to_owned());
         stream.stream.lock().unwrap().push(m.head.msg_id().to_owned());
-        refused(Class::Forbidden)
+        refused(ErrorClass::Forbidden)
     });
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 5, 1);

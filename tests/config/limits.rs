@@ -10,7 +10,7 @@ const LOG_LINE: &str = "2026-01-01T10:00:00Z INFO published 12 events\n";
 
 fn load_error(path: &Path) -> String {
     let options = LoadOptions { path: Some(path.into()), ..LoadOptions::default() };
-    assert_eq!(config::salvage(&options), None);
+    assert_eq!(config::load_lenient(&options), None);
     config::load(&options).unwrap_err().to_string()
 }
 

@@ -14,16 +14,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use outboxd::config::keys::{KEYS, tables};
-use outboxd::config::{self, Apply, Config, Loaded, Problem, Problems};
+use outboxd::config::{self, Apply, Config, LoadedConfig, Problem, Problems};
 use proptest::prelude::*;
 
 const PATH: &str = "/srv/app/config.toml";
 
-fn parse(text: &str) -> Result<Loaded, Problems> {
+fn parse(text: &str) -> Result<LoadedConfig, Problems> {
     config::parse(Path::new(PATH), text, &[])
 }
 
-fn parse_env(variables: &[(&str, &str)]) -> Result<Loaded, Problems> {
+fn parse_env(variables: &[(&str, &str)]) -> Result<LoadedConfig, Problems> {
     let variables: Vec<_> = variables.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
     config::parse(Path::new(PATH), "", &variables)
 }
@@ -67,7 +67,7 @@ fn assert_generated(file: &str, expected: &str) {
 
 #[test]
 fn config_toml_is_up_to_date() {
-    assert_generated("config.toml", &config::shipped_file());
+    assert_generated("config.toml", &config::default_file());
 }
 
 /// Generates the reference page: its existing introduction, followed by one table per TOML table.
@@ -86,9 +86,9 @@ fn reference() -> String {
             let cells = [
                 format!("`{}`", key.split().1),
                 format!("`{}`", key.default),
-                key.kind.allowed(),
+                key.kind.describe(),
                 key.class.as_str().to_owned(),
-                format!("`{}`", key.variable()),
+                format!("`{}`", key.env_var()),
                 key.doc.to_owned(),
             ];
             text.push_str(&format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | ")));
@@ -176,8 +176,8 @@ fn default_of_each_key_can_be_written_in_a_file() {
 fn defaults_convert_to_runtime_types() {
     let config = Config::default();
     let rules = config.relay.retry_rules();
-    assert_eq!(rules.backoff.ceiling(1), Duration::from_millis(200));
-    assert_eq!(rules.backoff.ceiling(99), Duration::from_secs(60));
+    assert_eq!(rules.backoff.max_delay(1), Duration::from_millis(200));
+    assert_eq!(rules.backoff.max_delay(99), Duration::from_secs(60));
     assert!(config.relay.template().covered_by(&config.stream.subjects, ""));
     assert_eq!(config.http.address().unwrap().port(), 8787);
 }
@@ -211,8 +211,8 @@ proptest! {
         text.replace_range(at..end, &inserted);
         if let Err(Problems(problems)) = parse(&text) {
             prop_assert!(!problems.is_empty());
-            for Problem { place, .. } in problems {
-                if let config::Place::File { line, .. } = place {
+            for Problem { location: place, .. } in problems {
+                if let config::Location::File { line, .. } = place {
                     prop_assert!(line >= 1 && line <= text.lines().count() + 1);
                 }
             }

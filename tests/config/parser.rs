@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outboxd::config::Apply;
-use outboxd::config::keys::{KEYS, Kind};
+use outboxd::config::keys::{KEYS, ValueKind};
 use outboxd::telemetry::logging::check_level;
 
 use super::{assert_one, parse, problems};
@@ -126,7 +126,7 @@ fn logger_accepts_every_valid_level() {
 
 #[test]
 fn only_retention_max_age_and_linger_may_be_zero() {
-    for key in KEYS.iter().filter(|key| matches!(key.kind, Kind::Duration { .. })) {
+    for key in KEYS.iter().filter(|key| matches!(key.kind, ValueKind::Duration { .. })) {
         let (table, name) = key.split();
         let Err(problems) = parse(&format!("[{table}]\n{name} = \"0s\"\n")) else {
             assert!(

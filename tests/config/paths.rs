@@ -196,17 +196,19 @@ fn tilde_is_the_home_directory_except_in_the_file() {
 
 #[test]
 fn relative_path_in_the_environment_prefers_a_file_next_to_the_configuration() {
-    use outboxd::config::keys::{KEYS, Kind};
+    use outboxd::config::keys::{KEYS, ValueKind};
     for key in KEYS {
         let value = match key.kind {
-            Kind::Path { .. } => "x",
-            Kind::Handlers => "[{ event_type = '*', apply = 'http', url = 'http://localhost', secret_file = 'x' }]",
+            ValueKind::Path { .. } => "x",
+            ValueKind::Handlers => {
+                "[{ event_type = '*', apply = 'http', url = 'http://localhost', secret_file = 'x' }]"
+            }
             _ => continue,
         };
         let fixture = Fixture::new();
         let resolve = || {
             let mut command = fixture.command();
-            command.env(key.variable(), value);
+            command.env(key.env_var(), value);
             effective_path(command, key.path)
         };
         assert_eq!(resolve().0, fixture.root.join("work/x"), "{}", key.path);

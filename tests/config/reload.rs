@@ -1,6 +1,6 @@
 //! The reload plan: which keys changed, and how each change is applied.
 
-use outboxd::config::keys::{Class, KEYS};
+use outboxd::config::keys::{KEYS, ReloadClass};
 use outboxd::config::{self, Config, LoadOptions};
 use proptest::prelude::*;
 
@@ -16,18 +16,18 @@ fn plan_lists_key_old_value_new_value_and_class() {
     .unwrap()
     .config;
     let plan = config::diff(&old, &new);
-    let shown: Vec<(String, Class)> = plan.changed.iter().map(|c| (c.to_string(), c.class)).collect();
+    let shown: Vec<(String, ReloadClass)> = plan.changed.iter().map(|c| (c.to_string(), c.class)).collect();
     let expected = [
-        ("database.path: \"/srv/app/outboxd.db\" -> \"/srv/app/other.db\"", Class::Restart),
-        ("nats.user: \"***\" -> \"***\"", Class::Reconnect),
-        ("relay.batch: 512 -> 64", Class::Hot),
-        ("inbox.handler: [] -> [{ event_type = \"*\", apply = \"store\" }]", Class::Hot),
+        ("database.path: \"/srv/app/outboxd.db\" -> \"/srv/app/other.db\"", ReloadClass::Restart),
+        ("nats.user: \"***\" -> \"***\"", ReloadClass::Reconnect),
+        ("relay.batch: 512 -> 64", ReloadClass::Hot),
+        ("inbox.handler: [] -> [{ event_type = \"*\", apply = \"store\" }]", ReloadClass::Hot),
     ];
     assert_eq!(shown, expected.map(|(text, class)| (text.to_owned(), class)));
-    let refusal = plan.refusal().unwrap();
+    let refusal = plan.rejection_reason().unwrap();
     assert!(refusal.contains("database.path") && !refusal.contains("relay.batch"), "{refusal}");
-    assert!(plan.reconnects(&["nats."]) && !plan.reconnects(&["relay.", "inbox."]));
-    assert!(plan.touches("relay.batch") && plan.touches("relay.") && !plan.touches("relay"));
+    assert!(plan.needs_reconnect(&["nats."]) && !plan.needs_reconnect(&["relay.", "inbox."]));
+    assert!(plan.affects("relay.batch") && plan.affects("relay.") && !plan.affects("relay"));
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn plan_without_restart_keys_is_accepted() {
     let old = Config::default();
     let mut new = old.clone();
     new.relay.batch = 7;
-    assert_eq!(config::diff(&old, &new).refusal(), None);
+    assert_eq!(config::diff(&old, &new).rejection_reason(), None);
 }
 
 #[test]
@@ -49,15 +49,19 @@ fn new_password_at_the_same_path_is_a_change() {
     file("config.toml", "[nats]\nuser = \"bob\"\npassword_file = \"pw\"\n");
     file("pw", "hunter2");
     let old = load();
-    assert_eq!((old.warnings.len(), config::plan(&old, &load())), (0, config::Plan::default()), "nothing changed");
+    assert_eq!(
+        (old.warnings.len(), config::plan(&old, &load())),
+        (0, config::ReloadPlan::default()),
+        "nothing changed"
+    );
 
     file("pw", "hunter3");
     let plan = config::plan(&old, &load());
     assert_eq!(
         plan.changed.iter().map(|c| (c.key.as_str(), c.class)).collect::<Vec<_>>(),
-        [("nats.password_file", Class::Reconnect)]
+        [("nats.password_file", ReloadClass::Reconnect)]
     );
-    assert_eq!(plan.refusal(), None);
+    assert_eq!(plan.rejection_reason(), None);
     assert!(!format!("{plan:?}").contains("hunter"), "{plan:?}");
 }
 
@@ -75,13 +79,13 @@ fn unreadable_credentials_file_rejects_a_reload_and_warns_at_startup() {
         warning.contains(":2:20: nats.credentials_file: cannot read ") && warning.contains("gone.creds"),
         "{warning}"
     );
-    let refusal = config::plan(&old, &new).refusal().unwrap();
+    let refusal = config::plan(&old, &new).rejection_reason().unwrap();
     assert!(refusal.starts_with("nothing was changed: nats.credentials_file: cannot read "), "{refusal}");
 }
 
 #[test]
 fn every_key_is_listed_in_file_order() {
-    let shown: Vec<String> = parse("").unwrap().shown().into_iter().map(|shown| shown.key).collect();
+    let shown: Vec<String> = parse("").unwrap().effective_values().into_iter().map(|shown| shown.key).collect();
     let table: Vec<&str> = KEYS.iter().map(|key| key.path).collect();
     assert_eq!(shown, table);
 }
@@ -111,9 +115,9 @@ fn later_inboxes_are_indexed_and_adding_one_requires_a_restart() {
     let plan = |old: &str, new: &str| config::diff(&parse(old).unwrap().config, &parse(new).unwrap().config);
     let changed = plan(&(inbox("a", 1) + &inbox("b", 2)), &(inbox("a", 1) + &inbox("b", 3)));
     assert_eq!(changed.changed.iter().map(ToString::to_string).collect::<Vec<_>>(), ["inbox[1].batch: 2 -> 3"]);
-    assert_eq!(changed.refusal(), None);
+    assert_eq!(changed.rejection_reason(), None);
     let more = plan(&inbox("a", 1), &(inbox("a", 1) + &inbox("b", 2)));
-    assert!(more.refusal().unwrap().contains("inbox: 1 table -> 2 tables"), "{more:?}");
+    assert!(more.rejection_reason().unwrap().contains("inbox: 1 table -> 2 tables"), "{more:?}");
     let digests: Vec<_> = [2, 3].iter().map(|n| parse(&(inbox("a", 1) + &inbox("b", *n))).unwrap().digest).collect();
     assert_ne!(digests[0], digests[1]);
 }

@@ -117,7 +117,7 @@ impl Fixture {
             environment: variable
                 .map(|name| vec![("OUTBOXD_CONFIG".to_owned(), path(name).display().to_string())])
                 .unwrap_or_default(),
-            places: places.iter().map(|name| path(name)).collect(),
+            search_paths: places.iter().map(|name| path(name)).collect(),
             ..LoadOptions::default()
         }
     }
@@ -168,7 +168,8 @@ fn root_ignores_a_discovered_file_that_others_can_write() {
     let advice = format!("--config {}", file.display());
     std::fs::write(&file, "source = \"found\"").unwrap();
     let named = LoadOptions { path: Some(file.clone()), ..LoadOptions::default() };
-    let found = LoadOptions { places: vec![file.clone()], database: Some("app.db".into()), ..LoadOptions::default() };
+    let found =
+        LoadOptions { search_paths: vec![file.clone()], database: Some("app.db".into()), ..LoadOptions::default() };
     assert_eq!(config::load(&found).unwrap().config.source, "found");
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o666)).unwrap();
     assert_eq!(config::load(&named).unwrap().config.source, "found");

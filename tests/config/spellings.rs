@@ -47,7 +47,7 @@ fn from_file(text: &str) -> Config {
 }
 
 fn from_environment(key: &str, value: &str) -> Config {
-    let name = config::keys::find(key).unwrap().variable();
+    let name = config::keys::find(key).unwrap().env_var();
     parse_env(&[(&name, value)]).unwrap_or_else(|error| panic!("{value:?}: {error}")).config
 }
 

@@ -18,24 +18,24 @@ use tokio::task::JoinHandle;
 
 use outboxd::config::{self, Config};
 use outboxd::daemon::SystemClock;
-use outboxd::database::Tools;
+use outboxd::database::DatabaseContext;
 use outboxd::database::pool::{Store, StoreOptions};
 use outboxd::database::writer::{Durability, Writer, WriterActor, WriterArgs, WriterMsg};
 use outboxd::inbox::consumer::{Consumer, ConsumerArgs, ConsumerMsg};
 use outboxd::nats::consume::{JetStreamSource, PullSettings};
-use outboxd::ports::Source;
-use outboxd::telemetry::board::Board;
+use outboxd::ports::MessageSource;
 use outboxd::telemetry::metrics::Metrics;
+use outboxd::telemetry::shared_status::SharedStatus;
 use outboxd_core::inbox::apply::Inbox;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_lab::server::NatsServer;
 
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Polls until `probe` returns `expected`. On timeout, panics with the last value.
 pub async fn eventually<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, mut probe: impl FnMut() -> T) {
-    eventually_within(what, PATIENCE, expected, &mut probe).await;
+    eventually_within(what, TIMEOUT, expected, &mut probe).await;
 }
 
 pub async fn eventually_within<T: PartialEq + std::fmt::Debug>(
@@ -56,19 +56,19 @@ pub async fn eventually_within<T: PartialEq + std::fmt::Debug>(
 }
 
 /// Returns the configuration of a hub with one durable consumer and a handler that records each event.
-pub fn counting(url: &str) -> Config {
+pub fn hub_config(url: &str) -> Config {
     let mut config = Config::default();
     config.nats.urls = vec![url.to_owned()];
     config.inbox.enabled = true;
     config.inbox.durable = "hub".into();
     config.inbox.ack_wait = Duration::from_secs(2);
     config.inbox.max_deliver = 3;
-    config.inbox.handler = vec![handler("*", COUNT)];
+    config.inbox.handler = vec![handler("*", RECORD_EFFECT)];
     config
 }
 
 /// Records an effect. The table has no unique constraint, which would hide a second effect of the same event.
-pub const COUNT: &str =
+pub const RECORD_EFFECT: &str =
     "INSERT INTO effects (event_id, aggregate_id, version) VALUES (:event_id, :aggregate_id, :aggregate_version)";
 
 pub fn handler(event_type: &str, sql: &str) -> config::Handler {
@@ -77,12 +77,12 @@ pub fn handler(event_type: &str, sql: &str) -> config::Handler {
 }
 
 /// The database of a hub.
-pub struct File {
-    pub folder: tempfile::TempDir,
+pub struct TestDatabase {
+    pub dir: tempfile::TempDir,
     pub path: PathBuf,
 }
 
-impl File {
+impl TestDatabase {
     pub fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("hub.db");
@@ -92,7 +92,7 @@ impl File {
             "CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT, aggregate_id TEXT, version INTEGER)",
         )
         .unwrap();
-        Self { folder, path }
+        Self { dir: folder, path }
     }
 
     pub fn conn(&self) -> Connection {
@@ -101,11 +101,11 @@ impl File {
         conn
     }
 
-    pub fn int(&self, sql: &str) -> i64 {
+    pub fn query_int(&self, sql: &str) -> i64 {
         self.conn().query_row(sql, [], |row| row.get(0)).unwrap()
     }
 
-    pub fn texts(&self, sql: &str) -> Vec<String> {
+    pub fn query_strings(&self, sql: &str) -> Vec<String> {
         let conn = self.conn();
         let mut statement = conn.prepare(sql).unwrap();
         let rows = statement.query_map([], |row| row.get(0)).unwrap();
@@ -113,30 +113,30 @@ impl File {
     }
 
     pub fn effects(&self) -> i64 {
-        self.int("SELECT count(*) FROM effects")
+        self.query_int("SELECT count(*) FROM effects")
     }
 
     /// Returns the number of events with several effects, and the number applied after a later version.
-    pub fn twice_and_disordered(&self) -> (i64, i64) {
+    pub fn duplicated_and_reordered(&self) -> (i64, i64) {
         let twice = "SELECT count(*) FROM (SELECT 1 FROM effects GROUP BY event_id HAVING count(*) > 1)";
         let order = "SELECT count(*) FROM effects a WHERE EXISTS (SELECT 1 FROM effects b
             WHERE b.aggregate_id = a.aggregate_id AND b.n < a.n AND b.version > a.version)";
-        (self.int(twice), self.int(order))
+        (self.query_int(twice), self.query_int(order))
     }
 
-    pub fn dead(&self) -> i64 {
-        self.int("SELECT count(*) FROM inbox_events WHERE state = 'dead'")
+    pub fn dead_letters(&self) -> i64 {
+        self.query_int("SELECT count(*) FROM inbox_events WHERE state = 'dead'")
     }
 }
 
 /// Returns the pull settings for a configuration.
 pub fn settings(config: &Config) -> PullSettings {
-    PullSettings { nats: config.nats.clone(), inbox: config.inbox.clone(), source: "hub".into(), owns: false }
+    PullSettings { nats: config.nats.clone(), inbox: config.inbox.clone(), source: "hub".into(), is_leader: false }
 }
 
 /// A running hub.
 pub struct Hub {
-    pub board: Board,
+    pub status: SharedStatus,
     pub metrics: Metrics,
     pub consumer: ActorRef<ConsumerMsg>,
     pub source: Arc<JetStreamSource>,
@@ -153,30 +153,36 @@ impl Hub {
     pub async fn start_with(
         path: &Path,
         config: &Config,
-        wrap: impl FnOnce(Arc<dyn Source>) -> Arc<dyn Source>,
+        wrap: impl FnOnce(Arc<dyn MessageSource>) -> Arc<dyn MessageSource>,
     ) -> Self {
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
-        let (board, metrics, clock) = (Board::default(), Metrics::new(), Arc::new(SystemClock));
+        let (shared_status, metrics, clock) = (SharedStatus::default(), Metrics::new(), Arc::new(SystemClock));
         let args = WriterArgs {
             store: store.clone(),
-            board: board.clone(),
+            shared_status: shared_status.clone(),
             metrics: metrics.clone(),
             clock: clock.clone(),
-            durability: Durability { settle: Synchronous::Full, barrier: true },
+            durability: Durability { record_results: Synchronous::Full, barrier: true },
         };
         let (writer, writer_task) = Actor::spawn(None, WriterActor, args).await.unwrap();
         let handle = Writer::default();
-        handle.seat(writer.clone());
+        handle.set(writer.clone());
         let settings = settings(config);
-        let source = Arc::new(JetStreamSource::new(settings, board.clone()));
+        let source = Arc::new(JetStreamSource::new(settings, shared_status.clone()));
         let args = ConsumerArgs {
-            tools: Tools { store, writer: handle, clock, board: board.clone(), metrics: metrics.clone() },
+            context: DatabaseContext {
+                store,
+                writer: handle,
+                clock,
+                shared_status: shared_status.clone(),
+                metrics: metrics.clone(),
+            },
             source: wrap(source.clone()),
             inbox: Arc::new(Inbox::new(config.inbox.rules("hub"))),
-            owns: watch::channel(true).1,
+            is_leader: watch::channel(true).1,
         };
         let (consumer, consumer_task) = Actor::spawn(None, Consumer, args).await.unwrap();
-        Self { board, metrics, consumer, source, writer, tasks: vec![consumer_task, writer_task] }
+        Self { status: shared_status, metrics, consumer, source, writer, tasks: vec![consumer_task, writer_task] }
     }
 
     /// Shuts down as the daemon does, applying and acking the batches in progress.
@@ -184,38 +190,38 @@ impl Hub {
         ractor::call_t!(self.consumer, ConsumerMsg::Quiesce, 20_000).unwrap();
         self.consumer.drain().unwrap();
         self.writer.drain().unwrap();
-        self.ended().await;
+        self.join().await;
     }
 
     /// Stops like `kill -9`, dropping the batches in progress.
     pub async fn crash(self) {
         self.consumer.kill();
         self.writer.kill();
-        self.ended().await;
+        self.join().await;
     }
 
-    async fn ended(self) {
+    async fn join(self) {
         for task in self.tasks {
-            tokio::time::timeout(PATIENCE, task).await.expect("an actor did not stop").unwrap();
+            tokio::time::timeout(TIMEOUT, task).await.expect("an actor did not stop").unwrap();
         }
     }
 
     pub fn reason(&self) -> String {
-        self.board.read().inbox_reason()
+        self.status.snapshot().inbox_reason()
     }
 
     pub fn is_connected(&self) -> bool {
-        self.board.read().inbox_connected()
+        self.status.snapshot().inbox_connected()
     }
 }
 
 /// A nats-server with the stream, and a client that publishes to it.
-pub struct Feed {
+pub struct TestStream {
     pub server: NatsServer,
-    pub folder: tempfile::TempDir,
+    pub dir: tempfile::TempDir,
 }
 
-impl Feed {
+impl TestStream {
     pub async fn start() -> Self {
         Self::start_with("").await
     }
@@ -224,8 +230,8 @@ impl Feed {
     pub async fn start_with(extra: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let server = NatsServer::start_with(folder.path(), extra).unwrap();
-        let feed = Self { server, folder };
-        feed.make_stream().await;
+        let feed = Self { server, dir: folder };
+        feed.create_stream().await;
         feed
     }
 
@@ -241,11 +247,11 @@ impl Feed {
         jetstream::new(self.client().await)
     }
 
-    pub async fn make_stream(&self) {
-        self.make_stream_with(stream::RetentionPolicy::Limits).await;
+    pub async fn create_stream(&self) {
+        self.create_stream_with(stream::RetentionPolicy::Limits).await;
     }
 
-    pub async fn make_stream_with(&self, retention: stream::RetentionPolicy) {
+    pub async fn create_stream_with(&self, retention: stream::RetentionPolicy) {
         let config = stream::Config {
             retention,
             name: "EVENTS".into(),
@@ -288,8 +294,8 @@ impl Feed {
     }
 
     /// Waits until the consumer has no unacked or pending messages.
-    pub async fn await_rest(&self) {
-        let deadline = std::time::Instant::now() + PATIENCE;
+    pub async fn await_idle(&self) {
+        let deadline = std::time::Instant::now() + TIMEOUT;
         loop {
             let info = self.consumer().await;
             let counts = info.as_ref().map(|i| (i.num_ack_pending, i.num_pending));

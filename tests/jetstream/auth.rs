@@ -8,60 +8,60 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::proxy::Proxy;
-use super::{Rig, SOON, Site, message, stored};
-use outboxd::nats::Settings;
-use outboxd::ports::Link;
+use super::{TIMEOUT, TestBroker, TestServer, message, stored};
+use outboxd::nats::PublishSettings;
+use outboxd::ports::ConnectionState;
 use outboxd_lab::wait;
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 
 const TOKEN: &str = "authorization { token: \"s3cr3t-token\" }";
 const USER: &str = "authorization { user: app, password: \"s3cr3t-password\" }";
 
-fn assert_publishes(settings: Settings) {
-    let mut fixture = Rig::up(settings);
+fn assert_publishes(settings: PublishSettings) {
+    let mut fixture = TestBroker::connected(settings);
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
 }
 
-fn assert_rejected(settings: Settings) {
-    let fixture = Rig::start(settings);
+fn assert_rejected(settings: PublishSettings) {
+    let fixture = TestBroker::start(settings);
     fixture.await_down("refuses the credentials in [nats]");
-    let shown = format!("{:?}", fixture.link());
+    let shown = format!("{:?}", fixture.state());
     assert!(!shown.contains("s3cr3t") && !shown.contains("wrong-one"), "a secret is shown: {shown}");
 }
 
 #[test]
 fn authenticates_with_a_password_file() {
-    let site = Site::with(USER);
+    let site = TestServer::with_config(USER);
     let mut settings = site.settings();
     settings.nats.user = "app".into();
-    settings.nats.password_file = Some(site.file("password", "s3cr3t-password\n"));
+    settings.nats.password_file = Some(site.write_file("password", "s3cr3t-password\n"));
     assert_publishes(settings.clone());
-    settings.nats.password_file = Some(site.file("wrong", "wrong-one\n"));
+    settings.nats.password_file = Some(site.write_file("wrong", "wrong-one\n"));
     assert_rejected(settings);
     assert_rejected(site.settings());
 }
 
 #[test]
 fn authenticates_with_a_token_file() {
-    let site = Site::with(TOKEN);
+    let site = TestServer::with_config(TOKEN);
     let mut settings = site.settings();
-    settings.nats.token_file = Some(site.file("token", "s3cr3t-token\n"));
+    settings.nats.token_file = Some(site.write_file("token", "s3cr3t-token\n"));
     assert_publishes(settings.clone());
-    settings.nats.token_file = Some(site.file("wrong", "wrong-one"));
+    settings.nats.token_file = Some(site.write_file("wrong", "wrong-one"));
     assert_rejected(settings);
 }
 
 #[test]
 fn authenticates_with_an_nkey_seed_file() {
     let (public, seed) = nkey();
-    let site = Site::with(&format!("authorization {{ users: [ {{ nkey: {public} }} ] }}"));
+    let site = TestServer::with_config(&format!("authorization {{ users: [ {{ nkey: {public} }} ] }}"));
     let mut settings = site.settings();
-    settings.nats.nkey_seed_file = Some(site.file("seed", &format!("{seed}\n")));
+    settings.nats.nkey_seed_file = Some(site.write_file("seed", &format!("{seed}\n")));
     assert_publishes(settings.clone());
     let (_, other) = nkey();
-    settings.nats.nkey_seed_file = Some(site.file("other", &other));
+    settings.nats.nkey_seed_file = Some(site.write_file("other", &other));
     assert_rejected(settings.clone());
-    settings.nats.nkey_seed_file = Some(site.file("garbage", "no seed"));
+    settings.nats.nkey_seed_file = Some(site.write_file("garbage", "no seed"));
     assert_rejected(settings);
 }
 
@@ -82,7 +82,7 @@ impl Operator {
     }
 
     /// Returns the server configuration. `jetstream` holds the account's JetStream limits as JSON members.
-    fn server(&self, jetstream: &str) -> String {
+    fn server_config(&self, jetstream: &str) -> String {
         let Self { operator, system, account, .. } = self;
         let operator_jwt = jwt(operator, operator, "operator", r#"{"type":"operator","version":2}"#);
         let limits =
@@ -109,10 +109,10 @@ impl Operator {
     }
 
     /// Starts a server and returns it with the settings for its user.
-    fn start(&self, jetstream: &str, payload: i64) -> (Site, Settings) {
-        let site = Site::with(&self.server(jetstream));
+    fn start(&self, jetstream: &str, payload: i64) -> (TestServer, PublishSettings) {
+        let site = TestServer::with_config(&self.server_config(jetstream));
         let mut settings = site.settings();
-        settings.nats.credentials_file = Some(site.file("app.creds", &self.credentials(&self.account, payload)));
+        settings.nats.credentials_file = Some(site.write_file("app.creds", &self.credentials(&self.account, payload)));
         (site, settings)
     }
 }
@@ -122,32 +122,32 @@ fn authenticates_with_a_credentials_file() {
     let keys = Operator::new();
     let (site, mut settings) = keys.start(UNLIMITED, -1);
     assert_publishes(settings.clone());
-    let path = site.file("broken.creds", "nothing of the kind");
+    let path = site.write_file("broken.creds", "nothing of the kind");
     settings.nats.credentials_file = Some(path.clone());
-    let fixture = Rig::start(settings.clone());
+    let fixture = TestBroker::start(settings.clone());
     fixture.await_down(&format!("nats.credentials_file {}", path.display()));
     drop(fixture);
     let foreign = keys.credentials(&nkeys::KeyPair::new_account(), -1);
-    settings.nats.credentials_file = Some(site.file("foreign.creds", &foreign));
+    settings.nats.credentials_file = Some(site.write_file("foreign.creds", &foreign));
     assert_rejected(settings);
 }
 
 #[test]
 fn corrected_password_is_used_without_a_restart() {
-    let site = Site::with(USER);
+    let site = TestServer::with_config(USER);
     let mut settings = site.settings();
     settings.nats.user = "app".into();
-    settings.nats.password_file = Some(site.file("password", "wrong-one"));
-    let mut fixture = Rig::start(settings);
+    settings.nats.password_file = Some(site.write_file("password", "wrong-one"));
+    let mut fixture = TestBroker::start(settings);
     fixture.await_down("refuses the credentials");
     // Wait until the delay between attempts has grown.
     let rejections = || site.server.log().matches("authentication error").count();
-    wait::until("three rejections", SOON, || {
+    wait::until("three rejections", TIMEOUT, || {
         let count = rejections();
         if count >= 3 { Ok(()) } else { Err(count) }
     })
     .unwrap_or_else(|timeout| panic!("{timeout}"));
-    site.file("password", "s3cr3t-password");
+    site.write_file("password", "s3cr3t-password");
     fixture.await_up();
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
     assert!(rejections() <= 4, "it was tried {} times", rejections());
@@ -155,26 +155,26 @@ fn corrected_password_is_used_without_a_restart() {
 
 #[test]
 fn missing_secret_file_is_reported_and_read_once_it_exists() {
-    let site = Site::with(TOKEN);
+    let site = TestServer::with_config(TOKEN);
     let path = site.path().join("token");
     let mut settings = site.settings();
     settings.nats.token_file = Some(path.clone());
-    let fixture = Rig::start(settings);
+    let fixture = TestBroker::start(settings);
     fixture.await_down(&format!("nats.token_file {}: ", path.display()));
-    site.file("token", "s3cr3t-token");
+    site.write_file("token", "s3cr3t-token");
     fixture.await_up();
 }
 
 #[test]
 fn revoked_password_disconnects_until_the_file_is_updated() {
-    let mut site = Site::with(USER);
+    let mut site = TestServer::with_config(USER);
     let mut settings = site.settings();
     settings.nats.user = "app".into();
-    settings.nats.password_file = Some(site.file("password", "s3cr3t-password"));
-    let mut fixture = Rig::up(settings);
+    settings.nats.password_file = Some(site.write_file("password", "s3cr3t-password"));
+    let mut fixture = TestBroker::connected(settings);
     site.server.reconfigure("authorization { user: app, password: \"s3cr3t-second\" }").expect("reloaded");
     fixture.await_down("");
-    site.file("password", "s3cr3t-second");
+    site.write_file("password", "s3cr3t-second");
     fixture.await_up();
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
 }
@@ -182,35 +182,35 @@ fn revoked_password_disconnects_until_the_file_is_updated() {
 #[test]
 fn tls_with_a_private_ca() {
     let pki = Pki::new();
-    let site = Site::with(&pki.server(false));
+    let site = TestServer::with_config(&pki.server_config(false));
     let mut settings = site.settings();
     settings.nats.tls.ca_file = Some(pki.path("ca.pem"));
     assert_publishes(settings.clone());
     let other = Pki::new();
     settings.nats.tls.ca_file = Some(other.path("ca.pem"));
-    let fixture = Rig::start(settings.clone());
+    let fixture = TestBroker::start(settings.clone());
     fixture.await_down("certificate");
     drop(fixture);
     settings.nats.tls.ca_file = Some(pki.path("absent.pem"));
-    Rig::start(settings.clone()).await_down(&format!("nats.tls.ca_file {}", pki.path("absent.pem").display()));
+    TestBroker::start(settings.clone()).await_down(&format!("nats.tls.ca_file {}", pki.path("absent.pem").display()));
     settings.nats.tls.ca_file = None;
-    Rig::start(settings).await_down("certificate");
+    TestBroker::start(settings).await_down("certificate");
 }
 
 #[test]
 fn untrusted_certificate_is_retried_with_backoff() {
     let (pki, other) = (Pki::new(), Pki::new());
-    let site = Site::with(&pki.server(false));
+    let site = TestServer::with_config(&pki.server_config(false));
     let proxy = Proxy::to(site.server.port());
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
     settings.nats.tls.ca_file = Some(other.path("ca.pem"));
-    let fixture = Rig::start(settings);
+    let fixture = TestBroker::start(settings);
     fixture.await_down("certificate");
     std::thread::sleep(Duration::from_secs(6));
     // Attempts are made at 0, 1, 3 and 7 seconds.
     let attempts = proxy.accepted();
-    assert!((2..=4).contains(&attempts), "{attempts} connections in six seconds: {:?}", fixture.link());
+    assert!((2..=4).contains(&attempts), "{attempts} connections in six seconds: {:?}", fixture.state());
     std::fs::copy(pki.path("ca.pem"), other.path("ca.pem")).expect("copied");
     let started = Instant::now();
     fixture.await_up();
@@ -220,22 +220,22 @@ fn untrusted_certificate_is_retried_with_backoff() {
 #[test]
 fn tls_with_a_client_certificate() {
     let pki = Pki::new();
-    let site = Site::with(&pki.server(true));
+    let site = TestServer::with_config(&pki.server_config(true));
     let mut settings = site.settings();
     settings.nats.tls.ca_file = Some(pki.path("ca.pem"));
     settings.nats.tls.cert_file = Some(pki.path("client.pem"));
     settings.nats.tls.key_file = Some(pki.path("client.key"));
     assert_publishes(settings.clone());
     settings.nats.tls.key_file = None;
-    Rig::start(settings.clone()).await_down("must be set together");
+    TestBroker::start(settings.clone()).await_down("must be set together");
     settings.nats.tls.cert_file = None;
-    Rig::start(settings).await_down("");
+    TestBroker::start(settings).await_down("");
 }
 
 #[test]
 fn replaced_certificate_is_used_for_the_next_connection() {
     let pki = Pki::new();
-    let mut site = Site::with(&pki.server(true));
+    let mut site = TestServer::with_config(&pki.server_config(true));
     let other = Pki::new();
     for name in ["ca.pem", "client.pem", "client.key"] {
         std::fs::copy(other.path(name), site.path().join(name)).expect("copied");
@@ -244,7 +244,7 @@ fn replaced_certificate_is_used_for_the_next_connection() {
     settings.nats.tls.ca_file = Some(site.path().join("ca.pem"));
     settings.nats.tls.cert_file = Some(site.path().join("client.pem"));
     settings.nats.tls.key_file = Some(site.path().join("client.key"));
-    let fixture = Rig::start(settings);
+    let fixture = TestBroker::start(settings);
     fixture.await_down("certificate");
     for name in ["ca.pem", "client.pem", "client.key"] {
         std::fs::copy(pki.path(name), site.path().join(name)).expect("copied");
@@ -252,7 +252,7 @@ fn replaced_certificate_is_used_for_the_next_connection() {
     fixture.await_up();
     site.server.kill().expect("killed");
     fixture.await_down("");
-    site.server.resume().expect("started");
+    site.server.restart().expect("started");
     fixture.await_up();
 }
 
@@ -261,16 +261,16 @@ fn tls_handshake_first() {
     let pki = Pki::new();
     // In this mode the server sends INFO first if the client stays silent, which the test server's readiness check
     // relies on.
-    let mut site = Site::with(&pki.server_with("handshake_first: \"300ms\""));
+    let mut site = TestServer::with_config(&pki.server_config_with("handshake_first: \"300ms\""));
     let mut settings = site.settings();
     settings.nats.tls.ca_file = Some(pki.path("ca.pem"));
-    site.server.reconfigure(&pki.server_with("handshake_first: true")).expect("reloaded");
-    wait::until("the reload", SOON, || {
+    site.server.reconfigure(&pki.server_config_with("handshake_first: true")).expect("reloaded");
+    wait::until("the reload", TIMEOUT, || {
         let log = site.server.log();
         if log.contains("Reloaded server configuration") { Ok(()) } else { Err(log) }
     })
     .unwrap_or_else(|timeout| panic!("{timeout}"));
-    let fixture = Rig::start(settings.clone());
+    let fixture = TestBroker::start(settings.clone());
     fixture.await_down("cannot connect");
     drop(fixture);
     settings.nats.tls.first = true;
@@ -291,13 +291,13 @@ fn missing_permission_is_named() {
             "cannot be created: the user in [nats] may not publish to $JS.API.STREAM.CREATE.EVENTS",
         ),
     ] {
-        let site = Site::with(&format!(
+        let site = TestServer::with_config(&format!(
             "authorization {{ users: [ {{ user: app, {password}, permissions: {{ {permissions} }} }} ] }}"
         ));
         let mut settings = site.settings();
         settings.nats.user = "app".into();
-        settings.nats.password_file = Some(site.file("password", "s3cr3t-password"));
-        Rig::start(settings).await_unusable(expected);
+        settings.nats.password_file = Some(site.write_file("password", "s3cr3t-password"));
+        TestBroker::start(settings).await_unusable(expected);
     }
 }
 
@@ -306,11 +306,11 @@ fn granted_permission_is_used_without_a_restart() {
     let user = |permissions: &str| {
         format!("authorization {{ users: [ {{ user: app, password: \"s3cr3t-password\"{permissions} }} ] }}")
     };
-    let mut site = Site::with(&user(", permissions: { subscribe: { deny: \"_INBOX.>\" } }"));
+    let mut site = TestServer::with_config(&user(", permissions: { subscribe: { deny: \"_INBOX.>\" } }"));
     let mut settings = site.settings();
     settings.nats.user = "app".into();
-    settings.nats.password_file = Some(site.file("password", "s3cr3t-password"));
-    let mut fixture = Rig::start(settings);
+    settings.nats.password_file = Some(site.write_file("password", "s3cr3t-password"));
+    let mut fixture = TestBroker::start(settings);
     fixture.await_unusable("may not subscribe to _INBOX.");
     site.server.reconfigure(&user("")).expect("reloaded");
     fixture.await_up();
@@ -319,16 +319,16 @@ fn granted_permission_is_used_without_a_restart() {
 
 #[test]
 fn new_configuration_connects_before_it_takes_over() {
-    let site = Site::with(TOKEN);
-    let other = Site::with(USER);
+    let site = TestServer::with_config(TOKEN);
+    let other = TestServer::with_config(USER);
     let mut settings = site.settings();
-    settings.nats.token_file = Some(site.file("token", "s3cr3t-token"));
-    let mut fixture = Rig::up(settings.clone());
+    settings.nats.token_file = Some(site.write_file("token", "s3cr3t-token"));
+    let mut fixture = TestBroker::connected(settings.clone());
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
-    let before = fixture.link();
+    let before = fixture.state();
     let mut wrong = other.settings();
     wrong.nats.user = "app".into();
-    wrong.nats.password_file = Some(other.file("wrong", "wrong-one"));
+    wrong.nats.password_file = Some(other.write_file("wrong", "wrong-one"));
     let error = fixture.reconfigure(wrong.clone()).expect_err("rejected");
     assert!(error.contains("refuses the credentials") && error.contains("keeping the previous one"), "{error}");
     let mut no_stream = settings.clone();
@@ -336,22 +336,22 @@ fn new_configuration_connects_before_it_takes_over() {
     no_stream.stream.subjects = vec!["orders.>".into()];
     let error = fixture.reconfigure(no_stream).expect_err("rejected");
     assert!(error.contains("subjects"), "{error}");
-    assert_eq!(fixture.link(), before, "nothing has changed");
+    assert_eq!(fixture.state(), before, "nothing has changed");
     assert_eq!(fixture.send(2, message("a", "2", "{}")), stored(2));
 
     // These are in flight on the old server while the new connection takes over.
     for request_id in 100..600 {
-        fixture.ship(request_id, message("b", &request_id.to_string(), "{}"));
+        fixture.submit(request_id, message("b", &request_id.to_string(), "{}"));
     }
     let mut right = wrong;
-    right.nats.password_file = Some(other.file("right", "s3cr3t-password"));
+    right.nats.password_file = Some(other.write_file("right", "s3cr3t-password"));
     fixture.reconfigure(right).expect("applied");
     assert_eq!(fixture.send(3, message("a", "3", "{}")), stored(1), "the first message of the other server");
-    fixture.await_reports(503);
+    fixture.await_results(503);
     for request_id in 100..600 {
-        assert_eq!(fixture.outcome(request_id), stored(request_id - 97), "the old connection finishes its requests");
+        assert_eq!(fixture.result(request_id), stored(request_id - 97), "the old connection finishes its requests");
     }
-    let Link::Up { generation, .. } = fixture.link() else { panic!("{:?}", fixture.link()) };
+    let ConnectionState::Up { generation, .. } = fixture.state() else { panic!("{:?}", fixture.state()) };
     assert!(generation > 1, "{generation}");
 }
 
@@ -401,12 +401,12 @@ impl Pki {
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         pki.write("ca.pem", &ca.self_signed(&key).expect("signed").pem());
         let issuer = Issuer::new(ca, key);
-        pki.signed(&issuer, "server", &["127.0.0.1", "localhost"], ExtendedKeyUsagePurpose::ServerAuth);
-        pki.signed(&issuer, "client", &[], ExtendedKeyUsagePurpose::ClientAuth);
+        pki.issue(&issuer, "server", &["127.0.0.1", "localhost"], ExtendedKeyUsagePurpose::ServerAuth);
+        pki.issue(&issuer, "client", &[], ExtendedKeyUsagePurpose::ClientAuth);
         pki
     }
 
-    fn signed(&self, issuer: &Issuer<'_, KeyPair>, name: &str, hosts: &[&str], usage: ExtendedKeyUsagePurpose) {
+    fn issue(&self, issuer: &Issuer<'_, KeyPair>, name: &str, hosts: &[&str], usage: ExtendedKeyUsagePurpose) {
         let key = KeyPair::generate().expect("a key");
         let hosts: Vec<String> = hosts.iter().map(|h| (*h).to_owned()).collect();
         let mut params = CertificateParams::new(hosts).expect("parameters");
@@ -426,11 +426,11 @@ impl Pki {
     }
 
     /// Returns a server's TLS block. `verify` requires client certificates.
-    fn server(&self, verify: bool) -> String {
-        self.server_with(&format!("verify: {verify}"))
+    fn server_config(&self, verify: bool) -> String {
+        self.server_config_with(&format!("verify: {verify}"))
     }
 
-    fn server_with(&self, more: &str) -> String {
+    fn server_config_with(&self, more: &str) -> String {
         let path = |name: &str| self.path(name).display().to_string();
         let (cert, key, ca) = (path("server.pem"), path("server.key"), path("ca.pem"));
         format!("tls {{ cert_file: \"{cert}\", key_file: \"{key}\", ca_file: \"{ca}\", {more} }}")

@@ -4,9 +4,9 @@ mod large;
 
 use std::time::Duration;
 
-use super::{Rig, SOON, Site, message, sought, stored};
-use outboxd::ports::{Broker, Whereabouts};
-use outboxd_core::relay::decide::{Duplicate, Outcome};
+use super::{TIMEOUT, TestBroker, TestServer, lookup_request, message, stored};
+use outboxd::ports::{Broker, LookupResult};
+use outboxd_core::relay::decide::{DuplicateStatus, PublishResult};
 use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 
@@ -16,12 +16,12 @@ fn domain(name: &str, store: &std::path::Path) -> String {
 }
 
 /// Starts a leaf node with its own domain, connected to the hub on this port.
-fn leaf(name: &str, port: u16, stores: &std::path::Path) -> Site {
-    let leaf = Site::with(&format!(
+fn leaf(name: &str, port: u16, stores: &std::path::Path) -> TestServer {
+    let leaf = TestServer::with_config(&format!(
         "{}leafnodes {{ remotes: [ {{ url: \"nats-leaf://127.0.0.1:{port}\" }} ] }}",
         domain(name, stores)
     ));
-    wait::until("the leaf is connected", SOON, || {
+    wait::until("the leaf is connected", TIMEOUT, || {
         let log = leaf.server.log();
         if log.contains("Leafnode connection created") { Ok(()) } else { Err(log) }
     })
@@ -30,10 +30,13 @@ fn leaf(name: &str, port: u16, stores: &std::path::Path) -> Site {
 }
 
 /// Starts a hub and a connected leaf node. Also returns the directory of their stores.
-fn hub_and_leaf() -> (Site, Site, tempfile::TempDir) {
+fn hub_and_leaf() -> (TestServer, TestServer, tempfile::TempDir) {
     let port = unused_port().expect("a port");
     let stores = tempfile::tempdir().expect("a directory");
-    let hub = Site::with(&format!("{}leafnodes {{ listen: \"127.0.0.1:{port}\" }}", domain("hub", stores.path())));
+    let hub = TestServer::with_config(&format!(
+        "{}leafnodes {{ listen: \"127.0.0.1:{port}\" }}",
+        domain("hub", stores.path())
+    ));
     let leaf = leaf("leaf", port, stores.path());
     (hub, leaf, stores)
 }
@@ -42,22 +45,23 @@ fn hub_and_leaf() -> (Site, Site, tempfile::TempDir) {
 fn only_the_ack_of_the_configured_domain_counts() {
     let (hub, leaf, _stores) = hub_and_leaf();
     // Both streams have the same name and subjects, so their acks differ only in the domain.
-    leaf.make_stream(|_| ());
+    leaf.create_stream(|_| ());
     for n in 0..3 {
         leaf.client().publish("events.before", &[], format!("{n}").as_bytes()).expect("published");
     }
     let mut settings = leaf.settings();
     settings.stream.domain = "hub".into();
-    let mut fixture = Rig::up(settings);
+    let mut fixture = TestBroker::connected(settings);
     let first = fixture.await_up().last_seq;
     for n in 1..=20 {
         assert_eq!(fixture.send(n, message("a", &n.to_string(), "{}")), stored(first + n));
     }
     assert_eq!(hub.client().count("EVENTS").expect("readable"), 20);
     let again = fixture.send(99, message("a", "7", "{}"));
-    assert_eq!(again, Outcome::Stored { stream_seq: 7, duplicate: Duplicate::Same });
-    let results = fixture.look_up(vec![sought(&message("a", "20", "{}"), 0), sought(&message("a", "x", "{}"), 0)]);
-    assert_eq!(results, Ok(vec![Whereabouts::Stored { stream_seq: 20 }, Whereabouts::Missing]));
+    assert_eq!(again, PublishResult::Stored { stream_seq: 7, duplicate: DuplicateStatus::Verified });
+    let results = fixture
+        .look_up(vec![lookup_request(&message("a", "20", "{}"), 0), lookup_request(&message("a", "x", "{}"), 0)]);
+    assert_eq!(results, Ok(vec![LookupResult::Stored { stream_seq: 20 }, LookupResult::Missing]));
 }
 
 #[test]
@@ -67,7 +71,7 @@ fn rejection_by_another_stream_is_ignored() {
     let mut settings = leaf.settings();
     settings.stream.domain = "hub".into();
     settings.ack_wait = Duration::from_secs(5);
-    let mut fixture = Rig::up(settings);
+    let mut fixture = TestBroker::connected(settings);
     for n in 1..=20 {
         assert_eq!(fixture.send(n, message("a", &n.to_string(), "{}")), stored(n));
     }
@@ -83,13 +87,16 @@ fn rejection_by_another_stream_is_ignored() {
 fn warns_if_another_leaf_stores_the_same_events() {
     let port = unused_port().expect("a port");
     let stores = tempfile::tempdir().expect("a directory");
-    let _hub = Site::with(&format!("{}leafnodes {{ listen: \"127.0.0.1:{port}\" }}", domain("hub", stores.path())));
+    let _hub = TestServer::with_config(&format!(
+        "{}leafnodes {{ listen: \"127.0.0.1:{port}\" }}",
+        domain("hub", stores.path())
+    ));
     let (north, south) = (leaf("north", port, stores.path()), leaf("south", port, stores.path()));
-    south.make_stream(|_| ());
-    let mut fixture = Rig::up(north.settings());
+    south.create_stream(|_| ());
+    let mut fixture = TestBroker::connected(north.settings());
     // The subscription takes some time to propagate between the servers.
     let mut sent = 0;
-    wait::until("a warning", SOON, || {
+    wait::until("a warning", TIMEOUT, || {
         sent += 1;
         assert_eq!(fixture.send(sent, message("a", &sent.to_string(), "{}")), stored(sent), "only our stream counts");
         let findings = fixture.broker.findings();
@@ -104,15 +111,15 @@ fn warns_if_another_leaf_stores_the_same_events() {
 fn hub_without_a_domain_cannot_ack_for_a_leaf() {
     let port = unused_port().expect("a port");
     let stores = tempfile::tempdir().expect("a directory");
-    let hub = Site::with(&format!("leafnodes {{ listen: \"127.0.0.1:{port}\" }}"));
+    let hub = TestServer::with_config(&format!("leafnodes {{ listen: \"127.0.0.1:{port}\" }}"));
     let leaf = leaf("leaf", port, stores.path());
-    hub.make_stream(|_| ());
+    hub.create_stream(|_| ());
     let mut settings = leaf.settings();
     settings.ack_wait = Duration::from_secs(2);
-    let mut fixture = Rig::up(settings);
+    let mut fixture = TestBroker::connected(settings);
     leaf.client().delete_stream("EVENTS").expect("removed");
     let outcome = fixture.send(1, message("a", "1", "{}"));
-    assert!(matches!(outcome, Outcome::Unknown { .. }), "{outcome:?}");
+    assert!(matches!(outcome, PublishResult::Unknown { .. }), "{outcome:?}");
     assert_eq!(hub.client().count("EVENTS").expect("readable"), 1, "it was stored by the hub alone");
 }
 
@@ -120,20 +127,20 @@ fn hub_without_a_domain_cannot_ack_for_a_leaf() {
 fn leaf_cannot_ack_for_a_hub_without_a_domain() {
     let port = unused_port().expect("a port");
     let stores = tempfile::tempdir().expect("a directory");
-    let hub = Site::with(&format!("leafnodes {{ listen: \"127.0.0.1:{port}\" }}"));
+    let hub = TestServer::with_config(&format!("leafnodes {{ listen: \"127.0.0.1:{port}\" }}"));
     let leaf = leaf("leaf", port, stores.path());
-    hub.make_stream(|_| ());
-    leaf.make_stream(|_| ());
+    hub.create_stream(|_| ());
+    leaf.create_stream(|_| ());
     // Subscriptions propagate in order, so once this one reaches the hub, the earlier one has too.
     leaf.client().create_stream("LATER", &["later"], |_| ()).expect("a stream");
-    wait::until("a route to the leaf", SOON, || hub.client().publish("later", &[], b"{}"))
+    wait::until("a route to the leaf", TIMEOUT, || hub.client().publish("later", &[], b"{}"))
         .unwrap_or_else(|timeout| panic!("{timeout}"));
     let mut settings = hub.settings();
     settings.ack_wait = Duration::from_secs(2);
-    let mut fixture = Rig::up(settings);
+    let mut fixture = TestBroker::connected(settings);
     hub.client().delete_stream("EVENTS").expect("removed");
     let outcome = fixture.send(1, message("a", "1", "{}"));
-    assert!(matches!(outcome, Outcome::Unknown { .. }), "{outcome:?}");
+    assert!(matches!(outcome, PublishResult::Unknown { .. }), "{outcome:?}");
     assert_eq!(leaf.client().count("EVENTS").expect("readable"), 1, "it was stored by the leaf alone");
 }
 
@@ -142,7 +149,7 @@ fn unknown_domain_is_named() {
     let (_hub, leaf, _stores) = hub_and_leaf();
     let mut settings = leaf.settings();
     settings.stream.domain = "nowhere".into();
-    Rig::start(settings).await_unusable("JetStream domain nowhere does not respond");
+    TestBroker::start(settings).await_unusable("JetStream domain nowhere does not respond");
 }
 
 #[test]
@@ -150,10 +157,10 @@ fn lost_leaf_connection_is_named() {
     let (mut hub, leaf, _stores) = hub_and_leaf();
     let mut settings = leaf.settings();
     settings.stream.domain = "hub".into();
-    let fixture = Rig::up(settings);
+    let fixture = TestBroker::connected(settings);
     hub.server.stop().expect("stopped");
-    fixture.broker.suspect();
+    fixture.broker.check_stream();
     fixture.await_unusable("its leaf node connection may be down");
-    hub.server.resume().expect("restarted");
+    hub.server.restart().expect("restarted");
     fixture.await_up();
 }

@@ -19,189 +19,192 @@ use tokio::sync::mpsc;
 
 use outboxd::config::Config;
 use outboxd::daemon::SystemClock;
-use outboxd::nats::{JetStream, Settings};
-use outboxd::ports::{Broker, Link, Message, Outlet, Report, Shipment, Sought, Topology, Unreadable, Whereabouts};
-use outboxd_core::head::Head;
-use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
-use outboxd_core::subject::Template;
-use outboxd_lab::server::{NatsServer, Plan};
+use outboxd::nats::{JetStream, PublishSettings};
+use outboxd::ports::{
+    Broker, ConnectionState, LookupError, LookupRequest, LookupResult, Message, PublishCompletion, PublishRequest,
+    PublishSender, StreamCapabilities,
+};
+use outboxd_core::head::MessageHead;
+use outboxd_core::relay::decide::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_core::subject::SubjectTemplate;
+use outboxd_lab::server::{NatsServer, ServerOptions};
 use outboxd_lab::stream::Client;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
 
 /// The timeout for anything that should happen immediately, allowing for a busy machine.
-pub(crate) const SOON: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the default settings for this address, with a long `ack_wait` so that a slow machine causes no timeouts.
-pub(crate) fn settings(url: &str) -> Settings {
+pub(crate) fn settings(url: &str) -> PublishSettings {
     let config = Config::default();
-    let template = Template::parse(&config.relay.subject).expect("a template");
+    let template = SubjectTemplate::parse(&config.relay.subject).expect("a template");
     let mut nats = config.nats;
     nats.urls = vec![url.to_owned()];
-    Settings {
+    PublishSettings {
         nats,
         stream: config.stream,
         ack_wait: Duration::from_secs(20),
         lease: config.relay.lease,
         subject: config.relay.subject,
-        covers: Arc::new(move |subjects| template.covered_by(subjects, "")),
+        covers_subjects: Arc::new(move |subjects| template.covered_by(subjects, "")),
     }
 }
 
 /// A broker with one sender, whose results it collects.
-pub(crate) struct Rig {
+pub(crate) struct TestBroker {
     pub(crate) broker: JetStream,
-    outlet: Box<dyn Outlet>,
-    reports: mpsc::UnboundedReceiver<Vec<Report>>,
-    outcomes: BTreeMap<u64, Outcome>,
+    sender: Box<dyn PublishSender>,
+    completions: mpsc::UnboundedReceiver<Vec<PublishCompletion>>,
+    results: BTreeMap<u64, PublishResult>,
     runtime: tokio::runtime::Runtime,
 }
 
-impl Rig {
-    pub(crate) fn start(settings: Settings) -> Self {
+impl TestBroker {
+    pub(crate) fn start(settings: PublishSettings) -> Self {
         let broker = JetStream::start(settings, Arc::new(SystemClock)).expect("a thread");
         let (sink, reports) = mpsc::unbounded_channel();
-        let outlet = broker.outlet(Arc::new(move |reports| drop(sink.send(reports))));
+        let outlet = broker.sender(Arc::new(move |reports| drop(sink.send(reports))));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        Self { broker, outlet, reports, outcomes: BTreeMap::new(), runtime }
+        Self { broker, sender: outlet, completions: reports, results: BTreeMap::new(), runtime }
     }
 
     /// Starts a broker and waits until it can publish.
-    pub(crate) fn up(settings: Settings) -> Self {
+    pub(crate) fn connected(settings: PublishSettings) -> Self {
         let fixture = Self::start(settings);
         fixture.await_up();
         fixture
     }
 
-    pub(crate) fn link(&self) -> Link {
-        self.broker.link().borrow().clone()
+    pub(crate) fn state(&self) -> ConnectionState {
+        self.broker.connection_state().borrow().clone()
     }
 
-    pub(crate) fn await_link(&self, what: &str, predicate: impl Fn(&Link) -> bool) -> Link {
-        wait::until(what, SOON, || {
-            let link = self.link();
+    pub(crate) fn await_state(&self, what: &str, predicate: impl Fn(&ConnectionState) -> bool) -> ConnectionState {
+        wait::until(what, TIMEOUT, || {
+            let link = self.state();
             if predicate(&link) { Ok(link) } else { Err(format!("{link:?}")) }
         })
         .unwrap_or_else(|timeout| panic!("{timeout}"))
     }
 
-    pub(crate) fn await_up(&self) -> Arc<Topology> {
-        self.await_link("connected", |link| link.topology().is_some()).topology().expect("up").clone()
+    pub(crate) fn await_up(&self) -> Arc<StreamCapabilities> {
+        self.await_state("connected", |link| link.capabilities().is_some()).capabilities().expect("up").clone()
     }
 
     /// Waits until the broker is connected but cannot publish, for a reason that contains `text`.
     pub(crate) fn await_unusable(&self, text: &str) {
-        self.await_link(&format!("unusable: {text}"), |link| match link {
-            Link::Unusable { reason, .. } => reason.contains(text),
-            Link::Down { .. } | Link::Up { .. } => false,
+        self.await_state(&format!("unusable: {text}"), |link| match link {
+            ConnectionState::Unusable { reason, .. } => reason.contains(text),
+            ConnectionState::Down { .. } | ConnectionState::Up { .. } => false,
         });
     }
 
     /// Waits until an outage whose reason contains `text` is reported. Publishing may already have resumed on
     /// probation.
     pub(crate) fn await_outage(&self, text: &str) {
-        self.await_link(&format!("an outage: {text}"), |link| {
+        self.await_state(&format!("an outage: {text}"), |link| {
             link.is_connected() && link.outage().is_some_and(|outage| outage.reason.contains(text))
         });
     }
 
     /// Waits until the broker is disconnected for a reason that contains `text`.
     pub(crate) fn await_down(&self, text: &str) {
-        self.await_link(&format!("disconnected: {text}"), |link| match link {
-            Link::Down { reason, .. } => reason.contains(text),
-            Link::Unusable { .. } | Link::Up { .. } => false,
+        self.await_state(&format!("disconnected: {text}"), |link| match link {
+            ConnectionState::Down { reason, .. } => reason.contains(text),
+            ConnectionState::Unusable { .. } | ConnectionState::Up { .. } => false,
         });
     }
 
-    pub(crate) fn ship(&mut self, ticket: u64, message: Message) {
-        self.ship_run(ticket, vec![message]);
+    pub(crate) fn submit(&mut self, ticket: u64, message: Message) {
+        self.submit_batch(ticket, vec![message]);
     }
 
-    pub(crate) fn ship_run(&mut self, ticket: u64, messages: Vec<Message>) {
-        self.ship_all(vec![Shipment { ticket, messages: messages.into() }]);
+    pub(crate) fn submit_batch(&mut self, ticket: u64, messages: Vec<Message>) {
+        self.submit_all(vec![PublishRequest { request_id: ticket, messages: messages.into() }]);
     }
 
-    pub(crate) fn ship_all(&mut self, requests: Vec<Shipment>) {
-        let over = if let Link::Up { generation, .. } = self.link() { generation } else { 0 };
-        self.outlet.ship(over, requests);
+    pub(crate) fn submit_all(&mut self, requests: Vec<PublishRequest>) {
+        let over = if let ConnectionState::Up { generation, .. } = self.state() { generation } else { 0 };
+        self.sender.send(over, requests);
     }
 
     /// Collects the results that have arrived. Panics if a request completes twice.
     fn collect(&mut self) {
-        while let Ok(group) = self.reports.try_recv() {
+        while let Ok(group) = self.completions.try_recv() {
             assert!(!group.is_empty(), "an empty group of results");
-            for Report { ticket, outcome, stream: _ } in group {
-                let previous = self.outcomes.insert(ticket, outcome.clone());
+            for PublishCompletion { request_id: ticket, result: outcome, stream: _ } in group {
+                let previous = self.results.insert(ticket, outcome.clone());
                 assert!(previous.is_none(), "request {ticket} completed twice: {previous:?}, then {outcome:?}");
             }
         }
     }
 
     /// Waits for the result of a request.
-    pub(crate) fn outcome(&mut self, ticket: u64) -> Outcome {
-        wait::until(format!("the result of request {ticket}"), SOON, || {
+    pub(crate) fn result(&mut self, ticket: u64) -> PublishResult {
+        wait::until(format!("the result of request {ticket}"), TIMEOUT, || {
             self.collect();
-            self.outcomes.get(&ticket).cloned().ok_or_else(|| format!("{:?}", self.outcomes.keys()))
+            self.results.get(&ticket).cloned().ok_or_else(|| format!("{:?}", self.results.keys()))
         })
         .unwrap_or_else(|timeout| panic!("{timeout}"))
     }
 
     /// Returns all results so far.
-    pub(crate) fn outcomes(&mut self) -> &BTreeMap<u64, Outcome> {
+    pub(crate) fn results(&mut self) -> &BTreeMap<u64, PublishResult> {
         self.collect();
-        &self.outcomes
+        &self.results
     }
 
     /// Waits until `count` requests have completed.
-    pub(crate) fn await_reports(&mut self, count: usize) -> &BTreeMap<u64, Outcome> {
-        wait::until(format!("{count} results"), SOON, || {
+    pub(crate) fn await_results(&mut self, count: usize) -> &BTreeMap<u64, PublishResult> {
+        wait::until(format!("{count} results"), TIMEOUT, || {
             self.collect();
-            if self.outcomes.len() >= count { Ok(()) } else { Err(self.outcomes.len()) }
+            if self.results.len() >= count { Ok(()) } else { Err(self.results.len()) }
         })
         .unwrap_or_else(|timeout| panic!("{timeout}"));
-        &self.outcomes
+        &self.results
     }
 
     /// Publishes one message and returns its result.
-    pub(crate) fn send(&mut self, ticket: u64, message: Message) -> Outcome {
-        self.ship(ticket, message);
-        self.outcome(ticket)
+    pub(crate) fn send(&mut self, ticket: u64, message: Message) -> PublishResult {
+        self.submit(ticket, message);
+        self.result(ticket)
     }
 
     /// Runs a lookup. Requests without a stream creation time refer to the current stream.
-    pub(crate) fn look_up(&self, mut requests: Vec<Sought>) -> Result<Vec<Whereabouts>, Unreadable> {
-        if let Some(topology) = self.link().topology() {
+    pub(crate) fn look_up(&self, mut requests: Vec<LookupRequest>) -> Result<Vec<LookupResult>, LookupError> {
+        if let Some(topology) = self.state().capabilities() {
             let unnamed = requests.iter_mut().filter(|request| request.stream_created.is_empty());
             unnamed.for_each(|request| request.stream_created.clone_from(&topology.created));
         }
-        self.runtime.block_on(self.broker.look_up(requests)).map(|found| found.places)
+        self.runtime.block_on(self.broker.look_up(requests)).map(|found| found.results)
     }
 
-    pub(crate) fn reconfigure(&self, settings: Settings) -> Result<(), String> {
+    pub(crate) fn reconfigure(&self, settings: PublishSettings) -> Result<(), String> {
         self.runtime.block_on(self.broker.reconfigure(settings)).map_err(|e| e.to_string())
     }
 }
 
 /// A server and its directory. The server is declared first so that it is dropped first.
-pub(crate) struct Site {
+pub(crate) struct TestServer {
     pub(crate) server: NatsServer,
     dir: Workdir,
 }
 
-impl Site {
+impl TestServer {
     pub(crate) fn new() -> Self {
-        Self::with("")
+        Self::with_config("")
     }
 
     /// Starts a server with additional configuration.
-    pub(crate) fn with(extra: &str) -> Self {
-        Self::planned(Plan { extra: extra.to_owned(), ..Plan::default() })
+    pub(crate) fn with_config(extra: &str) -> Self {
+        Self::with_options(ServerOptions { extra: extra.to_owned(), ..ServerOptions::default() })
     }
 
     /// Starts a server with these options.
-    pub(crate) fn planned(plan: Plan) -> Self {
+    pub(crate) fn with_options(plan: ServerOptions) -> Self {
         let dir = Workdir::new("jetstream").expect("a directory");
-        let server = NatsServer::start_as(&dir.path().join("nats"), plan).expect("a nats-server");
+        let server = NatsServer::start_with_options(&dir.path().join("nats"), plan).expect("a nats-server");
         Self { server, dir }
     }
 
@@ -209,7 +212,7 @@ impl Site {
         self.dir.path()
     }
 
-    pub(crate) fn settings(&self) -> Settings {
+    pub(crate) fn settings(&self) -> PublishSettings {
         settings(&self.server.url())
     }
 
@@ -218,7 +221,7 @@ impl Site {
     }
 
     /// Creates the stream as an operator would, with the configuration adjusted by `change`.
-    pub(crate) fn make_stream(&self, change: impl FnOnce(&mut async_nats::jetstream::stream::Config)) {
+    pub(crate) fn create_stream(&self, change: impl FnOnce(&mut async_nats::jetstream::stream::Config)) {
         self.client().create_stream("EVENTS", &["events.>"], change).expect("a stream");
     }
 
@@ -227,7 +230,7 @@ impl Site {
     pub(crate) fn delete_stream(&self) {
         self.client().delete_stream("EVENTS").expect("deleted");
         let dir = self.path().join("nats/store/jetstream/$G/streams/EVENTS");
-        wait::until("the files of the stream are gone", SOON, || match dir.exists() {
+        wait::until("the files of the stream are gone", TIMEOUT, || match dir.exists() {
             true => Err(format!("{} is still there", dir.display())),
             false => Ok(()),
         })
@@ -235,7 +238,7 @@ impl Site {
     }
 
     /// Writes a file in the server's directory and returns its path.
-    pub(crate) fn file(&self, name: &str, contents: &str) -> std::path::PathBuf {
+    pub(crate) fn write_file(&self, name: &str, contents: &str) -> std::path::PathBuf {
         let path = self.path().join(name);
         std::fs::write(&path, contents).expect("written");
         path
@@ -244,31 +247,31 @@ impl Site {
 
 /// Returns a message for `aggregate` with the ID `s:{id}`.
 pub(crate) fn message(aggregate: &str, id: &str, payload: &str) -> Message {
-    let mut head = Head::new(&format!("events.asset.{aggregate}.updated"), &format!("s:{id}"), 0);
+    let mut head = MessageHead::new(&format!("events.asset.{aggregate}.updated"), &format!("s:{id}"), 0);
     head.push("ce-id", id).expect("a legal id");
     head.push("Outboxd-Seq", "1").expect("a number");
     let payload = Bytes::copy_from_slice(payload.as_bytes());
     Message { head, event: payload.clone(), payload }
 }
 
-pub(crate) fn sought(message: &Message, floor: u64) -> Sought {
-    Sought {
+pub(crate) fn lookup_request(message: &Message, floor: u64) -> LookupRequest {
+    LookupRequest {
         subjects: vec![message.head.subject().to_owned()],
         msg_id: message.head.msg_id().to_owned(),
-        event: message.event.clone(),
-        floor,
+        payload: message.event.clone(),
+        lower_bound: floor,
         stream_created: String::new(),
     }
 }
 
-pub(crate) fn stored(stream_seq: u64) -> Outcome {
-    Outcome::Stored { stream_seq, duplicate: Duplicate::No }
+pub(crate) fn stored(stream_seq: u64) -> PublishResult {
+    PublishResult::Stored { stream_seq, duplicate: DuplicateStatus::New }
 }
 
 /// Returns the class, code and detail of a rejection.
-pub(crate) fn refusal(outcome: &Outcome) -> (Class, u32, &str) {
+pub(crate) fn rejection(outcome: &PublishResult) -> (ErrorClass, u32, &str) {
     match outcome {
-        Outcome::Refused { class, code, detail } => (*class, *code, detail.as_str()),
+        PublishResult::Rejected { class, code, detail } => (*class, *code, detail.as_str()),
         other => panic!("not rejected: {other:?}"),
     }
 }

@@ -4,84 +4,87 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{Rig, SOON, Site, message, refusal, settings, sought, stored};
+use super::{TIMEOUT, TestBroker, TestServer, lookup_request, message, rejection, settings, stored};
 use async_nats::jetstream::stream::DiscardPolicy;
 use futures_util::StreamExt;
-use outboxd::ports::{Link, Shipment, Whereabouts};
-use outboxd_core::relay::decide::{Class, Duplicate, Outcome};
+use outboxd::ports::{ConnectionState, LookupResult, PublishRequest};
+use outboxd_core::relay::decide::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 
-fn generation(fixture: &Rig) -> u64 {
-    match fixture.link() {
-        Link::Up { generation, .. } => generation,
+fn generation(fixture: &TestBroker) -> u64 {
+    match fixture.state() {
+        ConnectionState::Up { generation, .. } => generation,
         other => panic!("not up: {other:?}"),
     }
 }
 
-fn burst(from: u64, count: u64) -> Vec<Shipment> {
+fn burst(from: u64, count: u64) -> Vec<PublishRequest> {
     (from..from + count)
-        .map(|n| Shipment { ticket: n, messages: [message(&format!("a{}", n % 100), &n.to_string(), "{}")].into() })
+        .map(|n| PublishRequest {
+            request_id: n,
+            messages: [message(&format!("a{}", n % 100), &n.to_string(), "{}")].into(),
+        })
         .collect()
 }
 
 #[test]
 fn sends_nothing_while_the_server_is_down_and_then_connects() {
-    let mut site = Site::new();
+    let mut site = TestServer::new();
     site.server.stop().expect("stopped");
-    let mut fixture = Rig::start(site.settings());
+    let mut fixture = TestBroker::start(site.settings());
     fixture.await_down("cannot connect to nats://127.0.0.1:");
-    assert_eq!(fixture.send(1, message("a", "1", "{}")), Outcome::NotSent);
-    assert!(fixture.look_up(vec![sought(&message("a", "1", "{}"), 0)]).is_err());
-    site.server.resume().expect("started");
+    assert_eq!(fixture.send(1, message("a", "1", "{}")), PublishResult::NotSent);
+    assert!(fixture.look_up(vec![lookup_request(&message("a", "1", "{}"), 0)]).is_err());
+    site.server.restart().expect("started");
     fixture.await_up();
     assert_eq!(fixture.send(2, message("a", "1", "{}")), stored(1));
 }
 
 #[test]
 fn configuration_changed_during_an_outage_applies_afterwards() {
-    let mut site = Site::new();
-    let fixture = Rig::up(site.settings());
+    let mut site = TestServer::new();
+    let fixture = TestBroker::connected(site.settings());
     site.server.stop().expect("stopped");
     fixture.await_down("");
     let mut other = site.settings();
     (other.stream.name, other.stream.subjects) = ("OTHER".into(), vec!["orders.>".into()]);
-    other.covers = Arc::new(|subjects| subjects == ["orders.>"]);
+    other.covers_subjects = Arc::new(|subjects| subjects == ["orders.>"]);
     fixture.reconfigure(other).expect("accepted during an outage");
-    site.server.resume().expect("started");
+    site.server.restart().expect("started");
     assert_eq!(&*fixture.await_up().stream, "OTHER");
 }
 
 #[test]
 fn unresolvable_host_is_reported_and_other_addresses_are_tried() {
-    let site = Site::new();
-    let fixture = Rig::start(settings("nats://no-such-host.invalid:4222"));
+    let site = TestServer::new();
+    let fixture = TestBroker::start(settings("nats://no-such-host.invalid:4222"));
     fixture.await_down("does not resolve");
     drop(fixture);
     let mut two = site.settings();
     two.nats.urls.insert(0, format!("nats://127.0.0.1:{}", unused_port().expect("a port")));
-    Rig::up(two);
+    TestBroker::connected(two);
 }
 
 #[test]
 fn every_request_completes_if_the_server_is_killed() {
-    let mut site = Site::new();
-    let mut fixture = Rig::up(site.settings());
+    let mut site = TestServer::new();
+    let mut fixture = TestBroker::connected(site.settings());
     let mut next = 0;
     for round in 1..=5u64 {
         let before = generation(&fixture);
-        fixture.ship_all(burst(next, 2_000));
+        fixture.submit_all(burst(next, 2_000));
         // Kill the server when some acks have arrived but most have not.
-        fixture.await_reports(next as usize + 1);
+        fixture.await_results(next as usize + 1);
         site.server.kill().expect("killed");
         next += 2_000;
-        fixture.await_reports(next as usize);
-        fixture.await_link("disconnected", |link| matches!(link, Link::Down { .. }));
-        site.server.resume().expect("started");
+        fixture.await_results(next as usize);
+        fixture.await_state("disconnected", |link| matches!(link, ConnectionState::Down { .. }));
+        site.server.restart().expect("started");
         fixture.await_up();
         assert!(generation(&fixture) > before, "round {round}");
     }
-    let outcomes = fixture.outcomes().clone();
+    let outcomes = fixture.results().clone();
     assert_eq!(outcomes.len(), 10_000);
     let in_stream: std::collections::BTreeSet<String> = site
         .client()
@@ -93,56 +96,63 @@ fn every_request_completes_if_the_server_is_killed() {
     let (mut acked, mut unknown) = (0, Vec::new());
     for (request_id, result) in &outcomes {
         match result {
-            Outcome::Stored { .. } => {
+            PublishResult::Stored { .. } => {
                 acked += 1;
                 assert!(in_stream.contains(&format!("s:{request_id}")), "{request_id} was acked but is not stored");
             }
-            Outcome::NotSent => assert!(!in_stream.contains(&format!("s:{request_id}")), "{request_id} was sent"),
-            Outcome::Unknown { .. } => unknown.push(*request_id),
+            PublishResult::NotSent => assert!(!in_stream.contains(&format!("s:{request_id}")), "{request_id} was sent"),
+            PublishResult::Unknown { .. } => unknown.push(*request_id),
             other => panic!("{request_id}: {other:?}"),
         }
     }
     assert!(acked > 0 && !unknown.is_empty(), "{acked} acked, {} unknown: nothing was tested", unknown.len());
     let requests =
-        unknown.iter().map(|n| sought(&message(&format!("a{}", n % 100), &n.to_string(), "{}"), 0)).collect();
+        unknown.iter().map(|n| lookup_request(&message(&format!("a{}", n % 100), &n.to_string(), "{}"), 0)).collect();
     let results = fixture.look_up(requests).expect("readable");
     for (request_id, result) in unknown.iter().zip(results) {
         let is_stored = in_stream.contains(&format!("s:{request_id}"));
-        assert_eq!(matches!(result, Whereabouts::Stored { .. }), is_stored, "{request_id}: {result:?}");
+        assert_eq!(matches!(result, LookupResult::Stored { .. }), is_stored, "{request_id}: {result:?}");
     }
 }
 
 #[test]
 fn stored_message_with_a_timed_out_ack_is_found_by_lookup() {
-    let mut site = Site::new();
+    let mut site = TestServer::new();
     let mut settings = site.settings();
     settings.ack_wait = Duration::from_secs(1);
-    let mut fixture = Rig::up(settings);
+    let mut fixture = TestBroker::connected(settings);
     assert_eq!(fixture.send(0, message("a", "0", "{}")), stored(1));
     site.server.freeze().expect("frozen");
     let started = Instant::now();
     let messages: Vec<_> = (1..=20).map(|n| message("a", &n.to_string(), "{}")).collect();
     for (request_id, message) in (1..).zip(&messages) {
-        fixture.ship(request_id, message.clone());
+        fixture.submit(request_id, message.clone());
     }
     for request_id in 1..=20 {
-        let result = fixture.outcome(request_id);
-        assert!(matches!(&result, Outcome::Unknown { detail } if detail.contains("no ack within 1s")), "{result:?}");
+        let result = fixture.result(request_id);
+        assert!(
+            matches!(&result, PublishResult::Unknown { detail } if detail.contains("no ack within 1s")),
+            "{result:?}"
+        );
     }
     assert!(
         started.elapsed() < Duration::from_secs(8),
         "the ack timeout must fire before the ping timeout: {:?}",
         started.elapsed()
     );
-    assert_eq!(fixture.broker.expired(), 20);
+    assert_eq!(fixture.broker.ack_timeouts(), 20);
     fixture.await_unusable("");
-    assert_eq!(fixture.send(99, message("a", "99", "{}")), Outcome::NotSent, "an unusable connection sends nothing");
+    assert_eq!(
+        fixture.send(99, message("a", "99", "{}")),
+        PublishResult::NotSent,
+        "an unusable connection sends nothing"
+    );
     site.server.thaw().expect("thawed");
     fixture.await_up();
-    let requests: Vec<_> = messages.iter().map(|m| sought(m, 1)).collect();
-    wait::until("all twenty found", SOON, || {
+    let requests: Vec<_> = messages.iter().map(|m| lookup_request(m, 1)).collect();
+    wait::until("all twenty found", TIMEOUT, || {
         let results = fixture.look_up(requests.clone()).map_err(|e| e.to_string())?;
-        let expected: Vec<_> = (2..=21).map(|stream_seq| Whereabouts::Stored { stream_seq }).collect();
+        let expected: Vec<_> = (2..=21).map(|stream_seq| LookupResult::Stored { stream_seq }).collect();
         if results == expected { Ok(()) } else { Err(format!("{results:?}")) }
     })
     .unwrap_or_else(|timeout| panic!("{timeout}"));
@@ -150,45 +160,45 @@ fn stored_message_with_a_timed_out_ack_is_found_by_lookup() {
 
 #[test]
 fn queued_messages_are_not_sent_after_a_frozen_server_is_abandoned() {
-    let mut site = Site::new();
+    let mut site = TestServer::new();
     let mut settings = site.settings();
     settings.nats.ping_interval = Duration::from_millis(500);
     settings.ack_wait = Duration::from_millis(500);
-    let mut fixture = Rig::up(settings);
+    let mut fixture = TestBroker::connected(settings);
     site.server.freeze().expect("frozen");
     // Send more than fits into the kernel's buffers and the client's queue.
     let payload = "x".repeat(100_000);
-    let big = |n: u64| Shipment { ticket: n, messages: [message("a", &n.to_string(), &payload)].into() };
-    fixture.ship_all((0..1_000).map(big).collect());
-    fixture.await_reports(1_000);
-    fixture.await_link("disconnected", |link| matches!(link, Link::Down { .. }));
-    let reported = fixture.outcomes().clone();
-    assert!(reported.values().any(|o| matches!(o, Outcome::Unknown { .. })), "some were in flight");
-    assert!(!reported.values().any(|o| matches!(o, Outcome::Stored { .. })), "no ack came");
+    let big = |n: u64| PublishRequest { request_id: n, messages: [message("a", &n.to_string(), &payload)].into() };
+    fixture.submit_all((0..1_000).map(big).collect());
+    fixture.await_results(1_000);
+    fixture.await_state("disconnected", |link| matches!(link, ConnectionState::Down { .. }));
+    let reported = fixture.results().clone();
+    assert!(reported.values().any(|o| matches!(o, PublishResult::Unknown { .. })), "some were in flight");
+    assert!(!reported.values().any(|o| matches!(o, PublishResult::Stored { .. })), "no ack came");
     site.server.thaw().expect("thawed");
     fixture.await_up();
     let client = site.client();
-    let still = wait::until_still("the stream at rest", Duration::from_millis(500), SOON, || {
+    let still = wait::until_stable("the stream at rest", Duration::from_millis(500), TIMEOUT, || {
         client.count("EVENTS").expect("readable")
     });
     assert!(still.expect("at rest") < 1_000, "what was only queued must never be sent");
-    assert_eq!(fixture.outcomes().len(), 1_000);
+    assert_eq!(fixture.results().len(), 1_000);
 }
 
 #[test]
 fn disabled_jetstream_is_an_outage() {
-    let mut site = Site::new();
-    let mut fixture = Rig::up(site.settings());
+    let mut site = TestServer::new();
+    let mut fixture = TestBroker::connected(site.settings());
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
     site.server.stop().expect("stopped");
     site.server.set_extra("jetstream: off");
-    site.server.resume().expect("started");
+    site.server.restart().expect("started");
     fixture.await_unusable("no JetStream");
-    assert!(fixture.link().is_connected());
-    assert_eq!(fixture.send(2, message("a", "2", "{}")), Outcome::NotSent);
+    assert!(fixture.state().is_connected());
+    assert_eq!(fixture.send(2, message("a", "2", "{}")), PublishResult::NotSent);
     site.server.stop().expect("stopped");
     site.server.set_extra("");
-    site.server.resume().expect("started");
+    site.server.restart().expect("started");
     fixture.await_up();
     assert_eq!(fixture.send(3, message("a", "2", "{}")), stored(2));
 }
@@ -196,20 +206,20 @@ fn disabled_jetstream_is_an_outage() {
 #[test]
 fn deleted_stream_is_not_recreated_without_manage_create() {
     use outboxd::config::Manage;
-    let site = Site::new();
+    let site = TestServer::new();
     for manage in [Manage::Check, Manage::Off] {
-        site.make_stream(|_| ());
+        site.create_stream(|_| ());
         let mut settings = site.settings();
         settings.stream.manage = manage;
-        let mut fixture = Rig::up(settings);
+        let mut fixture = TestBroker::connected(settings);
         let created = fixture.await_up().created.clone();
         assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
         site.delete_stream();
         let result = fixture.send(2, message("a", "2", "{}"));
-        let (class, code, _) = refusal(&result);
-        assert_eq!((class, code), (Class::Outage, 503), "{result:?}");
+        let (class, code, _) = rejection(&result);
+        assert_eq!((class, code), (ErrorClass::Outage, 503), "{result:?}");
         fixture.await_unusable("stream EVENTS does not exist");
-        site.make_stream(|_| ());
+        site.create_stream(|_| ());
         fixture.await_up();
         assert_ne!(fixture.await_up().created, created, "the new stream is recognised as a different one");
         assert_eq!(fixture.send(3, message("a", "2", "{}")), stored(1));
@@ -220,18 +230,18 @@ fn deleted_stream_is_not_recreated_without_manage_create() {
 
 #[test]
 fn deleted_stream_is_recreated_with_manage_create() {
-    let site = Site::new();
-    let mut fixture = Rig::up(site.settings());
+    let site = TestServer::new();
+    let mut fixture = TestBroker::connected(site.settings());
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
     site.client().delete_stream("EVENTS").expect("deleted");
     let result = fixture.send(2, message("a", "2", "{}"));
-    assert!(matches!(result, Outcome::Refused { .. }), "{result:?}");
+    assert!(matches!(result, PublishResult::Rejected { .. }), "{result:?}");
     fixture.await_up();
-    wait::until("published again", SOON, || {
+    wait::until("published again", TIMEOUT, || {
         static NEXT_ID: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(3);
         let request_id = NEXT_ID.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         match fixture.send(request_id, message("a", "2", "{}")) {
-            Outcome::Stored { .. } => Ok(()),
+            PublishResult::Stored { .. } => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
@@ -241,22 +251,25 @@ fn deleted_stream_is_recreated_with_manage_create() {
 #[test]
 fn full_stream_is_an_outage_until_space_is_freed() {
     for by_bytes in [false, true] {
-        let site = Site::new();
-        site.make_stream(|config| {
+        let site = TestServer::new();
+        site.create_stream(|config| {
             config.discard = DiscardPolicy::New;
             if by_bytes { config.max_bytes = 3_000 } else { config.max_messages = 2 }
         });
-        let mut fixture = Rig::up(site.settings());
+        let mut fixture = TestBroker::connected(site.settings());
         let payload = "x".repeat(1_000);
         assert_eq!(fixture.send(1, message("a", "1", &payload)), stored(1));
         assert_eq!(fixture.send(2, message("a", "2", &payload)), stored(2));
         let result = fixture.send(3, message("a", "3", &payload));
-        let (class, code, _) = refusal(&result);
-        assert_eq!((class, code), (Class::Outage, 10_077), "{result:?}");
+        let (class, code, _) = rejection(&result);
+        assert_eq!((class, code), (ErrorClass::Outage, 10_077), "{result:?}");
         fixture.await_outage("exceeded");
         // The message is either not sent, or sent to test whether there is space.
         let result = fixture.send(4, message("a", "4", &payload));
-        assert!(matches!(result, Outcome::NotSent | Outcome::Refused { class: Class::Outage, .. }), "{result:?}");
+        assert!(
+            matches!(result, PublishResult::NotSent | PublishResult::Rejected { class: ErrorClass::Outage, .. }),
+            "{result:?}"
+        );
         let client = site.client();
         client.block_on(client.stream("EVENTS").expect("the stream").purge()).expect("purged");
         fixture.await_up();
@@ -266,40 +279,40 @@ fn full_stream_is_an_outage_until_space_is_freed() {
 
 #[test]
 fn stream_that_is_full_at_startup_is_unusable() {
-    let site = Site::new();
-    site.make_stream(|config| {
+    let site = TestServer::new();
+    site.create_stream(|config| {
         config.discard = DiscardPolicy::New;
         config.max_messages = 1;
     });
     site.client().publish("events.x", &[], b"{}").expect("published");
-    let fixture = Rig::start(site.settings());
+    let fixture = TestBroker::start(site.settings());
     fixture.await_unusable("full: 1 of 1 messages");
 }
 
 #[test]
 fn failed_publish_condition_is_not_blamed_on_the_event() {
-    let site = Site::new();
-    let mut fixture = Rig::up(site.settings());
+    let site = TestServer::new();
+    let mut fixture = TestBroker::connected(site.settings());
     let mut conditional = message("a", "1", "{}");
     conditional.head.push("Nats-Expected-Last-Sequence", "99").expect("legal");
     let result = fixture.send(1, conditional);
-    assert_eq!((refusal(&result).0, refusal(&result).1), (Class::Subject, 10_071), "{result:?}");
+    assert_eq!((rejection(&result).0, rejection(&result).1), (ErrorClass::Subject, 10_071), "{result:?}");
     assert_eq!(fixture.send(2, message("a", "1", "{}")), stored(1));
 }
 
 #[test]
 fn full_subject_does_not_affect_others() {
-    let site = Site::new();
-    site.make_stream(|config| {
+    let site = TestServer::new();
+    site.create_stream(|config| {
         config.discard = DiscardPolicy::New;
         config.discard_new_per_subject = true;
         config.max_messages_per_subject = 1;
         config.max_messages = 100;
     });
-    let mut fixture = Rig::up(site.settings());
+    let mut fixture = TestBroker::connected(site.settings());
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
     let result = fixture.send(2, message("a", "2", "{}"));
-    assert_eq!((refusal(&result).0, refusal(&result).1), (Class::Subject, 10_077), "{result:?}");
+    assert_eq!((rejection(&result).0, rejection(&result).1), (ErrorClass::Subject, 10_077), "{result:?}");
     assert_eq!(fixture.send(3, message("b", "3", "{}")), stored(2));
 }
 
@@ -314,36 +327,36 @@ fn nothing_is_published_to_a_stream_with_fatal_findings() {
         }),
     ];
     for (problem, remedy, change) in cases {
-        let site = Site::new();
+        let site = TestServer::new();
         // A stream can only be sealed after it has been created.
         let mut sealed = false;
-        site.make_stream(|config| {
+        site.create_stream(|config| {
             change(config);
             sealed = std::mem::take(&mut config.sealed);
         });
         if sealed {
-            site.client().change_stream("EVENTS", |config| config.sealed = true).expect("sealed");
+            site.client().update_stream("EVENTS", |config| config.sealed = true).expect("sealed");
         }
-        let mut fixture = Rig::start(site.settings());
+        let mut fixture = TestBroker::start(site.settings());
         fixture.await_unusable(problem);
         fixture.await_unusable(remedy);
-        assert_eq!(fixture.send(1, message("a", "1", "{}")), Outcome::NotSent, "{problem}");
+        assert_eq!(fixture.send(1, message("a", "1", "{}")), PublishResult::NotSent, "{problem}");
     }
 }
 
 #[test]
 fn sealing_the_stream_stops_publishing() {
-    let site = Site::new();
-    let mut fixture = Rig::up(site.settings());
-    site.client().change_stream("EVENTS", |config| config.sealed = true).expect("sealed");
+    let site = TestServer::new();
+    let mut fixture = TestBroker::connected(site.settings());
+    site.client().update_stream("EVENTS", |config| config.sealed = true).expect("sealed");
     let result = fixture.send(1, message("a", "1", "{}"));
-    assert_eq!(refusal(&result).0, Class::Outage, "{result:?}");
+    assert_eq!(rejection(&result).0, ErrorClass::Outage, "{result:?}");
     fixture.await_unusable("sealed");
 }
 
 #[test]
 fn replies_from_a_core_subscriber_are_not_accepted_as_acks() {
-    let site = Site::new();
+    let site = TestServer::new();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("one");
     let url = site.server.url();
     let spawn_responder = |payload: &'static str| {
@@ -360,7 +373,7 @@ fn replies_from_a_core_subscriber_are_not_accepted_as_acks() {
                 }
             }
         });
-        is_ready.recv_timeout(SOON).expect("a responder");
+        is_ready.recv_timeout(TIMEOUT).expect("a responder");
         task
     };
     // While the stream exists, only its ack counts, whatever the subscriber replies and whichever arrives first.
@@ -378,13 +391,13 @@ fn replies_from_a_core_subscriber_are_not_accepted_as_acks() {
         r#"{"error":{"code":400,"err_code":10054,"description":"too large"},"stream":"OTHER","seq":0}"#,
         r#"{"error":{"code":400,"err_code":10060,"description":"expected stream does not match"},"stream":"X","seq":0}"#,
     ] {
-        site.make_stream(|_| ());
+        site.create_stream(|_| ());
         let responder = spawn_responder(fake_ack);
-        let mut fixture = Rig::up(settings.clone());
+        let mut fixture = TestBroker::connected(settings.clone());
         for request_id in 1..=20 {
             // A fake duplicate ack causes a read, which may find our own message at that sequence.
             let result = fixture.send(request_id, message("a", &request_id.to_string(), "{}"));
-            let is_correct = matches!(result, Outcome::Stored { stream_seq, .. } if stream_seq == request_id);
+            let is_correct = matches!(result, PublishResult::Stored { stream_seq, .. } if stream_seq == request_id);
             assert!(
                 is_correct && (result == stored(request_id) || fake_ack.contains("duplicate")),
                 "{fake_ack}: {result:?}"
@@ -393,7 +406,7 @@ fn replies_from_a_core_subscriber_are_not_accepted_as_acks() {
         // Without the stream, the subscriber's replies prove nothing.
         site.client().delete_stream("EVENTS").expect("deleted");
         let result = fixture.send(50, message("a", "50", "{}"));
-        assert!(matches!(result, Outcome::Unknown { .. }), "{fake_ack}: {result:?}");
+        assert!(matches!(result, PublishResult::Unknown { .. }), "{fake_ack}: {result:?}");
         fixture.await_unusable("stream EVENTS does not exist");
         responder.abort();
     }
@@ -401,42 +414,48 @@ fn replies_from_a_core_subscriber_are_not_accepted_as_acks() {
 
 #[test]
 fn duplicate_is_recognised_after_a_server_restart() {
-    let mut site = Site::new();
-    let mut fixture = Rig::up(site.settings());
+    let mut site = TestServer::new();
+    let mut fixture = TestBroker::connected(site.settings());
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
     let before = generation(&fixture);
     site.server.kill().expect("killed");
-    site.server.resume().expect("started");
-    fixture.await_link("a new connection", |link| matches!(link, Link::Up { generation, .. } if *generation > before));
-    assert_eq!(fixture.send(2, message("a", "1", "{}")), Outcome::Stored { stream_seq: 1, duplicate: Duplicate::Same });
+    site.server.restart().expect("started");
+    fixture.await_state(
+        "a new connection",
+        |link| matches!(link, ConnectionState::Up { generation, .. } if *generation > before),
+    );
+    assert_eq!(
+        fixture.send(2, message("a", "1", "{}")),
+        PublishResult::Stored { stream_seq: 1, duplicate: DuplicateStatus::Verified }
+    );
 }
 
 #[test]
 fn lame_duck_mode_stops_new_requests() {
-    let mut site = Site::with("lame_duck_duration: \"30s\"\nlame_duck_grace_period: \"1s\"");
-    let mut fixture = Rig::up(site.settings());
+    let mut site = TestServer::with_config("lame_duck_duration: \"30s\"\nlame_duck_grace_period: \"1s\"");
+    let mut fixture = TestBroker::connected(site.settings());
     assert_eq!(fixture.send(1, message("a", "1", "{}")), stored(1));
     let pid = site.server.id().expect("running");
     let pid = rustix::process::Pid::from_raw(i32::try_from(pid).expect("a pid")).expect("a pid");
     rustix::process::kill_process(pid, rustix::process::Signal::USR2).expect("signalled");
-    fixture.await_link("disconnected", |link| matches!(link, Link::Down { .. }));
-    assert_eq!(fixture.send(2, message("a", "2", "{}")), Outcome::NotSent);
+    fixture.await_state("disconnected", |link| matches!(link, ConnectionState::Down { .. }));
+    assert_eq!(fixture.send(2, message("a", "2", "{}")), PublishResult::NotSent);
     site.server.kill().expect("killed");
-    site.server.resume().expect("started");
+    site.server.restart().expect("started");
     fixture.await_up();
     assert_eq!(fixture.send(3, message("a", "2", "{}")), stored(2));
 }
 
 #[test]
 fn closing_the_broker_completes_open_requests() {
-    let mut site = Site::new();
-    let mut fixture = Rig::up(site.settings());
+    let mut site = TestServer::new();
+    let mut fixture = TestBroker::connected(site.settings());
     site.server.freeze().expect("frozen");
-    fixture.ship_all(burst(0, 100));
+    fixture.submit_all(burst(0, 100));
     fixture.broker.close();
-    for (request_id, result) in fixture.await_reports(100) {
-        assert!(matches!(result, Outcome::Unknown { .. } | Outcome::NotSent), "{request_id}: {result:?}");
+    for (request_id, result) in fixture.await_results(100) {
+        assert!(matches!(result, PublishResult::Unknown { .. } | PublishResult::NotSent), "{request_id}: {result:?}");
     }
-    assert_eq!(fixture.send(200, message("a", "200", "{}")), Outcome::NotSent);
+    assert_eq!(fixture.send(200, message("a", "200", "{}")), PublishResult::NotSent);
     fixture.await_down("stopped");
 }

@@ -5,23 +5,23 @@ mod lookup;
 use std::time::{Duration, Instant};
 
 use super::proxy::Proxy;
-use super::{Rig, SOON, Site, message, refusal, stored};
-use outboxd::ports::Link;
-use outboxd_core::relay::decide::{Class, Outcome};
-use outboxd_lab::server::Plan;
+use super::{TIMEOUT, TestBroker, TestServer, message, rejection, stored};
+use outboxd::ports::ConnectionState;
+use outboxd_core::relay::decide::{ErrorClass, PublishResult};
+use outboxd_lab::server::ServerOptions;
 use outboxd_lab::wait;
 
 #[test]
 fn reconnects_within_a_second_of_a_server_restart() {
-    let mut site = Site::new();
-    let fixture = Rig::up(site.settings());
+    let mut site = TestServer::new();
+    let fixture = TestBroker::connected(site.settings());
     let mut waits = Vec::new();
     for round in 0..7 {
         if round % 2 == 0 { site.server.kill() } else { site.server.stop() }.expect("stopped");
-        fixture.await_link("disconnected", |link| matches!(link, Link::Down { .. }));
+        fixture.await_state("disconnected", |link| matches!(link, ConnectionState::Down { .. }));
         // Restart at a different point of the retry interval each time.
         std::thread::sleep(Duration::from_millis(150 * round));
-        site.server.resume().expect("restarted");
+        site.server.restart().expect("restarted");
         let recovered_at = Instant::now();
         fixture.await_up();
         waits.push(recovered_at.elapsed());
@@ -36,8 +36,12 @@ fn full_server_or_account_is_an_outage_until_space_is_freed() {
     let account = "accounts { A { jetstream { max_file: 300KB }, users: [ { user: a, password: a } ] } }\n\
                    no_auth_user: a";
     for (jetstream, extra, code) in [("max_file_store: 300KB", "", 10_023), ("", account, 10_002)] {
-        let site = Site::planned(Plan { jetstream: jetstream.into(), extra: extra.into(), ..Plan::default() });
-        let mut fixture = Rig::up(site.settings());
+        let site = TestServer::with_options(ServerOptions {
+            jetstream: jetstream.into(),
+            extra: extra.into(),
+            ..ServerOptions::default()
+        });
+        let mut fixture = TestBroker::connected(site.settings());
         assert_eq!(fixture.send(0, message("a", "0", "{}")), stored(1));
         let client = site.client();
         client.create_stream("OTHER", &["other.>"], |_| ()).expect("another stream");
@@ -47,14 +51,14 @@ fn full_server_or_account_is_an_outage_until_space_is_freed() {
             assert!(error.is_some(), "the server exceeded its storage limit");
         }
         let result = fixture.send(1, message("a", "1", "{}"));
-        assert_eq!((refusal(&result).0, refusal(&result).1), (Class::Outage, code), "{result:?}");
+        assert_eq!((rejection(&result).0, rejection(&result).1), (ErrorClass::Outage, code), "{result:?}");
         fixture.await_outage("rejects all messages");
         client.delete_stream("OTHER").expect("deleted");
         let mut request_id = 1;
-        wait::until("published again", SOON, || {
+        wait::until("published again", TIMEOUT, || {
             request_id += 1;
             match fixture.send(request_id, message("a", "1", "{}")) {
-                Outcome::Stored { stream_seq: 2, .. } => Ok(()),
+                PublishResult::Stored { stream_seq: 2, .. } => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         })
@@ -64,13 +68,13 @@ fn full_server_or_account_is_an_outage_until_space_is_freed() {
 
 #[test]
 fn hung_connection_attempt_does_not_delay_recovery() {
-    let site = Site::new();
+    let site = TestServer::new();
     let proxy = Proxy::to(site.server.port());
     proxy.swallow();
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
-    let fixture = Rig::start(settings);
-    wait::until("an attempt to connect", SOON, || if proxy.accepted() > 0 { Ok(()) } else { Err("none") })
+    let fixture = TestBroker::start(settings);
+    wait::until("an attempt to connect", TIMEOUT, || if proxy.accepted() > 0 { Ok(()) } else { Err("none") })
         .unwrap_or_else(|timeout| panic!("{timeout}"));
     proxy.pass_from_now();
     let recovered_at = Instant::now();
@@ -81,33 +85,33 @@ fn hung_connection_attempt_does_not_delay_recovery() {
 
 #[test]
 fn rejected_credentials_are_retried_with_backoff() {
-    let site = Site::with("authorization { user: app, password: right }");
+    let site = TestServer::with_config("authorization { user: app, password: right }");
     let proxy = Proxy::to(site.server.port());
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
     settings.nats.user = "app".into();
-    settings.nats.password_file = Some(site.file("pw", "wrong\n"));
-    let fixture = Rig::start(settings);
+    settings.nats.password_file = Some(site.write_file("pw", "wrong\n"));
+    let fixture = TestBroker::start(settings);
     fixture.await_down("refuses the credentials");
     std::thread::sleep(Duration::from_secs(6));
     // Attempts are made at 0, 1, 3 and 7 seconds.
     let attempts = proxy.accepted();
     assert!((2..=4).contains(&attempts), "{attempts} connections in six seconds");
-    site.file("pw", "right\n");
+    site.write_file("pw", "right\n");
     fixture.await_up();
 }
 
 #[test]
 fn oversized_messages_cause_few_connections() {
-    let site = Site::new();
+    let site = TestServer::new();
     let proxy = Proxy::to(site.server.port());
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
-    let mut fixture = Rig::up(settings);
+    let mut fixture = TestBroker::connected(settings);
     let (before, started) = (proxy.accepted(), Instant::now());
     for request_id in 0..10 {
         let result = fixture.send(request_id, message("a", &request_id.to_string(), &"x".repeat(2 << 20)));
-        assert_eq!(refusal(&result).0, Class::Row, "{result:?}");
+        assert_eq!(rejection(&result).0, ErrorClass::Event, "{result:?}");
     }
     let (connections, elapsed) = (proxy.accepted() - before, started.elapsed());
     assert!(u128::from(connections) <= 1 + elapsed.as_millis() / 250, "{connections} connections in {elapsed:?}");
@@ -115,16 +119,16 @@ fn oversized_messages_cause_few_connections() {
 
 #[test]
 fn oversized_message_fails_in_time_if_no_server_responds() {
-    let site = Site::new();
+    let site = TestServer::new();
     let proxies = [(); 3].map(|()| Proxy::to(site.server.port()));
     let mut settings = site.settings();
     settings.nats.urls = proxies.iter().map(Proxy::url).collect();
     settings.ack_wait = Duration::from_secs(1);
-    let mut fixture = Rig::up(settings);
+    let mut fixture = TestBroker::connected(settings);
     proxies.iter().for_each(Proxy::swallow);
     let started = Instant::now();
     let result = fixture.send(1, message("a", "1", &"x".repeat(2 << 20)));
-    assert_eq!(refusal(&result).0, Class::Row, "{result:?}");
+    assert_eq!(rejection(&result).0, ErrorClass::Event, "{result:?}");
     // Each of the three addresses would take five seconds to time out.
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
 }

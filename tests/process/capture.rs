@@ -6,7 +6,7 @@ mod drift;
 mod options;
 
 use outboxd_lab::application;
-use outboxd_lab::http::Http;
+use outboxd_lab::http::HttpClient;
 use outboxd_lab::node::Node;
 use rusqlite::Connection;
 use serde_json::Value;
@@ -49,13 +49,13 @@ fn json_of(node: &Node, command: &str) -> Value {
 /// Returns the `data` of the newest event.
 fn last_row(node: &Node) -> Value {
     const SQL: &str = "SELECT json_extract(payload_json, '$.data') FROM outbox_events ORDER BY seq DESC LIMIT 1";
-    serde_json::from_str(&application::text(&node.database(), SQL).expect("an event")).expect("JSON")
+    serde_json::from_str(&application::query_string(&node.database(), SQL).expect("an event")).expect("JSON")
 }
 
 /// Counts the events whose type matches a LIKE pattern.
 fn events(node: &Node, pattern: &str) -> i64 {
     let sql = format!("SELECT count(*) FROM outbox_events WHERE event_type LIKE '{pattern}'");
-    application::number(&node.database(), &sql).expect("readable")
+    application::query_i64(&node.database(), &sql).expect("readable")
 }
 
 #[test]
@@ -99,16 +99,16 @@ fn the_page_about_capture_is_true() {
     }
     assert_eq!(first, sample);
     const VERBS: &str = "SELECT group_concat(verb) FROM (SELECT verb FROM outboxd_audit ORDER BY id)";
-    let verbs = application::text(&node.database(), VERBS).expect("readable");
+    let verbs = application::query_string(&node.database(), VERBS).expect("readable");
     assert_eq!(verbs, "capture add,capture backfill,capture backfill,capture refresh,capture remove");
     // the same verbs on the file while no daemon runs
     node.stop(s(20)).expect("stopped");
     node.cli(&["capture", "add", "orders", "--type", "order"]).expect("it ran").ok().expect("added");
     application.execute_batch("UPDATE orders SET total = 1 WHERE id = 'o1'").expect("written");
     const VERSION: &str = "SELECT max(aggregate_version) FROM outbox_events WHERE aggregate_type = 'order'";
-    assert_eq!(application::number(&node.database(), VERSION).expect("readable"), 7, "the counter went on");
+    assert_eq!(application::query_i64(&node.database(), VERSION).expect("readable"), 7, "the counter went on");
     let refused = node.cli(&["capture", "add", "outbox_events"]).expect("it ran");
-    assert!(refused.code == Some(1) && refused.err.contains("a table of outboxd"), "{refused:?}");
+    assert!(refused.code == Some(1) && refused.stderr.contains("a table of outboxd"), "{refused:?}");
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn two_nodes_that_replicate_a_captured_table_do_not_echo() {
     let world = World::new();
     let mut nodes = ["plant-a", "plant-b"].map(|name| {
         let mut node = world.bare_node(name);
-        node.handle("item.*", "sql", APPLY).set("inbox.durable", name).write_config().expect("written");
+        node.add_handler("item.*", "sql", APPLY).set("inbox.durable", name).write_config().expect("written");
         node.init(&[]).expect("db init");
         open(&node).execute_batch(TABLE).expect("a table");
         node.cli(&["capture", "add", "items", "--type", "item"]).expect("it ran").ok().expect("captured");
@@ -129,10 +129,12 @@ fn two_nodes_that_replicate_a_captured_table_do_not_echo() {
     });
     let holds = |node: &Node, wanted: &str| {
         const ITEMS: &str = "SELECT coalesce(group_concat(id || n), '') FROM (SELECT * FROM items ORDER BY id)";
-        eventually(&format!("{wanted:?} in the table"), s(20), || match application::text(&node.database(), ITEMS) {
-            Ok(found) if found == wanted => Ok(()),
-            Ok(found) => Err(format!("{found:?}; {}", node.log())),
-            Err(e) => Err(e.to_string()),
+        eventually(&format!("{wanted:?} in the table"), s(20), || {
+            match application::query_string(&node.database(), ITEMS) {
+                Ok(found) if found == wanted => Ok(()),
+                Ok(found) => Err(format!("{found:?}; {}", node.log())),
+                Err(e) => Err(e.to_string()),
+            }
         });
     };
     open(&nodes[0])
@@ -147,11 +149,11 @@ fn two_nodes_that_replicate_a_captured_table_do_not_echo() {
     open(&nodes[0]).execute_batch("INSERT INTO items VALUES ('z', 1)").expect("written");
     holds(&nodes[1], "x9,z1");
     let total =
-        |node: &Node| application::number(&node.database(), "SELECT count(*) FROM outbox_events").expect("a count");
+        |node: &Node| application::query_i64(&node.database(), "SELECT count(*) FROM outbox_events").expect("a count");
     assert_eq!((total(&nodes[0]), total(&nodes[1])), (4, 2), "each node has its own changes and no other");
     for node in &mut nodes {
         const MARK: &str = "SELECT count(*) FROM outboxd_meta WHERE key = 'inbox_applies'";
-        assert_eq!(application::number(&node.database(), MARK).expect("readable"), 0);
+        assert_eq!(application::query_i64(&node.database(), MARK).expect("readable"), 0);
         assert!(node.stop(s(20)).expect("stopped").success());
     }
 }
@@ -194,10 +196,10 @@ fn a_migration_that_rebuilds_a_table_under_the_daemon_does_not_end_its_capture()
     }
     await_published(&nodes[0], 2, s(20));
     const NOTE: &str = "SELECT json_extract(payload_json, '$.data.note') FROM outbox_events WHERE aggregate_id = 'y'";
-    assert_eq!(application::text(&nodes[0].database(), NOTE).expect("an event"), "new");
+    assert_eq!(application::query_string(&nodes[0].database(), NOTE).expect("an event"), "new");
     assert_eq!(count(&nodes[1], "published"), 1, "it was told to change nothing");
 
-    let mut http = Http::connect(&nodes[0].http().expect("served")).expect("connected");
+    let mut http = HttpClient::connect(&nodes[0].http_address().expect("served")).expect("connected");
     let mut shows = |wanted: &str| {
         eventually(wanted, s(20), || {
             let metrics = http.send("GET", "/metrics", &[], b"").map_err(|e| e.to_string())?.body;

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Application, Generator, now_ns};
-use outboxd_lab::node::{Answer, Node};
+use outboxd_lab::application::{self, Application, EventGenerator, now_ns};
+use outboxd_lab::node::{CommandOutput, Node};
 use outboxd_lab::producer::Producer;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -169,7 +169,7 @@ impl Chaos {
             self.links[which].pass();
         }
         for node in self.nodes.iter_mut().chain(&mut self.receivers) {
-            match node.daemon().expect("it was started").ended() {
+            match node.daemon().expect("it was started").try_wait() {
                 None => node.signal(Signal::CONT).expect("woken"),
                 // killed by a signal: by us
                 Some(status) if status.code().is_none() => node.spawn().expect("started again"),
@@ -181,7 +181,7 @@ impl Chaos {
     fn heal_server(&mut self) {
         match self.world.nats.id() {
             Some(_) => self.world.nats.thaw().expect("thawed"),
-            None => self.world.nats.resume().expect("the server is back"),
+            None => self.world.nats.restart().expect("the server is back"),
         }
     }
 
@@ -190,7 +190,7 @@ impl Chaos {
         self.heal();
         self.rest();
         for node in self.nodes.iter_mut().chain(&mut self.receivers) {
-            node.await_up().expect("up again");
+            node.wait_until_ready().expect("up again");
         }
         self.order(&["resume"]);
         self.commit(1);
@@ -217,7 +217,7 @@ impl Chaos {
         println!("{} committed, {stored} in the stream, {}", self.world.ledger.count(), self.books);
         assert!(wrong.is_empty(), "{} wrongs:\n{}", wrong.len(), wrong[..wrong.len().min(50)].join("\n"));
         for database in [database, self.receivers[0].database()] {
-            assert_eq!(application::text(&database, "PRAGMA integrity_check").expect("readable"), "ok");
+            assert_eq!(application::query_string(&database, "PRAGMA integrity_check").expect("readable"), "ok");
         }
     }
 
@@ -237,7 +237,7 @@ impl Chaos {
     }
 
     fn produce(&mut self) {
-        let events = Generator::new(&self.name("p"), 40);
+        let events = EventGenerator::new(&self.name("p"), 40);
         // enough to have something in flight at any time, little enough for an hour
         self.producer = Some(Producer::start(self.application(), events, 5, Duration::from_millis(50)));
     }
@@ -251,19 +251,19 @@ impl Chaos {
 
     /// Some events at once, from another program.
     fn commit(&mut self, events: usize) {
-        let events = Generator::new(&self.name("b"), 20).take(events);
+        let events = EventGenerator::new(&self.name("b"), 20).take(events);
         self.application().commit(&events).expect("committed");
     }
 
     /// An operator's command, given to either daemon.
-    fn order(&mut self, arguments: &[&str]) -> Answer {
+    fn order(&mut self, arguments: &[&str]) -> CommandOutput {
         self.nodes.choose(&mut self.dice).expect("two of them").cli(arguments).expect("it ends")
     }
 
     /// The same with ids; answers the ids that came to the wanted end, and `None` where nobody knows.
     fn order_rows(&mut self, arguments: &[&str], wanted: &str) -> Option<Vec<String>> {
         let answer = self.order(arguments);
-        let rows: Vec<serde_json::Value> = serde_json::from_str(&answer.out).ok()?;
+        let rows: Vec<serde_json::Value> = serde_json::from_str(&answer.stdout).ok()?;
         let done = rows.iter().filter(|row| row["state"] == wanted);
         Some(done.filter_map(|row| row["id"].as_str().map(str::to_owned)).collect())
     }

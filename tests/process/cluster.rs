@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use outboxd_lab::Trouble;
-use outboxd_lab::application::{self, Application, Generator, Ledger};
+use outboxd_lab::LabError;
+use outboxd_lab::application::{self, Application, EventGenerator, ExpectedEvents};
 use outboxd_lab::cluster::{self, SERVERS};
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
-use outboxd_lab::proof::Proof;
+use outboxd_lab::proof::DeliveryReport;
 use outboxd_lab::server::NatsServer;
 use outboxd_lab::stream::Client;
 use outboxd_lab::workdir::Workdir;
@@ -29,11 +29,11 @@ fn a_leader_that_steps_down_or_dies_costs_no_event_and_no_order() {
     node.init(&[]).expect("db init");
     node.start().expect("up");
 
-    let ledger = Ledger::default();
+    let ledger = ExpectedEvents::default();
     let record = dir.path().join("committed");
     let application = Application::open(&node.database(), &record, &ledger).expect("an application");
-    let producer = Producer::start(application, Generator::new("asset", 40), 5, Duration::from_millis(5));
-    let published = || application::count(&node.database(), "published").unwrap_or(0);
+    let producer = Producer::start(application, EventGenerator::new("asset", 40), 5, Duration::from_millis(5));
+    let published = || application::count_by_status(&node.database(), "published").unwrap_or(0);
     let more = |what: &str, count: i64| {
         let seen = published();
         eventually(what, s(60), || if published() >= seen + count { Ok(()) } else { Err(published() - seen) });
@@ -44,7 +44,7 @@ fn a_leader_that_steps_down_or_dies_costs_no_event_and_no_order() {
         let leader = eventually("a leader", s(30), || {
             let leader = client.stream("EVENTS")?.cached_info().cluster.clone().and_then(|cluster| cluster.leader);
             let leads = |server: &NatsServer| leader.as_deref() == Some(server.name());
-            servers.iter().position(leads).ok_or_else(|| Trouble::failed(format!("{leader:?}")))
+            servers.iter().position(leads).ok_or_else(|| LabError::failed(format!("{leader:?}")))
         });
         if round % 2 == 0 {
             let asked = client.jetstream.request("STREAM.LEADER.STEPDOWN.EVENTS", &());
@@ -57,17 +57,17 @@ fn a_leader_that_steps_down_or_dies_costs_no_event_and_no_order() {
         more("events with another leader", 300);
         println!("300 more after {:?}", begun.elapsed());
         if round % 2 == 1 {
-            servers[leader].resume().expect("back");
+            servers[leader].restart().expect("back");
         }
     }
     let committed = producer.stop().expect("the application was never refused");
     await_published(&node, committed, s(60));
     const PAID: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::number(&node.database(), PAID).expect("readable"), 0, "an election was counted");
+    assert_eq!(application::query_i64(&node.database(), PAID).expect("readable"), 0, "an election was counted");
     // the server that came back last may still be catching up
     let messages = eventually("the stream", s(60), || Client::connect(&urls[0])?.messages("EVENTS"));
-    let proof = Proof::of(&ledger, &messages);
-    assert!(proof.holds(), "{proof}");
+    let proof = DeliveryReport::check(&ledger, &messages);
+    assert!(proof.passed(), "{proof}");
 }
 
 #[test]
@@ -81,8 +81,9 @@ fn a_cluster_without_a_quorum_is_called_so_and_the_missing_servers_are_named() {
     node.init(&[]).expect("db init");
     node.start().expect("up");
     let mut application =
-        Application::open(&node.database(), &dir.path().join("committed"), &Ledger::default()).expect("an application");
-    let mut events = Generator::new("asset", 10);
+        Application::open(&node.database(), &dir.path().join("committed"), &ExpectedEvents::default())
+            .expect("an application");
+    let mut events = EventGenerator::new("asset", 10);
     application.commit(&events.take(50)).expect("committed");
     await_published(&node, 50, s(30));
     servers[..2].iter_mut().for_each(|server| server.kill().expect("killed"));
@@ -101,7 +102,7 @@ fn a_cluster_without_a_quorum_is_called_so_and_the_missing_servers_are_named() {
     let doctor = Report::of(&node);
     doctor.says("stream", "fail", "leader is missing", "start nats-server there again");
     assert!(!doctor.bad().iter().any(|finding| finding["check"] == "publishing"), "{:?}", doctor.bad());
-    servers[..2].iter_mut().for_each(|server| server.resume().expect("back"));
+    servers[..2].iter_mut().for_each(|server| server.restart().expect("back"));
     await_published(&node, 100, s(60));
     eventually("its end in the log", s(30), || match node.log() {
         log if log.contains("publishing again after") => Ok(()),

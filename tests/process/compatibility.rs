@@ -6,7 +6,7 @@ mod repair;
 use std::time::Duration;
 
 use outboxd_lab::application;
-use outboxd_lab::node::{Answer, Node};
+use outboxd_lab::node::{CommandOutput, Node};
 use rusqlite::Connection;
 
 use super::support::report::Report;
@@ -18,7 +18,7 @@ const DEBEZIUM: &str =
     "INSERT INTO outbox (id, aggregatetype, aggregateid, type, payload) VALUES ('d1', 'order', '1', 'placed', '{}')";
 
 fn run(node: &Node, command: &str) -> String {
-    node.cli(&command.split(' ').collect::<Vec<_>>()).and_then(Answer::ok).expect(command)
+    node.cli(&command.split(' ').collect::<Vec<_>>()).and_then(CommandOutput::ok).expect(command)
 }
 
 /// A node whose database the application has created with `sql`, and the output of `db init`.
@@ -56,7 +56,7 @@ fn a_utf16_database_is_named_and_exchanges_utf8_messages() {
     let (mut node, output) = init(&world, "shop", "PRAGMA encoding = 'UTF-16le'; CREATE TABLE t (a)");
     assert!(output.contains("warning: the database's encoding is UTF-16le"), "{output}");
     Report::of(&node).says("encoding", "ok", "UTF-16le", "");
-    node.set("inbox.enabled", true).set("inbox.own_events", "apply").handle("*", "store", "");
+    node.set("inbox.enabled", true).set("inbox.own_events", "apply").add_handler("*", "store", "");
     node.start().expect("up");
 
     let conn = application::open(&node.database()).expect("open");
@@ -108,7 +108,7 @@ fn triggers_count_in_total_changes_and_views_report_no_rows() {
     assert_eq!(conn.last_insert_rowid(), 7);
     assert!(conn.total_changes() > 1);
     assert_eq!([conn.execute(EMIT, []), conn.execute(DEBEZIUM, [])], [Ok(0), Ok(0)]);
-    assert_eq!(application::count(&node.database(), "pending").expect("readable"), 3);
+    assert_eq!(application::count_by_status(&node.database(), "pending").expect("readable"), 3);
 }
 
 #[test]

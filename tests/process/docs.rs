@@ -113,7 +113,7 @@ impl Operator {
                 self.stop();
                 self.start();
             }
-            Some("status") => assert!(self.daemon.as_mut().is_some_and(|d| d.ended().is_none())),
+            Some("status") => assert!(self.daemon.as_mut().is_some_and(|d| d.try_wait().is_none())),
             Some(other) => panic!("systemctl {other}"),
             None if matches!(command, "outboxd run" | "outboxd run &") => self.start(),
             None => {
@@ -235,8 +235,8 @@ fn the_permissions_that_the_page_on_security_names_are_enough_and_no_more() {
             }
         }
     }
-    node.handle("*", "store", "").set("inbox.own_events", "apply");
-    std::fs::write(node.folder().join("password"), "change-me").expect("written");
+    node.add_handler("*", "store", "").set("inbox.own_events", "apply");
+    std::fs::write(node.dir().join("password"), "change-me").expect("written");
     let works = |node: &outboxd_lab::node::Node, version: i64| {
         let event = NewEvent::asset(&format!("e{version}"), "a", version, "n");
         world.application(node).commit(&[event]).expect("committed");

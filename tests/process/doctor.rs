@@ -178,7 +178,7 @@ db.execute('BEGIN'); db.execute('SELECT * FROM outbox_events').fetchall()
 open(sys.argv[1], 'w').write(sqlite3.sqlite_version)
 time.sleep(600)";
     let mut command = Command::new("python3");
-    command.args(["-c", program]).arg(&ready).current_dir(node.folder()).stdin(Stdio::null());
+    command.args(["-c", program]).arg(&ready).current_dir(node.dir()).stdin(Stdio::null());
     let mut python = Process::spawn(&mut command, "python3").expect("started");
     let version = eventually("it has the file open", s(20), || match std::fs::read_to_string(&ready) {
         Ok(version) if !version.is_empty() => Ok(version),
@@ -204,8 +204,8 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
     { user: none, password: n, permissions: { publish: \"events.>\", subscribe: \"_INBOX.>\" } } ] }";
     let mut world = World::with(USERS);
     let mut node = world.node("plant-a");
-    node.handle("*", "store", "");
-    let password = node.folder().join("password");
+    node.add_handler("*", "store", "");
+    let password = node.dir().join("password");
     world.client().create_stream("EVENTS", &["events.>"], |c| c.max_messages = 100).expect("a stream");
     let mut look = |user: &str, secret: &str| {
         std::fs::write(&password, secret).expect("written");
@@ -230,7 +230,7 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
     world.nats.stop().expect("stopped");
     look("all", "a").says("nats", "fail", "cannot connect", "start nats-server");
     world.nats.set_extra(&format!("{USERS}\njetstream: off"));
-    world.nats.resume().expect("back");
+    world.nats.restart().expect("back");
     look("all", "a").says("stream", "fail", "no JetStream", "jetstream { }");
 }
 
@@ -318,7 +318,7 @@ fn a_clone_that_publishes_under_the_same_source_is_noticed() {
 fn an_inbox_that_cannot_start_or_forgets_too_soon_is_named() {
     let world = World::new();
     let mut node = world.node("plant-b");
-    node.set("relay.enabled", false).handle("*", "store", "").set("retention.processed", "2d");
+    node.set("relay.enabled", false).add_handler("*", "store", "").set("retention.processed", "2d");
     node.write_config().expect("written");
     let report = Report::of(&node);
     report.says("inbox", "warn", "there is no stream EVENTS", "correct inbox.stream");
@@ -345,7 +345,7 @@ fn messages_that_the_stream_dropped_before_the_inbox_saw_them_are_counted() {
     let client = world.client();
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
     let mut node = world.node("plant-b");
-    node.set("relay.enabled", false).handle("*", "store", "").write_config().expect("written");
+    node.set("relay.enabled", false).add_handler("*", "store", "").write_config().expect("written");
     let database = node.database();
     let received = |wanted: i64| {
         const ROWS: &str = "SELECT count(*) FROM inbox_events";
@@ -361,7 +361,7 @@ fn messages_that_the_stream_dropped_before_the_inbox_saw_them_are_counted() {
     received(1);
     node.stop(s(20)).expect("stopped");
     publish(5);
-    client.change_stream("EVENTS", |config| config.max_messages = 2).expect("smaller");
+    client.update_stream("EVENTS", |config| config.max_messages = 2).expect("smaller");
     node.start().expect("up again");
     received(3);
     Report::of(&node).says("inbound messages", "warn", "the stream dropped 3", "larger limits");
@@ -419,7 +419,7 @@ fn rows_that_should_not_be_there_are_counted() {
 fn secrets_that_anybody_may_read_and_settings_that_are_unwise_are_named() {
     let (_dir, mut node) = offline("a");
     node.init(&[]).expect("db init");
-    let password = node.folder().join("password");
+    let password = node.dir().join("password");
     std::fs::write(&password, "secret").expect("written");
     let mode = |mode| std::fs::set_permissions(&password, std::fs::Permissions::from_mode(mode)).expect("a mode");
     mode(0o644);
@@ -439,7 +439,7 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
     publish: [\"events.order.>\", \"$JS.API.>\"], subscribe: \"_INBOX.>\" } } ] }";
     let world = World::with(USERS);
     let mut node = world.node("plant-a");
-    std::fs::write(node.folder().join("password"), "f").expect("written");
+    std::fs::write(node.dir().join("password"), "f").expect("written");
     node.set("nats.user", "few").set("nats.password_file", "password").start().expect("up");
     let long_ago = "datetime('now', '-10 minutes'), datetime('now', '-10 minutes')";
     let soon = "datetime('now'), strftime('%Y-%m-%d %H:%M:%f', 'now', '+3 seconds')";
@@ -515,7 +515,10 @@ fn an_application_that_takes_no_connection_is_told() {
 fn a_handler_that_keeps_the_daemon_from_starting_is_told_from_one_that_waits_for_a_table() {
     let (_dir, mut node) = offline("a");
     node.init(&[]).expect("db init");
-    node.handle("a", "sql", "SELECT :id").handle("b", "sql", "DELETE FROM orders").write_config().expect("written");
+    node.add_handler("a", "sql", "SELECT :id")
+        .add_handler("b", "sql", "DELETE FROM orders")
+        .write_config()
+        .expect("written");
     let report = Report::of(&node);
     report.says("inbox handler", "fail", "there is no parameter :id", "[[inbox.handler]]");
     report.says("inbox handler", "warn", "no such table: orders", "run the application's migrations");

@@ -1,6 +1,6 @@
 //! Whatever anybody may send by NATS has a ceiling: a flood costs little memory and keeps nothing from its work.
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use outboxd_lab::wait;
 
@@ -17,7 +17,7 @@ const LARGE: usize = 1_000_000;
 const NO_HEADERS: &[u8] = b"NATS/1.0\r\n\r\n";
 
 fn number(node: &Node, sql: &str) -> i64 {
-    application::number(&node.database(), sql).expect("readable")
+    application::query_i64(&node.database(), sql).expect("readable")
 }
 
 #[test]
@@ -25,16 +25,16 @@ fn a_flood_of_what_anybody_may_send_costs_little_memory_and_events_flow() {
     let world = World::new();
     let port = world.nats.port();
     let mut node = world.node("plant-a");
-    node.handle("asset.*", "store", "").set("inbox.own_events", "apply");
+    node.add_handler("asset.*", "store", "").set("inbox.own_events", "apply");
     node.start().expect("up");
     let client = world.client();
-    let signs = client.listen("_OUTBOXD.relay.>").expect("a listener");
+    let signs = client.subscribe("_OUTBOXD.relay.>").expect("a listener");
     eventually("the daemon listens for other relays", s(30), || match signs.count() {
         0 => Err("no sign of it"),
         _ => Ok(()),
     });
     let before = node.resident_bytes().expect("it runs").1;
-    let (mut application, mut events) = (world.application(&node), Generator::new("own", 3));
+    let (mut application, mut events) = (world.application(&node), EventGenerator::new("own", 3));
     let mut committed = 0;
     let mut works = |node: &mut Node, flood: &str| {
         application.commit(&events.take(20)).expect("committed");
@@ -76,7 +76,7 @@ fn a_flood_of_what_anybody_may_send_costs_little_memory_and_events_flow() {
     raw::publish_all(port, (0..300).map(|_| ("events.noise".to_owned(), block.clone(), vec![b' '; LARGE])));
     let stream = client.stream("EVENTS").expect("the stream");
     let taken = || client.block_on(stream.consumer_info("outboxd")).map_or(0, |info| info.num_ack_pending);
-    wait::until_still("as much as the inbox takes", s(2), s(60), taken).expect("an end");
+    wait::until_stable("as much as the inbox takes", s(2), s(60), taken).expect("an end");
     assert!(taken() > 0, "the inbox took nothing");
     let grown = node.resident_bytes().expect("it runs").1 - before;
     assert!(grown < CEILING, "large messages: {} MiB more", grown / MIB);
@@ -97,7 +97,7 @@ fn a_flood_of_what_anybody_may_send_costs_little_memory_and_events_flow() {
 fn as_many_messages_are_read_back_at_a_time_as_there_is_room_for() {
     let world = World::with("max_payload: 16MB");
     let mut node = world.node("plant-a");
-    let (mut application, mut events) = (world.application(&node), Generator::new("own", 3));
+    let (mut application, mut events) = (world.application(&node), EventGenerator::new("own", 3));
     node.start().expect("up");
     application.commit(&events.take(5)).expect("committed");
     await_published(&node, 5, s(60));
@@ -109,7 +109,7 @@ fn as_many_messages_are_read_back_at_a_time_as_there_is_room_for() {
         "created":"2026-01-01T00:00:00Z","state":{"messages":1000,"first_seq":1,"last_seq":1000}}"#;
     raw::answer_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", stream.into());
     let client = world.client();
-    let asked = client.listen("$JS.hub.API.STREAM.MSG.GET.EVENTS").expect("a listener");
+    let asked = client.subscribe("$JS.hub.API.STREAM.MSG.GET.EVENTS").expect("a listener");
     node.set("stream.domain", "hub").set("stream.manage", "check");
     node.start().expect("up");
     eventually("it gives up", s(60), || match node.log() {

@@ -3,7 +3,7 @@
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 
 use super::support::{World, await_published, eventually, get, s};
 
@@ -26,17 +26,17 @@ fn a_stuck_writer_is_red_everywhere_within_seconds_and_the_watchdog_is_pinged_no
     manager.set_nonblocking(true).expect("set");
     let mut node = world.node("plant-a");
     node.set("http.listen", "127.0.0.1:0").set("database.busy_timeout", "1s");
-    node.run_under("NOTIFY_SOCKET", socket.display().to_string()).run_under("WATCHDOG_USEC", "1000000");
+    node.set_env("NOTIFY_SOCKET", socket.display().to_string()).set_env("WATCHDOG_USEC", "1000000");
     node.start().expect("up");
-    let address = node.http().expect("served");
+    let address = node.http_address().expect("served");
     let mut application = world.application(&node);
-    let mut events = Generator::new("asset", 1);
+    let mut events = EventGenerator::new("asset", 1);
     application.commit(&events.take(1)).expect("committed");
     await_published(&node, 1, s(20));
     assert_eq!((get(&address, "/livez").0, get(&address, "/readyz").0), (200, 200));
     let probe = || node.cli(&["status", "--check"]).expect("it ran");
     let healthy = probe();
-    assert_eq!((healthy.code, healthy.out.as_str()), (Some(0), "running; connected to NATS\n"));
+    assert_eq!((healthy.code, healthy.stdout.as_str()), (Some(0), "running; connected to NATS\n"));
     eventually("the watchdog is pinged", s(10), || {
         let messages = told(&manager);
         if messages.iter().any(|m| m.contains("WATCHDOG=1")) { Ok(()) } else { Err(format!("{messages:?}")) }
@@ -53,7 +53,7 @@ fn a_stuck_writer_is_red_everywhere_within_seconds_and_the_watchdog_is_pinged_no
     assert!(begun.elapsed() < s(15), "{:?}", begun.elapsed());
     assert!(body.contains("loop writer made no progress"), "{body}");
     let stuck = probe();
-    assert!(stuck.code == Some(69) && stuck.out.starts_with("loop writer made no progress"), "{}", stuck.out);
+    assert!(stuck.code == Some(69) && stuck.stdout.starts_with("loop writer made no progress"), "{}", stuck.stdout);
     let (ready, body) = get(&address, "/readyz");
     assert!(ready == 503 && body.contains("loop writer"), "{body}");
     eventually("the service manager is told", s(10), || {
@@ -78,8 +78,8 @@ fn a_lock_of_another_process_is_waited_for_and_no_loop_counts_as_stuck() {
     let mut node = world.node("plant-a");
     node.set("http.listen", "127.0.0.1:0").set("database.busy_timeout", "1s");
     node.start().expect("up");
-    let address = node.http().expect("served");
-    world.application(&node).commit(&Generator::new("asset", 1).take(1)).expect("committed");
+    let address = node.http_address().expect("served");
+    world.application(&node).commit(&EventGenerator::new("asset", 1).take(1)).expect("committed");
     await_published(&node, 1, s(20));
     let other = application::open(&node.database()).expect("opened");
     other.execute_batch("BEGIN IMMEDIATE; UPDATE outbox_events SET attempt_count = 0").expect("locked");

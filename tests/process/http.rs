@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use outboxd_lab::application::{self, Generator};
-use outboxd_lab::http::Http;
+use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::http::HttpClient;
 use outboxd_lab::node::Node;
 use serde_json::Value;
 
@@ -41,7 +41,7 @@ fn events_and_assets_by_http_reach_the_stream_byte_for_byte() {
     let world = World::new();
     let node = serving(&world, true);
     let mut http = node.http_with_key().expect("connected");
-    let events = Generator::new("asset", 3).take(7);
+    let events = EventGenerator::new("asset", 3).take(7);
     let one = http
         .send(
             "POST",
@@ -86,8 +86,8 @@ fn events_and_assets_by_http_reach_the_stream_byte_for_byte() {
 }
 
 /// Posts streams of lines until nobody answers; notes what was confirmed, which is what the producer may forget.
-fn produce(mut http: Http, name: &str, confirmed: &Arc<Mutex<BTreeSet<String>>>, answers: &AtomicUsize) {
-    let mut generator = Generator::new(name, 5);
+fn produce(mut http: HttpClient, name: &str, confirmed: &Arc<Mutex<BTreeSet<String>>>, answers: &AtomicUsize) {
+    let mut generator = EventGenerator::new(name, 5);
     loop {
         let lines: String = generator.take(40).iter().map(|event| format!("{}\n", event.payload)).collect();
         let Ok(answer) = http.post("/v1/events", NDJSON, &lines) else { return };
@@ -128,7 +128,7 @@ fn under_load(node: &mut Node, end: impl FnOnce(&mut Node)) -> BTreeSet<String> 
 
 fn ids(node: &Node) -> BTreeSet<String> {
     let all = "SELECT group_concat(event_id) FROM outbox_events";
-    application::text(&node.database(), all).expect("readable").split(',').map(str::to_owned).collect()
+    application::query_string(&node.database(), all).expect("readable").split(',').map(str::to_owned).collect()
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 mod schemas;
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 
 use super::support::{World, await_published, eventually, s};
@@ -39,7 +39,7 @@ fn set_inboxes(node: &mut Node, text: &str) {
 
 fn await_effects(node: &Node, durable: &str, wanted: i64) {
     let query = format!("SELECT count(*) FROM effects WHERE durable = '{durable}'");
-    eventually(&format!("effects of {durable}"), s(20), || match application::number(&node.database(), &query) {
+    eventually(&format!("effects of {durable}"), s(20), || match application::query_i64(&node.database(), &query) {
         Ok(n) if n == wanted => Ok(()),
         Ok(n) => Err(format!("{n} of {wanted}")),
         Err(e) => Err(e.to_string()),
@@ -69,7 +69,7 @@ fn two_inboxes_keep_their_records_apart_and_dead_letters_meet_the_handlers_that_
 
     // the same ids on both streams: each inbox has an effect of its own. What the node itself publishes is no news to it
     let mut application = world.application(&node);
-    application.commit(&Generator::new("own", 3).take(10)).expect("committed");
+    application.commit(&EventGenerator::new("own", 3).take(10)).expect("committed");
     publish(&world, "events.x", 0..5);
     publish(&world, "orders.x", 0..5);
     await_effects(&node, "events", 5);
@@ -97,7 +97,7 @@ fn two_inboxes_keep_their_records_apart_and_dead_letters_meet_the_handlers_that_
     assert_eq!(retried.code, Some(3), "five are done, the sixth does not exist: {retried:?}");
     await_effects(&node, "orders", 5);
     let keys = "SELECT group_concat(event_id, ' ') FROM (SELECT event_id FROM processed_events ORDER BY event_id)";
-    let keys = application::text(&node.database(), keys).expect("readable");
+    let keys = application::query_string(&node.database(), keys).expect("readable");
     assert_eq!(keys, "e-0 e-1 e-2 e-3 e-4 orders/e-0 orders/e-1 orders/e-2 orders/e-3 orders/e-4");
 
     // the tables change places, the records do not
@@ -116,7 +116,7 @@ fn a_table_that_the_application_makes_later_keeps_neither_the_start_nor_the_rela
     let mut node = world.node("plant-b");
     set_inboxes(&mut node, EVENTS);
     node.start().expect("up");
-    world.application(&node).commit(&Generator::new("own", 3).take(10)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("own", 3).take(10)).expect("committed");
     await_published(&node, 10, s(30));
     publish(&world, "events.x", 0..5);
     let log = node.log();
@@ -156,7 +156,7 @@ fn a_dead_event_keeps_its_aggregate_until_it_is_retried_and_a_node_may_hear_itse
         .expect("a table");
     set_inboxes(&mut node, HOLDING);
     node.start().expect("up");
-    world.application(&node).commit(&Generator::new("own", 3).take(10)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("own", 3).take(10)).expect("committed");
     await_effects(&node, "holding", 10);
 
     let client = world.client();
@@ -179,7 +179,7 @@ fn a_dead_event_keeps_its_aggregate_until_it_is_retried_and_a_node_may_hear_itse
     await_effects(&node, "holding", 14);
     let order =
         "SELECT group_concat(event_id, ' ') FROM (SELECT event_id FROM effects WHERE event_id LIKE 'v%' ORDER BY n)";
-    assert_eq!(application::text(&node.database(), order).expect("readable"), "v5 v3 v9 v4");
+    assert_eq!(application::query_string(&node.database(), order).expect("readable"), "v5 v3 v9 v4");
 }
 
 /// `docs/consuming.md`: the producer without a library, and the list of inboxes.
@@ -208,7 +208,7 @@ fn a_device_with_a_socket_is_a_producer_and_the_list_of_the_page_works() {
     node.start().expect("up");
     let kept = "SELECT group_concat(durable || ' ' || event_id || ' ' || state, ', ') FROM
         (SELECT * FROM inbox_events ORDER BY durable DESC)";
-    eventually("stored events", s(20), || match application::text(&node.database(), kept) {
+    eventually("stored events", s(20), || match application::query_string(&node.database(), kept) {
         Ok(text) if text == "outboxd ord-20 stored, orders e-0 stored" => Ok(()),
         Ok(text) => Err(text),
         Err(e) => Err(e.to_string()),

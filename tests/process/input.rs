@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use outboxd_lab::application::{self, Generator, NewEvent};
+use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
 use super::support::{World, assert_proven, await_published, count, eventually, s};
@@ -51,7 +51,8 @@ fn whatever_an_id_or_a_type_holds_its_subject_is_legal() {
     node.start().expect("up");
     await_published(&node, words.len() * 3, s(30));
     eventually("the long one has failed", s(10), || if count(&node, "failed") == 1 { Ok(()) } else { Err("not yet") });
-    let reason = application::text(&node.database(), "SELECT last_error FROM outbox_events WHERE status = 'failed'");
+    let reason =
+        application::query_string(&node.database(), "SELECT last_error FROM outbox_events WHERE status = 'failed'");
     assert!(reason.expect("a reason").contains("subject"));
 
     let messages = world.client().messages("EVENTS").expect("the stream");
@@ -90,7 +91,8 @@ fn a_message_that_just_fits_goes_out_and_one_byte_more_fails_until_the_limit_is_
     application.commit(&[event(2, room), event(3, room + 1), event(4, 5 << 20), event(5, 0)]).expect("committed");
     await_published(&node, 3, s(20));
     eventually("both have failed", s(20), || if count(&node, "failed") == 2 { Ok(()) } else { Err("not yet") });
-    let reason = application::text(&node.database(), "SELECT last_error FROM outbox_events WHERE event_id = 'evt-3'");
+    let reason =
+        application::query_string(&node.database(), "SELECT last_error FROM outbox_events WHERE event_id = 'evt-3'");
     let reason = reason.expect("a reason");
     assert!(reason.contains("65536") && reason.contains("65537"), "{reason}");
     assert_undisturbed(&world, &node);
@@ -114,7 +116,8 @@ fn a_message_above_the_limit_of_the_stream_fails_with_size_and_limit() {
     node.start().expect("up");
     await_published(&node, 1, s(20));
     eventually("the large one has failed", s(20), || if count(&node, "failed") == 1 { Ok(()) } else { Err("not yet") });
-    let reason = application::text(&node.database(), "SELECT last_error FROM outbox_events WHERE status = 'failed'");
+    let reason =
+        application::query_string(&node.database(), "SELECT last_error FROM outbox_events WHERE status = 'failed'");
     let reason = reason.expect("a reason");
     assert!(reason.contains("1024 bytes") && reason.contains("max_msg_size"), "{reason}");
 }
@@ -129,12 +132,12 @@ fn bad_rows_at_the_head_stop_nobody_and_are_told_once() {
         let row = (format!("bad-{n}"), "order", format!("{n}{}", "x".repeat(2_000)), "order.changed");
         application.connection().execute(INSERT, row).expect("inserted");
     }
-    application.commit(&Generator::new("good", 20).take(100)).expect("committed");
+    application.commit(&EventGenerator::new("good", 20).take(100)).expect("committed");
     node.start().expect("up");
     await_published(&node, 100, s(20));
     const TOLD: &str =
         "SELECT count(*) FROM outbox_events WHERE status = 'failed' AND last_error <> '' AND attempt_count = 1";
-    assert_eq!(application::number(&node.database(), TOLD).expect("readable"), 15);
+    assert_eq!(application::query_i64(&node.database(), TOLD).expect("readable"), 15);
     // a cause that repeats itself is a few lines, and a count once its time is over
     let lines = node.log().matches("event failed").count();
     assert!((1..=6).contains(&lines), "{lines} lines: {}", node.log());
@@ -192,8 +195,8 @@ fn a_capital_m_is_a_warning_in_every_place_that_reads_a_duration() {
     assert!(node.log().contains("means months"), "{}", node.log());
     for command in [&["config", "check"][..], &["doctor"], &["events", "list", "--older-than", "3M"]] {
         let answer = node.cli(command).expect("an answer");
-        assert_eq!(format!("{}{}", answer.out, answer.err).matches("means months").count(), 1, "{answer:?}");
+        assert_eq!(format!("{}{}", answer.stdout, answer.stderr).matches("means months").count(), 1, "{answer:?}");
     }
     let answer = node.cli(&["events", "list", "--older-than", "7D"]).expect("an answer");
-    assert_eq!((answer.code, answer.err.contains("warning")), (Some(0), false), "{answer:?}");
+    assert_eq!((answer.code, answer.stderr.contains("warning")), (Some(0), false), "{answer:?}");
 }

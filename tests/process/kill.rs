@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
 use outboxd_lab::wait;
@@ -28,23 +28,23 @@ fn kill_with_leases(publishers: i64) {
     node.set("relay.publishers", publishers).set("relay.lease", "10m").set("relay.ack_wait", "5s");
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("warm", 5).take(5)).expect("committed");
+    application.commit(&EventGenerator::new("warm", 5).take(5)).expect("committed");
     await_published(&node, 5, s(20));
     world.nats.freeze().expect("frozen");
-    application.commit(&Generator::new("asset", 50).take(500)).expect("committed");
+    application.commit(&EventGenerator::new("asset", 50).take(500)).expect("committed");
     const LEASES: &str = "SELECT count(*) FROM outboxd_leases";
-    eventually("leases", s(10), || match application::number(&node.database(), LEASES) {
+    eventually("leases", s(10), || match application::query_i64(&node.database(), LEASES) {
         Ok(n) if n > 0 => Ok(()),
         Ok(n) => Err(format!("{n} leases")),
         Err(e) => Err(e.to_string()),
     });
     node.kill().expect("killed");
-    let copy = node.folder().join("copy.db");
+    let copy = node.dir().join("copy.db");
     node.cli(&["db", "backup", &copy.display().to_string()]).expect("it ran").ok().expect("a copy");
     world.nats.thaw().expect("thawed");
     node.start().expect("up again");
     await_published(&node, 505, s(60));
-    eventually("no lease left", s(10), || match application::number(&node.database(), LEASES) {
+    eventually("no lease left", s(10), || match application::query_i64(&node.database(), LEASES) {
         Ok(0) => Ok(()),
         Ok(n) => Err(format!("{n} leases")),
         Err(e) => Err(e.to_string()),
@@ -56,7 +56,7 @@ fn kill_with_leases(publishers: i64) {
     let mut other = world.bare_node("copy");
     other.set("source", "plant-a").set("database.path", copy.display().to_string());
     other.start().expect("up");
-    eventually("the copy has caught up", s(60), || match application::count(&copy, "published") {
+    eventually("the copy has caught up", s(60), || match application::count_by_status(&copy, "published") {
         Ok(505) => Ok(()),
         Ok(n) => Err(format!("{n} published")),
         Err(e) => Err(e.to_string()),
@@ -70,7 +70,7 @@ const EFFECT: &str =
 
 fn consumer(world: &World) -> Node {
     let mut node = world.bare_node("plant-b");
-    node.set("relay.enabled", false).set("inbox.ack_wait", "2s").handle("asset.*", "sql", EFFECT);
+    node.set("relay.enabled", false).set("inbox.ack_wait", "2s").add_handler("asset.*", "sql", EFFECT);
     node.write_config().expect("config.toml");
     node.init(&[]).expect("db init");
     let database = application::open(&node.database()).expect("open");
@@ -90,7 +90,7 @@ fn started_publishers(node: &Node) -> i64 {
 }
 
 fn effects(node: &Node) -> i64 {
-    application::number(&node.database(), "SELECT count(*) FROM effects").expect("readable")
+    application::query_i64(&node.database(), "SELECT count(*) FROM effects").expect("readable")
 }
 
 #[test]
@@ -118,13 +118,13 @@ fn twenty_kills_under_load(publishers: i64) {
     let (mut caught, mut redelivered) = (0, 0);
     for round in 0..20 {
         // on a slow machine each round would leave a larger backlog, take longer for it, and so commit still more
-        eventually("a backlog within bounds", s(60), || match application::count(&a.database(), "pending") {
+        eventually("a backlog within bounds", s(60), || match application::count_by_status(&a.database(), "pending") {
             Ok(..1_000) => Ok(()),
             other => Err(format!("{other:?} pending")),
         });
         // somewhere in the flow, and each time somewhere else; the load goes on meanwhile
         let before = client.count("EVENTS").unwrap_or(0);
-        let events = Generator::new(&format!("round{round}"), 60);
+        let events = EventGenerator::new(&format!("round{round}"), 60);
         let producer = Producer::start(world.application(&a), events, 5, Duration::from_millis(3));
         let ahead = dice.random_range(1..225);
         eventually("the flow", s(30), || match client.count("EVENTS") {
@@ -140,8 +140,9 @@ fn twenty_kills_under_load(publishers: i64) {
         }
         let calm = Duration::from_millis(100);
         let stored =
-            wait::until_still("the stream", calm, s(10), || client.count("EVENTS").unwrap_or(0)).expect("calm");
-        caught += stored.saturating_sub(application::count(&a.database(), "published").expect("readable") as u64);
+            wait::until_stable("the stream", calm, s(10), || client.count("EVENTS").unwrap_or(0)).expect("calm");
+        caught +=
+            stored.saturating_sub(application::count_by_status(&a.database(), "published").expect("readable") as u64);
         a.spawn().expect("started again");
         committed += producer.stop().expect("the application was never refused");
     }
@@ -151,19 +152,19 @@ fn twenty_kills_under_load(publishers: i64) {
     await_published(&a, committed, s(60));
     eventually("every effect", s(60), || if effects(&b) >= committed as i64 { Ok(()) } else { Err(effects(&b)) });
     // a fresh event still passes
-    world.application(&a).commit(&Generator::new("fresh", 1).take(1)).expect("committed");
+    world.application(&a).commit(&EventGenerator::new("fresh", 1).take(1)).expect("committed");
     await_published(&a, committed + 1, s(20));
     eventually("the fresh effect", s(20), || if effects(&b) > committed as i64 { Ok(()) } else { Err(effects(&b)) });
 
     assert_proven(&world);
     assert_eq!(started_publishers(&a), publishers);
     let distinct =
-        application::number(&b.database(), "SELECT count(DISTINCT event_id) FROM effects").expect("readable");
+        application::query_i64(&b.database(), "SELECT count(DISTINCT event_id) FROM effects").expect("readable");
     assert_eq!((effects(&b), distinct), (committed as i64 + 1, committed as i64 + 1), "each effect once");
     const DISORDER: &str = "SELECT count(*) FROM effects x JOIN effects y ON x.aggregate = y.aggregate
                             WHERE x.n < y.n AND x.version > y.version";
-    assert_eq!(application::number(&b.database(), DISORDER).expect("readable"), 0, "effects in order");
+    assert_eq!(application::query_i64(&b.database(), DISORDER).expect("readable"), 0, "effects in order");
     for node in [&a, &b] {
-        assert_eq!(application::text(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
+        assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
     }
 }

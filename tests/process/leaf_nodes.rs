@@ -5,11 +5,11 @@ mod large;
 
 use std::time::Duration;
 
-use outboxd_lab::application::{Application, Generator, Ledger};
+use outboxd_lab::application::{Application, EventGenerator, ExpectedEvents};
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
-use outboxd_lab::proof::Proof;
-use outboxd_lab::server::{NatsServer, Plan, unused_port};
+use outboxd_lab::proof::DeliveryReport;
+use outboxd_lab::server::{NatsServer, ServerOptions, unused_port};
 use outboxd_lab::stream::Client;
 use outboxd_lab::workdir::Workdir;
 
@@ -41,7 +41,7 @@ struct Site {
 struct Hub {
     nats: NatsServer,
     leaves: u16,
-    ledger: Ledger,
+    ledger: ExpectedEvents,
     dir: Workdir,
 }
 
@@ -51,9 +51,9 @@ impl Hub {
         let leaves = unused_port().expect("a port");
         // without `no_advertise` a leaf node learns this address, and goes around the proxy
         let extra = format!("leafnodes {{ listen: \"127.0.0.1:{leaves}\", no_advertise: true }}");
-        let plan = Plan { extra, jetstream: "domain: hub".into(), ..Plan::default() };
-        let nats = NatsServer::start_as(&dir.path().join("hub"), plan).expect("the hub");
-        Self { nats, leaves, ledger: Ledger::default(), dir }
+        let plan = ServerOptions { extra, jetstream: "domain: hub".into(), ..ServerOptions::default() };
+        let nats = NatsServer::start_with_options(&dir.path().join("hub"), plan).expect("the hub");
+        Self { nats, leaves, ledger: ExpectedEvents::default(), dir }
     }
 
     fn client(&self) -> Client {
@@ -64,12 +64,13 @@ impl Hub {
     fn site(&self, name: &str, settings: &str) -> Site {
         let link = Proxy::to(self.leaves);
         let remote = link.url().replace("nats://", "nats-leaf://");
-        let plan = Plan {
+        let plan = ServerOptions {
             extra: format!("leafnodes {{ remotes: [ {{ url: \"{remote}\" }} ] }}"),
             jetstream: format!("domain: {name}"),
-            ..Plan::default()
+            ..ServerOptions::default()
         };
-        let nats = NatsServer::start_as(&self.dir.path().join(format!("nats-{name}")), plan).expect("a leaf node");
+        let nats =
+            NatsServer::start_with_options(&self.dir.path().join(format!("nats-{name}")), plan).expect("a leaf node");
         let mut node = Node::new(&executable(), self.dir.path(), name, &nats.url()).expect("a node");
         node.set("relay.lease", "3s").set("relay.ack_wait", "1s").set("log.format", "text");
         for (table, value) in settings.parse::<toml::Table>().expect("TOML") {
@@ -84,9 +85,9 @@ impl Hub {
         node.write_config().expect("config.toml");
         node.init(&[]).expect("db init");
         node.start().expect("up");
-        let record = node.folder().join("committed");
+        let record = node.dir().join("committed");
         let application = Application::open(&node.database(), &record, &self.ledger).expect("an application");
-        let producer = Producer::start(application, Generator::new(name, 20), 5, Duration::from_millis(20));
+        let producer = Producer::start(application, EventGenerator::new(name, 20), 5, Duration::from_millis(20));
         Site { producer, servers: (node, nats), link }
     }
 
@@ -114,8 +115,8 @@ impl Hub {
         });
         let committed = self.ledger.count() as u64;
         eventually("everything at the hub", s(180), || if stored() >= committed { Ok(()) } else { Err(stored()) });
-        let proof = Proof::of(&self.ledger, &client.messages(stream).expect("the stream"));
-        assert!(proof.holds(), "{proof}");
+        let proof = DeliveryReport::check(&self.ledger, &client.messages(stream).expect("the stream"));
+        assert!(proof.passed(), "{proof}");
         drop(servers);
     }
 }

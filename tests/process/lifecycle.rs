@@ -4,7 +4,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
 use rand::rngs::StdRng;
@@ -15,7 +15,7 @@ use super::support::{World, assert_proven, await_published, await_status, count,
 
 /// Leases that a daemon has left behind.
 fn leases(node: &Node) -> i64 {
-    application::number(&node.database(), "SELECT count(*) FROM outboxd_leases").expect("readable")
+    application::query_i64(&node.database(), "SELECT count(*) FROM outboxd_leases").expect("readable")
 }
 
 /// Bytes that arrived at a port of this machine and that its process has not read: a frozen server reads nothing.
@@ -34,7 +34,7 @@ fn unread(port: u16) -> u64 {
 fn sigterm_in_a_drain_ends_with_zero_and_gives_every_lease_back() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    world.application(&node).commit(&Generator::new("asset", 50).take(3_000)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("asset", 50).take(3_000)).expect("committed");
     for signal in [Signal::TERM, Signal::INT] {
         node.start().expect("up");
         node.signal(signal).expect("sent");
@@ -57,10 +57,10 @@ fn hanging_drain() -> (World, Node) {
     node.set("relay.lease", "60s").set("relay.ack_wait", "25s");
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("asset", 5).take(10)).expect("committed");
+    application.commit(&EventGenerator::new("asset", 5).take(10)).expect("committed");
     await_published(&node, 10, s(20));
     world.nats.freeze().expect("frozen");
-    application.commit(&Generator::new("late", 5).take(10)).expect("committed");
+    application.commit(&EventGenerator::new("late", 5).take(10)).expect("committed");
     // a lease alone can still be given back; more than a ping is an event
     eventually("an event on its way", s(10), || match unread(world.nats.port()) {
         0..500 => Err("nothing is sent"),
@@ -97,7 +97,7 @@ fn a_second_signal_stops_at_once_while_a_drain_hangs() {
 #[test]
 fn a_database_that_goes_while_a_drain_hangs_ends_it_at_once() {
     let (_world, mut node) = hanging_drain();
-    std::fs::rename(node.database(), node.folder().join("away")).expect("moved away");
+    std::fs::rename(node.database(), node.dir().join("away")).expect("moved away");
     let end = node.daemon().expect("started").wait(s(10)).expect("it ends at once");
     assert_eq!(end.code(), Some(1), "{}", node.log());
 }
@@ -109,13 +109,13 @@ fn two_signals_within_milliseconds_are_one_stop() {
     let mut node = world.node("plant-a");
     for round in 1..=3 {
         node.start().expect("up");
-        world.application(&node).commit(&Generator::new(&format!("r{round}"), 20).take(500)).expect("committed");
+        world.application(&node).commit(&EventGenerator::new(&format!("r{round}"), 20).take(500)).expect("committed");
         node.signal(Signal::TERM).expect("sent");
         for signal in [Signal::TERM, Signal::INT] {
             std::thread::sleep(Duration::from_millis(3));
             // The daemon may have finished its drain already; the exit code below is checked either way.
             if let Err(error) = node.signal(signal) {
-                assert!(node.daemon().expect("started").ended().is_some(), "{error}");
+                assert!(node.daemon().expect("started").try_wait().is_some(), "{error}");
             }
         }
         let end = node.daemon().expect("started").wait(s(20)).expect("it ends");
@@ -149,7 +149,7 @@ fn a_bad_configuration_ends_with_78_and_names_every_problem() {
     for command in [&["run"][..], &["config", "check"]] {
         let refused = node.cli(command).expect("it ran");
         assert_eq!(refused.code, Some(78), "{command:?}: {refused:?}");
-        let said = refused.out + &refused.err;
+        let said = refused.stdout + &refused.stderr;
         for word in ["config.toml", "publishd", "published", "processed"] {
             assert!(said.contains(word), "{command:?} does not name {word:?}: {said}");
         }
@@ -163,7 +163,7 @@ fn an_absent_configuration_file_ends_with_78() {
     std::fs::remove_file(node.config()).expect("removed");
     let refused = node.cli(&["run"]).expect("it ran");
     assert_eq!(refused.code, Some(78), "{refused:?}");
-    assert!(refused.err.contains("config.toml"), "{refused:?}");
+    assert!(refused.stderr.contains("config.toml"), "{refused:?}");
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn an_absent_database_ends_with_69_and_is_not_made() {
     let node = world.bare_node("plant-a");
     let refused = node.cli(&["run"]).expect("it ran");
     assert_eq!(refused.code, Some(69), "{refused:?}");
-    assert!(refused.err.contains("db init") && refused.err.contains("app.db"), "{refused:?}");
+    assert!(refused.stderr.contains("db init") && refused.stderr.contains("app.db"), "{refused:?}");
     assert!(!node.database().exists(), "only `db init` creates a file");
 }
 
@@ -185,7 +185,7 @@ fn a_file_without_our_tables_ends_with_69_and_a_classic_one_with_78() {
     drop(file);
     let refused = node.cli(&["run"]).expect("it ran");
     assert_eq!(refused.code, Some(69), "{refused:?}");
-    assert!(refused.err.contains("db init"), "{refused:?}");
+    assert!(refused.stderr.contains("db init"), "{refused:?}");
 
     const CLASSIC: &str =
         "CREATE TABLE outbox_events (event_id TEXT PRIMARY KEY NOT NULL, aggregate_type TEXT NOT NULL,
@@ -197,14 +197,14 @@ fn a_file_without_our_tables_ends_with_69_and_a_classic_one_with_78() {
     application::open(&node.database()).expect("open").execute_batch(CLASSIC).expect("a classic table");
     let refused = node.cli(&["run"]).expect("it ran");
     assert_eq!(refused.code, Some(78), "{refused:?}");
-    assert!(refused.err.contains("db migrate"), "{refused:?}");
+    assert!(refused.stderr.contains("db migrate"), "{refused:?}");
 }
 
 #[test]
 fn status_answers_while_the_daemon_is_down() {
     let world = World::new();
     let node = world.node("plant-a");
-    world.application(&node).commit(&Generator::new("asset", 5).take(7)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("asset", 5).take(7)).expect("committed");
     let status = node.status().expect("status");
     assert_eq!(status["state"], "stopped");
     assert_eq!(status["outbox"]["pending"], 7);
@@ -220,12 +220,12 @@ fn forty_stops_at_any_moment_lose_and_double_nothing() {
     let mut node = world.node("plant-a");
     node.write_config().expect("written");
     let mut application = world.application(&node);
-    let mut events = Generator::new("asset", 40);
+    let mut events = EventGenerator::new("asset", 40);
     const EACH: usize = 200;
     for round in 0..40 {
         if round % 4 == 1 {
             world.nats.kill().expect("killed");
-            world.nats.resume().expect("back");
+            world.nats.restart().expect("back");
         }
         node.spawn().expect("started");
         application.commit(&events.take(EACH)).expect("committed");
@@ -254,7 +254,7 @@ fn forty_stops_at_any_moment_lose_and_double_nothing() {
     node.start().expect("up");
     await_published(&node, 40 * EACH, s(30));
     const PAID: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::number(&node.database(), PAID).expect("readable"), 0, "a stop was counted");
+    assert_eq!(application::query_i64(&node.database(), PAID).expect("readable"), 0, "a stop was counted");
     assert_proven(&world);
 }
 
@@ -265,15 +265,15 @@ fn what_was_published_before_an_orderly_stop_is_never_sent_again() {
     // a window so short that the server would store a second copy
     node.set("stream.duplicate_window", "100ms");
     node.start().expect("up");
-    world.application(&node).commit(&Generator::new("asset", 10).take(100)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("asset", 10).take(100)).expect("committed");
     await_published(&node, 100, s(20));
     let client = world.client();
-    let wire = client.listen("events.>").expect("listening");
+    let wire = client.subscribe("events.>").expect("listening");
     for _ in 0..5 {
         assert_eq!(node.stop(s(20)).expect("it ends").code(), Some(0));
         node.start().expect("up");
     }
-    world.application(&node).commit(&Generator::new("last", 1).take(1)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("last", 1).take(1)).expect("committed");
     await_published(&node, 101, s(20));
     eventually("the last one heard", s(10), || if wire.count() > 0 { Ok(()) } else { Err("nothing") });
     assert_eq!(wire.count(), 1, "{}", node.log());
@@ -293,7 +293,7 @@ fn a_log_that_nobody_takes_stops_nothing() {
         let mut command = node.command(&["run"]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let mut daemon = Process::spawn(&mut command, "outboxd run").expect("started");
-        world.application(&node).commit(&Generator::new(&format!("log{n}"), 20).take(300)).expect("committed");
+        world.application(&node).commit(&EventGenerator::new(&format!("log{n}"), 20).take(300)).expect("committed");
         await_published(&node, 300 * (n + 1), s(20));
         daemon.signal(Signal::TERM).expect("it runs on");
         assert_eq!(daemon.wait(s(20)).expect("it ends").code(), Some(0));
@@ -322,11 +322,11 @@ fn a_database_that_is_locked_at_the_start_is_waited_for() {
     node.spawn().expect("started again");
     // a dozen tries
     std::thread::sleep(s(5));
-    assert!(node.daemon().expect("started").ended().is_none(), "{}", node.log());
+    assert!(node.daemon().expect("started").try_wait().is_none(), "{}", node.log());
     assert!(node.log().lines().count() < 10, "a line, and not one a try: {}", node.log());
     drop(other);
-    node.await_up().expect("up");
-    world.application(&node).commit(&Generator::new("a", 3).take(30)).expect("committed");
+    node.wait_until_ready().expect("up");
+    world.application(&node).commit(&EventGenerator::new("a", 3).take(30)).expect("committed");
     await_published(&node, 30, s(20));
     assert_proven(&world);
 }
@@ -343,12 +343,12 @@ fn what_the_server_refuses_at_the_start_works_once_it_allows_it() {
     let refused = users("\"$JS.API.CONSUMER.CREATE.>\", \"$JS.API.CONSUMER.DURABLE.CREATE.>\"");
     let mut world = World::with(&refused);
     let mut node = world.node("plant-a");
-    let password = node.folder().join("password");
+    let password = node.dir().join("password");
     std::fs::write(&password, "wrong").expect("written");
     node.set("nats.user", "hub").set("nats.password_file", "password");
-    node.set("inbox.own_events", "apply").handle("*", "store", "");
+    node.set("inbox.own_events", "apply").add_handler("*", "store", "");
     node.set("http.listen", "127.0.0.1:0").start().expect("up");
-    world.application(&node).commit(&Generator::new("a", 3).take(30)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("a", 3).take(30)).expect("committed");
     let tells = |node: &Node, part: &str, words: &str| {
         eventually(words, s(30), || match node.status() {
             Ok(status) if status[part].to_string().contains(words) => Ok(()),
@@ -368,7 +368,7 @@ fn what_the_server_refuses_at_the_start_works_once_it_allows_it() {
 
     world.nats.reconfigure(&users("")).expect("allowed");
     eventually("all applied", s(60), || if processed(&node) == 30 { Ok(()) } else { Err(processed(&node)) });
-    let (_, metrics) = get(&node.http().expect("served"), "/metrics");
+    let (_, metrics) = get(&node.http_address().expect("served"), "/metrics");
     let crashes = metrics.lines().filter(|l| l.starts_with("outboxd_actor_restarts_total") && !l.ends_with(" 0"));
     assert_eq!(crashes.count(), 0, "nobody crashed over it: {metrics}");
     assert!(node.log().lines().count() < 40, "a line a state, not a try: {}", node.log());

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::net::UnixDatagram;
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
 use rusqlite::Connection;
@@ -43,7 +43,7 @@ struct Session {
 
 impl Session {
     fn start(node: &Node, options: &[&str]) -> Self {
-        let (output, (reader, input)) = (node.folder().join("maintenance.out"), std::io::pipe().expect("a pipe"));
+        let (output, (reader, input)) = (node.dir().join("maintenance.out"), std::io::pipe().expect("a pipe"));
         let script = ["--", "sh", "-c", "echo started; read -r code; exit $code"];
         let mut command = node.command(&[&["maintenance"], options, &script].concat());
         let file = File::create(&output).expect("a file");
@@ -84,7 +84,8 @@ fn assert_migrated(world: &World, node: &Node) {
         };
     }
     assert_eq!(serde_json::json!(rows), serde_json::json!({"1": "new", "3": "paid"}));
-    let missed = application::number(&node.database(), "SELECT count(*) FROM outboxd_meta WHERE key GLOB 'missed *'");
+    let missed =
+        application::query_i64(&node.database(), "SELECT count(*) FROM outboxd_meta WHERE key GLOB 'missed *'");
     assert_eq!(missed.expect("readable"), 0);
     sql(node, "DELETE FROM orders WHERE id = 1").expect("deleted");
     await_published(node, 6, s(30));
@@ -118,9 +119,9 @@ fn the_daemon_stays_alive_and_everything_gets_an_answer() {
     let mut node = shop(&world);
     let notify = world.path().join("notify");
     let manager = UnixDatagram::bind(&notify).expect("a socket");
-    node.run_under("NOTIFY_SOCKET", notify.to_str().expect("UTF-8")).run_under("WATCHDOG_USEC", "2000000");
+    node.set_env("NOTIFY_SOCKET", notify.to_str().expect("UTF-8")).set_env("WATCHDOG_USEC", "2000000");
     node.set("http.listen", "127.0.0.1:0").start().expect("up");
-    let address = node.http().expect("an address");
+    let address = node.http_address().expect("an address");
     let post = |node: &Node| {
         let mut http = node.http_with_key().expect("connected");
         let event = r#"{"specversion": "1.0", "id": "1", "source": "shop", "type": "t", "subject": "s"}"#;
@@ -135,10 +136,10 @@ fn the_daemon_stays_alive_and_everything_gets_an_answer() {
     let holder = format!("`outboxd maintenance` (process {})", session.process.id());
     for command in [&["pause"][..], &["events", "list"], &["capture", "list"], &["maintenance", "--", "true"]] {
         let answer = node.cli(command).expect("it ran");
-        assert!(answer.code == Some(69) && answer.err.contains(&holder), "{command:?}: {answer:?}");
+        assert!(answer.code == Some(69) && answer.stderr.contains(&holder), "{command:?}: {answer:?}");
     }
-    assert!(node.cli(&["doctor"]).expect("it ran").out.contains(&holder));
-    assert!(node.cli(&["reload"]).expect("it ran").err.contains("maintenance is in progress"));
+    assert!(node.cli(&["doctor"]).expect("it ran").stdout.contains(&holder));
+    assert!(node.cli(&["reload"]).expect("it ran").stderr.contains("maintenance is in progress"));
     node.cli(&["status", "--check"]).expect("it ran").ok().expect("healthy");
     node.set("relay.batch", 7).write_config().expect("config.toml");
     node.signal(Signal::HUP).expect("sent");
@@ -177,9 +178,13 @@ fn a_daemon_that_starts_meanwhile_waits_and_one_that_waits_can_be_stopped() {
         "PRAGMA journal_mode = DELETE; DELETE FROM orders WHERE id = 2; UPDATE orders SET state = 'paid' WHERE id = 3",
     )
     .expect("migrated");
-    assert_eq!(application::count(&node.database(), "pending").expect("readable"), 3, "there are no triggers");
+    assert_eq!(
+        application::count_by_status(&node.database(), "pending").expect("readable"),
+        3,
+        "there are no triggers"
+    );
     session.end_with(0);
-    node.await_up().expect("up");
+    node.wait_until_ready().expect("up");
     assert_migrated(&world, &node);
 
     let session = Session::start(&node, &[]);
@@ -203,7 +208,7 @@ fn the_daemon_finishes_a_maintenance_that_was_killed() {
             node.start().expect("up");
         }
         assert_migrated(&world, &node);
-        assert!(!node.folder().join("app.db.outboxd.baseline").exists());
+        assert!(!node.dir().join("app.db.outboxd.baseline").exists());
     }
 }
 
@@ -236,9 +241,13 @@ fn signals_reach_the_command_and_its_end_is_the_exit_code() {
     assert_eq!(run(&["echo", "$HOME; *", "--json"]).ok().expect("exit 0"), "$HOME; * --json\n");
     assert_eq!([&["./missing"][..], &["./config.toml"], &[]].map(|command| run(command).code), [127, 126, 2].map(Some));
     sql(&node, "DELETE FROM orders").expect("deleted");
-    assert_eq!(application::count(&node.database(), "pending").expect("readable"), 6, "the triggers are back");
+    assert_eq!(
+        application::count_by_status(&node.database(), "pending").expect("readable"),
+        6,
+        "the triggers are back"
+    );
     node.cli(&["db", "uninstall", "--yes", "--force"]).expect("it ran").ok().expect("uninstalled");
-    assert!(!node.folder().join("app.db.outboxd.maintenance").exists());
+    assert!(!node.dir().join("app.db.outboxd.maintenance").exists());
 }
 
 #[test]
@@ -253,7 +262,7 @@ fn repeated_maintenance_under_load_loses_nothing_and_leaks_no_descriptor() {
             std::fs::read_dir(&folder).expect("readable").filter_map(|entry| entry.ok()?.path().read_link().ok());
         targets.filter(|target| target.to_string_lossy().starts_with(&database)).count()
     };
-    let mut events = Generator::new("asset", 7);
+    let mut events = EventGenerator::new("asset", 7);
     for _ in 0..4 {
         world.application(&node).commit(&events.take(2_000)).expect("committed");
         let session = Session::start(&node, &[]);
@@ -273,8 +282,8 @@ fn the_inbox_resumes() {
     let world = World::new();
     let (mut sender, mut receiver) = (world.node("plant-a"), world.node("plant-b"));
     sender.start().expect("up");
-    receiver.set("inbox.enabled", true).handle("*", "store", "").start().expect("up");
-    let (mut application, mut events) = (world.application(&sender), Generator::new("asset", 3));
+    receiver.set("inbox.enabled", true).add_handler("*", "store", "").start().expect("up");
+    let (mut application, mut events) = (world.application(&sender), EventGenerator::new("asset", 3));
     let await_processed = |wanted: i64| {
         eventually("processed", s(30), || {
             Some(super::support::processed(&receiver)).filter(|n| *n == wanted).ok_or("not yet")

@@ -4,7 +4,7 @@ mod routes;
 
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
 use rustix::process::Signal;
@@ -25,7 +25,7 @@ fn assert_nobody_paid(node: &Node) {
     assert_eq!(count(node, "failed"), 0);
     const PAID: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published' AND attempt_count <> 1
                         OR status = 'pending' AND attempt_count <> 0";
-    assert_eq!(application::number(&node.database(), PAID).expect("readable"), 0, "an outage was counted");
+    assert_eq!(application::query_i64(&node.database(), PAID).expect("readable"), 0, "an outage was counted");
 }
 
 fn impatient(world: &World) -> Node {
@@ -38,12 +38,12 @@ fn impatient(world: &World) -> Node {
 fn a_daemon_that_starts_before_the_broker_waits_and_then_works() {
     let mut world = World::new();
     let mut node = impatient(&world);
-    world.application(&node).commit(&Generator::new("asset", 20).take(300)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("asset", 20).take(300)).expect("committed");
     world.nats.stop().expect("stopped");
     node.start().expect("it is up without a broker");
     await_connected(&node, false);
     assert_eq!(count(&node, "pending"), 300);
-    world.nats.resume().expect("the broker comes");
+    world.nats.restart().expect("the broker comes");
     await_published(&node, 300, s(30));
     assert_nobody_paid(&node);
     assert_proven(&world);
@@ -64,7 +64,8 @@ fn restart_the_broker_under_load(publishers: i64) {
     let mut node = impatient(&world);
     node.set("relay.publishers", publishers);
     node.start().expect("up");
-    let producer = Producer::start(world.application(&node), Generator::new("asset", 30), 2, Duration::from_millis(5));
+    let producer =
+        Producer::start(world.application(&node), EventGenerator::new("asset", 30), 2, Duration::from_millis(5));
     for round in 0..6 {
         let seen = producer.committed();
         eventually("more events", s(30), || match producer.committed() {
@@ -77,7 +78,7 @@ fn restart_the_broker_under_load(publishers: i64) {
             n if n >= seen + 100 => Ok(()),
             n => Err(format!("{n} committed")),
         });
-        world.nats.resume().expect("the broker comes back");
+        world.nats.restart().expect("the broker comes back");
     }
     let committed = producer.stop().expect("the application was never refused");
     await_published(&node, committed, s(60));
@@ -91,10 +92,10 @@ fn an_ack_that_comes_too_late_is_no_second_copy() {
     let mut node = impatient(&world);
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("warm", 2).take(2)).expect("committed");
+    application.commit(&EventGenerator::new("warm", 2).take(2)).expect("committed");
     await_published(&node, 2, s(20));
     world.nats.freeze().expect("frozen");
-    application.commit(&Generator::new("asset", 20).take(20)).expect("committed");
+    application.commit(&EventGenerator::new("asset", 20).take(20)).expect("committed");
     // longer than ack_wait: the fate of what was sent is unknown then
     await_connected(&node, false);
     world.nats.thaw().expect("thawed");
@@ -110,7 +111,7 @@ fn each_outage_has_a_begin_and_an_end_of_its_own_also_where_the_link_was_only_fr
     let mut node = world.node("plant-a");
     node.start().expect("up");
     let mut application = world.application(&node);
-    let mut events = Generator::new("asset", 5);
+    let mut events = EventGenerator::new("asset", 5);
     let mut over = String::new();
     for round in 1..=2 {
         world.nats.freeze().expect("frozen");
@@ -145,10 +146,10 @@ fn a_connection_that_swallows_answers_is_noticed_and_nothing_is_stored_twice() {
     node.set("nats.urls", vec![proxy.url()]).set("stream.duplicate_window", "8s");
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("warm", 2).take(2)).expect("committed");
+    application.commit(&EventGenerator::new("warm", 2).take(2)).expect("committed");
     await_published(&node, 2, s(20));
     proxy.swallow_answers();
-    application.commit(&Generator::new("asset", 20).take(60)).expect("committed");
+    application.commit(&EventGenerator::new("asset", 20).take(60)).expect("committed");
     // stored, and nobody learns of it
     let client = world.client();
     eventually("stored without an answer", s(20), || match client.count("EVENTS") {
@@ -173,7 +174,7 @@ fn a_slow_line_carries_a_backlog_as_if_it_were_a_fast_one() {
     let mut node = world.node("plant-a");
     node.set("nats.urls", vec![proxy.url()]).set("relay.ack_wait", "2s");
     // more than this line carries within `ack_wait`, however it is put together
-    world.application(&node).commit(&Generator::new("asset", 400).take(400)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("asset", 400).take(400)).expect("committed");
     node.start().expect("up");
     await_published(&node, 400, s(40));
     assert!(!node.log().contains("publishing cannot work"), "{}", node.log());
@@ -189,11 +190,11 @@ fn a_deleted_stream_and_a_broker_without_jetstream_are_outages() {
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("an operator's stream");
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("first", 5).take(10)).expect("committed");
+    application.commit(&EventGenerator::new("first", 5).take(10)).expect("committed");
     await_published(&node, 10, s(20));
 
     client.delete_stream("EVENTS").expect("deleted");
-    application.commit(&Generator::new("second", 5).take(50)).expect("committed");
+    application.commit(&EventGenerator::new("second", 5).take(50)).expect("committed");
     eventually("the missing stream in status", s(20), || match node.status() {
         Ok(status) if status["nats"].to_string().contains("EVENTS") => Ok(()),
         Ok(status) => Err(status["nats"].to_string()),
@@ -206,13 +207,13 @@ fn a_deleted_stream_and_a_broker_without_jetstream_are_outages() {
 
     world.nats.stop().expect("stopped");
     world.nats.set_extra("jetstream: off");
-    world.nats.resume().expect("back without JetStream");
-    application.commit(&Generator::new("third", 5).take(50)).expect("committed");
+    world.nats.restart().expect("back without JetStream");
+    application.commit(&EventGenerator::new("third", 5).take(50)).expect("committed");
     std::thread::sleep(s(3));
     assert_eq!((count(&node, "pending"), count(&node, "failed")), (50, 0), "nothing is published into a void");
     world.nats.stop().expect("stopped");
     world.nats.set_extra("");
-    world.nats.resume().expect("back with JetStream");
+    world.nats.restart().expect("back with JetStream");
     await_published(&node, 110, s(30));
     assert_nobody_paid(&node);
     assert_eq!(world.client().count("EVENTS").expect("counted"), 100, "the first ten went with the first stream");
@@ -232,7 +233,7 @@ fn a_stop_without_an_answering_broker_ends_with_zero_in_time() {
             _ => world.nats.freeze().expect("frozen"),
         }
         if how != "frozen" {
-            application.commit(&Generator::new(&format!("w{n}"), 5).take(100)).expect("committed");
+            application.commit(&EventGenerator::new(&format!("w{n}"), 5).take(100)).expect("committed");
             committed += 100;
         }
         let begun = Instant::now();
@@ -240,9 +241,9 @@ fn a_stop_without_an_answering_broker_ends_with_zero_in_time() {
         let end = node.daemon().expect("started").wait(s(25)).expect("it ends");
         assert_eq!(end.code(), Some(0), "{how}: {}", node.log());
         assert!(begun.elapsed() < s(10), "{how}: {:?}", begun.elapsed());
-        assert_eq!(application::text(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
+        assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
         match how {
-            "away" => world.nats.resume().expect("back"),
+            "away" => world.nats.restart().expect("back"),
             _ => world.nats.thaw().expect("thawed"),
         }
     }

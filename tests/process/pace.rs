@@ -1,12 +1,12 @@
 //! What an operator sets for a metered line or a battery: how fast events go out, and how long they wait for company.
 
-use outboxd_lab::application::Generator;
-use outboxd_lab::stream::Stored;
+use outboxd_lab::application::EventGenerator;
+use outboxd_lab::stream::StoredMessage;
 
 use super::support::{World, assert_proven, await_published, await_status, s};
 
 /// Seconds from the first of these messages to the last, by the clock of the server.
-fn span(messages: &[Stored]) -> f64 {
+fn span(messages: &[StoredMessage]) -> f64 {
     let (first, last) = (messages.first().expect("a message"), messages.last().expect("a message"));
     (last.stored_ns - first.stored_ns) as f64 / 1e9
 }
@@ -17,7 +17,7 @@ fn a_rate_is_kept_and_told_until_a_reload_lifts_it() {
     let mut node = world.node("plant-a");
     node.set("relay.max_rate.events", 20).set("relay.linger", "100ms");
     node.start().expect("up");
-    let mut events = Generator::new("asset", 5);
+    let mut events = EventGenerator::new("asset", 5);
     world.application(&node).commit(&events.take(60)).expect("committed");
     await_published(&node, 60, s(30));
     let took = span(&world.client().messages("EVENTS").expect("read"));

@@ -21,8 +21,7 @@ struct Shop {
 
 impl Shop {
     fn start(node: &Node) -> Self {
-        let mut shop =
-            Self { folder: node.folder().to_path_buf(), port: unused_port().expect("a port"), process: None };
+        let mut shop = Self { folder: node.dir().to_path_buf(), port: unused_port().expect("a port"), process: None };
         shop.open();
         shop
     }
@@ -35,7 +34,7 @@ impl Shop {
 
     /// Acts as a service manager. It does not wait for the port, because the next crash may come before anyone sees it open.
     fn restart_if_crashed(&mut self) {
-        if self.process.as_mut().expect("started").ended().is_some() {
+        if self.process.as_mut().expect("started").try_wait().is_some() {
             self.spawn();
         }
     }
@@ -93,7 +92,7 @@ fn node_and_shop(world: &World) -> (Node, Shop) {
     node.set("relay.enabled", false).set("inbox.enabled", true).set("inbox.max_deliver", 2);
     let page = include_str!("../../docs/consuming.md");
     let secret = page.lines().find_map(|line| line.strip_prefix("$ (umask")).expect("a command");
-    let made = Command::new("sh").args(["-c", &format!("(umask{secret}")]).current_dir(node.folder()).status();
+    let made = Command::new("sh").args(["-c", &format!("(umask{secret}")]).current_dir(node.dir()).status();
     assert!(made.expect("sh").success());
     let shop = Shop::start(&node);
     // its INSERT never ends
@@ -179,7 +178,7 @@ fn each_event_reaches_the_application_in_order_whoever_is_killed() {
         assert_eq!(seen, (1..=4 * EACH).collect::<Vec<_>>());
     }
     await_rest(&node, 3 * 4 * EACH);
-    let dead = application::number(&node.database(), "SELECT count(*) FROM inbox_events").expect("readable");
+    let dead = application::query_i64(&node.database(), "SELECT count(*) FROM inbox_events").expect("readable");
     assert_eq!(dead, 0, "no event pays for the application");
 }
 
@@ -193,7 +192,7 @@ fn an_event_that_the_application_cannot_apply_is_a_dead_letter_until_it_is_fixed
     await_inbox(&node, "a dead letter", |inbox| inbox["dead"] == 1);
     assert_eq!(shop.seen("bad"), [1, 1], "max_deliver");
     let reason = "SELECT reason FROM inbox_events";
-    let reason = application::text(&node.database(), reason).expect("readable");
+    let reason = application::query_string(&node.database(), reason).expect("readable");
     assert_eq!(reason, "gave up after 2 failures: it answered 500");
     shop.fix();
     node.cli(&["inbox", "retry", "1"]).expect("it ran").ok().expect("done");
@@ -228,7 +227,7 @@ fn an_event_that_ends_the_application_does_not_keep_the_others() {
         if (1..=20).all(|version| seen.contains(&version)) { Ok(()) } else { Err(format!("{seen:?}")) }
     });
     let dead = "SELECT group_concat(event_id) FROM inbox_events WHERE state = 'dead'";
-    assert_eq!(application::text(&node.database(), dead).expect("readable"), "bad-1");
+    assert_eq!(application::query_string(&node.database(), dead).expect("readable"), "bad-1");
 }
 
 #[test]
@@ -262,7 +261,7 @@ fn an_event_whose_statement_never_ends_pays_alone_and_a_retry_of_it_harms_no_oth
     await_inbox(&node, "three dead letters", |inbox| inbox["dead"] == 3);
     shop.fix();
     let answer = node.cli(&["inbox", "retry", "--all", "--json"]).expect("it ran");
-    assert!(answer.code == Some(3) && answer.out.contains("was stopped after"), "{answer:?}");
+    assert!(answer.code == Some(3) && answer.stdout.contains("was stopped after"), "{answer:?}");
     eventually("the others come again", s(20), || match shop.seen("bad").len() {
         6 => Ok(()),
         other => Err(other),

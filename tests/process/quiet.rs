@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use outboxd_lab::application::Generator;
+use outboxd_lab::application::EventGenerator;
 
 use super::support::{World, await_published, s};
 
@@ -12,7 +12,7 @@ fn a_commit_of_another_process_wakes_the_relay() {
     let mut node = world.node("plant-a");
     node.start().expect("up");
     let mut application = world.application(&node);
-    let mut events = Generator::new("asset", 5);
+    let mut events = EventGenerator::new("asset", 5);
     application.commit(&events.take(1)).expect("committed");
     await_published(&node, 1, s(20));
     let begun = Instant::now();
@@ -29,7 +29,7 @@ fn an_idle_daemon_costs_next_to_nothing() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.start().expect("up");
-    world.application(&node).commit(&Generator::new("asset", 5).take(100)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("asset", 5).take(100)).expect("committed");
     await_published(&node, 100, s(20));
     // what is measured is time that passes with nothing to do
     std::thread::sleep(s(2));

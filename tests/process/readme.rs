@@ -37,12 +37,12 @@ fn the_sql_of_the_readme_writes_an_event_and_applies_it() {
     second.spawn().expect("started");
     eventually("applied", s(20), || {
         let version = "SELECT coalesce(max(version), 0) FROM stock WHERE asset_id = 'asset-042'";
-        match application::number(&second.database(), version) {
+        match application::query_i64(&second.database(), version) {
             Ok(1) => Ok(()),
             Ok(n) => Err(format!("version {n}; {}", second.log())),
             Err(e) => Err(e.to_string()),
         }
     });
-    let name = application::text(&second.database(), "SELECT name FROM stock").expect("readable");
+    let name = application::query_string(&second.database(), "SELECT name FROM stock").expect("readable");
     assert_eq!(name, "Hydraulic unit A");
 }

@@ -2,7 +2,7 @@
 
 mod size_limits;
 
-use outboxd_lab::application::{self, Generator, NewEvent};
+use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
 use super::support::{World, assert_proven, await_published, count, eventually, s};
@@ -11,7 +11,7 @@ use super::support::{World, assert_proven, await_published, count, eventually, s
 fn paid(node: &Node) -> i64 {
     const PAID: &str = "SELECT count(*) FROM outbox_events WHERE status = 'failed'
         OR status = 'published' AND attempt_count <> 1 OR status = 'pending' AND attempt_count <> 0";
-    application::number(&node.database(), PAID).expect("readable")
+    application::query_i64(&node.database(), PAID).expect("readable")
 }
 
 /// A user who may not publish to this subject; everybody else may do all.
@@ -26,12 +26,12 @@ fn users(denied: &str) -> String {
 fn a_forbidden_subject_holds_its_own_aggregate_until_it_is_allowed() {
     let mut world = World::with(&users("events.asset.k-00001.>"));
     let mut node = world.node("plant-a");
-    let password = node.folder().join("password");
+    let password = node.dir().join("password");
     std::fs::write(&password, "s3cr3t\n").expect("written");
     node.set("nats.user", "app").set("nats.password_file", password.display().to_string());
     node.set("relay.max_attempts", 1).set("relay.min_failing_for", "100ms").set("relay.backoff.cap", "500ms");
     node.start().expect("up");
-    world.application(&node).commit(&Generator::new("k", 5).take(50)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("k", 5).take(50)).expect("committed");
     await_published(&node, 40, s(20));
     let parked = eventually("it is named", s(10), || match node.status() {
         Ok(status) if status["outbox"]["parked_aggregates"] == 1 => Ok(status["outbox"]["parked"][0].clone()),
@@ -63,7 +63,7 @@ fn a_full_stream_takes_what_it_can_and_the_rest_waits_without_noise() {
             })
             .expect("made");
         node.start().expect("up");
-        world.application(&node).commit(&Generator::new("asset", 10).take(10)).expect("committed");
+        world.application(&node).commit(&EventGenerator::new("asset", 10).take(10)).expect("committed");
         let full = |status: &serde_json::Value| status["nats"]["reason"].to_string();
         eventually("it is told", s(20), || match node.status() {
             Ok(status) if ["full", "exceeded"].iter().any(|word| full(&status).contains(word)) => Ok(()),
@@ -78,7 +78,7 @@ fn a_full_stream_takes_what_it_can_and_the_rest_waits_without_noise() {
         let log = node.log();
         let said = log.lines().filter(|line| line.contains("publishing cannot work")).count();
         assert!((1..=2).contains(&said), "a line a state, not a probe: {log}");
-        client.change_stream("EVENTS", |config| (config.max_bytes, config.max_messages) = (-1, -1)).expect("room");
+        client.update_stream("EVENTS", |config| (config.max_bytes, config.max_messages) = (-1, -1)).expect("room");
         await_published(&node, 10, s(20));
         assert_eq!(paid(&node), 0);
         assert_proven(&world);
@@ -101,14 +101,14 @@ fn a_few_refused_subjects_never_keep_the_others_back() {
     };
     world.client().create_stream("EVENTS", &["events.>"], one_each).expect("made");
     let mut node = world.node("plant-a");
-    let password = node.folder().join("password");
+    let password = node.dir().join("password");
     std::fs::write(&password, "s3cr3t\n").expect("written");
     node.set("nats.user", "app").set("nats.password_file", password.display().to_string());
     // so that they are tried each second, however long it lasts
     node.set("relay.backoff.cap", "2s");
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("full", 4).take(12)).expect("committed");
+    application.commit(&EventGenerator::new("full", 4).take(12)).expect("committed");
     application.commit(&["a", "b", "c", "d"].map(order)).expect("committed");
     await_published(&node, 8, s(20));
     eventually("refused again and again, and nothing else to do", s(30), || {
@@ -117,7 +117,7 @@ fn a_few_refused_subjects_never_keep_the_others_back() {
             refused => Err(refused),
         }
     });
-    application.commit(&Generator::new("free", 200).take(200)).expect("committed");
+    application.commit(&EventGenerator::new("free", 200).take(200)).expect("committed");
     await_published(&node, 208, s(10));
     eventually("the refused ones are named", s(10), || match node.status() {
         Ok(status) if status["outbox"]["parked_aggregates"] == 8 => Ok(()),

@@ -39,7 +39,7 @@ fn await_rows(node: &Node, query: &str, wanted: &[&str]) {
 }
 
 fn schema_version(database: &Path) -> i64 {
-    application::number(database, "SELECT value FROM outboxd_meta WHERE key = 'schema_version'").expect("a version")
+    application::query_i64(database, "SELECT value FROM outboxd_meta WHERE key = 'schema_version'").expect("a version")
 }
 
 /// What an upgrade must not change.
@@ -109,7 +109,7 @@ fn assert_continues(world: &World, node: &mut Node) {
     assert_eq!([&captures[0]["state"], &captures[1]["state"]], ["drift", "ok"], "{captures}");
     assert!(captures[0]["detail"].as_str().is_some_and(|detail| detail.contains("password")), "{captures}");
     let conn = application::open(&node.database()).expect("open");
-    assert_eq!(outboxd_core::capture::holes(&conn).expect("readable"), [], "no gap in the events is reported");
+    assert_eq!(outboxd_core::capture::gaps(&conn).expect("readable"), [], "no gap in the events is reported");
     assert_eq!(schema::differences(&conn).expect("readable"), [""; 0]);
     run(node, "capture refresh");
     run(node, "db check");
@@ -120,7 +120,7 @@ fn the_daemon_continues_where_each_release_stopped() {
     for (release, version) in RELEASES {
         let (world, mut node) = scenario::unpack(&fixture(release));
         assert_continues(&world, &mut node);
-        let copy = node.folder().join(format!("app.db.schema-{version}.bak"));
+        let copy = node.dir().join(format!("app.db.schema-{version}.bak"));
         assert_eq!(schema_version(&copy), version);
         assert!(node.log().contains(&copy.display().to_string()), "{}", node.log());
     }
@@ -132,7 +132,7 @@ fn a_migration_keeps_every_row_and_column_and_can_be_repeated() {
     for (release, version) in RELEASES {
         let (_world, node) = scenario::unpack(&fixture(release));
         sql(&node, "CREATE TABLE _prisma_migrations (id)");
-        let copy = node.folder().join(format!("app.db.schema-{version}.bak"));
+        let copy = node.dir().join(format!("app.db.schema-{version}.bak"));
         std::fs::write(&copy, "left by an upgrade that was undone").expect("written");
         let (data, columns) = (stored_data(&node), rows(&node.database(), COLUMNS));
 
@@ -162,7 +162,7 @@ fn a_migration_that_fails_changes_nothing() {
         sql(&node, "CREATE TRIGGER last_step BEFORE INSERT ON outboxd_audit BEGIN SELECT RAISE(ABORT, 'planted'); END");
         let before = (stored_data(&node), rows(&node.database(), SCHEMA));
         let failed = node.cli(&["db", "migrate"]).expect("it ran");
-        assert!(failed.code != Some(0) && failed.err.contains("planted"), "{failed:?}");
+        assert!(failed.code != Some(0) && failed.stderr.contains("planted"), "{failed:?}");
         assert_eq!((stored_data(&node), rows(&node.database(), SCHEMA)), before);
         assert_eq!(schema_version(&node.database()), version);
     }
@@ -209,7 +209,10 @@ fn a_schema_version_that_no_release_wrote_is_refused() {
     let (_world, node) = scenario::unpack(&fixture("1b53c8f"));
     sql(&node, "UPDATE outboxd_meta SET value = 3 WHERE key = 'schema_version'");
     let refused = node.cli(&["db", "migrate"]).expect("it ran");
-    assert!(refused.code != Some(0) && refused.err.contains("schema version 3, which no release wrote"), "{refused:?}");
+    assert!(
+        refused.code != Some(0) && refused.stderr.contains("schema version 3, which no release wrote"),
+        "{refused:?}"
+    );
     run(&node, "db init");
     assert_eq!(schema_version(&node.database()), 3);
 }
@@ -224,7 +227,7 @@ fn no_released_name_is_gone() {
         let gone = interface::missing(&read(&fixture(release)), &read(&current));
         assert!(gone.is_empty(), "{release} had these, and programs rely on them:\n{}", gone.join("\n"));
         let (_world, node) = scenario::unpack(&fixture(release));
-        std::fs::copy(node.folder().join("default.toml"), node.config()).expect("copied");
+        std::fs::copy(node.dir().join("default.toml"), node.config()).expect("copied");
         run(&node, "config check");
     }
 }

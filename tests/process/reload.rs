@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
 use rustix::process::Signal;
@@ -28,7 +28,7 @@ fn await_reload(node: &Node, wanted: &str) {
 
 /// The subject of the newest message, after one more event has gone out.
 fn subject_now(world: &World, node: &Node, prefix: &str, wanted: usize) -> String {
-    world.application(node).commit(&Generator::new(prefix, 1).take(1)).expect("committed");
+    world.application(node).commit(&EventGenerator::new(prefix, 1).take(1)).expect("committed");
     await_published(node, wanted, s(20));
     world.client().messages("EVENTS").expect("read").pop().expect("a message").subject
 }
@@ -67,7 +67,7 @@ fn a_broken_file_is_rejected_and_the_old_configuration_stays_in_force() {
     eventually("the absent file told", s(15), told);
     node.write_config_text(&good).expect("written");
     await_reload(&node, "rejected");
-    assert!(node.daemon().expect("started").ended().is_none(), "it still runs");
+    assert!(node.daemon().expect("started").try_wait().is_none(), "it still runs");
 }
 
 /// It was found where a file is looked for, so its absence alone is no error.
@@ -78,7 +78,7 @@ fn a_file_that_is_gone_is_not_taken_for_another_configuration() {
     let text = node.config_text();
     let typed = |verb: &str| {
         let mut command = Command::new(executable());
-        command.current_dir(node.folder()).env("OUTBOXD_DATABASE_PATH", node.database()).arg(verb);
+        command.current_dir(node.dir()).env("OUTBOXD_DATABASE_PATH", node.database()).arg(verb);
         command
     };
     let mut daemon = Process::spawn(typed("run").stderr(Stdio::null()), "a daemon without --config").expect("started");
@@ -105,7 +105,7 @@ fn an_accepted_reload_changes_behaviour_without_a_restart() {
     node.write_config().expect("written");
     let accepted = node.cli(&["reload", "--wait"]).expect("it ran");
     assert_eq!(accepted.code, Some(0), "{accepted:?}");
-    assert!(accepted.out.contains("relay.subject"), "it says what has changed: {accepted:?}");
+    assert!(accepted.stdout.contains("relay.subject"), "it says what has changed: {accepted:?}");
     assert_eq!(generation(&node), 2);
     assert_eq!(subject_now(&world, &node, "b", 2), "events.v2.b-00000.created");
     // the same content again changes nothing
@@ -124,7 +124,7 @@ fn one_key_that_needs_a_restart_refuses_the_whole_reload() {
     node.write_config().expect("written");
     let refused = node.cli(&["reload", "--wait"]).expect("it ran");
     assert_eq!(refused.code, Some(78), "{refused:?}");
-    let said = refused.out + &refused.err;
+    let said = refused.stdout + &refused.stderr;
     assert!(said.contains("database.path"), "the key is named: {said}");
     assert_eq!(generation(&node), 1);
     assert_eq!(subject_now(&world, &node, "a", 1), "events.asset.a-00000.created", "nothing of it is in force");
@@ -140,7 +140,7 @@ fn a_new_address_that_does_not_answer_changes_nothing_at_all() {
     node.write_config().expect("written");
     let refused = node.cli(&["reload", "--wait"]).expect("it ran");
     assert_eq!(refused.code, Some(78), "{refused:?}");
-    assert!(refused.err.contains("the old one stays") && refused.err.contains("refused"), "{refused:?}");
+    assert!(refused.stderr.contains("the old one stays") && refused.stderr.contains("refused"), "{refused:?}");
     assert_eq!(generation(&node), 1);
     assert_eq!(subject_now(&world, &node, "a", 1), "events.asset.a-00000.created");
     assert!(!node.log().contains("DEBUG"), "the level of the log is the old one too");
@@ -154,8 +154,8 @@ fn nats_moves_to_another_address_under_load_and_nothing_is_lost_or_repeated() {
     // an ack that is slow on a busy machine is no lost one
     node.set("relay.ack_wait", "8s").set("relay.lease", "30s").set("nats.urls", vec![proxy.url()]);
     node.start().expect("up");
-    let heard = world.client().listen("events.>").expect("a subscriber");
-    let (mut application, mut events) = (world.application(&node), Generator::new("pump", 40));
+    let heard = world.client().subscribe("events.>").expect("a subscriber");
+    let (mut application, mut events) = (world.application(&node), EventGenerator::new("pump", 40));
     for round in 0..6 {
         for _ in 0..20 {
             application.commit(&events.take(10)).expect("committed");
@@ -177,7 +177,7 @@ fn nats_moves_to_another_address_under_load_and_nothing_is_lost_or_repeated() {
     assert_eq!(count(&node, "failed"), 0);
     assert_proven(&world);
     eventually("all of it heard", s(10), || if heard.count() >= 1_210 { Ok(()) } else { Err(heard.count()) });
-    assert_eq!(heard.repeated(), 0, "the old connection finished what it had in flight");
+    assert_eq!(heard.duplicates(), 0, "the old connection finished what it had in flight");
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn two_hundred_signals_in_two_seconds_under_load_cost_no_event() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.start().expect("up");
-    let (mut application, mut events) = (world.application(&node), Generator::new("pump", 40));
+    let (mut application, mut events) = (world.application(&node), EventGenerator::new("pump", 40));
     let began = Instant::now();
     for round in 0..200 {
         // a change that reconnects, a change that does not, a file that is half written when it is read
@@ -217,11 +217,11 @@ fn a_stop_does_not_wait_for_a_reload_and_no_reload_begins_during_a_drain() {
     let mut node = world.node("plant-a");
     node.set("relay.ack_wait", "8s").set("relay.lease", "30s");
     node.start().expect("up");
-    world.application(&node).commit(&Generator::new("a", 1).take(1)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("a", 1).take(1)).expect("committed");
     await_published(&node, 1, s(20));
     // in flight, without an answer: the drain lasts until the ack does
     world.nats.freeze().expect("frozen");
-    world.application(&node).commit(&Generator::new("b", 1).take(1)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("b", 1).take(1)).expect("committed");
     let leased = || match node.status() {
         Ok(status) if status["relay"]["leased"].as_i64() > Some(0) => Ok(()),
         Ok(status) => Err(status["relay"].to_string()),
@@ -238,7 +238,7 @@ fn a_stop_does_not_wait_for_a_reload_and_no_reload_begins_during_a_drain() {
     assert_eq!(node.state().expect("a state"), "draining");
     let refused = node.cli(&["reload", "--wait"]).expect("it ran");
     assert_eq!(refused.code, Some(78), "{refused:?}");
-    assert!(refused.err.contains("the daemon is stopping"), "{refused:?}");
+    assert!(refused.stderr.contains("the daemon is stopping"), "{refused:?}");
     world.nats.thaw().expect("thawed");
     let status = node.daemon().expect("started").wait(s(30)).expect("it ends");
     assert!(status.success(), "{}", node.log());
@@ -251,10 +251,10 @@ fn with_unheard_events(world: &World, proxy: &Proxy, change: impl FnOnce(&mut No
     node.set("relay.subject", FIRST).set("nats.urls", vec![proxy.url()]);
     change(&mut node);
     node.start().expect("up");
-    world.application(&node).commit(&Generator::new("warm", 2).take(2)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("warm", 2).take(2)).expect("committed");
     await_published(&node, 2, s(20));
     proxy.swallow_answers();
-    world.application(&node).commit(&Generator::new("asset", 20).take(100)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("asset", 20).take(100)).expect("committed");
     let client = world.client();
     eventually("stored without an answer", s(20), || match client.count("EVENTS") {
         Ok(n) if n >= 22 => Ok(()),
@@ -270,7 +270,7 @@ fn assert_one_copy_each(world: &World, node: &Node) {
     await_published(node, 102, s(60));
     assert_eq!(count(node, "failed"), 0);
     let proof = world.proof();
-    assert!(proof.lost.is_empty() && proof.twice.is_empty() && proof.out_of_order.is_empty(), "{proof}");
+    assert!(proof.lost.is_empty() && proof.duplicated.is_empty() && proof.out_of_order.is_empty(), "{proof}");
     let stored = world.client().messages("EVENTS").expect("read");
     let moved = stored.iter().filter(|message| message.subject.starts_with("events.v2.")).count();
     assert!((1..=80).contains(&moved), "{moved} went out by the new rules");
@@ -308,7 +308,7 @@ fn each_row_names_the_stream_that_stored_it_when_the_stream_changes_under_load()
     let mut node = world.node("plant-a");
     node.set("stream.subjects", vec!["events.>"]);
     node.start().expect("up");
-    let (mut application, mut events) = (world.application(&node), Generator::new("pump", 60));
+    let (mut application, mut events) = (world.application(&node), EventGenerator::new("pump", 60));
     for round in 0..6 {
         application.commit(&events.take(1_500)).expect("committed");
         let (name, prefix) = if round % 2 == 0 { ("LATER", "later") } else { ("EVENTS", "events") };
@@ -322,7 +322,7 @@ fn each_row_names_the_stream_that_stored_it_when_the_stream_changes_under_load()
     let (client, database) = (world.client(), node.database());
     for stream in ["EVENTS", "LATER"] {
         let named = format!("SELECT count(*) FROM outbox_events WHERE stream = '{stream}'");
-        let named = application::number(&database, &named).expect("readable");
+        let named = application::query_i64(&database, &named).expect("readable");
         assert_eq!(named as u64, client.count(stream).expect("counted"), "{stream}");
     }
     let verified = node.cli(&["verify"]).expect("it ran");

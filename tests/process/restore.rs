@@ -32,7 +32,7 @@ impl Pair {
             application::open(&node.database()).expect("open").execute_batch(ITEMS).expect("a table");
             node
         });
-        receiver.handle("asset.*", "assets", "").handle("item.*", "sql", APPLY).set("relay.enabled", false);
+        receiver.add_handler("asset.*", "assets", "").add_handler("item.*", "sql", APPLY).set("relay.enabled", false);
         command(&producer, &["capture", "add", "items", "--type", "item", "--exclude", "version"]);
         producer.start().expect("up");
         receiver.start().expect("up");
@@ -48,7 +48,7 @@ impl Pair {
         const STATE: &str =
             "SELECT (SELECT group_concat(asset_id || name || version) FROM (SELECT * FROM assets ORDER BY asset_id))
             || (SELECT group_concat(id || n) FROM (SELECT * FROM items ORDER BY id))";
-        let state = |node: &Node| application::text(&node.database(), STATE).map_err(|e| e.to_string());
+        let state = |node: &Node| application::query_string(&node.database(), STATE).map_err(|e| e.to_string());
         eventually("equal data", s(20), || match (state(&self.producer)?, state(&self.receiver)?) {
             (wanted, found) if found == wanted => Ok(()),
             (wanted, found) => Err(format!("{found} instead of {wanted}; {}", self.producer.log())),
@@ -60,7 +60,7 @@ impl Pair {
         self.items("INSERT INTO items (id, n) VALUES ('x', 1), ('y', 1)");
         asset(&self.producer, "create", "pump", None);
         self.await_equal();
-        let file = self.producer.folder().join("copy.db");
+        let file = self.producer.dir().join("copy.db");
         copy(&self.producer, &file);
         self.items("UPDATE items SET n = 2; UPDATE items SET n = 3; INSERT INTO items (id, n) VALUES ('late', 1)");
         asset(&self.producer, "update", "pump", Some(1));
@@ -74,7 +74,7 @@ impl Pair {
     fn change_everything(&self) {
         self.items("UPDATE items SET n = 70; INSERT INTO items (id, n) VALUES ('late', 70)");
         let version = "SELECT version FROM assets WHERE asset_id = 'pump'";
-        let version = application::number(&self.producer.database(), version).expect("readable");
+        let version = application::query_i64(&self.producer.database(), version).expect("readable");
         asset(&self.producer, "update", "pump", Some(version));
         asset(&self.producer, "create", "valve", None);
     }
@@ -91,7 +91,7 @@ fn from_another_container(node: &Node, arguments: &[&str]) -> Option<String> {
         if std::fs::metadata("/proc/self").expect("Linux").uid() != 0 {
             command.args(["--user", "--map-root-user"]);
         }
-        command.args(["--pid", "--fork", "--mount-proc"]).current_dir(node.folder());
+        command.args(["--pid", "--fork", "--mount-proc"]).current_dir(node.dir());
         command
     };
     if !unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
@@ -130,12 +130,12 @@ fn after_a_restore_receivers_take_every_change_that_follows() {
     let copy = pair.copy_and_go_on(|node, file| drop(command(node, &["db", "backup", &file.display().to_string()])));
     let restore = ["db", "restore", "copy.db"];
     let refused = pair.producer.cli(&restore).expect("it ran");
-    assert!(refused.code == Some(1) && refused.err.contains("a daemon runs"), "{refused:?}");
+    assert!(refused.code == Some(1) && refused.stderr.contains("a daemon runs"), "{refused:?}");
     pair.producer.stop(s(20)).expect("stopped");
     let user = application::open(&pair.producer.database()).expect("an application");
     let seen: i64 = user.query_row("SELECT count(*) FROM items", [], |row| row.get(0)).expect("readable");
     let refused = pair.producer.cli(&restore).expect("it ran");
-    assert!(refused.code == Some(1) && refused.err.contains(&std::process::id().to_string()), "{refused:?}");
+    assert!(refused.code == Some(1) && refused.stderr.contains(&std::process::id().to_string()), "{refused:?}");
     if let Some(refused) = from_another_container(&pair.producer, &restore) {
         assert!(refused.contains("a process in another container has"), "{refused}");
     }
@@ -146,8 +146,8 @@ fn after_a_restore_receivers_take_every_change_that_follows() {
     assert!(told.contains("the stream has 8 events of this outbox that the database has not"), "{told}");
     assert!(copy.exists() && seen == 3);
     let kept = told.lines().find_map(|line| line.strip_prefix("the file before is kept as ")).expect("the old file");
-    assert_eq!(application::number(Path::new(kept), "SELECT count(*) FROM items").expect("whole"), 3);
-    assert_eq!(application::number(&pair.producer.database(), "SELECT count(*) FROM items").expect("whole"), 2);
+    assert_eq!(application::query_i64(Path::new(kept), "SELECT count(*) FROM items").expect("whole"), 3);
+    assert_eq!(application::query_i64(&pair.producer.database(), "SELECT count(*) FROM items").expect("whole"), 2);
     pair.change_everything();
     pair.producer.start().expect("up");
     pair.await_equal();
@@ -204,7 +204,7 @@ fn without_nats_a_restore_is_finished_by_the_daemon() {
     assert!(told.contains("not compared with the stream yet"), "{told}");
     pair.change_everything();
     pair.producer.start().expect("up");
-    pair.world.nats.resume().expect("the broker comes back");
+    pair.world.nats.restart().expect("the broker comes back");
     pair.await_equal();
 }
 
@@ -217,7 +217,7 @@ fn a_copy_is_compared_over_a_slow_line_too() {
     let mut application = world.application(&node);
     application.commit(&(0..32).map(event).collect::<Vec<_>>()).expect("committed");
     await_published(&node, 32, s(20));
-    let copy = node.folder().join("copy.db");
+    let copy = node.dir().join("copy.db");
     command(&node, &["db", "backup", &copy.display().to_string()]);
     drop(application);
     node.stop(s(20)).expect("stopped");
@@ -243,8 +243,8 @@ fn a_database_made_again_under_an_old_name_goes_on_above_what_was_published() {
     asset(&again, "create", "pump", None);
     pair.producer = again;
     const PUMP: &str = "SELECT name FROM assets WHERE asset_id = 'pump'";
-    let wanted = application::text(&pair.producer.database(), PUMP).expect("readable");
-    eventually("heard", s(20), || match application::text(&pair.receiver.database(), PUMP) {
+    let wanted = application::query_string(&pair.producer.database(), PUMP).expect("readable");
+    eventually("heard", s(20), || match application::query_string(&pair.receiver.database(), PUMP) {
         Ok(found) if found == wanted => Ok(()),
         other => Err(format!("{other:?}")),
     });

@@ -6,7 +6,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use rustix::process::Signal;
 
 use super::support::{World, assert_proven, await_published, eventually, s};
@@ -65,15 +65,15 @@ fn it_pings_and_says_what_it_waits_for_while_nats_is_frozen_and_the_database_loc
     let socket = world.path().join("notify");
     let manager = Manager::at(&socket);
     let mut node = world.node("plant-a");
-    node.run_under("NOTIFY_SOCKET", socket.to_str().expect("UTF-8")).run_under("WATCHDOG_USEC", "2000000");
+    node.set_env("NOTIFY_SOCKET", socket.to_str().expect("UTF-8")).set_env("WATCHDOG_USEC", "2000000");
     node.start().expect("up");
     let ready = manager.await_words("READY=1", s(20));
-    world.application(&node).commit(&Generator::new("a", 3).take(30)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("a", 3).take(30)).expect("committed");
     await_published(&node, 30, s(20));
 
     // events in flight whose acks come when nobody may write them down: longer than any loop may take for a round
     world.nats.freeze().expect("frozen");
-    world.application(&node).commit(&Generator::new("b", 3).take(30)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("b", 3).take(30)).expect("committed");
     manager.await_words("waiting for NATS", s(30));
     let lock = application::open(&node.database()).expect("a connection");
     lock.execute_batch("BEGIN IMMEDIATE").expect("the lock");
@@ -81,7 +81,7 @@ fn it_pings_and_says_what_it_waits_for_while_nats_is_frozen_and_the_database_loc
     let locked = manager.await_words("holds the write lock", s(20));
     let long = locked + s(30);
     eventually("half a minute with the lock", s(60), || if Instant::now() > long { Ok(()) } else { Err("not yet") });
-    assert!(node.daemon().expect("started").ended().is_none(), "it runs on");
+    assert!(node.daemon().expect("started").try_wait().is_none(), "it runs on");
     lock.execute_batch("ROLLBACK").expect("free");
     await_published(&node, 60, s(60));
     assert_proven(&world);
@@ -97,7 +97,7 @@ fn ready_comes_after_the_database_was_checked_and_in_every_case_after_a_reload()
     let socket = world.path().join("notify");
     let manager = Manager::at(&socket);
     let mut node = world.bare_node("plant-a");
-    node.run_under("NOTIFY_SOCKET", socket.to_str().expect("UTF-8"));
+    node.set_env("NOTIFY_SOCKET", socket.to_str().expect("UTF-8"));
     node.spawn().expect("started");
     assert_eq!(node.daemon().expect("started").wait(s(30)).expect("it ends").code(), Some(69), "there is no database");
     node.init(&[]).expect("db init");
@@ -130,7 +130,7 @@ fn an_abstract_socket_is_served_a_foreign_watchdog_is_not_and_a_dead_manager_is_
     let manager = Manager::on(UnixDatagram::bind_addr(&address).expect("a socket"));
     let mut node = world.node("plant-a");
     let name = format!("@{name}");
-    node.run_under("NOTIFY_SOCKET", &name).run_under("WATCHDOG_USEC", "500000").run_under("WATCHDOG_PID", "1");
+    node.set_env("NOTIFY_SOCKET", &name).set_env("WATCHDOG_USEC", "500000").set_env("WATCHDOG_PID", "1");
     node.start().expect("up");
     manager.await_words("connected to NATS", s(20));
     assert!(node.stop(s(30)).expect("it ends").success());
@@ -141,8 +141,8 @@ fn an_abstract_socket_is_served_a_foreign_watchdog_is_not_and_a_dead_manager_is_
         "it is another process that is watched: {heard:?}"
     );
 
-    node.run_under("NOTIFY_SOCKET", "/nonexistent/notify");
+    node.set_env("NOTIFY_SOCKET", "/nonexistent/notify");
     node.start().expect("up without anybody who listens");
-    world.application(&node).commit(&Generator::new("a", 1).take(1)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("a", 1).take(1)).expect("committed");
     await_published(&node, 1, s(20));
 }

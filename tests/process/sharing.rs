@@ -4,7 +4,7 @@ mod yielding;
 
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
 use rustix::process::Signal;
@@ -32,7 +32,8 @@ fn a_standby_takes_over_when_the_owner_is_killed() {
     standby.start().expect("up");
     await_role(&standby, "standby", s(10));
 
-    let producer = Producer::start(world.application(&first), Generator::new("asset", 30), 5, Duration::from_millis(5));
+    let producer =
+        Producer::start(world.application(&first), EventGenerator::new("asset", 30), 5, Duration::from_millis(5));
     eventually("some published", s(20), || match count(&first, "published") {
         n if n > 200 => Ok(()),
         n => Err(n),
@@ -65,7 +66,8 @@ fn a_pause_holds_for_every_daemon_on_the_database_and_ends_for_all() {
     await_role(&first, "active", s(10));
     standby.start().expect("up");
     await_role(&standby, "standby", s(10));
-    let producer = Producer::start(world.application(&first), Generator::new("asset", 30), 5, Duration::from_millis(5));
+    let producer =
+        Producer::start(world.application(&first), EventGenerator::new("asset", 30), 5, Duration::from_millis(5));
     eventually("some published", s(20), || match count(&first, "published") {
         n if n > 200 => Ok(()),
         n => Err(n),
@@ -108,7 +110,8 @@ fn a_frozen_owner_loses_its_lease_and_changes_nothing_when_it_wakes() {
     first.start().expect("up");
     await_role(&first, "active", s(10));
     standby.start().expect("up");
-    let producer = Producer::start(world.application(&first), Generator::new("asset", 30), 5, Duration::from_millis(5));
+    let producer =
+        Producer::start(world.application(&first), EventGenerator::new("asset", 30), 5, Duration::from_millis(5));
     eventually("some published", s(20), || match count(&first, "published") {
         n if n > 200 => Ok(()),
         n => Err(n),
@@ -135,7 +138,7 @@ fn a_frozen_owner_loses_its_lease_and_changes_nothing_when_it_wakes() {
 
 /// The subject of the newest message, after one more event of `node` has gone out.
 fn subject_now(world: &World, node: &Node, prefix: &str, wanted: usize) -> String {
-    world.application(node).commit(&Generator::new(prefix, 1).take(1)).expect("committed");
+    world.application(node).commit(&EventGenerator::new(prefix, 1).take(1)).expect("committed");
     await_published(node, wanted, s(20));
     world.client().messages("EVENTS").expect("read").pop().expect("a message").subject
 }
@@ -180,9 +183,9 @@ fn a_lock_held_for_seconds_by_another_program_costs_nothing() {
     node.set("database.busy_timeout", "500ms");
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("warm", 5).take(5)).expect("committed");
+    application.commit(&EventGenerator::new("warm", 5).take(5)).expect("committed");
     await_published(&node, 5, s(20));
-    application.commit(&Generator::new("asset", 20).take(200)).expect("committed");
+    application.commit(&EventGenerator::new("asset", 20).take(200)).expect("committed");
     let locker = application::open(&node.database()).expect("another program");
     locker.execute_batch("BEGIN IMMEDIATE").expect("the lock is held");
     let held = Instant::now();
@@ -194,7 +197,7 @@ fn a_lock_held_for_seconds_by_another_program_costs_nothing() {
     locker.execute_batch("ROLLBACK").expect("released");
     await_published(&node, 205, s(20));
     const COUNTED: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::number(&node.database(), COUNTED).expect("readable"), 0);
+    assert_eq!(application::query_i64(&node.database(), COUNTED).expect("readable"), 0);
     assert_proven(&world);
 }
 
@@ -204,11 +207,11 @@ fn a_checkpoint_that_waits_for_a_reader_and_a_vacuum_cost_nothing() {
     let mut node = world.node("plant-a");
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("first", 20).take(500)).expect("committed");
+    application.commit(&EventGenerator::new("first", 20).take(500)).expect("committed");
     await_published(&node, 500, s(20));
     let reader = application::open(&node.database()).expect("a reader");
     reader.execute_batch("BEGIN; SELECT count(*) FROM outbox_events").expect("an old snapshot");
-    application.commit(&Generator::new("second", 20).take(500)).expect("committed");
+    application.commit(&EventGenerator::new("second", 20).take(500)).expect("committed");
     let other = application::open(&node.database()).expect("another program");
     other.busy_timeout(s(2)).expect("set");
     // holds the lock while it waits for the reader, and gives up
@@ -217,10 +220,10 @@ fn a_checkpoint_that_waits_for_a_reader_and_a_vacuum_cost_nothing() {
     reader.execute_batch("COMMIT").expect("the reader ends");
     other.busy_timeout(s(20)).expect("set");
     other.execute_batch("VACUUM").expect("the file is written again");
-    application.commit(&Generator::new("third", 20).take(500)).expect("committed");
+    application.commit(&EventGenerator::new("third", 20).take(500)).expect("committed");
     await_published(&node, 1_500, s(20));
     const COUNTED: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::number(&node.database(), COUNTED).expect("readable"), 0);
+    assert_eq!(application::query_i64(&node.database(), COUNTED).expect("readable"), 0);
     assert_proven(&world);
 }
 
@@ -231,12 +234,12 @@ fn an_application_commits_freely_while_the_relay_waits_for_the_broker() {
     node.set("relay.ack_wait", "2s").set("relay.lease", "10s");
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("warm", 5).take(5)).expect("committed");
+    application.commit(&EventGenerator::new("warm", 5).take(5)).expect("committed");
     await_published(&node, 5, s(20));
     world.nats.freeze().expect("frozen");
-    application.commit(&Generator::new("leased", 50).take(50)).expect("committed");
+    application.commit(&EventGenerator::new("leased", 50).take(50)).expect("committed");
     let mut slowest = Duration::ZERO;
-    let mut events = Generator::new("asset", 20);
+    let mut events = EventGenerator::new("asset", 20);
     for _ in 0..200 {
         let begun = Instant::now();
         application.commit(&events.take(1)).expect("committed");

@@ -5,7 +5,7 @@ use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::history::{self, History};
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
@@ -25,10 +25,10 @@ fn a_first_purge_holds_nobody_up_and_ends_when_it_is_told_to() {
     history::write(&node.database(), History { published: OLD, ..History::default() }, 300).expect("a history");
     node.set("retention.published", "1h");
     let neighbour =
-        Producer::start(world.application(&node), Generator::new("asset", 20), 1, Duration::from_millis(20));
+        Producer::start(world.application(&node), EventGenerator::new("asset", 20), 1, Duration::from_millis(20));
     let old = |node: &Node| {
         const QUERY: &str = "SELECT count(*) FROM outbox_events WHERE aggregate_type = 'history'";
-        application::number(&node.database(), QUERY).expect("readable")
+        application::query_i64(&node.database(), QUERY).expect("readable")
     };
     node.start().expect("up");
     eventually("the purge has begun", s(30), || if old(&node) < OLD as i64 - 2_000 { Ok(()) } else { Err(old(&node)) });
@@ -38,7 +38,7 @@ fn a_first_purge_holds_nobody_up_and_ends_when_it_is_told_to() {
     let left = old(&node);
     assert!(left > 0, "the purge was over before the stop: it tested nothing");
     node.start().expect("up again");
-    let (log, mut largest) = (node.folder().join("app.db-wal"), 0);
+    let (log, mut largest) = (node.dir().join("app.db-wal"), 0);
     eventually("the history is gone", s(200), || {
         largest = largest.max(std::fs::metadata(&log).map_or(0, |log| log.len()));
         if old(&node) == 0 { Ok(()) } else { Err(old(&node)) }
@@ -78,7 +78,7 @@ fn a_log_that_a_reader_keeps_is_told_with_the_reader_and_small_again_after_it() 
         status["database"]["wal_kept"].as_str().is_some_and(|text| text.contains(&told))
     });
     // nobody is held up meanwhile
-    world.application(&node).commit(&Generator::new("asset", 5).take(50)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("asset", 5).take(50)).expect("committed");
     await_published(&node, 50, s(20));
     reader.execute_batch("COMMIT").expect("ended");
     await_status(&node, "the log is small again", s(20), |status| {
@@ -103,9 +103,9 @@ fn the_wal_stays_small_beside_an_application_that_commits_without_a_pause() {
             UPDATE documents SET body = printf('%.12000c', char(65 + NEW.seq % 23)) WHERE rowid = NEW.seq % 200 + 1;
         END";
     application.execute_batch(SETUP).expect("a business table");
-    let mut events = Generator::new("asset", 200);
+    let mut events = EventGenerator::new("asset", 200);
     let transactions: Vec<_> = (0..100).map(|_| events.take(200)).collect();
-    let (wal, mut largest) = (node.folder().join("app.db-wal"), 0);
+    let (wal, mut largest) = (node.dir().join("app.db-wal"), 0);
     for events in &transactions {
         application::insert_all(&mut application, events).expect("committed");
         largest = largest.max(std::fs::metadata(&wal).expect("a WAL").len());
@@ -121,7 +121,7 @@ fn a_stop_while_another_program_keeps_the_lock_is_quick() {
     let mut node = world.node("plant-a");
     node.set("database.busy_timeout", "500ms");
     node.start().expect("up");
-    world.application(&node).commit(&Generator::new("asset", 5).take(20)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("asset", 5).take(20)).expect("committed");
     await_published(&node, 20, s(20));
     let locker = application::open(&node.database()).expect("another program");
 
@@ -132,7 +132,7 @@ fn a_stop_while_another_program_keeps_the_lock_is_quick() {
     assert!(begun.elapsed() < s(5), "{:?}", begun.elapsed());
     locker.execute_batch("ROLLBACK").expect("released");
 
-    world.application(&node).commit(&Generator::new("more", 5).take(20)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("more", 5).take(20)).expect("committed");
     locker.execute_batch("BEGIN IMMEDIATE").expect("the lock is held");
     node.spawn().expect("started");
     let told = format!("process {}", std::process::id());
@@ -144,7 +144,7 @@ fn a_stop_while_another_program_keeps_the_lock_is_quick() {
     assert!(end.code() == Some(0) || end.code() == Some(1), "{end:?}: {}", node.log());
     assert!(begun.elapsed() < s(8), "{:?}", begun.elapsed());
     locker.execute_batch("ROLLBACK").expect("released");
-    assert_eq!(application::text(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
+    assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
     node.start().expect("up");
     await_published(&node, 40, s(20));
     assert_proven(&world);
@@ -163,22 +163,22 @@ fn a_damaged_page_halts_the_daemon_and_nothing_of_it_is_published() {
     let mut node = world.node("plant-a");
     // so short that the server itself would store a second copy after the restore
     node.set("http.listen", "127.0.0.1:0").set("stream.duplicate_window", "100ms");
-    let mut events = Generator::new("asset", 40).sized(1_000);
+    let mut events = EventGenerator::new("asset", 40).with_payload_size(1_000);
     world.application(&node).commit(&events.take(2_000)).expect("committed");
-    let backup = node.folder().join("backup.db");
+    let backup = node.dir().join("backup.db");
     node.cli(&["db", "backup", backup.to_str().expect("UTF-8")]).and_then(|a| a.ok()).expect("a backup");
     // a leaf in the middle of the table, with rows that wait
     const LEAF: &str = "SELECT pageno FROM dbstat WHERE name = 'outbox_events' AND pagetype = 'leaf'
                         ORDER BY pageno LIMIT 1 OFFSET 200";
-    let page = application::number(&node.database(), LEAF).expect("a page").unsigned_abs();
-    let size = application::number(&node.database(), "PRAGMA page_size").expect("its size").unsigned_abs();
+    let page = application::query_i64(&node.database(), LEAF).expect("a page").unsigned_abs();
+    let size = application::query_i64(&node.database(), "PRAGMA page_size").expect("its size").unsigned_abs();
     overwrite(&node.database(), page, size);
 
     node.start().expect("up");
     await_status(&node, "halted", s(30), |status| status["state"] == "halted");
-    let (code, body) = get(&node.http().expect("served"), "/readyz");
+    let (code, body) = get(&node.http_address().expect("served"), "/readyz");
     assert!(code == 503 && body.contains("damaged"), "{code} {body}");
-    assert!(node.daemon().expect("started").ended().is_none(), "it stays, and is not started again and again");
+    assert!(node.daemon().expect("started").try_wait().is_none(), "it stays, and is not started again and again");
     assert!(node.cli(&["reload", "--wait"]).expect("answered").code != Some(0), "there is nothing to reload");
     assert_eq!(node.log().matches("halted: ").count(), 1, "{}", node.log());
     node.stop(s(10)).expect("it ends");
@@ -195,7 +195,7 @@ fn a_damaged_page_halts_the_daemon_and_nothing_of_it_is_published() {
     overwrite(&node.database(), 1, size);
     let refused = node.cli(&["run"]).expect("it ran");
     assert_eq!(refused.code, Some(78), "{refused:?}");
-    assert!(refused.err.contains("app.db"), "{refused:?}");
+    assert!(refused.stderr.contains("app.db"), "{refused:?}");
     assert!(std::fs::metadata(node.database()).is_ok_and(|m| m.len() > size), "nothing was repaired by deletion");
 }
 
@@ -203,18 +203,18 @@ fn a_damaged_page_halts_the_daemon_and_nothing_of_it_is_published() {
 fn a_folder_that_is_moved_away_under_load_ends_the_daemon_and_costs_nothing() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    let here = node.folder().join("data");
-    let away = node.folder().join("elsewhere");
+    let here = node.dir().join("data");
+    let away = node.dir().join("elsewhere");
     std::fs::create_dir(&here).expect("a folder");
     let database = here.join("app.db");
-    let socket = node.folder().join("socket").display().to_string();
+    let socket = node.dir().join("socket").display().to_string();
     node.set("database.path", "data/app.db").set("admin.socket", socket);
     node.write_config().expect("written");
     node.init(&["--example"]).expect("db init");
     let application =
-        application::Application::open(&database, &node.folder().join("committed"), &world.ledger).expect("open");
-    let producer = Producer::start(application, Generator::new("asset", 30), 5, Duration::from_millis(10));
-    let published = || application::count(&database, "published").unwrap_or(0);
+        application::Application::open(&database, &node.dir().join("committed"), &world.ledger).expect("open");
+    let producer = Producer::start(application, EventGenerator::new("asset", 30), 5, Duration::from_millis(10));
+    let published = || application::count_by_status(&database, "published").unwrap_or(0);
     for _ in 0..4 {
         node.start().expect("up");
         let seen = published();
@@ -242,7 +242,8 @@ fn a_schema_that_changes_under_the_daemon_puts_no_value_into_a_wrong_field() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.start().expect("up");
-    let producer = Producer::start(world.application(&node), Generator::new("asset", 30), 3, Duration::from_millis(10));
+    let producer =
+        Producer::start(world.application(&node), EventGenerator::new("asset", 30), 3, Duration::from_millis(10));
     let other = application::open(&node.database()).expect("an administrator");
     let flows = |what: &str| {
         let seen = count(&node, "published");
@@ -266,7 +267,7 @@ fn a_schema_that_changes_under_the_daemon_puts_no_value_into_a_wrong_field() {
 
     // without the index nothing is sent, and that is told; it goes on by itself when the index is back
     other.execute_batch("DROP INDEX idx_outbox_delivery").expect("dropped");
-    world.application(&node).commit(&Generator::new("late", 5).take(20)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("late", 5).take(20)).expect("committed");
     eventually("the missing index in the log", s(10), || {
         if node.log().contains("idx_outbox_delivery") { Ok(()) } else { Err("nothing") }
     });
@@ -282,9 +283,9 @@ fn a_schema_that_changes_under_the_daemon_puts_no_value_into_a_wrong_field() {
     let status = node.status().expect("a status in every state");
     assert!(status["doing"].as_str().is_some_and(|doing| doing.contains("no such table")), "{status}");
     rename("elsewhere", "outbox_events");
-    world.application(&node).commit(&Generator::new("later", 5).take(20)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("later", 5).take(20)).expect("committed");
     await_published(&node, committed + 40, s(20));
-    assert!(node.daemon().expect("started").ended().is_none());
+    assert!(node.daemon().expect("started").try_wait().is_none());
     node.signal(Signal::TERM).expect("sent");
     assert_eq!(node.daemon().expect("started").wait(s(20)).expect("it ends").code(), Some(0));
     assert_proven(&world);

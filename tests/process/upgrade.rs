@@ -2,7 +2,7 @@
 //! step more than that of this program.
 
 use outboxd_core::schema::ddl;
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 
 use super::support::{World, assert_proven, await_published, s};
 
@@ -10,7 +10,7 @@ use super::support::{World, assert_proven, await_published, s};
 fn the_command_that_an_upgrade_names_brings_back_the_version_before_and_its_events() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    let (mut application, mut events) = (world.application(&node), Generator::new("asset", 5));
+    let (mut application, mut events) = (world.application(&node), EventGenerator::new("asset", 5));
     node.start().expect("up");
     application.commit(&events.take(20)).expect("committed");
     await_published(&node, 20, s(20));
@@ -22,7 +22,7 @@ fn the_command_that_an_upgrade_names_brings_back_the_version_before_and_its_even
     let conn = application::open(&node.database()).expect("open");
     conn.execute_batch("UPDATE outboxd_meta SET value = value + 1 WHERE key = 'schema_version'").expect("upgraded");
     let refused = node.cli(&["run"]).expect("it ran");
-    assert!(refused.code == Some(78) && !refused.err.contains(&copy), "there is no copy to name: {refused:?}");
+    assert!(refused.code == Some(78) && !refused.stderr.contains(&copy), "there is no copy to name: {refused:?}");
     conn.execute_batch("UPDATE outboxd_meta SET value = value - 1 WHERE key = 'schema_version'").expect("undone");
 
     node.cli(&["db", "backup", &copy]).expect("it ran").ok().expect("the copy that an upgrade saves");
@@ -36,7 +36,7 @@ fn the_command_that_an_upgrade_names_brings_back_the_version_before_and_its_even
     node.init(&[]).expect("the containers of the application start behind it");
     let refused = node.cli(&["run"]).expect("it ran");
     let command = format!("outboxd db restore {copy}");
-    assert!(refused.code == Some(78) && refused.err.contains(&command), "{command}: {refused:?}");
+    assert!(refused.code == Some(78) && refused.stderr.contains(&command), "{command}: {refused:?}");
     let arguments: Vec<&str> = command.split(' ').skip(1).collect();
     node.cli(&arguments).expect("it ran").ok().expect("the copy is back");
     node.start().expect("the version before runs");

@@ -1,8 +1,8 @@
 //! What the stream holds against what the outbox says, and events that go out once more.
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
-use outboxd_lab::stream::Stored;
+use outboxd_lab::stream::StoredMessage;
 use serde_json::Value;
 
 use super::support::raw::publish_block;
@@ -13,7 +13,7 @@ use super::support::{World, await_published, count, eventually, s};
 fn published(world: &World, change: impl FnOnce(&mut Node), wanted: usize) -> Node {
     let mut node = world.node("plant-a");
     change(&mut node);
-    world.application(&node).commit(&Generator::new("v", 3).take(wanted)).expect("committed");
+    world.application(&node).commit(&EventGenerator::new("v", 3).take(wanted)).expect("committed");
     node.start().expect("up");
     await_published(&node, wanted, s(30));
     node.stop(s(20)).expect("stopped");
@@ -23,7 +23,7 @@ fn published(world: &World, change: impl FnOnce(&mut Node), wanted: usize) -> No
 /// `verify --json` and its exit code.
 fn verify(node: &Node, more: &[&str]) -> (Option<i32>, Value) {
     let answer = node.cli(&[&["verify", "--json"], more].concat()).expect("it ran");
-    let report = serde_json::from_str(&answer.out).unwrap_or_else(|e| panic!("{e}: {answer:?}"));
+    let report = serde_json::from_str(&answer.stdout).unwrap_or_else(|e| panic!("{e}: {answer:?}"));
     (answer.code, report)
 }
 
@@ -31,7 +31,7 @@ fn counts(report: &Value, names: &[&str]) -> Vec<u64> {
     names.iter().map(|name| report[*name].as_u64().unwrap_or_else(|| panic!("no {name} in {report}"))).collect()
 }
 
-fn ids(messages: &[Stored], id: &str) -> Vec<String> {
+fn ids(messages: &[StoredMessage], id: &str) -> Vec<String> {
     messages.iter().filter(|m| m.header("ce-id") == id).map(|m| m.header("Nats-Msg-Id").to_owned()).collect()
 }
 
@@ -40,7 +40,7 @@ fn messages_that_the_client_cannot_parse_hide_nothing_from_verify_and_doctor() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.start().expect("up");
-    let (mut application, mut events) = (world.application(&node), Generator::new("v", 3));
+    let (mut application, mut events) = (world.application(&node), EventGenerator::new("v", 3));
     for (round, block) in (1..).zip([&b"NATS/1.0\r\nx: a\rb\r\n\r\n"[..], b"NATS/1.0\r\nno colon\r\n\r\n"]) {
         application.commit(&events.take(20)).expect("committed");
         await_published(&node, 20 * round, s(30));
@@ -53,7 +53,7 @@ fn messages_that_the_client_cannot_parse_hide_nothing_from_verify_and_doctor() {
     let (code, report) = verify(&node, &[]);
     assert_eq!(code, Some(3), "{report}");
     assert_eq!(counts(&report, &["checked", "held", "missing"]), [40, 39, 1]);
-    let words = node.cli(&["verify"]).expect("it ran").err;
+    let words = node.cli(&["verify"]).expect("it ran").stderr;
     assert!(!words.contains("panicked"), "{words}");
     let doctor = Report::of(&node);
     doctor.says("publishing", "ok", "goes to EVENTS", "");
@@ -69,7 +69,8 @@ fn what_a_server_lost_is_found_and_sent_again_once() {
     assert_eq!(counts(&report, &["checked", "held", "missing"]), [30, 30, 0]);
 
     let client = world.client();
-    let lost: Vec<Stored> = client.messages("EVENTS").expect("read").into_iter().skip(7).step_by(11).take(2).collect();
+    let lost: Vec<StoredMessage> =
+        client.messages("EVENTS").expect("read").into_iter().skip(7).step_by(11).take(2).collect();
     let stream = client.stream("EVENTS").expect("the stream");
     for message in &lost {
         client.block_on(stream.delete_message(message.sequence)).expect("deleted");
@@ -166,7 +167,7 @@ fn verify_without_a_server_concludes_nothing() {
     world.nats.stop().expect("stopped");
     let answer = node.cli(&["verify", "--repair"]).expect("it ran");
     assert_eq!(answer.code, Some(69), "{answer:?}");
-    assert!(answer.err.contains("cannot connect") && answer.err.contains("outboxd doctor"), "{answer:?}");
+    assert!(answer.stderr.contains("cannot connect") && answer.stderr.contains("outboxd doctor"), "{answer:?}");
     assert_eq!(count(&node, "published"), 3);
 }
 
@@ -176,7 +177,7 @@ fn a_replay_is_stored_again_under_an_id_that_the_stream_does_not_know() {
     let mut node = published(&world, |_| (), 9);
     let replay = |node: &Node, more: &[&str]| {
         let answer = node.cli(&[&["events", "replay", "--from", "1h", "--json"], more].concat()).expect("it ran");
-        let rows: Vec<Value> = serde_json::from_str(&answer.out).unwrap_or_else(|e| panic!("{e}: {answer:?}"));
+        let rows: Vec<Value> = serde_json::from_str(&answer.stdout).unwrap_or_else(|e| panic!("{e}: {answer:?}"));
         (answer.code, rows)
     };
     let (code, rows) = replay(&node, &[]);
@@ -208,7 +209,7 @@ fn behind_the_duplicate_window_a_replay_keeps_its_id() {
     let mut node = published(&world, |node| _ = node.set("stream.duplicate_window", "1s"), 4);
     eventually("the window over", s(30), || {
         let answer = node.cli(&["events", "replay", "--from", "1h", "--dry-run"]).expect("it ran");
-        if answer.code == Some(0) { Ok(()) } else { Err(answer.out) }
+        if answer.code == Some(0) { Ok(()) } else { Err(answer.stdout) }
     });
     node.cli(&["events", "replay", "--from", "1h"]).expect("it ran").ok().expect("replayed");
     node.start().expect("up");
@@ -230,7 +231,7 @@ fn failed_events_are_retried_by_a_filter() {
     let rows = |arguments: &[&str]| -> Vec<Value> {
         let answer = node.cli(arguments).expect("it ran");
         assert_eq!(answer.code, Some(0), "{answer:?}");
-        serde_json::from_str(&answer.out).expect("JSON")
+        serde_json::from_str(&answer.stdout).expect("JSON")
     };
     assert_eq!(rows(&["events", "retry", "--aggregate", "asset/y", "--dry-run", "--json"]).len(), 1);
     assert_eq!(rows(&["events", "retry", "--older-than", "1h", "--json"]).len(), 0);

@@ -13,11 +13,11 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use outboxd_lab::application::{self, Application, Ledger};
-use outboxd_lab::http::Http;
+use outboxd_lab::application::{self, Application, ExpectedEvents};
+use outboxd_lab::http::HttpClient;
 use outboxd_lab::node::Node;
-use outboxd_lab::proof::Proof;
-use outboxd_lab::server::{NatsServer, Plan};
+use outboxd_lab::proof::DeliveryReport;
+use outboxd_lab::server::{NatsServer, ServerOptions};
 use outboxd_lab::stream::Client;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
@@ -51,7 +51,7 @@ pub const fn s(seconds: u64) -> Duration {
 /// A nats-server and a folder for nodes. Fields drop in this order: the server, then the folder.
 pub struct World {
     pub nats: NatsServer,
-    pub ledger: Ledger,
+    pub ledger: ExpectedEvents,
     dir: Workdir,
 }
 
@@ -62,22 +62,22 @@ impl World {
 
     /// A server with more lines of configuration.
     pub fn with(extra: &str) -> Self {
-        Self::planned(Plan { extra: extra.to_owned(), ..Plan::default() })
+        Self::planned(ServerOptions { extra: extra.to_owned(), ..ServerOptions::default() })
     }
 
     /// A server that is as the plan says.
-    pub fn planned(plan: Plan) -> Self {
+    pub fn planned(plan: ServerOptions) -> Self {
         Self::prepared(plan, |_| ())
     }
 
     /// The same in a folder that is made ready first.
-    pub fn prepared(plan: Plan, prepare: impl FnOnce(&Path)) -> Self {
+    pub fn prepared(plan: ServerOptions, prepare: impl FnOnce(&Path)) -> Self {
         let dir = Workdir::new("test").expect("a folder");
         let folder = dir.path().join("nats");
         std::fs::create_dir(&folder).expect("a folder for the server");
         prepare(&folder);
-        let nats = NatsServer::start_as(&folder, plan).expect("a nats-server");
-        Self { nats, ledger: Ledger::default(), dir }
+        let nats = NatsServer::start_with_options(&folder, plan).expect("a nats-server");
+        Self { nats, ledger: ExpectedEvents::default(), dir }
     }
 
     pub fn path(&self) -> &Path {
@@ -101,7 +101,7 @@ impl World {
 
     /// An application that writes to the database of a node.
     pub fn application(&self, node: &Node) -> Application {
-        let record = node.folder().join("committed");
+        let record = node.dir().join("committed");
         Application::open(&node.database(), &record, &self.ledger).expect("an application")
     }
 
@@ -111,50 +111,51 @@ impl World {
     }
 
     /// Judges what the stream holds.
-    pub fn proof(&self) -> Proof {
-        Proof::of(&self.ledger, &self.client().messages("EVENTS").expect("the stream"))
+    pub fn proof(&self) -> DeliveryReport {
+        DeliveryReport::check(&self.ledger, &self.client().messages("EVENTS").expect("the stream"))
     }
 }
 
 /// Waits until every event of the node's outbox is published.
 pub fn await_published(node: &Node, wanted: usize, bound: Duration) {
     eventually(&format!("{wanted} published"), bound, || {
-        let published = application::count(&node.database(), "published").map_err(|e| e.to_string())?;
+        let published = application::count_by_status(&node.database(), "published").map_err(|e| e.to_string())?;
         if published == wanted as i64 { Ok(()) } else { Err(format!("{published} published")) }
     });
 }
 
 /// Rows in a status.
 pub fn count(node: &Node, status: &str) -> i64 {
-    application::count(&node.database(), status).expect("readable")
+    application::count_by_status(&node.database(), status).expect("readable")
 }
 
 /// Events that the inbox has processed.
 pub fn processed(node: &Node) -> i64 {
-    application::number(&node.database(), "SELECT count(*) FROM processed_events").expect("readable")
+    application::query_i64(&node.database(), "SELECT count(*) FROM processed_events").expect("readable")
 }
 
 /// Status and body of a page of the daemon's HTTP.
 pub fn get(address: &str, path: &str) -> (u16, String) {
-    let answer = Http::connect(address).and_then(|mut http| http.send("GET", path, &[], b"")).expect("it answers");
+    let answer =
+        HttpClient::connect(address).and_then(|mut http| http.send("GET", path, &[], b"")).expect("it answers");
     (answer.status, answer.body)
 }
 
 /// The proof of the whole of it; prints what was wrong.
-pub fn assert_proven(world: &World) -> Proof {
+pub fn assert_proven(world: &World) -> DeliveryReport {
     let proof = world.proof();
-    assert!(proof.holds(), "{proof}");
+    assert!(proof.passed(), "{proof}");
     proof
 }
 
 /// A second daemon on the database of `first`, with a configuration, a socket and a log of its own.
 pub fn second(world: &World, first: &Node) -> Node {
-    let source = first.folder().file_name().expect("it has its name").to_string_lossy();
+    let source = first.dir().file_name().expect("it has its name").to_string_lossy();
     let name = format!("{source}-standby");
     let mut node = Node::new(&executable(), world.path(), &name, &world.nats.url()).expect("a node");
     node.set("source", &*source).set("database.path", first.database().display().to_string());
     node.set("relay.lease", "3s").set("relay.ack_wait", "1s");
-    node.set("admin.socket", node.folder().join("socket").display().to_string());
+    node.set("admin.socket", node.dir().join("socket").display().to_string());
     node.write_config().expect("config.toml");
     node
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use outboxd_lab::application;
-use outboxd_lab::stream::Stored;
+use outboxd_lab::stream::StoredMessage;
 
 /// A file of `examples/`.
 pub fn example(path: &str) -> PathBuf {
@@ -22,12 +22,12 @@ pub fn order_of(program: &mut Command, database: &Path) -> String {
     assert!(rolled_back.starts_with("rolled back: ") && rolled_back.ends_with("nor its event exists"), "{said}");
     assert_eq!(*conflict, format!("conflict: order {order} is not at version 1 any more; nothing was written"));
     let row = format!("SELECT state || ' ' || version || ' ' || cents FROM orders WHERE order_id = '{order}'");
-    assert_eq!(application::text(database, &row).expect("the order"), "shipped 2 1250");
+    assert_eq!(application::query_string(database, &row).expect("the order"), "shipped 2 1250");
     order.to_owned()
 }
 
 /// The stream holds the two events of each order, in order, and nothing else.
-pub fn assert_sent(messages: &[Stored], orders: &[String]) {
+pub fn assert_sent(messages: &[StoredMessage], orders: &[String]) {
     for order in orders {
         let of_order = messages.iter().filter(|m| m.header("Outboxd-Aggregate-Id") == order);
         let told: Vec<String> =

@@ -13,7 +13,7 @@ pub struct Report {
 impl Report {
     pub fn of(node: &Node) -> Self {
         let answer = node.cli(&["doctor", "--json"]).expect("it ran");
-        Self::read(answer.code, &answer.out, &answer.err)
+        Self::read(answer.code, &answer.stdout, &answer.stderr)
     }
 
     pub fn from(output: &Output) -> Self {

@@ -72,7 +72,7 @@ fn is_on_disk_when_sent(barrier: bool) -> bool {
     application::insert_all(&mut application, &[NewEvent::asset("evt-0", "warm", 1, "a pump")]).expect("committed");
     await_published(&node, 1, s(20));
 
-    let trace = Trace::attach(node.daemon().expect("it runs").id(), node.folder(), &[]);
+    let trace = Trace::attach(node.daemon().expect("it runs").id(), node.dir(), &[]);
     let transaction = application.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
     // from here until the commit nobody else writes to the log: what the daemon writes later stands behind the event
     let begun = now();
@@ -117,7 +117,7 @@ fn a_disk_that_fails_a_sync_ends_the_daemon_before_it_sends_what_may_be_lost() {
     application::insert_all(&mut application, &[NewEvent::asset("evt-0", "warm", 1, "a pump")]).expect("committed");
     await_published(&node, 1, s(20));
     let inject = ["-e", "inject=fdatasync:error=EIO"];
-    let trace = Trace::attach(node.daemon().expect("it runs").id(), node.folder(), &inject);
+    let trace = Trace::attach(node.daemon().expect("it runs").id(), node.dir(), &inject);
     application::insert_all(&mut application, &[NewEvent::asset("evt-1", "late", 1, "a pump")]).expect("committed");
     let end = node.daemon().expect("it runs").wait(s(20)).expect("it ends");
     drop(trace);
@@ -128,5 +128,5 @@ fn a_disk_that_fails_a_sync_ends_the_daemon_before_it_sends_what_may_be_lost() {
     node.start().expect("up again");
     await_published(&node, 2, s(20));
     const ONCE: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count = 1";
-    assert_eq!(application::number(&node.database(), ONCE).expect("readable"), 2);
+    assert_eq!(application::query_i64(&node.database(), ONCE).expect("readable"), 2);
 }

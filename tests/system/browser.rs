@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use outboxd_lab::http::Http;
+use outboxd_lab::http::HttpClient;
 use outboxd_lab::process::Process;
 use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
@@ -38,7 +38,7 @@ impl Browser {
         command.arg(format!("--port={port}")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let driver = Process::spawn(&mut command, "chromedriver").expect("chromedriver is there: .ci/run installs it");
         let mut browser = Self { address: format!("127.0.0.1:{port}"), session: String::new(), _driver: driver };
-        wait::until("chromedriver up", Duration::from_secs(30), || Http::connect(&browser.address))
+        wait::until("chromedriver up", Duration::from_secs(30), || HttpClient::connect(&browser.address))
             .expect("it listens");
         let mut arguments: Vec<String> = QUIET.map(str::to_owned).to_vec();
         arguments.push(format!("--user-data-dir={}", folder.join("profile").display()));
@@ -55,7 +55,7 @@ impl Browser {
     fn call(&self, method: &str, path: &str, body: &Value) -> Value {
         let body = if method == "GET" { String::new() } else { body.to_string() };
         let path = format!("{}{path}", self.session);
-        let answer = Http::connect(&self.address)
+        let answer = HttpClient::connect(&self.address)
             .and_then(|mut http| http.send(method, &path, &[("Content-Type", "application/json")], body.as_bytes()))
             .expect("chromedriver answers");
         let mut document: Value = serde_json::from_str(&answer.body).expect("WebDriver speaks JSON");
@@ -125,6 +125,6 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         // the browser ends with its session; the driver is ended when it is dropped
-        let _ = Http::connect(&self.address).and_then(|mut http| http.send("DELETE", &self.session, &[], b""));
+        let _ = HttpClient::connect(&self.address).and_then(|mut http| http.send("DELETE", &self.session, &[], b""));
     }
 }

@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::time::Instant;
 
 use outboxd_lab::finder;
-use outboxd_lab::http::Http;
+use outboxd_lab::http::HttpClient;
 use outboxd_lab::process::write_script;
 use outboxd_lab::stream::Client;
 
@@ -176,10 +176,10 @@ fn compose_brings_up_an_application_whose_orders_reach_the_stream_and_a_stop_dra
     });
 
     let page = engine.podman(&["port", &container("outboxd"), "8787"]);
-    let ask = |method, path| Http::connect(page.trim()).unwrap().send(method, path, &[], b"").unwrap().status;
+    let ask = |method, path| HttpClient::connect(page.trim()).unwrap().send(method, path, &[], b"").unwrap().status;
     assert_eq!((ask("GET", "/"), ask("GET", "/v1/status"), ask("POST", "/v1/events")), (200, 401, 401));
     let token = engine.podman(&["exec", &container("outboxd"), "outboxd", "token", "grafana", "read"]);
-    let mut http = Http::connect(page.trim()).unwrap().with_key(token.trim());
+    let mut http = HttpClient::connect(page.trim()).unwrap().with_key(token.trim());
     assert_eq!(http.send("GET", "/v1/status", &[], b"").unwrap().status, 200);
     let probe = ["exec", &container("outboxd"), "outboxd", "status", "--check"];
     assert_eq!(engine.podman(&probe), "running; connected to NATS\n");

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use outboxd_lab::application::{self, Application, Generator, Ledger, NewEvent, text};
-use outboxd_lab::node::{Answer, Node};
+use outboxd_lab::application::{self, Application, EventGenerator, ExpectedEvents, NewEvent, query_string};
+use outboxd_lab::node::{CommandOutput, Node};
 use outboxd_lab::server::NatsServer;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
@@ -36,7 +36,7 @@ impl World {
         node.write_config().expect("config.toml");
         node.init(&["--example"]).expect("db init");
         node.start().expect("up");
-        let address = format!("http://{}/", node.http().expect("served"));
+        let address = format!("http://{}/", node.http_address().expect("served"));
         let browser = Browser::start(dir.path());
         Self { browser, node, nats, address, dir }
     }
@@ -44,7 +44,7 @@ impl World {
     fn commit(&self, events: &[NewEvent]) {
         let record = self.dir.path().join("committed");
         let mut application =
-            Application::open(&self.node.database(), &record, &Ledger::default()).expect("an application");
+            Application::open(&self.node.database(), &record, &ExpectedEvents::default()).expect("an application");
         application.commit(events).expect("committed");
     }
 
@@ -63,7 +63,7 @@ impl World {
         let before = reconnects(&self.node).expect("it answers");
         self.nats.stop().expect("stopped");
         self.nats.set_extra(&format!("max_payload: {size}"));
-        self.nats.resume().expect("started again");
+        self.nats.restart().expect("started again");
         let connected = || match reconnects(&self.node) {
             Ok(now) if now > before => Ok(()),
             Ok(now) => Err(format!("{now:?} reconnects")),
@@ -74,14 +74,14 @@ impl World {
 
     /// Opens the page as `outboxd dashboard` says.
     fn open_with_key(&self) {
-        let address = self.node.cli(&["dashboard"]).and_then(Answer::ok).expect("an address");
+        let address = self.node.cli(&["dashboard"]).and_then(CommandOutput::ok).expect("an address");
         assert!(address.starts_with(&format!("{}#key=", self.address)), "{address}");
         self.browser.open(address.trim());
     }
 
     fn await_status(&self, event_id: &str, wanted: &str) {
         let query = format!("SELECT coalesce(max(status), 'gone') FROM outbox_events WHERE event_id = '{event_id}'");
-        let look = || match text(&self.node.database(), &query) {
+        let look = || match query_string(&self.node.database(), &query) {
             Ok(status) if status == wanted => Ok(()),
             Ok(status) => Err(status),
             Err(error) => Err(error.to_string()),
@@ -136,7 +136,7 @@ fn an_operator_sees_what_is_wrong_and_fixes_it_without_a_shell() {
     let audited = "SELECT group_concat(verb || ' by ' || actor, '; ') FROM outboxd_audit";
     let uid = rustix::process::geteuid().as_raw();
     assert_eq!(
-        text(&world.node.database(), audited).expect("readable"),
+        query_string(&world.node.database(), audited).expect("readable"),
         format!("events retry by uid {uid}, dashboard; events discard by uid {uid}, dashboard")
     );
     assert_eq!(world.browser.complaints(), [""; 0]);
@@ -147,7 +147,7 @@ fn what_is_done_with_all_matches_is_counted_first_and_done_with_those_alone() {
     let world = World::new();
     let database = application::open(&world.node.database()).expect("opened");
     // a pause, so that nothing is published before it has failed
-    world.node.cli(&["pause"]).and_then(Answer::ok).expect("paused");
+    world.node.cli(&["pause"]).and_then(CommandOutput::ok).expect("paused");
     database
         .execute_batch(
             "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
@@ -159,7 +159,7 @@ fn what_is_done_with_all_matches_is_counted_first_and_done_with_those_alone() {
         .expect("failed");
     let count = |what: &str| {
         let query = format!("SELECT CAST(count(*) AS TEXT) FROM outbox_events WHERE {what}");
-        text(&world.node.database(), &query).expect("readable")
+        query_string(&world.node.database(), &query).expect("readable")
     };
     world.open_with_key();
     world.browser.open(&format!("{}#/failed", world.address));
@@ -185,7 +185,7 @@ fn what_is_done_with_all_matches_is_counted_first_and_done_with_those_alone() {
     // why they wait, then once more through the stream
     world.browser.open(&format!("{}#/events?status=pending", world.address));
     world.browser.await_text("waits until publishing is resumed");
-    world.node.cli(&["resume"]).and_then(Answer::ok).expect("resumed");
+    world.node.cli(&["resume"]).and_then(CommandOutput::ok).expect("resumed");
     world.await_status("evt-1199", "published");
     let sequence = || count("event_id = 'evt-1' AND stream_seq > 1188");
     assert_eq!(sequence(), "0");
@@ -214,7 +214,7 @@ fn a_long_search_goes_on_until_it_has_found_all_and_then_rests() {
           return new Response(JSON.stringify(answer));
         }";
     let world = World::new();
-    world.node.cli(&["pause"]).and_then(Answer::ok).expect("paused");
+    world.node.cli(&["pause"]).and_then(CommandOutput::ok).expect("paused");
     let database = application::open(&world.node.database()).expect("opened");
     let insert = |from: u32, to: u32| {
         let rows = format!(
@@ -264,7 +264,7 @@ fn a_payload_of_100_000_levels_is_shown_as_it_stands() {
     );
     let database = application::open(&world.node.database()).expect("opened");
     database.execute_batch(&rows).expect("inserted");
-    let shown = |arguments: &[&str]| world.node.cli(arguments).and_then(Answer::ok).expect("shown");
+    let shown = |arguments: &[&str]| world.node.cli(arguments).and_then(CommandOutput::ok).expect("shown");
     assert!(shown(&["inbox", "show", "1"]).contains(&deep(LEVELS)));
     assert!(shown(&["events", "show", "evt-deep"]).contains(&deep(1_000)));
     world.await_status("evt-deep", "published");
@@ -291,7 +291,7 @@ fn without_a_key_everybody_may_look_and_nobody_act() {
     world.browser.await_text("This needs a key");
     world.await_status("evt-large", "failed");
     // the order is done once the key is there
-    let address = world.node.cli(&["dashboard"]).and_then(Answer::ok).expect("an address");
+    let address = world.node.cli(&["dashboard"]).and_then(CommandOutput::ok).expect("an address");
     world.browser.run(&format!("document.querySelector('dialog input').value = '{}'", address.trim()));
     world.browser.click("Unlock");
     world.browser.await_text("1 pending again.");
@@ -309,11 +309,11 @@ fn it_lives_without_a_reload_rests_while_nobody_looks_and_tells_when_the_daemon_
     };
     world.browser.open(&world.address);
     world.browser.await_text("0 kept");
-    world.commit(&Generator::new("asset", 5).take(20));
+    world.commit(&EventGenerator::new("asset", 5).take(20));
     world.browser.await_text("20 kept");
     hide(true);
     // what was under way when it was hidden comes to its end
-    let settled = wait::until_still("requests", Duration::from_secs(3), Duration::from_secs(20), || {
+    let settled = wait::until_stable("requests", Duration::from_secs(3), Duration::from_secs(20), || {
         world.browser.run(asked).to_string()
     });
     // what is measured is time in which nothing is asked: more than two turns of the page

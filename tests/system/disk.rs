@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use outboxd_lab::application::{self, Generator};
-use outboxd_lab::server::Plan;
+use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::server::ServerOptions;
 
 use super::support::{World, assert_proven, await_published, count, eventually, s};
 
@@ -29,19 +29,19 @@ impl Drop for Small {
 #[test]
 fn a_nats_server_without_space_loses_nothing_and_costs_no_event_anything() {
     let mut disk = None;
-    let mut world = World::prepared(Plan::default(), |folder| disk = Some(Small::mount(folder)));
+    let mut world = World::prepared(ServerOptions::default(), |folder| disk = Some(Small::mount(folder)));
     let disk = disk.expect("mounted");
     let mut node = world.node("plant-a");
     node.set("relay.max_attempts", 1).set("relay.min_failing_for", "100ms").set("nats.ping_interval", "1s");
     node.start().expect("up");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("first", 10).take(50)).expect("committed");
+    application.commit(&EventGenerator::new("first", 10).take(50)).expect("committed");
     await_published(&node, 50, s(20));
 
     let ballast = disk.0.join("ballast");
     // a write that ends with an error is what is wanted
     let _ = std::fs::write(&ballast, vec![1; 32 << 20]);
-    application.commit(&Generator::new("second", 10).sized(20_000).take(200)).expect("committed");
+    application.commit(&EventGenerator::new("second", 10).with_payload_size(20_000).take(200)).expect("committed");
     eventually("the relay waits and says so", s(30), || match node.status() {
         Ok(status) if status["nats"]["reason"] != "" => Ok(()),
         Ok(status) => Err(status["nats"].to_string()),
@@ -61,10 +61,10 @@ fn a_nats_server_without_space_loses_nothing_and_costs_no_event_anything() {
     std::fs::remove_file(&ballast).expect("space again");
     // a nats-server that ran out of space has switched JetStream off
     world.nats.kill().expect("ended");
-    world.nats.resume().expect("started again");
+    world.nats.restart().expect("started again");
     await_published(&node, 250, s(60));
     const PAID: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::number(&node.database(), PAID).expect("readable"), 0);
+    assert_eq!(application::query_i64(&node.database(), PAID).expect("readable"), 0);
     assert_proven(&world);
     drop(world);
 }

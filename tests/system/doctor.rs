@@ -107,7 +107,7 @@ fn a_disk_that_is_nearly_full_is_named_before_it_is_full() {
     with(92).says("disk", "warn", " free, the database has ", "or shorten retention.published");
     with(96).says("disk", "fail", " free, the database has ", "free space on the disk of ");
     // as after a clean end
-    ["-wal", "-shm"].iter().for_each(|end| drop(std::fs::remove_file(node.folder().join(format!("app.db{end}")))));
+    ["-wal", "-shm"].iter().for_each(|end| drop(std::fs::remove_file(node.dir().join(format!("app.db{end}")))));
     std::fs::write(disk.0.join("of others"), vec![1; 200 << 20]).expect_err("no room");
     (0..)
         .find(|n| std::fs::write(disk.0.join(format!("crumb-{n}")), [1; 4096]).is_err())

@@ -176,11 +176,11 @@ fn assert_receives(page: &str, name: &str, interpreter: &Path, prepare: impl FnO
     let free = std::net::SocketAddr::from(([127, 0, 0, 1], unused_port().expect("a port")));
     let program = page.split("\n```").find(|block| block.contains(&format!(" {name}\n"))).expect(name);
     let (_, program) = program.split_once('\n').expect("a language");
-    std::fs::write(node.folder().join(name), program.replace("3000", &free.port().to_string())).expect("written");
-    std::fs::write(node.folder().join("outbox.secret"), format!("{SECRET}\n")).expect("written");
-    prepare(node.folder());
+    std::fs::write(node.dir().join(name), program.replace("3000", &free.port().to_string())).expect("written");
+    std::fs::write(node.dir().join("outbox.secret"), format!("{SECRET}\n")).expect("written");
+    prepare(node.dir());
     let mut command = Command::new(interpreter);
-    let _receiver = Process::spawn(command.arg(name).current_dir(node.folder()), name).expect("started");
+    let _receiver = Process::spawn(command.arg(name).current_dir(node.dir()), name).expect("started");
     eventually("it listens", s(30), || std::net::TcpStream::connect(free));
 
     let url = format!("http://{free}/outbox");
@@ -195,7 +195,7 @@ fn assert_receives(page: &str, name: &str, interpreter: &Path, prepare: impl FnO
         r#"{"event_id":"é.1","event_type":"order.placed","aggregate_type":"order","aggregate_id":"17","data":{}}"#;
     client.publish("events.order.17.placed", &[], event.as_bytes()).expect("published");
     let arrivals = "SELECT group_concat(event_type || ' ' || aggregate_id) FROM arrivals";
-    eventually("it arrives", s(30), || match application::text(&node.folder().join("stock.db"), arrivals) {
+    eventually("it arrives", s(30), || match application::query_string(&node.dir().join("stock.db"), arrivals) {
         Ok(text) if text == "order.placed 17" => Ok(()),
         Ok(text) => Err(text),
         Err(error) => Err(format!("{error}; {}", node.log())),
@@ -263,7 +263,7 @@ fn a_shop_in_rails_has_events_by_its_page() {
     let insert = format!("INSERT INTO inbox_events (event_id, event_type, subject, payload, state) VALUES ({event})");
     let database = reader.home().join("storage/development.sqlite3");
     application::open(&database).expect("open").execute_batch(&insert).expect("an event");
-    eventually("taken", s(30), || match application::text(&database, "SELECT state FROM inbox_events") {
+    eventually("taken", s(30), || match application::query_string(&database, "SELECT state FROM inbox_events") {
         Ok(state) if state == "done" => Ok(()),
         Ok(state) => Err(state),
         Err(error) => Err(error.to_string()),

@@ -87,7 +87,7 @@ fn sql_consumer(world: &World) -> Node {
     node.write_config_text(&config).expect("written");
     node.init(&[]).expect("db init");
     let command = config.lines().find_map(|l| l.strip_prefix("#   sqlite3 ")).expect("a command that makes the table");
-    run(Command::new("sh").args(["-c", &format!("sqlite3 {command}")]).current_dir(node.folder()));
+    run(Command::new("sh").args(["-c", &format!("sqlite3 {command}")]).current_dir(node.dir()));
     node.spawn().expect("started");
     node
 }
@@ -95,7 +95,7 @@ fn sql_consumer(world: &World) -> Node {
 /// Waits until Ann has bought for so much, by this database.
 fn await_sales(database: &Path, cents: i64) {
     eventually(&format!("{cents} cents in {}", database.display()), s(30), || {
-        match application::number(database, "SELECT cents FROM sales WHERE customer = 'Ann'") {
+        match application::query_i64(database, "SELECT cents FROM sales WHERE customer = 'Ann'") {
             Ok(sum) if sum == cents => Ok(()),
             Ok(sum) => Err(format!("{sum} cents")),
             Err(error) => Err(error.to_string()),
@@ -171,12 +171,12 @@ fn foreign_producers_are_understood() {
     run(Command::new("node").arg(&program).arg(world.nats.url()));
 
     let mut hub = world.node("hub");
-    hub.handle("order.*", "store", "");
+    hub.add_handler("order.*", "store", "");
     hub.start().expect("up");
     let kept =
         "SELECT group_concat(source || ':' || event_id || ' ' || coalesce(aggregate_id, '-') || ' ' || state, ', ')
         FROM (SELECT * FROM inbox_events ORDER BY event_id)";
-    eventually("stored events", s(30), || match application::text(&hub.database(), kept) {
+    eventually("stored events", s(30), || match application::query_string(&hub.database(), kept) {
         Ok(text) if text == ":ord-18 18 stored, shop:ord-19 - stored" => Ok(()),
         Ok(text) => Err(text),
         Err(error) => Err(error.to_string()),

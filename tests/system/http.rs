@@ -37,7 +37,7 @@ fn daemon_at(folder: &Path, listen: &str, token_file: &str) -> (Node, String) {
     node.write_config().expect("config.toml");
     node.init(&[]).expect("db init");
     node.start().expect("up");
-    let address = node.http().expect("served");
+    let address = node.http_address().expect("served");
     (node, address)
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use outboxd_lab::application::{self, Application, Generator};
+use outboxd_lab::application::{self, Application, EventGenerator};
 
 use super::support::{World, assert_proven, eventually, get, s};
 
@@ -65,17 +65,17 @@ fn a_disk_that_hangs_turns_health_red_and_the_daemon_goes_on_after_it() {
     };
     let mut node = world.bare_node("plant-a");
     node.set("database.path", database.display().to_string()).set("http.listen", "127.0.0.1:0");
-    node.set("admin.socket", node.folder().join("socket").display().to_string());
-    node.run_under("NOTIFY_SOCKET", socket.display().to_string()).run_under("WATCHDOG_USEC", "1000000");
+    node.set("admin.socket", node.dir().join("socket").display().to_string());
+    node.set_env("NOTIFY_SOCKET", socket.display().to_string()).set_env("WATCHDOG_USEC", "1000000");
     node.write_config().expect("written");
     node.init(&["--example"]).expect("db init");
     node.start().expect("up");
-    let address = node.http().expect("served");
+    let address = node.http_address().expect("served");
     let mut application =
-        Application::open(&database, &node.folder().join("committed"), &world.ledger).expect("an application");
-    let mut events = Generator::new("asset", 10);
+        Application::open(&database, &node.dir().join("committed"), &world.ledger).expect("an application");
+    let mut events = EventGenerator::new("asset", 10);
     application.commit(&events.take(100)).expect("committed");
-    let published = || application::count(&database, "published").unwrap_or(0);
+    let published = || application::count_by_status(&database, "published").unwrap_or(0);
     eventually("published", s(20), || if published() == 100 { Ok(()) } else { Err(published()) });
     assert_eq!(get(&address, "/livez").0, 200);
 
@@ -111,7 +111,7 @@ fn a_disk_that_hangs_turns_health_red_and_the_daemon_goes_on_after_it() {
     });
     eventually("all published", s(30), || if published() == 200 { Ok(()) } else { Err(published()) });
     eventually("pinged again", s(10), || if pings() > 0 { Ok(()) } else { Err("silence") });
-    assert!(node.daemon().expect("started").ended().is_none(), "the same process goes on");
+    assert!(node.daemon().expect("started").try_wait().is_none(), "the same process goes on");
     assert_proven(&world);
     // before the disk goes
     drop(application);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use outboxd_lab::application;
-use outboxd_lab::node::{Answer, Node};
+use outboxd_lab::node::{CommandOutput, Node};
 
 use super::doors::python;
 use super::support::{World, await_published, eventually, s};
@@ -28,7 +28,7 @@ execute_from_command_line(sys.argv)
 /// Runs a tool in the folder of a node; what it says, where it succeeds.
 fn run(node: &Node, program: &Path, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
-    command.args(arguments).current_dir(node.folder()).env("CHECKPOINT_DISABLE", "1").stdin(Stdio::null());
+    command.args(arguments).current_dir(node.dir()).env("CHECKPOINT_DISABLE", "1").stdin(Stdio::null());
     let done = command.output().expect("it starts");
     let said = [&done.stdout[..], &done.stderr[..]].map(String::from_utf8_lossy).concat();
     assert!(done.status.success(), "{command:?}: {said}");
@@ -36,13 +36,13 @@ fn run(node: &Node, program: &Path, arguments: &[&str]) -> String {
 }
 
 fn write(node: &Node, name: &str, text: &str) {
-    let path = node.folder().join(name);
+    let path = node.dir().join(name);
     std::fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
     std::fs::write(path, text).expect("written");
 }
 
 fn change(node: &Node, name: &str, from: &str, to: &str) {
-    let text = std::fs::read_to_string(node.folder().join(name)).expect(name);
+    let text = std::fs::read_to_string(node.dir().join(name)).expect(name);
     assert!(text.contains(from), "{name} has no {from:?}");
     write(node, name, &text.replace(from, to));
 }
@@ -50,12 +50,12 @@ fn change(node: &Node, name: &str, from: &str, to: &str) {
 fn tables(node: &Node) -> String {
     let sql = "SELECT group_concat(name, ' ') FROM (SELECT name FROM sqlite_master WHERE type = 'table'
         AND (name LIKE 'outbox%' OR name IN ('inbox_events', 'processed_events')) ORDER BY name)";
-    application::text(&node.database(), sql).expect("readable")
+    application::query_string(&node.database(), sql).expect("readable")
 }
 
 /// What `db init` says behind the name of a tool.
 fn advice(node: &Node, tool: &str) -> String {
-    let said = node.cli(&["db", "init"]).and_then(Answer::ok).expect("db init");
+    let said = node.cli(&["db", "init"]).and_then(CommandOutput::ok).expect("db init");
     let line = said.lines().find_map(|line| line.strip_prefix(&format!("{tool}: ")));
     line.unwrap_or_else(|| panic!("no line for {tool} in {said}")).to_owned()
 }
@@ -74,7 +74,7 @@ fn what_alembic_drops_is_told_and_comes_back_and_one_line_keeps_it_from_that() {
     alembic(&node, &["upgrade", "head"]);
     let advice = advice(&node, "Alembic");
     let ours = tables(&node);
-    node.cli(&["capture", "add", "orders", "--type", "order"]).and_then(Answer::ok).expect("captured");
+    node.cli(&["capture", "add", "orders", "--type", "order"]).and_then(CommandOutput::ok).expect("captured");
     node.start().expect("up");
     let database = node.database();
     let sql = |sql: &str| application::open(&database).expect("open").execute_batch(sql);
@@ -90,7 +90,7 @@ fn what_alembic_drops_is_told_and_comes_back_and_one_line_keeps_it_from_that() {
         Ok(status) => Err(status["troubles"].to_string()),
         Err(error) => Err(error.to_string()),
     });
-    let back = node.cli(&["db", "init"]).and_then(Answer::ok).expect("db init");
+    let back = node.cli(&["db", "init"]).and_then(CommandOutput::ok).expect("db init");
     assert!(back.contains("orders is captured as before"), "{back}");
     assert_eq!(tables(&node), ours);
     sql("UPDATE orders SET state = 'shipped'").expect("the shop is open again");

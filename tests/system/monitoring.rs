@@ -19,9 +19,9 @@ fn each_alert_fires_at_its_own_trouble_only() {
 fn the_board_shows_the_other_nodes_beside_one_that_cannot_read_its_database() {
     promtool(["test", "rules", "grafana_test.yml"]);
     let tests = std::fs::read_to_string(format!("{FOLDER}/grafana_test.yml")).expect("grafana_test.yml");
-    let board = std::fs::read_to_string(format!("{FOLDER}/grafana.json")).expect("grafana.json");
-    let board: serde_json::Value = serde_json::from_str(&board).expect("the board is JSON");
-    let panels = board["panels"].as_array().expect("panels");
+    let shared_status = std::fs::read_to_string(format!("{FOLDER}/grafana.json")).expect("grafana.json");
+    let shared_status: serde_json::Value = serde_json::from_str(&shared_status).expect("the board is JSON");
+    let panels = shared_status["panels"].as_array().expect("panels");
     let queries: Vec<_> = panels.iter().flat_map(|p| p["targets"].as_array().expect("targets")).collect();
     for tested in values(&tests, "expr:") {
         let wanted = tested.replace("\".*\"", "\"$instance\"");

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use outboxd_lab::application::{self, Application, Generator};
+use outboxd_lab::application::{self, Application, EventGenerator};
 
 use super::http::said;
 use super::machine::DATABASE;
@@ -73,18 +73,18 @@ fn a_full_disk_pauses_publishing_is_named_and_costs_nothing() {
     let disk = Disk::mount(world.path().join("small"), "20m");
     let database = disk.0.join("app.db");
     let mut node = world.bare_node("plant-a");
-    let socket = node.folder().join("socket").display().to_string();
+    let socket = node.dir().join("socket").display().to_string();
     node.set("database.path", database.display().to_string()).set("admin.socket", socket);
     node.set("http.listen", "127.0.0.1:0");
     node.write_config().expect("written");
     node.init(&["--example"]).expect("db init");
     node.start().expect("up");
-    let address = node.http().expect("served");
+    let address = node.http_address().expect("served");
     let ready = || get(&address, "/readyz");
-    let published = || application::count(&database, "published").unwrap_or(0);
+    let published = || application::count_by_status(&database, "published").unwrap_or(0);
     let mut application =
-        Application::open(&database, &node.folder().join("committed"), &world.ledger).expect("an application");
-    let mut events = Generator::new("asset", 30).sized(1_000);
+        Application::open(&database, &node.dir().join("committed"), &world.ledger).expect("an application");
+    let mut events = EventGenerator::new("asset", 30).with_payload_size(1_000);
     application.commit(&events.take(100)).expect("committed");
     eventually("published", s(20), || if published() == 100 { Ok(()) } else { Err(published()) });
     assert_eq!(ready().0, 200);
@@ -93,7 +93,7 @@ fn a_full_disk_pauses_publishing_is_named_and_costs_nothing() {
     let mut committed = 100;
     let unready = eventually("the full disk in readiness", s(60), || {
         // the application is refused too, and knows it
-        let more = Generator::new(&format!("late{committed}"), 10).sized(1_000).take(20);
+        let more = EventGenerator::new(&format!("late{committed}"), 10).with_payload_size(1_000).take(20);
         committed += if application.commit(&more).is_ok() { 20 } else { 0 };
         match ready() {
             (503, body) => Ok(body),
@@ -103,10 +103,10 @@ fn a_full_disk_pauses_publishing_is_named_and_costs_nothing() {
     assert!(unready.contains("the disk is full"), "{unready}");
     // what is sent while nothing can be stored would be sent again and again
     let (client, seconds) = (world.client(), 3);
-    let wire = client.listen("events.>").expect("listening");
+    let wire = client.subscribe("events.>").expect("listening");
     std::thread::sleep(s(seconds));
     assert!(wire.count() < 2_000, "{} messages in {seconds} s on a full disk", wire.count());
-    assert!(node.daemon().expect("started").ended().is_none(), "{}", node.log());
+    assert!(node.daemon().expect("started").try_wait().is_none(), "{}", node.log());
     assert!(node.log().lines().count() < 60, "{}", node.log());
 
     drop(glutton);
@@ -116,7 +116,7 @@ fn a_full_disk_pauses_publishing_is_named_and_costs_nothing() {
         (_, body) => Err(body),
     });
     const PAID: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::number(&database, PAID).expect("readable"), 0, "the full disk was counted");
+    assert_eq!(application::query_i64(&database, PAID).expect("readable"), 0, "the full disk was counted");
     assert_proven(&world);
     // before the disk goes
     drop(application);
@@ -156,7 +156,7 @@ fn a_database_that_is_mounted_without_its_folder_is_refused() {
     let world = World::new();
     let outside = world.node("outside");
     let mut inside = world.bare_node("inside");
-    let mount = Bound::over(&outside.database(), inside.folder().join("app.db"));
+    let mount = Bound::over(&outside.database(), inside.dir().join("app.db"));
     inside.spawn().expect("started");
     let ended = inside.daemon().expect("started").wait(s(20)).expect("it ends");
     assert_eq!(ended.code(), Some(69), "{}", inside.log());

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use outboxd_lab::application::Generator;
+use outboxd_lab::application::EventGenerator;
 use outboxd_lab::node::Node;
 
 use super::support::{World, await_published, eventually, s};
@@ -65,7 +65,7 @@ fn root_becomes_the_owner_of_the_database_and_keeps_what_only_root_can_have() {
     }
     std::fs::create_dir(&sockets).expect("a folder that only root writes");
     let mut node = world.bare_node("plant-a");
-    chown(node.folder(), Some(NOBODY), Some(NOBODY)).expect("given away");
+    chown(node.dir(), Some(NOBODY), Some(NOBODY)).expect("given away");
     node.init(&["--example"]).expect("db init");
     let low = (600..1_024).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a port of root's");
     node.set("http.listen", format!("127.0.0.1:{low}"));
@@ -84,7 +84,7 @@ fn root_becomes_the_owner_of_the_database_and_keeps_what_only_root_can_have() {
     assert_eq!((fact(&mut node, "CapEff:"), fact(&mut node, "NoNewPrivs:")), ("0000000000000400".into(), "1".into()));
     assert!(node.log().contains("goes on as that user"), "{}", node.log());
 
-    let mut events = Generator::new("asset", 5);
+    let mut events = EventGenerator::new("asset", 5);
     world.application(&node).commit(&events.take(20)).expect("committed");
     await_published(&node, 20, s(30));
     eventually("20 signed events", s(30), || match signed.load(Ordering::Relaxed) {
@@ -92,14 +92,14 @@ fn root_becomes_the_owner_of_the_database_and_keeps_what_only_root_can_have() {
         some => Err(format!("{some}; {}", node.log())),
     });
     for suffix in ["", "-wal", "-shm", ".outboxd.lock"] {
-        let file = node.folder().join(format!("app.db{suffix}"));
+        let file = node.dir().join(format!("app.db{suffix}"));
         assert_eq!(std::fs::metadata(&file).expect("there").uid(), NOBODY, "{}", file.display());
     }
 
     // each connect needs the password again
     world.nats.stop().expect("stopped");
     world.application(&node).commit(&events.take(20)).expect("committed");
-    world.nats.resume().expect("started again");
+    world.nats.restart().expect("started again");
     await_published(&node, 40, s(30));
 
     // a reload reads them again, and root is gone
@@ -108,13 +108,13 @@ fn root_becomes_the_owner_of_the_database_and_keeps_what_only_root_can_have() {
         let refused = node.cli(&["reload", "--wait"]).expect("it ran");
         let fix = format!("chgrp {NOBODY} {0} && chmod g+r {0}", file.display());
         assert_eq!(refused.code, Some(78), "{refused:?}");
-        assert!(refused.err.contains(key) && refused.err.contains(&fix), "{refused:?}");
+        assert!(refused.stderr.contains(key) && refused.stderr.contains(&fix), "{refused:?}");
         let fixed = std::process::Command::new("sh").args(["-c", &fix]).status().expect("sh");
         assert!(fixed.success());
     }
     let taken = node.cli(&["reload", "--wait"]).expect("it ran");
     assert_eq!(taken.code, Some(0), "{taken:?}");
-    assert_eq!(node.http().expect("served on the low port again"), format!("127.0.0.1:{low}"));
+    assert_eq!(node.http_address().expect("served on the low port again"), format!("127.0.0.1:{low}"));
     world.application(&node).commit(&events.take(20)).expect("committed");
     await_published(&node, 60, s(30));
     assert_eq!(node.stop(s(20)).expect("it ends").code(), Some(0), "{}", node.log());

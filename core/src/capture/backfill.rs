@@ -15,25 +15,25 @@ use rusqlite::{CachedStatement, Connection, Transaction, params_from_iter};
 use serde::{Deserialize, Serialize};
 
 use super::drift::{Drift, Initiator};
-use super::spec::Spec;
-use super::triggers::{Plan, Unique};
+use super::spec::CaptureSpec;
+use super::triggers::{TriggerPlan, UniqueConstraint};
 use super::{find, not_captured, table};
 use crate::outbox::audit;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "backfill a captured table";
 
 /// How long one transaction should spend writing events, not counting the seek and the commit.
-pub const HOLD: Duration = Duration::from_millis(3);
+pub const TIME_BUDGET: Duration = Duration::from_millis(3);
 
 /// The time budget while other processes have the database open but are not writing.
-pub const IDLE_HOLD: Duration = Duration::from_millis(20);
+pub const IDLE_TIME_BUDGET: Duration = Duration::from_millis(20);
 
 /// The time budget while no other process has the database open.
-pub const ALONE_HOLD: Duration = Duration::from_millis(50);
+pub const EXCLUSIVE_TIME_BUDGET: Duration = Duration::from_millis(50);
 
 /// The maximum number of rows per statement, and per [`TIME_BUDGET`] of a transaction's duration.
 const BATCH: i64 = 256;
@@ -41,15 +41,15 @@ const BATCH: i64 = 256;
 /// The suffix of the event type of backfilled events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum BackfillKind {
     /// The current state of the row, which a consumer may or may not have seen.
     Snapshot,
     /// For consumers that do not handle snapshots but accept an update of an unknown row.
     Updated,
 }
 
-impl Kind {
-    fn of(self, plan: &Plan) -> String {
+impl BackfillKind {
+    fn event_type(self, plan: &TriggerPlan) -> String {
         let kind = match self {
             Self::Snapshot => "snapshot",
             Self::Updated => "updated",
@@ -60,7 +60,7 @@ impl Kind {
 
 /// The number of rows that one transaction backfilled, or that remain to be backfilled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
+pub struct BackfillProgress {
     pub table: String,
     pub event_type: String,
     pub rows: i64,
@@ -71,7 +71,7 @@ pub struct Told {
 /// A value of the cursor, in a form that JSON preserves exactly.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-enum Part {
+enum CursorValue {
     Integer(i64),
     Text(String),
     Blob(Vec<u8>),
@@ -85,7 +85,7 @@ enum Part {
     },
 }
 
-impl FromSql for Part {
+impl FromSql for CursorValue {
     fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
         match value {
             ValueRef::Integer(number) => Ok(Self::Integer(number)),
@@ -100,7 +100,7 @@ impl FromSql for Part {
     }
 }
 
-impl ToSql for Part {
+impl ToSql for CursorValue {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
         Ok(ToSqlOutput::Borrowed(match self {
             Self::Integer(number) => ValueRef::Integer(*number),
@@ -117,7 +117,7 @@ impl ToSql for Part {
 /// # Errors
 /// Returns [`StoreError::NotFound`] if the table is not captured, and [`StoreError::Refused`] if it cannot be
 /// backfilled.
-pub fn ahead(conn: &Connection, table: &str, kind: Kind) -> Result<Told> {
+pub fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
     let (table, spec) = find(conn, table)?.ok_or_else(|| not_captured(table))?;
     if schema::columns(conn, &table).step(STEP)?.is_empty() {
         return Err(StoreError::Refused(if existing_tables(conn)?.contains(&table) {
@@ -128,11 +128,11 @@ pub fn ahead(conn: &Connection, table: &str, kind: Kind) -> Result<Told> {
     }
     let plan = installed_plan(conn, &table, spec)?;
     table::check_rows(conn, &plan)?;
-    let cursor = place(conn, &table, kind)?;
-    BatchWriter::prepare(conn, &plan, &kind.of(&plan), &cursor)?;
-    let sql = format!("SELECT count(*) FROM {} AS x {}", quote(&plan.table), behind(&plan, &cursor));
+    let cursor = load_cursor(conn, &table, kind)?;
+    BatchWriter::prepare(conn, &plan, &kind.event_type(&plan), &cursor)?;
+    let sql = format!("SELECT count(*) FROM {} AS x {}", quote(&plan.table), where_after(&plan, &cursor));
     let rows = conn.query_row(&sql, params_from_iter(cursor), |r| r.get(0)).step(STEP)?;
-    Ok(Told { event_type: kind.of(&plan), table, rows, finished: false })
+    Ok(BackfillProgress { event_type: kind.event_type(&plan), table, rows, finished: false })
 }
 
 /// Writes events for the next rows until `budget` is used up, and for at least one row.
@@ -141,14 +141,20 @@ pub fn ahead(conn: &Connection, table: &str, kind: Kind) -> Result<Told> {
 ///
 /// # Errors
 /// The same as for [`remaining`].
-pub fn slice(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, budget: Duration) -> Result<Told> {
+pub fn write_chunk(
+    tx: &Transaction<'_>,
+    actor: &str,
+    table: &str,
+    kind: BackfillKind,
+    budget: Duration,
+) -> Result<BackfillProgress> {
     let (table, spec) = find(tx, table)?.ok_or_else(|| not_captured(table))?;
     let plan = installed_plan(tx, &table, spec)?;
-    let (mut cursor, event_type) = (place(tx, &table, kind)?, kind.of(&plan));
+    let (mut cursor, event_type) = (load_cursor(tx, &table, kind)?, kind.event_type(&plan));
     if cursor.is_empty() {
         audit::write(tx, actor, "capture backfill", &table, &format!("begun: every row as {event_type}"))?;
     }
-    let max_rows = BATCH.saturating_mul((budget.as_millis() / HOLD.as_millis()).clamp(1, 1 << 32) as i64);
+    let max_rows = BATCH.saturating_mul((budget.as_millis() / TIME_BUDGET.as_millis()).clamp(1, 1 << 32) as i64);
     let mut writer = BatchWriter::prepare(tx, &plan, &event_type, &cursor)?;
     // The size of the rows is unknown, so the first batch is one row.
     let (mut elapsed, mut rows, mut size) = (Duration::ZERO, 0, 1);
@@ -170,12 +176,12 @@ pub fn slice(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, budget:
     if finished {
         cursor.clear();
         // Also discard the cursor of an interrupted backfill of the other kind.
-        forget(tx, &table)?;
+        clear_cursor(tx, &table)?;
         missed::clear(tx, &table)?;
         audit::write(tx, actor, "capture backfill", &table, "finished")?;
     }
-    note(tx, &table, kind, &cursor)?;
-    Ok(Told { table, event_type, rows, finished })
+    save_cursor(tx, &table, kind, &cursor)?;
+    Ok(BackfillProgress { table, event_type, rows, finished })
 }
 
 /// Returns how many rows fit into the rest of `hold`, at the rate so far.
@@ -190,12 +196,12 @@ pub fn finished(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT table_name FROM outboxd_captures
         WHERE '[]' IN (SELECT value FROM outboxd_meta
             WHERE key IN ('backfill ' || table_name, 'backfill-updated ' || table_name))";
-    conn.list(SQL, [], |r| r.get(0)).step(STEP)
+    conn.fetch_all(SQL, [], |r| r.get(0)).step(STEP)
 }
 
 /// Returns the names of all captured tables in order, including those that were dropped.
 pub fn captured_tables(conn: &Connection) -> Result<Vec<String>> {
-    conn.list("SELECT table_name FROM outboxd_captures ORDER BY table_name", [], |r| r.get(0)).step(STEP)
+    conn.fetch_all("SELECT table_name FROM outboxd_captures ORDER BY table_name", [], |r| r.get(0)).step(STEP)
 }
 
 /// Returns the names of the captured tables that exist, possibly under a new name. A renamed table keeps its triggers.
@@ -203,46 +209,46 @@ pub fn existing_tables(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT table_name FROM outboxd_captures
         WHERE lower(table_name) IN (SELECT lower(name) FROM sqlite_master WHERE type = 'table')
             OR ?1 || table_name IN (SELECT name FROM sqlite_master WHERE type = 'trigger')";
-    conn.list(SQL, [super::triggers::name("insert", "")], |r| r.get(0)).step(STEP)
+    conn.fetch_all(SQL, [super::triggers::name("insert", "")], |r| r.get(0)).step(STEP)
 }
 
 /// Returns a number that changes when another connection commits.
 pub fn data_version(conn: &Connection) -> Result<i64> {
-    conn.one("PRAGMA data_version", [], |r| r.get(0)).step(STEP)
+    conn.fetch_one("PRAGMA data_version", [], |r| r.get(0)).step(STEP)
 }
 
 /// Deletes the cursors of a table. Called when its triggers are recreated or dropped.
-pub(super) fn forget(tx: &Transaction<'_>, table: &str) -> Result<()> {
+pub(super) fn clear_cursor(tx: &Transaction<'_>, table: &str) -> Result<()> {
     const SQL: &str =
         "DELETE FROM outboxd_meta WHERE key COLLATE NOCASE IN ('backfill ' || ?1, 'backfill-updated ' || ?1)";
     tx.execute(SQL, [table]).step(STEP).map(drop)
 }
 
 /// Returns the key of the cursor in `outboxd_meta`. Each kind of backfill has its own cursor.
-fn setting(table: &str, kind: Kind) -> String {
+fn cursor_key(table: &str, kind: BackfillKind) -> String {
     match kind {
-        Kind::Snapshot => format!("backfill {table}"),
-        Kind::Updated => format!("backfill-updated {table}"),
+        BackfillKind::Snapshot => format!("backfill {table}"),
+        BackfillKind::Updated => format!("backfill-updated {table}"),
     }
 }
 
 /// Loads the cursor: the values of the [`cursor_columns`] in the last row written. Empty if no backfill is in progress.
-fn place(conn: &Connection, table: &str, kind: Kind) -> Result<Vec<Part>> {
-    let text = schema::meta_get(conn, &setting(table, kind))?;
+fn load_cursor(conn: &Connection, table: &str, kind: BackfillKind) -> Result<Vec<CursorValue>> {
+    let text = schema::meta_get(conn, &cursor_key(table, kind))?;
     // An unreadable cursor restarts the backfill. That may repeat rows but never skips any.
     Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
 }
 
-fn note(tx: &Transaction<'_>, table: &str, kind: Kind, cursor: &[Part]) -> Result<()> {
+fn save_cursor(tx: &Transaction<'_>, table: &str, kind: BackfillKind, cursor: &[CursorValue]) -> Result<()> {
     let text = serde_json::to_string(cursor)
         .map_err(|e| StoreError::Refused(format!("cannot save the backfill cursor: {e}")))?;
-    schema::meta_set(tx, &setting(table, kind), text)
+    schema::meta_set(tx, &cursor_key(table, kind), text)
 }
 
 /// Returns the plan of a capture whose triggers match its table. Otherwise a row could change after its snapshot without a
 /// complete event.
-fn installed_plan(conn: &Connection, table: &str, spec: Spec) -> Result<Plan> {
-    let drift = Drift::of(conn, table.into(), spec, Initiator::Daemon)?;
+fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) -> Result<TriggerPlan> {
+    let drift = Drift::detect(conn, table.into(), spec, Initiator::Daemon)?;
     let (_, plan) = drift.plan(conn)?;
     if !drift.installed.matches(&plan) {
         return Err(StoreError::Refused(format!(
@@ -253,10 +259,10 @@ fn installed_plan(conn: &Connection, table: &str, spec: Spec) -> Result<Plan> {
 }
 
 /// The rows whose events were written together.
-struct Batch {
+struct WrittenBatch {
     rows: i64,
     /// The cursor after them; `None` if they are the last of the table.
-    last: Option<Vec<Part>>,
+    last: Option<Vec<CursorValue>>,
 }
 
 /// The statements of a batch. Their parameters are the cursor and the number of rows.
@@ -269,14 +275,14 @@ struct BatchWriter<'a> {
 
 impl<'a> BatchWriter<'a> {
     /// Prepares the statements for the start of the table if `cursor` is empty, and otherwise for any cursor.
-    fn prepare(conn: &'a Connection, plan: &Plan, event_type: &str, cursor: &[Part]) -> Result<Self> {
+    fn prepare(conn: &'a Connection, plan: &TriggerPlan, event_type: &str, cursor: &[CursorValue]) -> Result<Self> {
         let prepare = |sql: &str| match conn.prepare_cached(sql) {
             Ok(statement) => Ok(statement),
             Err(error) => refuse_if_unreadable(&plan.table, &error).and(Err(error).step(STEP)),
         };
         let (table, size) = (quote(&plan.table), format!("?{}", cursor.len() + 1));
-        let columns = walk(plan).into_iter().map(|(column, _)| column).collect::<Vec<_>>().join(", ");
-        let rows = format!("{} {}", behind(plan, cursor), order(plan));
+        let columns = cursor_columns(plan).into_iter().map(|(column, _)| column).collect::<Vec<_>>().join(", ");
+        let rows = format!("{} {}", where_after(plan, cursor), order_by(plan));
         let [versions, events] = plan.snapshots(event_type, &format!("{rows} LIMIT {size}"));
         Ok(Self {
             seek: prepare(&format!("SELECT {columns} FROM {table} AS x {rows} LIMIT 2 OFFSET {size} - 1"))?,
@@ -286,19 +292,19 @@ impl<'a> BatchWriter<'a> {
     }
 
     /// Writes the events of the next `size` rows after `cursor`.
-    fn write(&mut self, cursor: &[Part], size: i64) -> rusqlite::Result<Batch> {
-        let limit = Part::Integer(size);
+    fn write(&mut self, cursor: &[CursorValue], size: i64) -> rusqlite::Result<WrittenBatch> {
+        let limit = CursorValue::Integer(size);
         let params = || params_from_iter(cursor.iter().chain([&limit]));
         for statement in &mut self.snapshots {
             statement.execute(params())?;
         }
         let columns = self.seek.column_count();
         let read = |row: &rusqlite::Row<'_>| (0..columns).map(|i| row.get(i)).collect();
-        let mut found: Vec<Vec<Part>> = self.seek.query_map(params(), read)?.collect::<rusqlite::Result<_>>()?;
+        let mut found: Vec<Vec<CursorValue>> = self.seek.query_map(params(), read)?.collect::<rusqlite::Result<_>>()?;
         if found.len() == 2 {
-            return Ok(Batch { rows: size, last: Some(found.swap_remove(0)) });
+            return Ok(WrittenBatch { rows: size, last: Some(found.swap_remove(0)) });
         }
-        Ok(Batch { rows: self.count.query_row(params(), |r| r.get(0))?, last: None })
+        Ok(WrittenBatch { rows: self.count.query_row(params(), |r| r.get(0))?, last: None })
     }
 }
 
@@ -322,35 +328,38 @@ fn refuse_if_unreadable(table: &str, error: &rusqlite::Error) -> Result<()> {
 
 /// Returns the WHERE clause for the rows after a cursor, whose values are the parameters from `?1`. A row with NULL in its key has
 /// no events; the inbox may have written it.
-fn behind(plan: &Plan, cursor: &[Part]) -> String {
-    let fits = plan.key.iter().map(|key| format!("({})", plan.fits(key, "x")));
+fn where_after(plan: &TriggerPlan, cursor: &[CursorValue]) -> String {
+    let fits = plan.key.iter().map(|key| format!("({})", plan.is_valid_key_part(key, "x")));
     // The collations go with the parameters: SQLite does not search an index for a row value whose columns have a COLLATE.
-    let (columns, values): (Vec<String>, Vec<String>) =
-        walk(plan).into_iter().zip(1..).map(|((column, collate), i)| (column, format!("?{i}{collate}"))).unzip();
+    let (columns, values): (Vec<String>, Vec<String>) = cursor_columns(plan)
+        .into_iter()
+        .zip(1..)
+        .map(|((column, collate), i)| (column, format!("?{i}{collate}")))
+        .unzip();
     let later = (!cursor.is_empty()).then(|| format!("({}) > ({})", columns.join(", "), values.join(", ")));
     format!("WHERE {}", fits.chain(later).collect::<Vec<_>>().join(" AND "))
 }
 
-fn order(plan: &Plan) -> String {
-    let terms: Vec<String> = walk(plan).into_iter().map(|(column, collate)| column + &collate).collect();
+fn order_by(plan: &TriggerPlan) -> String {
+    let terms: Vec<String> = cursor_columns(plan).into_iter().map(|(column, collate)| column + &collate).collect();
     format!("ORDER BY {}", terms.join(", "))
 }
 
 /// Returns the columns of the cursor, each with its COLLATE clause. They are those of a unique index within the key, so their order
 /// is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not change.
-fn walk(plan: &Plan) -> Vec<(String, String)> {
+fn cursor_columns(plan: &TriggerPlan) -> Vec<(String, String)> {
     let in_key = |(name, _): &(String, String)| plan.key.iter().any(|key| key.name.eq_ignore_ascii_case(name));
     let mut terms = plan.key.iter().map(|key| (format!("x.{}", quote(&key.name)), String::new())).collect();
     for unique in &plan.uniques {
         match unique {
-            Unique::Columns(columns) if columns.iter().all(in_key) => {
+            UniqueConstraint::Columns(columns) if columns.iter().all(in_key) => {
                 let term = |(name, collation): &(String, String)| {
                     (format!("x.{}", quote(name)), format!(" COLLATE {}", quote(collation)))
                 };
                 return columns.iter().map(term).collect();
             }
-            Unique::Rowid(name) => terms = vec![(format!("x.{name}"), String::new())],
-            Unique::Columns(_) | Unique::Written { .. } => {}
+            UniqueConstraint::Rowid(name) => terms = vec![(format!("x.{name}"), String::new())],
+            UniqueConstraint::Columns(_) | UniqueConstraint::Expression { .. } => {}
         }
     }
     terms

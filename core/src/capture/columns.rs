@@ -4,11 +4,11 @@
 //! the new ones are withheld, because any of them may hold its values.
 
 use super::secrets::{extends, suggests_secret};
-use super::spec::{Spec, contains, lookup};
+use super::spec::{CaptureSpec, contains, lookup};
 
 /// Which changes reach the events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Policy {
+pub(super) struct ColumnPolicy {
     /// Publish added columns, and renamed ones under their new names.
     pub(super) accepts: bool,
     /// Withhold those whose name suggests a secret.
@@ -17,7 +17,7 @@ pub(super) struct Policy {
 
 /// How the events differ from those before.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Changes {
+pub(super) struct ColumnChanges {
     pub(super) added: Vec<String>,
     /// Old and new name.
     pub(super) renamed: Vec<(String, String)>,
@@ -27,7 +27,7 @@ pub(super) struct Changes {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Role {
+enum ColumnRole {
     /// Published under this name.
     Published(String),
     Excluded,
@@ -38,32 +38,33 @@ enum Role {
     New,
 }
 
-impl Role {
+impl ColumnRole {
     fn is_hidden(&self) -> bool {
         matches!(self, Self::Excluded | Self::Withheld)
     }
 }
 
 /// A column as the record knows it.
-struct Known<'a> {
+struct KnownColumn<'a> {
     name: &'a str,
     /// Its name after any RENAME COLUMN. If it was dropped, the last name that it had.
     last_name: &'a str,
-    role: Role,
+    role: ColumnRole,
 }
 
 /// Brings a record up to date with the `current` columns. `last_names` has an entry for each of `spec.columns`.
 pub(super) fn follow(
-    spec: &Spec,
+    spec: &CaptureSpec,
     table: &str,
     current: &[String],
     last_names: &[String],
-    policy: Policy,
-) -> (Spec, Changes) {
-    let known: Vec<Known<'_>> = (spec.columns.iter().zip(last_names))
-        .map(|(name, last_name)| Known { name, last_name, role: role(spec, name) })
+    policy: ColumnPolicy,
+) -> (CaptureSpec, ColumnChanges) {
+    let known: Vec<KnownColumn<'_>> = (spec.columns.iter().zip(last_names))
+        .map(|(name, last_name)| KnownColumn { name, last_name, role: role(spec, name) })
         .collect();
-    let has_vanished = |column: &Known<'_>| !contains(current, column.last_name) && !contains(current, column.name);
+    let has_vanished =
+        |column: &KnownColumn<'_>| !contains(current, column.last_name) && !contains(current, column.name);
     let hidden_has_vanished = known.iter().any(|column| column.role.is_hidden() && has_vanished(column));
     let resembles_hidden = |column: &str| spec.exclude.iter().chain(&spec.retired).any(|name| extends(column, name));
     let is_secret = |column: &str| policy.screens && (suggests_secret(table, column) || resembles_hidden(column));
@@ -72,7 +73,7 @@ pub(super) fn follow(
         let last = known.iter().find(|column| column.name == name).map_or(name.as_str(), |column| column.last_name);
         lookup(current, last).unwrap_or(name).clone()
     };
-    let mut next = Spec {
+    let mut next = CaptureSpec {
         key: spec.key.iter().map(last_name).collect(),
         columns: current.to_vec(),
         only: spec.only.as_ref().map(|_| Vec::new()),
@@ -82,46 +83,46 @@ pub(super) fn follow(
         labels: Default::default(),
         ..spec.clone()
     };
-    let mut changes = Changes::default();
+    let mut changes = ColumnChanges::default();
     for column in current {
         let is_key = next.key.contains(column);
         let before = inherited_role(spec, &known, current, column, is_key);
         let role = match before.clone() {
-            Role::New if hidden_has_vanished => Role::Withheld,
-            Role::New if policy.accepts && spec.only.is_none() && is_secret(column) => Role::Withheld,
-            Role::New if policy.accepts => {
+            ColumnRole::New if hidden_has_vanished => ColumnRole::Withheld,
+            ColumnRole::New if policy.accepts && spec.only.is_none() && is_secret(column) => ColumnRole::Withheld,
+            ColumnRole::New if policy.accepts => {
                 changes.added.push(column.clone());
-                Role::Published(column.clone())
+                ColumnRole::Published(column.clone())
             }
-            Role::Published(label) if policy.accepts && label != *column => {
+            ColumnRole::Published(label) if policy.accepts && label != *column => {
                 if !is_key && is_secret(column) && !is_secret(&label) {
-                    Role::Withheld
+                    ColumnRole::Withheld
                 } else {
                     changes.renamed.push((label, column.clone()));
-                    Role::Published(column.clone())
+                    ColumnRole::Published(column.clone())
                 }
             }
             unchanged => unchanged,
         };
-        if role == Role::Withheld && before != Role::Withheld {
+        if role == ColumnRole::Withheld && before != ColumnRole::Withheld {
             changes.withheld.push(column.clone());
         }
-        if let (Role::Published(_) | Role::New, Some(only)) = (&role, &mut next.only) {
+        if let (ColumnRole::Published(_) | ColumnRole::New, Some(only)) = (&role, &mut next.only) {
             only.push(column.clone());
         }
         match role {
-            Role::Published(label) if label != *column => drop(next.labels.insert(column.clone(), label)),
-            Role::Published(_) | Role::Unlisted => {}
-            Role::Excluded => next.exclude.push(column.clone()),
-            Role::Withheld => next.withheld.push(column.clone()),
-            Role::New => next.pending.push(column.clone()),
+            ColumnRole::Published(label) if label != *column => drop(next.labels.insert(column.clone(), label)),
+            ColumnRole::Published(_) | ColumnRole::Unlisted => {}
+            ColumnRole::Excluded => next.exclude.push(column.clone()),
+            ColumnRole::Withheld => next.withheld.push(column.clone()),
+            ColumnRole::New => next.pending.push(column.clone()),
         }
     }
     for column in known.iter().filter(|column| has_vanished(column)) {
         match &column.role {
-            Role::Published(label) => changes.dropped.push(label.clone()),
-            Role::Excluded => next.retired.push(column.name.into()),
-            Role::Withheld | Role::Unlisted | Role::New => {}
+            ColumnRole::Published(label) => changes.dropped.push(label.clone()),
+            ColumnRole::Excluded => next.retired.push(column.name.into()),
+            ColumnRole::Withheld | ColumnRole::Unlisted | ColumnRole::New => {}
         }
     }
     next.retired.retain(|name| !contains(current, name));
@@ -132,29 +133,35 @@ pub(super) fn follow(
     (next, changes)
 }
 
-fn role(spec: &Spec, column: &str) -> Role {
+fn role(spec: &CaptureSpec, column: &str) -> ColumnRole {
     if spec.publishes(column) {
-        Role::Published(spec.labels.get(column).map_or(column, String::as_str).into())
+        ColumnRole::Published(spec.labels.get(column).map_or(column, String::as_str).into())
     } else if contains(&spec.exclude, column) {
-        Role::Excluded
+        ColumnRole::Excluded
     } else if contains(&spec.withheld, column) {
-        Role::Withheld
+        ColumnRole::Withheld
     } else if contains(&spec.pending, column) {
-        Role::New
+        ColumnRole::New
     } else {
-        Role::Unlisted
+        ColumnRole::Unlisted
     }
 }
 
 /// Returns the role that a current column takes over from the known ones.
-fn inherited_role(spec: &Spec, known: &[Known<'_>], current: &[String], column: &str, is_key: bool) -> Role {
+fn inherited_role(
+    spec: &CaptureSpec,
+    known: &[KnownColumn<'_>],
+    current: &[String],
+    column: &str,
+    is_key: bool,
+) -> ColumnRole {
     let is_same = |name: &str| name.eq_ignore_ascii_case(column);
     let hidden = known.iter().find(|old| old.role.is_hidden() && (is_same(old.last_name) || is_same(old.name)));
     if let Some(old) = hidden.filter(|_| !is_key) {
         return old.role.clone();
     }
     if contains(&spec.retired, column) && !is_key {
-        return Role::Excluded;
+        return ColumnRole::Excluded;
     }
     // If two columns end with one name, the one that was renamed replaced the other.
     let renamed = known.iter().find(|old| is_same(old.last_name) && !is_same(old.name));
@@ -163,7 +170,7 @@ fn inherited_role(spec: &Spec, known: &[Known<'_>], current: &[String], column: 
         known.iter().find(|old| is_same(old.name) && (is_same(old.last_name) || !contains(current, old.last_name)));
     match renamed.or(same) {
         Some(old) => old.role.clone(),
-        None if spec.only.as_ref().is_some_and(|only| !contains(only, column)) => Role::Unlisted,
-        None => Role::New,
+        None if spec.only.as_ref().is_some_and(|only| !contains(only, column)) => ColumnRole::Unlisted,
+        None => ColumnRole::New,
     }
 }

@@ -1,26 +1,26 @@
 //! SQL that finds the rows which conflict with `NEW` under a unique constraint, and which OR REPLACE would remove.
 
 use super::row_json::with_placeholders;
-use super::triggers::{Plan, column};
+use super::triggers::{TriggerPlan, column};
 use crate::sqlite::sql_text::quote;
 
 /// A unique constraint of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Unique {
+pub(crate) enum UniqueConstraint {
     /// Columns with their collations.
     Columns(Vec<(String, String)>),
     /// The rowid, by a name that no column has.
     Rowid(&'static str),
     /// An index over expressions or a part of the rows. The expressions name no table, and `columns` are those that they use.
-    Written { terms: Vec<String>, filter: Option<String>, columns: Vec<String> },
+    Expression { terms: Vec<String>, filter: Option<String>, columns: Vec<String> },
 }
 
-impl Unique {
+impl UniqueConstraint {
     pub(super) fn columns(&self) -> Vec<&String> {
         match self {
             Self::Columns(columns) => columns.iter().map(|(name, _)| name).collect(),
             Self::Rowid(_) => Vec::new(),
-            Self::Written { columns, .. } => columns.iter().collect(),
+            Self::Expression { columns, .. } => columns.iter().collect(),
         }
     }
 
@@ -34,7 +34,7 @@ impl Unique {
                 columns.iter().map(equal).collect::<Vec<_>>().join(" AND ")
             }
             Self::Rowid(name) => format!("x.{name} = NEW.{name}"),
-            Self::Written { terms, filter, columns } => {
+            Self::Expression { terms, filter, columns } => {
                 // An expression is evaluated for NEW by selecting it from a copy of that row, so it needs no rewriting.
                 let row: Vec<String> =
                     columns.iter().map(|c| format!("{} AS {}", column("NEW", c), quote(c))).collect();
@@ -47,11 +47,11 @@ impl Unique {
     }
 }
 
-impl Plan {
+impl TriggerPlan {
     /// Returns a query for the keys of the conflicting rows, as `k1`, `k2` and so on. It may also yield a row of NULLs.
     pub(super) fn conflicting_keys(&self) -> String {
         let table = quote(&self.table);
-        let query = |unique: &Unique| {
+        let query = |unique: &UniqueConstraint| {
             let source = format!("FROM {table} AS x WHERE {}", unique.conflict());
             let droppable = self.droppable(unique.columns());
             let select = |(i, value): (usize, String)| {
@@ -70,14 +70,14 @@ impl Plan {
     /// Returns a condition that is true if an UPDATE changes the key or a column of a unique constraint.
     pub(super) fn changes_a_unique_column(&self) -> String {
         let mut columns: Vec<&String> =
-            self.uniques.iter().flat_map(Unique::columns).chain(self.key_columns()).collect();
+            self.uniques.iter().flat_map(UniqueConstraint::columns).chain(self.key_columns()).collect();
         columns.extend(&self.generator_inputs);
         columns.sort();
         columns.dedup();
         let changed =
             columns.iter().map(|c| format!("{} IS NOT {} COLLATE BINARY", column("OLD", c), column("NEW", c)));
         let rowid = self.uniques.iter().filter_map(|unique| match unique {
-            Unique::Rowid(name) => Some(format!("OLD.{name} IS NOT NEW.{name}")),
+            UniqueConstraint::Rowid(name) => Some(format!("OLD.{name} IS NOT NEW.{name}")),
             _ => None,
         });
         let condition = changed.chain(rowid).collect::<Vec<_>>().join(" OR ");

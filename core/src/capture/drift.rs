@@ -2,11 +2,11 @@
 
 use rusqlite::Connection;
 
-use super::columns::{self, Changes, Policy};
-use super::installed::Installed;
-use super::spec::{Spec, contains};
+use super::columns::{self, ColumnChanges, ColumnPolicy};
+use super::installed::InstalledTriggers;
+use super::spec::{CaptureSpec, contains};
 use super::table;
-use super::triggers::{Image, Plan, TRACKER};
+use super::triggers::{Image, TRACKER, TriggerPlan};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 
@@ -22,26 +22,26 @@ pub(super) enum Initiator {
 pub(super) struct Drift {
     /// The table name in the record.
     pub(super) name: String,
-    pub(super) recorded: Spec,
-    pub(super) installed: Installed,
-    pub(super) spec: Spec,
-    changes: Changes,
+    pub(super) recorded: CaptureSpec,
+    pub(super) installed: InstalledTriggers,
+    pub(super) spec: CaptureSpec,
+    changes: ColumnChanges,
     pub(super) newer_triggers: Vec<String>,
     table_exists: bool,
     initiator: Initiator,
 }
 
 impl Drift {
-    pub(super) fn of(conn: &Connection, name: String, recorded: Spec, initiator: Initiator) -> Result<Self> {
-        let installed = Installed::read(conn, &name)?;
+    pub(super) fn detect(conn: &Connection, name: String, recorded: CaptureSpec, initiator: Initiator) -> Result<Self> {
+        let installed = InstalledTriggers::read(conn, &name)?;
         let current = schema::columns(conn, &installed.table).step("read what is captured")?;
         let is_operator = initiator == Initiator::Operator;
-        let policy = Policy {
+        let policy = ColumnPolicy {
             accepts: recorded.follow || is_operator || installed.is_empty(),
             screens: recorded.follow || !is_operator,
         };
         let (spec, changes) = if current.is_empty() {
-            (recorded.clone(), Changes::default())
+            (recorded.clone(), ColumnChanges::default())
         } else {
             columns::follow(&recorded, &installed.table, &current, &installed.last_names(&recorded), policy)
         };
@@ -62,7 +62,7 @@ impl Drift {
     ///
     /// # Errors
     /// [`StoreError::Refused`] if it can no longer be captured with these options.
-    pub(super) fn plan(&self, conn: &Connection) -> Result<(Spec, Plan)> {
+    pub(super) fn plan(&self, conn: &Connection) -> Result<(CaptureSpec, TriggerPlan)> {
         let (name, table) = (&self.name, &self.installed.table);
         if !self.table_exists {
             return Err(StoreError::Refused(format!(
@@ -76,7 +76,7 @@ impl Drift {
         // A rebuilt table may have another primary key. A key is published, so it must not be a hidden column.
         if self.spec.key_is_primary && self.installed.is_empty() {
             let hidden = [&self.spec.exclude[..], &self.spec.withheld].concat();
-            let resolved = table::resolve(conn, table, &Spec { key: Vec::new(), ..self.spec.clone() });
+            let resolved = table::resolve(conn, table, &CaptureSpec { key: Vec::new(), ..self.spec.clone() });
             if let Some(resolved) = resolved.ok().filter(|(spec, _)| !spec.key.iter().any(|key| contains(&hidden, key)))
             {
                 return Ok(resolved);
@@ -105,18 +105,18 @@ impl Drift {
     }
 
     /// Returns true if the triggers that write events have to be replaced.
-    pub(super) fn needs_triggers(&self, plan: &Plan) -> bool {
+    pub(super) fn needs_triggers(&self, plan: &TriggerPlan) -> bool {
         !self.newer_triggers.is_empty() || !self.installed.matches(plan)
     }
 
     /// Returns true if anything has to be written, if only the record.
-    pub(super) fn needs_update(&self, spec: &Spec, plan: &Plan) -> bool {
+    pub(super) fn needs_update(&self, spec: &CaptureSpec, plan: &TriggerPlan) -> bool {
         let has_tracker = plan.triggers().last().is_some_and(|(_, sql)| self.installed.has(TRACKER, sql));
         !has_tracker || *spec != self.recorded || self.needs_triggers(plan)
     }
 
     /// Describes what an update changes in the events. `None` if it changes nothing there.
-    pub(super) fn describe(&self, plan: &Plan) -> Option<String> {
+    pub(super) fn describe(&self, plan: &TriggerPlan) -> Option<String> {
         let mut parts = Vec::new();
         if !self.installed.is_complete() {
             parts.push("its triggers are gone, nothing is captured (was the table re-created?)".into());
@@ -129,7 +129,7 @@ impl Drift {
     }
 
     /// Like [`Drift::describe`], after the update.
-    pub(super) fn describe_done(&self, plan: &Plan, missed: bool) -> Option<String> {
+    pub(super) fn describe_done(&self, plan: &TriggerPlan, missed: bool) -> Option<String> {
         let mut parts = Vec::new();
         if !self.installed.is_complete() {
             parts.push("triggers were missing and are back".into());
@@ -147,8 +147,8 @@ impl Drift {
         (!parts.is_empty()).then(|| parts.join("; "))
     }
 
-    fn describe_table(&self, plan: &Plan) -> Vec<String> {
-        let Changes { added, renamed, dropped, withheld } = &self.changes;
+    fn describe_table(&self, plan: &TriggerPlan) -> Vec<String> {
+        let ColumnChanges { added, renamed, dropped, withheld } = &self.changes;
         let is_in_events = |column: &String| plan.image != Image::Key || plan.key_columns().contains(&column);
         let renamed = renamed.iter().filter(|(_, new)| is_in_events(new)).map(|(old, new)| format!("{old} to {new}"));
         let shown = |names: &[String]| names.iter().filter(|name| is_in_events(name)).cloned().collect();

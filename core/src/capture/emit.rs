@@ -3,12 +3,12 @@
 //! They produce the same rows as an INSERT into `outboxd_emit`, but do not use that view: applications drop all views before
 //! they alter a table, and ALTER TABLE fails while any trigger refers to a view that does not exist.
 
-use super::triggers::{Image, Plan, column, literal};
-use crate::limits::{VERSION, VERSION_FOLLOWED};
+use super::triggers::{Image, TriggerPlan, column, literal};
+use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
 use crate::sqlite::sql_text::quote;
 
 /// A query that yields one event per row, for different aggregates.
-pub(super) struct Events {
+pub(super) struct EventQuery {
     pub(super) id: String,
     pub(super) event_type: String,
     pub(super) data: String,
@@ -25,12 +25,13 @@ fn uuid() -> String {
     )
 }
 
-impl Plan {
+impl TriggerPlan {
     /// Returns two statements: the first counts the versions of the aggregates, and the second inserts the events.
-    pub(super) fn emit(&self, queries: &[Events]) -> [String; 2] {
-        let union = |select: fn(&Events) -> String| queries.iter().map(select).collect::<Vec<_>>().join(" UNION ALL ");
-        let ids = union(|Events { id, source, .. }| format!("SELECT {id} AS id {source}"));
-        let events = union(|Events { id, event_type, data, source }| {
+    pub(super) fn emit(&self, queries: &[EventQuery]) -> [String; 2] {
+        let union =
+            |select: fn(&EventQuery) -> String| queries.iter().map(select).collect::<Vec<_>>().join(" UNION ALL ");
+        let ids = union(|EventQuery { id, source, .. }| format!("SELECT {id} AS id {source}"));
+        let events = union(|EventQuery { id, event_type, data, source }| {
             format!("SELECT {id} AS id, {event_type} AS type, {data} AS data {source}")
         });
         let (ty, uuid) = (literal(&self.aggregate_type), uuid());
@@ -39,9 +40,9 @@ impl Plan {
             format!(
                 "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) \
                  SELECT {ty}, e.id, 1 + coalesce((SELECT max(aggregate_version) FROM outbox_events WHERE aggregate_type = {ty} \
-                 AND aggregate_id = e.id AND aggregate_version < {VERSION_FOLLOWED}), 0) \
+                 AND aggregate_id = e.id AND aggregate_version < {MAX_FOLLOWED_VERSION}), 0) \
                  FROM ({ids} LIMIT -1 OFFSET 0) AS e WHERE 1 ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE \
-                 SET version = 1 + max(excluded.version - 1, CASE WHEN version < {VERSION} THEN version ELSE 0 END)"
+                 SET version = 1 + max(excluded.version - 1, CASE WHEN version < {MAX_VERSION} THEN version ELSE 0 END)"
             ),
             format!(
                 "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, \
@@ -59,14 +60,14 @@ impl Plan {
     pub(super) fn snapshots(&self, event_type: &str, rows: &str) -> [String; 2] {
         let json = self.json(&self.image_columns(), |name| column("x", name));
         let source = format!("FROM {} AS x {rows}", quote(&self.table));
-        let source = self.each_once(&self.id("x"), &json, &source);
+        let source = self.distinct_by_id(&self.id("x"), &json, &source);
         let data = self.data("r.json", "r.json", "r.json");
-        self.emit(&[Events { id: "r.id".into(), event_type: literal(event_type), data, source }])
+        self.emit(&[EventQuery { id: "r.id".into(), event_type: literal(event_type), data, source }])
     }
 
     /// Returns a FROM clause with the columns `r.id` and `r.json`, and one row per aggregate id. Two keys can have one id, such as
     /// `x'ab'` and `'ab'`, and their events would then get the same version.
-    fn each_once(&self, id: &str, json: &str, source: &str) -> String {
+    fn distinct_by_id(&self, id: &str, json: &str, source: &str) -> String {
         let rows = format!("SELECT {id} AS id, {json} AS json {source}");
         if self.key.iter().all(|key| key.is_rowid) {
             return format!("FROM ({rows}) AS r");

@@ -1,11 +1,11 @@
 //! Extracts the expressions of a `CREATE UNIQUE INDEX` statement in a form that a trigger can use. Pure.
 
 use super::spec::lookup;
-use super::triggers::{Unique, literal};
+use super::triggers::{UniqueConstraint, literal};
 use crate::sqlite::sql_text::{Token, tokens, unquoted};
 
 /// Parses `CREATE UNIQUE INDEX name ON table (terms) WHERE filter` for a table with these columns.
-pub(super) fn parse(sql: &str, columns: &[String]) -> Option<Unique> {
+pub(super) fn parse(sql: &str, columns: &[String]) -> Option<UniqueConstraint> {
     let tokens = tokens(sql);
     let open = tokens.iter().position(|token| token.text == "(")?;
     let (mut depth, mut first, mut terms) = (0usize, open + 1, Vec::new());
@@ -31,7 +31,7 @@ pub(super) fn parse(sql: &str, columns: &[String]) -> Option<Unique> {
                 [word, filter @ ..] if is_any(word, &["where"]) => Some(expression(filter, columns, &mut used)),
                 _ => return None,
             };
-            return Some(Unique::Written { terms, filter, columns: used });
+            return Some(UniqueConstraint::Expression { terms, filter, columns: used });
         }
     }
     None
@@ -80,7 +80,7 @@ mod tests {
 
     fn parsed(sql: &str) -> Option<String> {
         let columns = ["a", "b", "Left At"].map(String::from);
-        let Unique::Written { terms, filter, columns } = parse(sql, &columns)? else { return None };
+        let UniqueConstraint::Expression { terms, filter, columns } = parse(sql, &columns)? else { return None };
         Some(format!("{} | {} | {}", terms.join(" ; "), filter.unwrap_or_default(), columns.join(",")))
     }
 

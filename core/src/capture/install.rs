@@ -3,9 +3,9 @@
 use rusqlite::{Connection, Transaction};
 
 use super::drift::Drift;
-use super::installed::Installed;
-use super::spec::Spec;
-use super::triggers::{self, KINDS, Plan, TRACKER};
+use super::installed::InstalledTriggers;
+use super::spec::CaptureSpec;
+use super::triggers::{self, KINDS, TRACKER, TriggerPlan};
 use super::{backfill, record, table};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -17,7 +17,12 @@ const STEP: &str = "change what is captured";
 ///
 /// # Errors
 /// [`StoreError::Refused`] if a name is taken or the table could not be written afterwards. Nothing is changed then.
-pub(super) fn install(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &Spec, plan: &Plan) -> Result<()> {
+pub(super) fn install(
+    tx: &Transaction<'_>,
+    existing: Option<&Drift>,
+    spec: &CaptureSpec,
+    plan: &TriggerPlan,
+) -> Result<()> {
     check_names(tx, existing.map(|drift| drift.name.as_str()), spec, plan)?;
     tx.execute_batch("SAVEPOINT capture").step(STEP)?;
     match replace(tx, existing, spec, plan) {
@@ -30,7 +35,7 @@ pub(super) fn install(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &Spe
     }
 }
 
-fn replace(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &Spec, plan: &Plan) -> Result<()> {
+fn replace(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &CaptureSpec, plan: &TriggerPlan) -> Result<()> {
     let former = existing.map(|drift| drift.name.as_str());
     record::save(tx, former, &plan.table, spec)?;
     if let Some(drift) = existing.filter(|drift| drift.needs_triggers(plan)) {
@@ -68,12 +73,12 @@ fn needs_the_application(error: &rusqlite::Error) -> bool {
 }
 
 /// Drops all triggers of a capture, and the state that depends on them.
-pub(super) fn remove(tx: &Transaction<'_>, table: &str, spec: &Spec) -> Result<()> {
+pub(super) fn remove(tx: &Transaction<'_>, table: &str, spec: &CaptureSpec) -> Result<()> {
     const SAVED_ROWS: &str = "DELETE FROM outboxd_capture_rows WHERE aggregate_type IN (?1, ?1 || char(1))";
     drop_triggers(tx, table, &KINDS)?;
     drop_triggers(tx, table, &[TRACKER])?;
     tx.execute(SAVED_ROWS, [&spec.aggregate_type]).step(STEP)?;
-    backfill::forget(tx, table)
+    backfill::clear_cursor(tx, table)
 }
 
 pub(super) fn drop_triggers(tx: &Transaction<'_>, table: &str, kinds: &[&str]) -> Result<()> {
@@ -85,7 +90,7 @@ pub(super) fn drop_triggers(tx: &Transaction<'_>, table: &str, kinds: &[&str]) -
 
 /// Checks that no other capture has the table or the aggregate type, and no other object a trigger's name. `own` is the name
 /// under which this capture is recorded.
-pub(super) fn check_names(conn: &Connection, own: Option<&str>, spec: &Spec, plan: &Plan) -> Result<()> {
+pub(super) fn check_names(conn: &Connection, own: Option<&str>, spec: &CaptureSpec, plan: &TriggerPlan) -> Result<()> {
     for (table, other) in record::recorded(conn)?.into_iter().filter(|(table, _)| own != Some(table)) {
         if table.eq_ignore_ascii_case(&plan.table) {
             return Err(StoreError::Refused(format!(
@@ -104,7 +109,8 @@ pub(super) fn check_names(conn: &Connection, own: Option<&str>, spec: &Spec, pla
         return Ok(());
     }
     // A migration of the application may have created the triggers from the output of a dry run.
-    if Installed::read(conn, &plan.table)?.recover_spec(conn)?.is_some_and(|found| spec.has_same_events(&found)) {
+    if InstalledTriggers::read(conn, &plan.table)?.recover_spec(conn)?.is_some_and(|found| spec.has_same_events(&found))
+    {
         return Ok(());
     }
     for (name, _) in plan.triggers() {

@@ -2,12 +2,12 @@
 
 use rusqlite::Connection;
 
-use super::spec::{Spec, contains};
-use super::triggers::{self, INBOX_APPLIES, Image, KINDS, PREFIX, Plan, TRACKER};
+use super::spec::{CaptureSpec, contains};
+use super::triggers::{self, INBOX_APPLIES, Image, KINDS, PREFIX, TRACKER, TriggerPlan};
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::{Token, normal, tokens, unquoted};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::sql_text::{Token, normalize, tokens, unquoted};
+use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "read what is captured";
 
@@ -16,14 +16,14 @@ const ADDED_KIND: &str = "predelete";
 
 /// The triggers of one capture.
 #[derive(Debug)]
-pub(super) struct Installed {
+pub(super) struct InstalledTriggers {
     /// The table's current name: a renamed table takes its triggers along.
     pub(super) table: String,
     /// Kind and statement.
     triggers: Vec<(&'static str, String)>,
 }
 
-impl Installed {
+impl InstalledTriggers {
     /// Reads the triggers of the capture that is recorded as `name`. Those on a renamed table count only if no other table has
     /// taken its name: the application writes to that one.
     pub(super) fn read(conn: &Connection, name: &str) -> Result<Self> {
@@ -32,7 +32,8 @@ impl Installed {
                 (SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?2 COLLATE NOCASE))";
         let mut installed = Self { table: name.into(), triggers: Vec::new() };
         for kind in KINDS.into_iter().chain([TRACKER]) {
-            let found = conn.find(SQL, [triggers::name(kind, name).as_str(), name], |r| r.try_into()).step(STEP)?;
+            let found =
+                conn.fetch_optional(SQL, [triggers::name(kind, name).as_str(), name], |r| r.try_into()).step(STEP)?;
             if let Some((table, sql)) = found {
                 installed.table = table;
                 installed.triggers.push((kind, sql));
@@ -57,16 +58,16 @@ impl Installed {
     }
 
     /// Returns true if the triggers that write events are those of the plan.
-    pub(super) fn matches(&self, plan: &Plan) -> bool {
+    pub(super) fn matches(&self, plan: &TriggerPlan) -> bool {
         KINDS.into_iter().zip(plan.triggers()).all(|(kind, (_, sql))| self.has(kind, &sql))
     }
 
     pub(super) fn has(&self, kind: &str, sql: &str) -> bool {
-        self.sql(kind).is_some_and(|stored| stored == sql || normal(stored) == normal(sql))
+        self.sql(kind).is_some_and(|stored| stored == sql || normalize(stored) == normalize(sql))
     }
 
     /// Returns the last name of each of `spec.columns`: the current one, or the one under which it was dropped.
-    pub(super) fn last_names(&self, spec: &Spec) -> Vec<String> {
+    pub(super) fn last_names(&self, spec: &CaptureSpec) -> Vec<String> {
         if let Some(tracked) = self.sql(TRACKER).map(tracked_columns).filter(|names| names.len() == spec.columns.len())
         {
             return tracked;
@@ -80,7 +81,7 @@ impl Installed {
     }
 
     /// Returns the record that the triggers were created from, or `None` if they are not those of a capture.
-    pub(super) fn recover_spec(&self, conn: &Connection) -> Result<Option<Spec>> {
+    pub(super) fn recover_spec(&self, conn: &Connection) -> Result<Option<CaptureSpec>> {
         if let Some(tracker) = self.sql(TRACKER) {
             let record = tokens(tracker).into_iter().rfind(|token| token.text.starts_with('\''));
             return Ok(record.and_then(|token| serde_json::from_str(&unquoted(token.text)).ok()));
@@ -95,7 +96,7 @@ impl Installed {
         const SQL: &str = "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE
             AND name NOT GLOB ?2 || '*' AND rowid > (SELECT min(rowid) FROM sqlite_master
                 WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE AND name GLOB ?2 || '*') ORDER BY name";
-        let newer: Vec<(String, String)> = conn.list(SQL, [&self.table, PREFIX], |r| r.try_into()).step(STEP)?;
+        let newer: Vec<(String, String)> = conn.fetch_all(SQL, [&self.table, PREFIX], |r| r.try_into()).step(STEP)?;
         // SQLite stores `CREATE TRIGGER name AFTER`.
         let is_after = |sql: &str| tokens(sql).get(3).is_some_and(|token| token.text.eq_ignore_ascii_case("after"));
         Ok(newer.into_iter().filter(|(_, sql)| is_after(sql)).map(|(name, _)| name).collect())
@@ -126,7 +127,7 @@ fn references<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = String> {
 }
 
 /// Reconstructs the record from the AFTER INSERT trigger of a release that stored no copy of it.
-fn spec_of_released_trigger(sql: &str, columns: &[String]) -> Option<Spec> {
+fn spec_of_released_trigger(sql: &str, columns: &[String]) -> Option<CaptureSpec> {
     const BEFORE_TYPE: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) SELECT ";
     let aggregate_type = unquoted(tokens(sql.split(BEFORE_TYPE).nth(1)?).first()?.text).into_owned();
     // The first statement checks the key.
@@ -143,7 +144,7 @@ fn spec_of_released_trigger(sql: &str, columns: &[String]) -> Option<Spec> {
     } else {
         Image::After
     };
-    Some(Spec {
+    Some(CaptureSpec {
         aggregate_type,
         key,
         image,
@@ -155,6 +156,6 @@ fn spec_of_released_trigger(sql: &str, columns: &[String]) -> Option<Spec> {
             .filter(|(label, column)| label != column)
             .map(|(label, column)| (column, label))
             .collect(),
-        ..Spec::default()
+        ..CaptureSpec::default()
     })
 }

@@ -37,19 +37,19 @@ use serde::Serialize;
 
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::Statements;
-pub(crate) use adopt::{adopt, upgrade_triggers};
+use crate::sqlite::statements::CachedStatements;
+pub(crate) use adopt::{recover_captures, upgrade_triggers};
 use drift::{Drift, Initiator};
 use record::{find, not_captured, recorded};
-pub use spec::Definition;
-use spec::Spec;
+pub use spec::CaptureOptions;
+use spec::CaptureSpec;
 pub use table::application_tables;
 pub use triggers::Image;
 use triggers::{INBOX_APPLIES, KINDS};
 
 /// A capture as `capture list` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Captured {
+pub struct CaptureInfo {
     pub table: String,
     #[serde(rename = "type")]
     pub aggregate_type: String,
@@ -71,7 +71,7 @@ pub struct Captured {
 
 /// The result of adding, refreshing or removing a capture, or of a dry run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Done {
+pub struct CaptureResult {
     pub table: String,
     #[serde(rename = "type")]
     pub aggregate_type: String,
@@ -89,8 +89,8 @@ pub struct Done {
     added: Vec<String>,
 }
 
-impl Done {
-    fn new(table: &str, spec: &Spec, state: &'static str, detail: String) -> Self {
+impl CaptureResult {
+    fn new(table: &str, spec: &CaptureSpec, state: &'static str, detail: String) -> Self {
         let (table, aggregate_type) = (table.into(), spec.aggregate_type.clone());
         Self {
             table,
@@ -107,9 +107,9 @@ impl Done {
 
 /// A captured table whose changes may produce no events, because its triggers are missing or others run before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hole {
+pub struct CaptureGap {
     pub table: String,
-    pub what: String,
+    pub description: String,
     /// Its triggers exist, but do not run first.
     pub overtaken: bool,
     /// Whether [`follow`] can repair it.
@@ -122,19 +122,19 @@ const STEP: &str = "change what is captured";
 ///
 /// # Errors
 /// Returns [`StoreError::Refused`] with the reason, without changing anything.
-pub fn add(tx: &Transaction<'_>, actor: &str, options: &Definition, dry_run: bool) -> Result<Done> {
+pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run: bool) -> Result<CaptureResult> {
     let columns = table::column_names(tx, &options.table)?;
     let existing = capture_of(tx, &options.table, options.follow == Some(true))?;
     let base = match &existing {
         Some(drift) => drift.plan(tx).map_or_else(|_| drift.spec.clone(), |(spec, _)| spec),
-        None => Spec::new(&options.table, columns, table::is_pocketbase(tx)?),
+        None => CaptureSpec::new(&options.table, columns, table::is_pocketbase(tx)?),
     };
     let (spec, plan) = table::resolve(tx, &options.table, &base.clone().with_options(options)?)?;
     if existing.is_none() || spec.key != base.key {
         table::check_rows(tx, &plan)?;
     }
-    let mut result = Done::new(&plan.table, &spec, "captured", String::new());
-    result.warnings = warnings::of(tx, &spec, &plan);
+    let mut result = CaptureResult::new(&plan.table, &spec, "captured", String::new());
+    result.warnings = warnings::collect(tx, &spec, &plan);
     if let Some(drift) = &existing {
         let is_same = base.has_same_options(&spec) && spec.follow == drift.recorded.follow;
         if !is_same && !options.refresh && options.include.is_none() {
@@ -144,7 +144,7 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &Definition, dry_run: boo
             )));
         }
         let missed = drift.has_missed_changes(tx)?;
-        let before = table::shape(tx, &options.table, &base).unwrap_or_else(|_| plan.clone());
+        let before = table::trigger_plan(tx, &options.table, &base).unwrap_or_else(|_| plan.clone());
         let detail = if dry_run { drift.describe(&before) } else { drift.describe_done(&before, missed) };
         result.state = if is_same && detail.is_none() { "unchanged" } else { "refreshed" };
         // A list of exclusions replaces the previous one, which is easy to overlook.
@@ -173,11 +173,12 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &Definition, dry_run: boo
 fn capture_of(conn: &Connection, table: &str, follow: bool) -> Result<Option<Drift>> {
     const RENAMED: &str = "SELECT substr(name, length(?1) + 1) FROM sqlite_master
         WHERE type = 'trigger' AND name GLOB ?1 || '*' AND tbl_name = ?2 COLLATE NOCASE";
-    let former: Option<String> = conn.find(RENAMED, [&triggers::name("insert", ""), table], |r| r.get(0)).step(STEP)?;
+    let former: Option<String> =
+        conn.fetch_optional(RENAMED, [&triggers::name("insert", ""), table], |r| r.get(0)).step(STEP)?;
     for name in [Some(table), former.as_deref()].into_iter().flatten() {
         let Some((name, recorded)) = find(conn, name)? else { continue };
-        let assumed = Spec { follow: recorded.follow || follow, ..recorded.clone() };
-        let mut drift = Drift::of(conn, name, assumed, Initiator::Operator)?;
+        let assumed = CaptureSpec { follow: recorded.follow || follow, ..recorded.clone() };
+        let mut drift = Drift::detect(conn, name, assumed, Initiator::Operator)?;
         drift.recorded = recorded;
         if drift.installed.table.eq_ignore_ascii_case(table) {
             return Ok(Some(drift));
@@ -201,13 +202,13 @@ fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<Strin
 ///
 /// # Errors
 /// For a named table: [`StoreError::NotFound`] if it is not captured, [`StoreError::Refused`] if it no longer can be.
-pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<Done>> {
+pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
     if tables.is_empty() {
         return update_each(tx, actor, recorded(tx)?, Initiator::Operator);
     }
     let refresh_one = |table: &String| {
         let drift = match find(tx, table)? {
-            Some((name, recorded)) => Drift::of(tx, name, recorded, Initiator::Operator)?,
+            Some((name, recorded)) => Drift::detect(tx, name, recorded, Initiator::Operator)?,
             None => capture_of(tx, table, false)?.ok_or_else(|| not_captured(table))?,
         };
         update(tx, actor, &drift)
@@ -219,8 +220,8 @@ pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<V
 pub fn outdated(conn: &Connection) -> Result<Vec<String>> {
     let mut tables = Vec::new();
     for (name, recorded) in recorded(conn)? {
-        let drift = Drift::of(conn, name, recorded, Initiator::Daemon)?;
-        if refusal(drift.plan(conn))?.is_ok_and(|(spec, plan)| drift.needs_update(&spec, &plan)) {
+        let drift = Drift::detect(conn, name, recorded, Initiator::Daemon)?;
+        if split_rejection(drift.plan(conn))?.is_ok_and(|(spec, plan)| drift.needs_update(&spec, &plan)) {
             tables.push(drift.name);
         }
     }
@@ -228,7 +229,7 @@ pub fn outdated(conn: &Connection) -> Result<Vec<String>> {
 }
 
 /// Updates these captures according to their own options, and returns those whose events change.
-pub fn follow(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<Done>> {
+pub fn follow(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
     let mut captures = recorded(tx)?;
     captures.retain(|(name, _)| tables.contains(name));
     let mut result = update_each(tx, actor, captures, Initiator::Daemon)?;
@@ -238,40 +239,45 @@ pub fn follow(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Ve
 
 /// Returns true if a column that an update added to the events was written before: in some row it differs from its default.
 /// May scan the table, so the daemon calls it after the update has committed.
-pub fn has_unsent_values(conn: &Connection, result: &Done) -> Result<bool> {
+pub fn has_unsent_values(conn: &Connection, result: &CaptureResult) -> Result<bool> {
     table::differs_from_defaults(conn, &result.table, &result.added)
 }
 
 fn update_each(
     tx: &Transaction<'_>,
     actor: &str,
-    captures: Vec<(String, Spec)>,
+    captures: Vec<(String, CaptureSpec)>,
     initiator: Initiator,
-) -> Result<Vec<Done>> {
+) -> Result<Vec<CaptureResult>> {
     let update_one = |(name, recorded)| {
-        let drift = Drift::of(tx, name, recorded, initiator)?;
-        let result = refusal(update(tx, actor, &drift))?;
-        Ok(result.unwrap_or_else(|reason| Done::new(&drift.name, &drift.recorded, "skipped", reason)))
+        let drift = Drift::detect(tx, name, recorded, initiator)?;
+        let result = split_rejection(update(tx, actor, &drift))?;
+        Ok(result.unwrap_or_else(|reason| CaptureResult::new(&drift.name, &drift.recorded, "skipped", reason)))
     };
     captures.into_iter().map(update_one).collect()
 }
 
-fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<Done> {
+fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<CaptureResult> {
     let (spec, plan) = drift.plan(tx)?;
     if drift.needs_update(&spec, &plan) {
         install::install(tx, Some(drift), &spec, &plan)?;
     }
     let missed = drift.has_missed_changes(tx)?;
     let Some(detail) = drift.describe_done(&plan, missed) else {
-        return Ok(Done::new(&plan.table, &spec, "unchanged", String::new()));
+        return Ok(CaptureResult::new(&plan.table, &spec, "unchanged", String::new()));
     };
     audit::write(tx, actor, "capture refresh", &plan.table, &detail)?;
-    let warnings = if spec.follow { Vec::new() } else { warnings::of(tx, &spec, &plan) };
-    Ok(Done { warnings, missed, added: drift.added().to_vec(), ..Done::new(&plan.table, &spec, "refreshed", detail) })
+    let warnings = if spec.follow { Vec::new() } else { warnings::collect(tx, &spec, &plan) };
+    Ok(CaptureResult {
+        warnings,
+        missed,
+        added: drift.added().to_vec(),
+        ..CaptureResult::new(&plan.table, &spec, "refreshed", detail)
+    })
 }
 
 /// Separates a refusal, which concerns one table, from a failure of the database.
-fn refusal<T>(result: Result<T>) -> Result<Result<T, String>> {
+fn split_rejection<T>(result: Result<T>) -> Result<Result<T, String>> {
     match result {
         Err(StoreError::Refused(reason)) => Ok(Err(reason)),
         other => other.map(Ok),
@@ -279,18 +285,18 @@ fn refusal<T>(result: Result<T>) -> Result<Result<T, String>> {
 }
 
 /// Returns the captures that have lost triggers, or whose triggers no longer run first.
-pub fn holes(conn: &Connection) -> Result<Vec<Hole>> {
+pub fn gaps(conn: &Connection) -> Result<Vec<CaptureGap>> {
     let mut holes = Vec::new();
     for (name, recorded) in recorded(conn)? {
-        let drift = Drift::of(conn, name, recorded, Initiator::Daemon)?;
+        let drift = Drift::detect(conn, name, recorded, Initiator::Daemon)?;
         let is_complete = drift.installed.is_complete();
         if is_complete && drift.newer_triggers.is_empty() {
             continue;
         }
-        let planned = refusal(drift.plan(conn))?;
+        let planned = split_rejection(drift.plan(conn))?;
         let fixable = planned.is_ok();
         let what = planned.map_or_else(|reason| reason, |(_, plan)| drift.describe(&plan).unwrap_or_default());
-        holes.push(Hole { table: drift.name, what, overtaken: is_complete, fixable });
+        holes.push(CaptureGap { table: drift.name, description: what, overtaken: is_complete, fixable });
     }
     Ok(holes)
 }
@@ -309,7 +315,13 @@ pub fn drop_triggers(tx: &Transaction<'_>, actor: &str) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`StoreError::NotFound`] if the table is not captured.
-pub fn remove(tx: &Transaction<'_>, actor: &str, table: &str, forget_versions: bool, dry_run: bool) -> Result<Done> {
+pub fn remove(
+    tx: &Transaction<'_>,
+    actor: &str,
+    table: &str,
+    forget_versions: bool,
+    dry_run: bool,
+) -> Result<CaptureResult> {
     const COUNT: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
     const FORGET: &str = "DELETE FROM outboxd_versions WHERE aggregate_type = ?1";
     let (table, spec) = find(tx, table)?.ok_or_else(|| not_captured(table))?;
@@ -328,19 +340,19 @@ pub fn remove(tx: &Transaction<'_>, actor: &str, table: &str, forget_versions: b
         }
         audit::write(tx, actor, "capture remove", &table, &detail)?;
     }
-    Ok(Done::new(&table, &spec, "removed", detail))
+    Ok(CaptureResult::new(&table, &spec, "removed", detail))
 }
 
 /// Returns all captures with their drift.
-pub fn list(conn: &Connection) -> Result<Vec<Captured>> {
+pub fn list(conn: &Connection) -> Result<Vec<CaptureInfo>> {
     let show = |(name, recorded)| {
-        let drift = Drift::of(conn, name, recorded, Initiator::Operator)?;
-        let detail = match refusal(drift.plan(conn))? {
+        let drift = Drift::detect(conn, name, recorded, Initiator::Operator)?;
+        let detail = match split_rejection(drift.plan(conn))? {
             Ok((_, plan)) => drift.describe(&plan).map(|what| format!("{what}; `outboxd capture refresh` fixes it")),
             Err(reason) => Some(reason),
         };
         let Drift { name, spec, .. } = drift;
-        Ok(Captured {
+        Ok(CaptureInfo {
             table: name,
             withheld: withheld_from_events(&spec),
             aggregate_type: spec.aggregate_type,
@@ -359,7 +371,7 @@ pub fn list(conn: &Connection) -> Result<Vec<Captured>> {
     recorded(conn)?.into_iter().map(show).collect()
 }
 
-fn withheld_from_events(spec: &Spec) -> Vec<String> {
+fn withheld_from_events(spec: &CaptureSpec) -> Vec<String> {
     if spec.image == Image::Key { Vec::new() } else { spec.withheld.clone() }
 }
 
@@ -367,10 +379,11 @@ fn withheld_from_events(spec: &Spec) -> Vec<String> {
 pub fn warnings(conn: &Connection) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     for (name, recorded) in recorded(conn)? {
-        let Ok((spec, plan)) = refusal(Drift::of(conn, name, recorded, Initiator::Daemon)?.plan(conn))? else {
+        let Ok((spec, plan)) = split_rejection(Drift::detect(conn, name, recorded, Initiator::Daemon)?.plan(conn))?
+        else {
             continue;
         };
-        all.extend(warnings::of(conn, &spec, &plan).into_iter().map(|text| (plan.table.clone(), text)));
+        all.extend(warnings::collect(conn, &spec, &plan).into_iter().map(|text| (plan.table.clone(), text)));
     }
     Ok(all)
 }
@@ -382,18 +395,18 @@ pub fn warnings(conn: &Connection) -> Result<Vec<(String, String)>> {
 ///
 /// # Errors
 /// Returns the error of `work`. The caller must then roll back, which also removes the marker.
-pub fn silently<T>(tx: &Transaction<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
+pub fn suppressed<T>(tx: &Transaction<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
     const BEGIN: &str = "INSERT INTO outboxd_meta (key, value)
         SELECT ?1, 1 WHERE EXISTS (SELECT 1 FROM outboxd_captures) ON CONFLICT (key) DO NOTHING";
     const END: &str = "DELETE FROM outboxd_meta WHERE key = ?1";
     // The suppressed changes may have made the saved rows stale.
     const CLEAR_SAVED_ROWS: &str = "DELETE FROM outboxd_capture_rows";
     const STEP: &str = "suppress capture while the inbox applies events";
-    let inserted = tx.change(BEGIN, [INBOX_APPLIES]).step(STEP)?;
+    let inserted = tx.execute_cached(BEGIN, [INBOX_APPLIES]).step(STEP)?;
     let result = work()?;
     if inserted > 0 {
-        tx.change(END, [INBOX_APPLIES]).step(STEP)?;
-        tx.change(CLEAR_SAVED_ROWS, []).step(STEP)?;
+        tx.execute_cached(END, [INBOX_APPLIES]).step(STEP)?;
+        tx.execute_cached(CLEAR_SAVED_ROWS, []).step(STEP)?;
     }
     Ok(result)
 }
@@ -401,5 +414,5 @@ pub fn silently<T>(tx: &Transaction<'_>, work: impl FnOnce() -> Result<T>) -> Re
 /// Returns the names of all triggers with the capture prefix, whether or not their capture is recorded.
 pub(crate) fn trigger_names(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT name FROM sqlite_master WHERE type = 'trigger' AND name GLOB ?1 ORDER BY name";
-    conn.list(SQL, [format!("{}*", triggers::PREFIX)], |r| r.get(0)).step("read what is captured")
+    conn.fetch_all(SQL, [format!("{}*", triggers::PREFIX)], |r| r.get(0)).step("read what is captured")
 }

@@ -11,7 +11,7 @@
 //! replaced. A reference through `SELECT *` is not rewritten and avoids that, but loses the column at the rename instead. This is
 //! the choice that `by_name` makes.
 
-use super::triggers::{Image, Plan, column, literal};
+use super::triggers::{Image, TriggerPlan, column, literal};
 use crate::sqlite::sql_text::quote;
 
 /// The value of a placeholder. A member with this value is omitted.
@@ -39,7 +39,7 @@ pub(super) fn with_placeholders(expression: String, alias: &str, columns: &[&Str
     format!("(SELECT {expression} FROM (SELECT {} FROM (SELECT {value} AS p)) AS {alias})", row.join(", "))
 }
 
-impl Plan {
+impl TriggerPlan {
     /// Returns the columns of a row in an event.
     pub(super) fn image_columns(&self) -> Vec<&String> {
         match self.image {

@@ -10,7 +10,7 @@ use crate::sqlite::error::{Result, StoreError};
 /// The options of `capture add`. An option that is left out keeps its value from the existing capture, or has its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Definition {
+pub struct CaptureOptions {
     pub table: String,
     /// Columns of the key; default: the primary key.
     pub key: Option<Vec<String>>,
@@ -46,7 +46,7 @@ pub struct Definition {
 
 /// The `spec` column of `outboxd_captures`. The defaults are the behavior of the releases that lack a field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Spec {
+pub(crate) struct CaptureSpec {
     #[serde(rename = "type")]
     pub(crate) aggregate_type: String,
     /// Empty until the table has been inspected, which means the primary key.
@@ -93,7 +93,7 @@ pub(super) fn contains(names: &[String], name: &str) -> bool {
     lookup(names, name).is_some()
 }
 
-impl Spec {
+impl CaptureSpec {
     /// Returns the defaults for a table that is not captured yet.
     pub(super) fn new(table: &str, columns: Vec<String>, by_name: bool) -> Self {
         Self { aggregate_type: table.into(), columns, follow: true, by_name, ..Self::default() }
@@ -111,7 +111,7 @@ impl Spec {
     }
 
     /// Applies an operator's options. `self.columns` must be the table's current columns.
-    pub(super) fn with_options(mut self, options: &Definition) -> Result<Self> {
+    pub(super) fn with_options(mut self, options: &CaptureOptions) -> Result<Self> {
         self.aggregate_type = options.aggregate_type.clone().unwrap_or(self.aggregate_type);
         let name = &self.aggregate_type;
         if name.is_empty() || name.len() > 200 || name.chars().any(char::is_control) {

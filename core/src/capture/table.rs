@@ -3,12 +3,12 @@
 use rusqlite::Connection;
 
 use super::index_sql;
-use super::spec::{Spec, contains};
-use super::triggers::{KeyColumn, Plan, Unique};
+use super::spec::{CaptureSpec, contains};
+use super::triggers::{KeyColumn, TriggerPlan, UniqueConstraint};
 use crate::schema::{self, ddl, dependents};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{mentions, quote};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "read the table to capture";
 
@@ -28,20 +28,21 @@ struct Column {
 ///
 /// # Errors
 /// [`StoreError::Refused`] with the reason and what to do.
-pub(super) fn shape(conn: &Connection, table: &str, spec: &Spec) -> Result<Plan> {
+pub(super) fn trigger_plan(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<TriggerPlan> {
     resolve(conn, table, spec).map(|(_, plan)| plan)
 }
 
 /// Like [`shape`], and also returns the record with the key that was chosen.
-pub(super) fn resolve(conn: &Connection, table: &str, spec: &Spec) -> Result<(Spec, Plan)> {
+pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<(CaptureSpec, TriggerPlan)> {
     let kind = kind(conn, table)?;
     let table = kind.name.as_str();
     let columns = columns(conn, table)?;
     let names: Vec<String> = columns.iter().map(|column| column.name.clone()).collect();
     let rowid = rowid_name(&columns).filter(|_| !kind.without_rowid);
-    let uniques: Vec<Unique> = rowid.map(Unique::Rowid).into_iter().chain(indexes(conn, table, &names)?).collect();
+    let uniques: Vec<UniqueConstraint> =
+        rowid.map(UniqueConstraint::Rowid).into_iter().chain(indexes(conn, table, &names)?).collect();
     let key = key(table, &spec.key, &columns, &uniques)?;
-    let spec = Spec {
+    let spec = CaptureSpec {
         key: key.iter().map(|column| column.name.clone()).collect(),
         key_is_primary: columns.iter().all(|column| (column.pk > 0) == key.iter().any(|k| k.name == column.name)),
         ..spec.clone()
@@ -60,10 +61,10 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &Spec) -> Result<(Sp
     if let Some(name) = spec.exclude.iter().find(|name| contains(&spec.key, name)) {
         return refused(format!("{name} is in the key of {table} and cannot be left out"));
     }
-    echo_of_triggers(conn, table)?;
+    check_outbox_triggers(conn, table)?;
     let is_generated = |name: &String| columns.iter().any(|column| column.is_generated && column.name == *name);
-    let uses_generated = uniques.iter().flat_map(Unique::columns).any(is_generated);
-    let plan = Plan {
+    let uses_generated = uniques.iter().flat_map(UniqueConstraint::columns).any(is_generated);
+    let plan = TriggerPlan {
         table: table.to_owned(),
         aggregate_type: spec.aggregate_type.clone(),
         key,
@@ -90,12 +91,12 @@ pub(super) fn column_names(conn: &Connection, table: &str) -> Result<Vec<String>
 pub fn application_tables(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('table', 'virtual')
         AND lower(name) NOT GLOB 'sqlite_*' ORDER BY name";
-    let mut names: Vec<String> = conn.list(SQL, [], |r| r.get(0)).step(STEP)?;
-    names.retain(|name| !is_ours(&name.to_ascii_lowercase()));
+    let mut names: Vec<String> = conn.fetch_all(SQL, [], |r| r.get(0)).step(STEP)?;
+    names.retain(|name| !is_outboxd_table(&name.to_ascii_lowercase()));
     Ok(names)
 }
 
-fn is_ours(lowercase_name: &str) -> bool {
+fn is_outboxd_table(lowercase_name: &str) -> bool {
     lowercase_name.starts_with("outboxd_") || ddl::objects().any(|object| object.name == lowercase_name)
 }
 
@@ -136,7 +137,7 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
     let read = |r: &rusqlite::Row<'_>| {
         Ok((r.get::<_, String>(1)?, TableKind { name: r.get(0)?, without_rowid: r.get(2)?, strict: r.get(3)? }))
     };
-    let Some((kind, found)) = conn.find(SQL, [table], read).step(STEP)? else {
+    let Some((kind, found)) = conn.fetch_optional(SQL, [table], read).step(STEP)? else {
         return refused(format!(
             "there is no table {table}; give its name without a schema, and check that this is the application's \
              database"
@@ -153,7 +154,7 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
         other => return refused(format!("{name} is of the kind {other}, which cannot be captured")),
     }
     let lower = name.to_ascii_lowercase();
-    if is_ours(&lower) {
+    if is_outboxd_table(&lower) {
         return refused(format!("{name} is a table of outboxd"));
     }
     if lower.starts_with("sqlite_") {
@@ -173,7 +174,7 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
 /// Returns a virtual table with an unknown module for which this table could be a shadow table.
 fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<String>> {
     const VIRTUAL: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL TABLE%'";
-    let names: Vec<String> = conn.list(VIRTUAL, [], |r| r.get(0)).step(STEP)?;
+    let names: Vec<String> = conn.fetch_all(VIRTUAL, [], |r| r.get(0)).step(STEP)?;
     let unknown = |name: &String| conn.prepare(&format!("SELECT 1 FROM {}", quote(name))).is_err();
     let owns = |name: &String| table.starts_with(&format!("{}_", name.to_ascii_lowercase()));
     Ok(names.into_iter().find(|name| owns(name) && unknown(name)))
@@ -191,23 +192,24 @@ fn columns(conn: &Connection, table: &str) -> Result<Vec<Column>> {
             is_generated: r.get(4)?,
         })
     };
-    conn.list(SQL, [table], read).step(STEP)
+    conn.fetch_all(SQL, [table], read).step(STEP)
 }
 
 /// Returns the constraints that have a unique index.
-fn indexes(conn: &Connection, table: &str, names: &[String]) -> Result<Vec<Unique>> {
+fn indexes(conn: &Connection, table: &str, names: &[String]) -> Result<Vec<UniqueConstraint>> {
     type Index = (String, bool, Option<String>);
     const LIST: &str = "SELECT name, partial,
             (SELECT sql FROM sqlite_master m WHERE m.type = 'index' AND m.name = l.name)
         FROM pragma_index_list(?1) l WHERE \"unique\" ORDER BY name";
     const TERMS: &str = "SELECT name, coalesce(coll, 'BINARY') FROM pragma_index_xinfo(?1) WHERE key ORDER BY seqno";
-    let found: Vec<Index> = conn.list(LIST, [table], |r| r.try_into()).step(STEP)?;
+    let found: Vec<Index> = conn.fetch_all(LIST, [table], |r| r.try_into()).step(STEP)?;
     let constraint = |(name, is_partial, sql): Index| {
         // An expression has no column name.
         let read = |r: &rusqlite::Row<'_>| Ok(r.get::<_, Option<String>>(0)?.zip(r.get(1)?));
-        let columns: Option<Vec<(String, String)>> = conn.list(TERMS, [&name], read).step(STEP)?.into_iter().collect();
+        let columns: Option<Vec<(String, String)>> =
+            conn.fetch_all(TERMS, [&name], read).step(STEP)?.into_iter().collect();
         match (columns, sql.and_then(|sql| index_sql::parse(&sql, names))) {
-            (Some(columns), _) if !is_partial => Ok(Unique::Columns(columns)),
+            (Some(columns), _) if !is_partial => Ok(UniqueConstraint::Columns(columns)),
             (_, Some(written)) => Ok(written),
             _ => refused(format!(
                 "cannot parse the unique index {name} of {table}, so rows that OR REPLACE removes because of it \
@@ -223,7 +225,12 @@ fn rowid_name(columns: &[Column]) -> Option<&'static str> {
     ["rowid", "_rowid_", "oid"].into_iter().find(|name| !columns.iter().any(|c| c.name.eq_ignore_ascii_case(name)))
 }
 
-fn key<'a>(table: &str, requested: &[String], columns: &'a [Column], uniques: &[Unique]) -> Result<Vec<&'a Column>> {
+fn key<'a>(
+    table: &str,
+    requested: &[String],
+    columns: &'a [Column],
+    uniques: &[UniqueConstraint],
+) -> Result<Vec<&'a Column>> {
     let mut primary: Vec<&Column> = columns.iter().filter(|c| c.pk > 0).collect();
     primary.sort_by_key(|c| c.pk);
     let mut found: Vec<&Column> = Vec::new();
@@ -261,9 +268,11 @@ fn key<'a>(table: &str, requested: &[String], columns: &'a [Column], uniques: &[
 }
 
 /// Returns the columns and collations of a unique constraint within the key.
-fn key_index<'a>(key: &[String], uniques: &'a [Unique]) -> Option<&'a [(String, String)]> {
+fn key_index<'a>(key: &[String], uniques: &'a [UniqueConstraint]) -> Option<&'a [(String, String)]> {
     uniques.iter().find_map(|unique| match unique {
-        Unique::Columns(columns) if columns.iter().all(|(name, _)| contains(key, name)) => Some(columns.as_slice()),
+        UniqueConstraint::Columns(columns) if columns.iter().all(|(name, _)| contains(key, name)) => {
+            Some(columns.as_slice())
+        }
         _ => None,
     })
 }
@@ -286,10 +295,10 @@ fn check_key_type(table: &str, column: &Column, strict: bool) -> Result<()> {
 
 /// Rejects a table that a trigger on the outbox may write to. That write would happen inside the capture trigger, which
 /// SQLite does not fire recursively.
-fn echo_of_triggers(conn: &Connection, table: &str) -> Result<()> {
+fn check_outbox_triggers(conn: &Connection, table: &str) -> Result<()> {
     const SQL: &str =
         "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'outbox_events' COLLATE NOCASE";
-    let triggers: Vec<(String, String)> = conn.list(SQL, [], |r| r.try_into()).step(STEP)?;
+    let triggers: Vec<(String, String)> = conn.fetch_all(SQL, [], |r| r.try_into()).step(STEP)?;
     match triggers.iter().find(|(name, sql)| !dependents::is_ours(name) && mentions(sql, table)) {
         Some((name, _)) => refused(format!(
             "the trigger {name} on outbox_events names {table}: what it changes there would not be captured"
@@ -301,7 +310,7 @@ fn echo_of_triggers(conn: &Connection, table: &str) -> Result<()> {
 /// Returns true if one of these columns has another value than its default in some row.
 pub(super) fn differs_from_defaults(conn: &Connection, table: &str, columns: &[String]) -> Result<bool> {
     const DEFAULTS: &str = "SELECT name, coalesce(dflt_value, 'NULL') FROM pragma_table_xinfo(?1)";
-    let mut defaults: Vec<(String, String)> = conn.list(DEFAULTS, [table], |r| r.try_into()).step(STEP)?;
+    let mut defaults: Vec<(String, String)> = conn.fetch_all(DEFAULTS, [table], |r| r.try_into()).step(STEP)?;
     defaults.retain(|(name, _)| columns.contains(name));
     if defaults.is_empty() {
         return Ok(false);
@@ -315,7 +324,7 @@ pub(super) fn differs_from_defaults(conn: &Connection, table: &str, columns: &[S
 }
 
 /// Checks that no row has NULL in its key.
-pub(super) fn check_rows(conn: &Connection, plan: &Plan) -> Result<()> {
+pub(super) fn check_rows(conn: &Connection, plan: &TriggerPlan) -> Result<()> {
     let table = &plan.table;
     for key in plan.key.iter().filter(|key| key.is_nullable) {
         let sql = format!("SELECT count(*) FROM {} WHERE {} IS NULL", quote(table), quote(&key.name));

@@ -12,8 +12,8 @@
 
 use std::collections::BTreeMap;
 
-pub(crate) use super::conflicts::Unique;
-use super::emit::Events;
+pub(crate) use super::conflicts::UniqueConstraint;
+use super::emit::EventQuery;
 use crate::sqlite::sql_text::quote;
 
 /// A column of the key.
@@ -42,7 +42,7 @@ pub enum Image {
 
 /// Everything that the text of the triggers depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Plan {
+pub(crate) struct TriggerPlan {
     pub(crate) table: String,
     pub(crate) aggregate_type: String,
     pub(crate) key: Vec<KeyColumn>,
@@ -51,7 +51,7 @@ pub(crate) struct Plan {
     /// The names in events of columns that are published under a former name.
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) all_columns: Vec<String>,
-    pub(crate) uniques: Vec<Unique>,
+    pub(crate) uniques: Vec<UniqueConstraint>,
     /// The ordinary columns, if a unique constraint uses a generated one. In a BEFORE UPDATE trigger SQLite computes generated
     /// columns of `NEW` only from the columns that the statement assigns or the trigger mentions.
     pub(crate) generator_inputs: Vec<String>,
@@ -89,12 +89,12 @@ pub(crate) fn name(kind: &str, table: &str) -> String {
     format!("{PREFIX}{kind}_{table}")
 }
 
-impl Plan {
+impl TriggerPlan {
     /// Returns the name and statement of each trigger: those of [`KINDS`], then the [`TRACKER`].
     pub(crate) fn triggers(&self) -> Vec<(String, String)> {
         let saves_every_update = self.by_name && (self.image == Image::Both || self.skip_unchanged);
         let parts = [
-            ("BEFORE INSERT", None, vec![self.forget_oldest(&self.ty()), self.save_conflicts("")]),
+            ("BEFORE INSERT", None, vec![self.delete_oldest_saved(&self.ty()), self.save_conflicts("")]),
             ("AFTER INSERT", None, self.after_insert()),
             ("BEFORE UPDATE", (!saves_every_update).then(|| self.changes_a_unique_column()), self.before_update()),
             ("AFTER UPDATE", self.skip_unchanged.then(|| self.changes_anything()), self.after_update()),
@@ -128,19 +128,19 @@ impl Plan {
         let written = self.written(&format!("{replaced} IS NOT NULL"), &format!("coalesce({replaced}, 'null')"));
         let mut body = Vec::from_iter(self.require_key());
         body.extend(self.emit(&[self.removed(&new), written]));
-        body.push(self.forget(&format!("aggregate_id = {new} OR {}", self.is_gone("outboxd_capture_rows"))));
+        body.push(self.delete_saved(&format!("aggregate_id = {new} OR {}", self.is_gone("outboxd_capture_rows"))));
         body
     }
 
     fn before_update(&self) -> Vec<String> {
         let old = self.id("OLD");
         let mut body = vec![
-            self.forget_oldest(&self.ty()),
-            self.forget(&format!("aggregate_id = {old}")),
+            self.delete_oldest_saved(&self.ty()),
+            self.delete_saved(&format!("aggregate_id = {old}")),
             self.save_conflicts(&format!(" AND r.id IS NOT {old} COLLATE BINARY")),
         ];
         if self.by_name {
-            body.extend([self.forget_oldest(&self.old_ty()), self.save_old()]);
+            body.extend([self.delete_oldest_saved(&self.old_ty()), self.save_old()]);
         }
         body
     }
@@ -157,21 +157,23 @@ impl Plan {
             self.deleted(&format!(" AND NOT ({same})")),
             self.written(&format!("{same} OR {replaced} IS NOT NULL"), &before),
         ]));
-        body.push(self.forget(&format!("aggregate_id IN ({old}, {new}) OR {}", self.is_gone("outboxd_capture_rows"))));
-        body.extend(self.by_name.then(|| self.forget_saved_old()));
+        body.push(
+            self.delete_saved(&format!("aggregate_id IN ({old}, {new}) OR {}", self.is_gone("outboxd_capture_rows"))),
+        );
+        body.extend(self.by_name.then(|| self.delete_saved_old()));
         body
     }
 
     /// The row's own trigger reports its deletion. If a saved copy remained, a cascade within the table would report it first.
     fn before_delete(&self) -> Vec<String> {
-        let forget = self.forget(&format!("aggregate_id = {}", self.id("OLD")));
+        let forget = self.delete_saved(&format!("aggregate_id = {}", self.id("OLD")));
         [forget].into_iter().chain(self.by_name.then(|| self.save_old())).collect()
     }
 
     fn after_delete(&self) -> Vec<String> {
         let mut body = Vec::from(self.emit(&[self.deleted("")]));
-        body.push(self.forget(&format!("aggregate_id = {}", self.id("OLD"))));
-        body.extend(self.by_name.then(|| self.forget_saved_old()));
+        body.push(self.delete_saved(&format!("aggregate_id = {}", self.id("OLD"))));
+        body.extend(self.by_name.then(|| self.delete_saved_old()));
         body
     }
 
@@ -199,10 +201,10 @@ impl Plan {
     // The events of a statement.
 
     /// The row that was inserted or updated.
-    fn written(&self, existed: &str, before: &str) -> Events {
+    fn written(&self, existed: &str, before: &str) -> EventQuery {
         let key = self.key_of("NEW");
         let after = self.stored_json(&self.image_columns(), &key);
-        Events {
+        EventQuery {
             id: self.id("NEW"),
             event_type: format!(
                 "CASE WHEN {existed} THEN {} ELSE {} END",
@@ -215,16 +217,16 @@ impl Plan {
     }
 
     /// The deletion of `OLD`, under a condition that begins with AND.
-    fn deleted(&self, condition: &str) -> Events {
+    fn deleted(&self, condition: &str) -> EventQuery {
         let (id, row) = (self.id("OLD"), self.old_image());
         let source = format!("WHERE {id} IS NOT NULL{condition}");
-        Events { id, event_type: self.event_type("deleted"), data: self.data(&row, "'null'", &row), source }
+        EventQuery { id, event_type: self.event_type("deleted"), data: self.data(&row, "'null'", &row), source }
     }
 
     /// The rows that the statement removed without firing a trigger, except those with the listed ids.
-    fn removed(&self, except: &str) -> Events {
+    fn removed(&self, except: &str) -> EventQuery {
         let except = if except.is_empty() { String::new() } else { format!(" AND r.aggregate_id NOT IN ({except})") };
-        Events {
+        EventQuery {
             id: "r.aggregate_id".into(),
             event_type: self.event_type("deleted"),
             data: self.data("r.data", "'null'", "r.data"),
@@ -291,18 +293,18 @@ impl Plan {
         )
     }
 
-    fn forget(&self, which: &str) -> String {
+    fn delete_saved(&self, which: &str) -> String {
         format!("DELETE FROM outboxd_capture_rows WHERE aggregate_type = {} AND ({which})", self.ty())
     }
 
-    fn forget_oldest(&self, ty: &str) -> String {
+    fn delete_oldest_saved(&self, ty: &str) -> String {
         format!(
             "DELETE FROM outboxd_capture_rows WHERE aggregate_type = {ty} \
              AND id <= (SELECT max(id) FROM outboxd_capture_rows) - {SAVED_ROWS}"
         )
     }
 
-    fn forget_saved_old(&self) -> String {
+    fn delete_saved_old(&self) -> String {
         format!(
             "DELETE FROM outboxd_capture_rows WHERE id = (SELECT max(id) FROM outboxd_capture_rows \
              WHERE aggregate_type = {} AND aggregate_id = {})",
@@ -342,7 +344,7 @@ impl Plan {
     }
 
     /// Returns a condition that is true if this part of a row's key can be part of an aggregate id.
-    pub(crate) fn fits(&self, key: &KeyColumn, row: &str) -> String {
+    pub(crate) fn is_valid_key_part(&self, key: &KeyColumn, row: &str) -> String {
         format!("{} IS NOT NULL", column(row, &key.name))
     }
 

@@ -3,8 +3,8 @@
 use rusqlite::Connection;
 
 use super::secrets::suggests_secret;
-use super::spec::Spec;
-use super::triggers::{Image, Plan};
+use super::spec::CaptureSpec;
+use super::triggers::{Image, TriggerPlan};
 use crate::sqlite::sql_text::quote;
 
 /// A value is large if it takes this many bytes in an event. NATS refuses messages above 1 MiB by default.
@@ -13,7 +13,7 @@ const LARGE_VALUE: i64 = 128 * 1024;
 /// How many rows are examined for large values.
 const SAMPLE_ROWS: u32 = 10_000;
 
-pub(super) fn of(conn: &Connection, spec: &Spec, plan: &Plan) -> Vec<String> {
+pub(super) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<String> {
     let exclude = |names: &[&str]| {
         let all: Vec<&str> = spec.exclude.iter().map(String::as_str).chain(names.iter().copied()).collect();
         format!("`outboxd capture add {} --refresh --exclude {}`", plan.table, all.join(","))

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::{Fault, NewEvent, Posted, json};
+use super::{EnvelopeError, NewEvent, SubmittedEvent, json};
 use crate::limits;
 use crate::message::percent_decode;
 
@@ -93,7 +93,7 @@ impl Data {
     /// JSON if the bytes parse as JSON and the media type allows it, a string for UTF-8 text, and binary otherwise.
     fn from_bytes(bytes: &[u8], media: DataType) -> Self {
         let json = match media {
-            DataType::Json | DataType::Unknown => document(bytes).ok().map(str::to_owned),
+            DataType::Json | DataType::Unknown => json_document(bytes).ok().map(str::to_owned),
             DataType::Text => std::str::from_utf8(bytes).ok().map(|text| Value::from(text).to_string()),
             DataType::Binary => None,
         };
@@ -111,7 +111,7 @@ enum DataType {
 }
 
 impl DataType {
-    fn of(attributes: &Attributes<'_>) -> Self {
+    fn from_attributes(attributes: &Attributes<'_>) -> Self {
         let given = attributes.get("datacontenttype").and_then(|raw| json::string(raw)).unwrap_or_default();
         match given.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
             // curl and Python's urllib send the form type if the caller sets none.
@@ -127,7 +127,11 @@ impl DataType {
 ///
 /// # Errors
 /// The first invalid attribute, or a body that is not the JSON that its `Content-Type` announces.
-pub fn binary(headers: &[(&str, &[u8])], body: &Bytes, own_source: &str) -> Result<Posted, Fault> {
+pub fn parse_binary_mode(
+    headers: &[(&str, &[u8])],
+    body: &Bytes,
+    own_source: &str,
+) -> Result<SubmittedEvent, EnvelopeError> {
     let mut attributes = Attributes::new();
     for &(header, raw) in headers {
         let text = std::str::from_utf8(raw).ok();
@@ -136,25 +140,28 @@ pub fn binary(headers: &[(&str, &[u8])], body: &Bytes, own_source: &str) -> Resu
             None if header == "content-type" => ("datacontenttype", text.map(Cow::Borrowed)),
             None => continue,
         };
-        let invalid = |reason: &str| Fault::invalid("", format!("the header {} {reason}", super::shown(header)));
+        let invalid =
+            |reason: &str| EnvelopeError::invalid("", format!("the header {} {reason}", super::abbreviate(header)));
         let value = Value::from(value.ok_or_else(|| invalid("must be percent-encoded UTF-8"))?).to_string();
         if attributes.insert(name.into(), value.clone().into()).is_some_and(|other| other != value) {
             return Err(invalid("is given twice, with different values"));
         }
     }
     let is_text = |text: &str| !text.contains(|c: char| c.is_control() && !c.is_whitespace());
-    let data = match DataType::of(&attributes) {
+    let data = match DataType::from_attributes(&attributes) {
         _ if body.is_empty() => Data::Json("null".into()),
-        DataType::Json => Data::Json(document(body)?.to_owned()),
-        DataType::Unknown if document(body).is_err() && std::str::from_utf8(body).is_ok_and(is_text) => {
+        DataType::Json => Data::Json(json_document(body)?.to_owned()),
+        DataType::Unknown if json_document(body).is_err() && std::str::from_utf8(body).is_ok_and(is_text) => {
             Data::from_bytes(body, DataType::Text)
         }
         media => Data::from_bytes(body, media),
     };
     validate(&attributes, data, own_source).map_err(|error| match error {
         // The pointers returned by `validate` refer to a structured event.
-        Fault::Invalid { pointer, what } if pointer.is_empty() || pointer == "/data" => Fault::invalid("", what),
-        Fault::Invalid { what, .. } => Fault::invalid("", format!("the header ce-{what}")),
+        EnvelopeError::Invalid { pointer, what } if pointer.is_empty() || pointer == "/data" => {
+            EnvelopeError::invalid("", what)
+        }
+        EnvelopeError::Invalid { what, .. } => EnvelopeError::invalid("", format!("the header ce-{what}")),
         other => other,
     })
 }
@@ -170,7 +177,7 @@ pub(super) fn is_structured(object: &str) -> bool {
 }
 
 /// Parses an event in the JSON event format.
-pub(super) fn structured(text: &str, own_source: &str) -> Result<Posted, Fault> {
+pub(super) fn parse_structured_mode(text: &str, own_source: &str) -> Result<SubmittedEvent, EnvelopeError> {
     super::expect_object(text)?;
     super::check_size(text.len())?;
     let (mut attributes, mut duplicate) = (Attributes::new(), None);
@@ -182,26 +189,26 @@ pub(super) fn structured(text: &str, own_source: &str) -> Result<Posted, Fault> 
     };
     json::members(text, collect).map_err(|error| super::not_json(&error))?;
     if let Some(name) = duplicate {
-        return Err(Fault::invalid("", format!("{} is given twice", super::shown(&name))));
+        return Err(EnvelopeError::invalid("", format!("{} is given twice", super::abbreviate(&name))));
     }
     let is_encoded = attributes.get("datacontentencoding").is_some_and(|raw| is_base64_encoding(raw));
     let decode = |name: &str, raw: &str, media| match decode_base64(raw) {
         Some(bytes) => Ok(Data::from_bytes(&bytes, media)),
-        None => Err(Fault::member(name, "must be a string in base64")),
+        None => Err(EnvelopeError::member(name, "must be a string in base64")),
     };
     let data = match (attributes.remove("data"), attributes.remove("data_base64")) {
-        (Some(_), Some(_)) => return Err(Fault::member("data_base64", "must not be given together with data")),
-        (None, Some(raw)) => decode("data_base64", &raw, DataType::of(&attributes))?,
+        (Some(_), Some(_)) => return Err(EnvelopeError::member("data_base64", "must not be given together with data")),
+        (None, Some(raw)) => decode("data_base64", &raw, DataType::from_attributes(&attributes))?,
         (Some(raw), None) if is_encoded => {
             attributes.remove("datacontentencoding");
-            decode("data", &raw, DataType::of(&attributes))?
+            decode("data", &raw, DataType::from_attributes(&attributes))?
         }
         (raw, None) => Data::Json(raw.map_or_else(|| "null".into(), Cow::into_owned)),
     };
     validate(&attributes, data, own_source)
 }
 
-fn validate(attributes: &Attributes<'_>, data: Data, own_source: &str) -> Result<Posted, Fault> {
+fn validate(attributes: &Attributes<'_>, data: Data, own_source: &str) -> Result<SubmittedEvent, EnvelopeError> {
     let optional = |name: &'static str| {
         let raw = attributes.get(name).map(Cow::as_ref).filter(|raw| *raw != "\"\"");
         raw.map(|raw| (name, raw))
@@ -209,29 +216,32 @@ fn validate(attributes: &Attributes<'_>, data: Data, own_source: &str) -> Result
     // Binary mode has only strings, so structured mode treats 17 and "17" alike.
     let text = |name| match optional(name) {
         Some((_, raw)) if raw.parse::<i64>().is_ok() => Ok(Some(raw.to_owned())),
-        member => member.map(super::word).transpose(),
+        member => member.map(super::parse_name).transpose(),
     };
-    let required = |name| text(name)?.ok_or_else(|| Fault::member(name, "is missing"));
-    let number = |name| optional(name).map(|(name, raw)| super::number((name, raw.trim_matches('"')))).transpose();
+    let required = |name| text(name)?.ok_or_else(|| EnvelopeError::member(name, "is missing"));
+    let number =
+        |name| optional(name).map(|(name, raw)| super::parse_version((name, raw.trim_matches('"')))).transpose();
 
     if let Data::Json(data) = &data {
-        if let Ok(envelope) = super::event(&Bytes::copy_from_slice(data.as_bytes()))
+        if let Ok(envelope) = super::parse_event(&Bytes::copy_from_slice(data.as_bytes()))
             && text("id")?.is_none_or(|id| id == envelope.event_id)
         {
-            return Ok(Posted::Envelope(envelope));
+            return Ok(SubmittedEvent::Envelope(envelope));
         }
-        super::check("/data", "data", data)?;
+        super::check_portable("/data", "data", data)?;
     }
     match optional("specversion") {
         Some((_, "\"1.0\"" | "\"0.3\"")) => {}
-        Some((name, raw)) => return Err(Fault::member(name, format!("must be \"1.0\", not {}", super::shown(raw)))),
-        None => return Err(Fault::member("specversion", "is missing")),
+        Some((name, raw)) => {
+            return Err(EnvelopeError::member(name, format!("must be \"1.0\", not {}", super::abbreviate(raw))));
+        }
+        None => return Err(EnvelopeError::member("specversion", "is missing")),
     }
-    attributes.values().try_for_each(|raw| super::check("", "an attribute", raw))?;
+    attributes.values().try_for_each(|raw| super::check_portable("", "an attribute", raw))?;
     let (id, source) = (required("id")?, required("source")?);
     let event_id = event_id(&source, &id, own_source);
-    if let Some(reason) = super::refuse_id(&event_id) {
-        return Err(Fault::member("id", format!("and source form the event_id, which {reason}")));
+    if let Some(reason) = super::id_problem(&event_id) {
+        return Err(EnvelopeError::member("id", format!("and source form the event_id, which {reason}")));
     }
     let members: Vec<String> = attributes.iter().map(|(name, raw)| format!("{}:{raw}", Value::from(&**name))).collect();
     let event = CloudEvent {
@@ -244,12 +254,12 @@ fn validate(attributes: &Attributes<'_>, data: Data, own_source: &str) -> Result
             None => text("subject")?.unwrap_or(source),
         },
         aggregate_version: number("aggregateversion")?,
-        time: optional("time").map(super::instant).transpose()?,
+        time: optional("time").map(super::parse_time).transpose()?,
         data,
         attributes: format!("{{{}}}", members.join(",")),
     };
-    super::check_size(event.envelope(limits::VERSION, &crate::time::rfc3339(0)).payload.len())?;
-    Ok(Posted::Cloud(event))
+    super::check_size(event.envelope(limits::MAX_VERSION, &crate::time::rfc3339(0)).payload.len())?;
+    Ok(SubmittedEvent::CloudEvent(event))
 }
 
 /// A CloudEvent's id is unique only within its source, but every event is published under the source of this database. So
@@ -262,8 +272,8 @@ fn event_id(source: &str, id: &str, own_source: &str) -> String {
     }
 }
 
-fn document(bytes: &[u8]) -> Result<&str, Fault> {
-    let text = super::text(bytes)?;
+fn json_document(bytes: &[u8]) -> Result<&str, EnvelopeError> {
+    let text = super::decode_text(bytes)?;
     serde_json::from_str::<IgnoredAny>(text).map_err(|error| super::not_json(&error))?;
     Ok(text)
 }

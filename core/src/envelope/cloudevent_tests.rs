@@ -3,30 +3,30 @@
 use serde_json::json;
 
 use super::*;
-use crate::envelope::{Accept, Document};
+use crate::envelope::{AcceptedFormats, EventDocument};
 
 const OWN_SOURCE: &str = "plant-a";
 const NOW: &str = "2026-12-25T00:00:00.000Z";
 const HEADERS: [(&str, &[u8]); 4] =
     [("ce-specversion", b"1.0"), ("ce-id", b"t1"), ("ce-source", b"/box-office"), ("ce-type", b"ticket.sold")];
 
-fn parse_structured(changes: Value) -> Result<Posted, Fault> {
+fn parse_structured(changes: Value) -> Result<SubmittedEvent, EnvelopeError> {
     let mut event = json!({"specversion": "1.0", "id": "t1", "source": "/box-office", "type": "ticket.sold"});
     event.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
-    structured(&event.to_string(), OWN_SOURCE)
+    parse_structured_mode(&event.to_string(), OWN_SOURCE)
 }
 
-fn parse_binary(more: &[(&str, &[u8])], body: &[u8]) -> Result<Posted, Fault> {
-    binary(&[&HEADERS, more].concat(), &Bytes::copy_from_slice(body), OWN_SOURCE)
+fn parse_binary(more: &[(&str, &[u8])], body: &[u8]) -> Result<SubmittedEvent, EnvelopeError> {
+    parse_binary_mode(&[&HEADERS, more].concat(), &Bytes::copy_from_slice(body), OWN_SOURCE)
 }
 
-fn payload(posted: Result<Posted, Fault>) -> Value {
-    let Ok(Posted::Cloud(event)) = posted else { panic!("{posted:?}") };
+fn payload(posted: Result<SubmittedEvent, EnvelopeError>) -> Value {
+    let Ok(SubmittedEvent::CloudEvent(event)) = posted else { panic!("{posted:?}") };
     serde_json::from_slice(&event.envelope(event.aggregate_version.unwrap_or(1), NOW).payload).unwrap()
 }
 
-fn rejection(posted: Result<Posted, Fault>) -> (String, String) {
-    let Err(Fault::Invalid { pointer, what }) = posted else { panic!("{posted:?}") };
+fn rejection(posted: Result<SubmittedEvent, EnvelopeError>) -> (String, String) {
+    let Err(EnvelopeError::Invalid { pointer, what }) = posted else { panic!("{posted:?}") };
     (pointer, what)
 }
 
@@ -108,7 +108,7 @@ fn data_is_an_envelope_only_under_its_own_id() {
         })
     };
     let text = envelope("t1").to_string();
-    let expected = Ok(Posted::Envelope(crate::envelope::event(&text.clone().into()).unwrap()));
+    let expected = Ok(SubmittedEvent::Envelope(crate::envelope::parse_event(&text.clone().into()).unwrap()));
     assert_eq!(parse_structured(json!({"data": envelope("t1")})), expected);
     assert_eq!(parse_binary(&[], text.as_bytes()), expected);
     assert_eq!(payload(parse_structured(json!({"data": envelope("other")})))["data"], envelope("other"));
@@ -121,7 +121,7 @@ fn an_invalid_event_is_rejected_with_the_attribute() {
         (json!({"specversion": null}), "/specversion"),
         (json!({"id": ""}), "/id"),
         (json!({"id": "a\nb"}), "/id"),
-        (json!({"id": "x".repeat(limits::WORD - 5)}), "/id"),
+        (json!({"id": "x".repeat(limits::NAME_CHARS - 5)}), "/id"),
         (json!({"source": null}), "/source"),
         (json!({"type": ["t"]}), "/type"),
         (json!({"time": "yesterday"}), "/time"),
@@ -131,8 +131,11 @@ fn an_invalid_event_is_rejected_with_the_attribute() {
     ] {
         assert_eq!(rejection(parse_structured(changes.clone())).0, pointer, "{changes}");
     }
-    assert_eq!(rejection(structured(r#"{"id":"a","id":"b"}"#, OWN_SOURCE)).1, "id is given twice");
-    assert_eq!(rejection(binary(&HEADERS[..3], &Bytes::new(), OWN_SOURCE)).1, "the header ce-type is missing");
+    assert_eq!(rejection(parse_structured_mode(r#"{"id":"a","id":"b"}"#, OWN_SOURCE)).1, "id is given twice");
+    assert_eq!(
+        rejection(parse_binary_mode(&HEADERS[..3], &Bytes::new(), OWN_SOURCE)).1,
+        "the header ce-type is missing"
+    );
     assert_eq!(
         rejection(parse_binary(&[("ce-subject", b"\xE4")], b"")).1,
         "the header ce-subject must be percent-encoded UTF-8"
@@ -141,19 +144,20 @@ fn an_invalid_event_is_rejected_with_the_attribute() {
         rejection(parse_binary(&[("ce-id", b"t2")], b"")).1,
         "the header ce-id is given twice, with different values"
     );
-    assert!(matches!(parse_binary(&[("content-type", b"application/json")], b"{"), Err(Fault::NotJson(_))));
+    assert!(matches!(parse_binary(&[("content-type", b"application/json")], b"{"), Err(EnvelopeError::NotJson(_))));
     let grows_in_base64 = vec![0; limits::EVENT_BYTES * 3 / 4];
-    assert!(matches!(parse_binary(&[], &grows_in_base64), Err(Fault::TooLarge { .. })));
+    assert!(matches!(parse_binary(&[], &grows_in_base64), Err(EnvelopeError::TooLarge { .. })));
 }
 
 #[test]
 fn a_structured_event_is_recognized_without_its_media_type() {
     let event = r#"{"specversion":"1.0","id":"t1","source":"s","type":"t"}"#;
-    let read =
-        |text: &str, accept| crate::envelope::document(&Bytes::copy_from_slice(text.as_bytes()), accept, OWN_SOURCE);
-    assert!(matches!(read(event, Accept::Any), Ok(Document::One(Posted::Cloud(_)))));
+    let read = |text: &str, accept| {
+        crate::envelope::parse_document(&Bytes::copy_from_slice(text.as_bytes()), accept, OWN_SOURCE)
+    };
+    assert!(matches!(read(event, AcceptedFormats::Any), Ok(EventDocument::One(SubmittedEvent::CloudEvent(_)))));
     let with_event_id = event.replacen('{', r#"{"event_id":"e","#, 1);
-    assert_eq!(read(&with_event_id, Accept::Any).unwrap_err().1.to_string(), "event_type is missing");
-    assert!(read(&with_event_id, Accept::CloudEvents).is_ok());
-    assert_eq!(read("[]", Accept::CloudEvents), Ok(Document::Many(Vec::new())));
+    assert_eq!(read(&with_event_id, AcceptedFormats::Any).unwrap_err().1.to_string(), "event_type is missing");
+    assert!(read(&with_event_id, AcceptedFormats::CloudEvents).is_ok());
+    assert_eq!(read("[]", AcceptedFormats::CloudEvents), Ok(EventDocument::Many(Vec::new())));
 }

@@ -12,7 +12,7 @@ use crate::event::Millis;
 use crate::limits;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 use crate::time;
 
 /// A row of `assets`.
@@ -27,7 +27,7 @@ pub struct Asset {
 
 /// The result of creating or updating an asset.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum AssetWrite {
     /// The row and its event were written. The caller must commit.
     Written { asset: Asset, event_id: String },
     /// The asset has a different version than expected, or already exists. Nothing was written.
@@ -62,25 +62,25 @@ fn read(conn: &Connection, id: &str) -> Result<Option<Asset>> {
             updated_at: r.get(4)?,
         })
     };
-    conn.find(SQL, [id], asset).step("read an asset")
+    conn.fetch_optional(SQL, [id], asset).step("read an asset")
 }
 
 /// Creates an asset and its `asset.created` event. The version is 1, unless an asset with this id has existed before,
 /// in which case it continues from there.
-pub fn create(tx: &Transaction<'_>, id: &str, name: &str, material: &str, now: Millis) -> Result<Change> {
+pub fn create(tx: &Transaction<'_>, id: &str, name: &str, material: &str, now: Millis) -> Result<AssetWrite> {
     const SQL: &str = "INSERT INTO assets (asset_id, name, material, version, updated_at) VALUES (?1, ?2, ?3, 1 + max(
         coalesce((SELECT version FROM outboxd_versions
             WHERE aggregate_type = 'asset' AND aggregate_id = ?1 AND version < ?6), 0),
         coalesce((SELECT max(aggregate_version) FROM outbox_events
             WHERE aggregate_type = 'asset' AND aggregate_id = ?1 AND aggregate_version < ?5), 0)), ?4)";
-    check(id, name, material)?;
+    validate(id, name, material)?;
     schema::create_assets(tx)?;
     if let Some(existing) = read(tx, id)? {
-        return Ok(Change::Conflict { current: existing.version });
+        return Ok(AssetWrite::Conflict { current: existing.version });
     }
-    let values = (id, name, material, time::text(now), limits::VERSION_FOLLOWED, limits::VERSION);
-    tx.change(SQL, values).step("create an asset")?;
-    written(tx, id, "asset.created", now)
+    let values = (id, name, material, time::format_stored(now), limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION);
+    tx.execute_cached(SQL, values).step("create an asset")?;
+    write_event(tx, id, "asset.created", now)
 }
 
 /// Updates an asset if its version is `expected`, and writes an `asset.updated` event with the next version.
@@ -91,25 +91,25 @@ pub fn update(
     name: &str,
     material: &str,
     now: Millis,
-) -> Result<Change> {
+) -> Result<AssetWrite> {
     const SQL: &str = "UPDATE assets SET name = ?2, material = ?3, version = version + 1, updated_at = ?4
         WHERE asset_id = ?1 AND version = ?5";
-    check(id, name, material)?;
-    let Some(existing) = get(tx, id)? else { return Ok(Change::Missing) };
-    let values = (id, name, material, time::text(now), expected);
-    match tx.change(SQL, values).step("update an asset")? {
-        0 => Ok(Change::Conflict { current: existing.version }),
-        _ => written(tx, id, "asset.updated", now),
+    validate(id, name, material)?;
+    let Some(existing) = get(tx, id)? else { return Ok(AssetWrite::Missing) };
+    let values = (id, name, material, time::format_stored(now), expected);
+    match tx.execute_cached(SQL, values).step("update an asset")? {
+        0 => Ok(AssetWrite::Conflict { current: existing.version }),
+        _ => write_event(tx, id, "asset.updated", now),
     }
 }
 
 /// The state that an asset must be in for [`put`] to write it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum Precondition {
     /// The asset must not exist.
-    Nothing,
+    Absent,
     /// The asset must exist, at any version.
-    Any,
+    Exists,
     /// The asset must be at one of these versions.
     Versions(Vec<i64>),
 }
@@ -118,37 +118,37 @@ pub enum Seen {
 pub fn put(
     tx: &Transaction<'_>,
     id: &str,
-    precondition: &Seen,
+    precondition: &Precondition,
     name: &str,
     material: &str,
     now: Millis,
-) -> Result<Change> {
+) -> Result<AssetWrite> {
     let versions = match precondition {
-        Seen::Nothing => return create(tx, id, name, material, now),
-        Seen::Any => None,
-        Seen::Versions(versions) => Some(versions),
+        Precondition::Absent => return create(tx, id, name, material, now),
+        Precondition::Exists => None,
+        Precondition::Versions(versions) => Some(versions),
     };
     match get(tx, id)? {
-        None => Ok(Change::Missing),
-        Some(existing) if existing.version >= limits::VERSION => {
+        None => Ok(AssetWrite::Missing),
+        Some(existing) if existing.version >= limits::MAX_VERSION => {
             Err(StoreError::Refused(format!("asset {id} has reached the highest version allowed")))
         }
         Some(existing) if versions.is_none_or(|versions| versions.contains(&existing.version)) => {
             update(tx, id, existing.version, name, material, now)
         }
-        Some(existing) => Ok(Change::Conflict { current: existing.version }),
+        Some(existing) => Ok(AssetWrite::Conflict { current: existing.version }),
     }
 }
 
 /// Returns the id of the event for this version of an asset. Returns `None` if the event has been pruned or the asset
 /// came from another database.
-pub fn event_of(conn: &Connection, id: &str, version: i64) -> Result<Option<String>> {
+pub fn find_event_id(conn: &Connection, id: &str, version: i64) -> Result<Option<String>> {
     const SQL: &str = "SELECT event_id FROM outbox_events
         WHERE aggregate_type = 'asset' AND aggregate_id = ?1 AND aggregate_version = ?2";
-    conn.find(SQL, (id, version), |r| r.get(0)).step("read the event of an asset")
+    conn.fetch_optional(SQL, (id, version), |r| r.get(0)).step("read the event of an asset")
 }
 
-fn check(id: &str, name: &str, material: &str) -> Result<()> {
+fn validate(id: &str, name: &str, material: &str) -> Result<()> {
     for (field, text) in [("id", id), ("name", name), ("material", material)] {
         if text.is_empty() {
             return Err(StoreError::Refused(format!("the {field} of an asset must not be empty")));
@@ -161,7 +161,7 @@ fn check(id: &str, name: &str, material: &str) -> Result<()> {
 }
 
 /// Writes an event with the current state of the row.
-fn written(tx: &Transaction<'_>, id: &str, event_type: &str, now: Millis) -> Result<Change> {
+fn write_event(tx: &Transaction<'_>, id: &str, event_type: &str, now: Millis) -> Result<AssetWrite> {
     const SQL: &str =
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json) VALUES (?1, 'asset', ?2, ?3, ?4, 1, ?5)";
@@ -179,14 +179,14 @@ fn written(tx: &Transaction<'_>, id: &str, event_type: &str, now: Millis) -> Res
     };
     let payload =
         serde_json::to_string(&envelope).map_err(|e| StoreError::Refused(format!("cannot write the event: {e}")))?;
-    tx.change(SQL, (&event_id, id, asset.version, event_type, payload)).step("write the event of an asset")?;
-    Ok(Change::Written { asset, event_id })
+    tx.execute_cached(SQL, (&event_id, id, asset.version, event_type, payload)).step("write the event of an asset")?;
+    Ok(AssetWrite::Written { asset, event_id })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sqlite::connection::{self, Access, Settings};
+    use crate::sqlite::connection::{self, Access, ConnectionSettings};
     use rusqlite::TransactionBehavior;
 
     const NOW: Millis = 1_791_336_000_250;
@@ -195,7 +195,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
-        let conn = connection::open(&path, Access::Write, &Settings::default()).unwrap().conn;
+        let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         (dir, conn)
     }
 
@@ -219,7 +219,7 @@ mod tests {
         in_transaction(&mut conn, |tx| create(tx, "asset-042", "油圧ユニットB", "S45C", NOW)).unwrap();
         let change =
             in_transaction(&mut conn, |tx| update(tx, "asset-042", 1, "Hydraulic unit B", "S50C", NOW)).unwrap();
-        let Change::Written { asset, event_id } = change else { panic!("{change:?}") };
+        let AssetWrite::Written { asset, event_id } = change else { panic!("{change:?}") };
         assert_eq!((asset.version, asset.updated_at.as_str()), (2, "2026-10-07 01:20:00.250"));
         assert_eq!(events(&conn), ["asset.created asset-042 1", "asset.updated asset-042 2"]);
         let payload: String = conn
@@ -241,17 +241,17 @@ mod tests {
     #[test]
     fn conflict_and_missing_asset_write_nothing() {
         let (_dir, mut conn) = new_database();
-        assert_eq!(in_transaction(&mut conn, |tx| update(tx, "a", 1, "n", "m", NOW)).unwrap(), Change::Missing);
+        assert_eq!(in_transaction(&mut conn, |tx| update(tx, "a", 1, "n", "m", NOW)).unwrap(), AssetWrite::Missing);
         in_transaction(&mut conn, |tx| create(tx, "a", "n", "m", NOW)).unwrap();
         assert_eq!(
             in_transaction(&mut conn, |tx| create(tx, "a", "other", "m", NOW)).unwrap(),
-            Change::Conflict { current: 1 }
+            AssetWrite::Conflict { current: 1 }
         );
         for expected in [0, 2, 7] {
             let change = in_transaction(&mut conn, |tx| update(tx, "a", expected, "other", "m", NOW)).unwrap();
-            assert_eq!(change, Change::Conflict { current: 1 });
+            assert_eq!(change, AssetWrite::Conflict { current: 1 });
         }
-        assert_eq!(in_transaction(&mut conn, |tx| update(tx, "b", 1, "n", "m", NOW)).unwrap(), Change::Missing);
+        assert_eq!(in_transaction(&mut conn, |tx| update(tx, "b", 1, "n", "m", NOW)).unwrap(), AssetWrite::Missing);
         assert!(in_transaction(&mut conn, |tx| create(tx, "", "n", "m", NOW)).is_err());
         assert_eq!(get(&conn, "a").unwrap().unwrap().name, "n");
         assert_eq!(events(&conn), ["asset.created a 1"]);
@@ -260,24 +260,26 @@ mod tests {
     #[test]
     fn put_checks_the_precondition() {
         let (_dir, mut conn) = new_database();
-        let mut put =
-            |precondition: Seen| in_transaction(&mut conn, |tx| put(tx, "a", &precondition, "n", "m", NOW)).unwrap();
-        let version = |change: Change| match change {
-            Change::Written { asset, .. } => asset.version,
+        let mut put = |precondition: Precondition| {
+            in_transaction(&mut conn, |tx| put(tx, "a", &precondition, "n", "m", NOW)).unwrap()
+        };
+        let version = |change: AssetWrite| match change {
+            AssetWrite::Written { asset, .. } => asset.version,
             other => panic!("{other:?}"),
         };
-        assert_eq!(put(Seen::Any), Change::Missing);
-        assert_eq!(put(Seen::Versions(vec![1])), Change::Missing);
-        assert_eq!(version(put(Seen::Nothing)), 1);
-        assert_eq!(put(Seen::Nothing), Change::Conflict { current: 1 });
-        assert_eq!(put(Seen::Versions(vec![2, 3])), Change::Conflict { current: 1 });
-        assert_eq!(put(Seen::Versions(vec![])), Change::Conflict { current: 1 });
-        assert_eq!(version(put(Seen::Versions(vec![7, 1]))), 2);
-        assert_eq!(version(put(Seen::Any)), 3);
-        let id = event_of(&conn, "a", 3).unwrap().unwrap();
-        assert!(event_of(&conn, "a", 4).unwrap().is_none() && !id.is_empty());
-        conn.execute("UPDATE assets SET version = ?1", [limits::VERSION]).unwrap();
-        let error = in_transaction(&mut conn, |tx| super::put(tx, "a", &Seen::Any, "n", "m", NOW)).unwrap_err();
+        assert_eq!(put(Precondition::Exists), AssetWrite::Missing);
+        assert_eq!(put(Precondition::Versions(vec![1])), AssetWrite::Missing);
+        assert_eq!(version(put(Precondition::Absent)), 1);
+        assert_eq!(put(Precondition::Absent), AssetWrite::Conflict { current: 1 });
+        assert_eq!(put(Precondition::Versions(vec![2, 3])), AssetWrite::Conflict { current: 1 });
+        assert_eq!(put(Precondition::Versions(vec![])), AssetWrite::Conflict { current: 1 });
+        assert_eq!(version(put(Precondition::Versions(vec![7, 1]))), 2);
+        assert_eq!(version(put(Precondition::Exists)), 3);
+        let id = find_event_id(&conn, "a", 3).unwrap().unwrap();
+        assert!(find_event_id(&conn, "a", 4).unwrap().is_none() && !id.is_empty());
+        conn.execute("UPDATE assets SET version = ?1", [limits::MAX_VERSION]).unwrap();
+        let error =
+            in_transaction(&mut conn, |tx| super::put(tx, "a", &Precondition::Exists, "n", "m", NOW)).unwrap_err();
         assert!(error.to_string().contains("highest version"), "{error}");
     }
 

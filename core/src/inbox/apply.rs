@@ -17,72 +17,79 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
-use crate::inbox::handlers::{self, Handler, Handlers, Place, Post, Trouble};
-use crate::inbox::identity::{Cause, Event, Inbound, Routes, identify, is_escaped, plain_key, processed_key};
-use crate::inbox::letters::{self, Kept, Room};
+use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, Handlers, HttpHandler};
+use crate::inbox::identity::{
+    DeadLetterCause, HandlerRoutes, InboundEvent, InboundMessage, dedupe_key, identify, needs_escaping,
+    unescaped_dedupe_key,
+};
+use crate::inbox::letters::{self, DeadLetterQuota, RetainedContent};
 use crate::inbox::position;
-use crate::inbox::progress::{Action, InboxRules, LOOK_AGAIN, OwnEvents, Seen, Target, Unmatched, Verdict};
-use crate::inbox::waiting::{self, Wait, Waiting};
+use crate::inbox::progress::{
+    Disposition, HandlerAction, HttpTarget, InboxSettings, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL,
+    UnmatchedPolicy,
+};
+use crate::inbox::waiting::{self, WaitState, WaitingSummary};
 use crate::limits;
 use crate::relay::decide;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 use crate::time;
 
 /// The settings and handlers of one inbox, shared with the writer's jobs.
 pub struct Inbox {
-    pub rules: InboxRules,
-    routes: Routes,
+    pub settings: InboxSettings,
+    routes: HandlerRoutes,
     handlers: Vec<Arc<dyn Handler>>,
-    room: Room,
+    quota: DeadLetterQuota,
     /// The stream sequences of the previous durable consumer's emptied dead letters, loaded on first use.
     emptied: OnceLock<HashSet<i64>>,
 }
 
 impl std::fmt::Debug for Inbox {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Inbox").field("rules", &self.rules).finish_non_exhaustive()
+        f.debug_struct("Inbox").field("rules", &self.settings).finish_non_exhaustive()
     }
 }
 
 impl Inbox {
     /// Creates an inbox with the configured handlers. SQL handlers must have been validated with
     /// [`crate::inbox::sql::check`].
-    pub fn new(rules: InboxRules) -> Self {
+    pub fn new(rules: InboxSettings) -> Self {
         Self::with_handlers(rules, &Handlers::new())
     }
 
     /// Creates an inbox with additional handlers. If two patterns are equal, the configured handler wins.
-    pub fn with_handlers(rules: InboxRules, custom: &Handlers) -> Self {
-        let configured = rules.handlers.iter().map(|(pattern, action)| (pattern.as_str(), handlers::of(action)));
+    pub fn with_handlers(rules: InboxSettings, custom: &Handlers) -> Self {
+        let configured =
+            rules.handlers.iter().map(|(pattern, action)| (pattern.as_str(), handlers::for_action(action)));
         let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
-        let routes = Routes::new(patterns);
-        Self { rules, routes, handlers, room: Room::default(), emptied: OnceLock::new() }
+        let routes = HandlerRoutes::new(patterns);
+        Self { settings: rules, routes, handlers, quota: DeadLetterQuota::default(), emptied: OnceLock::new() }
     }
 
     /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
-    pub fn rolled_back(&self) {
-        self.room.forget();
+    pub fn on_rollback(&self) {
+        self.quota.invalidate();
     }
 
     /// Whether any handler posts events to the application.
-    pub fn posts_events(&self) -> bool {
-        self.rules.handlers.iter().any(|(_, action)| matches!(action, Action::Post(_)))
+    pub fn has_http_handler(&self) -> bool {
+        self.settings.handlers.iter().any(|(_, action)| matches!(action, HandlerAction::Http(_)))
     }
 
     /// Returns whether the message became an emptied dead letter. Such a message was never applied, however old it is.
     fn was_emptied(&self, conn: &Connection, seq: u64) -> Result<bool> {
         if self.emptied.get().is_none() {
-            let _ = self.emptied.set(letters::emptied(conn, &self.rules.name)?);
+            let _ = self.emptied.set(letters::emptied_seqs(conn, &self.settings.name)?);
         }
         Ok(self.emptied.get().is_some_and(|emptied| emptied.contains(&sql_seq(seq))))
     }
 
     /// Returns the endpoint for this event type, or `None` if it has no HTTP handler.
-    pub fn target(&self, event_type: &str) -> Option<&Target> {
+    pub fn http_target(&self, event_type: &str) -> Option<&HttpTarget> {
         // Custom handlers come after the configured ones, so their indexes are out of range here.
-        match self.routes.find(event_type).and_then(|index| self.rules.handlers.get(index)) {
-            Some((_, Action::Post(target))) => Some(target),
+        match self.routes.find(event_type).and_then(|index| self.settings.handlers.get(index)) {
+            Some((_, HandlerAction::Http(target))) => Some(target),
             _ => None,
         }
     }
@@ -94,11 +101,11 @@ impl Inbox {
 
     /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
     pub(crate) fn name(&self) -> &str {
-        if self.rules.is_first { "" } else { &self.rules.name }
+        if self.settings.is_first { "" } else { &self.settings.name }
     }
 
     /// Returns an event's dedupe key in the given format.
-    fn key(&self, event: &Event<'_>, form: fn(&str, &str, &str) -> String) -> String {
+    fn dedupe_key(&self, event: &InboundEvent<'_>, form: fn(&str, &str, &str) -> String) -> String {
         form(self.name(), &event.source, &event.event_id)
     }
 }
@@ -110,10 +117,10 @@ pub struct Inboxes(Vec<Arc<Inbox>>);
 impl Inboxes {
     /// Creates the inboxes from their settings, in configuration order, and adds the `custom` handlers to each. The
     /// database determines which inbox has unprefixed dedupe keys.
-    pub fn new(conn: &Connection, rules: Vec<InboxRules>, custom: &Handlers) -> Result<Self> {
-        let unprefixed = position::bare(conn, &rules)?;
+    pub fn new(conn: &Connection, rules: Vec<InboxSettings>, custom: &Handlers) -> Result<Self> {
+        let unprefixed = position::unprefixed_inbox(conn, &rules)?;
         let inbox = |(index, rules)| {
-            Arc::new(Inbox::with_handlers(InboxRules { is_first: unprefixed == Some(index), ..rules }, custom))
+            Arc::new(Inbox::with_handlers(InboxSettings { is_first: unprefixed == Some(index), ..rules }, custom))
         };
         Ok(Self(rules.into_iter().enumerate().map(inbox).collect()))
     }
@@ -124,39 +131,39 @@ impl Inboxes {
 
     /// Returns the inbox with this durable consumer.
     pub fn get(&self, durable: &str) -> Option<&Arc<Inbox>> {
-        self.0.iter().find(|inbox| inbox.rules.durable == durable)
+        self.0.iter().find(|inbox| inbox.settings.durable == durable)
     }
 
     /// Returns the inbox responsible for a message that `durable` stored. A sole inbox is also responsible for the
     /// messages of former durable consumers.
-    pub fn heir(&self, durable: &str) -> Option<&Arc<Inbox>> {
+    pub fn for_stored_message(&self, durable: &str) -> Option<&Arc<Inbox>> {
         if let [only] = self.0.as_slice() {
             return Some(only);
         }
         // An inbox whose durable consumer has changed keeps the original one as its name.
-        self.get(durable).or_else(|| self.0.iter().find(|inbox| inbox.rules.name == durable))
+        self.get(durable).or_else(|| self.0.iter().find(|inbox| inbox.settings.name == durable))
     }
 }
 
 /// Messages from a stream, in delivery order.
 #[derive(Clone, Debug)]
-pub struct Batch {
+pub struct InboundBatch {
     pub stream: Arc<str>,
     /// The creation time of the stream.
     pub stream_created: Arc<str>,
     /// The stream sequence of the message that was delivered before this batch.
-    pub after: u64,
+    pub previous_seq: u64,
     /// Whether the consumer receives every message of the stream. If so, a gap in the sequences means that the stream
     /// dropped messages.
-    pub whole: bool,
-    pub messages: Arc<Vec<Inbound>>,
+    pub is_unfiltered: bool,
+    pub messages: Arc<Vec<InboundMessage>>,
 }
 
 /// The result of a transaction. It is only valid once the transaction has committed.
 #[derive(Debug, Default)]
-pub struct Applied {
+pub struct ApplyResult {
     /// One per message, in order. There are fewer if the transaction ran out of its time budget.
-    pub verdicts: Vec<Verdict>,
+    pub dispositions: Vec<Disposition>,
     /// The number of messages without a handler, regardless of the `unmatched` setting.
     pub unmatched: u64,
     /// The number of messages that the stream dropped before they were delivered.
@@ -166,7 +173,7 @@ pub struct Applied {
     /// The aggregate and version of each handled event that has both.
     pub versions: Vec<(String, i64)>,
     /// The waiting events after this transaction.
-    pub waiting: Waiting,
+    pub waiting: WaitingSummary,
 }
 
 /// Applies the messages in `range`.
@@ -180,104 +187,109 @@ pub struct Applied {
 pub fn apply(
     tx: &Transaction<'_>,
     inbox: &Inbox,
-    batch: &Batch,
+    batch: &InboundBatch,
     range: Range<usize>,
     forced_failure: Option<&str>,
     now: Millis,
-) -> Result<Applied> {
-    let rules = &inbox.rules;
-    let mut acked = position::settled(tx, &rules.durable, &batch.stream_created)?;
-    let previous = batch.messages[..range.start].iter().map(|message| message.stream_seq).fold(batch.after, u64::max);
+) -> Result<ApplyResult> {
+    let rules = &inbox.settings;
+    let mut acked = position::acked_seq(tx, &rules.durable, &batch.stream_created)?;
+    let previous =
+        batch.messages[..range.start].iter().map(|message| message.stream_seq).fold(batch.previous_seq, u64::max);
     if previous > acked {
         let durable = &rules.durable;
         let message = format!("durable {durable} is at sequence {acked}, but this batch continues from {previous}");
         return Err(StoreError::Conflict(message));
     }
-    let expired = position::forgotten(tx, rules, &batch.stream_created, now)?;
+    let expired = position::expired_range(tx, rules, &batch.stream_created, now)?;
     let dead = position::DeadBeforeUpgrade::read(tx, &rules.durable)?;
-    let mut job = Job::new(tx, inbox, Arc::clone(&batch.stream), now)?;
-    let (mut verdicts, mut seen) = (Vec::with_capacity(range.len()), Seen::default());
+    let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
+    let (mut verdicts, mut seen) = (Vec::with_capacity(range.len()), MessageMarker::default());
     for message in &batch.messages[range] {
         let seq = message.stream_seq;
         if seq <= acked {
-            verdicts.push(Verdict::Duplicate);
+            verdicts.push(Disposition::Duplicate);
             continue;
         }
-        job.applied.missed += if batch.whole { seq - acked - 1 } else { 0 };
+        job.result.missed += if batch.is_unfiltered { seq - acked - 1 } else { 0 };
         let is_expired =
             seq <= expired.stream_seq && message.stored_at < expired.stored_at && !inbox.was_emptied(tx, seq)?;
         let is_repeat = is_expired || dead.contains(message);
-        verdicts.push(if is_repeat { Verdict::Duplicate } else { job.one(message, None, forced_failure.map(Err))? });
+        verdicts.push(if is_repeat {
+            Disposition::Duplicate
+        } else {
+            job.process(message, None, forced_failure.map(Err))?
+        });
         acked = seq;
-        seen = Seen { stream_seq: seq, stored_at: message.stored_at };
-        if job.is_long() {
+        seen = MessageMarker { stream_seq: seq, stored_at: message.stored_at };
+        if job.is_over_budget() {
             break;
         }
     }
     position::advance(tx, rules, &batch.stream_created, acked, seen)?;
-    job.done(verdicts)
+    job.finish(verdicts)
 }
 
 /// The result of a waiting event's HTTP delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Posted {
+pub struct CompletedDelivery {
     pub id: i64,
     /// Success, or the reason for the failure. `None` if the event no longer has an HTTP handler, in which case it is
     /// retried with its current handler.
-    pub outcome: Option<std::result::Result<(), String>>,
+    pub result: Option<std::result::Result<(), String>>,
 }
 
 /// Returns the ids of up to `limit` rows above `after` that are ready for HTTP delivery. Use [`message_to_deliver`] to
 /// load one.
-pub fn to_post(conn: &Connection, inbox: &Inbox, after: i64, limit: usize) -> Result<Vec<i64>> {
-    waiting::to_post(conn, inbox.name(), after, limit)
+pub fn awaiting_delivery(conn: &Connection, inbox: &Inbox, after: i64, limit: usize) -> Result<Vec<i64>> {
+    waiting::awaiting_delivery(conn, inbox.name(), after, limit)
 }
 
 /// Loads a message for HTTP delivery. Returns `None` if it is no longer ready for delivery.
-pub fn message_to_post(conn: &Connection, id: i64) -> Result<Option<Inbound>> {
-    Ok(waiting::one(conn, id)?.filter(|due| due.is_to_post).map(|due| due.message))
+pub fn message_to_deliver(conn: &Connection, id: i64) -> Result<Option<InboundMessage>> {
+    Ok(waiting::get(conn, id)?.filter(|due| due.awaits_delivery).map(|due| due.message))
 }
 
 /// Records the `completed` HTTP deliveries, then retries the waiting events that are due, including those that were
 /// just unblocked.
 ///
 /// Processes at most `limit` events in total. `forced_failure` and the errors are as for [`apply`].
-pub fn try_waiting(
+pub fn retry_waiting(
     tx: &Transaction<'_>,
     inbox: &Inbox,
-    completed: &[Posted],
+    completed: &[CompletedDelivery],
     limit: usize,
     forced_failure: Option<&str>,
     now: Millis,
-) -> Result<Applied> {
-    let mut job = Job::new(tx, inbox, "".into(), now)?;
+) -> Result<ApplyResult> {
+    let mut job = ApplyJob::new(tx, inbox, "".into(), now)?;
     let mut verdicts = Vec::new();
-    waiting::bound(tx, inbox.name(), now)?;
-    let hold = inbox.rules.hold;
+    waiting::clamp_retry_times(tx, inbox.name(), now)?;
+    let hold = inbox.settings.block_on_dead;
     // With `block_on_dead` this scans all dead letters, so it only runs when there is no other work.
-    if !hold || completed.is_empty() && waiting::due(tx, inbox.name(), now)?.is_none() {
-        waiting::release_decided(tx, inbox.name(), hold)?;
+    if !hold || completed.is_empty() && waiting::next_due(tx, inbox.name(), now)?.is_none() {
+        waiting::unblock_resolved(tx, inbox.name(), hold)?;
     }
-    for Posted { id, outcome } in completed.iter().take(limit) {
+    for CompletedDelivery { id, result: outcome } in completed.iter().take(limit) {
         // Another daemon may have processed the row.
-        let Some(row) = waiting::one(tx, *id)? else { continue };
+        let Some(row) = waiting::get(tx, *id)? else { continue };
         job.stream = row.stream.into();
         let outcome = outcome.as_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str));
-        verdicts.push(job.one(&row.message, Some((row.id, row.failures)), forced_failure.map(Err).or(outcome))?);
+        verdicts.push(job.process(&row.message, Some((row.id, row.failures)), forced_failure.map(Err).or(outcome))?);
     }
     while verdicts.len() < limit
-        && !job.is_long()
-        && let Some(due) = waiting::due(tx, inbox.name(), now)?
+        && !job.is_over_budget()
+        && let Some(due) = waiting::next_due(tx, inbox.name(), now)?
     {
         job.stream = due.stream.into();
-        verdicts.push(job.one(&due.message, Some((due.id, due.failures)), forced_failure.map(Err))?);
+        verdicts.push(job.process(&due.message, Some((due.id, due.failures)), forced_failure.map(Err))?);
     }
-    job.done(verdicts)
+    job.finish(verdicts)
 }
 
 /// Whether this is the empty message that a stream with `subject_delete_marker_ttl` stores when it removes the last message
 /// of a subject.
-fn is_delete_marker(message: &Inbound) -> bool {
+fn is_delete_marker(message: &InboundMessage) -> bool {
     message.payload.is_empty() && message.headers.iter().any(|(name, _)| name == "Nats-Marker-Reason")
 }
 
@@ -287,26 +299,26 @@ pub(crate) fn sql_seq(seq: u64) -> i64 {
 }
 
 /// The work of one transaction for one inbox.
-pub(crate) struct Job<'a> {
+pub(crate) struct ApplyJob<'a> {
     tx: &'a Transaction<'a>,
     inbox: &'a Inbox,
     stream: Arc<str>,
     now: Millis,
-    stamp: String,
-    began: Instant,
+    timestamp: String,
+    started: Instant,
     /// Whether any event is waiting. If not, the check per aggregate is skipped.
-    waits: bool,
+    has_waiting: bool,
     /// Whether the application has triggers on the tables that built-in handlers write. `RAISE(FAIL)` in a trigger
     /// keeps the statement's earlier changes.
     has_triggers: bool,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
-    applied: Applied,
+    result: ApplyResult,
 }
 
 /// Removes the progress handler when dropped, so that it cannot affect the next job even if the handler panics.
-struct Bound<'a>(&'a Connection);
+struct TimeoutGuard<'a>(&'a Connection);
 
-impl Drop for Bound<'_> {
+impl Drop for TimeoutGuard<'_> {
     fn drop(&mut self) {
         // This only fails if SQLite was built without progress handlers, in which case none is installed.
         let _ = self.0.progress_handler(0, None::<fn() -> bool>);
@@ -314,62 +326,62 @@ impl Drop for Bound<'_> {
 }
 
 /// The result of one attempt to handle an event.
-type Tried = std::result::Result<Verdict, Trouble>;
+type HandlerResult = std::result::Result<Disposition, HandlerError>;
 
-impl<'a> Job<'a> {
+impl<'a> ApplyJob<'a> {
     pub(crate) fn new(tx: &'a Transaction<'a>, inbox: &'a Inbox, stream: Arc<str>, now: Millis) -> Result<Self> {
         const TRIGGERS: &str = "SELECT EXISTS (SELECT 1 FROM sqlite_master WHERE type = 'trigger'
             AND lower(tbl_name) IN ('processed_events', 'inbox_events', 'assets'))";
-        let waits = waiting::any(tx, inbox.name(), None)?;
-        let has_triggers = tx.one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
+        let waits = waiting::exists(tx, inbox.name(), None)?;
+        let has_triggers = tx.fetch_one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
         Ok(Self {
             tx,
             inbox,
             stream,
             now,
-            stamp: time::text(now),
-            began: Instant::now(),
-            waits,
+            timestamp: time::format_stored(now),
+            started: Instant::now(),
+            has_waiting: waits,
             has_triggers,
-            applied: Applied::default(),
+            result: ApplyResult::default(),
         })
     }
 
-    fn is_long(&self) -> bool {
-        self.began.elapsed() > limits::INBOX_HOLD
+    fn is_over_budget(&self) -> bool {
+        self.started.elapsed() > limits::INBOX_TRANSACTION_TIME
     }
 
-    fn done(self, verdicts: Vec<Verdict>) -> Result<Applied> {
-        position::count(self.tx, &self.inbox.rules.durable, &verdicts, self.applied.missed)?;
+    fn finish(self, verdicts: Vec<Disposition>) -> Result<ApplyResult> {
+        position::update_counters(self.tx, &self.inbox.settings.durable, &verdicts, self.result.missed)?;
         let waiting = waiting::summary(self.tx, self.inbox.name())?;
-        Ok(Applied { verdicts, waiting, ..self.applied })
+        Ok(ApplyResult { dispositions: verdicts, waiting, ..self.result })
     }
 
     /// Processes one message.
     ///
     /// `row` holds the row id and failure count if the message is already waiting. If the result is `known`, from an
     /// HTTP delivery or a forced failure, the handler does not run.
-    fn one(
+    fn process(
         &mut self,
-        message: &Inbound,
+        message: &InboundMessage,
         row: Option<(i64, u32)>,
         known: Option<std::result::Result<(), &str>>,
-    ) -> Result<Verdict> {
+    ) -> Result<Disposition> {
         let event = identify(message);
-        let aggregate = event.as_ref().ok().and_then(waiting::lane);
+        let aggregate = event.as_ref().ok().and_then(waiting::aggregate_key);
         let result = match &event {
-            Err(_) if is_delete_marker(message) => Ok(Verdict::Skipped),
-            Err(cause) => Ok(Verdict::Dead(cause.clone())),
+            Err(_) if is_delete_marker(message) => Ok(Disposition::Skipped),
+            Err(cause) => Ok(Disposition::Dead(cause.clone())),
             Ok(event) => match self.route(event) {
                 Err(disposition) => Ok(disposition),
-                Ok(_) if row.is_none() && self.is_behind(aggregate.as_deref())? => {
+                Ok(_) if row.is_none() && self.must_wait(aggregate.as_deref())? => {
                     let reason = "an earlier event of its aggregate is waiting".to_owned();
-                    let wait = Wait { until: None, failures: 0, reason, letter: None };
-                    return self.wait(message, None, aggregate.as_deref(), wait);
+                    let wait = WaitState { retry_at: None, failures: 0, reason, dead_letter: None };
+                    return self.defer(message, None, aggregate.as_deref(), wait);
                 }
                 Ok(handler) => match known {
-                    Some(Err(reason)) => Err(Trouble::own(reason)),
-                    Some(Ok(())) => self.attempt(message, event, &Post { is_taken: true })?,
+                    Some(Err(reason)) => Err(HandlerError::failed(reason)),
+                    Some(Ok(())) => self.attempt(message, event, &HttpHandler { is_delivered: true })?,
                     None => self.attempt(message, event, &*handler)?,
                 },
             },
@@ -379,26 +391,33 @@ impl<'a> Job<'a> {
             |after: Duration| Some(self.now.saturating_add(after.as_millis().try_into().unwrap_or(Millis::MAX)));
         let outcome = match result {
             Ok(disposition) => Ok(disposition),
-            Err(Trouble::Blocked(reason)) => Err(Wait { until: later(LOOK_AGAIN), failures, reason, letter: None }),
-            Err(Trouble::Post) => {
-                Err(Wait { until: Some(waiting::TO_POST), failures, reason: String::new(), letter: None })
+            Err(HandlerError::Blocked(reason)) => {
+                Err(WaitState { retry_at: later(RECHECK_INTERVAL), failures, reason, dead_letter: None })
             }
-            Err(Trouble::Own(reason)) => match self.inbox.rules.patience.after_failure(failures, &reason) {
-                Ok(after) => Err(Wait { until: later(after), failures: failures + 1, reason, letter: None }),
-                Err(cause) => Ok(Verdict::Dead(cause)),
+            Err(HandlerError::NeedsHttpDelivery) => Err(WaitState {
+                retry_at: Some(waiting::AWAITING_DELIVERY),
+                failures,
+                reason: String::new(),
+                dead_letter: None,
+            }),
+            Err(HandlerError::Failed(reason)) => match self.inbox.settings.retry.after_failure(failures, &reason) {
+                Ok(after) => {
+                    Err(WaitState { retry_at: later(after), failures: failures + 1, reason, dead_letter: None })
+                }
+                Err(cause) => Ok(Disposition::Dead(cause)),
             },
-            Err(Trouble::Store(error)) => return Err(error),
+            Err(HandlerError::Store(error)) => return Err(error),
         };
         let disposition = match outcome {
             Ok(disposition) => disposition,
-            Err(wait) => return self.wait(message, id, aggregate.as_deref(), wait),
+            Err(wait) => return self.defer(message, id, aggregate.as_deref(), wait),
         };
-        if let Verdict::Dead(cause) = &disposition {
-            let blocks_aggregate = self.inbox.rules.hold && aggregate.is_some();
-            let letter = self.bury(message, event.as_ref().ok(), cause, blocks_aggregate)?;
+        if let Disposition::Dead(cause) = &disposition {
+            let blocks_aggregate = self.inbox.settings.block_on_dead && aggregate.is_some();
+            let letter = self.store_dead_letter(message, event.as_ref().ok(), cause, blocks_aggregate)?;
             if blocks_aggregate {
-                let wait = Wait { until: None, failures, reason: cause.to_string(), letter };
-                self.wait(message, id, aggregate.as_deref(), wait)?;
+                let wait = WaitState { retry_at: None, failures, reason: cause.to_string(), dead_letter: letter };
+                self.defer(message, id, aggregate.as_deref(), wait)?;
                 return Ok(disposition);
             }
         }
@@ -406,88 +425,109 @@ impl<'a> Job<'a> {
             waiting::remove(self.tx, id)?;
         }
         let version = event.ok().and_then(|event| event.aggregate_version);
-        let has_run = matches!(disposition, Verdict::Applied | Verdict::Stored | Verdict::Stale | Verdict::Unchanged);
+        let has_run = matches!(
+            disposition,
+            Disposition::Applied | Disposition::Stored | Disposition::Stale | Disposition::Unchanged
+        );
         if let (true, Some(aggregate), Some(version)) = (has_run, aggregate, version) {
-            self.applied.versions.push((aggregate, version));
+            self.result.versions.push((aggregate, version));
         }
         Ok(disposition)
     }
 
     /// Returns the handler for an event, or its disposition if no handler should run.
-    fn route(&mut self, event: &Event<'_>) -> std::result::Result<Arc<dyn Handler>, Verdict> {
-        let rules = &self.inbox.rules;
-        if rules.own_events == OwnEvents::Skip && !rules.own_source.is_empty() && event.source == rules.own_source {
-            return Err(Verdict::Skipped);
+    fn route(&mut self, event: &InboundEvent<'_>) -> std::result::Result<Arc<dyn Handler>, Disposition> {
+        let rules = &self.inbox.settings;
+        if rules.own_events == OwnEventsPolicy::Skip && !rules.own_source.is_empty() && event.source == rules.own_source
+        {
+            return Err(Disposition::Skipped);
         }
         if let Some(handler) = self.inbox.handler(&event.event_type) {
             return Ok(Arc::clone(handler));
         }
-        self.applied.unmatched += 1;
+        self.result.unmatched += 1;
         match rules.unmatched {
-            Unmatched::Skip => Err(Verdict::Skipped),
-            Unmatched::Store => Ok(handlers::of(&Action::Store)),
-            Unmatched::Dead => Err(Verdict::Dead(Cause::Unmatched(event.event_type.to_string()))),
+            UnmatchedPolicy::Skip => Err(Disposition::Skipped),
+            UnmatchedPolicy::Store => Ok(handlers::for_action(&HandlerAction::Store)),
+            UnmatchedPolicy::Dead => Err(Disposition::Dead(DeadLetterCause::Unmatched(event.event_type.to_string()))),
         }
     }
 
-    fn is_behind(&self, aggregate: Option<&str>) -> Result<bool> {
+    fn must_wait(&self, aggregate: Option<&str>) -> Result<bool> {
         match aggregate {
-            Some(aggregate) if self.waits => waiting::any(self.tx, self.inbox.name(), Some(aggregate)),
+            Some(aggregate) if self.has_waiting => waiting::exists(self.tx, self.inbox.name(), Some(aggregate)),
             _ => Ok(false),
         }
     }
 
-    fn wait(&mut self, message: &Inbound, id: Option<i64>, aggregate: Option<&str>, wait: Wait) -> Result<Verdict> {
-        let wait = Wait { reason: decide::reason(&wait.reason), ..wait };
-        waiting::keep(self.tx, self.inbox.name(), id, aggregate, (&self.stream, message), &wait)?;
-        self.waits = true;
-        Ok(Verdict::Waiting(wait.reason))
+    fn defer(
+        &mut self,
+        message: &InboundMessage,
+        id: Option<i64>,
+        aggregate: Option<&str>,
+        wait: WaitState,
+    ) -> Result<Disposition> {
+        let wait = WaitState { reason: decide::sanitize_reason(&wait.reason), ..wait };
+        waiting::upsert(self.tx, self.inbox.name(), id, aggregate, (&self.stream, message), &wait)?;
+        self.has_waiting = true;
+        Ok(Disposition::Waiting(wait.reason))
     }
 
     /// Writes the dedupe record and runs the handler, atomically.
-    pub(crate) fn attempt(&self, message: &Inbound, event: &Event<'_>, handler: &dyn Handler) -> Result<Tried> {
-        let key = self.inbox.key(event, processed_key);
+    pub(crate) fn attempt(
+        &self,
+        message: &InboundMessage,
+        event: &InboundEvent<'_>,
+        handler: &dyn Handler,
+    ) -> Result<HandlerResult> {
+        let key = self.inbox.dedupe_key(event, dedupe_key);
         let run_once = || {
-            let is_new = self.remember(&key, event)?;
-            if is_new { self.run(message, event, handler) } else { Ok(Ok(Verdict::Duplicate)) }
+            let is_new = self.insert_dedupe_record(&key, event)?;
+            if is_new { self.run_handler(message, event, handler) } else { Ok(Ok(Disposition::Duplicate)) }
         };
-        if handler.is_one_statement() && !self.has_triggers {
+        if handler.is_single_statement() && !self.has_triggers {
             // A failed statement rolls itself back, so only the dedupe record has to be removed.
             let result = run_once()?;
             if result.is_err() {
                 const DELETE: &str = "DELETE FROM processed_events WHERE event_id = ?1";
-                self.tx.change(DELETE, [&key]).step("delete a dedupe record")?;
+                self.tx.execute_cached(DELETE, [&key]).step("delete a dedupe record")?;
             }
             return Ok(result);
         }
-        self.tx.change("SAVEPOINT outboxd_message", []).step("create the savepoint for a message")?;
+        self.tx.execute_cached("SAVEPOINT outboxd_message", []).step("create the savepoint for a message")?;
         let result = run_once()?;
         if result.is_err() {
-            self.tx.change("ROLLBACK TO outboxd_message", []).step("roll back a message")?;
+            self.tx.execute_cached("ROLLBACK TO outboxd_message", []).step("roll back a message")?;
         }
-        self.tx.change("RELEASE outboxd_message", []).step("release the savepoint for a message")?;
+        self.tx.execute_cached("RELEASE outboxd_message", []).step("release the savepoint for a message")?;
         Ok(result)
     }
 
-    fn place<'b>(&'b self, message: &'b Inbound) -> Place<'b> {
-        Place { rules: &self.inbox.rules, stream: &self.stream, message, stamp: &self.stamp }
+    fn context<'b>(&'b self, message: &'b InboundMessage) -> HandlerContext<'b> {
+        HandlerContext { settings: &self.inbox.settings, stream: &self.stream, message, timestamp: &self.timestamp }
     }
 
     /// Runs the handler, interrupting its statements after [`limits::HANDLER_TIMEOUT`].
-    fn run(&self, message: &Inbound, event: &Event<'_>, handler: &dyn Handler) -> Result<Tried> {
+    fn run_handler(
+        &self,
+        message: &InboundMessage,
+        event: &InboundEvent<'_>,
+        handler: &dyn Handler,
+    ) -> Result<HandlerResult> {
         /// The number of SQLite VM instructions between two clock checks, which take a fraction of a millisecond.
         const STEPS: i32 = 10_000;
         let began = Instant::now();
-        let is_timed_out = move || began.elapsed() > limits::HANDLER;
+        let is_timed_out = move || began.elapsed() > limits::HANDLER_TIMEOUT;
         self.tx.progress_handler(STEPS, Some(is_timed_out)).step("set the timeout of a handler")?;
-        let guard = Bound(self.tx);
-        let outcome = handler.apply(self.tx, event, &self.place(message));
+        let guard = TimeoutGuard(self.tx);
+        let outcome = handler.apply(self.tx, event, &self.context(message));
         drop(guard);
-        let stopped = || format!("the handler of type {:?} was stopped after {:?}", event.event_type, limits::HANDLER);
+        let stopped =
+            || format!("the handler of type {:?} was stopped after {:?}", event.event_type, limits::HANDLER_TIMEOUT);
         let result = match outcome {
             // A full disk also rolls the transaction back, but the handler is not to blame for that.
-            Err(Trouble::Store(error)) => return Err(error),
-            Err(_) if is_timed_out() => Err(Trouble::Own(stopped())),
+            Err(HandlerError::Store(error)) => return Err(error),
+            Err(_) if is_timed_out() => Err(HandlerError::Failed(stopped())),
             result => result,
         };
         if self.tx.is_autocommit() {
@@ -504,37 +544,37 @@ impl<'a> Job<'a> {
     /// Two older key formats also count as duplicates: the bare id that a classic consumer wrote, and the key with an
     /// unescaped source. A current record of a different event can have the same key. Current records are recognized by
     /// their timestamp, which ends in `Z` but has no `T`.
-    fn remember(&self, key: &str, event: &Event<'_>) -> Result<bool> {
+    fn insert_dedupe_record(&self, key: &str, event: &InboundEvent<'_>) -> Result<bool> {
         const OLDER: &str = "SELECT 1 FROM processed_events WHERE event_id = ?1
             AND processed_at NOT GLOB '????-??-?? ??:??:??.???Z'";
         const INSERT: &str = "INSERT INTO processed_events (event_id, processed_at) VALUES (?1, ?2 || 'Z') ON CONFLICT (event_id) DO NOTHING";
-        if self.tx.change(INSERT, (key, &self.stamp)).step("write a dedupe record")? == 0 {
+        if self.tx.execute_cached(INSERT, (key, &self.timestamp)).step("write a dedupe record")? == 0 {
             return Ok(false);
         }
         let exists = |key: &str| self.tx.exists(OLDER, [key]).step("look up an older dedupe record");
         // The new record is kept even if an older one exists, because the two are equivalent.
-        let is_older = is_escaped(&event.source) && exists(&self.inbox.key(event, plain_key))?
-            || self.inbox.rules.is_first && !event.source.is_empty() && exists(&event.event_id)?;
+        let is_older = needs_escaping(&event.source) && exists(&self.inbox.dedupe_key(event, unescaped_dedupe_key))?
+            || self.inbox.settings.is_first && !event.source.is_empty() && exists(&event.event_id)?;
         Ok(!is_older)
     }
 
     /// Stores as much of a dead letter as the quota allows, and returns its id. One that blocks its aggregate always
     /// gets a row.
-    fn bury(
+    fn store_dead_letter(
         &mut self,
-        message: &Inbound,
-        event: Option<&Event<'_>>,
-        cause: &Cause,
+        message: &InboundMessage,
+        event: Option<&InboundEvent<'_>>,
+        cause: &DeadLetterCause,
         blocks_aggregate: bool,
     ) -> Result<Option<i64>> {
-        let retained = self.inbox.room.take(self.tx, message, self.now)?;
-        let is_emptied = retained != Kept::Whole;
-        self.applied.emptied += u64::from(is_emptied);
-        if retained == Kept::Nothing && !blocks_aggregate {
+        let retained = self.inbox.quota.reserve(self.tx, message, self.now)?;
+        let is_emptied = retained != RetainedContent::Full;
+        self.result.emptied += u64::from(is_emptied);
+        if retained == RetainedContent::Nothing && !blocks_aggregate {
             return Ok(None);
         }
-        let reason = decide::reason(&cause.to_string());
-        letters::insert(self.tx, &self.place(message), event, Some(&reason), is_emptied).map(Some)
+        let reason = decide::sanitize_reason(&cause.to_string());
+        letters::insert(self.tx, &self.context(message), event, Some(&reason), is_emptied).map(Some)
     }
 }
 

@@ -2,17 +2,17 @@
 
 /// The metadata in the reply subject of a pulled message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Delivery {
+pub struct DeliveryMetadata {
     pub stream_seq: u64,
     /// The consumer sequence, which counts every delivery including redeliveries.
-    pub delivery: u64,
+    pub consumer_seq: u64,
     /// The server's timestamp, in nanoseconds since the Unix epoch.
     pub stored_at: i64,
 }
 
 /// Parses `$JS.ACK.<stream>.<consumer>.<delivered>.<stream seq>.<consumer seq>.<time>.<pending>`, or the longer form
 /// `$JS.ACK.<domain>.<account>.<stream>.<consumer>. ...[.<token>]` (ADR-15 of nats-architecture-and-design).
-pub fn parse(reply: &str) -> Option<Delivery> {
+pub fn parse(reply: &str) -> Option<DeliveryMetadata> {
     let rest = reply.strip_prefix("$JS.ACK.")?;
     let tokens = rest.split('.').count();
     let skip = match tokens {
@@ -24,7 +24,7 @@ pub fn parse(reply: &str) -> Option<Delivery> {
     let stream_seq = numbers.next()?.parse().ok()?;
     let delivery = numbers.next()?.parse().ok()?;
     let stored_at = numbers.next()?.parse().ok()?;
-    Some(Delivery { stream_seq, delivery, stored_at })
+    Some(DeliveryMetadata { stream_seq, consumer_seq: delivery, stored_at })
 }
 
 /// Detects gaps in the deliveries of one session.
@@ -35,7 +35,7 @@ pub fn parse(reply: &str) -> Option<Delivery> {
 /// If another client recreates the consumer and receives exactly as many messages as this session has, the consumer
 /// sequence still matches. Only the skipped stream sequences reveal that case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Deliveries {
+pub struct DeliveryTracker {
     /// The next expected consumer sequence.
     pub next: u64,
     /// The highest stream sequence seen so far.
@@ -44,10 +44,10 @@ pub struct Deliveries {
     pub skipped: bool,
 }
 
-impl Deliveries {
+impl DeliveryTracker {
     /// Records a delivery and returns whether it has the expected consumer sequence.
-    pub fn follows(&mut self, metadata: Delivery) -> bool {
-        let follows = metadata.delivery == self.next;
+    pub fn advance(&mut self, metadata: DeliveryMetadata) -> bool {
+        let follows = metadata.consumer_seq == self.next;
         self.next += u64::from(follows);
         self.skipped |= metadata.stream_seq > self.newest.saturating_add(1);
         self.newest = self.newest.max(metadata.stream_seq);
@@ -61,8 +61,10 @@ mod tests {
 
     #[test]
     fn gap_in_consumer_sequence_is_detected() {
-        let mut deliveries = Deliveries { next: 7, newest: 10, skipped: false };
-        let mut follows = |delivery, stream_seq| deliveries.follows(Delivery { stream_seq, delivery, stored_at: 0 });
+        let mut deliveries = DeliveryTracker { next: 7, newest: 10, skipped: false };
+        let mut follows = |delivery, stream_seq| {
+            deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq: delivery, stored_at: 0 })
+        };
         assert!(follows(7, 11) && follows(8, 14), "12 and 13 do not match the filter");
         assert!(follows(9, 11), "a redelivery is not a gap");
         assert!(!follows(12, 20), "deliveries 10 and 11 went to another client");
@@ -71,9 +73,9 @@ mod tests {
 
     #[test]
     fn recreated_consumer_is_detected_by_skipped_stream_sequences() {
-        let mut deliveries = Deliveries { next: 1, newest: 10, skipped: false };
+        let mut deliveries = DeliveryTracker { next: 1, newest: 10, skipped: false };
         let mut skips = |delivery, stream_seq| {
-            assert!(deliveries.follows(Delivery { stream_seq, delivery, stored_at: 0 }));
+            assert!(deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq: delivery, stored_at: 0 }));
             std::mem::take(&mut deliveries.skipped)
         };
         assert!(!skips(1, 11) && !skips(2, 12));
@@ -83,7 +85,7 @@ mod tests {
 
     #[test]
     fn both_reply_subject_forms_are_parsed() {
-        let metadata = Some(Delivery { stream_seq: 17, delivery: 21, stored_at: 1_700_000_000_000 });
+        let metadata = Some(DeliveryMetadata { stream_seq: 17, consumer_seq: 21, stored_at: 1_700_000_000_000 });
         assert_eq!(parse("$JS.ACK.EVENTS.hub.2.17.21.1700000000000.5"), metadata);
         assert_eq!(parse("$JS.ACK._.ACCHASH.EVENTS.hub.2.17.21.1700000000000.5"), metadata);
         assert_eq!(parse("$JS.ACK.dom.ACCHASH.EVENTS.hub.2.17.21.1700000000000.5.token"), metadata);

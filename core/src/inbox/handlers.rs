@@ -12,65 +12,67 @@ use std::sync::Arc;
 use rusqlite::Transaction;
 
 use crate::example::assets::AssetData;
-use crate::inbox::identity::{Body, Event, Inbound};
+use crate::inbox::identity::{EventBody, InboundEvent, InboundMessage};
 use crate::inbox::letters;
-use crate::inbox::progress::{Action, InboxRules, Verdict};
+use crate::inbox::progress::{Disposition, HandlerAction, InboxSettings};
 use crate::inbox::sql;
 use crate::limits;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Step, StoreError, chain};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// Why a handler did not apply an event.
 #[derive(Debug)]
-pub enum Trouble {
+pub enum HandlerError {
     /// The event caused the failure. After `max_deliver` such failures, it becomes a dead letter.
-    Own(String),
+    Failed(String),
     /// Something that the handler needs, such as a table, is missing. The event waits, and no failure is counted.
     Blocked(String),
     /// The event has to be posted to the application after the commit.
-    Post,
+    NeedsHttpDelivery,
     /// The database failed, which affects the whole transaction.
     Store(StoreError),
 }
 
-impl Trouble {
+impl HandlerError {
     /// Creates a failure that counts against the event.
-    pub fn own(reason: impl std::fmt::Display) -> Self {
-        Trouble::Own(reason.to_string())
+    pub fn failed(reason: impl std::fmt::Display) -> Self {
+        HandlerError::Failed(reason.to_string())
     }
 }
 
-impl From<rusqlite::Error> for Trouble {
+impl From<rusqlite::Error> for HandlerError {
     /// Classifies the error: a missing table blocks the event, a constraint violation counts against it, and a full
     /// disk is a database failure.
     fn from(cause: rusqlite::Error) -> Self {
-        StoreError::at("run a handler", cause).into()
+        StoreError::classify("run a handler", cause).into()
     }
 }
 
-impl From<StoreError> for Trouble {
+impl From<StoreError> for HandlerError {
     fn from(error: StoreError) -> Self {
-        if let Some(fault) = error.fault()
-            && let Some(missing) = missing(&fault.cause)
+        if let Some(fault) = error.sqlite_error()
+            && let Some(missing) = missing_object(&fault.cause)
         {
-            return Trouble::Blocked(missing);
+            return HandlerError::Blocked(missing);
         }
         match error {
-            StoreError::Constraint(_) | StoreError::Sqlite(_) | StoreError::Refused(_) => Trouble::Own(chain(&error)),
-            other => Trouble::Store(other),
+            StoreError::Constraint(_) | StoreError::Sqlite(_) | StoreError::Refused(_) => {
+                HandlerError::Failed(chain(&error))
+            }
+            other => HandlerError::Store(other),
         }
     }
 }
 
 /// Returns the message of an error about a missing table, column, view or function.
-fn missing(cause: &rusqlite::Error) -> Option<String> {
+fn missing_object(cause: &rusqlite::Error) -> Option<String> {
     let text = match cause {
         rusqlite::Error::SqlInputError { msg, .. } => msg,
         rusqlite::Error::SqliteFailure(_, Some(msg)) => msg,
         _ => return None,
     };
-    is_about_something_missing(text).then(|| with_advice(text))
+    is_missing_object_error(text).then(|| with_advice(text))
 }
 
 /// SQLite's messages for a part of the schema that a migration may add.
@@ -89,7 +91,7 @@ const MISSING_EXTENSION: [&str; 7] = [
 ];
 
 /// Returns whether an SQLite error message is about a missing schema object or extension.
-pub(crate) fn is_about_something_missing(text: &str) -> bool {
+pub(crate) fn is_missing_object_error(text: &str) -> bool {
     MISSING_IN_SCHEMA.iter().chain(&MISSING_EXTENSION).any(|part| text.contains(part))
 }
 
@@ -102,12 +104,12 @@ pub(crate) fn with_advice(text: &str) -> String {
 
 /// The context in which a handler runs.
 #[derive(Debug)]
-pub struct Place<'a> {
-    pub rules: &'a InboxRules,
+pub struct HandlerContext<'a> {
+    pub settings: &'a InboxSettings,
     pub stream: &'a str,
-    pub message: &'a Inbound,
+    pub message: &'a InboundMessage,
     /// The time of the batch, in the stored form.
-    pub stamp: &'a str,
+    pub timestamp: &'a str,
 }
 
 /// Applies inbound events.
@@ -117,24 +119,34 @@ pub struct Place<'a> {
 pub trait Handler: Send + Sync {
     /// Applies one event. On success, returns `Applied`, `Stored`, `Stale` or `Unchanged`. On error, the handler's
     /// changes are rolled back.
-    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, context: &Place<'_>) -> Result<Verdict, Trouble>;
+    fn apply(
+        &self,
+        tx: &Transaction<'_>,
+        event: &InboundEvent<'_>,
+        context: &HandlerContext<'_>,
+    ) -> Result<Disposition, HandlerError>;
 
     /// Returns `true` if an event can only make the handler's first write fail, and that write goes to `inbox_events`
     /// or `assets`. A failed statement rolls itself back, so no savepoint is needed unless those tables have triggers.
-    fn is_one_statement(&self) -> bool {
+    fn is_single_statement(&self) -> bool {
         false
     }
 }
 
 /// Adapts a closure to [`Handler`].
-struct Call<F>(F);
+struct FnHandler<F>(F);
 
-impl<F> Handler for Call<F>
+impl<F> Handler for FnHandler<F>
 where
-    F: Fn(&Transaction<'_>, &Event<'_>) -> Result<(), Trouble> + Send + Sync,
+    F: Fn(&Transaction<'_>, &InboundEvent<'_>) -> Result<(), HandlerError> + Send + Sync,
 {
-    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, _: &Place<'_>) -> Result<Verdict, Trouble> {
-        (self.0)(tx, event).map(|()| Verdict::Applied)
+    fn apply(
+        &self,
+        tx: &Transaction<'_>,
+        event: &InboundEvent<'_>,
+        _: &HandlerContext<'_>,
+    ) -> Result<Disposition, HandlerError> {
+        (self.0)(tx, event).map(|()| Disposition::Applied)
     }
 }
 
@@ -152,9 +164,9 @@ impl Handlers {
     #[must_use]
     pub fn on<F>(self, event_type: &str, apply: F) -> Self
     where
-        F: Fn(&Transaction<'_>, &Event<'_>) -> Result<(), Trouble> + Send + Sync + 'static,
+        F: Fn(&Transaction<'_>, &InboundEvent<'_>) -> Result<(), HandlerError> + Send + Sync + 'static,
     {
-        self.with(event_type, Call(apply))
+        self.with(event_type, FnHandler(apply))
     }
 
     /// Adds a handler that returns its own disposition.
@@ -180,44 +192,54 @@ impl std::fmt::Debug for Handlers {
 }
 
 /// Returns the built-in handler for a configured action.
-pub(crate) fn of(action: &Action) -> Arc<dyn Handler> {
+pub(crate) fn for_action(action: &HandlerAction) -> Arc<dyn Handler> {
     match action {
-        Action::Assets => Arc::new(Assets),
-        Action::Store => Arc::new(Keep),
-        Action::Sql(sql) => Arc::new(sql::Sql::new(sql)),
-        Action::Post(_) => Arc::new(Post { is_taken: false }),
+        HandlerAction::Assets => Arc::new(AssetsHandler),
+        HandlerAction::Store => Arc::new(StoreHandler),
+        HandlerAction::Sql(sql) => Arc::new(sql::SqlHandler::new(sql)),
+        HandlerAction::Http(_) => Arc::new(HttpHandler { is_delivered: false }),
     }
 }
 
 /// Defers the event until the application has accepted it over HTTP, so that no transaction waits for a request.
-pub(crate) struct Post {
-    pub(crate) is_taken: bool,
+pub(crate) struct HttpHandler {
+    pub(crate) is_delivered: bool,
 }
 
-impl Handler for Post {
-    fn apply(&self, _: &Transaction<'_>, _: &Event<'_>, _: &Place<'_>) -> Result<Verdict, Trouble> {
-        if self.is_taken { Ok(Verdict::Applied) } else { Err(Trouble::Post) }
+impl Handler for HttpHandler {
+    fn apply(
+        &self,
+        _: &Transaction<'_>,
+        _: &InboundEvent<'_>,
+        _: &HandlerContext<'_>,
+    ) -> Result<Disposition, HandlerError> {
+        if self.is_delivered { Ok(Disposition::Applied) } else { Err(HandlerError::NeedsHttpDelivery) }
     }
 
-    fn is_one_statement(&self) -> bool {
+    fn is_single_statement(&self) -> bool {
         true
     }
 }
 
 /// Stores events in `inbox_events` for the application.
-struct Keep;
+struct StoreHandler;
 
-impl Handler for Keep {
-    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, context: &Place<'_>) -> Result<Verdict, Trouble> {
+impl Handler for StoreHandler {
+    fn apply(
+        &self,
+        tx: &Transaction<'_>,
+        event: &InboundEvent<'_>,
+        context: &HandlerContext<'_>,
+    ) -> Result<Disposition, HandlerError> {
         let payload = context.message.payload_for(event);
-        let trimmed =
-            (payload.len() < context.message.payload.len()).then(|| Inbound { payload, ..context.message.clone() });
-        let context = Place { message: trimmed.as_ref().unwrap_or(context.message), ..*context };
+        let trimmed = (payload.len() < context.message.payload.len())
+            .then(|| InboundMessage { payload, ..context.message.clone() });
+        let context = HandlerContext { message: trimmed.as_ref().unwrap_or(context.message), ..*context };
         letters::insert(tx, &context, Some(event), None, false)?;
-        Ok(Verdict::Stored)
+        Ok(Disposition::Stored)
     }
 
-    fn is_one_statement(&self) -> bool {
+    fn is_single_statement(&self) -> bool {
         true
     }
 }
@@ -228,10 +250,15 @@ impl Handler for Keep {
 /// cannot suppress another by sending a huge version. The row's own version only ever increases, because clients and
 /// the outbox rely on that. An event from this database's own source is compared with the row's version, because the
 /// application updated the row when it wrote the event.
-struct Assets;
+struct AssetsHandler;
 
-impl Handler for Assets {
-    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, context: &Place<'_>) -> Result<Verdict, Trouble> {
+impl Handler for AssetsHandler {
+    fn apply(
+        &self,
+        tx: &Transaction<'_>,
+        event: &InboundEvent<'_>,
+        context: &HandlerContext<'_>,
+    ) -> Result<Disposition, HandlerError> {
         // An empty blob as the source marks a version migrated from schema 5, which applies to every source.
         const ASSET: &str =
             "INSERT INTO assets (asset_id, name, material, version, updated_at) VALUES (?1, ?2, ?3, min(?4, ?5), ?6)
@@ -241,31 +268,31 @@ impl Handler for Assets {
                 (SELECT max(version) FROM outboxd_asset_versions WHERE asset_id = ?1 AND source IN (?7, x'')), 0))";
         const VERSION: &str = "INSERT INTO outboxd_asset_versions (asset_id, source, version) VALUES (?1, ?2, ?3)
             ON CONFLICT (asset_id, source) DO UPDATE SET version = max(excluded.version, version)";
-        let lacks = |what: &str| Trouble::Own(format!("the assets handler needs {what}"));
+        let lacks = |what: &str| HandlerError::Failed(format!("the assets handler needs {what}"));
         let id = event.aggregate_id.as_deref().filter(|id| !id.is_empty()).ok_or_else(|| lacks("an aggregate_id"))?;
         let version = event.aggregate_version.ok_or_else(|| lacks("an aggregate_version"))?;
         let data = match &event.body {
-            Body::Opaque(reason) => return Err(lacks(&format!("an envelope in the body ({reason})"))),
-            Body::Json { data, .. } => data.as_deref().ok_or_else(|| lacks("data"))?,
+            EventBody::Opaque(reason) => return Err(lacks(&format!("an envelope in the body ({reason})"))),
+            EventBody::Json { data, .. } => data.as_deref().ok_or_else(|| lacks("data"))?,
         };
         let data: AssetData<'_> =
             serde_json::from_str(data).map_err(|e| lacks(&format!("name and material in data: {e}")))?;
         let (name, material, source) = (&*data.name, &*data.material, &*event.source);
-        let is_own = source == context.rules.own_source;
-        let asset = (id, name, material, version, limits::VERSION_FOLLOWED, context.stamp, source, is_own);
+        let is_own = source == context.settings.own_source;
+        let asset = (id, name, material, version, limits::MAX_FOLLOWED_VERSION, context.timestamp, source, is_own);
         let write = || -> rusqlite::Result<bool> {
-            let is_later = tx.change(ASSET, asset)? > 0;
+            let is_later = tx.execute_cached(ASSET, asset)? > 0;
             if is_later {
-                tx.change(VERSION, (id, source, version))?;
+                tx.execute_cached(VERSION, (id, source, version))?;
             }
             Ok(is_later)
         };
         let mut written = write();
-        if matches!(&written, Err(cause) if missing(cause).is_some()) {
+        if matches!(&written, Err(cause) if missing_object(cause).is_some()) {
             // The tables are created on first use. If the application has an unrelated `assets` table, the event is
             // blocked.
             schema::create_assets(tx).map_err(|error| match error {
-                StoreError::Refused(reason) => Trouble::Blocked(reason),
+                StoreError::Refused(reason) => HandlerError::Blocked(reason),
                 other => other.into(),
             })?;
             if schema::stored_sql(tx, ddl::ASSET_VERSIONS.name)?.is_none() {
@@ -273,10 +300,10 @@ impl Handler for Assets {
             }
             written = write();
         }
-        Ok(if written.step("apply an event to assets")? { Verdict::Applied } else { Verdict::Stale })
+        Ok(if written.step("apply an event to assets")? { Disposition::Applied } else { Disposition::Stale })
     }
 
-    fn is_one_statement(&self) -> bool {
+    fn is_single_statement(&self) -> bool {
         true
     }
 }

@@ -30,22 +30,22 @@ pub const MAX_DEPTH: usize = 128;
 
 /// The headers of an inbound message in their original order, stored in a single buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Headers {
+pub struct InboundHeaders {
     text: String,
     /// The end offsets in `text` of each header's name and value.
     ends: Vec<(usize, usize)>,
     /// Whether headers were dropped because of the size limit.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-impl Headers {
+impl InboundHeaders {
     /// Appends a header. One that would exceed [`limits::INBOX_HEADERS`] is dropped, and [`identify`] then rejects the
     /// message.
     pub fn push(&mut self, name: &str, value: &str) {
         let name_end = self.text.len() + name.len();
         let end = name_end + value.len();
         if end > limits::INBOX_HEADERS {
-            self.is_cut = true;
+            self.is_truncated = true;
             return;
         }
         self.text.push_str(name);
@@ -68,12 +68,12 @@ impl Headers {
     }
 
     /// Returns the total length of all names and values.
-    pub fn bytes(&self) -> usize {
+    pub fn byte_len(&self) -> usize {
         self.text.len()
     }
 }
 
-impl<N: AsRef<str>, V: AsRef<str>> FromIterator<(N, V)> for Headers {
+impl<N: AsRef<str>, V: AsRef<str>> FromIterator<(N, V)> for InboundHeaders {
     fn from_iter<T: IntoIterator<Item = (N, V)>>(fields: T) -> Self {
         let mut headers = Self::default();
         fields.into_iter().for_each(|(name, value)| headers.push(name.as_ref(), value.as_ref()));
@@ -83,28 +83,28 @@ impl<N: AsRef<str>, V: AsRef<str>> FromIterator<(N, V)> for Headers {
 
 /// A message as stored in the stream.
 #[derive(Clone, Debug, Default)]
-pub struct Inbound {
+pub struct InboundMessage {
     pub stream_seq: u64,
     /// The server's timestamp, in nanoseconds since the Unix epoch.
     pub stored_at: i64,
     pub subject: String,
-    pub headers: Headers,
+    pub headers: InboundHeaders,
     pub payload: Bytes,
     /// Why the header block violates the NATS protocol, if it does. `headers` then holds the part that could be parsed.
     pub unreadable: Option<String>,
 }
 
-impl Inbound {
+impl InboundMessage {
     /// Returns the approximate size in memory.
-    pub fn bytes(&self) -> usize {
-        self.subject.len() + self.headers.bytes() + self.payload.len()
+    pub fn approx_size(&self) -> usize {
+        self.subject.len() + self.headers.byte_len() + self.payload.len()
     }
 
     /// The payload to hand to an application. JSON loses a byte order mark or Unicode white space around it, which most
     /// parsers reject. Any other payload is returned unchanged.
-    pub fn payload_for(&self, event: &Event<'_>) -> Bytes {
+    pub fn payload_for(&self, event: &InboundEvent<'_>) -> Bytes {
         let payload = &self.payload;
-        let is_json = event.is_structured || matches!(event.body, Body::Json { .. });
+        let is_json = event.is_structured || matches!(event.body, EventBody::Json { .. });
         let is_padded = || matches!(payload.trim_ascii(), [0x80..=0xFF, ..] | [.., 0x80..=0xFF]);
         let text = (is_json && is_padded()).then(|| json::text(payload).ok()).flatten();
         text.map_or_else(|| payload.clone(), |text| payload.slice_ref(text.as_bytes()))
@@ -113,7 +113,7 @@ impl Inbound {
 
 /// An inbound message whose identity has been determined.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Event<'a> {
+pub struct InboundEvent<'a> {
     /// Empty if the producer did not set one.
     pub source: Cow<'a, str>,
     pub event_id: Cow<'a, str>,
@@ -122,14 +122,14 @@ pub struct Event<'a> {
     pub aggregate_id: Option<Cow<'a, str>>,
     /// Greater than zero.
     pub aggregate_version: Option<i64>,
-    pub body: Body<'a>,
+    pub body: EventBody<'a>,
     /// The payload is a structured CloudEvent, and `body` is its data.
     pub is_structured: bool,
 }
 
 /// The body of an event, as a handler sees it.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Body<'a> {
+pub enum EventBody<'a> {
     /// A JSON body. `event` is the whole document. `data` is the `data` member of an envelope, or the whole document if
     /// it is not an envelope.
     Json { event: Cow<'a, str>, data: Option<Cow<'a, str>> },
@@ -139,7 +139,7 @@ pub enum Body<'a> {
 
 /// Why a message became a dead letter. `Display` gives the stored reason, and [`Self::label`] the metric label.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Cause {
+pub enum DeadLetterCause {
     #[error("unreadable headers: {0}")]
     Unreadable(String),
     #[error("no identity: no ce-id header, and {0}")]
@@ -149,14 +149,14 @@ pub enum Cause {
     #[error("identity mismatch: {field} is {header:?} in the headers and {body:?} in the body")]
     Mismatch { field: &'static str, header: String, body: String },
     #[error("illegal {field}: {why}")]
-    Illegal { field: &'static str, why: String },
+    Invalid { field: &'static str, why: String },
     #[error("no handler for type {0:?}")]
     Unmatched(String),
     #[error("gave up after {failures} failures: {last}")]
     Failed { failures: u32, last: String },
 }
 
-impl Cause {
+impl DeadLetterCause {
     /// All values of [`Self::label`].
     pub const LABELS: [&str; 7] =
         ["unreadable", "no_identity", "no_type", "identity_mismatch", "illegal", "unmatched", "handler_failed"];
@@ -164,24 +164,24 @@ impl Cause {
     /// Returns a low-cardinality label for metrics.
     pub fn label(&self) -> &'static str {
         match self {
-            Cause::Unreadable(_) => "unreadable",
-            Cause::NoIdentity(_) => "no_identity",
-            Cause::NoType(_) => "no_type",
-            Cause::Mismatch { .. } => "identity_mismatch",
-            Cause::Illegal { .. } => "illegal",
-            Cause::Unmatched(_) => "unmatched",
-            Cause::Failed { .. } => "handler_failed",
+            DeadLetterCause::Unreadable(_) => "unreadable",
+            DeadLetterCause::NoIdentity(_) => "no_identity",
+            DeadLetterCause::NoType(_) => "no_type",
+            DeadLetterCause::Mismatch { .. } => "identity_mismatch",
+            DeadLetterCause::Invalid { .. } => "illegal",
+            DeadLetterCause::Unmatched(_) => "unmatched",
+            DeadLetterCause::Failed { .. } => "handler_failed",
         }
     }
 }
 
 /// Parses a message into an event, or returns why it is a dead letter.
-pub fn identify(message: &Inbound) -> Result<Event<'_>, Cause> {
+pub fn identify(message: &InboundMessage) -> Result<InboundEvent<'_>, DeadLetterCause> {
     if let Some(why) = &message.unreadable {
-        return Err(Cause::Unreadable(why.clone()));
+        return Err(DeadLetterCause::Unreadable(why.clone()));
     }
-    if message.headers.is_cut {
-        return Err(Cause::Unreadable(format!("they exceed {} KiB", limits::INBOX_HEADERS / 1_024)));
+    if message.headers.is_truncated {
+        return Err(DeadLetterCause::Unreadable(format!("they exceed {} KiB", limits::INBOX_HEADERS / 1_024)));
     }
     let headers: Vec<(&str, &str)> = message.headers.iter().collect();
     let (id, source, kind) = (header(&headers, "ce-id")?, header(&headers, "ce-source")?, header(&headers, "ce-type")?);
@@ -194,24 +194,26 @@ pub fn identify(message: &Inbound) -> Result<Event<'_>, Cause> {
     let outer = attributes.unwrap_or_default();
     // A CloudEvent and the envelope inside it must agree, just like the headers and the body.
     let body_id = outer.id.or(envelope.event_id);
-    let body_type = agreed("event_type", outer.event_type, envelope.event_type)?;
+    let body_type = require_equal("event_type", outer.event_type, envelope.event_type)?;
     let why = |attribute: &str, member: &str| match &body {
         _ if is_structured => format!("the structured CloudEvent has no {attribute} that is a string"),
-        Body::Opaque(why) => format!("the body is not an envelope ({why})"),
-        Body::Json { event, .. } if event.starts_with('[') => "the body is an array; send one event per message".into(),
-        Body::Json { .. } if id.is_some() => format!("the body is not an envelope with this id and an {member}"),
-        Body::Json { .. } => format!("the body has no {member} that is a string"),
+        EventBody::Opaque(why) => format!("the body is not an envelope ({why})"),
+        EventBody::Json { event, .. } if event.starts_with('[') => {
+            "the body is an array; send one event per message".into()
+        }
+        EventBody::Json { .. } if id.is_some() => format!("the body is not an envelope with this id and an {member}"),
+        EventBody::Json { .. } => format!("the body has no {member} that is a string"),
     };
-    let event_id = one("event_id", id, body_id)?
+    let event_id = merge_field("event_id", id, body_id)?
         .filter(|id| !id.is_empty())
-        .ok_or_else(|| Cause::NoIdentity(why("id", "event_id")))?;
-    let source = one("source", source, outer.source)?.unwrap_or_default();
-    let event_type = one("event_type", kind, body_type)?
+        .ok_or_else(|| DeadLetterCause::NoIdentity(why("id", "event_id")))?;
+    let source = merge_field("source", source, outer.source)?.unwrap_or_default();
+    let event_type = merge_field("event_type", kind, body_type)?
         .filter(|kind| !kind.is_empty())
-        .ok_or_else(|| Cause::NoType(why("type", "event_type")))?;
-    let aggregate_type = one("aggregate_type", aggregate_type, envelope.aggregate_type)?;
-    let aggregate_id = one("aggregate_id", aggregate_id, envelope.aggregate_id)?;
-    let aggregate_version = version(aggregate_version, envelope.aggregate_version)?;
+        .ok_or_else(|| DeadLetterCause::NoType(why("type", "event_type")))?;
+    let aggregate_type = merge_field("aggregate_type", aggregate_type, envelope.aggregate_type)?;
+    let aggregate_id = merge_field("aggregate_id", aggregate_id, envelope.aggregate_id)?;
+    let aggregate_version = merge_version(aggregate_version, envelope.aggregate_version)?;
     for (field, value) in [
         ("event_id", Some(&event_id)),
         ("source", Some(&source)),
@@ -219,19 +221,28 @@ pub fn identify(message: &Inbound) -> Result<Event<'_>, Cause> {
         ("aggregate_type", aggregate_type.as_ref()),
         ("aggregate_id", aggregate_id.as_ref()),
     ] {
-        legal(field, value.map_or("", |v| v))?;
+        validate_name(field, value.map_or("", |v| v))?;
     }
-    Ok(Event { source, event_id, event_type, aggregate_type, aggregate_id, aggregate_version, body, is_structured })
+    Ok(InboundEvent {
+        source,
+        event_id,
+        event_type,
+        aggregate_type,
+        aggregate_id,
+        aggregate_version,
+        body,
+        is_structured,
+    })
 }
 
 /// Returns the raw value of a header. A repeated header is accepted if all its values are equal.
-fn header<'a>(headers: &[(&'a str, &'a str)], field: &'static str) -> Result<Option<&'a str>, Cause> {
+fn header<'a>(headers: &[(&'a str, &'a str)], field: &'static str) -> Result<Option<&'a str>, DeadLetterCause> {
     let values = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(field)).map(|(_, value)| *value);
     let mut values = values.skip_while(|value| value.is_empty());
     let first = values.next();
     if values.any(|value| Some(value) != first) {
         let why = "the header is given twice, with different values".into();
-        return Err(Cause::Illegal { field, why });
+        return Err(DeadLetterCause::Invalid { field, why });
     }
     Ok(first)
 }
@@ -244,54 +255,60 @@ fn is_structured(headers: &[(&str, &str)]) -> bool {
 }
 
 /// Merges the values of a field from the headers and the body.
-fn one<'a>(
+fn merge_field<'a>(
     field: &'static str,
     header: Option<&'a str>,
     body: Option<Cow<'a, str>>,
-) -> Result<Option<Cow<'a, str>>, Cause> {
+) -> Result<Option<Cow<'a, str>>, DeadLetterCause> {
     let Some(raw) = header else { return Ok(body) };
     // Accept a header that is not percent-encoded if the body has the same value.
     if body.as_deref() == Some(raw) {
         return Ok(body);
     }
-    let illegal = || Cause::Illegal { field, why: "it is not UTF-8 after percent-decoding".into() };
-    agreed(field, Some(decode_header(raw).ok_or_else(illegal)?), body.filter(|value| !value.is_empty()))
+    let illegal = || DeadLetterCause::Invalid { field, why: "it is not UTF-8 after percent-decoding".into() };
+    require_equal(field, Some(decode_header(raw).ok_or_else(illegal)?), body.filter(|value| !value.is_empty()))
 }
 
-fn version(header: Option<&str>, body: Option<i64>) -> Result<Option<i64>, Cause> {
+fn merge_version(header: Option<&str>, body: Option<i64>) -> Result<Option<i64>, DeadLetterCause> {
     const FIELD: &str = "aggregate_version";
     let Some(raw) = header else { return Ok(body) };
-    let illegal = || Cause::Illegal { field: FIELD, why: format!("{:?} is not a positive integer", clip(raw)) };
+    let illegal =
+        || DeadLetterCause::Invalid { field: FIELD, why: format!("{:?} is not a positive integer", truncate(raw)) };
     let value = raw.parse::<i64>().ok().filter(|v| *v > 0).ok_or_else(illegal)?;
-    agreed(FIELD, Some(value), body)
+    require_equal(FIELD, Some(value), body)
 }
 
-fn legal(field: &'static str, value: &str) -> Result<(), Cause> {
+fn validate_name(field: &'static str, value: &str) -> Result<(), DeadLetterCause> {
     if value.len() > MAX_NAME {
-        return Err(Cause::Illegal { field, why: format!("{} bytes exceed the limit of {MAX_NAME}", value.len()) });
+        return Err(DeadLetterCause::Invalid {
+            field,
+            why: format!("{} bytes exceed the limit of {MAX_NAME}", value.len()),
+        });
     }
     if value.chars().any(char::is_control) {
-        return Err(Cause::Illegal { field, why: "it contains a control character".into() });
+        return Err(DeadLetterCause::Invalid { field, why: "it contains a control character".into() });
     }
     Ok(())
 }
 
 /// Returns whichever value is set, or an error if both are set and differ.
-fn agreed<T: PartialEq + ToString>(
+fn require_equal<T: PartialEq + ToString>(
     field: &'static str,
     outer: Option<T>,
     inner: Option<T>,
-) -> Result<Option<T>, Cause> {
+) -> Result<Option<T>, DeadLetterCause> {
     match (outer, inner) {
-        (Some(outer), Some(inner)) if outer != inner => {
-            Err(Cause::Mismatch { field, header: clip(&outer.to_string()), body: clip(&inner.to_string()) })
-        }
+        (Some(outer), Some(inner)) if outer != inner => Err(DeadLetterCause::Mismatch {
+            field,
+            header: truncate(&outer.to_string()),
+            body: truncate(&inner.to_string()),
+        }),
         (outer, inner) => Ok(outer.or(inner)),
     }
 }
 
 /// Shortens untrusted text for use in a dead letter reason.
-fn clip(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
@@ -299,20 +316,20 @@ fn clip(text: &str) -> String {
 ///
 /// An empty inbox or source is omitted together with its separator. The first inbox has an empty name here. `%` and `:`
 /// in the source are escaped, so that source `a:b` with id `c` differs from source `a` with id `b:c`.
-pub fn processed_key(inbox: &str, source: &str, event_id: &str) -> String {
-    if is_escaped(source) {
-        return plain_key(inbox, &source.replace('%', "%25").replace(':', "%3A"), event_id);
+pub fn dedupe_key(inbox: &str, source: &str, event_id: &str) -> String {
+    if needs_escaping(source) {
+        return unescaped_dedupe_key(inbox, &source.replace('%', "%25").replace(':', "%3A"), event_id);
     }
-    plain_key(inbox, source, event_id)
+    unescaped_dedupe_key(inbox, source, event_id)
 }
 
 /// Returns whether [`dedupe_key`] differs from [`unescaped_dedupe_key`] for this source.
-pub fn is_escaped(source: &str) -> bool {
+pub fn needs_escaping(source: &str) -> bool {
     source.contains([':', '%'])
 }
 
 /// Like [`dedupe_key`], without escaping the source. Earlier releases wrote keys in this form.
-pub fn plain_key(inbox: &str, source: &str, event_id: &str) -> String {
+pub fn unescaped_dedupe_key(inbox: &str, source: &str, event_id: &str) -> String {
     let slash = if inbox.is_empty() { "" } else { "/" };
     let colon = if source.is_empty() { "" } else { ":" };
     [inbox, slash, source, colon, event_id].concat()
@@ -320,13 +337,13 @@ pub fn plain_key(inbox: &str, source: &str, event_id: &str) -> String {
 
 /// Maps an event type to the index of its handler. An exact match wins, then the longest prefix, then `*`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Routes {
+pub struct HandlerRoutes {
     exact: HashMap<String, usize>,
     /// Sorted longest first. `*` is the empty prefix.
     prefixes: Vec<(String, usize)>,
 }
 
-impl Routes {
+impl HandlerRoutes {
     /// Builds the routes from patterns in configuration order. The first of two equal patterns wins.
     pub fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Self {
         let mut routes = Self::default();

@@ -3,12 +3,12 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::head::Head;
+use crate::head::MessageHead;
 
 const ENVELOPE: &str = r#"{"event_id":"e1","event_type":"asset.updated","schema_version":1,"aggregate_type":"asset","aggregate_id":"a 1","aggregate_version":3,"occurred_at":"2026-10-07T01:20:00Z","data":{"name":"Pumpe Ü"}}"#;
 
-fn message(headers: &[(&str, &str)], body: &[u8]) -> Inbound {
-    Inbound {
+fn message(headers: &[(&str, &str)], body: &[u8]) -> InboundMessage {
+    InboundMessage {
         stream_seq: 1,
         stored_at: 0,
         subject: "events.x".into(),
@@ -18,8 +18,8 @@ fn message(headers: &[(&str, &str)], body: &[u8]) -> Inbound {
     }
 }
 
-fn json_body<'a>(event: &'a str, data: &'a str) -> Body<'a> {
-    Body::Json { event: event.into(), data: Some(data.into()) }
+fn json_body<'a>(event: &'a str, data: &'a str) -> EventBody<'a> {
+    EventBody::Json { event: event.into(), data: Some(data.into()) }
 }
 
 /// Builds a structured CloudEvent with additional members.
@@ -31,7 +31,7 @@ fn base64(bytes: &[u8]) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
 }
 
-fn dead(headers: &[(&str, &str)], body: &[u8]) -> Cause {
+fn dead(headers: &[(&str, &str)], body: &[u8]) -> DeadLetterCause {
     identify(&message(headers, body)).expect_err("the message should be a dead letter")
 }
 
@@ -64,7 +64,7 @@ fn headers_alone_identify_any_body() {
     let m = message(&headers, b" {\"name\":\"x\"} ");
     let whole = "{\"name\":\"x\"}";
     assert_eq!(identify(&m).unwrap().body, json_body(whole, whole));
-    assert!(matches!(identify(&message(&headers, b"{{{{")).unwrap().body, Body::Opaque(_)));
+    assert!(matches!(identify(&message(&headers, b"{{{{")).unwrap().body, EventBody::Opaque(_)));
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_flat_event_is_its_own_data() {
     let flat = r#"{"event_id":"e1","total":99}"#;
     assert_eq!(identify(&message(&headers, flat.as_bytes())).unwrap().body, json_body(flat, flat));
     for empty in [r#"{"event_id":"e1","event_type":"t"}"#, r#"{"event_id":"e1","tenant":"north","data":null}"#] {
-        let expected = Body::Json { event: empty.into(), data: None };
+        let expected = EventBody::Json { event: empty.into(), data: None };
         assert_eq!(identify(&message(&headers, empty.as_bytes())).unwrap().body, expected);
     }
 }
@@ -189,7 +189,7 @@ fn base64_data_that_is_not_json_keeps_the_identity_and_names_the_cause() {
     ] {
         let m = message(&[], structured(members).as_bytes());
         let e = identify(&m).unwrap();
-        assert_eq!((&*e.source, &*e.event_id, e.body), ("plant", "e1", Body::Opaque(reason.into())));
+        assert_eq!((&*e.source, &*e.event_id, e.body), ("plant", "e1", EventBody::Opaque(reason.into())));
     }
 }
 
@@ -197,7 +197,7 @@ fn base64_data_that_is_not_json_keeps_the_identity_and_names_the_cause() {
 fn an_envelope_with_cloudevent_members_keeps_its_dedupe_key() {
     let m = message(&[], structured(r#""event_id":"e7","event_type":"t","data":{}"#).as_bytes());
     let e = identify(&m).unwrap();
-    assert_eq!(processed_key("", &e.source, &e.event_id), "e7");
+    assert_eq!(dedupe_key("", &e.source, &e.event_id), "e7");
 }
 
 #[test]
@@ -253,39 +253,39 @@ fn unreadable_headers_are_a_dead_letter() {
 
 #[test]
 fn dedupe_key_is_prefixed_with_inbox_and_source() {
-    assert_eq!(processed_key("", "plant", "e1"), "plant:e1");
-    assert_eq!(processed_key("", "", "e1"), "e1");
-    assert_eq!(processed_key("audit", "plant", "e1"), "audit/plant:e1");
-    assert_eq!(processed_key("audit", "", "e1"), "audit/e1");
-    assert_eq!(processed_key("", "a:b", "c"), "a%3Ab:c");
-    assert_eq!(processed_key("", "a%3Ab", "c"), "a%253Ab:c");
-    assert_eq!(processed_key("", "a", "b:c"), "a:b:c");
+    assert_eq!(dedupe_key("", "plant", "e1"), "plant:e1");
+    assert_eq!(dedupe_key("", "", "e1"), "e1");
+    assert_eq!(dedupe_key("audit", "plant", "e1"), "audit/plant:e1");
+    assert_eq!(dedupe_key("audit", "", "e1"), "audit/e1");
+    assert_eq!(dedupe_key("", "a:b", "c"), "a%3Ab:c");
+    assert_eq!(dedupe_key("", "a%3Ab", "c"), "a%253Ab:c");
+    assert_eq!(dedupe_key("", "a", "b:c"), "a:b:c");
 }
 
 #[test]
 fn routing_prefers_exact_match_then_longest_prefix() {
-    let routes = Routes::new(["*", "asset.*", "asset.updated", "asset.up*", "asset.updated"]);
+    let routes = HandlerRoutes::new(["*", "asset.*", "asset.updated", "asset.up*", "asset.updated"]);
     assert_eq!(routes.find("asset.updated"), Some(2));
     assert_eq!(routes.find("asset.upgraded"), Some(3));
     assert_eq!(routes.find("asset.created"), Some(1));
     assert_eq!(routes.find("order"), Some(0));
-    assert_eq!(Routes::new(["asset.*"]).find("order"), None);
-    assert_eq!(Routes::new(["asset.*"]).find("asset"), None);
+    assert_eq!(HandlerRoutes::new(["asset.*"]).find("order"), None);
+    assert_eq!(HandlerRoutes::new(["asset.*"]).find("asset"), None);
 }
 
 #[test]
 fn label_list_is_complete() {
     let text = String::new;
     let all = [
-        Cause::Unreadable(text()),
-        Cause::NoIdentity(text()),
-        Cause::NoType(text()),
-        Cause::Mismatch { field: "", header: text(), body: text() },
-        Cause::Illegal { field: "", why: text() },
-        Cause::Unmatched(text()),
-        Cause::Failed { failures: 1, last: text() },
+        DeadLetterCause::Unreadable(text()),
+        DeadLetterCause::NoIdentity(text()),
+        DeadLetterCause::NoType(text()),
+        DeadLetterCause::Mismatch { field: "", header: text(), body: text() },
+        DeadLetterCause::Invalid { field: "", why: text() },
+        DeadLetterCause::Unmatched(text()),
+        DeadLetterCause::Failed { failures: 1, last: text() },
     ];
-    assert_eq!(all.map(|cause| cause.label()), Cause::LABELS);
+    assert_eq!(all.map(|cause| cause.label()), DeadLetterCause::LABELS);
 }
 
 proptest! {
@@ -295,7 +295,7 @@ proptest! {
         body in proptest::collection::vec(any::<u8>(), 0..200),
         unreadable in proptest::option::of(".{0,5}"),
     ) {
-        let m = Inbound { headers: fields.into_iter().collect(), payload: body.into(), unreadable, ..Inbound::default() };
+        let m = InboundMessage { headers: fields.into_iter().collect(), payload: body.into(), unreadable, ..InboundMessage::default() };
         if let Err(cause) = identify(&m) {
             prop_assert!(!cause.to_string().is_empty());
         }
@@ -303,14 +303,14 @@ proptest! {
 
     #[test]
     fn headers_round_trip(fields in proptest::collection::vec((".{0,8}", ".{0,8}"), 0..8)) {
-        let headers: Headers = fields.iter().cloned().collect();
+        let headers: InboundHeaders = fields.iter().cloned().collect();
         let back: Vec<(String, String)> = headers.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect();
         prop_assert_eq!(back, fields);
     }
 
     #[test]
     fn encoded_headers_are_decoded(id in "[^\\p{Cc}]{1,40}", source in "[^\\p{Cc}]{0,20}") {
-        let mut lines = Head::default();
+        let mut lines = MessageHead::default();
         for (name, value) in [("ce-id", &*id), ("ce-source", &*source), ("ce-type", "t")] {
             lines.push_encoded(name, value);
         }
@@ -328,5 +328,5 @@ fn oversized_headers_are_dropped_and_rejected() {
     assert!(identify(&message(&headers, b"{}")).is_ok());
     headers.extend((0..1_000).map(|_| ("d", line)));
     assert_eq!(dead(&headers, b"{}").to_string(), "unreadable headers: they exceed 64 KiB");
-    assert!(message(&headers, b"{}").headers.bytes() <= limits::INBOX_HEADERS);
+    assert!(message(&headers, b"{}").headers.byte_len() <= limits::INBOX_HEADERS);
 }

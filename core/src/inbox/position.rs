@@ -7,49 +7,49 @@ use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
 use crate::inbox::apply::sql_seq;
-use crate::inbox::identity::Inbound;
-use crate::inbox::progress::{InboxRules, Position, Seen, Verdict, with_bare_keys};
+use crate::inbox::identity::InboundMessage;
+use crate::inbox::progress::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// Returns the recorded position of a durable consumer, or `None` if it is new.
-pub fn read(conn: &Connection, durable: &str) -> Result<Option<Position>> {
+pub fn read(conn: &Connection, durable: &str) -> Result<Option<InboxPosition>> {
     const SQL: &str = "SELECT stream, stream_created, settled_seq, seen_seq, seen_at
         FROM outboxd_inbox_position WHERE durable = ?1";
     let read = |row: &rusqlite::Row<'_>| {
         let (settled, seen_seq): (i64, i64) = (row.get(2)?, row.get(3)?);
-        let seen = Seen { stream_seq: seen_seq.unsigned_abs(), stored_at: row.get(4)? };
+        let seen = MessageMarker { stream_seq: seen_seq.unsigned_abs(), stored_at: row.get(4)? };
         let settled_seq = settled.unsigned_abs();
-        Ok(Position { stream: row.get(0)?, stream_created: row.get(1)?, settled_seq, seen })
+        Ok(InboxPosition { stream: row.get(0)?, stream_created: row.get(1)?, acked_seq: settled_seq, last_seen: seen })
     };
-    conn.find(SQL, [durable], read).step("read the position of the inbox")
+    conn.fetch_optional(SQL, [durable], read).step("read the position of the inbox")
 }
 
 /// Returns the index of the inbox whose dedupe keys are unprefixed (see [`unprefixed_index`]).
 ///
 /// `inboxes` must be in configuration order. A new durable consumer inherits the key format of its predecessor, whose
 /// name is the name of the inbox.
-pub fn bare(conn: &Connection, inboxes: &[InboxRules]) -> Result<Option<usize>> {
+pub fn unprefixed_inbox(conn: &Connection, inboxes: &[InboxSettings]) -> Result<Option<usize>> {
     const SQL: &str = "SELECT own_ids FROM outboxd_inbox_position WHERE durable IN (?1, ?2)
         ORDER BY durable = ?1 DESC LIMIT 1";
-    let is_prefixed = |rules: &InboxRules| {
+    let is_prefixed = |rules: &InboxSettings| {
         let names = [rules.durable.as_str(), rules.name.as_str()];
-        conn.find(SQL, names, |row| row.get::<_, bool>(0)).step("read the dedupe key format of an inbox")
+        conn.fetch_optional(SQL, names, |row| row.get::<_, bool>(0)).step("read the dedupe key format of an inbox")
     };
-    Ok(with_bare_keys(&inboxes.iter().map(is_prefixed).collect::<Result<Vec<_>>>()?))
+    Ok(unprefixed_index(&inboxes.iter().map(is_prefixed).collect::<Result<Vec<_>>>()?))
 }
 
 /// Overwrites the recorded position. Used for a new durable consumer, and when the stream was recreated or lost
 /// messages.
-pub fn establish(tx: &Transaction<'_>, rules: &InboxRules, position: &Position) -> Result<()> {
+pub fn reset(tx: &Transaction<'_>, rules: &InboxSettings, position: &InboxPosition) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_inbox_position
         (durable, stream, stream_created, settled_seq, seen_seq, seen_at, own_ids)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (durable) DO UPDATE
         SET stream = excluded.stream, stream_created = excluded.stream_created, settled_seq = excluded.settled_seq,
             seen_seq = excluded.seen_seq, seen_at = excluded.seen_at, own_ids = excluded.own_ids";
     let durable = &rules.durable;
-    let Position { stream, stream_created, settled_seq, seen } = position;
+    let InboxPosition { stream, stream_created, acked_seq: settled_seq, last_seen: seen } = position;
     let (settled, seen_seq) = (sql_seq(*settled_seq), sql_seq(seen.stream_seq));
     let row = (durable, stream, stream_created, settled, seen_seq, seen.stored_at, !rules.is_first);
     tx.execute(SQL, row).step("record the position of the inbox").map(drop)
@@ -59,9 +59,9 @@ pub fn establish(tx: &Transaction<'_>, rules: &InboxRules, position: &Position) 
 ///
 /// # Errors
 /// Returns [`StoreError::Conflict`] if the recorded position is missing or belongs to another stream.
-pub(crate) fn settled(tx: &Transaction<'_>, durable: &str, stream_created: &str) -> Result<u64> {
+pub(crate) fn acked_seq(tx: &Transaction<'_>, durable: &str, stream_created: &str) -> Result<u64> {
     match read(tx, durable)? {
-        Some(position) if position.stream_created == stream_created => Ok(position.settled_seq),
+        Some(position) if position.stream_created == stream_created => Ok(position.acked_seq),
         Some(_) => Err(StoreError::Conflict(format!("durable {durable} has moved to another stream"))),
         None => Err(StoreError::Conflict(format!("the position of durable {durable} is not recorded"))),
     }
@@ -69,47 +69,58 @@ pub(crate) fn settled(tx: &Transaction<'_>, durable: &str, stream_created: &str)
 
 /// Returns the bounds of the messages that the previous durable consumer processed and whose dedupe records may have
 /// expired: those up to the returned sequence that were stored before the returned time.
-pub(crate) fn forgotten(tx: &Transaction<'_>, rules: &InboxRules, stream_created: &str, now: Millis) -> Result<Seen> {
-    if rules.name == rules.durable || rules.remembers.is_zero() {
-        return Ok(Seen::default());
+pub(crate) fn expired_range(
+    tx: &Transaction<'_>,
+    rules: &InboxSettings,
+    stream_created: &str,
+    now: Millis,
+) -> Result<MessageMarker> {
+    if rules.name == rules.durable || rules.dedupe_retention.is_zero() {
+        return Ok(MessageMarker::default());
     }
-    let retention = Millis::try_from(rules.remembers.as_millis()).unwrap_or(Millis::MAX);
+    let retention = Millis::try_from(rules.dedupe_retention.as_millis()).unwrap_or(Millis::MAX);
     let stored_at = now.saturating_sub(retention).saturating_mul(1_000_000);
     let previous = read(tx, &rules.name)?.filter(|position| position.stream_created == stream_created);
-    Ok(previous.map_or_else(Seen::default, |position| Seen { stream_seq: position.settled_seq, stored_at }))
+    Ok(previous
+        .map_or_else(MessageMarker::default, |position| MessageMarker { stream_seq: position.acked_seq, stored_at }))
 }
 
 /// Advances the acknowledged sequence and the last seen message.
 pub(crate) fn advance(
     tx: &Transaction<'_>,
-    rules: &InboxRules,
+    rules: &InboxSettings,
     stream_created: &str,
     settled: u64,
-    seen: Seen,
+    seen: MessageMarker,
 ) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_inbox_position SET settled_seq = max(settled_seq, ?3), own_ids = ?4,
         seen_at = iif(?5 > seen_seq, ?6, seen_at), seen_seq = max(seen_seq, ?5)
         WHERE durable = ?1 AND stream_created = ?2";
     let (settled, seen_seq) = (sql_seq(settled), sql_seq(seen.stream_seq));
     let row = (&rules.durable, stream_created, settled, !rules.is_first, seen_seq, seen.stored_at);
-    tx.change(SQL, row).map(drop).step("advance the position of the inbox")
+    tx.execute_cached(SQL, row).map(drop).step("advance the position of the inbox")
 }
 
 /// Adds a batch to the persistent counters of a durable consumer.
-pub(crate) fn count(tx: &Transaction<'_>, durable: &str, dispositions: &[Verdict], missed: u64) -> Result<()> {
+pub(crate) fn update_counters(
+    tx: &Transaction<'_>,
+    durable: &str,
+    dispositions: &[Disposition],
+    missed: u64,
+) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_inbox_position SET processed = processed + ?2, duplicates = duplicates + ?3,
         stale = stale + ?4, missed = missed + ?5 WHERE durable = ?1";
     let (mut processed, mut duplicates, mut stale) = (0i64, 0i64, 0i64);
     for disposition in dispositions {
         match disposition {
-            Verdict::Applied | Verdict::Stored => processed += 1,
-            Verdict::Duplicate => duplicates += 1,
-            Verdict::Stale | Verdict::Unchanged => stale += 1,
-            Verdict::Skipped | Verdict::Dead(_) | Verdict::Waiting(_) => {}
+            Disposition::Applied | Disposition::Stored => processed += 1,
+            Disposition::Duplicate => duplicates += 1,
+            Disposition::Stale | Disposition::Unchanged => stale += 1,
+            Disposition::Skipped | Disposition::Dead(_) | Disposition::Waiting(_) => {}
         }
     }
     let row = (durable, processed, duplicates, stale, sql_seq(missed));
-    tx.change(SQL, row).map(drop).step("count inbound messages")
+    tx.execute_cached(SQL, row).map(drop).step("count inbound messages")
 }
 
 /// Messages beyond the settled sequence that became dead letters under schema 5.
@@ -128,17 +139,18 @@ impl DeadBeforeUpgrade {
         const SQL: &str =
             "SELECT stream_seq FROM outboxd_inbox_failures WHERE durable = ?1 AND failures < 0 ORDER BY 1";
         match read(conn, durable)? {
-            Some(Position { settled_seq, seen, .. })
+            Some(InboxPosition { acked_seq: settled_seq, last_seen: seen, .. })
                 if seen.stream_seq > settled_seq && schema::stored_sql(conn, "outboxd_inbox_failures")?.is_some() =>
             {
-                let seqs = conn.list(SQL, [durable], |row| row.get(0)).step("read the dead letters of schema 5")?;
+                let seqs =
+                    conn.fetch_all(SQL, [durable], |row| row.get(0)).step("read the dead letters of schema 5")?;
                 Ok(Self { seqs, stored_until: seen.stored_at })
             }
             _ => Ok(Self::default()),
         }
     }
 
-    pub(crate) fn contains(&self, message: &Inbound) -> bool {
+    pub(crate) fn contains(&self, message: &InboundMessage) -> bool {
         message.stored_at <= self.stored_until && self.seqs.binary_search(&sql_seq(message.stream_seq)).is_ok()
     }
 }

@@ -4,12 +4,12 @@
 //! `STREAM.MSG.GET` returns the block inside a JSON response, where it is harmless. This module parses that block and
 //! reports what is wrong with it, so that the message can become a dead letter.
 
-use crate::inbox::identity::Headers;
+use crate::inbox::identity::InboundHeaders;
 
 /// Parses a header block like the NATS client. Also returns the first problem that the client would reject, if any.
-pub fn headers(block: &[u8]) -> (Headers, Option<String>) {
+pub fn parse(block: &[u8]) -> (InboundHeaders, Option<String>) {
     if block.is_empty() {
-        return (Headers::default(), None);
+        return (InboundHeaders::default(), None);
     }
     let text = String::from_utf8_lossy(block);
     let mut problem = std::str::from_utf8(block).is_err().then(|| "it is not UTF-8".to_owned());
@@ -22,7 +22,7 @@ pub fn headers(block: &[u8]) -> (Headers, Option<String>) {
         Some(status) => {
             let code = status.split(' ').next().and_then(|code| code.parse::<u16>().ok());
             if !code.is_some_and(|code| (100..1_000).contains(&code)) {
-                report(format!("its first line has an invalid status ({:?})", clip(status)));
+                report(format!("its first line has an invalid status ({:?})", truncate(status)));
             }
         }
         None => report("its first line is not NATS/1.0".to_owned()),
@@ -35,18 +35,18 @@ pub fn headers(block: &[u8]) -> (Headers, Option<String>) {
             (_, _, Some((name, value))) if name.chars().all(|c| c.is_ascii_graphic()) => {
                 fields.push((name, value.trim_start().to_owned()));
             }
-            (_, _, Some((name, _))) => report(format!("{:?} is not a valid header name", clip(name))),
-            (_, _, None) => report(format!("the line {:?} has no colon", clip(line))),
+            (_, _, Some((name, _))) => report(format!("{:?} is not a valid header name", truncate(name))),
+            (_, _, None) => report(format!("the line {:?} has no colon", truncate(line))),
         }
     }
-    let headers: Headers = fields.iter().map(|(name, value)| (*name, value.trim_end())).collect();
+    let headers: InboundHeaders = fields.iter().map(|(name, value)| (*name, value.trim_end())).collect();
     if let Some((name, _)) = headers.iter().find(|(_, value)| value.contains('\r')) {
-        report(format!("the value of {:?} contains a carriage return", clip(name)));
+        report(format!("the value of {:?} contains a carriage return", truncate(name)));
     }
     (headers, problem)
 }
 
-fn clip(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(60).collect()
 }
 
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     fn read(block: &[u8]) -> (Vec<(String, String)>, Option<String>) {
-        let (headers, problem) = headers(block);
+        let (headers, problem) = parse(block);
         (headers.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect(), problem)
     }
 

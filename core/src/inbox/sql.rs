@@ -9,9 +9,9 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ToSql;
 use rusqlite::{Connection, Transaction};
 
-use crate::inbox::handlers::{Handler, Place, Trouble, is_about_something_missing, with_advice};
-use crate::inbox::identity::{Body, Event};
-use crate::inbox::progress::Verdict;
+use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, is_missing_object_error, with_advice};
+use crate::inbox::identity::{EventBody, InboundEvent};
+use crate::inbox::progress::Disposition;
 use crate::sqlite::error::StoreError;
 use crate::sqlite::sql_text::tokens;
 
@@ -29,18 +29,18 @@ pub const PARAMETERS: [&str; 8] = [
 
 /// An error in the SQL of a handler.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line} of its sql: {what}")]
+#[error("line {line} of its sql: {message}")]
 pub struct SqlProblem {
     /// The line within the handler's SQL, starting at 1.
     pub line: usize,
-    pub what: String,
+    pub message: String,
 }
 
 impl SqlProblem {
     /// Returns whether a statement refers to something that the schema lacks. A migration may add it, and events wait
     /// until then.
-    pub fn may_pass(&self) -> bool {
-        is_about_something_missing(&self.what)
+    pub fn is_transient(&self) -> bool {
+        is_missing_object_error(&self.message)
     }
 }
 
@@ -57,16 +57,16 @@ struct Statement {
 pub fn check(conn: &Connection, sql: &str) -> Vec<SqlProblem> {
     let statements = split(sql);
     if statements.is_empty() {
-        return vec![SqlProblem { line: 1, what: "there is no statement".into() }];
+        return vec![SqlProblem { line: 1, message: "there is no statement".into() }];
     }
     statements.iter().filter_map(|statement| check_one(conn, statement).err()).collect()
 }
 
 fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem> {
-    let problem = |line: usize, what: String| SqlProblem { line, what: with_advice(&what) };
+    let problem = |line: usize, what: String| SqlProblem { line, message: with_advice(&what) };
     let is_dml = is_dml(&statement.sql);
     let (sender, denials) = std::sync::mpsc::channel();
-    let hook = move |context: AuthContext<'_>| match refusal(&context, is_dml) {
+    let hook = move |context: AuthContext<'_>| match denial_reason(&context, is_dml) {
         None => Authorization::Allow,
         Some(reason) => {
             // The receiver outlives the hook.
@@ -111,7 +111,7 @@ fn is_dml(sql: &str) -> bool {
 }
 
 /// Returns why an action is not allowed, if it is not. Actions inside triggers and views are always allowed.
-fn refusal(context: &AuthContext<'_>, is_dml: bool) -> Option<String> {
+fn denial_reason(context: &AuthContext<'_>, is_dml: bool) -> Option<String> {
     if context.accessor.is_some() {
         return None;
     }
@@ -160,33 +160,38 @@ fn split(sql: &str) -> Vec<Statement> {
 }
 
 /// A handler that runs a list of SQL statements.
-pub(crate) struct Sql(Vec<Statement>);
+pub(crate) struct SqlHandler(Vec<Statement>);
 
-impl Sql {
+impl SqlHandler {
     pub(crate) fn new(sql: &str) -> Self {
         Self(split(sql))
     }
 }
 
-impl Handler for Sql {
-    fn apply(&self, tx: &Transaction<'_>, event: &Event<'_>, _: &Place<'_>) -> Result<Verdict, Trouble> {
+impl Handler for SqlHandler {
+    fn apply(
+        &self,
+        tx: &Transaction<'_>,
+        event: &InboundEvent<'_>,
+        _: &HandlerContext<'_>,
+    ) -> Result<Disposition, HandlerError> {
         let (before, mut writes) = (tx.total_changes(), false);
         for statement in &self.0 {
-            let step = |cause| StoreError::at("run the SQL of a handler", cause);
+            let step = |cause| StoreError::classify("run the SQL of a handler", cause);
             let mut prepared = tx.prepare_cached(&statement.sql).map_err(step)?;
             for index in 1..=prepared.parameter_count() {
                 let name = prepared.parameter_name(index).unwrap_or_default().to_owned();
-                prepared.raw_bind_parameter(index, value(&name, event)?).map_err(step)?;
+                prepared.raw_bind_parameter(index, parameter_value(&name, event)?).map_err(step)?;
             }
             writes |= !prepared.readonly();
             let mut rows = prepared.raw_query();
             while rows.next().map_err(step)?.is_some() {}
         }
-        Ok(if writes && tx.total_changes() == before { Verdict::Unchanged } else { Verdict::Applied })
+        Ok(if writes && tx.total_changes() == before { Disposition::Unchanged } else { Disposition::Applied })
     }
 }
 
-fn value<'a>(name: &str, event: &'a Event<'_>) -> Result<Box<dyn ToSql + 'a>, Trouble> {
+fn parameter_value<'a>(name: &str, event: &'a InboundEvent<'_>) -> Result<Box<dyn ToSql + 'a>, HandlerError> {
     Ok(match name {
         ":event_id" => Box::new(&*event.event_id),
         ":event_type" => Box::new(&*event.event_type),
@@ -195,13 +200,15 @@ fn value<'a>(name: &str, event: &'a Event<'_>) -> Result<Box<dyn ToSql + 'a>, Tr
         ":aggregate_id" => Box::new(event.aggregate_id.as_deref()),
         ":aggregate_version" => Box::new(event.aggregate_version),
         ":event" | ":data" => match &event.body {
-            Body::Opaque(reason) => {
-                return Err(Trouble::Own(format!("the statement needs {name}, but the body is unusable: {reason}")));
+            EventBody::Opaque(reason) => {
+                return Err(HandlerError::Failed(format!(
+                    "the statement needs {name}, but the body is unusable: {reason}"
+                )));
             }
-            Body::Json { event: whole, .. } if name == ":event" => Box::new(&**whole),
-            Body::Json { data, .. } => Box::new(data.as_deref()),
+            EventBody::Json { event: whole, .. } if name == ":event" => Box::new(&**whole),
+            EventBody::Json { data, .. } => Box::new(data.as_deref()),
         },
-        other => return Err(Trouble::Own(format!("there is no parameter {other}"))),
+        other => return Err(HandlerError::Failed(format!("there is no parameter {other}"))),
     })
 }
 

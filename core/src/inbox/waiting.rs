@@ -11,56 +11,56 @@ use rusqlite::{Connection, Transaction, params};
 
 use crate::event::Millis;
 use crate::inbox::apply::sql_seq;
-use crate::inbox::identity::{Event, Inbound};
+use crate::inbox::identity::{InboundEvent, InboundMessage};
 use crate::inbox::letters::{self, headers_json};
-use crate::inbox::progress::LONGEST_WAIT;
+use crate::inbox::progress::MAX_RETRY_DELAY;
 use crate::limits;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "store a waiting inbound event";
 
 /// The value of `retry_at` that marks an event as ready for HTTP delivery.
-pub(crate) const TO_POST: Millis = -1;
+pub(crate) const AWAITING_DELIVERY: Millis = -1;
 
 /// Why an event waits, and until when.
 #[derive(Debug)]
-pub(crate) struct Wait {
+pub(crate) struct WaitState {
     /// `None` means until the previous row is removed, or until an operator resolves the dead letter.
-    pub until: Option<Millis>,
+    pub retry_at: Option<Millis>,
     /// How many times the event's handler has failed.
     pub failures: u32,
     pub reason: String,
     /// The id of the dead letter that the event became, if that blocks its aggregate.
-    pub letter: Option<i64>,
+    pub dead_letter: Option<i64>,
 }
 
 /// A waiting event, loaded for processing.
 #[derive(Debug)]
-pub(crate) struct Due {
+pub(crate) struct WaitingEvent {
     pub id: i64,
     pub failures: u32,
     /// Whether the event is ready for HTTP delivery.
-    pub is_to_post: bool,
+    pub awaits_delivery: bool,
     pub stream: String,
-    pub message: Inbound,
+    pub message: InboundMessage,
 }
 
 /// Statistics on the waiting events of one inbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Waiting {
+pub struct WaitingSummary {
     pub events: u64,
     /// The total size of their headers and payloads.
     pub bytes: u64,
     /// How many of them are ready for HTTP delivery.
-    pub to_post: u64,
+    pub awaiting_delivery: u64,
     /// The time of the earliest retry.
-    pub due: Option<Millis>,
+    pub next_retry_at: Option<Millis>,
     /// The reason of the event that is retried next, or else of a dead letter that blocks others.
     pub reason: String,
 }
 
-impl Waiting {
+impl WaitingSummary {
     /// Returns whether the inbox must stop consuming. If it `was_full`, it stays full until the backlog is below half
     /// of the limits.
     pub fn is_full(&self, was_full: bool) -> bool {
@@ -71,7 +71,7 @@ impl Waiting {
 
 /// Returns the value of the `lane` column: source, aggregate type and aggregate id, separated by line feeds, which none
 /// of them can contain. Returns `None` if the event has no aggregate.
-pub(crate) fn lane(event: &Event<'_>) -> Option<String> {
+pub(crate) fn aggregate_key(event: &InboundEvent<'_>) -> Option<String> {
     match (&event.aggregate_type, &event.aggregate_id) {
         (Some(kind), Some(id)) if !id.is_empty() => Some(format!("{}\n{kind}\n{id}", event.source)),
         _ => None,
@@ -79,7 +79,7 @@ pub(crate) fn lane(event: &Event<'_>) -> Option<String> {
 }
 
 /// Summarizes the waiting events of `inbox`.
-pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<Waiting> {
+pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<WaitingSummary> {
     const SQL: &str = "SELECT count(*), total(bytes), min(CASE WHEN retry_at >= 0 THEN retry_at END), coalesce(
             (SELECT reason FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at > 0 ORDER BY retry_at LIMIT 1),
             (SELECT reason FROM outboxd_inbox_waiting WHERE +inbox = ?1 AND letter IS NOT NULL LIMIT 1), ''),
@@ -88,30 +88,36 @@ pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<Waiting> {
     let read = |row: &rusqlite::Row<'_>| {
         let (events, bytes) = (row.get::<_, i64>(0)?.unsigned_abs(), row.get::<_, f64>(1)? as u64);
         let to_post = row.get::<_, i64>(4)?.unsigned_abs();
-        Ok(Waiting { events, bytes, to_post, due: row.get(2)?, reason: row.get(3)? })
+        Ok(WaitingSummary {
+            events,
+            bytes,
+            awaiting_delivery: to_post,
+            next_retry_at: row.get(2)?,
+            reason: row.get(3)?,
+        })
     };
-    tx.one(SQL, [inbox], read).step("count the waiting inbound events")
+    tx.fetch_one(SQL, [inbox], read).step("count the waiting inbound events")
 }
 
 /// Returns whether the aggregate has a waiting event, or whether any event is waiting if `aggregate` is `None`.
-pub(crate) fn any(tx: &Transaction<'_>, inbox: &str, aggregate: Option<&str>) -> Result<bool> {
+pub(crate) fn exists(tx: &Transaction<'_>, inbox: &str, aggregate: Option<&str>) -> Result<bool> {
     const ANY: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1)";
     const OF_AGGREGATE: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)";
     let found = match aggregate {
-        None => tx.one(ANY, [inbox], |row| row.get(0)),
-        Some(aggregate) => tx.one(OF_AGGREGATE, [inbox, aggregate], |row| row.get(0)),
+        None => tx.fetch_one(ANY, [inbox], |row| row.get(0)),
+        Some(aggregate) => tx.fetch_one(OF_AGGREGATE, [inbox, aggregate], |row| row.get(0)),
     };
     found.step("check for waiting inbound events")
 }
 
 /// Inserts a waiting event, or updates row `id` if given.
-pub(crate) fn keep(
+pub(crate) fn upsert(
     tx: &Transaction<'_>,
     inbox: &str,
     id: Option<i64>,
     aggregate: Option<&str>,
-    (stream, message): (&str, &Inbound),
-    wait: &Wait,
+    (stream, message): (&str, &InboundMessage),
+    wait: &WaitState,
 ) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_inbox_waiting
         (id, inbox, lane, retry_at, failures, reason, letter, stream, stream_seq, subject, headers_json, payload,
@@ -120,12 +126,12 @@ pub(crate) fn keep(
         ON CONFLICT (id) DO UPDATE SET retry_at = excluded.retry_at, failures = excluded.failures, reason = excluded.reason,
             letter = excluded.letter, payload = excluded.payload, bytes = excluded.bytes";
     // A dead letter already stores the payload.
-    let payload: &[u8] = if wait.letter.is_some() { &[] } else { &message.payload };
-    let Wait { until, failures, reason, letter } = wait;
+    let payload: &[u8] = if wait.dead_letter.is_some() { &[] } else { &message.payload };
+    let WaitState { retry_at: until, failures, reason, dead_letter: letter } = wait;
     let (seq, headers) = (sql_seq(message.stream_seq), headers_json(&message.headers));
     let row =
         params![id, inbox, aggregate, until, failures, reason, letter, stream, seq, message.subject, headers, payload];
-    tx.change(SQL, row).map(drop).step(STEP)
+    tx.execute_cached(SQL, row).map(drop).step(STEP)
 }
 
 /// Selects the next due event. It uses the index order to avoid sorting, since thousands can be due at once. That is
@@ -134,64 +140,71 @@ pub(crate) const DUE: &str = "SELECT stream_seq, subject, headers_json, payload,
     FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at BETWEEN 0 AND ?2 ORDER BY retry_at LIMIT 1";
 
 /// Returns the next event that is due for a retry.
-pub(crate) fn due(tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<Option<Due>> {
-    tx.find(DUE, (inbox, now), read).step("read a waiting inbound event")
+pub(crate) fn next_due(tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<Option<WaitingEvent>> {
+    tx.fetch_optional(DUE, (inbox, now), read_event).step("read a waiting inbound event")
 }
 
 /// Returns the event in row `id`, or `None` if the row is gone or represents a dead letter.
-pub(crate) fn one(conn: &Connection, id: i64) -> Result<Option<Due>> {
+pub(crate) fn get(conn: &Connection, id: i64) -> Result<Option<WaitingEvent>> {
     const SQL: &str = "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1
         FROM outboxd_inbox_waiting WHERE id = ?1 AND letter IS NULL";
-    conn.find(SQL, [id], read).step("read a waiting inbound event")
+    conn.fetch_optional(SQL, [id], read_event).step("read a waiting inbound event")
 }
 
-fn read(row: &rusqlite::Row<'_>) -> rusqlite::Result<Due> {
-    let message = letters::message(row)?;
-    Ok(Due { id: row.get(4)?, failures: row.get(5)?, is_to_post: row.get(7)?, stream: row.get(6)?, message })
+fn read_event(row: &rusqlite::Row<'_>) -> rusqlite::Result<WaitingEvent> {
+    let message = letters::read_message(row)?;
+    Ok(WaitingEvent {
+        id: row.get(4)?,
+        failures: row.get(5)?,
+        awaits_delivery: row.get(7)?,
+        stream: row.get(6)?,
+        message,
+    })
 }
 
 /// Returns the ids of up to `limit` rows above `after` that are ready for HTTP delivery.
-pub(crate) fn to_post(conn: &Connection, inbox: &str, after: i64, limit: usize) -> Result<Vec<i64>> {
+pub(crate) fn awaiting_delivery(conn: &Connection, inbox: &str, after: i64, limit: usize) -> Result<Vec<i64>> {
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at = ?2 AND id > ?3
         ORDER BY id LIMIT ?4";
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-    conn.list(SQL, (inbox, TO_POST, after, limit), |row| row.get(0)).step("read the events awaiting HTTP delivery")
+    conn.fetch_all(SQL, (inbox, AWAITING_DELIVERY, after, limit), |row| row.get(0))
+        .step("read the events awaiting HTTP delivery")
 }
 
 /// Returns whether an earlier event of the same aggregate is waiting.
-pub(crate) fn is_behind(tx: &Transaction<'_>, id: i64) -> Result<bool> {
+pub(crate) fn has_predecessor(tx: &Transaction<'_>, id: i64) -> Result<bool> {
     const SQL: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting AS before, outboxd_inbox_waiting AS this
         WHERE this.id = ?1 AND before.inbox = this.inbox AND before.lane = this.lane AND before.id < this.id)";
-    tx.one(SQL, [id], |row| row.get(0)).step("check for waiting inbound events")
+    tx.fetch_one(SQL, [id], |row| row.get(0)).step("check for waiting inbound events")
 }
 
 /// Returns the row through which a dead letter blocks its aggregate.
-pub(crate) fn of_letter(tx: &Transaction<'_>, letter: i64) -> Result<Option<i64>> {
+pub(crate) fn find_by_dead_letter(tx: &Transaction<'_>, letter: i64) -> Result<Option<i64>> {
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE letter = ?1";
-    tx.find(SQL, [letter], |row| row.get(0)).step("find the events blocked by a dead letter")
+    tx.fetch_optional(SQL, [letter], |row| row.get(0)).step("find the events blocked by a dead letter")
 }
 
 /// Moves a dead letter's row and the events that it blocks to the `inbox` that retries it. Its original inbox may no
 /// longer be configured.
-pub(crate) fn hand_over(tx: &Transaction<'_>, letter: i64, inbox: &str) -> Result<()> {
+pub(crate) fn move_to_inbox(tx: &Transaction<'_>, letter: i64, inbox: &str) -> Result<()> {
     const MOVE: &str = "UPDATE outboxd_inbox_waiting SET inbox = ?2 WHERE inbox <> ?2
         AND (inbox, lane) = (SELECT inbox, lane FROM outboxd_inbox_waiting WHERE letter = ?1) RETURNING lane";
     // The target inbox may have events of the same aggregate, and only the oldest row may have a retry time.
     const LATER: &str = "UPDATE outboxd_inbox_waiting SET retry_at = NULL WHERE inbox = ?1 AND lane = ?2
         AND id > (SELECT min(id) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)";
     const STEP: &str = "move the events blocked by a dead letter";
-    let aggregate: Option<String> = tx.find(MOVE, (letter, inbox), |row| row.get(0)).step(STEP)?;
+    let aggregate: Option<String> = tx.fetch_optional(MOVE, (letter, inbox), |row| row.get(0)).step(STEP)?;
     if let Some(aggregate) = aggregate {
-        tx.change(LATER, [inbox, &aggregate]).step(STEP)?;
+        tx.execute_cached(LATER, [inbox, &aggregate]).step(STEP)?;
     }
     Ok(())
 }
 
 /// Caps retry times that are too far in the future, which were written while the system clock was ahead.
-pub(crate) fn bound(tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<()> {
+pub(crate) fn clamp_retry_times(tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_inbox_waiting SET retry_at = ?2 WHERE inbox = ?1 AND retry_at > ?2";
-    let latest = now.saturating_add(LONGEST_WAIT.as_millis().try_into().unwrap_or(Millis::MAX));
-    tx.change(SQL, (inbox, latest)).map(drop).step(STEP)
+    let latest = now.saturating_add(MAX_RETRY_DELAY.as_millis().try_into().unwrap_or(Millis::MAX));
+    tx.execute_cached(SQL, (inbox, latest)).map(drop).step(STEP)
 }
 
 /// Removes a processed row and makes the next event of its aggregate due, unless that is a dead letter.
@@ -200,25 +213,25 @@ pub(crate) fn remove(tx: &Transaction<'_>, id: i64) -> Result<()> {
     const NEXT: &str = "UPDATE outboxd_inbox_waiting SET retry_at = 0
         WHERE id = (SELECT min(id) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2) AND letter IS NULL";
     const STEP: &str = "remove a waiting inbound event";
-    let removed: Option<(String, Option<String>)> = tx.find(SQL, [id], |row| row.try_into()).step(STEP)?;
+    let removed: Option<(String, Option<String>)> = tx.fetch_optional(SQL, [id], |row| row.try_into()).step(STEP)?;
     if let Some((inbox, Some(aggregate))) = removed {
-        tx.change(NEXT, [inbox, aggregate]).step(STEP)?;
+        tx.execute_cached(NEXT, [inbox, aggregate]).step(STEP)?;
     }
     Ok(())
 }
 
 /// Unblocks the aggregate of a dead letter that an operator has retried or discarded.
-pub(crate) fn release(tx: &Transaction<'_>, letter: i64) -> Result<()> {
-    of_letter(tx, letter)?.map_or(Ok(()), |id| remove(tx, id))
+pub(crate) fn unblock(tx: &Transaction<'_>, letter: i64) -> Result<()> {
+    find_by_dead_letter(tx, letter)?.map_or(Ok(()), |id| remove(tx, id))
 }
 
 /// Unblocks the aggregates whose dead letter no longer exists, for example because it was deleted with SQL. If
 /// `block_on_dead` is false, unblocks all of them.
-pub(crate) fn release_decided(tx: &Transaction<'_>, inbox: &str, block_on_dead: bool) -> Result<()> {
+pub(crate) fn unblock_resolved(tx: &Transaction<'_>, inbox: &str, block_on_dead: bool) -> Result<()> {
     // The unary plus makes SQLite use the index on `letter`, which has few entries.
     const SQL: &str = "SELECT letter FROM outboxd_inbox_waiting WHERE +inbox = ?1 AND letter IS NOT NULL
         AND NOT (?2 AND letter IN (SELECT id FROM inbox_events WHERE state = 'dead'))";
     let letters: Vec<i64> =
-        tx.list(SQL, (inbox, block_on_dead), |row| row.get(0)).step("read the dead letters that block events")?;
-    letters.into_iter().try_for_each(|letter| release(tx, letter))
+        tx.fetch_all(SQL, (inbox, block_on_dead), |row| row.get(0)).step("read the dead letters that block events")?;
+    letters.into_iter().try_for_each(|letter| unblock(tx, letter))
 }

@@ -50,7 +50,7 @@ fn request(file: &File) -> Option<StoreError> {
 
 fn open(database: &Path) -> Result<File> {
     if !database.exists() {
-        return Err(StoreError::unseen(database));
+        return Err(StoreError::missing_or_inaccessible(database));
     }
     owner::open_lock_file(&path(database), database, true).map_err(|error| unusable(database, &error))
 }
@@ -110,7 +110,7 @@ impl ExclusiveLock {
                 RELEASE_TIMEOUT.as_secs()
             )));
         }
-        if !wait(OWNER_TIMEOUT, || !owner::lives(&super::resolve(database))) {
+        if !wait(OWNER_TIMEOUT, || !owner::is_locked(&super::resolve(database))) {
             return Err(StoreError::Refused(format!(
                 "a daemon that does not respond to maintenance relays {shown}, probably of an earlier release; restart or stop \
                  it and try again"

@@ -13,10 +13,10 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture::backfill::missed;
 use crate::capture::reconcile::{self, baseline};
-use crate::capture::{self, Done};
+use crate::capture::{self, CaptureResult};
 use crate::outbox::audit;
-use crate::schema::{self, Layout, restore};
-use crate::sqlite::connection::{self, Access, Settings};
+use crate::schema::{self, SchemaLayout, restore};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 
 /// Receives the messages for the operator, and decides when to stop.
@@ -33,7 +33,7 @@ pub trait Observer {
 #[derive(Clone, Debug)]
 pub struct Maintenance {
     pub database: PathBuf,
-    pub settings: Settings,
+    pub settings: ConnectionSettings,
     /// The configured source; may be empty.
     pub source: String,
     /// The name in the audit log.
@@ -65,7 +65,7 @@ impl Maintenance {
             self.finish(observer)?;
         }
         let mut conn = self.open(observer)?;
-        schema::require(&conn, &self.database)?;
+        schema::require_current(&conn, &self.database)?;
         // Changes that were missed earlier are recorded here, so that they are not taken for the command's.
         for done in self.update_captures(&mut conn, observer)? {
             if capture::has_unsent_values(&conn, &done)? {
@@ -86,7 +86,7 @@ impl Maintenance {
     /// [`StoreError::Maintenance`] if another process is doing the same, the observer's, and those of the database. The work
     /// stays unfinished.
     pub fn finish(&self, observer: &dyn Observer) -> Result<()> {
-        let Some(claim) = baseline::Claim::acquire(&resolve(&self.database))? else { return Ok(()) };
+        let Some(claim) = baseline::BaselineClaim::acquire(&resolve(&self.database))? else { return Ok(()) };
         let mut conn = self.open(observer)?;
         self.repair_schema(&conn, observer)?;
         self.update_captures(&mut conn, observer)?;
@@ -114,7 +114,7 @@ impl Maintenance {
     }
 
     fn change<T>(&self, conn: &mut Connection, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-        connection::set_patience(self.settings.busy_timeout);
+        connection::set_busy_timeout(self.settings.busy_timeout);
         let tx = connection::begin(conn, &self.database)?;
         let result = job(&tx)?;
         tx.commit().step("commit a step of the maintenance")?;
@@ -123,23 +123,23 @@ impl Maintenance {
 
     /// Restores our missing tables, views, triggers and indexes as `db init` does, except in a file that has no trace of outboxd.
     fn repair_schema(&self, conn: &Connection, observer: &dyn Observer) -> Result<()> {
-        if schema::inspect(conn)? != Layout::Empty || restore::has_remains(conn)? {
+        if schema::inspect(conn)? != SchemaLayout::Empty || restore::was_initialized(conn)? {
             schema::init(&self.database, &self.source, false)?.restored.iter().for_each(|what| observer.warn(what));
         }
-        schema::require(conn, &self.database)?;
+        schema::require_current(conn, &self.database)?;
         for difference in schema::differences(conn)? {
             observer.warn(&format!("{difference}; run `outboxd db migrate`"));
         }
         Ok(())
     }
 
-    fn update_captures(&self, conn: &mut Connection, observer: &dyn Observer) -> Result<Vec<Done>> {
+    fn update_captures(&self, conn: &mut Connection, observer: &dyn Observer) -> Result<Vec<CaptureResult>> {
         let updated = self.change(conn, |tx| {
             let updated = capture::follow(tx, &self.actor, &capture::outdated(tx)?)?;
             updated.iter().filter(|done| done.missed).try_for_each(|done| missed::mark(tx, &done.table, None))?;
             Ok(updated)
         })?;
-        for Done { table, detail, warnings, .. } in &updated {
+        for CaptureResult { table, detail, warnings, .. } in &updated {
             // Whether a backfill is needed is known only after the comparison.
             let facts: Vec<&str> = detail.split("; ").filter(|part| !part.contains("capture backfill")).collect();
             observer.info(&format!("{table}: {}", facts.join("; ")));
@@ -150,10 +150,10 @@ impl Maintenance {
 }
 
 fn report_gaps(conn: &Connection, observer: &dyn Observer) -> Result<()> {
-    for hole in capture::holes(conn)? {
-        observer.warn(&format!("{} is not being captured: {}", hole.table, hole.what));
+    for hole in capture::gaps(conn)? {
+        observer.warn(&format!("{} is not being captured: {}", hole.table, hole.description));
     }
-    for missed::Missed { table, .. } in missed::list(conn)? {
+    for missed::MissedChanges { table, .. } in missed::list(conn)? {
         observer.warn(&format!("{table} has missed changes; run `outboxd capture backfill {table}`"));
     }
     Ok(())

@@ -2,8 +2,8 @@ use std::cell::{Cell, RefCell};
 use std::os::unix::fs::PermissionsExt;
 
 use super::*;
-use crate::capture::{Definition, Image};
-use crate::sqlite::statements::Statements;
+use crate::capture::{CaptureOptions, Image};
+use crate::sqlite::statements::CachedStatements;
 
 /// Keeps the messages, and runs a hook at each check.
 struct Recorder<'a> {
@@ -39,24 +39,28 @@ struct Shop {
 
 impl Shop {
     fn new() -> Self {
-        Self::with(Definition::default())
+        Self::with(CaptureOptions::default())
     }
 
     /// `options` are those of `orders`.
-    fn with(options: Definition) -> Self {
+    fn with(options: CaptureOptions) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let database = dir.path().join("shop.db");
         schema::init(&database, "shop", false).unwrap();
-        let maintenance =
-            Maintenance { database, settings: Settings::default(), source: "shop".into(), actor: "test".into() };
+        let maintenance = Maintenance {
+            database,
+            settings: ConnectionSettings::default(),
+            source: "shop".into(),
+            actor: "test".into(),
+        };
         let shop = Self { maintenance, _dir: dir };
         shop.sql(
             "CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT, note TEXT);
             INSERT INTO orders VALUES (1, 'first', NULL), (2, 'second', 'call'), (3, 'third', NULL);
             CREATE TABLE users (name TEXT PRIMARY KEY, score REAL); INSERT INTO users VALUES ('u', 0.1)",
         );
-        shop.capture(Definition { table: "orders".into(), ..options });
-        shop.capture(Definition { table: "users".into(), ..Definition::default() });
+        shop.capture(CaptureOptions { table: "orders".into(), ..options });
+        shop.capture(CaptureOptions { table: "users".into(), ..CaptureOptions::default() });
         shop
     }
 
@@ -70,7 +74,7 @@ impl Shop {
         self.open().execute_batch(sql).unwrap();
     }
 
-    fn capture(&self, definition: Definition) {
+    fn capture(&self, definition: CaptureOptions) {
         self.maintenance.change(&mut self.open(), |tx| capture::add(tx, "test", &definition, false)).unwrap();
     }
 
@@ -94,13 +98,15 @@ impl Shop {
         let messages = self.finish();
         assert_eq!(self.missed(), [""; 0], "{messages}");
         assert!(!messages.contains("backfill"), "{messages}");
-        assert_eq!(capture::holes(&self.open()).unwrap(), []);
+        assert_eq!(capture::gaps(&self.open()).unwrap(), []);
         self.events().split_off(before)
     }
 
     fn events(&self) -> Vec<String> {
         const SQL: &str = "SELECT event_type || ' ' || aggregate_id || ' ' || (payload_json -> 'data') FROM outbox_events ORDER BY seq";
-        self.open().list(SQL, [], |row| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned())).unwrap()
+        self.open()
+            .fetch_all(SQL, [], |row| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned()))
+            .unwrap()
     }
 
     fn missed(&self) -> Vec<String> {
@@ -155,7 +161,7 @@ fn a_migration_that_changes_no_row_writes_no_event() {
 #[test]
 fn changes_that_had_complete_events_get_no_second_one() {
     for image in [Image::After, Image::Both, Image::Key] {
-        let shop = Shop::with(Definition { image: Some(image), ..Definition::default() });
+        let shop = Shop::with(CaptureOptions { image: Some(image), ..CaptureOptions::default() });
         let changes =
             "UPDATE orders SET state = 'paid'; DELETE FROM orders WHERE id = 2; INSERT INTO orders (id) VALUES (9)";
         assert_eq!(shop.migrate(false, changes), [""; 0], "{image:?}");
@@ -225,7 +231,7 @@ fn a_renamed_table_is_compared_without_its_triggers() {
 #[test]
 fn events_have_the_shape_of_the_image() {
     let migrate = |image| {
-        let shop = Shop::with(Definition { image: Some(image), ..Definition::default() });
+        let shop = Shop::with(CaptureOptions { image: Some(image), ..CaptureOptions::default() });
         shop.migrate(true, "DELETE FROM orders WHERE id = 2; UPDATE orders SET state = 's' WHERE id = 1")
     };
     assert_eq!(migrate(Image::Key), [r#"orders.deleted 2 {"id":2}"#, r#"orders.snapshot 1 {"id":1}"#]);
@@ -262,7 +268,7 @@ fn keys_of_any_storage_class_and_the_last_bit_of_a_real_are_compared() {
 
 #[test]
 fn an_excluded_column_is_not_compared_and_the_baseline_holds_no_values() {
-    let shop = Shop::with(Definition { exclude: Some(vec!["note".into()]), ..Definition::default() });
+    let shop = Shop::with(CaptureOptions { exclude: Some(vec!["note".into()]), ..CaptureOptions::default() });
     std::fs::set_permissions(&shop.maintenance.database, std::fs::Permissions::from_mode(0o664)).unwrap();
     shop.prepare(true);
     let saved = String::from_utf8_lossy(&std::fs::read(shop.baseline()).unwrap()).into_owned();
@@ -312,7 +318,7 @@ fn wal_mode_and_our_schema_are_restored() {
     let migration =
         "PRAGMA journal_mode = DELETE; DROP VIEW outboxd_emit; DROP TABLE outboxd_versions; DELETE FROM users";
     assert_eq!(shop.migrate(true, migration), [r#"users.deleted u {"name":"u"}"#]);
-    assert_eq!(shop.open().one("PRAGMA journal_mode", [], |row| row.get::<_, String>(0)).unwrap(), "wal");
+    assert_eq!(shop.open().fetch_one("PRAGMA journal_mode", [], |row| row.get::<_, String>(0)).unwrap(), "wal");
     assert_eq!(schema::differences(&shop.open()).unwrap(), [""; 0]);
 }
 
@@ -402,7 +408,7 @@ fn a_damaged_baseline_is_reported_and_an_incomplete_one_is_deleted() {
 fn only_one_process_finishes_a_comparison() {
     let shop = Shop::new();
     shop.prepare(false);
-    let claim = baseline::Claim::acquire(&shop.maintenance.database).unwrap();
+    let claim = baseline::BaselineClaim::acquire(&shop.maintenance.database).unwrap();
     let error = shop.maintenance.finish(&Recorder::new(&|| Ok(()))).unwrap_err();
     assert!(claim.is_some() && matches!(error, StoreError::Maintenance { .. }), "{error:?}");
 }

@@ -4,11 +4,11 @@ use rusqlite::{Connection, Row};
 use serde::Serialize;
 
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// One row of `outboxd_audit`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Change {
+pub struct AuditEntry {
     pub id: i64,
     /// UTC, `YYYY-MM-DD HH:MM:SS.mmm`.
     pub at: String,
@@ -28,15 +28,15 @@ pub fn write(tx: &Connection, actor: &str, verb: &str, target: &str, detail: &st
 }
 
 /// Returns the latest entries, newest first. The detail of a discard contains the whole event, including its payload.
-pub fn list(conn: &Connection, limit: u32) -> Result<Vec<Change>> {
+pub fn list(conn: &Connection, limit: u32) -> Result<Vec<AuditEntry>> {
     const SQL: &str = "SELECT id, at, actor, verb, target, coalesce(detail, '') FROM outboxd_audit
         ORDER BY id DESC LIMIT ?1";
-    conn.list(SQL, [limit], change).step("read the audit log")
+    conn.fetch_all(SQL, [limit], read_entry).step("read the audit log")
 }
 
 /// Reads an entry from a row whose columns are in the order of the struct's fields.
-pub(crate) fn change(row: &Row<'_>) -> rusqlite::Result<Change> {
-    Ok(Change {
+pub(crate) fn read_entry(row: &Row<'_>) -> rusqlite::Result<AuditEntry> {
+    Ok(AuditEntry {
         id: row.get(0)?,
         at: row.get(1)?,
         actor: row.get(2)?,

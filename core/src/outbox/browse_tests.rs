@@ -30,7 +30,7 @@ fn outbox() -> (tempfile::TempDir, Connection) {
 #[test]
 fn failed_event_and_blocked_events_refer_to_each_other() {
     let (_dir, conn) = outbox();
-    let filter = Filter { status: Some("failed".into()), ..Filter::default() };
+    let filter = EventFilter { status: Some("failed".into()), ..EventFilter::default() };
     let found = list(&conn, &filter, 10, LONG_LIMIT, NOW).unwrap();
     assert_eq!(found.next, None);
     let shown: Vec<_> = found.events.iter().map(|e| (e.line.event_id.as_str(), e.waiting)).collect();
@@ -44,7 +44,7 @@ fn failed_event_and_blocked_events_refer_to_each_other() {
 }
 
 /// Repeats a search until it is complete. Returns the event IDs and the number of searches.
-fn search_all(conn: &Connection, mut filter: Filter, time_limit: Duration) -> (Vec<String>, u32) {
+fn search_all(conn: &Connection, mut filter: EventFilter, time_limit: Duration) -> (Vec<String>, u32) {
     let (mut ids, mut searches) = (Vec::new(), 0);
     loop {
         let found = list(conn, &filter, 10, time_limit, NOW).unwrap();
@@ -69,7 +69,7 @@ fn insert_many(conn: &Connection) {
 fn search_stops_at_the_time_limit_and_resumes() {
     let (_dir, conn) = outbox();
     insert_many(&conn);
-    let filter = Filter { event_type: Some("asset.moved".into()), ..Filter::default() };
+    let filter = EventFilter { event_type: Some("asset.moved".into()), ..EventFilter::default() };
     let ended = list(&conn, &filter, 10, Duration::ZERO, NOW).unwrap();
     assert!(
         ended.events.is_empty() && ended.next.is_some_and(|next| next.seq > 30_000),
@@ -90,7 +90,7 @@ fn failed_event_is_listed_once_its_blocked_events_are_counted() {
         UPDATE outbox_events SET status = iif(aggregate_version < 3, 'failed', 'published')",
     )
     .unwrap();
-    let filter = Filter { status: Some("failed".into()), ..Filter::default() };
+    let filter = EventFilter { status: Some("failed".into()), ..EventFilter::default() };
     // Scanning the 20,000 later events of each aggregate exceeds the time limit.
     let (ids, searches) = search_all(&conn, filter.clone(), Duration::from_millis(1));
     assert_eq!(ids, ["n1", "n2"]);
@@ -110,7 +110,7 @@ fn only_the_payload_query_returns_payloads() {
     operate::retry(&tx, "uid 0", &["a1".into()]).unwrap();
     operate::discard(&tx, "uid 7", &["a2".into()], "made in error", false).unwrap();
     tx.commit().unwrap();
-    let changes = changes(&conn, 10).unwrap();
+    let changes = audit_entries(&conn, 10).unwrap();
     let entries: Vec<_> = changes.iter().map(|c| (c.verb.as_str(), c.target.as_str(), c.detail.as_str())).collect();
     assert_eq!(entries, [("events discard", "a2", "made in error"), ("events retry", "a1", "1 events")]);
     let operated = event(&conn, "a1", NOW).unwrap().unwrap().operated;

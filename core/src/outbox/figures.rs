@@ -14,24 +14,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::{Millis, Seq};
 use crate::inbox::letters;
-use crate::outbox::rows::{StoredText, instant, key, number, optional_text, text};
+use crate::outbox::rows::{StoredText, integer, key, optional_text, text, timestamp};
 use crate::outbox::{lease, pause};
 use crate::schema::repair;
 use crate::sqlite::connection;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 use crate::{schema, time};
-pub use captures::{Captures, Withheld};
+pub use captures::{CaptureStats, WithheldTable};
 
 /// Statistics of the database and its files. Status, metrics and the library expose these fields under the same names.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Figures {
+pub struct DatabaseStats {
     pub path: String,
     pub counts: Counts,
     /// The number of published rows. May be up to a minute old.
     pub published: u64,
-    pub sizes: Sizes,
-    pub captures: Captures,
+    pub sizes: FileSizes,
+    pub captures: CaptureStats,
     /// Our missing views, triggers and indexes, formatted for a message.
     pub missing: String,
 }
@@ -93,7 +93,7 @@ pub struct DurableCounts {
     pub inbox: InboxCounts,
 }
 
-impl Figures {
+impl DatabaseStats {
     /// Reads all statistics. `published` supplies the number of published rows, from [`count_published`] or from a
     /// cache.
     pub fn read(conn: &Connection, path: &Path, now: Millis, published: impl FnOnce() -> Result<u64>) -> Result<Self> {
@@ -107,7 +107,7 @@ impl Figures {
         };
         let (published, counts) = (published().map_err(explain)?, counts(conn, now).map_err(explain)?);
         // The other statistics are still useful if a migration tool has dropped the table of captures.
-        let captures = Captures::read(conn).unwrap_or_default();
+        let captures = CaptureStats::read(conn).unwrap_or_default();
         Ok(Self { path: path.display().to_string(), counts, published, sizes: sizes(path), captures, missing })
     }
 }
@@ -135,7 +135,7 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
         },
         inbox_stored: count(&tx, STORED).step(STEP)?,
         durables,
-        paused_until: pause::read(&tx)?.and_then(|pause| pause.ends(now)),
+        paused_until: pause::read(&tx)?.and_then(|pause| pause.ends_at(now)),
     })
 }
 
@@ -152,7 +152,7 @@ fn outbox(conn: &Connection, now: Millis) -> rusqlite::Result<OutboxCounts> {
 
 /// Runs a `SELECT count(*)`.
 fn count(conn: &Connection, sql: &str) -> rusqlite::Result<u64> {
-    conn.one(sql, [], |row| unsigned(row, 0))
+    conn.fetch_one(sql, [], |row| unsigned(row, 0))
 }
 
 fn unsigned(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
@@ -188,7 +188,7 @@ fn durables(conn: &Connection, letters: &HashMap<String, InboxCounts>) -> rusqli
             durable,
         })
     };
-    conn.list(SQL, [], read)
+    conn.fetch_all(SQL, [], read)
 }
 
 /// Returns the total payload size of the pending events. It is exact up to twice [`SAMPLE_SIZE`] events, and
@@ -200,7 +200,7 @@ fn pending_bytes(conn: &Connection, pending: u64) -> rusqlite::Result<u64> {
         UNION SELECT seq FROM (SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
             WHERE status = 'pending' ORDER BY seq DESC LIMIT ?1))";
     let ends = |row: &Row<'_>| Ok((unsigned(row, 0)?, unsigned(row, 1)?));
-    let (scanned, bytes) = conn.one(ENDS, [EXACT], ends)?;
+    let (scanned, bytes) = conn.fetch_one(ENDS, [SAMPLE_SIZE], ends)?;
     if scanned >= pending {
         return Ok(bytes);
     }
@@ -208,7 +208,7 @@ fn pending_bytes(conn: &Connection, pending: u64) -> rusqlite::Result<u64> {
 }
 
 /// The number of payloads measured at each end of the backlog. A thousand take about a millisecond.
-const EXACT: i64 = 1_000;
+const SAMPLE_SIZE: i64 = 1_000;
 
 const PENDING: &str = "SELECT count(*) FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'";
 const FAILED: &str = "SELECT count(*) FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'";
@@ -226,7 +226,7 @@ const HELD: &str = "SELECT count(*) FROM (
 
 /// Counts the published rows. Scans an index of the whole table, which takes about a second for ten million rows, so
 /// callers should cache the result for a minute.
-pub fn published(conn: &Connection) -> Result<u64> {
+pub fn count_published(conn: &Connection) -> Result<u64> {
     const STEP: &str = "count the published events";
     let tx = conn.unchecked_transaction().step(STEP)?;
     let count = |sql| count(&tx, sql).step(STEP);
@@ -260,7 +260,7 @@ fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>
             if !retried.is_empty() && retried.contains(&key(row, 3)?) {
                 continue;
             }
-            if !due_on_insert && number(row, 2)?.is_some_and(|attempts| attempts > 0) {
+            if !due_on_insert && integer(row, 2)?.is_some_and(|attempts| attempts > 0) {
                 retried.insert(key(row, 3)?);
             }
             if since <= now {
@@ -280,14 +280,14 @@ fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>
 /// Returns max(created_at, available_at), and whether the row was due on insertion. An invalid time counts as long
 /// past.
 fn due_since(row: &Row<'_>) -> rusqlite::Result<(Millis, bool)> {
-    let (available, created) = (instant(row, 0)?.unwrap_or(0), instant(row, 1)?.unwrap_or(0));
+    let (available, created) = (timestamp(row, 0)?.unwrap_or(0), timestamp(row, 1)?.unwrap_or(0));
     Ok((available.max(created), available <= created))
 }
 
 /// The sizes of the database's files and of their file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Sizes {
+pub struct FileSizes {
     pub bytes: u64,
     pub wal_bytes: u64,
     pub disk_free_bytes: Option<u64>,
@@ -295,7 +295,7 @@ pub struct Sizes {
     pub disk_bytes: Option<u64>,
 }
 
-impl Sizes {
+impl FileSizes {
     /// Returns whether the application's writes may soon fail: less than 1 GiB and less than a tenth of the disk are
     /// free. The second condition keeps a small partition from always counting as low.
     pub fn is_disk_low(&self) -> bool {
@@ -306,10 +306,10 @@ impl Sizes {
 }
 
 /// Returns the sizes of the database and its WAL, and the free disk space.
-pub fn sizes(path: &Path) -> Sizes {
+pub fn sizes(path: &Path) -> FileSizes {
     let size_of_file = |path: &Path| std::fs::metadata(path).map_or(0, |m| m.len());
     let disk = rustix::fs::statvfs(path).ok();
-    Sizes {
+    FileSizes {
         bytes: size_of_file(path),
         wal_bytes: size_of_file(&connection::sidecar(path, "-wal")),
         disk_free_bytes: disk.as_ref().map(|s| s.f_bavail.saturating_mul(s.f_frsize)),
@@ -319,17 +319,17 @@ pub fn sizes(path: &Path) -> Sizes {
 
 /// Returns the bytes available to the database: free disk space, its free pages, and its WAL, which is reused. Returns
 /// `None` if the file system does not report free space.
-pub fn bytes_left(conn: &Connection, path: &Path) -> Result<Option<u64>> {
+pub fn available_bytes(conn: &Connection, path: &Path) -> Result<Option<u64>> {
     let pragma = |sql: &str| conn.query_row(sql, [], |row| unsigned(row, 0));
     let free = pragma("PRAGMA freelist_count").step("count the free pages")?;
     let page = pragma("PRAGMA page_size").step("read the page size")?;
-    let Sizes { wal_bytes, disk_free_bytes, .. } = sizes(path);
+    let FileSizes { wal_bytes, disk_free_bytes, .. } = sizes(path);
     Ok(disk_free_bytes.map(|disk| disk + free * page + wal_bytes))
 }
 
 /// Selects the events to list. An event must match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Filter {
+pub struct EventFilter {
     /// `pending`, `published` or `failed`.
     pub status: Option<String>,
     /// Type and id.
@@ -343,8 +343,8 @@ pub struct Filter {
     pub after: Option<Seq>,
 }
 
-impl Filter {
-    fn admits(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
+impl EventFilter {
+    fn matches(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
         for (expected, column) in [(&self.event_type, EVENT_TYPE), (&self.status, STATUS)] {
             if expected.is_some() && expected.as_deref() != row.get_ref(column)?.as_str().ok() {
                 return Ok(false);
@@ -354,14 +354,14 @@ impl Filter {
             return Ok(true);
         }
         // An invalid time must not hide an event.
-        let Some(at) = instant(row, CREATED_AT)? else { return Ok(true) };
+        let Some(at) = timestamp(row, CREATED_AT)? else { return Ok(true) };
         Ok(self.created_since.is_none_or(|since| at >= since) && self.created_before.is_none_or(|before| at < before))
     }
 }
 
 /// A line of `events list`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct EventLine {
+pub struct EventSummary {
     pub seq: Seq,
     pub event_id: String,
     pub aggregate_type: String,
@@ -380,14 +380,14 @@ pub struct EventLine {
 
 /// The position of a search. To resume, pass `seq` as [`EventFilter::after`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Place {
+pub struct SearchCursor {
     pub seq: Seq,
     /// UTC.
     pub created_at: String,
 }
 
 /// Lists the events that match `filter`. Pending and failed events are listed oldest first, all others newest first.
-pub fn list(conn: &Connection, filter: &Filter, limit: u32) -> Result<Vec<EventLine>> {
+pub fn list(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>> {
     search(conn, filter, limit, || false).map(|(lines, _)| lines)
 }
 
@@ -398,10 +398,10 @@ pub fn list(conn: &Connection, filter: &Filter, limit: u32) -> Result<Vec<EventL
 /// Each call scans at least one event.
 pub(crate) fn search(
     conn: &Connection,
-    filter: &Filter,
+    filter: &EventFilter,
     limit: u32,
     should_stop: impl Fn() -> bool,
-) -> Result<(Vec<EventLine>, Option<Place>)> {
+) -> Result<(Vec<EventSummary>, Option<SearchCursor>)> {
     const STEP: &str = "list the events";
     let status = filter.status.as_deref();
     let mut from = String::from(match status {
@@ -430,30 +430,31 @@ pub(crate) fn search(
     if status == Some("failed") || filter.aggregate.is_some() {
         from = format!("outbox_events WHERE seq IN (SELECT seq FROM {from})");
     }
-    let sql = format!("SELECT {LINE} FROM {from} ORDER BY seq {order}");
+    let sql = format!("SELECT {SUMMARY_COLUMNS} FROM {from} ORDER BY seq {order}");
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
     let mut rows = statement.query(values.as_slice()).step(STEP)?;
     let mut lines = Vec::new();
     while let Some(row) = rows.next().step(STEP)? {
-        if lines.len() < limit as usize && filter.admits(row).step(STEP)? {
-            lines.push(line(row).step(STEP)?);
+        if lines.len() < limit as usize && filter.matches(row).step(STEP)? {
+            lines.push(read_summary(row).step(STEP)?);
         }
         if lines.len() >= limit as usize || should_stop() {
             let (seq, created_at) = (row.get(0).step(STEP)?, text(row, CREATED_AT).step(STEP)?.into_owned());
-            return Ok((lines, Some(Place { seq, created_at })));
+            return Ok((lines, Some(SearchCursor { seq, created_at })));
         }
     }
     Ok((lines, None))
 }
 
 /// Returns up to `limit` events after `after`, oldest first.
-pub fn newer(conn: &Connection, after: Seq, limit: u32) -> Result<Vec<EventLine>> {
-    let sql = format!("SELECT {LINE} FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2");
-    conn.list(&sql, (after, limit), line).step("list the new events")
+pub fn list_after(conn: &Connection, after: Seq, limit: u32) -> Result<Vec<EventSummary>> {
+    let sql = format!("SELECT {SUMMARY_COLUMNS} FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2");
+    conn.fetch_all(&sql, (after, limit), read_summary).step("list the new events")
 }
 
 /// The columns that [`read_summary`] reads, in order.
-const LINE: &str = "seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type, status, attempt_count,
+const SUMMARY_COLUMNS: &str =
+    "seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type, status, attempt_count,
     created_at, available_at, published_at, stream, stream_seq, last_error";
 
 /// Indexes into [`SUMMARY_COLUMNS`].
@@ -461,30 +462,30 @@ const EVENT_TYPE: usize = 5;
 const STATUS: usize = 6;
 const CREATED_AT: usize = 8;
 
-fn line(row: &Row<'_>) -> rusqlite::Result<EventLine> {
-    Ok(EventLine {
+fn read_summary(row: &Row<'_>) -> rusqlite::Result<EventSummary> {
+    Ok(EventSummary {
         seq: row.get(0)?,
         event_id: text(row, 1)?.into_owned(),
         aggregate_type: text(row, 2)?.into_owned(),
         aggregate_id: text(row, 3)?.into_owned(),
-        aggregate_version: number(row, 4)?.unwrap_or(0),
+        aggregate_version: integer(row, 4)?.unwrap_or(0),
         event_type: text(row, EVENT_TYPE)?.into_owned(),
         status: row.get(STATUS)?,
-        attempt_count: number(row, 7)?.unwrap_or(0),
+        attempt_count: integer(row, 7)?.unwrap_or(0),
         created_at: text(row, CREATED_AT)?.into_owned(),
         available_at: text(row, 9)?.into_owned(),
         published_at: optional_text(row, 10)?,
         stream: optional_text(row, 11)?,
-        stream_seq: number(row, 12)?,
+        stream_seq: integer(row, 12)?,
         last_error: optional_text(row, 13)?,
     })
 }
 
 /// A complete event with its delivery state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct EventWhole {
+pub struct EventDetails {
     #[serde(flatten)]
-    pub line: EventLine,
+    pub line: EventSummary,
     pub schema_version: i64,
     pub headers_json: Option<String>,
     pub payload_json: String,
@@ -505,36 +506,36 @@ pub struct EventWhole {
 }
 
 /// Looks up an event by its ID.
-pub fn show(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventWhole>> {
+pub fn event_details(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventDetails>> {
     const LEASES: &str = "SELECT token, expires_at, seqs, leased_at FROM outboxd_leases WHERE expires_at > ?1";
     const STEP: &str = "read the event";
     let sql = format!(
-        "SELECT {LINE}, schema_version, headers_json, CASE WHEN octet_length(payload_json) > 67108864
+        "SELECT {SUMMARY_COLUMNS}, schema_version, headers_json, CASE WHEN octet_length(payload_json) > 67108864
              THEN 'not shown: the payload is larger than 64 MiB' ELSE payload_json END, failing_since, holds,
             coalesce((SELECT crashes FROM outboxd_suspects s WHERE s.seq = e.seq), 0), octet_length(payload_json)
         FROM outbox_events e WHERE event_id = ?1"
     );
     let read = |row: &Row<'_>| {
-        Ok(EventWhole {
-            line: line(row)?,
-            schema_version: number(row, 14)?.unwrap_or(0),
+        Ok(EventDetails {
+            line: read_summary(row)?,
+            schema_version: integer(row, 14)?.unwrap_or(0),
             headers_json: optional_text(row, 15)?,
             payload_json: text(row, 16)?.into_owned(),
             payload_bytes: row.get(20)?,
             payload_is_blob: matches!(row.get_ref(16)?, ValueRef::Blob(_)),
-            failing_since: number(row, 17)?.map(time::text),
-            holds: number(row, 18)? == Some(1),
+            failing_since: integer(row, 17)?.map(time::format_stored),
+            holds: integer(row, 18)? == Some(1),
             lease: None,
             lease_expires_at: None,
             crashes: row.get(19)?,
         })
     };
     let event_id = StoredText::event_id(conn, event_id).step(STEP)?;
-    let Some(mut event) = conn.find(&sql, [event_id], read).step(STEP)? else { return Ok(None) };
-    let leases: Vec<(i64, Millis, String, Millis)> = conn.list(LEASES, [now], |r| r.try_into()).step(STEP)?;
+    let Some(mut event) = conn.fetch_optional(&sql, [event_id], read).step(STEP)? else { return Ok(None) };
+    let leases: Vec<(i64, Millis, String, Millis)> = conn.fetch_all(LEASES, [now], |r| r.try_into()).step(STEP)?;
     for (token, expires_at, seqs, leased_at) in leases {
-        if lease::rows_of(conn, &seqs, leased_at)?.contains(&event.line.seq) {
-            (event.lease, event.lease_expires_at) = (Some(token), Some(time::text(expires_at)));
+        if lease::rows_in_lease(conn, &seqs, leased_at)?.contains(&event.line.seq) {
+            (event.lease, event.lease_expires_at) = (Some(token), Some(time::format_stored(expires_at)));
         }
     }
     Ok(Some(event))

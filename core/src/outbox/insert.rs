@@ -13,34 +13,34 @@ use crate::envelope::NewEvent;
 use crate::limits;
 use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// Options that accompany an event's envelope.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Extras {
+pub struct InsertOptions {
     pub headers_json: Option<String>,
     /// A time in one of the forms that [`crate::time`] accepts.
     pub available_at: Option<String>,
     /// The current maximum message size in bytes, if known. Checked by [`super::submit`].
-    pub largest: Option<usize>,
+    pub max_message_size: Option<usize>,
 }
 
 /// The result of inserting one event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Enqueued {
+pub enum InsertResult {
     Created,
     /// An identical event already exists.
     Exists,
     /// A different event has the same ID.
-    KnownId {
+    IdConflict {
         what: String,
     },
     /// A different event has the same aggregate version.
-    KnownVersion {
+    VersionConflict {
         what: String,
     },
     /// A validation trigger or a constraint rejected the event.
-    Refused {
+    Rejected {
         what: String,
     },
 }
@@ -49,20 +49,20 @@ pub enum Enqueued {
 ///
 /// # Errors
 /// Returns a database error, after which the transaction cannot continue. A rejected event is not an error.
-pub fn enqueue(tx: &Connection, event: &NewEvent, extras: &Extras) -> Result<Enqueued> {
+pub fn enqueue(tx: &Connection, event: &NewEvent, extras: &InsertOptions) -> Result<InsertResult> {
     match insert(tx, event, extras).step("insert an event") {
-        Ok(1..) => Ok(Enqueued::Created),
-        Ok(0) => Ok(Enqueued::Exists),
-        Err(error) => match error.refusal() {
-            Some(text) if text.contains("a different event has this event_id") => known_id(tx, event),
-            Some(text) if text.contains("a different event has this version") => known_version(tx, event),
-            Some(what) => Ok(Enqueued::Refused { what }),
+        Ok(1..) => Ok(InsertResult::Created),
+        Ok(0) => Ok(InsertResult::Exists),
+        Err(error) => match error.constraint_message() {
+            Some(text) if text.contains("a different event has this event_id") => id_conflict(tx, event),
+            Some(text) if text.contains("a different event has this version") => version_conflict(tx, event),
+            Some(what) => Ok(InsertResult::Rejected { what }),
             None => Err(error),
         },
     }
 }
 
-fn insert(tx: &Connection, event: &NewEvent, extras: &Extras) -> rusqlite::Result<usize> {
+fn insert(tx: &Connection, event: &NewEvent, extras: &InsertOptions) -> rusqlite::Result<usize> {
     const REQUIRED_COLUMNS: &str =
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
@@ -81,32 +81,33 @@ fn insert(tx: &Connection, event: &NewEvent, extras: &Extras) -> rusqlite::Resul
     ];
     if extras.headers_json.is_none() && extras.available_at.is_none() {
         // A row with only the required columns takes the validation trigger's fast path.
-        return tx.change(REQUIRED_COLUMNS, &values[..7]);
+        return tx.execute_cached(REQUIRED_COLUMNS, &values[..7]);
     }
-    tx.change(INSERT, values)
+    tx.execute_cached(INSERT, values)
 }
 
-fn known_id(tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
+fn id_conflict(tx: &Connection, event: &NewEvent) -> Result<InsertResult> {
     const SQL: &str = "SELECT aggregate_type || '/' || aggregate_id || ' version ' || aggregate_version
         FROM outbox_events WHERE event_id = ?1";
-    let known =
-        tx.find(SQL, [&event.event_id], |r| Ok(rows::text(r, 0)?.into_owned())).step("read the conflicting event")?;
+    let known = tx
+        .fetch_optional(SQL, [&event.event_id], |r| Ok(rows::text(r, 0)?.into_owned()))
+        .step("read the conflicting event")?;
     let details = known.map(|known| format!(" ({known})")).unwrap_or_default();
-    Ok(Enqueued::KnownId { what: format!("a different event has the id {}{details}", event.event_id) })
+    Ok(InsertResult::IdConflict { what: format!("a different event has the id {}{details}", event.event_id) })
 }
 
-fn known_version(tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
+fn version_conflict(tx: &Connection, event: &NewEvent) -> Result<InsertResult> {
     const SQL: &str = "SELECT event_id, (SELECT max(aggregate_version) FROM outbox_events
             WHERE aggregate_type = ?1 AND aggregate_id = ?2)
         FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version = ?3";
     let NewEvent { aggregate_type, aggregate_id, aggregate_version, .. } = event;
     let version = (aggregate_type, aggregate_id, aggregate_version);
     let known: Option<(String, i64)> = tx
-        .find(SQL, version, |r| Ok((rows::text(r, 0)?.into_owned(), r.get(1)?)))
+        .fetch_optional(SQL, version, |r| Ok((rows::text(r, 0)?.into_owned(), r.get(1)?)))
         .step("read the conflicting event")?;
     let details = known.map(|(id, latest)| format!(": event {id}; the latest is version {latest}")).unwrap_or_default();
     let what = format!("a different event has version {aggregate_version} of {aggregate_type}/{aggregate_id}{details}");
-    Ok(Enqueued::KnownVersion { what })
+    Ok(InsertResult::VersionConflict { what })
 }
 
 /// Allocates the next version of an aggregate from the counter that `outboxd_emit` uses, which survives the pruning of
@@ -122,19 +123,19 @@ pub fn next_version(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -
         ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
             SET version = 1 + max(excluded.version - 1, CASE WHEN version < ?4 THEN version ELSE 0 END)
         RETURNING version";
-    let bound = (aggregate_type, aggregate_id, limits::VERSION_FOLLOWED, limits::VERSION);
-    tx.one(SQL, bound, |r| r.get(0)).step("allocate an aggregate version")
+    let bound = (aggregate_type, aggregate_id, limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION);
+    tx.fetch_one(SQL, bound, |r| r.get(0)).step("allocate an aggregate version")
 }
 
 /// Runs `work` in a savepoint of the open transaction, and rolls back to it if `work` fails.
 ///
 /// # Errors
 /// Returns the error of `work`, or a database error.
-pub fn whole<T, E: From<StoreError>>(
+pub fn with_savepoint<T, E: From<StoreError>>(
     tx: &Connection,
     work: impl FnOnce() -> std::result::Result<T, E>,
 ) -> std::result::Result<T, E> {
-    let sql = |text| tx.change(text, []).step("use a savepoint");
+    let sql = |text| tx.execute_cached(text, []).step("use a savepoint");
     sql("SAVEPOINT outboxd_event")?;
     let result = work();
     if result.is_err() {
@@ -150,16 +151,16 @@ pub fn whole<T, E: From<StoreError>>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::envelope::Posted;
+    use crate::envelope::SubmittedEvent;
     use crate::outbox::submit::Submission;
-    use crate::sqlite::connection::{self, Access, Settings};
+    use crate::sqlite::connection::{self, Access, ConnectionSettings};
     use crate::{message, schema};
 
     fn fresh() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
-        let conn = connection::open(&path, Access::Write, &Settings::default()).unwrap().conn;
+        let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         (dir, conn)
     }
 
@@ -168,7 +169,7 @@ mod tests {
             "{{\"event_id\":\"{id}\",\"event_type\":\"t.x\",\"schema_version\":1,\"aggregate_type\":\"t\",\"aggregate_id\":\"a\",\
              \"aggregate_version\":{version},\"occurred_at\":\"2026-12-01T12:00:00Z\",\"data\":{{}}}}"
         );
-        crate::envelope::event(&payload.into_bytes().into()).unwrap()
+        crate::envelope::parse_event(&payload.into_bytes().into()).unwrap()
     }
 
     fn count(conn: &Connection) -> i64 {
@@ -179,16 +180,16 @@ mod tests {
     fn duplicates_conflicts_and_rejections_are_distinguished() {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
-        let put = |e: &NewEvent| enqueue(&tx, e, &Extras::default()).unwrap();
-        assert_eq!(put(&event("e1", 1)), Enqueued::Created);
-        assert_eq!(put(&event("e1", 1)), Enqueued::Exists);
-        assert_eq!(put(&event("e9", 9)), Enqueued::Created);
-        let Enqueued::KnownId { what } = put(&event("e1", 2)) else { panic!() };
+        let put = |e: &NewEvent| enqueue(&tx, e, &InsertOptions::default()).unwrap();
+        assert_eq!(put(&event("e1", 1)), InsertResult::Created);
+        assert_eq!(put(&event("e1", 1)), InsertResult::Exists);
+        assert_eq!(put(&event("e9", 9)), InsertResult::Created);
+        let InsertResult::IdConflict { what } = put(&event("e1", 2)) else { panic!() };
         assert_eq!(what, "a different event has the id e1 (t/a version 1)");
-        let Enqueued::KnownVersion { what } = put(&event("e2", 1)) else { panic!() };
+        let InsertResult::VersionConflict { what } = put(&event("e2", 1)) else { panic!() };
         assert_eq!(what, "a different event has version 1 of t/a: event e1; the latest is version 9");
         let bad = NewEvent { aggregate_type: String::new(), ..event("e3", 3) };
-        let Enqueued::Refused { what } = put(&bad) else { panic!() };
+        let InsertResult::Rejected { what } = put(&bad) else { panic!() };
         assert!(what.contains("aggregate_type must be"), "{what}");
         tx.commit().unwrap();
         assert_eq!(count(&conn), 2);
@@ -204,14 +205,14 @@ mod tests {
     fn headers_and_available_at_are_stored() {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
-        let extras = Extras {
+        let extras = InsertOptions {
             headers_json: Some("{\"x\":\"1\"}".into()),
             available_at: Some("2030-01-01T00:00:00Z".into()),
-            largest: None,
+            max_message_size: None,
         };
-        assert_eq!(enqueue(&tx, &event("e1", 1), &extras).unwrap(), Enqueued::Created);
-        let only = Extras { headers_json: extras.headers_json.clone(), ..Extras::default() };
-        assert_eq!(enqueue(&tx, &event("e2", 2), &only).unwrap(), Enqueued::Created);
+        assert_eq!(enqueue(&tx, &event("e1", 1), &extras).unwrap(), InsertResult::Created);
+        let only = InsertOptions { headers_json: extras.headers_json.clone(), ..InsertOptions::default() };
+        assert_eq!(enqueue(&tx, &event("e2", 2), &only).unwrap(), InsertResult::Created);
         let sql = "SELECT group_concat(headers_json || ' ' || (available_at > created_at), ';') FROM outbox_events";
         let all: String = tx.query_row(sql, [], |r| r.get(0)).unwrap();
         assert_eq!(all, "{\"x\":\"1\"} 1;{\"x\":\"1\"} 0");
@@ -222,31 +223,35 @@ mod tests {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
         let (one, headers_json) = (event("e1", 1), Some("{\"x\":\"1\"}".to_owned()));
-        let size = message::most_bytes(&one, headers_json.as_deref());
+        let size = message::max_message_size(&one, headers_json.as_deref());
         let put = |largest| {
-            let extras = Extras { headers_json: headers_json.clone(), largest, ..Extras::default() };
-            Submission { extras, subjects: None, now: 0 }.insert(&tx, &Posted::Envelope(one.clone()))
+            let extras = InsertOptions {
+                headers_json: headers_json.clone(),
+                max_message_size: largest,
+                ..InsertOptions::default()
+            };
+            Submission { extras, subjects: None, now: 0 }.insert(&tx, &SubmittedEvent::Envelope(one.clone()))
         };
-        let Enqueued::Refused { what } = put(Some(size - 1)).unwrap() else { panic!() };
+        let InsertResult::Rejected { what } = put(Some(size - 1)).unwrap() else { panic!() };
         assert!(what.contains(&format!("accepts at most {}", size - 1)), "{what}");
-        assert_eq!(put(Some(size)).unwrap(), Enqueued::Created);
-        assert_eq!(put(None).unwrap(), Enqueued::Exists);
-        assert_eq!(put(Some(size - 1)).unwrap(), Enqueued::Exists, "a retry still finds its event");
+        assert_eq!(put(Some(size)).unwrap(), InsertResult::Created);
+        assert_eq!(put(None).unwrap(), InsertResult::Exists);
+        assert_eq!(put(Some(size - 1)).unwrap(), InsertResult::Exists, "a retry still finds its event");
     }
 
     #[test]
     fn batch_insert_is_atomic() {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
-        let submission = Submission { extras: Extras::default(), subjects: None, now: 0 };
+        let submission = Submission { extras: InsertOptions::default(), subjects: None, now: 0 };
         let all = |events: &[NewEvent]| {
-            let events: Vec<Posted> = events.iter().cloned().map(Posted::Envelope).collect();
+            let events: Vec<SubmittedEvent> = events.iter().cloned().map(SubmittedEvent::Envelope).collect();
             submission.insert_all(&tx, &events).unwrap()
         };
-        assert_eq!(all(&[event("e1", 1), event("e1", 1)]), Ok(vec![Enqueued::Created, Enqueued::Exists]));
+        assert_eq!(all(&[event("e1", 1), event("e1", 1)]), Ok(vec![InsertResult::Created, InsertResult::Exists]));
         let (index, why) = all(&[event("e2", 2), event("e3", 3), event("e4", 1)]).unwrap_err();
-        assert!(index == 2 && matches!(why, Enqueued::KnownVersion { .. }));
-        assert_eq!(all(&[event("e5", 5)]), Ok(vec![Enqueued::Created]));
+        assert!(index == 2 && matches!(why, InsertResult::VersionConflict { .. }));
+        assert_eq!(all(&[event("e5", 5)]), Ok(vec![InsertResult::Created]));
         tx.commit().unwrap();
         assert_eq!(count(&conn), 2, "the rejected batch leaves no rows");
     }

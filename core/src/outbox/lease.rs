@@ -24,12 +24,12 @@ use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 use crate::event::{Millis, Seq};
 use crate::inbox::apply::sql_seq;
 use crate::outbox::{pause, rows};
-use crate::relay::decide::Verdict;
-use crate::relay::lanes::Token;
+use crate::relay::decide::RowUpdate;
+use crate::relay::lanes::LeaseToken;
 use crate::schema::meta_number;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::span;
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 use crate::time;
 
 /// Future rows that join a lease when they are inserted.
@@ -37,19 +37,19 @@ use crate::time;
 /// Membership also depends on a row's `created_at`, so that rows inserted much later, after a crash or a restore, are
 /// not treated as possibly sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ToCome {
+pub struct OpenRange {
     pub seqs: Range<Seq>,
     pub leased_at: Millis,
 }
 
-impl ToCome {
+impl OpenRange {
     /// Returns the latest creation time at which a row still joins the lease.
-    pub(crate) fn until(&self) -> Millis {
+    pub(crate) fn deadline(&self) -> Millis {
         self.leased_at.saturating_add(500)
     }
 
-    pub(crate) fn has(&self, seq: Seq, created: Option<Millis>) -> bool {
-        self.seqs.contains(&seq) && created.is_some_and(|at| at <= self.until())
+    pub(crate) fn contains(&self, seq: Seq, created: Option<Millis>) -> bool {
+        self.seqs.contains(&seq) && created.is_some_and(|at| at <= self.deadline())
     }
 
     /// Parses the `first+count` suffix that follows the ranges in `outboxd_leases.seqs`.
@@ -79,53 +79,53 @@ pub struct LeaseRequest {
     /// The rows to lease, in ascending order.
     pub seqs: Vec<Seq>,
     /// Future rows that join the lease when they are inserted.
-    pub to_come: Range<Seq>,
+    pub open_range: Range<Seq>,
     pub now: Millis,
     pub expires_at: Millis,
     /// The stream's last sequence. Everything published under this lease is stored above it, in the stream that was
     /// created at `stream_created`.
-    pub floor: u64,
+    pub lower_bound: u64,
     pub stream_created: String,
 }
 
 /// A granted lease, with the requested rows that were still pending.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Grant {
-    pub token: Token,
+pub struct LeaseGrant {
+    pub token: LeaseToken,
     pub seqs: Vec<Seq>,
 }
 
 /// An update to one leased row.
 #[derive(Clone, Debug)]
-pub struct Settlement {
-    pub token: Token,
+pub struct LeasedUpdate {
+    pub token: LeaseToken,
     pub seq: Seq,
-    pub verdict: Verdict,
+    pub update: RowUpdate,
     /// Whether the row is in `outboxd_suspects`.
-    pub suspect: bool,
+    pub in_doubt: bool,
 }
 
 /// A row whose lease is released although it may be stored in the stream. The next publisher looks it up first.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unknown {
+pub struct InDoubtRow {
     pub seq: Seq,
-    pub floor: u64,
+    pub lower_bound: u64,
     pub stream_created: String,
 }
 
 /// Publish results to record in one transaction.
 #[derive(Clone, Debug, Default)]
-pub struct SettleRequest {
+pub struct RecordRequest {
     pub epoch: Epoch,
     pub now: Millis,
     pub stream: String,
     /// Whether rows that fail in this batch block their aggregates.
     pub hold: bool,
-    pub settlements: Vec<Settlement>,
+    pub updates: Vec<LeasedUpdate>,
     /// Leases with no results left to record, which are deleted.
-    pub finished: Vec<Token>,
+    pub finished: Vec<LeaseToken>,
     /// Rows that are released although they may be stored in the stream.
-    pub unknown: Vec<Unknown>,
+    pub in_doubt: Vec<InDoubtRow>,
 }
 
 /// Returns the current leader's epoch, or `None` if our tables were emptied.
@@ -133,7 +133,7 @@ pub fn current_epoch(conn: &Connection) -> Result<Option<Epoch>> {
     meta_number(conn, "epoch")
 }
 
-pub(crate) fn owns(conn: &Connection, epoch: Epoch) -> Result<bool> {
+pub(crate) fn is_current_epoch(conn: &Connection, epoch: Epoch) -> Result<bool> {
     Ok(current_epoch(conn)? == Some(epoch))
 }
 
@@ -143,21 +143,21 @@ pub(crate) fn owns(conn: &Connection, epoch: Epoch) -> Result<bool> {
 pub fn take_over(tx: &Transaction<'_>, crashed: bool) -> Result<Epoch> {
     const NEXT: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('epoch', 1)
         ON CONFLICT (key) DO UPDATE SET value = CAST(value AS INTEGER) + 1 RETURNING CAST(value AS INTEGER)";
-    let epoch = tx.one(NEXT, [], |row| row.get(0)).step("take over as leader")?;
-    void_leases(tx, None, crashed)?;
+    let epoch = tx.fetch_one(NEXT, [], |row| row.get(0)).step("take over as leader")?;
+    revoke_leases(tx, None, crashed)?;
     Ok(epoch)
 }
 
 /// Revokes the leases of a publisher that crashed within this daemon, and marks their rows in-doubt. Fenced by the
 /// epoch.
 pub fn rescue_publisher(tx: &Transaction<'_>, epoch: Epoch, publisher: usize) -> Result<Fenced<usize>> {
-    if !owns(tx, epoch)? {
+    if !is_current_epoch(tx, epoch)? {
         return Ok(Fenced::Lost);
     }
-    void_leases(tx, Some(publisher), true).map(Fenced::Applied)
+    revoke_leases(tx, Some(publisher), true).map(Fenced::Applied)
 }
 
-fn void_leases(tx: &Transaction<'_>, publisher: Option<usize>, crashed: bool) -> Result<usize> {
+fn revoke_leases(tx: &Transaction<'_>, publisher: Option<usize>, crashed: bool) -> Result<usize> {
     const REVOKE: &str = "DELETE FROM outboxd_leases WHERE ?1 IS NULL OR publisher = ?1
         RETURNING leased_at, seqs, floor, stream_created";
     const PENDING: &str =
@@ -169,10 +169,10 @@ fn void_leases(tx: &Transaction<'_>, publisher: Option<usize>, crashed: bool) ->
             floor = CASE WHEN floor < 0 THEN excluded.floor ELSE min(floor, excluded.floor) END";
     const STEP: &str = "recover abandoned leases";
     let publisher = publisher.map(|publisher| publisher as i64);
-    let leases: Vec<(Millis, String, i64, String)> = tx.list(REVOKE, [publisher], |r| r.try_into()).step(STEP)?;
+    let leases: Vec<(Millis, String, i64, String)> = tx.fetch_all(REVOKE, [publisher], |r| r.try_into()).step(STEP)?;
     let mut leased = Vec::new();
     for (leased_at, seqs, floor, created) in &leases {
-        leased.extend(rows_of(tx, seqs, *leased_at)?.into_iter().map(|seq| (seq, floor, created)));
+        leased.extend(rows_in_lease(tx, seqs, *leased_at)?.into_iter().map(|seq| (seq, floor, created)));
     }
     // A row can be in two leases. The sort is stable, so the older one stays first.
     leased.sort_by_key(|(seq, ..)| *seq);
@@ -197,26 +197,26 @@ pub fn any_live(conn: &Connection, now: Millis, max_duration: Millis) -> Result<
 }
 
 /// Leases the rows of the request that are still pending.
-pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<Grant>> {
+pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<LeaseGrant>> {
     const LEASE: &str = "INSERT INTO outboxd_leases
         (epoch, publisher, leased_at, expires_at, stream_created, floor, seqs) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
     const STEP: &str = "lease a batch";
-    let LeaseRequest { epoch, publisher, now, expires_at, floor, stream_created, .. } = request;
-    if !owns(tx, *epoch)? {
+    let LeaseRequest { epoch, publisher, now, expires_at, lower_bound: floor, stream_created, .. } = request;
+    if !is_current_epoch(tx, *epoch)? {
         return Ok(Fenced::Lost);
     }
     let seqs = still_pending(tx, &request.seqs).step(STEP)?;
-    if seqs.is_empty() && request.to_come.is_empty() {
-        return Ok(Fenced::Applied(Grant { token: 0, seqs }));
+    if seqs.is_empty() && request.open_range.is_empty() {
+        return Ok(Fenced::Applied(LeaseGrant { token: 0, seqs }));
     }
-    let mut text = ranges(&seqs);
-    if !request.to_come.is_empty() {
-        let Range { start, end } = request.to_come;
+    let mut text = format_ranges(&seqs);
+    if !request.open_range.is_empty() {
+        let Range { start, end } = request.open_range;
         text += &format!("{}{start}+{}", if text.is_empty() { "" } else { "," }, end - start);
     }
     let row = (epoch, *publisher as i64, now, expires_at, stream_created, sql_seq(*floor), text);
     let token = tx.prepare_cached(LEASE).and_then(|mut s| s.insert(row)).step(STEP)?;
-    Ok(Fenced::Applied(Grant { token, seqs }))
+    Ok(Fenced::Applied(LeaseGrant { token, seqs }))
 }
 
 /// Returns those of the ascending `seqs` that are still pending.
@@ -228,10 +228,10 @@ fn still_pending(conn: &Connection, seqs: &[Seq]) -> rusqlite::Result<Vec<Seq>> 
         WHERE status = 'pending' AND seq BETWEEN ?1 AND ?2 ORDER BY seq";
     let mut pending = Vec::with_capacity(seqs.len());
     for (first, last, requested) in span::spans(seqs, |seq| *seq) {
-        if conn.find(SKIP, [first, last], |row| row.get(0))? == Some(last) {
+        if conn.fetch_optional(SKIP, [first, last], |row| row.get(0))? == Some(last) {
             pending.extend(requested);
         } else {
-            let listed: Vec<Seq> = conn.list(LIST, [first, last], |row| row.get(0))?;
+            let listed: Vec<Seq> = conn.fetch_all(LIST, [first, last], |row| row.get(0))?;
             pending.extend(listed.into_iter().filter(|seq| requested.binary_search(seq).is_ok()));
         }
     }
@@ -240,8 +240,8 @@ fn still_pending(conn: &Connection, seqs: &[Seq]) -> rusqlite::Result<Vec<Seq>> 
 
 /// Calls [`lease`] for several requests of one epoch. Leases nothing if the epoch is stale, and returns `None` if an
 /// operator has paused publishing through any daemon.
-pub fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenced<Option<Vec<Grant>>>> {
-    if pause::stands(tx)? {
+pub fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenced<Option<Vec<LeaseGrant>>>> {
+    if pause::is_paused(tx)? {
         return Ok(Fenced::Applied(None));
     }
     let mut grants = Vec::with_capacity(requests.len());
@@ -256,14 +256,20 @@ pub fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenc
 ///
 /// `end` is the stream's last sequence. If the stream has lost messages, rows may be republished below the old lower
 /// bound, so the bound is lowered to it.
-pub fn renew(tx: &Transaction<'_>, epoch: Epoch, tokens: &[Token], expires_at: Millis, end: u64) -> Result<Fenced<()>> {
+pub fn renew(
+    tx: &Transaction<'_>,
+    epoch: Epoch,
+    tokens: &[LeaseToken],
+    expires_at: Millis,
+    end: u64,
+) -> Result<Fenced<()>> {
     const SQL: &str =
         "UPDATE outboxd_leases SET expires_at = ?3, floor = min(floor, ?4) WHERE token = ?1 AND epoch = ?2";
-    if !owns(tx, epoch)? {
+    if !is_current_epoch(tx, epoch)? {
         return Ok(Fenced::Lost);
     }
     for token in tokens {
-        tx.change(SQL, (token, epoch, expires_at, sql_seq(end))).step("renew leases")?;
+        tx.execute_cached(SQL, (token, epoch, expires_at, sql_seq(end))).step("renew leases")?;
     }
     Ok(Fenced::Applied(()))
 }
@@ -271,44 +277,44 @@ pub fn renew(tx: &Transaction<'_>, epoch: Epoch, tokens: &[Token], expires_at: M
 /// Records publish results, and returns the number of changed rows. Rows that are no longer pending are skipped.
 ///
 /// `attempt_count` saturates at `i64::MAX`, because SQLite would turn a larger value into a float.
-pub fn settle(tx: &Transaction<'_>, request: &SettleRequest) -> Result<Fenced<usize>> {
+pub fn record_results(tx: &Transaction<'_>, request: &RecordRequest) -> Result<Fenced<usize>> {
     const STEP: &str = "record publish results";
-    if !owns(tx, request.epoch)? {
+    if !is_current_epoch(tx, request.epoch)? {
         return Ok(Fenced::Lost);
     }
     let mut lease_exists =
         tx.prepare_cached("SELECT 1 FROM outboxd_leases WHERE token = ?1 AND epoch = ?2").step(STEP)?;
-    for lease in request.settlements.chunk_by(|one, next| one.token == next.token) {
+    for lease in request.updates.chunk_by(|one, next| one.token == next.token) {
         if !lease_exists.exists([lease[0].token, request.epoch]).step(STEP)? {
             return Ok(Fenced::Lost);
         }
     }
-    let now = time::text(request.now);
-    let mut changed = publish_rows(tx, request, &now)?;
-    for update in &request.settlements {
-        changed += write_verdict(tx, request, update, &now)?;
+    let now = time::format_stored(request.now);
+    let mut changed = mark_published(tx, request, &now)?;
+    for update in &request.updates {
+        changed += write_update(tx, request, update, &now)?;
     }
-    if changed < request.settlements.len() {
-        refuse_ignored(tx, request)?;
+    if changed < request.updates.len() {
+        check_ignored_updates(tx, request)?;
     }
-    forget_suspects(tx, request)?;
-    remember_unknown(tx, &request.unknown)?;
+    clear_in_doubt(tx, request)?;
+    mark_in_doubt(tx, &request.in_doubt)?;
     for token in &request.finished {
-        tx.change(FINISH, (token, request.epoch)).step(STEP)?;
+        tx.execute_cached(DELETE_LEASE, (token, request.epoch)).step(STEP)?;
     }
     Ok(Fenced::Applied(changed))
 }
 
-const FINISH: &str = "DELETE FROM outboxd_leases WHERE token = ?1 AND epoch = ?2";
+const DELETE_LEASE: &str = "DELETE FROM outboxd_leases WHERE token = ?1 AND epoch = ?2";
 
 /// Explains why fewer rows changed than there were updates. It is harmless if another program updated them first. But a
 /// trigger that silently ignores the update leaves the row pending, and it would be published again.
-fn refuse_ignored(tx: &Transaction<'_>, request: &SettleRequest) -> Result<()> {
+fn check_ignored_updates(tx: &Transaction<'_>, request: &RecordRequest) -> Result<()> {
     let mut pending = tx
         .prepare_cached("SELECT 1 FROM outbox_events WHERE seq = ?1 AND status = 'pending'")
         .step("record publish results")?;
-    for update in &request.settlements {
-        let is_final = matches!(update.verdict, Verdict::Published { .. } | Verdict::Failed { .. });
+    for update in &request.updates {
+        let is_final = matches!(update.update, RowUpdate::Published { .. } | RowUpdate::Failed { .. });
         if is_final && pending.exists([update.seq]).step("record publish results")? {
             let text = format!("an application trigger keeps row {} of outbox_events pending", update.seq);
             return Err(StoreError::Refused(text));
@@ -322,15 +328,15 @@ fn refuse_ignored(tx: &Transaction<'_>, request: &SettleRequest) -> Result<()> {
 /// A statement that can fire a trigger journals the pages that it changes, so one UPDATE per row would copy the same
 /// pages repeatedly. The rows of a span are adjacent, so it scans the table instead of the index. The CASE and `?6`
 /// each save a function call for nearly every row.
-fn publish_rows(tx: &Transaction<'_>, request: &SettleRequest, now: &str) -> Result<usize> {
+fn mark_published(tx: &Transaction<'_>, request: &RecordRequest, now: &str) -> Result<usize> {
     const SQL: &str = "UPDATE outbox_events NOT INDEXED
         SET status = 'published', published_at = ?2,
             attempt_count = CASE attempt_count WHEN 0 THEN 1 ELSE min(attempt_count, 9223372036854775806) + 1 END,
             last_error = NULL, stream = ?3, stream_seq = outboxd_place(?1, seq), failing_since = NULL
         WHERE status = 'pending' AND seq BETWEEN ?4 AND ?5 AND (?6 OR outboxd_place(?1, seq) IS NOT NULL)";
     const STEP: &str = "record publish results";
-    let plain = request.settlements.iter().filter_map(|update| match update.verdict {
-        Verdict::Published { stream_seq, note: None } => Some((update.seq, sql_seq(stream_seq))),
+    let plain = request.updates.iter().filter_map(|update| match update.update {
+        RowUpdate::Published { stream_seq, note: None } => Some((update.seq, sql_seq(stream_seq))),
         _ => None,
     });
     let mut stream_seqs: Vec<(Seq, i64)> = plain.collect();
@@ -339,26 +345,27 @@ fn publish_rows(tx: &Transaction<'_>, request: &SettleRequest, now: &str) -> Res
     let mut changed = 0;
     for (first, last, rows) in span::spans(&stream_seqs, |(seq, _)| *seq) {
         let has_no_gap = rows.iter().map(|(seq, _)| *seq).eq(first..=last);
-        changed += update.execute((span::table(rows), now, &request.stream, first, last, has_no_gap)).step(STEP)?;
+        changed +=
+            update.execute((span::encode_table(rows), now, &request.stream, first, last, has_no_gap)).step(STEP)?;
     }
     Ok(changed)
 }
 
-fn forget_suspects(tx: &Transaction<'_>, request: &SettleRequest) -> Result<()> {
+fn clear_in_doubt(tx: &Transaction<'_>, request: &RecordRequest) -> Result<()> {
     // An unpublished replay keeps its replay number for the next attempt.
     const DELETE: &str = "DELETE FROM outboxd_suspects WHERE seq = ?1 AND (replay = 0 OR ?2)";
     const KEEP: &str = "UPDATE outboxd_suspects SET floor = -1, crashes = 0 WHERE seq = ?1";
     const STEP: &str = "record a publish result";
-    for update in request.settlements.iter().filter(|update| update.suspect) {
-        let published = matches!(update.verdict, Verdict::Published { .. });
-        if tx.change(DELETE, (update.seq, published)).step(STEP)? == 0 {
-            tx.change(KEEP, [update.seq]).step(STEP)?;
+    for update in request.updates.iter().filter(|update| update.in_doubt) {
+        let published = matches!(update.update, RowUpdate::Published { .. });
+        if tx.execute_cached(DELETE, (update.seq, published)).step(STEP)? == 0 {
+            tx.execute_cached(KEEP, [update.seq]).step(STEP)?;
         }
     }
     Ok(())
 }
 
-fn write_verdict(tx: &Transaction<'_>, request: &SettleRequest, update: &Settlement, now: &str) -> Result<usize> {
+fn write_update(tx: &Transaction<'_>, request: &RecordRequest, update: &LeasedUpdate, now: &str) -> Result<usize> {
     const PUBLISHED: &str = "UPDATE outbox_events SET status = 'published', published_at = ?2,
             attempt_count = min(attempt_count, 9223372036854775806) + 1,
             last_error = ?3, stream = ?4, stream_seq = ?5, failing_since = NULL
@@ -372,27 +379,31 @@ fn write_verdict(tx: &Transaction<'_>, request: &SettleRequest, update: &Settlem
             holds = ?3, failing_since = iif(typeof(failing_since) = 'integer', failing_since, ?4)
         WHERE seq = ?1 AND status = 'pending'";
     const STEP: &str = "record a publish result";
-    match &update.verdict {
+    match &update.update {
         // `mark_published` has already written this row.
-        Verdict::Published { note: None, .. } => Ok(0),
-        Verdict::Published { stream_seq, note } => {
-            tx.change(PUBLISHED, (update.seq, now, note, &request.stream, sql_seq(*stream_seq))).step(STEP)
+        RowUpdate::Published { note: None, .. } => Ok(0),
+        RowUpdate::Published { stream_seq, note } => {
+            tx.execute_cached(PUBLISHED, (update.seq, now, note, &request.stream, sql_seq(*stream_seq))).step(STEP)
         }
-        Verdict::RetryAt { available_at, reason } => {
-            let (before, by_others) = (rows::last_touched(tx)?, is_touched(tx, update.seq)?);
-            let changed = tx.change(RETRY, (update.seq, time::text(*available_at), reason, request.now)).step(STEP)?;
+        RowUpdate::RetryAt { available_at, reason } => {
+            let (before, by_others) = (rows::last_modification_id(tx)?, is_modified(tx, update.seq)?);
+            let changed = tx
+                .execute_cached(RETRY, (update.seq, time::format_stored(*available_at), reason, request.now))
+                .step(STEP)?;
             // The trigger has logged our own update, which the relay does not need to reload.
             if !by_others {
-                tx.change("DELETE FROM outboxd_touched WHERE id > ?1", [before]).step(STEP)?;
+                tx.execute_cached("DELETE FROM outboxd_touched WHERE id > ?1", [before]).step(STEP)?;
             }
             Ok(changed)
         }
-        Verdict::Failed { reason } => tx.change(FAILED, (update.seq, reason, request.hold, request.now)).step(STEP),
+        RowUpdate::Failed { reason } => {
+            tx.execute_cached(FAILED, (update.seq, reason, request.hold, request.now)).step(STEP)
+        }
     }
 }
 
 /// Returns whether another program has modified this row's aggregate since the relay last loaded it.
-fn is_touched(tx: &Transaction<'_>, seq: Seq) -> Result<bool> {
+fn is_modified(tx: &Transaction<'_>, seq: Seq) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outbox_events e JOIN outboxd_touched t
         ON t.aggregate_type = e.aggregate_type AND t.aggregate_id = e.aggregate_id WHERE e.seq = ?1";
     tx.exists(SQL, [seq]).step("read the modified aggregates")
@@ -400,30 +411,35 @@ fn is_touched(tx: &Transaction<'_>, seq: Seq) -> Result<bool> {
 
 /// Releases leases during a graceful shutdown. Rows with an unknown result become in-doubt, without counting as a
 /// crash.
-pub fn release(tx: &Transaction<'_>, epoch: Epoch, tokens: &[Token], in_doubt: &[Unknown]) -> Result<Fenced<()>> {
-    if !owns(tx, epoch)? {
+pub fn release(
+    tx: &Transaction<'_>,
+    epoch: Epoch,
+    tokens: &[LeaseToken],
+    in_doubt: &[InDoubtRow],
+) -> Result<Fenced<()>> {
+    if !is_current_epoch(tx, epoch)? {
         return Ok(Fenced::Lost);
     }
-    remember_unknown(tx, in_doubt)?;
+    mark_in_doubt(tx, in_doubt)?;
     for token in tokens {
-        tx.change(FINISH, (token, epoch)).step("release leases")?;
+        tx.execute_cached(DELETE_LEASE, (token, epoch)).step("release leases")?;
     }
     Ok(Fenced::Applied(()))
 }
 
-fn remember_unknown(tx: &Transaction<'_>, in_doubt: &[Unknown]) -> Result<()> {
+fn mark_in_doubt(tx: &Transaction<'_>, in_doubt: &[InDoubtRow]) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created) VALUES (?1, 0, ?2, ?3)
         ON CONFLICT (seq) DO UPDATE SET floor = excluded.floor, stream_created = excluded.stream_created
         WHERE floor < 0 OR floor > excluded.floor";
     for row in in_doubt {
-        let values = (row.seq, sql_seq(row.floor), &row.stream_created);
-        tx.change(SQL, values).step("record in-doubt events")?;
+        let values = (row.seq, sql_seq(row.lower_bound), &row.stream_created);
+        tx.execute_cached(SQL, values).step("record in-doubt events")?;
     }
     Ok(())
 }
 
 /// Formats ascending numbers as ranges, such as `1-300,305`.
-pub fn ranges(seqs: &[Seq]) -> String {
+pub fn format_ranges(seqs: &[Seq]) -> String {
     use std::fmt::Write as _;
     let mut text = String::new();
     for run in seqs.chunk_by(|one, next| one + 1 == *next) {
@@ -450,14 +466,14 @@ pub fn parse_ranges(text: &str) -> Vec<Seq> {
 }
 
 /// Returns the rows of a lease in ascending order, given its columns in `outboxd_leases`.
-pub fn rows_of(conn: &Connection, seqs: &str, leased_at: Millis) -> Result<Vec<Seq>> {
+pub fn rows_in_lease(conn: &Connection, seqs: &str, leased_at: Millis) -> Result<Vec<Seq>> {
     const SQL: &str = "SELECT seq, created_at FROM outbox_events WHERE seq >= ?1 AND seq < ?2";
     let mut leased = parse_ranges(seqs);
-    if let Some(open_range) = ToCome::parse(seqs, leased_at) {
+    if let Some(open_range) = OpenRange::parse(seqs, leased_at) {
         let read = |row: &Row<'_>| Ok((row.get(0)?, time::parse(&rows::text(row, 1)?)));
         let range = [open_range.seqs.start, open_range.seqs.end];
-        let found: Vec<(Seq, Option<Millis>)> = conn.list(SQL, range, read).step("read the rows of a lease")?;
-        leased.extend(found.iter().filter(|(seq, created)| open_range.has(*seq, *created)).map(|(seq, _)| seq));
+        let found: Vec<(Seq, Option<Millis>)> = conn.fetch_all(SQL, range, read).step("read the rows of a lease")?;
+        leased.extend(found.iter().filter(|(seq, created)| open_range.contains(*seq, *created)).map(|(seq, _)| seq));
     }
     Ok(leased)
 }
@@ -466,10 +482,10 @@ pub fn rows_of(conn: &Connection, seqs: &str, leased_at: Millis) -> Result<Vec<S
 /// other rows need that lease.
 pub(crate) fn leased_rows(conn: &Connection, now: Millis) -> Result<Vec<Seq>> {
     const SQL: &str = "SELECT seqs, leased_at FROM outboxd_leases WHERE expires_at > ?1";
-    let leases: Vec<(String, Millis)> = conn.list(SQL, [now], |r| r.try_into()).step("read the leases")?;
+    let leases: Vec<(String, Millis)> = conn.fetch_all(SQL, [now], |r| r.try_into()).step("read the leases")?;
     let mut rows = Vec::new();
     for (seqs, leased_at) in leases {
-        rows.extend(rows_of(conn, &seqs, leased_at)?);
+        rows.extend(rows_in_lease(conn, &seqs, leased_at)?);
     }
     rows.sort_unstable();
     rows.dedup();
@@ -478,12 +494,12 @@ pub(crate) fn leased_rows(conn: &Connection, now: Millis) -> Result<Vec<Seq>> {
 
 /// Closes all open leases, so that no future row joins them. In a restored backup, different events may get those `seq`
 /// values.
-pub(crate) fn close_all(conn: &Connection) -> Result<()> {
+pub(crate) fn close_open_leases(conn: &Connection) -> Result<()> {
     const STEP: &str = "close the open leases in the backup";
     const OPEN: &str = "SELECT token, seqs, leased_at FROM outboxd_leases WHERE seqs LIKE '%+%'";
-    let open: Vec<(Token, String, Millis)> = conn.list(OPEN, [], |r| r.try_into()).step(STEP)?;
+    let open: Vec<(LeaseToken, String, Millis)> = conn.fetch_all(OPEN, [], |r| r.try_into()).step(STEP)?;
     for (token, seqs, leased_at) in open {
-        let seqs = ranges(&rows_of(conn, &seqs, leased_at)?);
+        let seqs = format_ranges(&rows_in_lease(conn, &seqs, leased_at)?);
         conn.execute("UPDATE outboxd_leases SET seqs = ?2 WHERE token = ?1", (token, seqs)).step(STEP)?;
     }
     Ok(())
@@ -515,8 +531,8 @@ mod tests {
     #[test]
     fn ranges_round_trip() {
         for seqs in [vec![], vec![7], vec![1, 2, 3], vec![1, 3, 4, 5, 9], (1..600).collect()] {
-            assert_eq!(parse_ranges(&ranges(&seqs)), seqs);
+            assert_eq!(parse_ranges(&format_ranges(&seqs)), seqs);
         }
-        assert_eq!(ranges(&[1, 2, 3, 7, 9, 10]), "1-3,7,9-10");
+        assert_eq!(format_ranges(&[1, 2, 3, 7, 9, 10]), "1-3,7,9-10");
     }
 }

@@ -18,11 +18,11 @@ use crate::outbox::lease::Fenced;
 use crate::outbox::rows::text;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// Identifies a generation of the outbox by the highest `seq` assigned, the event that has it, and the schema version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct OutboxGeneration {
     seq: Seq,
     /// The [`fingerprint`] of that event, or `None` if its row had been deleted.
     event: Option<u64>,
@@ -30,11 +30,11 @@ pub struct Mark {
     schema: Option<i64>,
 }
 
-impl Mark {
+impl OutboxGeneration {
     /// Reads the current generation.
-    pub fn of(conn: &Connection) -> Result<Self> {
-        let seq = highest(conn)?;
-        Ok(Self { seq, event: fingerprint(conn, seq)?, schema: Some(schema::changes(conn)?) })
+    pub fn read(conn: &Connection) -> Result<Self> {
+        let seq = highest_seq(conn)?;
+        Ok(Self { seq, event: fingerprint(conn, seq)?, schema: Some(schema::cookie(conn)?) })
     }
 
     /// Returns the `seq` values of the next `count` rows.
@@ -43,7 +43,7 @@ impl Mark {
     }
 
     /// Returns whether the database was restored or migrated between `self` and `other`.
-    pub fn is_outdated_by(self, other: Mark) -> bool {
+    pub fn is_outdated_by(self, other: OutboxGeneration) -> bool {
         self.schema < other.schema
     }
 
@@ -53,33 +53,35 @@ impl Mark {
         // The check and the job must see the same snapshot. An open transaction already has one.
         let _snapshot =
             conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("begin a read transaction")?;
-        if self.holds(conn)? { job() } else { Ok(Fenced::Lost) }
+        if self.is_current(conn)? { job() } else { Ok(Fenced::Lost) }
     }
 
-    fn holds(self, conn: &Connection) -> Result<bool> {
-        if self.schema.is_some() && self.schema != Some(schema::changes(conn)?) {
+    fn is_current(self, conn: &Connection) -> Result<bool> {
+        if self.schema.is_some() && self.schema != Some(schema::cookie(conn)?) {
             return Ok(false);
         }
         Ok(match fingerprint(conn, self.seq)? {
             // A `seq` is assigned only once, so a deleted row cannot reappear.
             Some(event) => self.event == Some(event),
             // Either the row was deleted, or this outbox has not reached that `seq`.
-            None => self.seq <= highest(conn)?,
+            None => self.seq <= highest_seq(conn)?,
         })
     }
 }
 
 /// Returns the highest `seq` ever assigned.
-pub fn highest(conn: &Connection) -> Result<Seq> {
-    conn.one("SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = 'outbox_events'", [], |row| row.get(0))
-        .step("read the end of the outbox")
+pub fn highest_seq(conn: &Connection) -> Result<Seq> {
+    conn.fetch_one("SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = 'outbox_events'", [], |row| {
+        row.get(0)
+    })
+    .step("read the end of the outbox")
 }
 
 /// Returns whether any event is pending.
 pub fn has_pending(conn: &Connection) -> Result<bool> {
     const SQL: &str =
         "SELECT EXISTS (SELECT 1 FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending')";
-    conn.one(SQL, [], |row| row.get(0)).step("check for pending events")
+    conn.fetch_one(SQL, [], |row| row.get(0)).step("check for pending events")
 }
 
 /// Hashes the ID and creation time of the event at `seq`, if it exists.
@@ -90,7 +92,7 @@ fn fingerprint(conn: &Connection, seq: Seq) -> Result<Option<u64>> {
         (text(row, 0)?, text(row, 1)?).hash(&mut hasher);
         Ok(hasher.finish())
     };
-    conn.find(SQL, [seq], hash).step("read the end of the outbox")
+    conn.fetch_optional(SQL, [seq], hash).step("read the end of the outbox")
 }
 
 #[cfg(test)]
@@ -101,8 +103,8 @@ pub(crate) mod tests {
     const EMPTY: &str = "DELETE FROM outbox_events; DELETE FROM sqlite_sequence WHERE name = 'outbox_events';";
 
     /// Returns three generations of one outbox, each separated by a restore.
-    pub(crate) fn of_three_schemas() -> [Mark; 3] {
-        [1, 2, 3].map(|version| Mark { schema: Some(version), ..Mark::default() })
+    pub(crate) fn of_three_schemas() -> [OutboxGeneration; 3] {
+        [1, 2, 3].map(|version| OutboxGeneration { schema: Some(version), ..OutboxGeneration::default() })
     }
 
     fn insert(conn: &Connection, events: std::ops::RangeInclusive<i64>) {
@@ -113,7 +115,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn holds(generation: Mark, conn: &Connection) -> bool {
+    fn holds(generation: OutboxGeneration, conn: &Connection) -> bool {
         generation.fence(conn, || Ok(Fenced::Applied(()))).unwrap() == Fenced::Applied(())
     }
 
@@ -122,14 +124,16 @@ pub(crate) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
-        let conn = connection::open(&path, connection::Access::Write, &connection::Settings::default()).unwrap().conn;
-        let empty = Mark::of(&conn).unwrap();
-        assert!(holds(Mark::default(), &conn) && holds(empty, &conn));
+        let conn = connection::open(&path, connection::Access::Write, &connection::ConnectionSettings::default())
+            .unwrap()
+            .conn;
+        let empty = OutboxGeneration::read(&conn).unwrap();
+        assert!(holds(OutboxGeneration::default(), &conn) && holds(empty, &conn));
 
         insert(&conn, 1..=3);
-        let three = Mark::of(&conn).unwrap();
+        let three = OutboxGeneration::read(&conn).unwrap();
         conn.execute_batch("DELETE FROM outbox_events WHERE seq = 3").unwrap();
-        let gone = Mark::of(&conn).unwrap();
+        let gone = OutboxGeneration::read(&conn).unwrap();
         for generation in [empty, three, gone] {
             assert!(holds(generation, &conn), "after a delete: {generation:?}");
         }
@@ -138,7 +142,7 @@ pub(crate) mod tests {
             assert!(holds(generation, &conn), "after inserts: {generation:?}");
         }
 
-        let five = Mark::of(&conn).unwrap();
+        let five = OutboxGeneration::read(&conn).unwrap();
         conn.execute_batch(EMPTY).unwrap();
         assert!(!holds(five, &conn) && !holds(gone, &conn), "after a reset");
         // With more rows than before, the highest `seq` alone cannot reveal the reset.
@@ -147,6 +151,6 @@ pub(crate) mod tests {
         for generation in [three, gone, five] {
             assert!(!holds(generation, &conn), "after seq values were reused: {generation:?}");
         }
-        assert!(holds(Mark::of(&conn).unwrap(), &conn));
+        assert!(holds(OutboxGeneration::read(&conn).unwrap(), &conn));
     }
 }

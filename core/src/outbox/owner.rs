@@ -18,10 +18,10 @@ use rustix::fs::{FlockOperation, OFlags};
 
 use crate::event::Millis;
 use crate::outbox::lease::{self, Epoch, Fenced};
-use crate::outbox::mark::Mark;
-use crate::outbox::rows::{self, Touched};
+use crate::outbox::mark::OutboxGeneration;
+use crate::outbox::rows::{self, ModifiedAggregate};
 use crate::outbox::{rewound, subjects};
-use crate::relay::rules::RelayRules;
+use crate::relay::rules::RelaySettings;
 use crate::schema::{self, meta_number, meta_set};
 use crate::sqlite::access;
 use crate::sqlite::connection::sidecar;
@@ -29,23 +29,23 @@ use crate::sqlite::error::{Result, StoreError};
 
 /// The leader's lock, released on drop.
 #[derive(Debug)]
-pub struct OwnerLock {
+pub struct LeaderLock {
     file: File,
     /// Whether the previous leader left no clean-shutdown marker, because of a crash, a kill or a power failure.
-    pub after_a_crash: bool,
+    pub previous_crashed: bool,
 }
 
 /// The clean-shutdown marker in the lock file. It tells the next leader that the events in flight caused no crash.
-const ENDED: &[u8] = b"ended\n";
+const CLEAN_SHUTDOWN: &[u8] = b"ended\n";
 
 /// The offset of the source in the lock file, after [`CLEAN_SHUTDOWN`]. It is stored there to survive a migration that
 /// drops our tables.
-const SOURCE_AT: u64 = 8;
+const SOURCE_OFFSET: u64 = 8;
 
 /// Returns the source under which the last leader published, if known.
 pub fn last_source(database: &Path) -> Option<String> {
     let contents = std::fs::read(lock_path(database)).ok()?;
-    let source = std::str::from_utf8(contents.get(SOURCE_AT as usize..)?).ok()?.strip_suffix('\n')?;
+    let source = std::str::from_utf8(contents.get(SOURCE_OFFSET as usize..)?).ok()?.strip_suffix('\n')?;
     (!source.is_empty() && !source.contains(char::is_control)).then(|| source.to_owned())
 }
 
@@ -54,12 +54,12 @@ pub fn lock_path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.lock")
 }
 
-impl OwnerLock {
+impl LeaderLock {
     /// Acquires the lock, or returns `None` if another process holds it.
     ///
     /// # Errors
     /// Returns [`StoreError::Unsuitable`] if the lock file cannot be created or locked for any other reason.
-    pub fn try_take(database: &Path) -> Result<Option<Self>> {
+    pub fn try_acquire(database: &Path) -> Result<Option<Self>> {
         let unsuitable = |what: &str, e: &dyn std::fmt::Display| StoreError::Unsuitable {
             path: lock_path(database),
             why: format!("{what}: {e}"),
@@ -67,11 +67,11 @@ impl OwnerLock {
         let file = open(database, true).map_err(|e| unsuitable("the lock file cannot be opened", &e))?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {
-                let mut marker = [0; ENDED.len()];
-                let after_a_crash = file.read_exact_at(&mut marker, 0).is_err() || marker != ENDED;
+                let mut marker = [0; CLEAN_SHUTDOWN.len()];
+                let after_a_crash = file.read_exact_at(&mut marker, 0).is_err() || marker != CLEAN_SHUTDOWN;
                 // Truncating works even on a full disk.
                 file.set_len(0).map_err(|e| unsuitable("the lock file cannot be written", &e))?;
-                Ok(Some(Self { file, after_a_crash }))
+                Ok(Some(Self { file, previous_crashed: after_a_crash }))
             }
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
             Err(e) => Err(unsuitable("the lock file cannot be locked", &e)),
@@ -79,24 +79,24 @@ impl OwnerLock {
     }
 
     /// Stores the source for [`last_source`].
-    pub fn note_source(&self, source: &str) {
+    pub fn record_source(&self, source: &str) {
         // This can fail on a full disk, which matters only if our tables are dropped too.
-        let _ = self.file.write_all_at(format!("{source}\n").as_bytes(), SOURCE_AT);
+        let _ = self.file.write_all_at(format!("{source}\n").as_bytes(), SOURCE_OFFSET);
     }
 
     /// Applies the database's ownership to a lock file that was created before the database.
-    pub(crate) fn share_like(&self, database: &Path) {
-        share_like(&self.file, database);
+    pub(crate) fn copy_permissions(&self, database: &Path) {
+        copy_permissions(&self.file, database);
     }
 
     /// Writes the clean-shutdown marker, even if the results of the events in flight could not be recorded.
-    pub fn end(&self) {
+    pub fn mark_clean_shutdown(&self) {
         // On failure, the shutdown counts as a crash. Three of those only slow down the affected events.
-        let _ = self.file.write_all_at(ENDED, 0);
+        let _ = self.file.write_all_at(CLEAN_SHUTDOWN, 0);
     }
 }
 
-impl Drop for OwnerLock {
+impl Drop for LeaderLock {
     fn drop(&mut self) {
         unlock(&self.file);
     }
@@ -134,26 +134,26 @@ pub(crate) fn open_lock_file(path: &Path, database: &Path, create: bool) -> io::
         return Err(io::Error::other("it has several hard links or is not a regular file; remove it"));
     }
     if create {
-        share_like(&file, database);
+        copy_permissions(&file, database);
     }
     Ok(file)
 }
 
-fn share_like(file: &File, database: &Path) {
+fn copy_permissions(file: &File, database: &Path) {
     if let Ok(metadata) = std::fs::metadata(database) {
         let mode = if metadata.mode() & 0o020 > 0 { 0o660 } else { 0o600 };
         // This fails harmlessly if another user of the database created the file.
-        let _ = access::share(file, (metadata.uid(), metadata.gid()), mode);
+        let _ = access::set_ownership(file, (metadata.uid(), metadata.gid()), mode);
     }
 }
 
 /// Returns whether a leader is running for this connection's database. Returns true if that cannot be determined.
-pub(crate) fn is_alive(conn: &Connection) -> bool {
-    conn.path().is_some_and(|path| lives(Path::new(path)))
+pub(crate) fn has_leader(conn: &Connection) -> bool {
+    conn.path().is_some_and(|path| is_locked(Path::new(path)))
 }
 
 /// Returns whether a process holds the leader's lock. Returns true if that cannot be determined.
-pub(crate) fn lives(database: &Path) -> bool {
+pub(crate) fn is_locked(database: &Path) -> bool {
     match open(database, false) {
         Ok(file) => rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).map(|()| unlock(&file)).is_err(),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
@@ -162,44 +162,48 @@ pub(crate) fn lives(database: &Path) -> bool {
 
 /// The heartbeats that the leader and a standby exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Signs {
+pub struct Heartbeats {
     /// The last heartbeats, in milliseconds of the system clock. Only a change is significant, because clocks can jump
     /// and can differ between daemons.
-    pub owner: Option<Millis>,
+    pub leader: Option<Millis>,
     pub standby: Option<Millis>,
     /// Whether a lease is unexpired, so that a frozen leader would continue publishing when it resumes.
     pub is_leased: bool,
 }
 
 /// The keys of the heartbeats in `outboxd_meta`.
-pub(crate) const OWNER: &str = "owner_seen_ms";
-pub(crate) const STANDBY: &str = "standby_seen_ms";
+pub(crate) const LEADER_HEARTBEAT_KEY: &str = "owner_seen_ms";
+pub(crate) const STANDBY_HEARTBEAT_KEY: &str = "standby_seen_ms";
 
 /// Reads the heartbeats. `max_lease` is the longest possible lease duration.
-pub fn read_signs(conn: &Connection, now: Millis, max_lease: Millis) -> Result<Signs> {
+pub fn read_heartbeats(conn: &Connection, now: Millis, max_lease: Millis) -> Result<Heartbeats> {
     let is_leased = lease::any_live(conn, now, max_lease)?;
-    Ok(Signs { owner: meta_number(conn, OWNER)?, standby: meta_number(conn, STANDBY)?, is_leased })
+    Ok(Heartbeats {
+        leader: meta_number(conn, LEADER_HEARTBEAT_KEY)?,
+        standby: meta_number(conn, STANDBY_HEARTBEAT_KEY)?,
+        is_leased,
+    })
 }
 
 /// The grounds on which a daemon takes over as leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Claim {
+pub enum LeadershipClaim {
     /// We hold the leader's lock. For `crashed`, see [`LeaderLock::previous_crashed`].
     Lock { crashed: bool },
     /// The leader holds the lock, but its heartbeat has stayed at `sign` for `silence`. The claim expires at `until`: a
     /// takeover that is delayed so long means that the database was locked, so the leader could not write either.
-    Silence { sign: Option<Millis>, silence: Duration, until: Instant },
+    HeartbeatTimeout { sign: Option<Millis>, silence: Duration, until: Instant },
     /// We were the leader in this epoch until a write was fenced off. Unless another daemon has taken over, the outbox
     /// was emptied or restored, or its schema has changed.
-    Back(Epoch),
+    Reclaim(Epoch),
 }
 
 /// The result of a successful takeover.
 #[derive(Clone, Debug)]
-pub struct Handover {
+pub struct Leadership {
     pub epoch: Epoch,
     /// The outbox generation to which the epoch applies. A restored outbox may repeat epochs.
-    pub outbox: Mark,
+    pub outbox: OutboxGeneration,
     /// Every subject template under which events may have been published.
     pub templates: Vec<String>,
 }
@@ -218,45 +222,47 @@ fn next_epoch(known: Epoch, wall: Millis, random: u32) -> Epoch {
 /// monotonic and the system clock.
 pub fn take_over(
     tx: &Transaction<'_>,
-    claim: Claim,
-    rules: &RelayRules,
+    claim: LeadershipClaim,
+    rules: &RelaySettings,
     now: Instant,
     wall: Millis,
     random: u32,
-) -> Result<Option<Handover>> {
+) -> Result<Option<Leadership>> {
     let (is_valid, crashed) = match claim {
-        Claim::Lock { crashed } => (true, crashed),
-        Claim::Silence { sign, until, .. } => (now <= until && meta_number(tx, OWNER)? == sign, true),
-        Claim::Back(lost) => (lease::current_epoch(tx)?.is_none_or(|epoch| epoch <= lost), false),
+        LeadershipClaim::Lock { crashed } => (true, crashed),
+        LeadershipClaim::HeartbeatTimeout { sign, until, .. } => {
+            (now <= until && meta_number(tx, LEADER_HEARTBEAT_KEY)? == sign, true)
+        }
+        LeadershipClaim::Reclaim(lost) => (lease::current_epoch(tx)?.is_none_or(|epoch| epoch <= lost), false),
     };
     if !is_valid {
         return Ok(None);
     }
-    schema::keep_meta(tx, &rules.source)?;
-    let lost = if let Claim::Back(lost) = claim { lost } else { 0 };
+    schema::ensure_meta(tx, &rules.source)?;
+    let lost = if let LeadershipClaim::Reclaim(lost) = claim { lost } else { 0 };
     // `lease::take_over` adds one.
     meta_set(tx, "epoch", next_epoch(lease::current_epoch(tx)?.unwrap_or(0).max(lost), wall, random) - 1)?;
-    meta_set(tx, OWNER, wall)?;
+    meta_set(tx, LEADER_HEARTBEAT_KEY, wall)?;
     // The new leader reads everything from the start.
-    rows::forget_touched(tx, i64::MAX)?;
-    let (epoch, templates) = (lease::take_over(tx, crashed)?, note(tx, rules)?);
-    Ok(Some(Handover { epoch, outbox: Mark::of(tx)?, templates }))
+    rows::clear_modified(tx, i64::MAX)?;
+    let (epoch, templates) = (lease::take_over(tx, crashed)?, record_destination(tx, rules)?);
+    Ok(Some(Leadership { epoch, outbox: OutboxGeneration::read(tx)?, templates }))
 }
 
 /// Records the current stream and subject template. Returns every template under which events may have been published.
-pub fn note(tx: &Transaction<'_>, rules: &RelayRules) -> Result<Vec<String>> {
-    meta_set(tx, rewound::STREAM, &rules.stream)?;
-    subjects::note(tx, &rules.template.to_string())
+pub fn record_destination(tx: &Transaction<'_>, rules: &RelaySettings) -> Result<Vec<String>> {
+    meta_set(tx, rewound::STREAM_KEY, &rules.stream)?;
+    subjects::record(tx, &rules.template.to_string())
 }
 
 /// Deletes the entries of `outboxd_touched` up to `handled`, and returns the next ones.
-pub fn next_touched(tx: &Transaction<'_>, epoch: Epoch, handled: i64) -> Result<Fenced<Vec<Touched>>> {
+pub fn next_modified(tx: &Transaction<'_>, epoch: Epoch, handled: i64) -> Result<Fenced<Vec<ModifiedAggregate>>> {
     const LIMIT: usize = 4_096;
-    if !lease::owns(tx, epoch)? {
+    if !lease::is_current_epoch(tx, epoch)? {
         return Ok(Fenced::Lost);
     }
-    rows::forget_touched(tx, handled)?;
-    rows::read_touched(tx, LIMIT).map(Fenced::Applied)
+    rows::clear_modified(tx, handled)?;
+    rows::read_modified(tx, LIMIT).map(Fenced::Applied)
 }
 
 #[cfg(test)]
@@ -268,25 +274,25 @@ mod tests {
     fn lock_is_exclusive_and_records_clean_shutdown() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
-        assert!(!lives(&db));
-        let first = OwnerLock::try_take(&db).unwrap();
-        assert!(first.is_some() && lives(&db));
-        assert!(OwnerLock::try_take(&db).unwrap().is_none());
+        assert!(!is_locked(&db));
+        let first = LeaderLock::try_acquire(&db).unwrap();
+        assert!(first.is_some() && is_locked(&db));
+        assert!(LeaderLock::try_acquire(&db).unwrap().is_none());
         drop(first);
-        assert!(!lives(&db));
-        let second = OwnerLock::try_take(&db).unwrap().unwrap();
-        assert!(second.after_a_crash);
+        assert!(!is_locked(&db));
+        let second = LeaderLock::try_acquire(&db).unwrap().unwrap();
+        assert!(second.previous_crashed);
         assert_eq!(last_source(&db), None);
-        second.note_source("plant-a");
+        second.record_source("plant-a");
         assert_eq!(last_source(&db).as_deref(), Some("plant-a"));
-        second.end();
+        second.mark_clean_shutdown();
         assert_eq!(last_source(&db).as_deref(), Some("plant-a"));
         drop(second);
-        let third = OwnerLock::try_take(&db).unwrap().unwrap();
-        assert!(!third.after_a_crash);
+        let third = LeaderLock::try_acquire(&db).unwrap().unwrap();
+        assert!(!third.previous_crashed);
         drop(third);
         assert!(
-            OwnerLock::try_take(&db).unwrap().unwrap().after_a_crash,
+            LeaderLock::try_acquire(&db).unwrap().unwrap().previous_crashed,
             "the marker applies only to the leader that wrote it"
         );
     }
@@ -295,11 +301,11 @@ mod tests {
     fn dropping_the_lock_releases_it_despite_an_inherited_descriptor() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
-        let lock = OwnerLock::try_take(&db).unwrap().unwrap();
+        let lock = LeaderLock::try_acquire(&db).unwrap().unwrap();
         // A duplicate shares the lock just as the descriptor of a forked child does.
         let _inherited = lock.file.try_clone().unwrap();
         drop(lock);
-        assert!(OwnerLock::try_take(&db).unwrap().is_some());
+        assert!(LeaderLock::try_acquire(&db).unwrap().is_some());
     }
 
     #[test]
@@ -309,17 +315,17 @@ mod tests {
         let (db, other) = (dir.path().join("a.db"), dir.path().join("other"));
         std::fs::write(&other, "precious").unwrap();
         symlink(&other, lock_path(&db)).unwrap();
-        let error = OwnerLock::try_take(&db).unwrap_err().to_string();
-        assert!(error.contains("remove it") && lives(&db), "{error}");
+        let error = LeaderLock::try_acquire(&db).unwrap_err().to_string();
+        assert!(error.contains("remove it") && is_locked(&db), "{error}");
         std::fs::remove_file(lock_path(&db)).unwrap();
         std::fs::hard_link(&other, lock_path(&db)).unwrap();
-        assert!(OwnerLock::try_take(&db).is_err());
+        assert!(LeaderLock::try_acquire(&db).is_err());
         assert_eq!(std::fs::read_to_string(&other).unwrap(), "precious");
         std::fs::remove_file(lock_path(&db)).unwrap();
         for (database, lock) in [(0o644, 0o600), (0o660, 0o660), (0o640, 0o600), (0o600, 0o600)] {
             std::fs::write(&db, "").unwrap();
             std::fs::set_permissions(&db, std::fs::Permissions::from_mode(database)).unwrap();
-            drop(OwnerLock::try_take(&db).unwrap().unwrap());
+            drop(LeaderLock::try_acquire(&db).unwrap().unwrap());
             let mode = std::fs::metadata(lock_path(&db)).unwrap().mode() & 0o777;
             assert_eq!(mode, lock, "database mode {database:o}");
         }
@@ -333,20 +339,24 @@ mod tests {
         let (now, rules, ms) = (Instant::now(), rules("events.{event}"), Duration::from_millis(1));
         let take_at = |claim, wall, random| take_over(&tx, claim, &rules, now, wall, random).unwrap().map(|t| t.epoch);
         let take = |claim| take_at(claim, 7, 0);
-        assert_eq!(take(Claim::Lock { crashed: false }), Some(7_000_000));
-        let silence = |sign, until| Claim::Silence { sign, silence: ms, until };
+        assert_eq!(take(LeadershipClaim::Lock { crashed: false }), Some(7_000_000));
+        let silence = |sign, until| LeadershipClaim::HeartbeatTimeout { sign, silence: ms, until };
         assert_eq!(take(silence(Some(6), now + ms)), None, "the leader has sent a heartbeat since");
         assert_eq!(take(silence(Some(7), now - ms)), None, "the claim has expired");
         assert_eq!(take(silence(Some(7), now + ms)), Some(8_000_000));
-        assert_eq!(take(Claim::Back(7_000_000)), None, "another daemon has taken over");
-        assert_eq!(take(Claim::Back(8_000_000)), Some(9_000_000));
+        assert_eq!(take(LeadershipClaim::Reclaim(7_000_000)), None, "another daemon has taken over");
+        assert_eq!(take(LeadershipClaim::Reclaim(8_000_000)), Some(9_000_000));
         let empty = || tx.execute("DELETE FROM outboxd_meta", []).unwrap();
         empty();
-        assert_eq!(take(Claim::Back(9_000_000)), Some(10_000_000), "epochs do not repeat after a reset");
+        assert_eq!(take(LeadershipClaim::Reclaim(9_000_000)), Some(10_000_000), "epochs do not repeat after a reset");
         empty();
-        assert_eq!(take_at(Claim::Back(9_000_000), 7, 5), Some(10_000_005), "random digits distinguish two daemons");
+        assert_eq!(
+            take_at(LeadershipClaim::Reclaim(9_000_000), 7, 5),
+            Some(10_000_005),
+            "random digits distinguish two daemons"
+        );
         empty();
-        let fresh = take_at(Claim::Lock { crashed: false }, 12, 0);
+        let fresh = take_at(LeadershipClaim::Lock { crashed: false }, 12, 0);
         assert_eq!(fresh, Some(12_000_000), "the clock is used if the last epoch is unknown");
     }
 }

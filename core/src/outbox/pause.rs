@@ -13,31 +13,31 @@ use crate::event::Millis;
 use crate::outbox::{audit, owner};
 use crate::schema::{meta_number, meta_set};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 use crate::time;
 
 /// Keys in `outboxd_meta`.
-const UNTIL: &str = "paused_until_ms";
-const LENGTH: &str = "paused_for_ms";
+const UNTIL_KEY: &str = "paused_until_ms";
+const DURATION_KEY: &str = "paused_for_ms";
 
 /// A stored pause. Both fields are [`Millis::MAX`] if it is indefinite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pause {
     pub until: Millis,
     /// The requested duration.
-    pub(crate) length: Millis,
+    pub(crate) duration: Millis,
 }
 
 impl Pause {
     /// Returns the remaining time. It never exceeds the requested duration, even if the clock was set back.
-    pub fn left(self, now: Millis) -> Millis {
-        self.until.saturating_sub(now).clamp(0, self.length)
+    pub fn remaining(self, now: Millis) -> Millis {
+        self.until.saturating_sub(now).clamp(0, self.duration)
     }
 
     /// Returns when the pause ends on the current clock: [`Millis::MAX`] if it is indefinite, and `None` if it has
     /// expired.
-    pub fn ends(self, now: Millis) -> Option<Millis> {
-        match self.left(now) {
+    pub fn ends_at(self, now: Millis) -> Option<Millis> {
+        match self.remaining(now) {
             0 => None,
             _ if self.until == Millis::MAX => Some(Millis::MAX),
             left => Some(now.saturating_add(left)),
@@ -49,11 +49,12 @@ impl Pause {
 pub fn begin(tx: &Transaction<'_>, actor: &str, now: Millis, length: Option<Millis>) -> Result<Pause> {
     let length = length.unwrap_or(Millis::MAX);
     let until = now.saturating_add(length);
-    meta_set(tx, UNTIL, until)?;
-    meta_set(tx, LENGTH, length)?;
-    let detail = if until == Millis::MAX { "until resume".into() } else { format!("until {}", time::text(until)) };
+    meta_set(tx, UNTIL_KEY, until)?;
+    meta_set(tx, DURATION_KEY, length)?;
+    let detail =
+        if until == Millis::MAX { "until resume".into() } else { format!("until {}", time::format_stored(until)) };
     audit::write(tx, actor, "pause", "relay", &detail)?;
-    Ok(Pause { until, length })
+    Ok(Pause { until, duration: length })
 }
 
 /// Resumes publishing. Returns false if it was not paused.
@@ -66,7 +67,7 @@ pub fn resume(tx: &Transaction<'_>, actor: &str) -> Result<bool> {
 }
 
 /// Removes an expired pause, unless another one has replaced it.
-pub fn end(tx: &Transaction<'_>, pause: Pause) -> Result<()> {
+pub fn expire(tx: &Transaction<'_>, pause: Pause) -> Result<()> {
     if read(tx)? == Some(pause) {
         remove(tx)?;
     }
@@ -74,38 +75,39 @@ pub fn end(tx: &Transaction<'_>, pause: Pause) -> Result<()> {
 }
 
 /// Replaces the stored pause.
-pub(crate) fn put(tx: &Transaction<'_>, pause: Option<Pause>) -> Result<()> {
+pub(crate) fn replace(tx: &Transaction<'_>, pause: Option<Pause>) -> Result<()> {
     remove(tx)?;
-    let Some(Pause { until, length }) = pause else { return Ok(()) };
-    meta_set(tx, UNTIL, until)?;
-    meta_set(tx, LENGTH, length)
+    let Some(Pause { until, duration: length }) = pause else { return Ok(()) };
+    meta_set(tx, UNTIL_KEY, until)?;
+    meta_set(tx, DURATION_KEY, length)
 }
 
 fn remove(tx: &Transaction<'_>) -> Result<bool> {
-    let removed =
-        tx.execute("DELETE FROM outboxd_meta WHERE key IN (?1, ?2)", [UNTIL, LENGTH]).step("remove the pause")?;
+    let removed = tx
+        .execute("DELETE FROM outboxd_meta WHERE key IN (?1, ?2)", [UNTIL_KEY, DURATION_KEY])
+        .step("remove the pause")?;
     Ok(removed > 0)
 }
 
 /// Returns the stored pause, if any.
 pub fn read(conn: &Connection) -> Result<Option<Pause>> {
-    let Some(until) = meta_number(conn, UNTIL)? else { return Ok(None) };
-    Ok(Some(Pause { until, length: meta_number(conn, LENGTH)?.unwrap_or(Millis::MAX) }))
+    let Some(until) = meta_number(conn, UNTIL_KEY)? else { return Ok(None) };
+    Ok(Some(Pause { until, duration: meta_number(conn, DURATION_KEY)?.unwrap_or(Millis::MAX) }))
 }
 
 /// Returns whether a pause is stored. Every lease checks this in its own transaction.
-pub(crate) fn stands(conn: &Connection) -> Result<bool> {
-    conn.exists("SELECT 1 FROM outboxd_meta WHERE key = ?1", [UNTIL]).step("check whether publishing is paused")
+pub(crate) fn is_paused(conn: &Connection) -> Result<bool> {
+    conn.exists("SELECT 1 FROM outboxd_meta WHERE key = ?1", [UNTIL_KEY]).step("check whether publishing is paused")
 }
 
 /// The interval at which to poll [`has_taken_effect`].
-pub const LOOK: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns whether a pause has taken effect, which means that no running relay holds a lease.
-pub fn is_obeyed(conn: &Connection) -> Result<bool> {
+pub fn has_taken_effect(conn: &Connection) -> Result<bool> {
     let is_leased = conn.exists("SELECT 1 FROM outboxd_leases", []).step("read the leases")?;
     // There is nothing to wait for if the pause has ended meanwhile.
-    Ok(!is_leased || !stands(conn)? || !owner::is_alive(conn))
+    Ok(!is_leased || !is_paused(conn)? || !owner::has_leader(conn))
 }
 
 #[cfg(test)]
@@ -114,12 +116,15 @@ mod tests {
 
     #[test]
     fn pause_never_exceeds_the_requested_duration() {
-        let pause = Pause { until: 1_000_060, length: 60 };
-        assert_eq!([1_000_000, 1_000_050, 1_000_060, 2_000_000].map(|now| pause.left(now)), [60, 10, 0, 0]);
-        assert_eq!(pause.left(500), 60, "the clock was set back");
-        assert_eq!([pause.ends(500), pause.ends(1_000_050), pause.ends(1_000_060)], [Some(560), Some(1_000_060), None]);
-        let endless = Pause { until: Millis::MAX, length: Millis::MAX };
-        assert!(endless.left(1_000_000) > Millis::MAX / 2);
-        assert_eq!(endless.ends(1_000_000), Some(Millis::MAX));
+        let pause = Pause { until: 1_000_060, duration: 60 };
+        assert_eq!([1_000_000, 1_000_050, 1_000_060, 2_000_000].map(|now| pause.remaining(now)), [60, 10, 0, 0]);
+        assert_eq!(pause.remaining(500), 60, "the clock was set back");
+        assert_eq!(
+            [pause.ends_at(500), pause.ends_at(1_000_050), pause.ends_at(1_000_060)],
+            [Some(560), Some(1_000_060), None]
+        );
+        let endless = Pause { until: Millis::MAX, duration: Millis::MAX };
+        assert!(endless.remaining(1_000_000) > Millis::MAX / 2);
+        assert_eq!(endless.ends_at(1_000_000), Some(Millis::MAX));
     }
 }

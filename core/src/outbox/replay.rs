@@ -15,15 +15,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::{Millis, Seq};
 use crate::inbox::apply::sql_seq;
-use crate::outbox::operate::{self, Changed};
+use crate::outbox::operate::{self, OperationResult};
 use crate::outbox::{lease, rows};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 use crate::time;
 
 /// The columns of an event that identify its message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outgoing {
+pub struct OutboxRecord {
     pub seq: Seq,
     pub event_id: String,
     pub aggregate_type: String,
@@ -41,7 +41,7 @@ pub struct Outgoing {
 
 /// Selects a page of published events.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Page {
+pub struct PageRequest {
     /// The page starts after this row.
     pub after: Seq,
     /// The limits on rows and on payload bytes. A row that exceeds `bytes` on its own is still read.
@@ -53,19 +53,25 @@ const COLUMNS: &str = "seq, event_id, aggregate_type, aggregate_id, event_type, 
     published_at, stream, stream_seq";
 
 /// Returns a page of the published events created between `from` and `to`, oldest first and without payloads.
-pub fn replayable(conn: &Connection, from: Millis, to: Option<Millis>, page: Page) -> Result<Vec<Outgoing>> {
+pub fn read_replayable(
+    conn: &Connection,
+    from: Millis,
+    to: Option<Millis>,
+    page: PageRequest,
+) -> Result<Vec<OutboxRecord>> {
     let sql = format!(
         "SELECT {COLUMNS}, NULL AS payload_json FROM outbox_events
          WHERE seq > ?1 AND status = 'published' ORDER BY seq"
     );
-    let within =
-        |event: &Outgoing| time::parse(&event.created_at).is_some_and(|at| at >= from && to.is_none_or(|to| at <= to));
+    let within = |event: &OutboxRecord| {
+        time::parse(&event.created_at).is_some_and(|at| at >= from && to.is_none_or(|to| at <= to))
+    };
     read(conn, &sql, page, within)
 }
 
 /// Returns a page of the published events that have a stream sequence, oldest first and with payloads. `since` filters
 /// on `published_at`, and an invalid time always matches.
-pub fn proven(conn: &Connection, since: Option<Millis>, page: Page) -> Result<Vec<Outgoing>> {
+pub fn read_verifiable(conn: &Connection, since: Option<Millis>, page: PageRequest) -> Result<Vec<OutboxRecord>> {
     let sql = format!(
         "SELECT {COLUMNS}, payload_json FROM outbox_events
          WHERE seq > ?1 AND status = 'published' AND stream_seq IS NOT NULL ORDER BY seq"
@@ -77,14 +83,19 @@ fn is_since(published_at: Option<&str>, since: Option<Millis>) -> bool {
     since.is_none_or(|since| published_at.and_then(time::parse).is_none_or(|at| at >= since))
 }
 
-fn read(conn: &Connection, sql: &str, page: Page, filter: impl Fn(&Outgoing) -> bool) -> Result<Vec<Outgoing>> {
+fn read(
+    conn: &Connection,
+    sql: &str,
+    page: PageRequest,
+    filter: impl Fn(&OutboxRecord) -> bool,
+) -> Result<Vec<OutboxRecord>> {
     const STEP: &str = "read published events";
     let mut statement = conn.prepare_cached(sql).step(STEP)?;
     let mut rows = statement.query([page.after]).step(STEP)?;
     let (mut found, mut bytes) = (Vec::new(), 0);
     while found.len() < page.rows && (found.is_empty() || bytes < page.bytes) {
         let Some(row) = rows.next().step(STEP)? else { break };
-        let mut event = outgoing(row).step(STEP)?;
+        let mut event = read_record(row).step(STEP)?;
         if !filter(&event) {
             continue;
         }
@@ -96,25 +107,25 @@ fn read(conn: &Connection, sql: &str, page: Page, filter: impl Fn(&Outgoing) -> 
 }
 
 /// Returns the newest event of any status, without its payload.
-pub(crate) fn newest(conn: &Connection) -> Result<Option<Outgoing>> {
+pub(crate) fn newest(conn: &Connection) -> Result<Option<OutboxRecord>> {
     let sql = format!("SELECT {COLUMNS} FROM outbox_events ORDER BY seq DESC LIMIT 1");
-    conn.find(&sql, [], outgoing).step("read the newest event")
+    conn.fetch_optional(&sql, [], read_record).step("read the newest event")
 }
 
 /// Reads [`COLUMNS`].
-fn outgoing(row: &Row<'_>) -> rusqlite::Result<Outgoing> {
+fn read_record(row: &Row<'_>) -> rusqlite::Result<OutboxRecord> {
     let text = |column| -> rusqlite::Result<String> { Ok(rows::text(row, column)?.into_owned()) };
-    Ok(Outgoing {
+    Ok(OutboxRecord {
         seq: row.get(0)?,
         event_id: text(1)?,
         aggregate_type: text(2)?,
         aggregate_id: text(3)?,
         event_type: text(4)?,
-        schema_version: rows::number(row, 5)?.unwrap_or(0),
+        schema_version: rows::integer(row, 5)?.unwrap_or(0),
         created_at: text(6)?,
         published_at: Some(text(7)?).filter(|t| !t.is_empty()),
         stream: Some(text(8)?).filter(|t| !t.is_empty()),
-        stream_seq: rows::number(row, 9)?.and_then(|seq| seq.try_into().ok()),
+        stream_seq: rows::integer(row, 9)?.and_then(|seq| seq.try_into().ok()),
         payload: Bytes::new(),
     })
 }
@@ -136,7 +147,7 @@ pub fn count_published(conn: &Connection) -> Result<(u64, u64)> {
 
 /// Options for a replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Manner {
+pub struct ReplaySettings {
     /// Whether to publish under a new message ID, which the stream cannot deduplicate.
     pub new_id: bool,
     /// The stream's duplicate window.
@@ -145,12 +156,13 @@ pub struct Manner {
 }
 
 /// Resets a published row to pending. `?2` is the stream sequence that it must still have, or NULL for any.
-const AGAIN: &str = "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
+const RESET_TO_PENDING: &str =
+    "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
     published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL
     WHERE event_id = ?1 AND status = 'published' AND (?2 IS NULL OR stream_seq = ?2)";
 
 /// Resets published events to pending. Each keeps its position within its aggregate.
-pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Manner) -> Result<Changed> {
+pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: ReplaySettings) -> Result<OperationResult> {
     const CLEAR_IN_DOUBT: &str =
         "DELETE FROM outboxd_suspects WHERE seq = (SELECT seq FROM outbox_events WHERE event_id = ?1)";
     const STEP: &str = "replay events";
@@ -158,25 +170,25 @@ pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Manner
     if changed.done.is_empty() {
         return Ok(changed);
     }
-    let number = if options.new_id { Some(next_number(tx)?) } else { None };
+    let number = if options.new_id { Some(next_replay_number(tx)?) } else { None };
     for id in &changed.done {
         let id = &rows::StoredText::event_id(tx, id).step(STEP)?;
-        tx.change(AGAIN, (id, None::<i64>)).step(STEP)?;
+        tx.execute_cached(RESET_TO_PENDING, (id, None::<i64>)).step(STEP)?;
         match number {
-            Some(number) => suspect(tx, id, number, NOWHERE)?,
+            Some(number) => mark_in_doubt(tx, id, number, SKIP_LOOKUP)?,
             // Without an in-doubt record, the event is published as if for the first time.
-            None => tx.change(CLEAR_IN_DOUBT, [id]).map(drop).step(STEP)?,
+            None => tx.execute_cached(CLEAR_IN_DOUBT, [id]).map(drop).step(STEP)?,
         }
     }
-    operate::record(tx, actor, "events replay", &changed)?;
+    operate::write_audit(tx, actor, "events replay", &changed)?;
     Ok(changed)
 }
 
 /// Returns what [`replay`] would do.
-pub fn would_replay(conn: &Connection, ids: &[String], options: Manner) -> Result<Changed> {
+pub fn would_replay(conn: &Connection, ids: &[String], options: ReplaySettings) -> Result<OperationResult> {
     const SQL: &str = "SELECT seq, status, coalesce(published_at, created_at) FROM outbox_events WHERE event_id = ?1";
     let leased = lease::leased_rows(conn, options.now)?;
-    operate::sort_out(conn, ids, SQL, |row| {
+    operate::partition_events(conn, ids, SQL, |row| {
         let (status, at): (String, String) = (row.get(1)?, row.get(2)?);
         let window_end = time::parse(&at).map_or(Millis::MIN, |at| at.saturating_add(options.window));
         Ok(if status != "published" {
@@ -187,7 +199,7 @@ pub fn would_replay(conn: &Connection, ids: &[String], options: Manner) -> Resul
             Some(format!(
                 "it is in the stream's duplicate window until {} and would be dropped; use --as-new-msg-id to \
                  publish it under a new message id",
-                time::text(window_end)
+                time::format_stored(window_end)
             ))
         } else {
             None
@@ -197,7 +209,7 @@ pub fn would_replay(conn: &Connection, ids: &[String], options: Manner) -> Resul
 
 /// A published row whose message is not at the recorded stream sequence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Missing {
+pub struct MissingEvent {
     pub event_id: String,
     /// The sequence that the row had when the stream was checked.
     pub stream_seq: u64,
@@ -210,16 +222,16 @@ pub struct Missing {
 /// Resets rows that are missing from the stream to pending. The relay looks each up once more before publishing it.
 ///
 /// A row that was found at another sequence is only corrected, and a row that has changed meanwhile is skipped.
-pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[Missing]) -> Result<Changed> {
+pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Result<OperationResult> {
     const MOVED: &str = "UPDATE outbox_events SET stream_seq = ?3
         WHERE event_id = ?1 AND status = 'published' AND stream_seq = ?2";
     const STEP: &str = "repair events";
-    let (mut changed, mut number) = (Changed::default(), 0);
+    let (mut changed, mut number) = (OperationResult::default(), 0);
     for row in rows {
         let (id, at) = (&row.event_id, sql_seq(row.stream_seq));
         let count = match row.found_at {
-            Some(found) => tx.change(MOVED, (id, at, sql_seq(found))),
-            None => tx.change(AGAIN, (id, at)),
+            Some(found) => tx.execute_cached(MOVED, (id, at, sql_seq(found))),
+            None => tx.execute_cached(RESET_TO_PENDING, (id, at)),
         };
         if count.step(STEP)? == 0 {
             changed.left.push((id.clone(), "it has changed since the stream was checked".into()));
@@ -227,35 +239,35 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[Missing]) -> Result<Cha
         }
         if row.found_at.is_none() {
             if row.new_id && number == 0 {
-                number = next_number(tx)?;
+                number = next_replay_number(tx)?;
             }
-            suspect(tx, id, if row.new_id { number } else { 0 }, EVERYWHERE)?;
+            mark_in_doubt(tx, id, if row.new_id { number } else { 0 }, SEARCH_WHOLE_STREAM)?;
         }
         changed.done.push(id.clone());
     }
-    operate::record(tx, actor, "verify --repair", &changed)?;
+    operate::write_audit(tx, actor, "verify --repair", &changed)?;
     Ok(changed)
 }
 
 /// Allocates a unique number for a replay under new message IDs.
-fn next_number(tx: &Transaction<'_>) -> Result<i64> {
+fn next_replay_number(tx: &Transaction<'_>) -> Result<i64> {
     const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('replays', 1)
         ON CONFLICT (key) DO UPDATE SET value = CAST(value AS INTEGER) + 1 RETURNING CAST(value AS INTEGER)";
     tx.query_row(SQL, [], |r| r.get(0)).step("allocate a replay number")
 }
 
 /// The lower bound for a row with a new message ID, which the relay publishes without a lookup.
-const NOWHERE: i64 = -1;
+const SKIP_LOOKUP: i64 = -1;
 /// The lower bound for a row that is looked up from the stream's first message.
-const EVERYWHERE: i64 = 0;
+const SEARCH_WHOLE_STREAM: i64 = 0;
 
 /// Adds a row to `outboxd_suspects`. `number` is the replay number if the row gets a new message ID, and zero
 /// otherwise.
-fn suspect(tx: &Transaction<'_>, event_id: &impl ToSql, number: i64, lower_bound: i64) -> Result<()> {
+fn mark_in_doubt(tx: &Transaction<'_>, event_id: &impl ToSql, number: i64, lower_bound: i64) -> Result<()> {
     const PUT: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created, replay)
         SELECT seq, 0, ?2, '', ?3 FROM outbox_events WHERE event_id = ?1
         ON CONFLICT (seq) DO UPDATE SET crashes = 0, floor = excluded.floor, stream_created = '', replay = excluded.replay";
-    tx.change(PUT, (event_id, lower_bound, number)).map(drop).step("replay events")
+    tx.execute_cached(PUT, (event_id, lower_bound, number)).map(drop).step("replay events")
 }
 
 #[cfg(test)]

@@ -17,19 +17,19 @@ use rusqlite::Connection;
 use rustix::fs::OFlags;
 
 use crate::event::Millis;
-use crate::outbox::owner::OwnerLock;
+use crate::outbox::owner::LeaderLock;
 use crate::outbox::pause::{self, Pause};
 use crate::schema::{upgrade, upkeep};
-use crate::sqlite::connection::{self, Access, Identity, Settings, sidecar};
+use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use crate::sqlite::direct;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::holders::Holders;
+use crate::sqlite::holders::LockInspector;
 use crate::time;
 
 /// A temporary copy of a backup, next to the database and ready to replace it. It is deleted if dropped without being
 /// installed.
 #[derive(Debug)]
-pub struct Candidate {
+pub struct PreparedRestore {
     /// The path of the database, which need not exist.
     database: PathBuf,
     /// The temporary copy, which the caller reconciles before installing it.
@@ -38,10 +38,10 @@ pub struct Candidate {
     pub events: u64,
     /// See [`upkeep::BackupReport::notes`].
     pub notes: Vec<String>,
-    lock: OwnerLock,
+    lock: LeaderLock,
 }
 
-impl Candidate {
+impl PreparedRestore {
     /// Copies `backup` next to the database and checks it. Holds the leader's lock, so that no relay can start
     /// meanwhile.
     ///
@@ -51,27 +51,27 @@ impl Candidate {
     pub fn prepare(database: &Path, backup: &Path) -> Result<Self> {
         // Replace the target of a symbolic link, not the link.
         let database = std::fs::canonicalize(database).unwrap_or_else(|_| database.into());
-        if Identity::of(backup).is_some_and(|backup| Some(backup) == Identity::of(&database)) {
+        if FileIdentity::from_path(backup).is_some_and(|backup| Some(backup) == FileIdentity::from_path(&database)) {
             return Err(StoreError::Refused(format!("{} is the database itself", database.display())));
         }
-        refuse_users(&database)?;
-        let lock = OwnerLock::try_take(&database)?.ok_or_else(|| {
+        ensure_unused(&database)?;
+        let lock = LeaderLock::try_acquire(&database)?.ok_or_else(|| {
             StoreError::Refused(format!(
                 "a daemon is running for {}; stop it and the application first",
                 database.display()
             ))
         })?;
         let file = sidecar(&database, &format!(".restore-{}", std::process::id()));
-        let upkeep::Copied { events, notes, .. } = upkeep::copy_backup(backup, &file)?;
+        let upkeep::BackupReport { events, notes, .. } = upkeep::copy_backup(backup, &file)?;
         let candidate = Self { database, file, events, notes, lock };
-        let mut opened = connection::open(&candidate.file, Access::Write, &Settings::default())?;
-        upgrade::upgrade_without_copy(&mut opened.conn, backup)?;
+        let mut opened = connection::open(&candidate.file, Access::Write, &ConnectionSettings::default())?;
+        upgrade::upgrade_without_backup(&mut opened.conn, backup)?;
         // Keep the database's current pause, not the backup's. An empty file is not opened, because SQLite would delete
         // its WAL.
         if std::fs::metadata(&candidate.database).is_ok_and(|found| found.len() > 0)
             && let Ok(pause) = read_pause(&candidate.database)
         {
-            direct::change(&candidate.file, |tx| pause::put(tx, pause))?;
+            direct::write(&candidate.file, |tx| pause::replace(tx, pause))?;
         }
         Ok(candidate)
     }
@@ -80,12 +80,12 @@ impl Candidate {
     ///
     /// # Errors
     /// On failure the database is unchanged, unless the message says where each file is.
-    pub fn take_place(self, now: Millis) -> Result<Option<PathBuf>> {
+    pub fn install(self, now: Millis) -> Result<Option<PathBuf>> {
         let Self { database, file, lock, .. } = &self;
-        write_log_back(file)?;
+        checkpoint(file)?;
         let before = std::fs::metadata(database).ok();
         if let Some(before) = &before {
-            give(file, before).map_err(|e| {
+            copy_ownership(file, before).map_err(|e| {
                 let name = database.display();
                 StoreError::Refused(format!(
                     "cannot give the restored file the database's owner: {e}; {name} is unchanged"
@@ -95,18 +95,18 @@ impl Candidate {
             // applications too, and is kept together with its WAL.
             if before.len() > 0
                 && let Err(error @ (StoreError::Busy(_) | StoreError::Full(_) | StoreError::Refused(_))) =
-                    write_log_back(database)
+                    checkpoint(database)
             {
                 return Err(error);
             }
         }
-        refuse_users(database)?;
-        let digits: String = time::text(now).chars().filter(char::is_ascii_digit).take(14).collect();
+        ensure_unused(database)?;
+        let digits: String = time::format_stored(now).chars().filter(char::is_ascii_digit).take(14).collect();
         let kept = sidecar(database, &format!(".replaced-{digits}"));
-        exchange(file, database, &kept)?;
-        lock.share_like(database);
+        swap_files(file, database, &kept)?;
+        lock.copy_permissions(database);
         let kept = before.map(|_| kept);
-        upkeep::sync_folder(database).map_err(|e| {
+        upkeep::sync_parent_dir(database).map_err(|e| {
             let kept = kept.as_ref().map(|kept| format!(", and the previous file is {}", kept.display()));
             StoreError::Refused(format!(
                 "{} was restored{}; a power failure may undo this, because the directory cannot be synced: {e}",
@@ -118,18 +118,18 @@ impl Candidate {
     }
 }
 
-impl Drop for Candidate {
+impl Drop for PreparedRestore {
     fn drop(&mut self) {
         // The lock was never used for publishing, so the next leader must not count a crash.
-        self.lock.end();
+        self.lock.mark_clean_shutdown();
         for suffix in ["", "-wal", "-shm"] {
             let _ = std::fs::remove_file(sidecar(&self.file, suffix));
         }
     }
 }
 
-fn refuse_users(database: &Path) -> Result<()> {
-    let Some(who) = Holders::of(database).user() else { return Ok(()) };
+fn ensure_unused(database: &Path) -> Result<()> {
+    let Some(who) = LockInspector::new(database).connected_process() else { return Ok(()) };
     Err(StoreError::Refused(format!(
         "{who} has {} open; stop it and every other program that uses the file first",
         database.display()
@@ -143,11 +143,11 @@ fn read_pause(database: &Path) -> Result<Option<Pause>> {
 }
 
 /// Checkpoints and truncates the WAL, so that the database file is self-contained.
-fn write_log_back(file: &Path) -> Result<()> {
+fn checkpoint(file: &Path) -> Result<()> {
     const STEP: &str = "checkpoint the WAL";
     // `connection::open` rejects a file with two hard links, which an interrupted swap leaves behind.
     let conn = Connection::open(connection::uri(file, Access::Write)).step(STEP)?;
-    connection::configure(&conn, Access::Write, &Settings::default())?;
+    connection::configure(&conn, Access::Write, &ConnectionSettings::default())?;
     let is_used: bool = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)).step(STEP)?;
     if is_used {
         return Err(StoreError::Refused(format!("another program is using {}; stop it first", file.display())));
@@ -156,13 +156,13 @@ fn write_log_back(file: &Path) -> Result<()> {
 }
 
 /// Moves `copy` to `database`, and keeps the old file as `kept`. Undoes everything on failure.
-fn exchange(copy: &Path, database: &Path, kept: &Path) -> Result<()> {
+fn swap_files(copy: &Path, database: &Path, kept: &Path) -> Result<()> {
     let name = database.display();
-    if_there(link_or_copy(database, kept))
+    ignore_not_found(link_or_copy(database, kept))
         .map_err(|e| StoreError::Refused(format!("cannot keep the old file: {e}; {name} is unchanged")))?;
-    let exchanged = move_logs(database, kept).and_then(|()| std::fs::rename(copy, database));
+    let exchanged = move_sidecars(database, kept).and_then(|()| std::fs::rename(copy, database));
     let Err(why) = exchanged else { return Ok(()) };
-    let undone = move_logs(kept, database).and_then(|()| if_there(std::fs::remove_file(kept)));
+    let undone = move_sidecars(kept, database).and_then(|()| ignore_not_found(std::fs::remove_file(kept)));
     let state = match undone {
         Ok(()) => format!("{name} is unchanged"),
         Err(e) => format!("{} and its WAL belong to {name}, but cannot be moved back: {e}", kept.display()),
@@ -182,19 +182,19 @@ fn link_or_copy(database: &Path, kept: &Path) -> io::Result<()> {
 }
 
 /// Moves SQLite's sidecar files, which it would otherwise apply to any new file with this name.
-fn move_logs(from: &Path, to: &Path) -> io::Result<()> {
+fn move_sidecars(from: &Path, to: &Path) -> io::Result<()> {
     let mut suffixes = ["-wal", "-shm", "-journal"].into_iter();
-    suffixes.try_for_each(|suffix| if_there(std::fs::rename(sidecar(from, suffix), sidecar(to, suffix))))
+    suffixes.try_for_each(|suffix| ignore_not_found(std::fs::rename(sidecar(from, suffix), sidecar(to, suffix))))
 }
 
 /// Treats a missing file as success.
-fn if_there(result: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }
 
 /// Applies the original's owner, group and mode, and syncs them before the file is renamed. Uses a descriptor, because
 /// the directory's owner could replace the file with a symbolic link.
-fn give(file: &Path, original: &std::fs::Metadata) -> io::Result<()> {
+fn copy_ownership(file: &Path, original: &std::fs::Metadata) -> io::Result<()> {
     let file = File::options().read(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(file)?;
     let current = file.metadata()?;
     if (current.uid(), current.gid()) != (original.uid(), original.gid()) {
@@ -220,18 +220,18 @@ mod tests {
         let (database, copy) = (dir.path().join("app.db"), dir.path().join("copy.db"));
         schema::init(&database, "test", false).unwrap();
         upkeep::backup(&database, &copy).unwrap();
-        let conn = connection::open(&database, Access::Write, &Settings::default()).unwrap().conn;
+        let conn = connection::open(&database, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).unwrap();
         conn.execute_batch("CREATE TABLE orders (id)").unwrap();
         (dir, database, copy)
     }
 
     fn restore(database: &Path, copy: &Path) -> Option<PathBuf> {
-        Candidate::prepare(database, copy).unwrap().take_place(0).unwrap()
+        PreparedRestore::prepare(database, copy).unwrap().install(0).unwrap()
     }
 
     fn has_orders(file: &Path) -> bool {
-        let conn = connection::open(file, Access::Read, &Settings::default()).unwrap().conn;
+        let conn = connection::open(file, Access::Read, &ConnectionSettings::default()).unwrap().conn;
         !schema::columns(&conn, "orders").unwrap().is_empty()
     }
 
@@ -271,12 +271,12 @@ mod tests {
 
     #[test]
     fn restore_keeps_the_current_pause() {
-        let pause = |until| Some(Pause { until, length: 1 });
+        let pause = |until| Some(Pause { until, duration: 1 });
         for present in [pause(9), None] {
             let (_dir, database, copy) = crashed();
-            direct::change(&copy, |tx| pause::put(tx, pause(7))).unwrap();
-            direct::change(&database, |tx| {
-                pause::put(tx, present)?;
+            direct::write(&copy, |tx| pause::replace(tx, pause(7))).unwrap();
+            direct::write(&database, |tx| {
+                pause::replace(tx, present)?;
                 // Simulate a downgrade from a newer release.
                 schema::meta_set(tx, "schema_version", i64::MAX)
             })
@@ -293,7 +293,7 @@ mod tests {
             ["app.db", "app.db-wal", "kept.db", "no copy"].map(|name| dir.path().join(name));
         std::fs::write(&database, "rows").unwrap();
         std::fs::write(&wal, "commits").unwrap();
-        let error = exchange(&copy, &database, &kept).unwrap_err().to_string();
+        let error = swap_files(&copy, &database, &kept).unwrap_err().to_string();
         assert!(error.ends_with("app.db is unchanged"), "{error}");
         assert_eq!((std::fs::read(&wal).unwrap(), kept.exists()), (b"commits".to_vec(), false));
     }

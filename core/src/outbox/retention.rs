@@ -13,29 +13,29 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, ErrorCode, Transaction};
 
 use crate::event::Millis;
-use crate::outbox::rows::instant;
+use crate::outbox::rows::timestamp;
 use crate::schema::{meta_get, meta_set};
 use crate::sqlite::error::{Result, Step, StoreError};
 
 /// How long one transaction spends deleting. With the commit and an occasional sync at a WAL restart, the lock is held
 /// for less than 5 ms.
-const HOLD: Duration = Duration::from_millis(1);
+const MAX_HOLD: Duration = Duration::from_millis(1);
 
 /// The time and row limits of one prefetch. A transaction deletes about a hundred rows.
-const AHEAD: Duration = Duration::from_millis(20);
-const AHEAD_ROWS: usize = 256;
+const PREFETCH_TIME: Duration = Duration::from_millis(20);
+const PREFETCH_ROWS: usize = 256;
 
 /// The key in `outboxd_meta` for the system time of two daemon starts, at least a day apart.
-const STARTS: &str = "started_at_ms";
+const STARTS_KEY: &str = "started_at_ms";
 
 /// Records a daemon start at `wall`, and returns the time of a start at least a day earlier.
 ///
 /// Retention trusts that time. If the clock has jumped forward since, or is wrong after a boot, no rows expire before
 /// an operator has had a chance to correct it. `today` is the time that a running daemon already trusts, or `None` at
 /// startup.
-pub fn note_start(tx: &Transaction<'_>, wall: Millis, today: Option<Millis>) -> Result<Millis> {
+pub fn record_start(tx: &Transaction<'_>, wall: Millis, today: Option<Millis>) -> Result<Millis> {
     const DAY: Millis = 24 * 3_600_000;
-    let stored = meta_get(tx, STARTS)?;
+    let stored = meta_get(tx, STARTS_KEY)?;
     let stored = stored.as_deref().and_then(|text| text.split_once(' '));
     let stored: Option<(Millis, Millis)> = stored.and_then(|(one, next)| Some((one.parse().ok()?, next.parse().ok()?)));
     let (earlier, last) = match stored {
@@ -45,13 +45,13 @@ pub fn note_start(tx: &Transaction<'_>, wall: Millis, today: Option<Millis>) -> 
         Some((earlier, last)) => (earlier, last.min(wall)),
     };
     let earlier = today.map_or(earlier, |today| earlier.max(today)).min(wall);
-    meta_set(tx, STARTS, format!("{earlier} {last}"))?;
+    meta_set(tx, STARTS_KEY, format!("{earlier} {last}"))?;
     Ok(earlier)
 }
 
 /// A kind of row with its own retention period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum RetentionClass {
     /// Published rows of the outbox.
     Published,
     /// The inbox's deduplication records.
@@ -61,21 +61,22 @@ pub enum Class {
     Audit,
 }
 
-impl Class {
-    pub const ALL: [Class; 4] = [Class::Published, Class::Processed, Class::Inbox, Class::Audit];
+impl RetentionClass {
+    pub const ALL: [RetentionClass; 4] =
+        [RetentionClass::Published, RetentionClass::Processed, RetentionClass::Inbox, RetentionClass::Audit];
 
     /// Returns the table name, for messages.
     pub fn table(self) -> &'static str {
-        self.plan().table
+        self.queries().table
     }
 
-    fn plan(self) -> Plan {
+    fn queries(self) -> RetentionQueries {
         match self {
-            Class::Published => Plan {
+            RetentionClass::Published => RetentionQueries {
                 table: "outbox_events",
-                walk: "SELECT seq, published_at, created_at, status = 'published' AND stream_seq IS NOT NULL
+                scan: "SELECT seq, published_at, created_at, status = 'published' AND stream_seq IS NOT NULL
                     FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2",
-                read: "SELECT count(*), sum(length(o.payload_json || '')) FROM outbox_events o
+                prefetch: "SELECT count(*), sum(length(o.payload_json || '')) FROM outbox_events o
                     CROSS JOIN outbox_events i ON i.event_id = o.event_id
                     CROSS JOIN outbox_events v ON v.aggregate_type = o.aggregate_type
                         AND v.aggregate_id = o.aggregate_id AND v.aggregate_version = o.aggregate_version
@@ -83,25 +84,25 @@ impl Class {
                 delete: "DELETE FROM outbox_events WHERE seq = ?1 AND status = 'published' AND stream_seq IS NOT NULL",
             },
             // Uses `_rowid_` because the application's table may have a column named `rowid`.
-            Class::Processed => Plan {
+            RetentionClass::Processed => RetentionQueries {
                 table: "processed_events",
-                walk: "SELECT _rowid_, processed_at, processed_at, 1 FROM processed_events
+                scan: "SELECT _rowid_, processed_at, processed_at, 1 FROM processed_events
                     WHERE _rowid_ > ?1 ORDER BY _rowid_ LIMIT ?2",
-                read: "SELECT count(*) FROM processed_events p
+                prefetch: "SELECT count(*) FROM processed_events p
                     CROSS JOIN processed_events i ON i.event_id = p.event_id WHERE p._rowid_ = ?1",
                 delete: "DELETE FROM processed_events WHERE _rowid_ = ?1",
             },
-            Class::Inbox => Plan {
+            RetentionClass::Inbox => RetentionQueries {
                 table: "inbox_events",
-                walk: "SELECT id, coalesce(done_at, received_at), received_at, 1 FROM inbox_events
+                scan: "SELECT id, coalesce(done_at, received_at), received_at, 1 FROM inbox_events
                     WHERE state = 'done' AND id > ?1 ORDER BY id LIMIT ?2",
-                read: "SELECT sum(length(payload || '')) FROM inbox_events WHERE id = ?1",
+                prefetch: "SELECT sum(length(payload || '')) FROM inbox_events WHERE id = ?1",
                 delete: "DELETE FROM inbox_events WHERE id = ?1 AND state = 'done'",
             },
-            Class::Audit => Plan {
+            RetentionClass::Audit => RetentionQueries {
                 table: "outboxd_audit",
-                walk: "SELECT id, at, at, 1 FROM outboxd_audit WHERE id > ?1 ORDER BY id LIMIT ?2",
-                read: "SELECT count(*) FROM outboxd_audit WHERE id = ?1",
+                scan: "SELECT id, at, at, 1 FROM outboxd_audit WHERE id > ?1 ORDER BY id LIMIT ?2",
+                prefetch: "SELECT count(*) FROM outboxd_audit WHERE id = ?1",
                 delete: "DELETE FROM outboxd_audit WHERE id = ?1",
             },
         }
@@ -109,19 +110,19 @@ impl Class {
 }
 
 /// The queries that find and delete the expired rows of a class.
-struct Plan {
+struct RetentionQueries {
     table: &'static str,
     /// Selects up to `?2` rows after ID `?1`. Returns the ID, the time from which the age counts, the insertion time,
     /// and whether the row may be deleted at all.
-    walk: &'static str,
+    scan: &'static str,
     /// Reads the pages needed to delete row `?1`: its unique index entries and its overflow pages.
-    read: &'static str,
+    prefetch: &'static str,
     delete: &'static str,
 }
 
 /// One chunk of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Expired {
+pub struct ExpiredRows {
     /// Rows to delete, ascending.
     pub ids: Vec<i64>,
     /// Where the scan resumes.
@@ -134,25 +135,31 @@ pub struct Expired {
 ///
 /// Rows are roughly in insertion order, so the scan ends at a chunk that has recently inserted rows and nothing to
 /// delete. An old row that was published late does not end it. A row with an invalid time never expires.
-pub fn expired(conn: &Connection, class: Class, before: Millis, after: i64, limit: usize) -> Result<Expired> {
+pub fn find_expired(
+    conn: &Connection,
+    class: RetentionClass,
+    before: Millis,
+    after: i64,
+    limit: usize,
+) -> Result<ExpiredRows> {
     const STEP: &str = "find expired rows";
-    let mut found = Expired { cursor: after, ..Expired::default() };
+    let mut found = ExpiredRows { cursor: after, ..ExpiredRows::default() };
     let (mut seen, mut has_new) = (0, false);
-    let mut statement = match conn.prepare_cached(class.plan().walk) {
+    let mut statement = match conn.prepare_cached(class.queries().scan) {
         Ok(statement) => statement,
         // A classic `processed_events` table that is WITHOUT ROWID has no insertion order, so its rows are kept.
-        Err(_) if class == Class::Processed => return Ok(found),
-        Err(error) => return Err(StoreError::at(STEP, error)),
+        Err(_) if class == RetentionClass::Processed => return Ok(found),
+        Err(error) => return Err(StoreError::classify(STEP, error)),
     };
     let mut rows = statement.query((after, limit as i64)).step(STEP)?;
     while let Some(row) = rows.next().step(STEP)? {
         seen += 1;
         found.cursor = row.get(0).step(STEP)?;
         let is_deletable: bool = row.get(3).step(STEP)?;
-        if is_deletable && instant(row, 1).step(STEP)?.is_some_and(|at| at < before) {
+        if is_deletable && timestamp(row, 1).step(STEP)?.is_some_and(|at| at < before) {
             found.ids.push(found.cursor);
         }
-        has_new |= instant(row, 2).step(STEP)?.is_some_and(|written| written >= before);
+        has_new |= timestamp(row, 2).step(STEP)?.is_some_and(|written| written >= before);
     }
     found.more = seen == limit && (!found.ids.is_empty() || !has_new);
     Ok(found)
@@ -160,54 +167,54 @@ pub fn expired(conn: &Connection, class: Class, before: Millis, after: i64, limi
 
 /// Reads the pages needed to delete the first of these rows, so that the deletion does not wait for the disk while it
 /// holds the lock. Old rows are rarely cached. Returns how many rows are ready, which is at least one.
-pub fn read_ahead(conn: &Connection, class: Class, ids: &[i64]) -> Result<usize> {
+pub fn prefetch(conn: &Connection, class: RetentionClass, ids: &[i64]) -> Result<usize> {
     const STEP: &str = "read expired rows";
     // One transaction avoids taking the read lock for every row.
     let tx = conn.unchecked_transaction().step(STEP)?;
-    let mut statement = tx.prepare_cached(class.plan().read).step(STEP)?;
+    let mut statement = tx.prepare_cached(class.queries().prefetch).step(STEP)?;
     let started = Instant::now();
-    for (ready, id) in ids.iter().take(AHEAD_ROWS).enumerate() {
-        if ready > 0 && started.elapsed() >= AHEAD {
+    for (ready, id) in ids.iter().take(PREFETCH_ROWS).enumerate() {
+        if ready > 0 && started.elapsed() >= PREFETCH_TIME {
             return Ok(ready);
         }
         statement.query_row([id], |_| Ok(())).step(STEP)?;
     }
-    Ok(ids.len().min(AHEAD_ROWS))
+    Ok(ids.len().min(PREFETCH_ROWS))
 }
 
 /// The result of one delete transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Removed {
+pub struct DeleteResult {
     /// The number of rows deleted.
-    pub gone: usize,
+    pub deleted: usize,
     /// The number of leading IDs that were handled. The rest are left for the next transaction.
-    pub done: usize,
+    pub processed: usize,
 }
 
-impl Removed {
+impl DeleteResult {
     /// Handles a commit that failed on a deferred foreign key, such as Django creates. Halves `limit` to isolate the
     /// referenced row, which is skipped once it fails on its own.
-    pub fn refused(limit: &mut usize, tried: usize) -> Self {
+    pub fn commit_rejected(limit: &mut usize, tried: usize) -> Self {
         *limit = (tried / 2).max(1);
-        Self { gone: 0, done: usize::from(tried == 1) }
+        Self { deleted: 0, processed: usize::from(tried == 1) }
     }
 }
 
 /// Deletes the first of these rows if they are still eligible. Stops after [`MAX_HOLD`], because a row can be megabytes
 /// in size.
-pub fn delete(tx: &Transaction<'_>, class: Class, ids: &[i64]) -> Result<Removed> {
-    let mut statement = tx.prepare_cached(class.plan().delete).step("delete expired rows")?;
-    let (started, mut removed) = (Instant::now(), Removed::default());
+pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Result<DeleteResult> {
+    let mut statement = tx.prepare_cached(class.queries().delete).step("delete expired rows")?;
+    let (started, mut removed) = (Instant::now(), DeleteResult::default());
     for id in ids {
-        if removed.done > 0 && started.elapsed() >= HOLD {
+        if removed.processed > 0 && started.elapsed() >= MAX_HOLD {
             break;
         }
-        removed.done += 1;
+        removed.processed += 1;
         match statement.execute([id]) {
-            Ok(n) => removed.gone += n,
+            Ok(n) => removed.deleted += n,
             // Another table references the row, or an application trigger protects it.
             Err(rusqlite::Error::SqliteFailure(error, _)) if error.code == ErrorCode::ConstraintViolation => {}
-            Err(error) => return Err(StoreError::at("delete expired rows", error)),
+            Err(error) => return Err(StoreError::classify("delete expired rows", error)),
         }
     }
     Ok(removed)

@@ -13,15 +13,15 @@ use rusqlite::functions::FunctionFlags;
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row};
 
-use crate::event::{self, AggregateKey, Millis, PendingEvent, Seq, Suspect};
+use crate::event::{self, AggregateKey, InDoubt, Millis, PendingEvent, Seq};
 use crate::limits;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 use crate::time;
 
 /// A publisher's partition of the aggregates, and the limits of one read.
 #[derive(Clone, Copy, Debug)]
-pub struct Share {
+pub struct ReadScope {
     /// The zero-based index of the publisher.
     pub publisher: usize,
     pub publishers: usize,
@@ -33,28 +33,28 @@ pub struct Share {
 
 /// A pending row, and whether an earlier failed event of its aggregate blocks it.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct PendingRow {
     pub event: Box<PendingEvent>,
-    pub held: bool,
+    pub blocked: bool,
     /// The ID of its aggregate's entry in `outboxd_touched`, if the aggregate was modified behind the cursor and has
     /// not been reloaded. Usually 0.
-    pub touched: i64,
+    pub modification_id: i64,
 }
 
 /// The result of reading one row by its `seq`.
 #[derive(Clone, Debug)]
-pub enum Numbered {
-    Pending(Found),
+pub enum RowLookup {
+    Pending(PendingRow),
     /// It is no longer pending.
     Gone,
     /// The byte limit was reached before this row. Request it again.
-    Later,
+    Deferred,
 }
 
 /// The result of [`read_ahead`].
 #[derive(Debug, Default)]
-pub struct Ahead {
-    pub rows: Vec<Found>,
+pub struct ReadAhead {
+    pub rows: Vec<PendingRow>,
     /// Every pending row of the partition up to this `seq` is in `rows` or was read earlier.
     pub cursor: Seq,
     /// Whether there may be more rows after `cursor`.
@@ -63,9 +63,9 @@ pub struct Ahead {
 
 /// The pending rows of a reloaded aggregate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Again {
+pub struct ReloadedAggregate {
     pub key: AggregateKey,
-    pub held: bool,
+    pub blocked: bool,
     pub seqs: Vec<Seq>,
     /// Whether there are more rows after `seqs`.
     pub more: bool,
@@ -73,7 +73,7 @@ pub struct Again {
 
 /// An entry of `outboxd_touched`: an aggregate that was modified behind the read cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Touched {
+pub struct ModifiedAggregate {
     pub id: i64,
     pub key: AggregateKey,
 }
@@ -85,8 +85,8 @@ fn columns(with_state: bool) -> String {
         "e.seq, e.aggregate_type, e.aggregate_id, e.event_id, e.aggregate_version, e.event_type, e.schema_version,
     CASE WHEN octet_length(e.payload_json) > {} THEN octet_length(e.payload_json) ELSE e.payload_json END,
     e.headers_json, e.available_at, e.created_at, e.attempt_count, e.failing_since{}",
-        limits::PAYLOAD,
-        if with_state { TROUBLES } else { "" }
+        limits::PAYLOAD_BYTES,
+        if with_state { STATE_COLUMNS } else { "" }
     )
 }
 
@@ -94,7 +94,7 @@ fn columns(with_state: bool) -> String {
 const COLUMNS: usize = 13;
 
 /// Selects whether a row is in-doubt, blocked or modified. For each, SQLite first checks once whether any row is.
-const TROUBLES: &str = ",
+const STATE_COLUMNS: &str = ",
     CASE WHEN EXISTS (SELECT 1 FROM outboxd_suspects) THEN e.seq IN (SELECT seq FROM outboxd_suspects) END,
     CASE WHEN EXISTS (SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed')
         THEN EXISTS (SELECT 1 FROM outbox_events f INDEXED BY outboxd_failed
@@ -105,7 +105,7 @@ const TROUBLES: &str = ",
 
 /// Returns false if no row in this snapshot is in-doubt, blocked or modified. That is the common case, in which a read
 /// omits [`STATE_COLUMNS`].
-fn may_have_troubles(conn: &Connection) -> rusqlite::Result<bool> {
+fn needs_state_columns(conn: &Connection) -> rusqlite::Result<bool> {
     const SQL: &str = "SELECT 1 FROM outboxd_suspects UNION ALL SELECT 1 FROM outboxd_touched
         UNION ALL SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'";
     // Outside a transaction, the next statement sees a different snapshot.
@@ -119,36 +119,39 @@ pub fn register(conn: &Connection) -> Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_DIRECTONLY;
     conn.create_scalar_function("outboxd_owner", 3, flags, |ctx| {
         let publishers = usize::try_from(ctx.get::<i64>(2)?).unwrap_or(1);
-        Ok(event::owner(&as_text(ctx.get_raw(0)), &as_text(ctx.get_raw(1)), publishers) as i64)
+        Ok(event::partition(&as_text(ctx.get_raw(0)), &as_text(ctx.get_raw(1)), publishers) as i64)
     })
     .step(STEP)?;
     conn.create_scalar_function("outboxd_text", 1, flags, |ctx| Ok(as_text(ctx.get_raw(0)).into_owned())).step(STEP)
 }
 
 /// Reads the partition's pending rows after `after`, in commit order.
-pub fn read_ahead(conn: &Connection, scope: Share, after: Seq) -> Result<Ahead> {
+pub fn read_ahead(conn: &Connection, scope: ReadScope, after: Seq) -> Result<ReadAhead> {
     const BOUND: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
         WHERE status = 'pending' AND seq > ?1 ORDER BY seq LIMIT 1 OFFSET ?2";
     const STEP: &str = "read pending events";
     // Bound the scan, so that it ends soon even if few rows belong to this partition.
     let visit = (scope.rows * scope.publishers * 2).max(64) as i64;
-    let bound: Option<Seq> =
-        if scope.publishers > 1 { conn.find(BOUND, [after, visit], |row| row.get(0)).step(STEP)? } else { None };
+    let bound: Option<Seq> = if scope.publishers > 1 {
+        conn.fetch_optional(BOUND, [after, visit], |row| row.get(0)).step(STEP)?
+    } else {
+        None
+    };
     let sql = format!(
         "SELECT {} FROM outbox_events e INDEXED BY idx_outbox_delivery
          WHERE e.status = 'pending' AND e.seq > ?1 AND e.seq <= ?2
            AND (?4 = 1 OR outboxd_owner(e.aggregate_type, e.aggregate_id, ?4) = ?3)
          ORDER BY e.seq",
-        columns(may_have_troubles(conn).step(STEP)?)
+        columns(needs_state_columns(conn).step(STEP)?)
     );
-    let mut ahead = Ahead { rows: Vec::new(), cursor: after, more: bound.is_some() };
+    let mut ahead = ReadAhead { rows: Vec::new(), cursor: after, more: bound.is_some() };
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
     let params = [after, bound.unwrap_or(Seq::MAX), scope.publisher as i64, scope.publishers as i64];
     let mut rows = statement.query(params).step(STEP)?;
-    let (mut bytes, mut payloads) = (0, Payloads::default());
+    let (mut bytes, mut payloads) = (0, PayloadBuffer::default());
     while let Some(row) = rows.next().step(STEP)? {
-        let found = found(conn, row, &mut payloads).step(STEP)?;
-        bytes += found.event.weight();
+        let found = read_pending_row(conn, row, &mut payloads).step(STEP)?;
+        bytes += found.event.approx_size();
         ahead.cursor = found.event.seq;
         ahead.rows.push(found);
         if ahead.rows.len() >= scope.rows || bytes >= scope.bytes {
@@ -161,28 +164,28 @@ pub fn read_ahead(conn: &Connection, scope: Share, after: Seq) -> Result<Ahead> 
 }
 
 /// Reads rows by `seq`, returning one result for each. Stops loading rows once `bytes` is reached.
-pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Numbered>> {
+pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<RowLookup>> {
     const STEP: &str = "read pending events by seq";
     let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1 AND e.status = 'pending'", columns(true));
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
-    let (mut results, mut taken, mut payloads) = (Vec::with_capacity(seqs.len()), 0, Payloads::default());
+    let (mut results, mut taken, mut payloads) = (Vec::with_capacity(seqs.len()), 0, PayloadBuffer::default());
     for seq in seqs {
         results.push(if taken >= bytes {
-            Numbered::Later
+            RowLookup::Deferred
         } else if let Some(found) =
-            statement.query_row([seq], |row| found(conn, row, &mut payloads)).optional().step(STEP)?
+            statement.query_row([seq], |row| read_pending_row(conn, row, &mut payloads)).optional().step(STEP)?
         {
-            taken += found.event.weight();
-            Numbered::Pending(found)
+            taken += found.event.approx_size();
+            RowLookup::Pending(found)
         } else {
-            Numbered::Gone
+            RowLookup::Gone
         });
     }
     Ok(results)
 }
 
 /// Returns the `seq` of the first `limit` pending rows of each aggregate.
-pub fn read_again(conn: &Connection, keys: &[AggregateKey], limit: usize) -> Result<Vec<Again>> {
+pub fn reload_aggregates(conn: &Connection, keys: &[AggregateKey], limit: usize) -> Result<Vec<ReloadedAggregate>> {
     const PENDING: &str = "SELECT seq FROM outbox_events
         WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND status = 'pending' ORDER BY seq LIMIT ?3";
     const FAILED: &str = "SELECT min(seq) FROM outbox_events INDEXED BY outboxd_failed
@@ -198,39 +201,41 @@ pub fn read_again(conn: &Connection, keys: &[AggregateKey], limit: usize) -> Res
         let exact = !key.kind.contains(char::REPLACEMENT_CHARACTER) && !key.id.contains(char::REPLACEMENT_CHARACTER);
         let (pending, failed) = if exact { (PENDING, FAILED) } else { (PENDING_LIKE, FAILED_LIKE) };
         let (kind, id) = (&*key.kind, &*key.id);
-        let blocker: Option<Seq> = conn.one(failed, (kind, id), |row| row.get(0)).step(STEP)?;
-        let mut seqs: Vec<Seq> = conn.list(pending, (kind, id, limit as i64 + 1), |row| row.get(0)).step(STEP)?;
+        let blocker: Option<Seq> = conn.fetch_one(failed, (kind, id), |row| row.get(0)).step(STEP)?;
+        let mut seqs: Vec<Seq> = conn.fetch_all(pending, (kind, id, limit as i64 + 1), |row| row.get(0)).step(STEP)?;
         let more = seqs.len() > limit;
         seqs.truncate(limit);
         // A failed row blocks only the rows after it.
         let held = blocker.is_some_and(|blocker| seqs.first().is_none_or(|first| *first > blocker));
-        results.push(Again { key: key.clone(), held, seqs, more });
+        results.push(ReloadedAggregate { key: key.clone(), blocked: held, seqs, more });
     }
     Ok(results)
 }
 
 /// Returns up to `limit` entries of `outboxd_touched`, oldest first.
-pub fn read_touched(conn: &Connection, limit: usize) -> Result<Vec<Touched>> {
+pub fn read_modified(conn: &Connection, limit: usize) -> Result<Vec<ModifiedAggregate>> {
     const SQL: &str = "SELECT id, aggregate_type, aggregate_id FROM outboxd_touched ORDER BY id LIMIT ?1";
-    let read = |row: &Row<'_>| Ok(Touched { id: row.get(0)?, key: key(row, 1)? });
-    conn.list(SQL, [limit as i64], read).step("read the modified aggregates")
+    let read = |row: &Row<'_>| Ok(ModifiedAggregate { id: row.get(0)?, key: key(row, 1)? });
+    conn.fetch_all(SQL, [limit as i64], read).step("read the modified aggregates")
 }
 
 /// Returns the highest [`ModifiedAggregate::id`], or 0 if there is none.
-pub fn last_touched(conn: &Connection) -> Result<i64> {
-    conn.one("SELECT coalesce(max(id), 0) FROM outboxd_touched", [], |row| row.get(0))
+pub fn last_modification_id(conn: &Connection) -> Result<i64> {
+    conn.fetch_one("SELECT coalesce(max(id), 0) FROM outboxd_touched", [], |row| row.get(0))
         .step("check for modified aggregates")
 }
 
 /// Deletes the entries of `outboxd_touched` up to `id`.
-pub fn forget_touched(conn: &Connection, id: i64) -> Result<()> {
-    conn.change("DELETE FROM outboxd_touched WHERE id <= ?1", [id]).map(drop).step("clear the modified aggregates")
+pub fn clear_modified(conn: &Connection, id: i64) -> Result<()> {
+    conn.execute_cached("DELETE FROM outboxd_touched WHERE id <= ?1", [id])
+        .map(drop)
+        .step("clear the modified aggregates")
 }
 
 /// Returns the aggregate of a row, if the row exists.
 pub fn read_key(conn: &Connection, seq: Seq) -> Result<Option<AggregateKey>> {
     const SQL: &str = "SELECT aggregate_type, aggregate_id FROM outbox_events WHERE seq = ?1";
-    conn.find(SQL, [seq], |row| key(row, 0)).step("read the aggregate of a row")
+    conn.fetch_optional(SQL, [seq], |row| key(row, 0)).step("read the aggregate of a row")
 }
 
 /// Reads an aggregate's type from `column` and its ID from the next column.
@@ -249,12 +254,12 @@ pub(crate) fn optional_text(row: &Row<'_>, column: usize) -> rusqlite::Result<Op
 }
 
 /// Parses a text column as a time. Returns `None` for any other value.
-pub(crate) fn instant(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<Millis>> {
+pub(crate) fn timestamp(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<Millis>> {
     row.get_ref(column).map(|value| value.as_str().ok().and_then(time::parse))
 }
 
 /// Reads an integer column. Returns `None` for any other type.
-pub(crate) fn number(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<i64>> {
+pub(crate) fn integer(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<i64>> {
     row.get_ref(column).map(|value| value.as_i64().ok())
 }
 
@@ -325,40 +330,40 @@ impl ToSql for StoredText {
 
 /// Reads a counter, clamped to `u32`.
 fn count(row: &Row<'_>, column: usize) -> rusqlite::Result<u32> {
-    number(row, column).map(|n| n.unwrap_or(0).clamp(0, i64::from(u32::MAX)) as u32)
+    integer(row, column).map(|n| n.unwrap_or(0).clamp(0, i64::from(u32::MAX)) as u32)
 }
 
 /// Allocates the payloads of one read. Small payloads share a buffer, in the order in which they are sent and freed.
 /// Separate allocations would each cause a CPU cache miss on three threads.
 #[derive(Default)]
-struct Payloads {
-    room: BytesMut,
+struct PayloadBuffer {
+    buffer: BytesMut,
     copied: usize,
 }
 
-impl Payloads {
+impl PayloadBuffer {
     /// The largest shared buffer, and so the most memory that a small payload can keep alive.
-    const SHARED: usize = 4_096;
+    const CHUNK_SIZE: usize = 4_096;
 
     fn copy(&mut self, payload: &[u8]) -> Bytes {
-        if !(1..=Self::SHARED / 2).contains(&payload.len()) {
+        if !(1..=Self::CHUNK_SIZE / 2).contains(&payload.len()) {
             return Bytes::copy_from_slice(payload);
         }
         self.copied += payload.len();
-        if self.room.capacity() < payload.len() {
+        if self.buffer.capacity() < payload.len() {
             // Size the buffer for a whole number of similar payloads, and keep it small if few have been copied so far.
-            let payloads = self.copied.min(Self::SHARED) / payload.len();
-            self.room = BytesMut::with_capacity(payloads * payload.len());
+            let payloads = self.copied.min(Self::CHUNK_SIZE) / payload.len();
+            self.buffer = BytesMut::with_capacity(payloads * payload.len());
         }
-        self.room.extend_from_slice(payload);
-        self.room.split().freeze()
+        self.buffer.extend_from_slice(payload);
+        self.buffer.split().freeze()
     }
 }
 
-fn found(conn: &Connection, row: &Row<'_>, payloads: &mut Payloads) -> rusqlite::Result<Found> {
+fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuffer) -> rusqlite::Result<PendingRow> {
     let (payload, oversize) = match row.get_ref(7)? {
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => (payloads.copy(bytes), None),
-        ValueRef::Integer(n) if n > limits::PAYLOAD as i64 => (Bytes::new(), Some(n.unsigned_abs())),
+        ValueRef::Integer(n) if n > limits::PAYLOAD_BYTES as i64 => (Bytes::new(), Some(n.unsigned_abs())),
         other => (Bytes::from(as_text(other).into_owned()), None),
     };
     if let Some(bytes) = oversize {
@@ -389,9 +394,9 @@ fn found(conn: &Connection, row: &Row<'_>, payloads: &mut Payloads) -> rusqlite:
         seq: row.get(0)?,
         key: AggregateKey::new(&kind.unwrap_or_default(), &id.unwrap_or_default()),
         event_id: event_id.unwrap_or_default().into_owned(),
-        aggregate_version: number(row, 4)?.unwrap_or(0),
+        aggregate_version: integer(row, 4)?.unwrap_or(0),
         event_type: event_type.unwrap_or_default().into(),
-        schema_version: number(row, 6)?.unwrap_or(0),
+        schema_version: integer(row, 6)?.unwrap_or(0),
         payload,
         oversize,
         invalid_utf8,
@@ -400,29 +405,29 @@ fn found(conn: &Connection, row: &Row<'_>, payloads: &mut Payloads) -> rusqlite:
         created,
         due_at,
         attempt_count: count(row, 11)?,
-        failing_since: number(row, 12)?,
+        failing_since: integer(row, 12)?,
         crashes: 0,
-        suspect: None,
+        in_doubt: None,
         replay: 0,
     });
     if row.as_ref().column_count() == COLUMNS {
-        return Ok(Found { event, held: false, touched: 0 });
+        return Ok(PendingRow { event, blocked: false, modification_id: 0 });
     }
-    if number(row, 13)? == Some(1) {
-        read_suspect(conn, &mut event)?;
+    if integer(row, 13)? == Some(1) {
+        read_in_doubt_state(conn, &mut event)?;
     }
-    Ok(Found { event, held: number(row, 14)? == Some(1), touched: number(row, 15)?.unwrap_or(0) })
+    Ok(PendingRow { event, blocked: integer(row, 14)? == Some(1), modification_id: integer(row, 15)?.unwrap_or(0) })
 }
 
 /// Adds the event's state from `outboxd_suspects`.
-fn read_suspect(conn: &Connection, event: &mut PendingEvent) -> rusqlite::Result<()> {
+fn read_in_doubt_state(conn: &Connection, event: &mut PendingEvent) -> rusqlite::Result<()> {
     const SQL: &str = "SELECT crashes, replay, floor, stream_created, subjects FROM outboxd_suspects WHERE seq = ?1";
-    conn.one(SQL, [event.seq], |row| {
-        let unsigned = |column| number(row, column).map(|n| n.and_then(|n| u64::try_from(n).ok()));
+    conn.fetch_one(SQL, [event.seq], |row| {
+        let unsigned = |column| integer(row, column).map(|n| n.and_then(|n| u64::try_from(n).ok()));
         let (stream_created, subjects) = (text(row, 3)?.into_owned(), text(row, 4)?.into_owned());
         (event.crashes, event.replay) = (count(row, 0)?, unsigned(1)?.unwrap_or(0));
         // A negative lower bound marks a replay under a new ID, which cannot be in the stream yet.
-        event.suspect = unsigned(2)?.map(|floor| Box::new(Suspect { floor, stream_created, subjects }));
+        event.in_doubt = unsigned(2)?.map(|floor| Box::new(InDoubt { lower_bound: floor, stream_created, subjects }));
         Ok(())
     })
 }
@@ -431,15 +436,15 @@ fn read_suspect(conn: &Connection, event: &mut PendingEvent) -> rusqlite::Result
 mod tests {
     use super::*;
     use crate::schema;
-    use crate::sqlite::connection::{self, Access, Settings};
+    use crate::sqlite::connection::{self, Access, ConnectionSettings};
 
-    const ALL: Share = Share { publisher: 0, publishers: 1, rows: 100, bytes: 1 << 20 };
+    const ALL: ReadScope = ReadScope { publisher: 0, publishers: 1, rows: 100, bytes: 1 << 20 };
 
     fn fresh() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
-        let conn = connection::open(&path, Access::Write, &Settings::default()).unwrap().conn;
+        let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         (dir, conn)
     }
 
@@ -483,7 +488,7 @@ mod tests {
                  schema_version, payload_json) VALUES ('second', 'a', '1', 2, 't', 1, '{}')",
         )
         .unwrap();
-        assert!(may_have_troubles(&conn).unwrap(), "the columns are needed outside a transaction");
+        assert!(needs_state_columns(&conn).unwrap(), "the columns are needed outside a transaction");
         for (setup, expected) in [
             ("", [false; 3]),
             (
@@ -496,25 +501,31 @@ mod tests {
             let tx = conn.transaction().unwrap();
             tx.execute_batch(setup).unwrap();
             let second = read_ahead(&tx, ALL, 1).unwrap().rows.remove(0);
-            assert_eq!([second.event.suspect.is_some(), second.held, second.touched > 0], expected, "{setup}");
-            assert_eq!(may_have_troubles(&tx).unwrap(), expected.contains(&true));
+            assert_eq!(
+                [second.event.in_doubt.is_some(), second.blocked, second.modification_id > 0],
+                expected,
+                "{setup}"
+            );
+            assert_eq!(needs_state_columns(&tx).unwrap(), expected.contains(&true));
         }
     }
 
     #[test]
     fn only_small_payloads_share_a_buffer() {
-        let mut payloads = Payloads::default();
+        let mut payloads = PayloadBuffer::default();
         let sizes = [300, 0, 300, 300, 7, 100_000, 300, 2_049, 1];
         let copies = sizes.map(|size| payloads.copy(&vec![size as u8; size]));
         assert_eq!(copies, sizes.map(|size| vec![size as u8; size]));
-        assert!(!copies[2].is_unique() && copies[5].is_unique() && payloads.room.capacity() < Payloads::SHARED);
+        assert!(
+            !copies[2].is_unique() && copies[5].is_unique() && payloads.buffer.capacity() < PayloadBuffer::CHUNK_SIZE
+        );
     }
 
     #[test]
     fn oversized_payload_is_not_loaded() {
         let (_dir, conn) = fresh();
         conn.execute_batch("DROP TRIGGER outboxd_guard_insert").unwrap();
-        let bytes = limits::PAYLOAD as u64 + 1;
+        let bytes = limits::PAYLOAD_BYTES as u64 + 1;
         insert(&conn, "large", "'1'", &format!("zeroblob({bytes})"));
         insert(&conn, "small", "'2'", "'{}'");
         let found = read_ahead(&conn, ALL, 0).unwrap().rows;
@@ -529,8 +540,8 @@ mod tests {
         insert(&conn, "other", "'a'", "'{}'");
         conn.execute_batch("UPDATE outbox_events SET status = 'failed' WHERE event_id = 'e'").unwrap();
         conn.execute_batch("UPDATE outbox_events SET status = 'pending' WHERE event_id = 'e'").unwrap();
-        let key = read_touched(&conn, 10).unwrap().pop().unwrap().key;
-        let again = read_again(&conn, std::slice::from_ref(&key), 10).unwrap();
-        assert_eq!(again, [Again { key, held: false, seqs: vec![1], more: false }]);
+        let key = read_modified(&conn, 10).unwrap().pop().unwrap().key;
+        let again = reload_aggregates(&conn, std::slice::from_ref(&key), 10).unwrap();
+        assert_eq!(again, [ReloadedAggregate { key, blocked: false, seqs: vec![1], more: false }]);
     }
 }

@@ -12,18 +12,18 @@ use crate::sqlite::error::Result;
 const KEY: &str = "subjects";
 
 /// Returns the recorded templates, newest first.
-pub fn used(conn: &Connection) -> Result<Vec<String>> {
+pub fn read(conn: &Connection) -> Result<Vec<String>> {
     let stored = meta_get(conn, KEY)?.unwrap_or_default();
     Ok(stored.split_whitespace().map(str::to_owned).collect())
 }
 
 /// Records `template` as the current one, and returns all recorded templates.
-pub fn note(tx: &Transaction<'_>, template: &str) -> Result<Vec<String>> {
-    let mut all = used(tx)?;
+pub fn record(tx: &Transaction<'_>, template: &str) -> Result<Vec<String>> {
+    let mut all = read(tx)?;
     if all.first().is_none_or(|latest| latest != template) {
         all.retain(|one| one != template);
         all.insert(0, template.to_owned());
-        all.truncate(limits::SUBJECTS);
+        all.truncate(limits::SUBJECT_TEMPLATES);
         meta_set(tx, KEY, all.join(" "))?;
     }
     Ok(all)
@@ -38,14 +38,14 @@ mod tests {
         let mut conn = Connection::open_in_memory().unwrap();
         conn.execute_batch("CREATE TABLE outboxd_meta (key TEXT PRIMARY KEY, value)").unwrap();
         let tx = conn.transaction().unwrap();
-        assert_eq!(used(&tx).unwrap(), [""; 0]);
+        assert_eq!(read(&tx).unwrap(), [""; 0]);
         for template in ["events.{event}", "events.v2.{event}", "events.{event}"] {
-            note(&tx, template).unwrap();
+            record(&tx, template).unwrap();
         }
-        assert_eq!(used(&tx).unwrap(), ["events.{event}", "events.v2.{event}"]);
+        assert_eq!(read(&tx).unwrap(), ["events.{event}", "events.v2.{event}"]);
         for n in 0..20 {
-            let stored = note(&tx, &format!("events.{n}")).unwrap();
-            assert!(stored[0] == format!("events.{n}") && stored.len() <= limits::SUBJECTS, "{stored:?}");
+            let stored = record(&tx, &format!("events.{n}")).unwrap();
+            assert!(stored[0] == format!("events.{n}") && stored.len() <= limits::SUBJECT_TEMPLATES, "{stored:?}");
         }
     }
 }

@@ -7,25 +7,25 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use crate::envelope::cloudevent::CloudEvent;
-use crate::envelope::{NewEvent, Posted};
+use crate::envelope::{NewEvent, SubmittedEvent};
 use crate::event::Millis;
-use crate::outbox::insert::{self, Enqueued, Extras};
+use crate::outbox::insert::{self, InsertOptions, InsertResult};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::Statements;
-use crate::subject::{Fields, Template};
+use crate::sqlite::statements::CachedStatements;
+use crate::subject::{SubjectFields, SubjectTemplate};
 use crate::{message, time};
 
 /// How the relay derives subjects: `relay.subject` and the source of this database.
 #[derive(Clone, Debug)]
 pub struct SubjectRule {
-    pub template: Template,
+    pub template: SubjectTemplate,
     pub source: String,
 }
 
 /// What applies to every event of a request.
 #[derive(Clone, Debug)]
 pub struct Submission {
-    pub extras: Extras,
+    pub extras: InsertOptions,
     pub subjects: Option<Arc<SubjectRule>>,
     /// The time of CloudEvents that have none.
     pub now: Millis,
@@ -45,17 +45,17 @@ impl<T> From<StoreError> for Rollback<T> {
 
 impl Submission {
     /// Returns why the relay could not publish this event, if its subject or its size is beyond a known limit.
-    pub fn refusal(&self, event: &NewEvent) -> Option<String> {
+    pub fn rejection_reason(&self, event: &NewEvent) -> Option<String> {
         if let Some(SubjectRule { template, source }) = self.subjects.as_deref() {
             let NewEvent { event_id, event_type, aggregate_type, aggregate_id, .. } = event;
             let schema_version = event.schema_version;
-            let fields = Fields { aggregate_type, aggregate_id, event_type, event_id, schema_version, source };
+            let fields = SubjectFields { aggregate_type, aggregate_id, event_type, event_id, schema_version, source };
             if let Err(error) = template.render(&fields) {
                 return Some(format!("the event cannot be published: {error} (an escaped byte counts as three)"));
             }
         }
-        let size = message::most_bytes(event, self.extras.headers_json.as_deref());
-        let largest = self.extras.largest.filter(|largest| size > *largest)?;
+        let size = message::max_message_size(event, self.extras.headers_json.as_deref());
+        let largest = self.extras.max_message_size.filter(|largest| size > *largest)?;
         Some(format!(
             "the event's message can be up to {size} bytes, but the connected server accepts at most {largest}"
         ))
@@ -65,10 +65,10 @@ impl Submission {
     ///
     /// # Errors
     /// A database error. A rejected event is not an error.
-    pub fn insert(&self, tx: &Connection, event: &Posted) -> Result<Enqueued> {
+    pub fn insert(&self, tx: &Connection, event: &SubmittedEvent) -> Result<InsertResult> {
         match event {
-            Posted::Envelope(event) => self.insert_envelope(tx, event),
-            Posted::Cloud(event) => self.insert_cloudevent(tx, event),
+            SubmittedEvent::Envelope(event) => self.insert_envelope(tx, event),
+            SubmittedEvent::CloudEvent(event) => self.insert_cloudevent(tx, event),
         }
     }
 
@@ -79,43 +79,43 @@ impl Submission {
     pub fn insert_all(
         &self,
         tx: &Connection,
-        events: &[Posted],
-    ) -> Result<std::result::Result<Vec<Enqueued>, (usize, Enqueued)>> {
+        events: &[SubmittedEvent],
+    ) -> Result<std::result::Result<Vec<InsertResult>, (usize, InsertResult)>> {
         let insert = |(index, event)| match self.insert(tx, event)? {
-            accepted @ (Enqueued::Created | Enqueued::Exists) => Ok(accepted),
+            accepted @ (InsertResult::Created | InsertResult::Exists) => Ok(accepted),
             rejected => Err(Rollback::Rejected((index, rejected))),
         };
-        match insert::whole(tx, || events.iter().enumerate().map(insert).collect()) {
+        match insert::with_savepoint(tx, || events.iter().enumerate().map(insert).collect()) {
             Ok(results) => Ok(Ok(results)),
             Err(Rollback::Rejected(rejected)) => Ok(Err(rejected)),
             Err(Rollback::Store(error)) => Err(error),
         }
     }
 
-    fn insert_envelope(&self, tx: &Connection, event: &NewEvent) -> Result<Enqueued> {
+    fn insert_envelope(&self, tx: &Connection, event: &NewEvent) -> Result<InsertResult> {
         const KNOWN: &str = "SELECT 1 FROM outbox_events WHERE event_id = ?1";
         // A retry of a stored event is reported as a duplicate, even if the limits have changed since.
-        if let Some(what) = self.refusal(event)
+        if let Some(what) = self.rejection_reason(event)
             && !tx.exists(KNOWN, [&event.event_id]).step("check for an existing event")?
         {
-            return Ok(Enqueued::Refused { what });
+            return Ok(InsertResult::Rejected { what });
         }
         insert::enqueue(tx, event, &self.extras)
     }
 
-    fn insert_cloudevent(&self, tx: &Connection, event: &CloudEvent) -> Result<Enqueued> {
+    fn insert_cloudevent(&self, tx: &Connection, event: &CloudEvent) -> Result<InsertResult> {
         if is_retry(tx, event)? {
-            return Ok(Enqueued::Exists);
+            return Ok(InsertResult::Exists);
         }
         let insert = |version| self.insert_envelope(tx, &event.envelope(version, &time::rfc3339(self.now)));
         if let Some(version) = event.aggregate_version {
             return insert(version);
         }
         let counted = || match insert(insert::next_version(tx, &event.aggregate_type, &event.aggregate_id)?)? {
-            Enqueued::Created => Ok(Enqueued::Created),
+            InsertResult::Created => Ok(InsertResult::Created),
             other => Err(Rollback::Rejected(other)),
         };
-        match insert::whole(tx, counted) {
+        match insert::with_savepoint(tx, counted) {
             Ok(result) | Err(Rollback::Rejected(result)) => Ok(result),
             Err(Rollback::Store(error)) => Err(error),
         }
@@ -128,6 +128,6 @@ fn is_retry(tx: &Connection, event: &CloudEvent) -> Result<bool> {
     const SQL: &str = "SELECT CAST(payload_json AS BLOB) FROM outbox_events WHERE event_id = ?1 AND event_type = ?2
         AND aggregate_type = ?3 AND aggregate_id = ?4 AND aggregate_version = coalesce(?5, aggregate_version)";
     let key = (&event.event_id, &event.event_type, &event.aggregate_type, &event.aggregate_id, event.aggregate_version);
-    let stored: Option<Vec<u8>> = tx.find(SQL, key, |row| row.get(0)).step("read an existing event")?;
+    let stored: Option<Vec<u8>> = tx.fetch_optional(SQL, key, |row| row.get(0)).step("read an existing event")?;
     Ok(stored.is_some_and(|payload| event.has_data_of(&String::from_utf8_lossy(&payload))))
 }

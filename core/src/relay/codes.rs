@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use serde::Deserialize;
 
-use crate::relay::decide::{Class, Outcome};
+use crate::relay::decide::{ErrorClass, PublishResult};
 
 /// The error object in a JetStream reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -30,7 +30,7 @@ impl ApiError {
     /// Returns whether the stream, account or server is out of storage.
     ///
     /// `STREAM.INFO` can succeed during such an outage, so only a publish shows that it is over.
-    pub fn is_out_of_room(&self) -> bool {
+    pub fn is_out_of_storage(&self) -> bool {
         matches!(self.err_code, 10_002 | 10_023 | 10_028 | 10_047 | STORE_FAILED | 10_120)
     }
 }
@@ -60,53 +60,57 @@ pub const INVALID_JSON: u32 = 10_025;
 /// The message exceeds the stream's `max_msg_size`.
 pub const MESSAGE_TOO_LARGE: u32 = 10_054;
 /// An atomic batch contains a duplicate message ID. The server does not say which.
-pub const KNOWN_ID_IN_BATCH: u32 = 10_201;
+pub const DUPLICATE_ID_IN_BATCH: u32 = 10_201;
 /// The store is full or has a storage fault.
 pub const STORE_FAILED: u32 = 10_077;
 
 /// The classification of an error reply to a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Meaning {
+pub enum PublishErrorKind {
     /// The request was rejected, and nothing was stored.
-    Refused(Class),
+    Rejected(ErrorClass),
     /// An earlier attempt with the same ID is still being replicated, so the result is unknown.
     InProcess,
     /// Another stream with the same subject replied first, as can happen with leaf nodes. Ours may still reply.
     OtherStream,
     /// The whole batch was rejected for a reason that may not apply to every message. Resend them individually.
-    Unbundle,
+    SplitBatch,
 }
 
 /// Classifies the error reply to a publish. `is_batch` says whether the request was an atomic batch.
-pub fn of_publish(error: &ApiError, is_batch: bool) -> Meaning {
+pub fn classify_publish_error(error: &ApiError, is_batch: bool) -> PublishErrorKind {
     match error.err_code {
         // "expected stream does not match". `Nats-Expected-Stream` names our stream, so another one replied.
-        10_060 => return Meaning::OtherStream,
+        10_060 => return PublishErrorKind::OtherStream,
         // "duplicate message id is in process", on replicated streams. The first attempt may still fail.
-        10_158 => return Meaning::InProcess,
+        10_158 => return PublishErrorKind::InProcess,
         _ => {}
     }
-    let class = class_of(error);
+    let class = error_class(error);
     // A batch fails as a whole. An error caused by one message, or by the batch protocol, must not count against the
     // other messages.
-    if is_batch && class != Class::Outage { Meaning::Unbundle } else { Meaning::Refused(class) }
+    if is_batch && class != ErrorClass::Outage {
+        PublishErrorKind::SplitBatch
+    } else {
+        PublishErrorKind::Rejected(class)
+    }
 }
 
-fn class_of(error: &ApiError) -> Class {
+fn error_class(error: &ApiError) -> ErrorClass {
     // "maximum messages per subject exceeded" affects only this subject. The same code with "maximum messages
     // exceeded", "maximum bytes exceeded" or a disk fault affects all subjects.
     if error.err_code == STORE_FAILED && error.description.contains("per subject") {
-        return Class::Subject;
+        return ErrorClass::Subject;
     }
     if error.is_too_large_for_store() {
-        return Class::Row;
+        return ErrorClass::Event;
     }
-    let entry = CODES.iter().find(|(codes, ..)| codes.contains(&error.err_code));
+    let entry = ERROR_CODES.iter().find(|(codes, ..)| codes.contains(&error.err_code));
     // Fall back to the HTTP-style status for codes of other request types or newer servers.
     entry.and_then(|(_, class, _)| *class).unwrap_or(match error.code {
-        429 => Class::Subject,
-        503 | 500 => Class::Outage,
-        _ => Class::Counted,
+        429 => ErrorClass::Subject,
+        503 | 500 => ErrorClass::Outage,
+        _ => ErrorClass::Other,
     })
 }
 
@@ -114,8 +118,8 @@ fn class_of(error: &ApiError) -> Class {
 ///
 /// The class is `None` if a publish never returns the code. Account and cluster conditions count as outages even if
 /// only other requests are known to return them.
-pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
-    use Class::{Outage, Row, Subject};
+pub const ERROR_CODES: &[(RangeInclusive<u32>, Option<ErrorClass>, &str)] = {
+    use ErrorClass::{Event, Outage, Subject};
     &[
         (10_002..=10_002, Some(Outage), "the account has reached its resource limits, so all events wait"),
         (10_003..=10_003, None, "the server cannot parse the request"),
@@ -138,7 +142,7 @@ pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
         (10_048..=10_050, None, "creating and deleting streams"),
         (10_051..=10_051, Some(Outage), "a general stream failure"),
         (10_052..=10_053, None, "configuration and limits of streams"),
-        (MESSAGE_TOO_LARGE..=MESSAGE_TOO_LARGE, Some(Row), "larger than max_msg_size of the stream"),
+        (MESSAGE_TOO_LARGE..=MESSAGE_TOO_LARGE, Some(Event), "larger than max_msg_size of the stream"),
         (10_055..=10_058, None, "configuration of streams, deleting messages"),
         (10_059..=10_059, Some(Outage), "the stream does not exist"),
         (10_060..=10_060, None, "see PublishErrorKind::OtherStream"),
@@ -151,11 +155,11 @@ pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
         (STORE_FAILED..=STORE_FAILED, Some(Outage), "the stream is full or its disk has failed"),
         (10_078..=10_095, None, "consumers"),
         (10_096..=10_096, Some(Outage), "the stream is being closed"),
-        (10_097..=10_097, Some(Row), "more than 64 KiB of headers"),
+        (10_097..=10_097, Some(Event), "more than 64 KiB of headers"),
         (10_098..=10_108, None, "consumers"),
         (10_109..=10_109, Some(Outage), "the stream is sealed and accepts no more messages"),
         (10_110..=10_110, None, "purges"),
-        (10_111..=10_111, Some(Row), "the stream does not allow this rollup header"),
+        (10_111..=10_111, Some(Event), "the stream does not allow this rollup header"),
         (10_112..=10_112, None, "consumers"),
         (10_113..=10_113, Some(Outage), "the account requires max_bytes on its streams"),
         (10_114..=10_117, None, "consumers, subject details"),
@@ -170,11 +174,11 @@ pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
         (10_158..=10_158, None, "see PublishErrorKind::InProcess"),
         (10_159..=10_162, None, "priority groups"),
         (10_163..=10_164, Some(Subject), "an expected last message does not match, but may later"),
-        (10_165..=10_166, Some(Row), "the stream does not allow this message TTL"),
+        (10_165..=10_166, Some(Event), "the stream does not allow this message TTL"),
         (10_167..=10_167, Some(Subject), "too many requests, so a later retry can succeed"),
-        (10_168..=10_168, Some(Row), "a counter header was sent to a stream without counters"),
+        (10_168..=10_168, Some(Event), "a counter header was sent to a stream without counters"),
         (10_169..=10_169, Some(Outage), "a counter stream does not accept events"),
-        (10_170..=10_172, Some(Row), "the counter header is invalid"),
+        (10_170..=10_172, Some(Event), "the counter header is invalid"),
         (10_173..=10_173, None, "mirrors"),
         // Batch errors:
         // - 10174: atomic publish was disabled in the meantime.
@@ -190,20 +194,20 @@ pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
         (10_178..=10_178, None, "consumers"),
         (10_179..=10_179, Some(Subject), "an atomic batch error, so the messages are sent individually"),
         (10_180..=10_187, None, "reads, consumers, mirrors, API levels"),
-        (10_188..=10_192, Some(Row), "the stream does not allow this schedule header"),
-        (10_193..=10_193, Some(Row), "an expected-sequence header has no value"),
+        (10_188..=10_192, Some(Event), "the stream does not allow this schedule header"),
+        (10_193..=10_193, Some(Event), "an expected-sequence header has no value"),
         (10_194..=10_194, Some(Outage), "the stream is offline"),
         (10_195..=10_198, None, "consumers, mirrors"),
         (10_199..=10_201, Some(Subject), "an atomic batch error, so the messages are sent individually"),
         (10_202..=10_202, Some(Outage), "cluster membership is changing"),
-        (10_203..=10_203, Some(Row), "the stream does not allow this schedule header"),
+        (10_203..=10_203, Some(Event), "the stream does not allow this schedule header"),
         (10_204..=10_204, None, "consumers"),
         (10_205..=10_208, Some(Subject), "an atomic batch error, so the messages are sent individually"),
         (10_209..=10_209, None, "mirrors"),
         (10_210..=10_211, Some(Subject), "too many concurrent batches, so the messages are sent individually"),
-        (10_212..=10_212, Some(Row), "the stream does not allow this schedule header"),
+        (10_212..=10_212, Some(Event), "the stream does not allow this schedule header"),
         (10_213..=10_222, None, "mirrors, sources, consumers"),
-        (10_223..=10_223, Some(Row), "the stream does not allow this schedule header"),
+        (10_223..=10_223, Some(Event), "the stream does not allow this schedule header"),
         (10_224..=10_225, None, "cluster recovery, consumers"),
         (10_226..=10_226, Some(Outage), "the stream is being reconfigured"),
     ]
@@ -213,13 +217,13 @@ pub const CODES: &[(RangeInclusive<u32>, Option<Class>, &str)] = {
 ///
 /// `stream_usable` comes from a `STREAM.INFO` request made afterwards. If the stream is healthy, the subject is at
 /// fault: it is malformed (`a..b`) or the stream does not cover it.
-pub fn no_responders(stream_usable: bool) -> Outcome {
+pub fn no_responders(stream_usable: bool) -> PublishResult {
     let (class, detail) = if stream_usable {
-        (Class::Subject, "no responders on this subject: the stream does not cover it or currently has no leader")
+        (ErrorClass::Subject, "no responders on this subject: the stream does not cover it or currently has no leader")
     } else {
-        (Class::Outage, "no responders on this subject: the stream is unavailable")
+        (ErrorClass::Outage, "no responders on this subject: the stream is unavailable")
     };
-    Outcome::Refused { class, code: 503, detail: detail.into() }
+    PublishResult::Rejected { class, code: 503, detail: detail.into() }
 }
 
 /// Returns the result for a publish that the user has no permission for.
@@ -227,9 +231,9 @@ pub fn no_responders(stream_usable: bool) -> Outcome {
 /// The server reports this in an `-ERR` line that names the subject but not the message. `is_only_request` says that no
 /// other request to this subject is waiting for a reply. If there are others, some may have been stored before the
 /// permission was revoked, and their acks are still to come.
-pub fn forbidden(subject: &str, is_only_request: bool) -> Outcome {
-    Outcome::Refused {
-        class: if is_only_request { Class::Subject } else { Class::Forbidden },
+pub fn forbidden(subject: &str, is_only_request: bool) -> PublishResult {
+    PublishResult::Rejected {
+        class: if is_only_request { ErrorClass::Subject } else { ErrorClass::Forbidden },
         code: 0,
         detail: format!("this NATS user may not publish to {subject}; allow the subject in the user's permissions"),
     }
@@ -245,17 +249,17 @@ mod tests {
 
     #[test]
     fn known_codes_are_classified() {
-        use Class::{Counted, Outage, Row, Subject};
-        let table: &[(u32, u32, &str, Class)] = &[
-            (400, 10_054, "message size exceeds maximum allowed", Row),
-            (400, 10_097, "header size exceeds maximum allowed of 64k", Row),
-            (400, 10_166, "per-message TTL is disabled", Row),
+        use ErrorClass::{Event, Other, Outage, Subject};
+        let table: &[(u32, u32, &str, ErrorClass)] = &[
+            (400, 10_054, "message size exceeds maximum allowed", Event),
+            (400, 10_097, "header size exceeds maximum allowed of 64k", Event),
+            (400, 10_166, "per-message TTL is disabled", Event),
             (503, 10_077, "maximum messages exceeded", Outage),
             (503, 10_077, "maximum bytes exceeded", Outage),
             (503, 10_077, "maximum messages per subject exceeded", Subject),
             (503, 10_077, "no space left on device", Outage),
-            (503, 10_077, "message too large", Row),
-            (503, 10_077, "message to large", Row),
+            (503, 10_077, "message too large", Event),
+            (503, 10_077, "message to large", Event),
             (503, 10_077, "write 1.blk: file too large", Outage),
             (400, 10_120, "no JetStream default or applicable tiered limit present", Outage),
             (400, 10_044, "server is not a member of the cluster", Outage),
@@ -272,22 +276,22 @@ mod tests {
             (500, 10_118, "stream is offline", Outage),
             (429, 10_167, "too many requests", Subject),
             (400, 10_071, "wrong last sequence: 7", Subject),
-            (400, 10_003, "bad request", Counted),
-            (400, 19_999, "a code of a later server", Counted),
+            (400, 10_003, "bad request", Other),
+            (400, 19_999, "a code of a later server", Other),
             (429, 19_999, "a code of a later server", Subject),
             (503, 19_999, "a code of a later server", Outage),
-            (0, 0, "", Counted),
+            (0, 0, "", Other),
         ];
         for (code, err_code, description, class) in table {
-            let actual = of_publish(&error(*code, *err_code, description), false);
-            assert_eq!(actual, Meaning::Refused(*class), "{err_code} {description}");
+            let actual = classify_publish_error(&error(*code, *err_code, description), false);
+            assert_eq!(actual, PublishErrorKind::Rejected(*class), "{err_code} {description}");
         }
     }
 
     #[test]
     fn table_lists_every_code_once_in_order() {
         let mut next = 10_002;
-        for (codes, _, reason) in CODES {
+        for (codes, _, reason) in ERROR_CODES {
             assert_eq!(*codes.start(), next, "{reason}");
             assert!(!reason.is_empty());
             next = codes.end() + 1;
@@ -299,12 +303,12 @@ mod tests {
     fn undecided_errors_are_not_rejections() {
         for is_batch in [false, true] {
             assert_eq!(
-                of_publish(&error(400, 10_060, "expected stream does not match"), is_batch),
-                Meaning::OtherStream
+                classify_publish_error(&error(400, 10_060, "expected stream does not match"), is_batch),
+                PublishErrorKind::OtherStream
             );
             assert_eq!(
-                of_publish(&error(409, 10_158, "duplicate message id is in process"), is_batch),
-                Meaning::InProcess
+                classify_publish_error(&error(409, 10_158, "duplicate message id is in process"), is_batch),
+                PublishErrorKind::InProcess
             );
         }
     }
@@ -312,18 +316,29 @@ mod tests {
     #[test]
     fn batch_is_split_unless_the_error_is_an_outage() {
         for code in [10_054, 10_071, 10_164, 10_165, 10_167, 10_174, 10_176, 10_177, 10_199, 10_201, 10_210, 10_003] {
-            assert_eq!(of_publish(&error(400, code, ""), true), Meaning::Unbundle, "{code}");
+            assert_eq!(classify_publish_error(&error(400, code, ""), true), PublishErrorKind::SplitBatch, "{code}");
         }
-        assert_eq!(of_publish(&error(503, 10_077, "message too large"), true), Meaning::Unbundle);
+        assert_eq!(
+            classify_publish_error(&error(503, 10_077, "message too large"), true),
+            PublishErrorKind::SplitBatch
+        );
         for code in [10_059, 10_076, 10_077, 10_109, 10_023, 10_120] {
-            assert_eq!(of_publish(&error(503, code, ""), true), Meaning::Refused(Class::Outage), "{code}");
+            assert_eq!(
+                classify_publish_error(&error(503, code, ""), true),
+                PublishErrorKind::Rejected(ErrorClass::Outage),
+                "{code}"
+            );
         }
     }
 
     #[test]
     fn batch_codes_do_not_count_against_a_single_message() {
         for code in [10_174, 10_176, 10_199, 10_201, 10_210] {
-            assert_eq!(of_publish(&error(400, code, ""), false), Meaning::Refused(Class::Subject), "{code}");
+            assert_eq!(
+                classify_publish_error(&error(400, code, ""), false),
+                PublishErrorKind::Rejected(ErrorClass::Subject),
+                "{code}"
+            );
         }
     }
 

@@ -15,7 +15,7 @@ use crate::relay::rules::millis;
 
 /// The scope of a publish error. The `error_codes` module assigns one to every JetStream error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Class {
+pub enum ErrorClass {
     /// The broker as a whole: no connection, JetStream disabled, storage or account limits, or a stream that is
     /// missing, full or sealed.
     Outage,
@@ -24,36 +24,36 @@ pub enum Class {
     /// A permission error for this subject. It does not identify the message, so this one may have been stored.
     Forbidden,
     /// The event itself: it is too large or has an invalid header or subject.
-    Row,
+    Event,
     /// Any other rejection. It counts as an attempt.
-    Counted,
+    Other,
 }
 
 /// Whether a stored message was a duplicate, as verified by reading the message at the ack's sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duplicate {
+pub enum DuplicateStatus {
     /// This publish stored the message.
-    No,
+    New,
     /// The stream already had the message, and it is the same event.
-    Same,
+    Verified,
     /// The ack reported a duplicate, but the original is no longer in the stream.
     Gone,
 }
 
-impl Duplicate {
+impl DuplicateStatus {
     /// Returns the note to store in `last_error` for an ack with this sequence, if any.
     pub(super) fn note(self, stream_seq: u64) -> Option<String> {
-        let gone = self == Duplicate::Gone;
+        let gone = self == DuplicateStatus::Gone;
         gone.then(|| format!("note: acked as a duplicate of sequence {stream_seq}, which is no longer in the stream"))
     }
 }
 
 /// The result of one publish request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum PublishResult {
     /// The request was stored. For a batch, `stream_seq` belongs to the last message, and the others directly precede
     /// it.
-    Stored { stream_seq: u64, duplicate: Duplicate },
+    Stored { stream_seq: u64, duplicate: DuplicateStatus },
     /// The stream has a different message with the same ID.
     Collision { stream_seq: u64, detail: String },
     /// No part of the request was queued for sending, so it is safe to resend.
@@ -62,14 +62,14 @@ pub enum Outcome {
     Unknown { detail: String },
     /// An atomic batch was rejected because of one of its messages, such as a duplicate ID, or because too many batches
     /// are in flight. This attempt stored nothing.
-    RunRefused,
+    BatchRejected,
     /// The request was rejected, and nothing was stored.
-    Refused { class: Class, code: u32, detail: String },
+    Rejected { class: ErrorClass, code: u32, detail: String },
 }
 
 /// The new state of an outbox row. The write that records it is fenced by the lease token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RowUpdate {
     /// The event is stored at this sequence. `note` goes to `last_error`, for a duplicate whose original is gone.
     Published { stream_seq: u64, note: Option<String> },
     /// The event was rejected with [`ErrorClass::Other`] and is retried no earlier than `available_at`. Counts as an
@@ -81,91 +81,101 @@ pub enum Verdict {
 
 /// What the publisher does next with a row and its aggregate. Only `Record` can count as an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum NextAction {
     /// Write this update to the row.
-    Settle(Verdict),
+    Record(RowUpdate),
     /// Park the aggregate for `delay`, then resend its oldest event.
-    Park { delay: Duration, reason: String, unknown: bool },
+    Park { delay: Duration, reason: String, in_doubt: bool },
     /// Resend when the connection is up. If it is up and only the reply is missing, the aggregate is parked instead.
-    AwaitLink { unknown: bool, reason: String },
+    AwaitConnection { in_doubt: bool, reason: String },
     /// Resend the messages of the batch individually.
-    Unbundle,
+    SplitBatch,
 }
 
 /// When an event fails permanently, and how long events and aggregates wait between attempts.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct RetryRules {
+pub struct RetryPolicy {
     pub backoff: Backoff,
     /// At least 1.
     pub max_attempts: u32,
     pub min_failing_for: Duration,
 }
 
-impl RetryRules {
+impl RetryPolicy {
     /// Returns how long to park an aggregate whose subject was rejected or not answered.
     ///
     /// If no ack at all arrives within a second of a rejection, the `broker_health` module schedules the retries
     /// instead.
-    pub fn wait_when_parked(&self, times_parked: u32, random: f64) -> Duration {
+    pub fn park_delay(&self, times_parked: u32, random: f64) -> Duration {
         self.backoff.delay(times_parked.saturating_add(1), random)
     }
 }
 
 /// The earlier attempts of a row and its aggregate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Attempt {
+pub struct AttemptHistory {
     /// The row's `attempt_count` before this publish.
-    pub attempts_before: u32,
+    pub attempts: u32,
     /// The time of the first counted failure in the current series.
     pub failing_since: Option<Millis>,
     /// How often the aggregate was parked since its last ack or counted retry.
-    pub parked_before: u32,
+    pub times_parked: u32,
 }
 
 /// The maximum length of `last_error`.
-pub const MAX_REASON: usize = 500;
+pub const MAX_REASON_CHARS: usize = 500;
 
 /// Truncates a reason to [`MAX_REASON_CHARS`] and replaces control characters with spaces.
-pub fn reason(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_REASON).collect()
+pub fn sanitize_reason(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_REASON_CHARS).collect()
 }
 
 /// Returns the next action for a row with this publish result. `random` is uniform in `[0, 1)`.
-pub fn decide(result: &Outcome, history: Attempt, policy: &RetryRules, now: Millis, random: f64) -> Decision {
+pub fn next_action(
+    result: &PublishResult,
+    history: AttemptHistory,
+    policy: &RetryPolicy,
+    now: Millis,
+    random: f64,
+) -> NextAction {
     match result {
-        Outcome::Stored { stream_seq, duplicate } => {
-            Decision::Settle(Verdict::Published { stream_seq: *stream_seq, note: duplicate.note(*stream_seq) })
+        PublishResult::Stored { stream_seq, duplicate } => {
+            NextAction::Record(RowUpdate::Published { stream_seq: *stream_seq, note: duplicate.note(*stream_seq) })
         }
-        Outcome::Collision { stream_seq, detail } => Decision::Settle(Verdict::Failed {
-            reason: reason(&format!("id collision with the message at stream sequence {stream_seq}: {detail}")),
+        PublishResult::Collision { stream_seq, detail } => NextAction::Record(RowUpdate::Failed {
+            reason: sanitize_reason(&format!(
+                "id collision with the message at stream sequence {stream_seq}: {detail}"
+            )),
         }),
-        Outcome::NotSent => Decision::AwaitLink { unknown: false, reason: "not connected".into() },
-        Outcome::Unknown { detail } => Decision::AwaitLink { unknown: true, reason: reason(detail) },
-        Outcome::RunRefused => Decision::Unbundle,
-        Outcome::Refused { class, code, detail } => {
+        PublishResult::NotSent => NextAction::AwaitConnection { in_doubt: false, reason: "not connected".into() },
+        PublishResult::Unknown { detail } => {
+            NextAction::AwaitConnection { in_doubt: true, reason: sanitize_reason(detail) }
+        }
+        PublishResult::BatchRejected => NextAction::SplitBatch,
+        PublishResult::Rejected { class, code, detail } => {
             let text = if *code == 0 { detail.clone() } else { format!("{detail} (JetStream {code})") };
             match class {
-                Class::Outage => Decision::AwaitLink { unknown: false, reason: reason(&text) },
-                Class::Subject | Class::Forbidden => Decision::Park {
-                    delay: policy.wait_when_parked(history.parked_before, random),
-                    reason: reason(&text),
-                    unknown: *class == Class::Forbidden,
+                ErrorClass::Outage => NextAction::AwaitConnection { in_doubt: false, reason: sanitize_reason(&text) },
+                ErrorClass::Subject | ErrorClass::Forbidden => NextAction::Park {
+                    delay: policy.park_delay(history.times_parked, random),
+                    reason: sanitize_reason(&text),
+                    in_doubt: *class == ErrorClass::Forbidden,
                 },
-                Class::Row => Decision::Settle(Verdict::Failed { reason: reason(&text) }),
-                Class::Counted => Decision::Settle(counted(&text, history, policy, now, random)),
+                ErrorClass::Event => NextAction::Record(RowUpdate::Failed { reason: sanitize_reason(&text) }),
+                ErrorClass::Other => NextAction::Record(retry_or_fail(&text, history, policy, now, random)),
             }
         }
     }
 }
 
-fn counted(text: &str, history: Attempt, policy: &RetryRules, now: Millis, random: f64) -> Verdict {
-    let attempts = history.attempts_before.saturating_add(1);
+fn retry_or_fail(text: &str, history: AttemptHistory, policy: &RetryPolicy, now: Millis, random: f64) -> RowUpdate {
+    let attempts = history.attempts.saturating_add(1);
     let failing_for = history.failing_since.map_or(0, |since| now.saturating_sub(since).max(0));
     if attempts >= policy.max_attempts && failing_for >= millis(policy.min_failing_for) {
-        return Verdict::Failed { reason: reason(&format!("{text}; gave up after {attempts} attempts")) };
+        return RowUpdate::Failed { reason: sanitize_reason(&format!("{text}; gave up after {attempts} attempts")) };
     }
     let available_at = now.saturating_add(millis(policy.backoff.delay(attempts, random)));
-    Verdict::RetryAt { available_at, reason: reason(text) }
+    RowUpdate::RetryAt { available_at, reason: sanitize_reason(text) }
 }
 
 #[cfg(test)]
@@ -175,51 +185,53 @@ mod tests {
 
     const NOW: Millis = 1_800_000_000_000;
 
-    fn policy() -> RetryRules {
+    fn policy() -> RetryPolicy {
         let s = Duration::from_secs;
-        RetryRules {
+        RetryPolicy {
             backoff: Backoff::new(s(1), 2.0, s(60), Jitter::None).unwrap(),
             max_attempts: 3,
             min_failing_for: s(300),
         }
     }
 
-    fn history(before: u32, since: Option<Millis>) -> Attempt {
-        Attempt { attempts_before: before, failing_since: since, parked_before: 0 }
+    fn history(before: u32, since: Option<Millis>) -> AttemptHistory {
+        AttemptHistory { attempts: before, failing_since: since, times_parked: 0 }
     }
 
-    fn rejected(class: Class) -> Outcome {
-        Outcome::Refused { class, code: 10_000, detail: "why".into() }
+    fn rejected(class: ErrorClass) -> PublishResult {
+        PublishResult::Rejected { class, code: 10_000, detail: "why".into() }
     }
 
     #[test]
     fn stored_event_is_published() {
-        let stored = Outcome::Stored { stream_seq: 7, duplicate: Duplicate::Same };
-        let action = decide(&stored, history(0, None), &policy(), NOW, 0.5);
-        assert_eq!(action, Decision::Settle(Verdict::Published { stream_seq: 7, note: None }));
+        let stored = PublishResult::Stored { stream_seq: 7, duplicate: DuplicateStatus::Verified };
+        let action = next_action(&stored, history(0, None), &policy(), NOW, 0.5);
+        assert_eq!(action, NextAction::Record(RowUpdate::Published { stream_seq: 7, note: None }));
     }
 
     #[test]
     fn vanished_duplicate_is_published_with_a_note() {
-        let stored = Outcome::Stored { stream_seq: 7, duplicate: Duplicate::Gone };
-        let action = decide(&stored, history(0, None), &policy(), NOW, 0.5);
-        let Decision::Settle(Verdict::Published { note: Some(note), .. }) = action else { panic!("{action:?}") };
+        let stored = PublishResult::Stored { stream_seq: 7, duplicate: DuplicateStatus::Gone };
+        let action = next_action(&stored, history(0, None), &policy(), NOW, 0.5);
+        let NextAction::Record(RowUpdate::Published { note: Some(note), .. }) = action else { panic!("{action:?}") };
         assert!(note.contains("sequence 7"), "{note}");
     }
 
     #[test]
     fn outage_does_not_count_as_an_attempt() {
-        for result in [rejected(Class::Outage), Outcome::NotSent, Outcome::Unknown { detail: "no ack".into() }] {
-            let action = decide(&result, history(99, Some(0)), &policy(), NOW, 0.5);
-            assert!(matches!(action, Decision::AwaitLink { .. }), "{result:?} gave {action:?}");
+        for result in
+            [rejected(ErrorClass::Outage), PublishResult::NotSent, PublishResult::Unknown { detail: "no ack".into() }]
+        {
+            let action = next_action(&result, history(99, Some(0)), &policy(), NOW, 0.5);
+            assert!(matches!(action, NextAction::AwaitConnection { .. }), "{result:?} gave {action:?}");
         }
     }
 
     #[test]
     fn rejected_subject_parks_without_counting_an_attempt() {
-        for (class, may_be_stored) in [(Class::Subject, false), (Class::Forbidden, true)] {
-            let Decision::Park { delay, unknown: in_doubt, .. } =
-                decide(&rejected(class), history(99, Some(0)), &policy(), NOW, 0.5)
+        for (class, may_be_stored) in [(ErrorClass::Subject, false), (ErrorClass::Forbidden, true)] {
+            let NextAction::Park { delay, in_doubt, .. } =
+                next_action(&rejected(class), history(99, Some(0)), &policy(), NOW, 0.5)
             else {
                 panic!("{class:?} does not park")
             };
@@ -229,8 +241,8 @@ mod tests {
 
     #[test]
     fn invalid_event_fails_immediately() {
-        let action = decide(&rejected(Class::Row), history(0, None), &policy(), NOW, 0.5);
-        assert_eq!(action, Decision::Settle(Verdict::Failed { reason: "why (JetStream 10000)".into() }));
+        let action = next_action(&rejected(ErrorClass::Event), history(0, None), &policy(), NOW, 0.5);
+        assert_eq!(action, NextAction::Record(RowUpdate::Failed { reason: "why (JetStream 10000)".into() }));
     }
 
     #[test]
@@ -238,8 +250,8 @@ mod tests {
         let (old, young) = (Some(NOW - 300_000), Some(NOW - 299_999));
         let failed = |before, since| {
             matches!(
-                decide(&rejected(Class::Counted), history(before, since), &policy(), NOW, 0.5),
-                Decision::Settle(Verdict::Failed { .. })
+                next_action(&rejected(ErrorClass::Other), history(before, since), &policy(), NOW, 0.5),
+                NextAction::Record(RowUpdate::Failed { .. })
             )
         };
         assert!(!failed(1, old), "two attempts of three");
@@ -251,17 +263,20 @@ mod tests {
 
     #[test]
     fn retry_delay_grows_with_the_attempt_count() {
-        let action = decide(&rejected(Class::Counted), history(3, Some(NOW)), &policy(), NOW, 0.5);
+        let action = next_action(&rejected(ErrorClass::Other), history(3, Some(NOW)), &policy(), NOW, 0.5);
         assert_eq!(
             action,
-            Decision::Settle(Verdict::RetryAt { available_at: NOW + 8_000, reason: "why (JetStream 10000)".into() })
+            NextAction::Record(RowUpdate::RetryAt {
+                available_at: NOW + 8_000,
+                reason: "why (JetStream 10000)".into()
+            })
         );
     }
 
     #[test]
     fn reason_is_truncated_and_sanitized() {
-        let text = reason(&format!("a\nb{}", "ü".repeat(600)));
-        assert_eq!(text.chars().count(), MAX_REASON);
+        let text = sanitize_reason(&format!("a\nb{}", "ü".repeat(600)));
+        assert_eq!(text.chars().count(), MAX_REASON_CHARS);
         assert!(text.starts_with("a b"));
     }
 }

@@ -6,16 +6,16 @@
 use std::time::Duration;
 
 use crate::event::{AggregateKey, Millis, Seq};
-use crate::relay::decide::{Decision, Outcome};
-use crate::relay::lanes::Rows;
+use crate::relay::decide::{NextAction, PublishResult};
+use crate::relay::lanes::LeasedEvents;
 use crate::sqlite::error::StoreError;
 
 /// An observable event in a publisher.
 #[derive(Debug)]
-pub enum Happening {
+pub enum TelemetryEvent {
     /// A publish request completed.
-    Landed {
-        outcome: Outcome,
+    RequestCompleted {
+        result: PublishResult,
         /// The number of events in the request.
         events: usize,
         sent_at: Millis,
@@ -23,48 +23,48 @@ pub enum Happening {
         /// [`PublisherEnv::tracing_enabled`] is set.
         ///
         /// [`PublisherEnv::tracing_enabled`]: crate::publisher::state_machine::PublisherEnv::tracing_enabled
-        rows: Rows,
+        rows: LeasedEvents,
     },
     /// A lookup found an in-doubt event in the stream.
-    FoundStored { created: Option<Millis>, stream_seq: u64 },
+    FoundInStream { created: Option<Millis>, stream_seq: u64 },
     /// An event was not acked, and the publisher chose this action.
-    Decided { seq: Seq, decision: Decision },
+    ActionChosen { seq: Seq, action: NextAction },
     /// An event became a dead letter.
-    Withdrawn { seq: Seq, event_id: String, reason: String, because: Because },
+    EventFailed { seq: Seq, event_id: String, reason: String, cause: FailureCause },
     /// Row updates were committed, `published` of which marked an event as published.
-    Settled { published: usize },
+    ResultsRecorded { published: usize },
     /// An event that may have been in flight during several crashes is being sent alone. If it caused them, this may be
     /// the last log line of the process.
     SentAlone { seq: Seq, event_id: String, crashes: u32 },
     /// The broker stopped acking publishes, and the publisher is probing it.
-    NothingAcked { reason: String },
+    AcksStopped { reason: String },
     /// The broker is acking again after [`TelemetryEvent::AcksStopped`].
-    AckedAgain,
+    AcksResumed,
     /// The [`publish_mode`] changed.
     ///
     /// [`publish_mode`]: crate::publisher::batch_tuner::publish_mode
-    PathChanged { path: &'static str },
+    PublishModeChanged { mode: &'static str },
     /// The number of parked aggregates changed. `sample` lists up to 100 of them, with the start time and reason.
-    ParkedChanged { count: usize, first: Vec<(AggregateKey, Millis, String)> },
+    ParkedChanged { count: usize, sample: Vec<(AggregateKey, Millis, String)> },
     /// A lookup of in-doubt events failed because the stream could not be read.
-    StreamUnreadable { reason: String },
+    LookupFailed { reason: String },
     /// The system clock jumped backwards.
     ClockSetBack { by: Millis },
     /// A database read or write failed and will be retried. `message` is the log message.
-    StoreTrouble { what: &'static str, error: StoreError },
+    DatabaseError { message: &'static str, error: StoreError },
     /// A trigger or constraint of the application rejected the update of a row.
-    RowRefused { seq: Seq, aggregate: AggregateKey, error: StoreError, again_in: Duration },
+    RowUpdateRejected { seq: Seq, aggregate: AggregateKey, error: StoreError, retry_in: Duration },
     /// Leases could not be released at the end of a drain. The next leader recovers them.
-    NotReleased { error: StoreError },
+    ReleaseFailed { error: StoreError },
 }
 
 /// The reason why an event became a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Because {
+pub enum FailureCause {
     /// The event is too large or has an invalid header or subject.
-    Row,
+    InvalidEvent,
     /// The stream has a different message with the same ID.
     Collision,
     /// Both `max_attempts` and `min_failing_for` were reached.
-    Exhausted,
+    RetriesExhausted,
 }

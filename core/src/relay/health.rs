@@ -15,55 +15,55 @@ use crate::event::Millis;
 use crate::limits;
 
 /// How long after a rejection to wait for an ack before probing. Also the minimum interval between those probes.
-const QUIET: Millis = 1_000;
+const ACK_GRACE_PERIOD: Millis = 1_000;
 
 /// The interval between the probes of a stalled publisher.
-const PROBE: Millis = limits::PROBE.as_millis() as Millis;
+const STALL_PROBE_INTERVAL: Millis = limits::PROBE_INTERVAL.as_millis() as Millis;
 
 /// The health of the broker as seen by one publisher.
 #[derive(Debug, Default)]
-pub(super) struct Health(Option<Trouble>);
+pub(super) struct BrokerHealth(Option<Incident>);
 
 /// A period without acks.
 #[derive(Debug)]
-struct Trouble {
+struct Incident {
     /// When the incident began.
     since: Millis,
     /// When a new aggregate was last rejected, or conditions may have changed.
-    news_at: Millis,
+    changed_at: Millis,
     probe_at: Millis,
     /// Whether publishes get no reply or cannot be sent.
     stalled: bool,
     /// The reason to log. Empty once it is logged, or if the connection has already reported it.
     reason: String,
-    told: bool,
+    reported: bool,
 }
 
 /// Which parked aggregates may be retried now.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum UnparkPolicy {
     /// Those whose delay has expired.
-    Free,
+    WhenDue,
     /// All of them, because acks have resumed. `reported` says whether the incident was logged.
-    Over { told: bool },
+    Recovered { reported: bool },
     /// The one that is due first. The first probe of an incident carries the reason to log.
     Probe(Option<String>),
     /// None of them.
-    Rest,
+    Wait,
 }
 
-impl Health {
+impl BrokerHealth {
     /// Records the first rejection of an aggregate.
-    pub(super) fn refused(&mut self, reason: &str, now: Millis) {
-        let incident = self.0.get_or_insert_with(|| Trouble::new(now, now + QUIET, false, reason));
-        (incident.news_at, incident.probe_at) = (now, incident.probe_at.min(now + QUIET));
+    pub(super) fn on_rejection(&mut self, reason: &str, now: Millis) {
+        let incident = self.0.get_or_insert_with(|| Incident::new(now, now + ACK_GRACE_PERIOD, false, reason));
+        (incident.changed_at, incident.probe_at) = (now, incident.probe_at.min(now + ACK_GRACE_PERIOD));
     }
 
     /// Records that a publish got no reply or could not be sent.
     pub(super) fn stall(&mut self, reason: &str, now: Millis) {
         if !self.is_stalled() {
             let since = self.0.as_ref().map_or(now, |incident| incident.since);
-            self.0 = Some(Trouble::new(since, now + PROBE, true, reason));
+            self.0 = Some(Incident::new(since, now + STALL_PROBE_INTERVAL, true, reason));
         }
     }
 
@@ -74,9 +74,9 @@ impl Health {
 
     /// Makes the next probe due immediately. Called when the broker responds, the connection is down or the clock jumps
     /// backwards.
-    pub(super) fn hurry(&mut self, now: Millis) {
+    pub(super) fn probe_now(&mut self, now: Millis) {
         if let Some(incident) = &mut self.0 {
-            incident.news_at = now;
+            incident.changed_at = now;
             (incident.since, incident.probe_at) = (incident.since.min(now), incident.probe_at.min(now));
         }
     }
@@ -85,43 +85,49 @@ impl Health {
     ///
     /// `last_ack` is the time of the latest ack of any publisher. `max_interval` caps the time between probes of
     /// rejected aggregates.
-    pub(super) fn turn(&mut self, last_ack: Millis, max_interval: Millis, now: Millis) -> Turn {
-        if let Some(Trouble { since, stalled, told: reported, .. }) =
-            self.0.take_if(|incident| last_ack > incident.since)
-        {
-            return if stalled || last_ack - since >= QUIET { Turn::Over { told: reported } } else { Turn::Free };
+    pub(super) fn poll(&mut self, last_ack: Millis, max_interval: Millis, now: Millis) -> UnparkPolicy {
+        if let Some(Incident { since, stalled, reported, .. }) = self.0.take_if(|incident| last_ack > incident.since) {
+            return if stalled || last_ack - since >= ACK_GRACE_PERIOD {
+                UnparkPolicy::Recovered { reported }
+            } else {
+                UnparkPolicy::WhenDue
+            };
         }
-        let Some(incident) = &mut self.0 else { return Turn::Free };
+        let Some(incident) = &mut self.0 else { return UnparkPolicy::WhenDue };
         if incident.probe_at > now {
-            return if incident.is_young(now) { Turn::Free } else { Turn::Rest };
+            return if incident.in_grace_period(now) { UnparkPolicy::WhenDue } else { UnparkPolicy::Wait };
         }
         // Waiting as long as nothing has changed doubles the interval with each probe.
-        incident.probe_at =
-            now + if incident.stalled { PROBE } else { (now - incident.news_at).min(max_interval).max(QUIET) };
+        incident.probe_at = now
+            + if incident.stalled {
+                STALL_PROBE_INTERVAL
+            } else {
+                (now - incident.changed_at).min(max_interval).max(ACK_GRACE_PERIOD)
+            };
         let is_unreported = !incident.reason.is_empty();
-        incident.told |= is_unreported;
-        Turn::Probe(is_unreported.then(|| std::mem::take(&mut incident.reason)))
+        incident.reported |= is_unreported;
+        UnparkPolicy::Probe(is_unreported.then(|| std::mem::take(&mut incident.reason)))
     }
 
     /// Returns when [`BrokerHealth::poll`] should be called next. `next_unpark` is when the first parked aggregate is
     /// due.
-    pub(super) fn next(&self, next_unpark: Option<Millis>, now: Millis) -> Option<Millis> {
+    pub(super) fn next_deadline(&self, next_unpark: Option<Millis>, now: Millis) -> Option<Millis> {
         match &self.0 {
             None => next_unpark,
-            Some(incident) if incident.is_young(now) => next_unpark.into_iter().chain([incident.probe_at]).min(),
+            Some(incident) if incident.in_grace_period(now) => next_unpark.into_iter().chain([incident.probe_at]).min(),
             Some(incident) => Some(incident.probe_at),
         }
     }
 }
 
-impl Trouble {
+impl Incident {
     fn new(since: Millis, probe_at: Millis, stalled: bool, reason: &str) -> Self {
-        Self { since, news_at: since, probe_at, stalled, reason: reason.to_owned(), told: false }
+        Self { since, changed_at: since, probe_at, stalled, reason: reason.to_owned(), reported: false }
     }
 
     /// Returns whether the rejection may still turn out to affect only one aggregate.
-    fn is_young(&self, now: Millis) -> bool {
-        !self.stalled && now < self.since + QUIET
+    fn in_grace_period(&self, now: Millis) -> bool {
+        !self.stalled && now < self.since + ACK_GRACE_PERIOD
     }
 }
 
@@ -134,57 +140,64 @@ mod tests {
 
     #[test]
     fn rejection_followed_by_an_ack_is_no_incident() {
-        let mut health = Health::default();
-        health.refused("forbidden", T);
-        assert_eq!(health.turn(T - 5, MINUTE, T + 10), Turn::Free);
-        assert_eq!(health.next(Some(T + 200), T + 10), Some(T + 200));
-        assert_eq!(health.turn(T + 20, MINUTE, T + 30), Turn::Free);
-        assert_eq!(health.turn(T + 20, MINUTE, T + 5_000), Turn::Free, "the rejection is forgotten");
+        let mut health = BrokerHealth::default();
+        health.on_rejection("forbidden", T);
+        assert_eq!(health.poll(T - 5, MINUTE, T + 10), UnparkPolicy::WhenDue);
+        assert_eq!(health.next_deadline(Some(T + 200), T + 10), Some(T + 200));
+        assert_eq!(health.poll(T + 20, MINUTE, T + 30), UnparkPolicy::WhenDue);
+        assert_eq!(health.poll(T + 20, MINUTE, T + 5_000), UnparkPolicy::WhenDue, "the rejection is forgotten");
     }
 
     #[test]
     fn rejections_without_acks_are_probed_without_stalling() {
-        let mut health = Health::default();
-        health.refused("forbidden", T);
-        health.refused("another", T + 300);
-        assert_eq!(health.turn(T - 5, MINUTE, T + QUIET), Turn::Probe(Some("forbidden".into())));
+        let mut health = BrokerHealth::default();
+        health.on_rejection("forbidden", T);
+        health.on_rejection("another", T + 300);
+        assert_eq!(health.poll(T - 5, MINUTE, T + ACK_GRACE_PERIOD), UnparkPolicy::Probe(Some("forbidden".into())));
         assert!(!health.is_stalled());
-        assert_eq!(health.turn(T - 5, MINUTE, T + QUIET + 1), Turn::Rest);
-        assert_eq!(health.next(Some(T), T + QUIET + 1), Some(T + 2 * QUIET));
-        assert_eq!(health.turn(T - 5, MINUTE, T + 2 * QUIET), Turn::Probe(None), "the reason is reported once");
-        assert_eq!(health.turn(T + 2 * QUIET, MINUTE, T + 2 * QUIET), Turn::Over { told: true });
-        assert_eq!(health.turn(T + 2 * QUIET, MINUTE, T + 2 * QUIET), Turn::Free);
+        assert_eq!(health.poll(T - 5, MINUTE, T + ACK_GRACE_PERIOD + 1), UnparkPolicy::Wait);
+        assert_eq!(health.next_deadline(Some(T), T + ACK_GRACE_PERIOD + 1), Some(T + 2 * ACK_GRACE_PERIOD));
+        assert_eq!(
+            health.poll(T - 5, MINUTE, T + 2 * ACK_GRACE_PERIOD),
+            UnparkPolicy::Probe(None),
+            "the reason is reported once"
+        );
+        assert_eq!(
+            health.poll(T + 2 * ACK_GRACE_PERIOD, MINUTE, T + 2 * ACK_GRACE_PERIOD),
+            UnparkPolicy::Recovered { reported: true }
+        );
+        assert_eq!(health.poll(T + 2 * ACK_GRACE_PERIOD, MINUTE, T + 2 * ACK_GRACE_PERIOD), UnparkPolicy::WhenDue);
     }
 
     #[test]
     fn probe_interval_grows_until_something_changes() {
-        let mut health = Health::default();
-        let probes = |health: &mut Health, from: Millis, count: usize| -> Vec<Millis> {
-            let at = std::iter::successors(health.next(None, from), |at| {
-                assert!(matches!(health.turn(T - 5, MINUTE, *at), Turn::Probe(_)), "{at}");
-                health.next(None, *at)
+        let mut health = BrokerHealth::default();
+        let probes = |health: &mut BrokerHealth, from: Millis, count: usize| -> Vec<Millis> {
+            let at = std::iter::successors(health.next_deadline(None, from), |at| {
+                assert!(matches!(health.poll(T - 5, MINUTE, *at), UnparkPolicy::Probe(_)), "{at}");
+                health.next_deadline(None, *at)
             });
             at.take(count).map(|at| (at - from) / 1_000).collect()
         };
-        health.refused("forbidden", T);
+        health.on_rejection("forbidden", T);
         assert_eq!(probes(&mut health, T, 9), [1, 2, 4, 8, 16, 32, 64, 124, 184]);
         let later = T + 200_000;
-        health.refused("another", later);
+        health.on_rejection("another", later);
         assert_eq!(probes(&mut health, later, 4), [1, 2, 4, 8]);
-        health.hurry(later + 9_000);
+        health.probe_now(later + 9_000);
         assert_eq!(probes(&mut health, later + 9_000, 4), [0, 1, 2, 4]);
     }
 
     #[test]
     fn stall_lasts_until_any_publisher_gets_an_ack() {
-        let mut health = Health::default();
+        let mut health = BrokerHealth::default();
         health.stall("no ack", T);
         assert!(health.is_stalled());
-        assert_eq!(health.turn(T - 5, MINUTE, T + 1), Turn::Rest);
-        health.hurry(T + 2);
-        assert_eq!(health.turn(T - 5, MINUTE, T + 2), Turn::Probe(Some("no ack".into())));
-        assert_eq!(health.next(None, T + 2), Some(T + 2 + PROBE));
-        assert_eq!(health.turn(T + 3, MINUTE, T + 4), Turn::Over { told: true });
+        assert_eq!(health.poll(T - 5, MINUTE, T + 1), UnparkPolicy::Wait);
+        health.probe_now(T + 2);
+        assert_eq!(health.poll(T - 5, MINUTE, T + 2), UnparkPolicy::Probe(Some("no ack".into())));
+        assert_eq!(health.next_deadline(None, T + 2), Some(T + 2 + STALL_PROBE_INTERVAL));
+        assert_eq!(health.poll(T + 3, MINUTE, T + 4), UnparkPolicy::Recovered { reported: true });
         assert!(!health.is_stalled());
     }
 }

@@ -6,306 +6,343 @@
 use std::time::Duration;
 
 use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
-use crate::outbox::lease::{Settlement, Unknown};
-use crate::relay::decide::{self, Attempt, Class, Decision, Duplicate, Outcome, Verdict};
-use crate::relay::flights::{SHORTEST_RUN, fates};
-use crate::relay::happening::{Because, Happening};
-use crate::relay::health::Turn;
-use crate::relay::lanes::{Doubt, Flight, Row, Rows, Ticket, Trip};
-use crate::relay::machine::{Effect, Machine, Moment};
+use crate::outbox::lease::{InDoubtRow, LeasedUpdate};
+use crate::relay::decide::{self, AttemptHistory, DuplicateStatus, ErrorClass, NextAction, PublishResult, RowUpdate};
+use crate::relay::flights::{MIN_AGGREGATE_BATCH, split_batch_result};
+use crate::relay::happening::{FailureCause, TelemetryEvent};
+use crate::relay::health::UnparkPolicy;
+use crate::relay::lanes::{InFlightRequest, LeasedEvent, LeasedEvents, LookupState, RequestId, RequestKind};
+use crate::relay::machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::relay::pace;
 use crate::relay::rules::millis;
-use crate::relay::stream::{Found, Link, Report, Unreadable, Whereabouts};
+use crate::relay::stream::{ConnectionState, LookupError, LookupResponse, LookupResult, PublishCompletion};
 
-impl Machine {
-    pub(super) fn on_reports(&mut self, completions: Vec<Report>, cx: &mut Moment<'_>) {
+impl PublisherStateMachine {
+    pub(super) fn on_publish_completed(&mut self, completions: Vec<PublishCompletion>, cx: &mut StepContext<'_>) {
         // Under a rate limit, throughput says nothing about the broker's speed.
-        let busy = self.rules.max_rate.is_none() && self.lanes.in_flight() + self.lanes.ready_rows() >= SHORTEST_RUN;
+        let busy = self.settings.max_rate.is_unlimited()
+            && self.queues.in_flight() + self.queues.ready_rows() >= MIN_AGGREGATE_BATCH;
         let (mut singles, mut batched) = (0, 0);
         for completion in completions {
-            let members = self.batches.land(completion.ticket);
-            if let Some(request) = self.lanes.flight(completion.ticket)
-                && matches!(completion.outcome, Outcome::Stored { .. } | Outcome::Unknown { .. })
+            let members = self.batches.take_members(completion.request_id);
+            if let Some(request) = self.queues.request(completion.request_id)
+                && matches!(completion.result, PublishResult::Stored { .. } | PublishResult::Unknown { .. })
             {
                 let batch_len = members.iter().flatten().map(|(_, length)| length).sum();
-                self.pace.landed(request.rows.len().max(batch_len), request.sent_at, cx.now);
+                self.batch_tuner.record_batch(request.rows.len().max(batch_len), request.sent_at, cx.now);
             }
             match members {
-                None => singles += self.on_fate(completion.ticket, completion.outcome, &completion.stream, cx),
+                None => {
+                    singles += self.on_publish_result(completion.request_id, completion.result, &completion.stream, cx)
+                }
                 Some(members) => {
-                    for (request_id, result) in fates(&members, &completion.outcome) {
-                        batched += self.on_fate(request_id, result, &completion.stream, cx);
+                    for (request_id, result) in split_batch_result(&members, &completion.result) {
+                        batched += self.on_publish_result(request_id, result, &completion.stream, cx);
                     }
                 }
             }
         }
-        if self.pace.acked(singles, batched, busy, cx.now) {
-            let atomic = cx.link.topology().is_some_and(|capabilities| capabilities.atomic);
-            cx.tell(Happening::PathChanged { path: pace::path(atomic, self.pace.together()) });
+        if self.batch_tuner.record_acks(singles, batched, busy, cx.now) {
+            let atomic = cx.connection.capabilities().is_some_and(|capabilities| capabilities.atomic_batches);
+            cx.emit(TelemetryEvent::PublishModeChanged {
+                mode: pace::publish_mode(atomic, self.batch_tuner.shares_batches()),
+            });
         }
     }
 
     /// Applies the result of one request. Returns the number of events stored.
-    fn on_fate(&mut self, request_id: Ticket, result: Outcome, stream: &str, cx: &mut Moment<'_>) -> usize {
-        let Some(request) = self.lanes.land(request_id) else { return 0 };
+    fn on_publish_result(
+        &mut self,
+        request_id: RequestId,
+        result: PublishResult,
+        stream: &str,
+        cx: &mut StepContext<'_>,
+    ) -> usize {
+        let Some(request) = self.queues.finish_request(request_id) else { return 0 };
         let (events, sent_at) = (request.rows.len(), request.sent_at);
-        if let Outcome::Stored { stream_seq, duplicate } = result {
-            self.settler.settle_in(stream, self.terms(cx));
-            self.stream.stored(stream, stream_seq);
+        if let PublishResult::Stored { stream_seq, duplicate } = result {
+            self.results.set_stream(stream, self.flush_options(cx));
+            self.stream.record_stored(stream, stream_seq);
             let rows = self.on_stored(request, stream_seq, duplicate, cx);
-            cx.tell(Happening::Landed { outcome: result, events, sent_at, rows });
+            cx.emit(TelemetryEvent::RequestCompleted { result, events, sent_at, rows });
             return events;
         }
-        let rows = if cx.traced { request.rows.clone() } else { Rows::new() };
-        cx.tell(Happening::Landed { outcome: result.clone(), events, sent_at, rows });
-        self.on_trouble(request, &result, cx);
+        let rows = if cx.tracing_enabled { request.rows.clone() } else { LeasedEvents::new() };
+        cx.emit(TelemetryEvent::RequestCompleted { result: result.clone(), events, sent_at, rows });
+        self.on_not_stored(request, &result, cx);
         0
     }
 
     /// Marks the events of a request as published. `last_seq` belongs to the last event, and the others directly
     /// precede it.
-    fn on_stored(&mut self, request: Flight, last_seq: u64, duplicate: Duplicate, cx: &mut Moment<'_>) -> Rows {
-        cx.acked();
-        let Flight { lane: key, rows, .. } = request;
+    fn on_stored(
+        &mut self,
+        request: InFlightRequest,
+        last_seq: u64,
+        duplicate: DuplicateStatus,
+        cx: &mut StepContext<'_>,
+    ) -> LeasedEvents {
+        cx.record_ack();
+        let InFlightRequest { key, rows, .. } = request;
         let first = last_seq.saturating_sub(rows.len() as u64 - 1);
         for (row, stream_seq) in rows.iter().zip(first..) {
-            self.settle(row, Verdict::Published { stream_seq, note: duplicate.note(last_seq) });
+            self.buffer_update(row, RowUpdate::Published { stream_seq, note: duplicate.note(last_seq) });
         }
-        self.lanes.published(&key, rows.len());
-        self.settler.expect(key, rows.len());
+        self.queues.mark_published(&key, rows.len());
+        self.results.notify_on_commit(key, rows.len());
         rows
     }
 
     /// Buffers the update of a leased row.
-    fn settle(&mut self, row: &Row, update: Verdict) {
-        let suspect = row.event.suspect.is_some() || row.event.replay > 0;
-        self.settler.add(Settlement { token: row.token, seq: row.event.seq, verdict: update, suspect });
-        self.done_with(row.token);
+    fn buffer_update(&mut self, row: &LeasedEvent, update: RowUpdate) {
+        let suspect = row.event.in_doubt.is_some() || row.event.replay > 0;
+        self.results.add(LeasedUpdate { token: row.token, seq: row.event.seq, update, in_doubt: suspect });
+        self.finish_leased_row(row.token);
     }
 
     /// Handles every result other than `Stored`.
-    fn on_trouble(&mut self, mut request: Flight, result: &Outcome, cx: &mut Moment<'_>) {
-        let is_row_fault = matches!(result, Outcome::Refused { class: Class::Row | Class::Counted, .. });
-        if request.rows.len() > 1 && (is_row_fault || matches!(result, Outcome::Collision { .. })) {
+    fn on_not_stored(&mut self, mut request: InFlightRequest, result: &PublishResult, cx: &mut StepContext<'_>) {
+        let is_row_fault =
+            matches!(result, PublishResult::Rejected { class: ErrorClass::Event | ErrorClass::Other, .. });
+        if request.rows.len() > 1 && (is_row_fault || matches!(result, PublishResult::Collision { .. })) {
             // Sending the events individually shows which one is at fault.
-            return self.unbundle(request);
+            return self.split_batch(request);
         }
         let Some(head) = request.rows.first() else { return };
         let PendingEvent { seq, attempt_count: attempts, failing_since, .. } = *head.event;
-        let times_parked = self.lanes.parked_before(&request.lane);
-        let history = Attempt { attempts_before: attempts, failing_since, parked_before: times_parked };
-        let action = decide::decide(result, history, &self.rules.retry, cx.now, cx.draw());
-        cx.tell(Happening::Decided { seq, decision: action.clone() });
-        if matches!(action, Decision::Park { unknown: true, .. } | Decision::AwaitLink { unknown: true, .. }) {
+        let times_parked = self.queues.times_parked(&request.key);
+        let history = AttemptHistory { attempts, failing_since, times_parked };
+        let action = decide::next_action(result, history, &self.settings.retry, cx.now, cx.random());
+        cx.emit(TelemetryEvent::ActionChosen { seq, action: action.clone() });
+        if matches!(
+            action,
+            NextAction::Park { in_doubt: true, .. } | NextAction::AwaitConnection { in_doubt: true, .. }
+        ) {
             // Keep an earlier time if the row was already in doubt.
             for row in &mut request.rows {
-                row.unknown_since.get_or_insert(request.sent_at);
+                row.in_doubt_since.get_or_insert(request.sent_at);
             }
         }
         match action {
-            Decision::Settle(update) => self.on_verdict(&request, update, result, cx),
-            Decision::Park { delay, reason, .. } => {
+            NextAction::Record(update) => self.on_attempt_failed(&request, update, result, cx),
+            NextAction::Park { delay, reason, .. } => {
                 if times_parked == 0 {
-                    self.health.refused(&reason, cx.now);
+                    self.health.on_rejection(&reason, cx.now);
                 }
-                self.park(&request.lane, request.rows, delay, cx.now, &reason);
+                self.park(&request.key, request.rows, delay, cx.now, &reason);
             }
-            Decision::AwaitLink { unknown: in_doubt, reason } => self.await_link(request, in_doubt, &reason, cx),
-            Decision::Unbundle => self.unbundle(request),
+            NextAction::AwaitConnection { in_doubt, reason } => self.await_connection(request, in_doubt, &reason, cx),
+            NextAction::SplitBatch => self.split_batch(request),
         }
     }
 
-    fn unbundle(&mut self, request: Flight) {
+    fn split_batch(&mut self, request: InFlightRequest) {
         if let Some(last) = request.rows.last() {
-            self.lanes.one_by_one(&request.lane, last.event.seq);
+            self.queues.disable_batching(&request.key, last.event.seq);
         }
-        self.lanes.put_back(&request.lane, request.rows);
+        self.queues.requeue(&request.key, request.rows);
     }
 
     /// Handles an outage or a missing reply.
     ///
     /// Rows that may be stored are released, so that they do not occupy memory while they wait. They are looked up
     /// before they are resent.
-    fn await_link(&mut self, request: Flight, in_doubt: bool, reason: &str, cx: &mut Moment<'_>) {
-        let Flight { lane: key, rows, sent_at, over: generation, .. } = request;
-        if !in_doubt && matches!(cx.link, Link::Up { generation: current, .. } if *current != generation) {
+    fn await_connection(&mut self, request: InFlightRequest, in_doubt: bool, reason: &str, cx: &mut StepContext<'_>) {
+        let InFlightRequest { key, rows, sent_at, generation, .. } = request;
+        if !in_doubt
+            && matches!(cx.connection, ConnectionState::Up { generation: current, .. } if *current != generation)
+        {
             // The request was meant for the previous connection, so its failure says nothing about this one.
-            return self.lanes.put_back(&key, rows);
+            return self.queues.requeue(&key, rows);
         }
-        let is_up = cx.link.topology().is_some();
+        let is_up = cx.connection.capabilities().is_some();
         if is_up {
             // The connection is up, so only the stream's state can explain the failure.
-            cx.push(Effect::LookAtStream);
+            cx.push(PublisherEffect::CheckStream);
         }
         // A timeout is attributed to the subject, not the broker, if other requests have been acked since or the
         // aggregate was parked before.
-        if !in_doubt || (cx.last_ack <= sent_at && self.lanes.parked_before(&key) == 0) {
+        if !in_doubt || (cx.last_ack <= sent_at && self.queues.times_parked(&key) == 0) {
             // A connection that is not up reports its own error.
             self.health.stall(if is_up { reason } else { "" }, cx.now);
         }
-        if in_doubt && cx.link.is_connected() {
+        if in_doubt && cx.connection.is_connected() {
             self.park_unanswered(&key, rows, reason, cx);
         } else {
-            self.lanes.put_back(&key, rows);
+            self.queues.requeue(&key, rows);
         }
     }
 
     /// Parks an aggregate whose request got no reply, with the same backoff as for a rejection.
-    fn park_unanswered(&mut self, key: &AggregateKey, rows: Rows, reason: &str, cx: &mut Moment<'_>) {
-        let delay = self.rules.retry.wait_when_parked(self.lanes.parked_before(key), cx.draw());
+    fn park_unanswered(&mut self, key: &AggregateKey, rows: LeasedEvents, reason: &str, cx: &mut StepContext<'_>) {
+        let delay = self.settings.retry.park_delay(self.queues.times_parked(key), cx.random());
         self.park(key, rows, delay, cx.now, reason);
     }
 
     /// Parks an aggregate and releases its rows. This does not count as an attempt.
-    fn park(&mut self, key: &AggregateKey, rows: Rows, delay: Duration, now: Millis, reason: &str) {
-        let to_release = self.lanes.park(key, rows, now.saturating_add(millis(delay)), now, reason);
-        self.settler.expect(key.clone(), to_release.iter().filter(|row| row.unknown_since.is_some()).count());
-        self.give_back(to_release);
+    fn park(&mut self, key: &AggregateKey, rows: LeasedEvents, delay: Duration, now: Millis, reason: &str) {
+        let to_release = self.queues.park(key, rows, now.saturating_add(millis(delay)), now, reason);
+        self.results
+            .notify_on_commit(key.clone(), to_release.iter().filter(|row| row.in_doubt_since.is_some()).count());
+        self.release_rows(to_release);
     }
 
     /// Records a retry or permanent failure for a single event that was not stored.
-    fn on_verdict(&mut self, request: &Flight, update: Verdict, result: &Outcome, cx: &mut Moment<'_>) {
+    fn on_attempt_failed(
+        &mut self,
+        request: &InFlightRequest,
+        update: RowUpdate,
+        result: &PublishResult,
+        cx: &mut StepContext<'_>,
+    ) {
         let Some(row) = request.rows.first() else { return };
         let seq = row.event.seq;
-        if row.unknown_since.is_some() || row.doubt != Doubt::No {
+        if row.in_doubt_since.is_some() || row.lookup != LookupState::NotNeeded {
             // An earlier attempt may be stored in this stream or the previous one, so a resend needs a lookup first.
-            self.settler.doubt(self.leases.unknown(row, &self.stream));
+            self.results.add_in_doubt(self.leases.in_doubt_record(row, &self.stream));
         }
-        if let Outcome::Collision { stream_seq, .. } = result {
+        if let PublishResult::Collision { stream_seq, .. } = result {
             // Without a lookup, a retry after the duplicate window would store a second message with this ID.
-            self.settler.doubt(self.stands_at(seq, *stream_seq));
+            self.results.add_in_doubt(self.in_doubt_at(seq, *stream_seq));
         }
-        if let Verdict::Failed { reason } = &update {
+        if let RowUpdate::Failed { reason } = &update {
             let cause = match result {
-                Outcome::Collision { .. } => Because::Collision,
-                Outcome::Refused { class: Class::Row, .. } => Because::Row,
-                _ => Because::Exhausted,
+                PublishResult::Collision { .. } => FailureCause::Collision,
+                PublishResult::Rejected { class: ErrorClass::Event, .. } => FailureCause::InvalidEvent,
+                _ => FailureCause::RetriesExhausted,
             };
             let event_id = row.event.event_id.clone();
-            cx.tell(Happening::Withdrawn { seq, event_id, reason: reason.clone(), because: cause });
+            cx.emit(TelemetryEvent::EventFailed { seq, event_id, reason: reason.clone(), cause });
         }
-        self.settle_head(&request.lane, row, update, cx.now);
+        self.update_head(&request.key, row, update, cx.now);
     }
 
     /// Buffers the update of a queue's head that was not stored, and releases the rows that must wait for it.
-    pub(super) fn settle_head(&mut self, key: &AggregateKey, head: &Row, update: Verdict, now: Millis) {
+    pub(super) fn update_head(&mut self, key: &AggregateKey, head: &LeasedEvent, update: RowUpdate, now: Millis) {
         let to_release = match update {
-            Verdict::RetryAt { available_at, .. } => self.lanes.retry(key, head.event.seq, available_at),
-            Verdict::Failed { .. } => self.lanes.failed(key, head.event.seq, now),
-            Verdict::Published { .. } => Vec::new(),
+            RowUpdate::RetryAt { available_at, .. } => self.queues.mark_for_retry(key, head.event.seq, available_at),
+            RowUpdate::Failed { .. } => self.queues.mark_failed(key, head.event.seq, now),
+            RowUpdate::Published { .. } => Vec::new(),
         };
-        self.settle(head, update);
-        self.settler.expect(key.clone(), 1);
-        self.give_back(to_release);
+        self.buffer_update(head, update);
+        self.results.notify_on_commit(key.clone(), 1);
+        self.release_rows(to_release);
     }
 
     /// Returns an in-doubt record that makes the next lookup of row `seq` start at `stream_seq`.
-    pub(super) fn stands_at(&self, seq: Seq, stream_seq: u64) -> Unknown {
-        Unknown { seq, floor: stream_seq.saturating_sub(1), stream_created: self.stream.created().to_owned() }
+    pub(super) fn in_doubt_at(&self, seq: Seq, stream_seq: u64) -> InDoubtRow {
+        InDoubtRow { seq, lower_bound: stream_seq.saturating_sub(1), stream_created: self.stream.created().to_owned() }
     }
 
-    pub(super) fn on_found(
+    pub(super) fn on_lookup_completed(
         &mut self,
-        groups: Vec<(Ticket, usize)>,
-        response: Result<Found, Unreadable>,
-        cx: &mut Moment<'_>,
+        groups: Vec<(RequestId, usize)>,
+        response: Result<LookupResponse, LookupError>,
+        cx: &mut StepContext<'_>,
     ) {
-        let Found { stream, places: results } = match response {
+        let LookupResponse { stream, results } = match response {
             Ok(response) => response,
             Err(error) => {
                 let reason = error.to_string();
                 for (request_id, _) in groups {
-                    if let Some(Flight { lane: key, rows, .. }) = self.lanes.land(request_id) {
+                    if let Some(InFlightRequest { key, rows, .. }) = self.queues.finish_request(request_id) {
                         self.park_unanswered(&key, rows, &reason, cx);
                     }
                 }
-                return cx.tell(Happening::StreamUnreadable { reason });
+                return cx.emit(TelemetryEvent::LookupFailed { reason });
             }
         };
-        self.settler.settle_in(&stream, self.terms(cx));
+        self.results.set_stream(&stream, self.flush_options(cx));
         if self.health.is_stalled() {
             // The stream is readable, so probe immediately whether it accepts messages too.
-            self.health.hurry(cx.now);
+            self.health.probe_now(cx.now);
         }
         let mut results = results.into_iter();
         for (request_id, rows) in groups {
-            let row_results: Vec<Whereabouts> = results.by_ref().take(rows).collect();
-            if let Some(request) = self.lanes.land(request_id) {
-                self.on_whereabouts(request, row_results, cx);
+            let row_results: Vec<LookupResult> = results.by_ref().take(rows).collect();
+            if let Some(request) = self.queues.finish_request(request_id) {
+                self.on_lookup_results(request, row_results, cx);
             }
         }
     }
 
-    fn on_whereabouts(&mut self, request: Flight, row_results: Vec<Whereabouts>, cx: &mut Moment<'_>) {
-        let Flight { lane: key, rows, over: generation, sent_at, .. } = request;
-        let (mut missing, mut stored) = (Rows::new(), 0);
+    fn on_lookup_results(
+        &mut self,
+        request: InFlightRequest,
+        row_results: Vec<LookupResult>,
+        cx: &mut StepContext<'_>,
+    ) {
+        let InFlightRequest { key, rows, generation, sent_at, .. } = request;
+        let (mut missing, mut stored) = (LeasedEvents::new(), 0);
         let mut rows = rows.into_iter().zip(row_results);
         for (mut row, row_result) in rows.by_ref() {
             match row_result {
-                Whereabouts::Stored { stream_seq } => {
+                LookupResult::Stored { stream_seq } => {
                     // Treat this like an ack. The stream accepted this event, so it may accept others.
-                    cx.acked();
-                    self.settle(&row, Verdict::Published { stream_seq, note: None });
-                    cx.tell(Happening::FoundStored { created: row.event.created, stream_seq });
+                    cx.record_ack();
+                    self.buffer_update(&row, RowUpdate::Published { stream_seq, note: None });
+                    cx.emit(TelemetryEvent::FoundInStream { created: row.event.created, stream_seq });
                     stored += 1;
                 }
-                Whereabouts::Missing => {
+                LookupResult::Missing => {
                     // The earlier attempt may still be in transit. Dating the doubt from the start of the lookup causes
                     // one more lookup if this one took long.
-                    let is_repeat = row.doubt == Doubt::DispelledOver(generation);
-                    (row.doubt, row.unknown_since) =
-                        (Doubt::DispelledOver(generation), Some(if is_repeat { cx.now } else { sent_at }));
+                    let is_repeat = row.lookup == LookupState::MissingOn(generation);
+                    (row.lookup, row.in_doubt_since) =
+                        (LookupState::MissingOn(generation), Some(if is_repeat { cx.now } else { sent_at }));
                     missing.push(row);
                 }
-                Whereabouts::Differs { stream_seq, detail } if missing.is_empty() => {
-                    let rest: Rows = rows.map(|(row, _)| row).collect();
+                LookupResult::Collision { stream_seq, detail } if missing.is_empty() => {
+                    let rest: LeasedEvents = rows.map(|(row, _)| row).collect();
                     // Requeue these first, because the calls below could remove an empty queue.
                     if !rest.is_empty() {
-                        self.lanes.put_back(&key, rest);
+                        self.queues.requeue(&key, rest);
                     }
-                    self.found_stored(&key, stored);
-                    let rows = Rows::from([row]);
-                    let single = Flight { lane: key, rows, sent_at: cx.now, over: generation, trip: Trip::Unbatched };
-                    return self.on_trouble(single, &Outcome::Collision { stream_seq, detail }, cx);
+                    self.mark_found(&key, stored);
+                    let rows = LeasedEvents::from([row]);
+                    let single =
+                        InFlightRequest { key, rows, sent_at: cx.now, generation, kind: RequestKind::Unbatched };
+                    return self.on_not_stored(single, &PublishResult::Collision { stream_seq, detail }, cx);
                 }
                 // Handle this collision after the missing events before it have been resent.
-                Whereabouts::Differs { .. } => missing.push(row),
+                LookupResult::Collision { .. } => missing.push(row),
             }
         }
-        self.found_stored(&key, stored);
-        self.lanes.put_back(&key, missing);
+        self.mark_found(&key, stored);
+        self.queues.requeue(&key, missing);
     }
 
-    fn found_stored(&mut self, key: &AggregateKey, rows: usize) {
+    fn mark_found(&mut self, key: &AggregateKey, rows: usize) {
         if rows > 0 {
-            self.lanes.published(key, rows);
-            self.settler.expect(key.clone(), rows);
+            self.queues.mark_published(key, rows);
+            self.results.notify_on_commit(key.clone(), rows);
         }
     }
 
     /// Unparks the aggregates that may be retried now. Returns `true` if a stalled publisher may send a probe.
-    pub(super) fn unpark(&mut self, cx: &mut Moment<'_>) -> bool {
+    pub(super) fn unpark(&mut self, cx: &mut StepContext<'_>) -> bool {
         // Retry every parked aggregate within the maximum backoff, however many there are.
-        let max_interval = millis(self.rules.retry.backoff.ceiling(u32::MAX)) / self.lanes.parked().max(1) as Millis;
-        match self.health.turn(cx.last_ack, max_interval, cx.now) {
-            Turn::Free => self.lanes.unpark(cx.now, usize::MAX),
-            Turn::Over { told: reported } => {
+        let max_interval =
+            millis(self.settings.retry.backoff.max_delay(u32::MAX)) / self.queues.parked().max(1) as Millis;
+        match self.health.poll(cx.last_ack, max_interval, cx.now) {
+            UnparkPolicy::WhenDue => self.queues.unpark(cx.now, usize::MAX),
+            UnparkPolicy::Recovered { reported } => {
                 if reported {
-                    cx.tell(Happening::AckedAgain);
+                    cx.emit(TelemetryEvent::AcksResumed);
                 }
-                self.lanes.unpark_all();
+                self.queues.unpark_all();
             }
-            Turn::Probe(reason) => {
+            UnparkPolicy::Probe(reason) => {
                 if let Some(reason) = reason {
-                    cx.tell(Happening::NothingAcked { reason });
+                    cx.emit(TelemetryEvent::AcksStopped { reason });
                 }
                 // A stalled publisher prefers to probe with an event that is already in memory.
-                if !self.health.is_stalled() || self.lanes.ready_rows() == 0 {
-                    self.lanes.unpark(Millis::MAX, 1);
+                if !self.health.is_stalled() || self.queues.ready_rows() == 0 {
+                    self.queues.unpark(Millis::MAX, 1);
                 }
                 return true;
             }
-            Turn::Rest => {}
+            UnparkPolicy::Wait => {}
         }
         false
     }

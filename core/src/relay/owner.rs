@@ -25,104 +25,109 @@ use std::time::{Duration, Instant};
 use crate::event::Millis;
 use crate::limits;
 use crate::outbox::lease::Epoch;
-use crate::outbox::mark::Mark;
-use crate::outbox::owner::{Claim, Handover, Signs};
-use crate::outbox::rows::Touched;
-use crate::relay::jobs::OwnerJob;
-use crate::relay::machine::{Input, Machine};
-use crate::relay::rules::{Crew, RelayRules};
+use crate::outbox::mark::OutboxGeneration;
+use crate::outbox::owner::{Heartbeats, Leadership, LeadershipClaim};
+use crate::outbox::rows::ModifiedAggregate;
+use crate::relay::jobs::LeaderJob;
+use crate::relay::machine::{PublisherInput, PublisherStateMachine};
+use crate::relay::rules::{Partitioning, RelaySettings};
 use crate::sqlite::error::{Result, StoreError};
-use crate::subject::Template;
+use crate::subject::SubjectTemplate;
 
 /// An event or command for the leader election.
 #[derive(Debug)]
-pub enum OwnerInput {
+pub enum LeaderInput {
     /// The first input, and the reply to [`LeaderEffect::TickAfter`] and [`LeaderEffect::ReloadConfig`].
     Tick,
     /// The reply to [`LeaderEffect::Poll`]. `lock` is `Some` if this daemon holds the lock file, and then says whether
     /// the previous holder crashed.
-    Seen { lock: Result<Option<bool>>, signs: Result<Signs> },
+    Polled { lock: Result<Option<bool>>, heartbeats: Result<Heartbeats> },
     /// The reply to [`LeaderJob::StandbyHeartbeat`].
-    Announced,
+    StandbyHeartbeatWritten,
     /// The reply to [`LeaderJob::LeaderHeartbeat`].
-    Shown,
+    LeaderHeartbeatWritten,
     /// The reply to [`LeaderJob::TakeOver`]. It is `None` if the claim was no longer valid.
-    Taken(Option<Handover>),
+    TakeoverFinished(Option<Leadership>),
     /// The reply to [`LeaderJob::RecoverLeases`], with the number of rows that the publisher had leased.
-    Rescued { epoch: Epoch, publisher: usize, rows: usize },
+    LeasesRecovered { epoch: Epoch, publisher: usize, rows: usize },
     /// The reply to [`LeaderJob::ReadModified`].
-    Touched { epoch: Epoch, touched: Vec<Touched> },
+    ModifiedRead { epoch: Epoch, modified: Vec<ModifiedAggregate> },
     /// A job or a publisher of this epoch was fenced.
-    Lost(Epoch),
+    Fenced(Epoch),
     /// The reply to any job that failed.
-    Failed(OwnerJob, StoreError),
+    JobFailed(LeaderJob, StoreError),
     /// A publisher crashed.
-    Crashed { publisher: usize, why: String },
+    PublisherCrashed { publisher: usize, reason: String },
     /// Another process committed. `modified` is set if rows that may already have been read were changed.
-    Wake { touched: bool },
+    Wake { modified: bool },
     /// The current outbox generation. If it shows a restore, the publishers are stopped immediately, because they would
     /// otherwise keep sending buffered events until their next database operation.
-    Marked(Mark),
+    GenerationObserved(OutboxGeneration),
     /// Applies new settings.
-    Adopt(Arc<RelayRules>),
+    Reconfigure(Arc<RelaySettings>),
     /// Pauses or resumes publishing.
-    Pause(bool),
+    SetPaused(bool),
     /// The process is shutting down. Publishers that stop from now on are not restarted.
-    Quiesce,
+    Drain,
 }
 
 /// An operation for the caller to perform.
 #[derive(Debug)]
-pub enum OwnerEffect {
+pub enum LeaderEffect {
     /// Reply with [`LeaderInput::Tick`] after this delay.
-    Wait(Duration),
+    TickAfter(Duration),
     /// Try to acquire the lock file unless it is already held, and read the heartbeats. No lease lasts longer than
     /// `max_lease`. Reply with [`LeaderInput::Polled`].
-    Look { longest: Millis },
+    Poll { max_lease: Millis },
     /// Run the job in a write transaction after this delay. Reply with its result or [`LeaderInput::JobFailed`].
-    Write(OwnerJob, Duration),
+    Write(LeaderJob, Duration),
     /// Reload the configuration. Reply with [`LeaderInput::Tick`], whether or not that succeeds.
-    Refresh,
+    ReloadConfig,
     /// Another daemon is the leader. `lost_epoch` is set if it took over from this one, which must then release the
     /// lock file.
-    StandBy { lost: Option<Epoch> },
+    BecomeStandby { lost_epoch: Option<Epoch> },
     /// This daemon is the leader, and its publishers are about to start.
     ///
     /// They must not send until the database has been compared with the stream, because it may have been restored at
     /// any time up to now. The outbox generation detects later restores.
-    Relay { epoch: Epoch, claim: Claim },
+    BecomeLeader { epoch: Epoch, claim: LeadershipClaim },
     /// Start a publisher. If it replaces one that crashed, `recovered_rows` is the number of rows that one had leased.
-    Start { publisher: usize, epoch: Epoch, machine: Box<Machine>, rescued: Option<usize> },
+    StartPublisher {
+        publisher: usize,
+        epoch: Epoch,
+        machine: Box<PublisherStateMachine>,
+        recovered_rows: Option<usize>,
+    },
     /// Forward an input to the publisher with this index, if it is running.
-    Tell(usize, Input),
+    SendToPublisher(usize, PublisherInput),
     /// Stop all publishers, because their state is no longer valid.
-    Dismiss,
+    StopPublishers,
     /// Report that a publisher crashed. `crashes` is the count within [`limits::RESTART_WINDOW`].
-    Crashed { publisher: usize, why: String, crashes: usize },
+    ReportCrash { publisher: usize, reason: String, crashes: usize },
     /// Publishers keep crashing. Exit with this reason.
     GiveUp(String),
     /// Record the new subject template and stream name in the database before performing any further effect.
-    Note(Arc<RelayRules>),
+    RecordDestination(Arc<RelaySettings>),
     /// Report a failed operation that will be retried.
-    Trouble(&'static str, StoreError),
+    ReportError(&'static str, StoreError),
 }
 
 /// How often a daemon without the lock file tries to acquire it.
-const LOCK_POLL: Duration = Duration::from_millis(100);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a replaced leader leaves the lock file alone, so that the new leader can acquire it.
-const COURTESY: Duration = Duration::from_secs(1);
+const STEP_DOWN_DELAY: Duration = Duration::from_secs(1);
 
 /// One daemon's part in the leader election for a database.
 #[derive(Debug)]
-pub struct Owner {
-    crew: Crew,
-    rules: Arc<RelayRules>,
+pub struct LeaderElection {
+    partitioning: Partitioning,
+    settings: Arc<RelaySettings>,
     paused: bool,
     role: Role,
     /// The times of publisher crashes within [`limits::RESTART_WINDOW`].
     crashes: Vec<Instant>,
     /// The effects of the current step.
-    effects: Vec<OwnerEffect>,
+    effects: Vec<LeaderEffect>,
 }
 
 #[derive(Debug)]
@@ -130,289 +135,298 @@ enum Role {
     /// The lock file has not been tried yet.
     Starting,
     /// Another daemon is the leader.
-    Standby(Standby),
+    Standby(StandbyState),
     /// The takeover is being written.
-    Taking(Claim),
+    TakingOver(LeadershipClaim),
     /// This daemon is the leader.
-    Active(Active),
+    Leader(LeaderState),
     /// The process is shutting down.
-    Quiescing,
+    Draining,
 }
 
 #[derive(Debug)]
-struct Standby {
+struct StandbyState {
     /// The time from which the leader's silence is measured. The standby does nothing before it.
-    from: Instant,
+    silent_since: Instant,
     /// When this daemon last wrote a heartbeat successfully.
-    announced: Option<Instant>,
+    last_heartbeat: Option<Instant>,
     /// The leader's last heartbeat.
-    sign: Option<Millis>,
+    leader_heartbeat: Option<Millis>,
     /// Whether to reload before taking over. The configuration may have changed, and the next poll result may be from
     /// before this daemon became a standby.
-    is_stale: bool,
+    needs_reload: bool,
 }
 
-impl Standby {
+impl StandbyState {
     fn new(silent_since: Instant) -> Self {
-        Self { from: silent_since, announced: None, sign: None, is_stale: true }
+        Self { silent_since, last_heartbeat: None, leader_heartbeat: None, needs_reload: true }
     }
 
     /// Records a successful heartbeat of this standby.
     ///
     /// A long gap since the previous one means that writes were blocked or this process was frozen. The leader's
     /// silence then proves nothing, so the measurement restarts.
-    fn announce(&mut self, lease: Duration, now: Instant) {
-        if self.announced.replace(now).is_none_or(|previous| now - previous > lease / 2) {
-            self.from = now;
+    fn record_heartbeat(&mut self, lease: Duration, now: Instant) {
+        if self.last_heartbeat.replace(now).is_none_or(|previous| now - previous > lease / 2) {
+            self.silent_since = now;
         }
     }
 
     /// Returns a claim if the leader, which still holds the lock file, has been silent for long enough.
-    fn claim(&mut self, heartbeats: Signs, lease: Duration, now: Instant) -> Option<Claim> {
-        if std::mem::replace(&mut self.sign, heartbeats.owner) != heartbeats.owner {
-            (self.from, self.is_stale) = (self.from.max(now), true);
+    fn try_claim(&mut self, heartbeats: Heartbeats, lease: Duration, now: Instant) -> Option<LeadershipClaim> {
+        if std::mem::replace(&mut self.leader_heartbeat, heartbeats.leader) != heartbeats.leader {
+            (self.silent_since, self.needs_reload) = (self.silent_since.max(now), true);
         }
-        let silence = now - self.from;
+        let silence = now - self.silent_since;
         // A frozen leader that resumes keeps sending buffered events until its leases expire.
         let has_timed_out = silence > lease && !heartbeats.is_leased;
-        has_timed_out.then(|| Claim::Silence { sign: heartbeats.owner, silence, until: now + lease / 4 })
+        has_timed_out.then(|| LeadershipClaim::HeartbeatTimeout {
+            sign: heartbeats.leader,
+            silence,
+            until: now + lease / 4,
+        })
     }
 }
 
 #[derive(Debug)]
-struct Active {
+struct LeaderState {
     epoch: Epoch,
     /// The outbox generation at the time of the takeover.
-    outbox: Mark,
+    outbox_generation: OutboxGeneration,
     /// Whether this daemon holds the lock file. A frozen predecessor keeps it until it resumes.
     has_lock: bool,
     /// The last standby heartbeat read. The outer `Option` is `None` before the first poll.
-    sign: Option<Option<Millis>>,
+    standby_heartbeat: Option<Option<Millis>>,
     /// A standby is assumed to be present until this time.
-    watched_until: Instant,
+    send_heartbeats_until: Instant,
 }
 
-impl Active {
+impl LeaderState {
     /// Returns whether a standby is waiting for heartbeats. A value that predates the first poll may be from a standby
     /// that is gone, so only changes count.
-    fn is_watched(&mut self, heartbeat: Option<Millis>, lease: Duration, now: Instant) -> bool {
-        if self.sign.replace(heartbeat).is_some_and(|last| last != heartbeat) {
-            self.watched_until = now + lease * 2;
+    fn needs_heartbeat(&mut self, heartbeat: Option<Millis>, lease: Duration, now: Instant) -> bool {
+        if self.standby_heartbeat.replace(heartbeat).is_some_and(|last| last != heartbeat) {
+            self.send_heartbeats_until = now + lease * 2;
         }
-        now < self.watched_until
+        now < self.send_heartbeats_until
     }
 }
 
-impl Owner {
-    pub fn new(partitioning: Crew, settings: Arc<RelayRules>, paused: bool) -> Self {
-        Self {
-            crew: partitioning,
-            rules: settings,
-            paused,
-            role: Role::Starting,
-            crashes: Vec::new(),
-            effects: Vec::new(),
-        }
+impl LeaderElection {
+    pub fn new(partitioning: Partitioning, settings: Arc<RelaySettings>, paused: bool) -> Self {
+        Self { partitioning, settings, paused, role: Role::Starting, crashes: Vec::new(), effects: Vec::new() }
     }
 
     /// Handles one input and returns the resulting effects. `now` is monotonic time.
-    pub fn step(&mut self, input: OwnerInput, now: Instant) -> Vec<OwnerEffect> {
-        let current = if let Role::Active(active) = &self.role { Some(active.epoch) } else { None };
+    pub fn step(&mut self, input: LeaderInput, now: Instant) -> Vec<LeaderEffect> {
+        let current = if let Role::Leader(active) = &self.role { Some(active.epoch) } else { None };
         match input {
-            OwnerInput::Tick => self.tick(now),
-            OwnerInput::Seen { lock, signs: heartbeats } => self.on_seen(lock, heartbeats, now),
-            OwnerInput::Announced => {
+            LeaderInput::Tick => self.tick(now),
+            LeaderInput::Polled { lock, heartbeats } => self.on_polled(lock, heartbeats, now),
+            LeaderInput::StandbyHeartbeatWritten => {
                 if let Role::Standby(standby) = &mut self.role {
-                    standby.announce(self.rules.lease, now);
+                    standby.record_heartbeat(self.settings.lease, now);
                 }
-                self.wait();
+                self.schedule_tick();
             }
-            OwnerInput::Shown => self.wait(),
-            OwnerInput::Taken(handover) => self.on_taken(handover, now),
+            LeaderInput::LeaderHeartbeatWritten => self.schedule_tick(),
+            LeaderInput::TakeoverFinished(handover) => self.on_takeover_finished(handover, now),
             // Ignore replies from an earlier epoch.
-            OwnerInput::Rescued { epoch, .. } | OwnerInput::Touched { epoch, .. } | OwnerInput::Lost(epoch)
+            LeaderInput::LeasesRecovered { epoch, .. }
+            | LeaderInput::ModifiedRead { epoch, .. }
+            | LeaderInput::Fenced(epoch)
                 if current != Some(epoch) => {}
-            OwnerInput::Rescued { publisher, rows, .. } => self.start(publisher, Some(rows)),
-            OwnerInput::Touched { epoch, touched: modified } => self.on_touched(epoch, modified),
-            OwnerInput::Lost(epoch) => self.take(Claim::Back(epoch)),
-            OwnerInput::Failed(job, error) => self.on_failed(job, error),
-            OwnerInput::Crashed { publisher, why: reason } => self.on_crashed(publisher, reason, now),
-            OwnerInput::Wake { touched: modified } => {
-                self.tell_all(|| Input::Wake);
+            LeaderInput::LeasesRecovered { publisher, rows, .. } => self.start_publisher(publisher, Some(rows)),
+            LeaderInput::ModifiedRead { epoch, modified } => self.on_modified_read(epoch, modified),
+            LeaderInput::Fenced(epoch) => self.begin_takeover(LeadershipClaim::Reclaim(epoch)),
+            LeaderInput::JobFailed(job, error) => self.on_job_failed(job, error),
+            LeaderInput::PublisherCrashed { publisher, reason } => self.on_publisher_crashed(publisher, reason, now),
+            LeaderInput::Wake { modified } => {
+                self.broadcast(|| PublisherInput::Wake);
                 if modified && let Some(epoch) = current {
-                    self.write(OwnerJob::ReadTouched(epoch, 0));
+                    self.write(LeaderJob::ReadModified(epoch, 0));
                 }
             }
-            OwnerInput::Marked(observed) => match self.role {
-                Role::Active(Active { epoch, outbox: outbox_generation, .. })
+            LeaderInput::GenerationObserved(observed) => match self.role {
+                Role::Leader(LeaderState { epoch, outbox_generation, .. })
                     if outbox_generation.is_outdated_by(observed) =>
                 {
-                    self.take(Claim::Back(epoch))
+                    self.begin_takeover(LeadershipClaim::Reclaim(epoch))
                 }
                 _ => {}
             },
-            OwnerInput::Adopt(settings) => self.adopt(settings),
-            OwnerInput::Pause(paused) => {
+            LeaderInput::Reconfigure(settings) => self.reconfigure(settings),
+            LeaderInput::SetPaused(paused) => {
                 self.paused = paused;
-                self.tell_all(|| Input::Pause(paused));
+                self.broadcast(|| PublisherInput::SetPaused(paused));
             }
-            OwnerInput::Quiesce => self.role = Role::Quiescing,
+            LeaderInput::Drain => self.role = Role::Draining,
         }
         std::mem::take(&mut self.effects)
     }
 
     /// Starts the next heartbeat or poll.
     fn tick(&mut self, now: Instant) {
-        let (lease, max_lease) = (self.rules.lease, self.rules.lease_millis());
+        let (lease, max_lease) = (self.settings.lease, self.settings.lease_millis());
         match &self.role {
-            Role::Standby(standby) if now < standby.from => self.wait(),
-            Role::Standby(standby) if standby.announced.is_none_or(|at| now - at > lease / 4) => {
-                self.write(OwnerJob::Announce);
+            Role::Standby(standby) if now < standby.silent_since => self.schedule_tick(),
+            Role::Standby(standby) if standby.last_heartbeat.is_none_or(|at| now - at > lease / 4) => {
+                self.write(LeaderJob::StandbyHeartbeat);
             }
-            Role::Starting | Role::Standby(_) | Role::Active(_) => self.push(OwnerEffect::Look { longest: max_lease }),
-            Role::Taking(_) | Role::Quiescing => self.wait(),
+            Role::Starting | Role::Standby(_) | Role::Leader(_) => self.push(LeaderEffect::Poll { max_lease }),
+            Role::TakingOver(_) | Role::Draining => self.schedule_tick(),
         }
     }
 
     /// Decides whether to take over, stand by or send a heartbeat.
-    fn on_seen(&mut self, lock: Result<Option<bool>>, heartbeats: Result<Signs>, now: Instant) {
-        let lease = self.rules.lease;
+    fn on_polled(&mut self, lock: Result<Option<bool>>, heartbeats: Result<Heartbeats>, now: Instant) {
+        let lease = self.settings.lease;
         let mut claim = None;
         match (&mut self.role, lock) {
-            (Role::Active(active), lock) => {
+            (Role::Leader(active), lock) => {
                 active.has_lock = matches!(lock, Ok(Some(_)));
-                if heartbeats.is_ok_and(|heartbeats| active.is_watched(heartbeats.standby, lease, now)) {
-                    return self.write(OwnerJob::ShowLife);
+                if heartbeats.is_ok_and(|heartbeats| active.needs_heartbeat(heartbeats.standby, lease, now)) {
+                    return self.write(LeaderJob::LeaderHeartbeat);
                 }
             }
-            (Role::Taking(_) | Role::Quiescing, _) => {}
-            (_, Err(error)) => self.push(OwnerEffect::Trouble("cannot acquire the leader lock file", error)),
-            (_, Ok(Some(crashed))) => claim = Some(Claim::Lock { crashed }),
-            (Role::Starting, Ok(None)) => self.stand_by(now, None),
+            (Role::TakingOver(_) | Role::Draining, _) => {}
+            (_, Err(error)) => self.push(LeaderEffect::ReportError("cannot acquire the leader lock file", error)),
+            (_, Ok(Some(crashed))) => claim = Some(LeadershipClaim::Lock { crashed }),
+            (Role::Starting, Ok(None)) => self.become_standby(now, None),
             (Role::Standby(standby), Ok(None)) => {
-                claim = heartbeats.ok().and_then(|heartbeats| standby.claim(heartbeats, lease, now));
+                claim = heartbeats.ok().and_then(|heartbeats| standby.try_claim(heartbeats, lease, now));
             }
         }
         if let Some(claim) = claim {
             if let Role::Standby(standby) = &mut self.role
-                && std::mem::take(&mut standby.is_stale)
+                && std::mem::take(&mut standby.needs_reload)
             {
                 // The reload may outlast the validity of this poll, so the next poll decides.
-                return self.push(OwnerEffect::Refresh);
+                return self.push(LeaderEffect::ReloadConfig);
             }
-            self.take(claim);
+            self.begin_takeover(claim);
         }
-        self.wait();
+        self.schedule_tick();
     }
 
     /// Schedules the next tick. A leader that holds the lock file polls less often.
-    fn wait(&mut self) {
-        let is_stable_leader = matches!(self.role, Role::Active(Active { has_lock: true, .. }));
-        let leader_interval = (self.rules.lease / 3).clamp(LOCK_POLL, Duration::from_secs(10));
-        self.push(OwnerEffect::Wait(if is_stable_leader { leader_interval } else { LOCK_POLL }));
+    fn schedule_tick(&mut self) {
+        let is_stable_leader = matches!(self.role, Role::Leader(LeaderState { has_lock: true, .. }));
+        let leader_interval = (self.settings.lease / 3).clamp(LOCK_POLL_INTERVAL, Duration::from_secs(10));
+        self.push(LeaderEffect::TickAfter(if is_stable_leader { leader_interval } else { LOCK_POLL_INTERVAL }));
     }
 
-    fn take(&mut self, claim: Claim) {
+    fn begin_takeover(&mut self, claim: LeadershipClaim) {
         if !matches!(self.role, Role::Starting) {
-            self.push(OwnerEffect::Dismiss);
+            self.push(LeaderEffect::StopPublishers);
         }
-        self.role = Role::Taking(claim);
-        self.write(OwnerJob::TakeOver(claim, self.rules.clone()));
+        self.role = Role::TakingOver(claim);
+        self.write(LeaderJob::TakeOver(claim, self.settings.clone()));
     }
 
-    fn stand_by(&mut self, silent_since: Instant, lost_epoch: Option<Epoch>) {
-        self.role = Role::Standby(Standby::new(silent_since));
-        self.push(OwnerEffect::StandBy { lost: lost_epoch });
+    fn become_standby(&mut self, silent_since: Instant, lost_epoch: Option<Epoch>) {
+        self.role = Role::Standby(StandbyState::new(silent_since));
+        self.push(LeaderEffect::BecomeStandby { lost_epoch });
     }
 
-    fn on_taken(&mut self, handover: Option<Handover>, now: Instant) {
+    fn on_takeover_finished(&mut self, handover: Option<Leadership>, now: Instant) {
         match (&self.role, handover) {
-            (&Role::Taking(claim), Some(Handover { epoch, outbox: outbox_generation, templates })) => {
-                let used = templates.iter().filter_map(|template| Template::parse(template).ok());
-                Arc::make_mut(&mut self.rules).remember(used);
-                self.role = Role::Active(Active {
+            (&Role::TakingOver(claim), Some(Leadership { epoch, outbox: outbox_generation, templates })) => {
+                let used = templates.iter().filter_map(|template| SubjectTemplate::parse(template).ok());
+                Arc::make_mut(&mut self.settings).add_previous_templates(used);
+                self.role = Role::Leader(LeaderState {
                     epoch,
-                    outbox: outbox_generation,
+                    outbox_generation,
                     has_lock: false,
-                    sign: None,
-                    watched_until: now,
+                    standby_heartbeat: None,
+                    send_heartbeats_until: now,
                 });
-                self.push(OwnerEffect::Relay { epoch, claim });
-                (0..self.crew.publishers).for_each(|publisher| self.start(publisher, None));
+                self.push(LeaderEffect::BecomeLeader { epoch, claim });
+                (0..self.partitioning.publishers).for_each(|publisher| self.start_publisher(publisher, None));
             }
-            (Role::Taking(Claim::Back(lost_epoch)), None) => self.stand_by(now + COURTESY, Some(*lost_epoch)),
-            (Role::Taking(_), None) => self.role = Role::Standby(Standby::new(now)),
+            (Role::TakingOver(LeadershipClaim::Reclaim(lost_epoch)), None) => {
+                self.become_standby(now + STEP_DOWN_DELAY, Some(*lost_epoch))
+            }
+            (Role::TakingOver(_), None) => self.role = Role::Standby(StandbyState::new(now)),
             _ => {}
         }
     }
 
-    fn start(&mut self, publisher: usize, recovered_rows: Option<usize>) {
-        let Role::Active(Active { epoch, outbox: outbox_generation, .. }) = self.role else { return };
-        let machine =
-            Box::new(Machine::new(publisher, self.crew, epoch, outbox_generation, self.rules.clone(), self.paused));
-        self.push(OwnerEffect::Start { publisher, epoch, machine, rescued: recovered_rows });
+    fn start_publisher(&mut self, publisher: usize, recovered_rows: Option<usize>) {
+        let Role::Leader(LeaderState { epoch, outbox_generation, .. }) = self.role else { return };
+        let machine = Box::new(PublisherStateMachine::new(
+            publisher,
+            self.partitioning,
+            epoch,
+            outbox_generation,
+            self.settings.clone(),
+            self.paused,
+        ));
+        self.push(LeaderEffect::StartPublisher { publisher, epoch, machine, recovered_rows });
     }
 
-    fn on_crashed(&mut self, publisher: usize, reason: String, now: Instant) {
-        let Role::Active(Active { epoch, .. }) = self.role else { return };
+    fn on_publisher_crashed(&mut self, publisher: usize, reason: String, now: Instant) {
+        let Role::Leader(LeaderState { epoch, .. }) = self.role else { return };
         self.crashes.retain(|at| now - *at <= limits::RESTART_WINDOW);
         self.crashes.push(now);
         let crashes = self.crashes.len();
         let message = format!("publishers crashed {crashes} times within a minute, most recently with: {reason}");
-        self.push(OwnerEffect::Crashed { publisher, why: reason, crashes });
+        self.push(LeaderEffect::ReportCrash { publisher, reason, crashes });
         self.push(if crashes > limits::RESTARTS {
-            OwnerEffect::GiveUp(message)
+            LeaderEffect::GiveUp(message)
         } else {
-            OwnerEffect::Write(OwnerJob::Rescue(epoch, publisher), Duration::from_millis(50 << crashes))
+            LeaderEffect::Write(LeaderJob::RecoverLeases(epoch, publisher), Duration::from_millis(50 << crashes))
         });
     }
 
     /// Notifies the publishers of modified aggregates.
     ///
     /// The entries are deleted only afterwards, so that a read in between still reveals the modification.
-    fn on_touched(&mut self, epoch: Epoch, modified: Vec<Touched>) {
+    fn on_modified_read(&mut self, epoch: Epoch, modified: Vec<ModifiedAggregate>) {
         let Some(last_id) = modified.last().map(|last| last.id) else { return };
         let keys: Vec<_> = modified.into_iter().map(|modified| modified.key).collect();
-        self.tell_all(|| Input::Touched(keys.clone()));
-        self.write(OwnerJob::ReadTouched(epoch, last_id));
+        self.broadcast(|| PublisherInput::AggregatesModified(keys.clone()));
+        self.write(LeaderJob::ReadModified(epoch, last_id));
     }
 
     /// Retries a failed job until it succeeds. A standby heartbeat that is delayed too long restarts the silence
     /// measurement.
-    fn on_failed(&mut self, job: OwnerJob, error: StoreError) {
-        if error.is_fatal() || matches!(self.role, Role::Quiescing) {
+    fn on_job_failed(&mut self, job: LeaderJob, error: StoreError) {
+        if error.is_fatal() || matches!(self.role, Role::Draining) {
             // The daemon is stopping, and the next leader will do the work.
             return;
         }
         // The writer itself reports a database that cannot be written.
         if !error.is_outage() {
-            self.push(OwnerEffect::Trouble("the relay cannot write to the database; retrying", error));
+            self.push(LeaderEffect::ReportError("the relay cannot write to the database; retrying", error));
         }
-        self.push(OwnerEffect::Write(job, limits::PROBE));
+        self.push(LeaderEffect::Write(job, limits::PROBE_INTERVAL));
     }
 
-    fn adopt(&mut self, settings: Arc<RelayRules>) {
-        let previous = std::mem::replace(&mut self.rules, settings);
-        let used = std::iter::once(&previous.template).chain(&previous.formerly);
-        Arc::make_mut(&mut self.rules).remember(used.cloned());
-        let is_leader = matches!(self.role, Role::Taking(_) | Role::Active(_));
-        let settings = self.rules.clone();
+    fn reconfigure(&mut self, settings: Arc<RelaySettings>) {
+        let previous = std::mem::replace(&mut self.settings, settings);
+        let used = std::iter::once(&previous.template).chain(&previous.previous_templates);
+        Arc::make_mut(&mut self.settings).add_previous_templates(used.cloned());
+        let is_leader = matches!(self.role, Role::TakingOver(_) | Role::Leader(_));
+        let settings = self.settings.clone();
         if is_leader && (&previous.template, &previous.stream) != (&settings.template, &settings.stream) {
-            self.push(OwnerEffect::Note(settings.clone()));
+            self.push(LeaderEffect::RecordDestination(settings.clone()));
         }
-        self.tell_all(|| Input::Adopt(settings.clone()));
+        self.broadcast(|| PublisherInput::Reconfigure(settings.clone()));
     }
 
-    fn push(&mut self, effect: OwnerEffect) {
+    fn push(&mut self, effect: LeaderEffect) {
         self.effects.push(effect);
     }
 
-    fn write(&mut self, job: OwnerJob) {
-        self.push(OwnerEffect::Write(job, Duration::ZERO));
+    fn write(&mut self, job: LeaderJob) {
+        self.push(LeaderEffect::Write(job, Duration::ZERO));
     }
 
-    fn tell_all(&mut self, input: impl Fn() -> Input) {
-        self.effects.extend((0..self.crew.publishers).map(|publisher| OwnerEffect::Tell(publisher, input())));
+    fn broadcast(&mut self, input: impl Fn() -> PublisherInput) {
+        self.effects.extend(
+            (0..self.partitioning.publishers).map(|publisher| LeaderEffect::SendToPublisher(publisher, input())),
+        );
     }
 }
 
@@ -426,18 +440,18 @@ mod tests {
 
     /// Simulates the environment of one daemon and replies to its effects immediately.
     struct Harness {
-        owner: Owner,
+        owner: LeaderElection,
         started_at: Instant,
         now: Instant,
         /// The delay until the next tick.
         due: Option<Duration>,
         /// The result of trying the lock file.
         lock: Option<bool>,
-        signs: Signs,
+        signs: Heartbeats,
         /// Whether other daemons write a heartbeat every second.
         others_alive: bool,
         /// `Some` while another process holds the write lock, with the jobs that wait for it.
-        waiting: Option<Vec<OwnerJob>>,
+        waiting: Option<Vec<LeaderJob>>,
         /// The epoch of the next takeover, or `None` to reject its claim.
         epoch: Option<Epoch>,
         log: Vec<String>,
@@ -447,12 +461,16 @@ mod tests {
         fn new(lock: Option<bool>) -> Self {
             let started_at = Instant::now();
             let mut harness = Self {
-                owner: Owner::new(Crew { publishers: 1, batches: 1 }, Arc::new(rules("events.{event}")), false),
+                owner: LeaderElection::new(
+                    Partitioning { publishers: 1, batches_per_fetch: 1 },
+                    Arc::new(rules("events.{event}")),
+                    false,
+                ),
                 started_at,
                 now: started_at,
                 due: Some(Duration::ZERO),
                 lock,
-                signs: Signs::default(),
+                signs: Heartbeats::default(),
                 others_alive: false,
                 waiting: None,
                 epoch: Some(1),
@@ -464,60 +482,65 @@ mod tests {
             harness
         }
 
-        fn step(&mut self, input: OwnerInput) {
+        fn step(&mut self, input: LeaderInput) {
             for effect in self.owner.step(input, self.now) {
                 let text = match effect {
-                    OwnerEffect::Wait(delay) => {
+                    LeaderEffect::TickAfter(delay) => {
                         assert_eq!(self.due.replace(delay), None, "only one tick is pending at a time");
                         continue;
                     }
-                    OwnerEffect::Look { .. } => {
-                        self.step(OwnerInput::Seen { lock: Ok(self.lock), signs: Ok(self.signs) });
+                    LeaderEffect::Poll { .. } => {
+                        self.step(LeaderInput::Polled { lock: Ok(self.lock), heartbeats: Ok(self.signs) });
                         continue;
                     }
-                    OwnerEffect::Write(job, _) => {
+                    LeaderEffect::Write(job, _) => {
                         match &mut self.waiting {
                             Some(waiting) => waiting.push(job),
                             None => self.write(&job),
                         }
                         continue;
                     }
-                    OwnerEffect::Refresh => {
+                    LeaderEffect::ReloadConfig => {
                         self.log.push("refresh".into());
-                        self.step(OwnerInput::Tick);
+                        self.step(LeaderInput::Tick);
                         continue;
                     }
-                    OwnerEffect::StandBy { lost: None } => "stand by".into(),
-                    OwnerEffect::StandBy { lost: Some(epoch) } => format!("displaced from {epoch}"),
-                    OwnerEffect::Relay { epoch, .. } => format!("relay {epoch}"),
-                    OwnerEffect::Start { publisher, .. } => format!("start {publisher}"),
-                    OwnerEffect::Dismiss => "dismiss".into(),
-                    OwnerEffect::Tell(_, Input::Adopt(_)) => "reconfigure".into(),
-                    OwnerEffect::Tell(_, input) => format!("send {input:?}"),
-                    OwnerEffect::Crashed { crashes, .. } => format!("crash {crashes}"),
-                    OwnerEffect::GiveUp(_) => "give up".into(),
-                    OwnerEffect::Note(settings) => format!("note {}", settings.template),
-                    OwnerEffect::Trouble(_, error) => panic!("{error}"),
+                    LeaderEffect::BecomeStandby { lost_epoch: None } => "stand by".into(),
+                    LeaderEffect::BecomeStandby { lost_epoch: Some(epoch) } => format!("displaced from {epoch}"),
+                    LeaderEffect::BecomeLeader { epoch, .. } => format!("relay {epoch}"),
+                    LeaderEffect::StartPublisher { publisher, .. } => format!("start {publisher}"),
+                    LeaderEffect::StopPublishers => "dismiss".into(),
+                    LeaderEffect::SendToPublisher(_, PublisherInput::Reconfigure(_)) => "reconfigure".into(),
+                    LeaderEffect::SendToPublisher(_, input) => format!("send {input:?}"),
+                    LeaderEffect::ReportCrash { crashes, .. } => format!("crash {crashes}"),
+                    LeaderEffect::GiveUp(_) => "give up".into(),
+                    LeaderEffect::RecordDestination(settings) => format!("note {}", settings.template),
+                    LeaderEffect::ReportError(_, error) => panic!("{error}"),
                 };
                 self.log.push(text);
             }
         }
 
-        fn write(&mut self, job: &OwnerJob) {
+        fn write(&mut self, job: &LeaderJob) {
             let (text, reply) = match *job {
-                OwnerJob::Announce => return self.step(OwnerInput::Announced),
-                OwnerJob::ShowLife => ("show life", OwnerInput::Shown),
-                OwnerJob::TakeOver(claim, _) => {
+                LeaderJob::StandbyHeartbeat => return self.step(LeaderInput::StandbyHeartbeatWritten),
+                LeaderJob::LeaderHeartbeat => ("show life", LeaderInput::LeaderHeartbeatWritten),
+                LeaderJob::TakeOver(claim, _) => {
                     let text = match claim {
-                        Claim::Lock { .. } => "take by lock",
-                        Claim::Silence { .. } => "take by silence",
-                        Claim::Back(_) => "take back",
+                        LeadershipClaim::Lock { .. } => "take by lock",
+                        LeadershipClaim::HeartbeatTimeout { .. } => "take by silence",
+                        LeadershipClaim::Reclaim(_) => "take back",
                     };
-                    let taken = |epoch| Handover { epoch, outbox: Mark::default(), templates: Vec::new() };
-                    (text, OwnerInput::Taken(self.epoch.map(taken)))
+                    let taken =
+                        |epoch| Leadership { epoch, outbox: OutboxGeneration::default(), templates: Vec::new() };
+                    (text, LeaderInput::TakeoverFinished(self.epoch.map(taken)))
                 }
-                OwnerJob::Rescue(epoch, publisher) => ("rescue", OwnerInput::Rescued { epoch, publisher, rows: 1 }),
-                OwnerJob::ReadTouched(epoch, _) => ("read", OwnerInput::Touched { epoch, touched: Vec::new() }),
+                LeaderJob::RecoverLeases(epoch, publisher) => {
+                    ("rescue", LeaderInput::LeasesRecovered { epoch, publisher, rows: 1 })
+                }
+                LeaderJob::ReadModified(epoch, _) => {
+                    ("read", LeaderInput::ModifiedRead { epoch, modified: Vec::new() })
+                }
             };
             self.log.push(text.into());
             self.step(reply);
@@ -530,9 +553,9 @@ mod tests {
                 self.now += due;
                 if self.others_alive {
                     let heartbeat = Some((self.now - self.started_at).as_secs().cast_signed());
-                    (self.signs.owner, self.signs.standby) = (heartbeat, heartbeat);
+                    (self.signs.leader, self.signs.standby) = (heartbeat, heartbeat);
                 }
-                self.step(OwnerInput::Tick);
+                self.step(LeaderInput::Tick);
             }
             // Subtract the elapsed time from the pending tick.
             self.due = self.due.map(|due| due - (end - self.now));
@@ -540,7 +563,7 @@ mod tests {
             std::mem::take(&mut self.log).join(", ")
         }
 
-        fn after(&mut self, input: OwnerInput) -> String {
+        fn after(&mut self, input: LeaderInput) -> String {
             self.step(input);
             std::mem::take(&mut self.log).join(", ")
         }
@@ -558,19 +581,23 @@ mod tests {
         harness.others_alive = true;
         assert_eq!(harness.advance(LEASE * 3), "");
         harness.lock = Some(true);
-        assert_eq!(harness.advance(LOCK_POLL), "refresh, dismiss, take by lock, relay 1, start 0");
+        assert_eq!(harness.advance(LOCK_POLL_INTERVAL), "refresh, dismiss, take by lock, relay 1, start 0");
     }
 
     #[test]
     fn restore_stops_publishers_immediately() {
         let [older, taken, newer] = crate::outbox::mark::tests::of_three_schemas();
         let mut harness = Harness::new(Some(false));
-        let Role::Active(active) = &mut harness.owner.role else { panic!("expected to be the leader") };
-        (active.outbox, harness.epoch) = (taken, Some(2));
-        assert_eq!(harness.after(OwnerInput::Marked(older)), "", "the generation predates the takeover");
-        assert_eq!(harness.after(OwnerInput::Marked(taken)), "");
-        assert_eq!(harness.after(OwnerInput::Marked(newer)), "dismiss, take back, relay 2, start 0");
-        assert_eq!(Harness::new(None).after(OwnerInput::Marked(newer)), "", "a standby has no publishers to stop");
+        let Role::Leader(active) = &mut harness.owner.role else { panic!("expected to be the leader") };
+        (active.outbox_generation, harness.epoch) = (taken, Some(2));
+        assert_eq!(harness.after(LeaderInput::GenerationObserved(older)), "", "the generation predates the takeover");
+        assert_eq!(harness.after(LeaderInput::GenerationObserved(taken)), "");
+        assert_eq!(harness.after(LeaderInput::GenerationObserved(newer)), "dismiss, take back, relay 2, start 0");
+        assert_eq!(
+            Harness::new(None).after(LeaderInput::GenerationObserved(newer)),
+            "",
+            "a standby has no publishers to stop"
+        );
     }
 
     #[test]
@@ -581,13 +608,13 @@ mod tests {
         (harness.others_alive, harness.signs.is_leased) = (false, true);
         assert_eq!(harness.advance(LEASE * 3), "");
         harness.signs.is_leased = false;
-        assert_eq!(harness.advance(LOCK_POLL), "refresh, dismiss, take by silence, relay 1, start 0");
+        assert_eq!(harness.advance(LOCK_POLL_INTERVAL), "refresh, dismiss, take by silence, relay 1, start 0");
         // The frozen leader keeps the lock file until it resumes.
         harness.advance(LEASE);
-        assert!(harness.due <= Some(LOCK_POLL));
+        assert!(harness.due <= Some(LOCK_POLL_INTERVAL));
         harness.lock = Some(true);
-        harness.advance(LOCK_POLL);
-        assert!(harness.due > Some(LOCK_POLL), "{:?}", harness.due);
+        harness.advance(LOCK_POLL_INTERVAL);
+        assert!(harness.due > Some(LOCK_POLL_INTERVAL), "{:?}", harness.due);
     }
 
     #[test]
@@ -600,16 +627,16 @@ mod tests {
         assert_eq!(harness.advance(LEASE * 2), "");
         assert_eq!(harness.unlock(), "");
         assert_eq!(harness.advance(LEASE), "");
-        assert_eq!(harness.advance(LOCK_POLL * 2), "refresh, dismiss, take by silence, relay 1, start 0");
+        assert_eq!(harness.advance(LOCK_POLL_INTERVAL * 2), "refresh, dismiss, take by silence, relay 1, start 0");
     }
 
     #[test]
     fn silence_is_measured_by_heartbeat_changes_not_values() {
         let start = Instant::now();
-        let mut standby = Standby::new(start);
+        let mut standby = StandbyState::new(start);
         let mut claim = |heartbeat, after| {
-            let heartbeats = Signs { owner: Some(heartbeat), ..Signs::default() };
-            standby.claim(heartbeats, LEASE, start + SECOND * after).is_some()
+            let heartbeats = Heartbeats { leader: Some(heartbeat), ..Heartbeats::default() };
+            standby.try_claim(heartbeats, LEASE, start + SECOND * after).is_some()
         };
         // The leader's clock is an hour ahead and then jumps back by two hours.
         for (heartbeat, after) in [(3_600_000, 25), (3_601_000, 50), (-3_600_000, 75), (-3_599_000, 100)] {
@@ -635,13 +662,13 @@ mod tests {
     fn replaced_leader_leaves_the_lock_to_its_successor() {
         let mut harness = Harness::new(Some(false));
         harness.epoch = None;
-        assert_eq!(harness.after(OwnerInput::Lost(1)), "dismiss, take back, displaced from 1");
+        assert_eq!(harness.after(LeaderInput::Fenced(1)), "dismiss, take back, displaced from 1");
         harness.epoch = Some(3);
         // An earlier poll still reports that this daemon holds the lock.
         harness.due = None;
-        let seen = OwnerInput::Seen { lock: Ok(Some(false)), signs: Ok(Signs::default()) };
+        let seen = LeaderInput::Polled { lock: Ok(Some(false)), heartbeats: Ok(Heartbeats::default()) };
         assert_eq!(harness.after(seen), "refresh");
-        assert_eq!(harness.advance(COURTESY - LOCK_POLL), "");
+        assert_eq!(harness.advance(STEP_DOWN_DELAY - LOCK_POLL_INTERVAL), "");
         harness.lock = None;
         harness.others_alive = true;
         assert_eq!(harness.advance(LEASE * 3), "");
@@ -653,11 +680,11 @@ mod tests {
         harness.epoch = Some(2);
         // A publisher has crashed, and its leases are not recovered yet.
         harness.waiting = Some(Vec::new());
-        assert_eq!(harness.after(OwnerInput::Crashed { publisher: 0, why: String::new() }), "crash 1");
-        assert_eq!(harness.after(OwnerInput::Lost(1)), "dismiss");
-        assert_eq!(harness.after(OwnerInput::Lost(1)), "", "a second publisher was fenced");
+        assert_eq!(harness.after(LeaderInput::PublisherCrashed { publisher: 0, reason: String::new() }), "crash 1");
+        assert_eq!(harness.after(LeaderInput::Fenced(1)), "dismiss");
+        assert_eq!(harness.after(LeaderInput::Fenced(1)), "", "a second publisher was fenced");
         assert_eq!(harness.unlock(), "rescue, take back, relay 2, start 0");
-        assert_eq!(harness.after(OwnerInput::Lost(1)), "");
+        assert_eq!(harness.after(LeaderInput::Fenced(1)), "");
     }
 
     #[test]
@@ -666,7 +693,7 @@ mod tests {
         harness.advance(SECOND);
         (harness.lock, harness.waiting) = (Some(true), Some(Vec::new()));
         assert_eq!(harness.advance(SECOND), "refresh, dismiss");
-        assert_eq!(harness.after(OwnerInput::Quiesce), "");
+        assert_eq!(harness.after(LeaderInput::Drain), "");
         assert_eq!(harness.unlock(), "take by lock");
         assert_eq!(harness.advance(LEASE), "");
     }
@@ -674,9 +701,9 @@ mod tests {
     #[test]
     fn stopped_writer_is_not_reported_during_a_drain() {
         let mut harness = Harness::new(Some(false));
-        assert_eq!(harness.after(OwnerInput::Quiesce), "");
+        assert_eq!(harness.after(LeaderInput::Drain), "");
         let gone = StoreError::Crashed("the writer has stopped".into());
-        assert_eq!(harness.after(OwnerInput::Failed(OwnerJob::ShowLife, gone)), "");
+        assert_eq!(harness.after(LeaderInput::JobFailed(LeaderJob::LeaderHeartbeat, gone)), "");
     }
 
     #[test]
@@ -684,7 +711,7 @@ mod tests {
         let mut harness = Harness::new(Some(false));
         let mut crash = |after: Duration| {
             harness.advance(after);
-            harness.after(OwnerInput::Crashed { publisher: 0, why: String::new() })
+            harness.after(LeaderInput::PublisherCrashed { publisher: 0, reason: String::new() })
         };
         assert_eq!(crash(SECOND), "crash 1, rescue, start 0");
         // The first crash has left the restart window.
@@ -698,7 +725,7 @@ mod tests {
     #[test]
     fn new_subject_is_recorded_before_publishers_use_it() {
         let mut harness = Harness::new(Some(false));
-        let reconfigure = || OwnerInput::Adopt(Arc::new(rules("events.v2.{event}")));
+        let reconfigure = || LeaderInput::Reconfigure(Arc::new(rules("events.v2.{event}")));
         assert_eq!(harness.after(reconfigure()), "note events.v2.{event}, reconfigure");
         assert_eq!(harness.after(reconfigure()), "reconfigure");
         assert_eq!(Harness::new(None).after(reconfigure()), "reconfigure", "a standby records nothing");

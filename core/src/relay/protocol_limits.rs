@@ -14,23 +14,23 @@
 use std::time::{Duration, Instant};
 
 /// The sustained interval between two checks of whether a known limit still applies. The server logs each as an error.
-const RECHECK: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of checks that may follow each other faster than that.
 const RECHECK_BURST: u32 = 3;
 
 /// A limit of the NATS protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Limit {
+pub enum SizeLimit {
     /// `max_payload` of the server, the account or the user.
     Payload,
     /// `max_control_line` of the server.
     ControlLine,
 }
 
-impl Limit {
+impl SizeLimit {
     /// Returns the limit that an `-ERR` line from the server names, if any.
-    pub fn named_by(error: &str) -> Option<Self> {
+    pub fn from_server_error(error: &str) -> Option<Self> {
         let error = error.to_ascii_lowercase();
         let names = [("maximum payload", Self::Payload), ("maximum control line", Self::ControlLine)];
         names.into_iter().find(|(name, _)| error.contains(name)).map(|(_, limit)| limit)
@@ -60,18 +60,18 @@ impl WireSize {
         Self { payload: self.payload.max(other.payload), control_line: self.control_line.max(other.control_line) }
     }
 
-    fn get(self, limit: Limit) -> usize {
+    fn get(self, limit: SizeLimit) -> usize {
         match limit {
-            Limit::Payload => self.payload,
-            Limit::ControlLine => self.control_line,
+            SizeLimit::Payload => self.payload,
+            SizeLimit::ControlLine => self.control_line,
         }
     }
 }
 
 /// A test of whether the server accepts a size. It uses up a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Probe {
-    pub limit: Limit,
+pub struct SizeProbe {
+    pub limit: SizeLimit,
     pub size: usize,
 }
 
@@ -87,8 +87,8 @@ pub enum ProbeResult {
 
 /// What is known and suspected about one limit.
 #[derive(Debug)]
-struct Bound {
-    limit: Limit,
+struct LimitState {
+    limit: SizeLimit,
     /// The smallest size that the server has rejected.
     rejected: Option<usize>,
     /// Sizes that remain to be decided, ascending and distinct.
@@ -101,7 +101,7 @@ struct Bound {
 /// What the client has learned about the limits of its server. It outlives connections.
 #[derive(Debug)]
 pub struct ProtocolLimits {
-    bounds: [Bound; 2],
+    states: [LimitState; 2],
     /// Whether the previous connection was lost with suspects too.
     had_suspects: bool,
     /// The end of the time used up by earlier checks, at one [`RECHECK_INTERVAL`] each.
@@ -110,23 +110,27 @@ pub struct ProtocolLimits {
 
 impl Default for ProtocolLimits {
     fn default() -> Self {
-        let state = |limit| Bound { limit, rejected: None, suspects: Vec::new(), is_bisecting: false };
-        Self { bounds: [Limit::Payload, Limit::ControlLine].map(state), had_suspects: false, rechecked_until: None }
+        let state = |limit| LimitState { limit, rejected: None, suspects: Vec::new(), is_bisecting: false };
+        Self {
+            states: [SizeLimit::Payload, SizeLimit::ControlLine].map(state),
+            had_suspects: false,
+            rechecked_until: None,
+        }
     }
 }
 
 impl ProtocolLimits {
     /// Returns why a message of this size must not be sent, if the server is known to reject it.
     pub fn violation(&self, size: WireSize) -> Option<String> {
-        self.bounds.iter().find_map(|&Bound { limit, rejected, .. }| {
+        self.states.iter().find_map(|&LimitState { limit, rejected, .. }| {
             let size = size.get(limit);
             let rejected = rejected.filter(|rejected| size >= *rejected)?;
             Some(match limit {
-                Limit::Payload => format!(
+                SizeLimit::Payload => format!(
                     "too large: {size} bytes with its headers, and max_payload of the NATS account, user or server is \
                      less than {rejected} (Maximum Payload Violation)"
                 ),
-                Limit::ControlLine => format!(
+                SizeLimit::ControlLine => format!(
                     "subject too long: its control line has {size} bytes, and max_control_line of the NATS server is \
                      less than {rejected} (maximum control line exceeded)"
                 ),
@@ -140,8 +144,8 @@ impl ProtocolLimits {
     /// That error is often lost, because the server resets the connection while the client is still writing. Without
     /// it, the search begins at the second loss in a row with a message larger than any stored one, so a single outage
     /// costs no probe.
-    pub fn on_connection_lost(&mut self, named: Option<Limit>, stored: WireSize, unanswered: &[WireSize]) {
-        for state in &mut self.bounds {
+    pub fn on_connection_lost(&mut self, named: Option<SizeLimit>, stored: WireSize, unanswered: &[WireSize]) {
+        for state in &mut self.states {
             let cleared = match named {
                 // A reload may have lowered the limit below sizes that were stored earlier.
                 Some(limit) if limit == state.limit => 0,
@@ -161,16 +165,16 @@ impl ProtocolLimits {
     }
 
     /// Returns the probe that the next connection must run before publishing resumes.
-    pub fn next_probe(&self) -> Option<Probe> {
-        let Bound { limit, suspects, is_bisecting, .. } =
-            self.bounds.iter().find(|state| !state.suspects.is_empty())?;
+    pub fn next_probe(&self) -> Option<SizeProbe> {
+        let LimitState { limit, suspects, is_bisecting, .. } =
+            self.states.iter().find(|state| !state.suspects.is_empty())?;
         let last = suspects.len() - 1;
-        Some(Probe { limit: *limit, size: suspects[if *is_bisecting { last / 2 } else { last }] })
+        Some(SizeProbe { limit: *limit, size: suspects[if *is_bisecting { last / 2 } else { last }] })
     }
 
     /// Records the result of a probe. Returns whether it lifts a known limit.
-    pub fn record(&mut self, Probe { limit, size }: Probe, result: ProbeResult) -> bool {
-        let state = &mut self.bounds[limit as usize];
+    pub fn record(&mut self, SizeProbe { limit, size }: SizeProbe, result: ProbeResult) -> bool {
+        let state = &mut self.states[limit as usize];
         match result {
             ProbeResult::Accepted => {
                 state.suspects.retain(|suspect| *suspect > size);
@@ -190,12 +194,13 @@ impl ProtocolLimits {
     /// Returns the probes to run before oversized events fail, because an operator may have raised a limit.
     ///
     /// Returns `None` if the limits were confirmed within the last second, several times in a row.
-    pub fn recheck(&mut self, now: Instant) -> Option<Vec<Probe>> {
-        let known = self.bounds.iter().filter_map(|state| Some(Probe { limit: state.limit, size: state.rejected? }));
-        let probes: Vec<Probe> = known.collect();
+    pub fn recheck(&mut self, now: Instant) -> Option<Vec<SizeProbe>> {
+        let known =
+            self.states.iter().filter_map(|state| Some(SizeProbe { limit: state.limit, size: state.rejected? }));
+        let probes: Vec<SizeProbe> = known.collect();
         if !probes.is_empty() {
-            let until = self.rechecked_until.map_or(now, |until| until.max(now)) + RECHECK;
-            if until > now + RECHECK * RECHECK_BURST {
+            let until = self.rechecked_until.map_or(now, |until| until.max(now)) + RECHECK_INTERVAL;
+            if until > now + RECHECK_INTERVAL * RECHECK_BURST {
                 return None;
             }
             self.rechecked_until = Some(until);
@@ -204,7 +209,7 @@ impl ProtocolLimits {
     }
 
     fn end_search(&mut self) {
-        self.bounds.iter_mut().for_each(|state| state.suspects.clear());
+        self.states.iter_mut().for_each(|state| state.suspects.clear());
     }
 }
 
@@ -231,7 +236,7 @@ mod tests {
 
     fn rejecting(size: usize) -> ProtocolLimits {
         let mut limits = ProtocolLimits::default();
-        limits.record(Probe { limit: Limit::Payload, size }, ProbeResult::Rejected);
+        limits.record(SizeProbe { limit: SizeLimit::Payload, size }, ProbeResult::Rejected);
         limits
     }
 
@@ -263,9 +268,9 @@ mod tests {
 
     #[test]
     fn only_size_errors_name_a_limit() {
-        assert_eq!(Limit::named_by("Maximum Payload Violation"), Some(Limit::Payload));
-        assert_eq!(Limit::named_by("maximum control line exceeded"), Some(Limit::ControlLine));
-        assert_eq!(Limit::named_by("maximum connections exceeded"), None);
+        assert_eq!(SizeLimit::from_server_error("Maximum Payload Violation"), Some(SizeLimit::Payload));
+        assert_eq!(SizeLimit::from_server_error("maximum control line exceeded"), Some(SizeLimit::ControlLine));
+        assert_eq!(SizeLimit::from_server_error("maximum connections exceeded"), None);
     }
 
     #[test]
@@ -285,7 +290,7 @@ mod tests {
     #[test]
     fn named_limit_is_searched_immediately() {
         let mut limits = ProtocolLimits::default();
-        limits.on_connection_lost(Some(Limit::Payload), payload(5_000), &[payload(500), payload(2_000)]);
+        limits.on_connection_lost(Some(SizeLimit::Payload), payload(5_000), &[payload(500), payload(2_000)]);
         assert_eq!(search(&mut limits, payload(1_000)), 2);
         assert_eq!(limits.violation(payload(500)), None);
         let reason = limits.violation(payload(2_001)).expect("too large");
@@ -305,7 +310,7 @@ mod tests {
     #[test]
     fn rechecks_are_limited_to_one_per_second() {
         let (mut limits, start) = (rejecting(2_000), Instant::now());
-        let allowed = (0..50).filter(|tenth| limits.recheck(start + RECHECK / 10 * *tenth).is_some());
+        let allowed = (0..50).filter(|tenth| limits.recheck(start + RECHECK_INTERVAL / 10 * *tenth).is_some());
         assert_eq!(allowed.collect::<Vec<u32>>(), [0, 1, 2, 10, 20, 30, 40]);
     }
 }

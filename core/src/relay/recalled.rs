@@ -2,12 +2,12 @@
 
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::head::has_control;
-use crate::inbox::identity::Inbound;
+use crate::inbox::identity::InboundMessage;
 use crate::message::percent_decode;
 
 /// An event in the stream that this outbox published.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recalled {
+pub struct StoredEvent {
     pub stream_seq: u64,
     /// When the server stored it.
     pub stored_at: Millis,
@@ -21,24 +21,24 @@ pub struct Recalled {
 
 /// One page of a reverse scan of the stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
+pub struct StoredEventPage {
     /// The creation time of the stream.
-    pub created: String,
-    pub events: Vec<Recalled>,
+    pub stream_created: String,
+    pub events: Vec<StoredEvent>,
     /// Whether the scan has reached the start of the stream.
     pub is_last: bool,
 }
 
 /// The largest version or `seq` accepted. Any client with publish permission can forge our headers, and counters are
 /// raised above the values read here, so those values must stay far from overflow.
-const BELIEVED: i64 = 1 << 53;
+const MAX_COUNTER: i64 = 1 << 53;
 
-impl Recalled {
+impl StoredEvent {
     /// Parses a message. Returns `None` if it is not an event published by the outbox of `source`.
-    pub fn of(message: &Inbound, source: &str) -> Option<Self> {
+    pub fn from_message(message: &InboundMessage, source: &str) -> Option<Self> {
         let header = |name: &str| message.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| v);
         let text = |name: &str| percent_decode(header(name)?);
-        let number = |name: &str| header(name)?.parse().ok().filter(|n| (1..=BELIEVED).contains(n));
+        let number = |name: &str| header(name)?.parse().ok().filter(|n| (1..=MAX_COUNTER).contains(n));
         if text("ce-source")? != source {
             return None;
         }
@@ -58,7 +58,7 @@ impl Recalled {
 mod tests {
     use super::*;
 
-    fn message(source: &str, seq: &str) -> Inbound {
+    fn message(source: &str, seq: &str) -> InboundMessage {
         let headers = [
             ("ce-id", "e%201"),
             ("ce-source", source),
@@ -67,18 +67,23 @@ mod tests {
             ("Outboxd-Aggregate-Version", "4"),
             ("Outboxd-Seq", seq),
         ];
-        Inbound { stream_seq: 7, stored_at: 1_500_000, headers: headers.into_iter().collect(), ..Inbound::default() }
+        InboundMessage {
+            stream_seq: 7,
+            stored_at: 1_500_000,
+            headers: headers.into_iter().collect(),
+            ..InboundMessage::default()
+        }
     }
 
     #[test]
     fn only_events_of_the_same_source_are_parsed() {
-        let event = Recalled::of(&message("plant-a", "12"), "plant-a").expect("an event of this source");
+        let event = StoredEvent::from_message(&message("plant-a", "12"), "plant-a").expect("an event of this source");
         assert_eq!((event.event_id.as_str(), event.seq, event.aggregate_version), ("e 1", 12, 4));
         assert_eq!((event.stream_seq, event.stored_at), (7, 1));
-        assert_eq!(Recalled::of(&message("plant-b", "12"), "plant-a"), None);
-        assert_eq!(Recalled::of(&Inbound::default(), "plant-a"), None);
+        assert_eq!(StoredEvent::from_message(&message("plant-b", "12"), "plant-a"), None);
+        assert_eq!(StoredEvent::from_message(&InboundMessage::default(), "plant-a"), None);
         for forged in ["9223372036854775807", "0", "-1", "x", ""] {
-            assert_eq!(Recalled::of(&message("plant-a", forged), "plant-a"), None, "{forged:?}");
+            assert_eq!(StoredEvent::from_message(&message("plant-a", forged), "plant-a"), None, "{forged:?}");
         }
     }
 }

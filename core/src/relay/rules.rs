@@ -4,27 +4,27 @@ use std::time::Duration;
 
 use crate::event::{Millis, PendingEvent};
 use crate::limits;
-use crate::message::Format;
-use crate::relay::decide::RetryRules;
-use crate::subject::{Fields, Template};
+use crate::message::BodyFormat;
+use crate::relay::decide::RetryPolicy;
+use crate::subject::{SubjectFields, SubjectTemplate};
 
 /// How the aggregates are divided among publishers.
 ///
 /// The default is one publisher. With two, every page of the outbox is read and written twice, which costs a third more
 /// CPU per event (docs/adr/0005).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Crew {
+pub struct Partitioning {
     /// The number of publishers. Each aggregate belongs to exactly one.
     pub publishers: usize,
     /// The number of batches that each publisher leases at a time.
-    pub batches: usize,
+    pub batches_per_fetch: usize,
 }
 
-impl Crew {
+impl Partitioning {
     /// Uses exactly `publishers` publishers (`relay.publishers`), regardless of the CPU count. A single publisher
     /// leases two batches at a time, so that the default batch size fills [`limits::WINDOW`].
     pub fn new(publishers: usize) -> Self {
-        Self { publishers, batches: if publishers == 1 { 2 } else { 1 } }
+        Self { publishers, batches_per_fetch: if publishers == 1 { 2 } else { 1 } }
     }
 }
 
@@ -38,19 +38,19 @@ pub struct MaxRate {
 
 /// The settings of the publishers and the leader election.
 #[derive(Clone, Debug)]
-pub struct RelayRules {
+pub struct RelaySettings {
     /// The identity used in `ce-source` and `Nats-Msg-Id`.
     pub source: String,
     /// The name of the stream (`stream.name`).
     pub stream: String,
-    pub template: Template,
+    pub template: SubjectTemplate,
     /// Earlier subject templates, newest first. An in-doubt event may have been published with one of them.
-    pub formerly: Vec<Template>,
-    pub format: Format,
+    pub previous_templates: Vec<SubjectTemplate>,
+    pub format: BodyFormat,
     /// Whether order within an aggregate is preserved (`relay.ordering`).
     pub ordered: bool,
     /// Whether a failed event blocks its successors (`relay.on_failed`).
-    pub hold: bool,
+    pub block_on_failure: bool,
     /// The most rows per lease.
     pub batch: usize,
     /// The most bytes per lease.
@@ -62,10 +62,10 @@ pub struct RelayRules {
     pub barrier: bool,
     pub lease: Duration,
     pub ack_wait: Duration,
-    pub retry: RetryRules,
+    pub retry: RetryPolicy,
 }
 
-impl RelayRules {
+impl RelaySettings {
     pub(super) fn lease_millis(&self) -> Millis {
         millis(self.lease)
     }
@@ -75,21 +75,21 @@ impl RelayRules {
     }
 
     /// Adds templates that events were published with, newest first.
-    pub fn remember(&mut self, used: impl IntoIterator<Item = Template>) {
+    pub fn add_previous_templates(&mut self, used: impl IntoIterator<Item = SubjectTemplate>) {
         for template in used {
-            if template != self.template && !self.formerly.contains(&template) {
-                self.formerly.push(template);
+            if template != self.template && !self.previous_templates.contains(&template) {
+                self.previous_templates.push(template);
             }
         }
-        self.formerly.truncate(limits::SUBJECTS);
+        self.previous_templates.truncate(limits::SUBJECT_TEMPLATES);
     }
 
     /// Returns every subject that an event may have been published to.
-    pub fn subjects(&self, event: &PendingEvent) -> Vec<String> {
-        let fields = Fields::of(event, &self.source);
-        let templates = std::iter::once(&self.template).chain(&self.formerly);
+    pub fn possible_subjects(&self, event: &PendingEvent) -> Vec<String> {
+        let fields = SubjectFields::from_event(event, &self.source);
+        let templates = std::iter::once(&self.template).chain(&self.previous_templates);
         let recorded =
-            event.suspect.iter().flat_map(|suspect| suspect.subjects.split(' ')).filter(|subject| !subject.is_empty());
+            event.in_doubt.iter().flat_map(|suspect| suspect.subjects.split(' ')).filter(|subject| !subject.is_empty());
         // Rendering fails for a subject that is too long, but such a subject was never sent.
         templates.filter_map(|template| template.render(&fields).ok()).chain(recorded.map(str::to_owned)).collect()
     }
@@ -108,24 +108,24 @@ pub(crate) mod tests {
     use crate::event::AggregateKey;
 
     /// Returns minimal settings for tests.
-    pub(crate) fn rules(template: &str) -> RelayRules {
+    pub(crate) fn rules(template: &str) -> RelaySettings {
         let s = Duration::from_secs;
-        RelayRules {
+        RelaySettings {
             barrier: true,
             source: "plant-a".into(),
             stream: "EVENTS".into(),
-            template: Template::parse(template).unwrap(),
-            formerly: Vec::new(),
-            format: Format::Envelope,
+            template: SubjectTemplate::parse(template).unwrap(),
+            previous_templates: Vec::new(),
+            format: BodyFormat::Envelope,
             ordered: true,
-            hold: true,
+            block_on_failure: true,
             batch: 1,
             batch_bytes: 1,
             linger: Duration::ZERO,
             max_rate: MaxRate::default(),
             lease: s(30),
             ack_wait: s(1),
-            retry: RetryRules {
+            retry: RetryPolicy {
                 backoff: Backoff::new(s(1), 2.0, s(1), Jitter::None).unwrap(),
                 max_attempts: 1,
                 min_failing_for: s(1),
@@ -135,11 +135,11 @@ pub(crate) mod tests {
 
     #[test]
     fn possible_subjects_include_previous_templates() {
-        let template = |text: &str| Template::parse(text).unwrap();
+        let template = |text: &str| SubjectTemplate::parse(text).unwrap();
         let mut settings = rules("events.v3.{aggregate_id}");
         for used in [["events.v2.{event}", "events.v3.{aggregate_id}"], ["events.{aggregate_id}", "events.v2.{event}"]]
         {
-            settings.remember(used.map(template));
+            settings.add_previous_templates(used.map(template));
         }
         let event = PendingEvent {
             seq: 1,
@@ -158,17 +158,19 @@ pub(crate) mod tests {
             attempt_count: 0,
             failing_since: None,
             crashes: 0,
-            suspect: None,
+            in_doubt: None,
             replay: 0,
         };
-        assert_eq!(settings.subjects(&event), ["events.v3.7", "events.v2.new", "events.7"]);
-        settings.remember((0..20).map(|n| template(&format!("events.{n}"))));
-        assert_eq!(settings.formerly.len(), limits::SUBJECTS);
+        assert_eq!(settings.possible_subjects(&event), ["events.v3.7", "events.v2.new", "events.7"]);
+        settings.add_previous_templates((0..20).map(|n| template(&format!("events.{n}"))));
+        assert_eq!(settings.previous_templates.len(), limits::SUBJECT_TEMPLATES);
     }
 
     #[test]
     fn single_publisher_leases_two_batches() {
-        let actual = [1, 2, 5, 64].map(Crew::new).map(|partitioning| (partitioning.publishers, partitioning.batches));
+        let actual = [1, 2, 5, 64]
+            .map(Partitioning::new)
+            .map(|partitioning| (partitioning.publishers, partitioning.batches_per_fetch));
         assert_eq!(actual, [(1, 2), (2, 1), (5, 1), (64, 1)]);
     }
 }

@@ -5,57 +5,57 @@
 
 use crate::event::Millis;
 use crate::message::WireMessage;
-use crate::relay::rules::{Crew, MaxRate};
+use crate::relay::rules::{MaxRate, Partitioning};
 
 /// The most credit that can accumulate, which is also the largest burst.
-const SAVED: Millis = 100;
+const BURST_WINDOW: Millis = 100;
 
 /// Limits one publisher to its share of the rate.
 #[derive(Debug, Default)]
-pub(super) struct Throttle {
+pub(super) struct RateLimiter {
     /// The earliest time at which the next message may be sent.
-    paid_at: i64,
+    next_send_micros: i64,
 }
 
-impl Throttle {
+impl RateLimiter {
     /// Returns when sending is allowed again, or `None` if it is allowed now.
-    pub(super) fn opens_at(&self, now: Millis) -> Option<Millis> {
-        (self.paid_at > now * 1_000).then(|| self.paid_at.div_euclid(1_000) + 1)
+    pub(super) fn blocked_until(&self, now: Millis) -> Option<Millis> {
+        (self.next_send_micros > now * 1_000).then(|| self.next_send_micros.div_euclid(1_000) + 1)
     }
 
     /// Allows sending immediately, after the clock jumped backwards.
-    pub(super) fn hurry(&mut self, now: Millis) {
-        self.paid_at = self.paid_at.min(now * 1_000);
+    pub(super) fn cancel_delay(&mut self, now: Millis) {
+        self.next_send_micros = self.next_send_micros.min(now * 1_000);
     }
 
     /// Accounts for messages that are sent now.
-    pub(super) fn pay(&mut self, messages: &[WireMessage], rate: MaxRate, partitioning: Crew, now: Millis) {
-        if rate.is_none() {
+    pub(super) fn consume(&mut self, messages: &[WireMessage], rate: MaxRate, partitioning: Partitioning, now: Millis) {
+        if rate.is_unlimited() {
             return;
         }
-        let bytes: usize = messages.iter().map(WireMessage::weight).sum();
+        let bytes: usize = messages.iter().map(WireMessage::byte_len).sum();
         let micros_for = |amount: usize, per_second: u64| match per_second {
             0 => 0,
             _ => ((amount * partitioning.publishers) as u64 * 1_000_000).div_ceil(per_second),
         };
         let cost = micros_for(messages.len(), rate.events).max(micros_for(bytes, rate.bytes));
-        self.paid_at = self.paid_at.max((now - SAVED) * 1_000).saturating_add_unsigned(cost);
+        self.next_send_micros = self.next_send_micros.max((now - BURST_WINDOW) * 1_000).saturating_add_unsigned(cost);
     }
 }
 
 impl MaxRate {
     /// Returns whether neither events nor bytes are limited.
-    pub fn is_none(self) -> bool {
+    pub fn is_unlimited(self) -> bool {
         self == Self::default()
     }
 
     /// Returns how many events and bytes a publisher may send at once, at least one of each.
-    pub(super) fn at_once(self, partitioning: Crew) -> (usize, usize) {
-        self.within(SAVED, partitioning)
+    pub(super) fn burst(self, partitioning: Partitioning) -> (usize, usize) {
+        self.budget(BURST_WINDOW, partitioning)
     }
 
     /// Returns how many events and bytes a publisher may send in `time`, at least one of each.
-    pub(super) fn within(self, time: Millis, partitioning: Crew) -> (usize, usize) {
+    pub(super) fn budget(self, time: Millis, partitioning: Partitioning) -> (usize, usize) {
         let limit = |per_second: u64| match per_second {
             0 => usize::MAX,
             _ => {
@@ -81,13 +81,13 @@ mod tests {
 
     /// Returns how many 100-byte messages the limiter allows in ten seconds.
     fn sent(rate: MaxRate, publishers: usize) -> usize {
-        let (mut limiter, partitioning) = (Throttle::default(), Crew { publishers, batches: 1 });
+        let (mut limiter, partitioning) = (RateLimiter::default(), Partitioning { publishers, batches_per_fetch: 1 });
         let (mut now, mut sent) = (SECOND, 0);
         while now < 11 * SECOND {
-            match limiter.opens_at(now) {
+            match limiter.blocked_until(now) {
                 Some(at) => now = at,
                 None => {
-                    limiter.pay(&[message(100)], rate, partitioning, now);
+                    limiter.consume(&[message(100)], rate, partitioning, now);
                     sent += 1;
                 }
             }
@@ -112,8 +112,8 @@ mod tests {
     #[test]
     fn publishers_share_the_rate() {
         assert!((250..=254).contains(&sent(MaxRate { events: 50, bytes: 0 }, 2)));
-        let partitioning = Crew { publishers: 2, batches: 1 };
-        assert_eq!(MaxRate { events: 50, bytes: 0 }.within(SECOND, partitioning), (25, usize::MAX));
-        assert_eq!(MaxRate { events: 1, bytes: 9 }.at_once(partitioning), (1, 1));
+        let partitioning = Partitioning { publishers: 2, batches_per_fetch: 1 };
+        assert_eq!(MaxRate { events: 50, bytes: 0 }.budget(SECOND, partitioning), (25, usize::MAX));
+        assert_eq!(MaxRate { events: 1, bytes: 9 }.burst(partitioning), (1, 1));
     }
 }

@@ -9,13 +9,13 @@ use rusqlite::Connection;
 use serde::Serialize;
 
 use crate::capture;
-use crate::schema::{self, Layout, ddl, dependents, tools};
-use crate::sqlite::connection::within;
+use crate::schema::{self, SchemaLayout, ddl, dependents, tools};
+use crate::sqlite::connection::with_time_limit;
 use crate::sqlite::direct;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::integrity::{self, Depth, Inconsistent};
+use crate::sqlite::integrity::{self, CheckDepth, InconsistentTable};
 use crate::sqlite::sql_text::{quote, tokens};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -56,17 +56,17 @@ impl Finding {
 /// # Errors
 /// Fails if the database cannot be read or has no supported outboxd schema.
 pub fn check(path: &Path) -> Result<Vec<Finding>> {
-    direct::read(path, |conn| findings(conn, None))
+    direct::read(path, |conn| run_checks(conn, None))
 }
 
 /// Runs the checks on an initialized database. `time_limit` applies to each expensive check separately.
 ///
 /// # Errors
 /// Fails if the database cannot be read.
-pub fn findings(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec<Finding>> {
+pub fn run_checks(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec<Finding>> {
     let mut findings = integrity(conn, time_limit)?;
-    findings.push(mode(conn)?);
-    if let Layout::Ours { version } = schema::inspect(conn)?
+    findings.push(journal_mode(conn)?);
+    if let SchemaLayout::Ours { version } = schema::inspect(conn)?
         && version != ddl::VERSION
     {
         // Triggers can only be compared with this program's definitions, which an upgrade installs anyway.
@@ -85,8 +85,8 @@ pub fn findings(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec<F
     }
     findings.extend(tools::find(conn)?.into_iter().map(|tool| Finding::ok("migration tool", tool.to_string())));
     findings.push(foreign_keys(conn, time_limit)?);
-    for rule in RULES {
-        findings.push(rule.judge(conn, time_limit)?);
+    for rule in ROW_CHECKS {
+        findings.push(rule.run(conn, time_limit)?);
     }
     Ok(findings)
 }
@@ -101,14 +101,14 @@ fn not_finished(check: &'static str, time_limit: Option<Duration>) -> Finding {
 /// Returns one finding, or one for each inconsistent virtual table, because each has its own remedy.
 fn integrity(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec<Finding>> {
     const NAME: &str = "integrity";
-    let depth = if time_limit.is_some() { Depth::Quick } else { Depth::Full };
-    let Some(report) = within(conn, time_limit, || integrity::check(conn, depth))? else {
+    let depth = if time_limit.is_some() { CheckDepth::Quick } else { CheckDepth::Full };
+    let Some(report) = with_time_limit(conn, time_limit, || integrity::check(conn, depth))? else {
         return Ok(vec![not_finished(NAME, time_limit)]);
     };
-    if !report.damage.is_empty() {
+    if !report.corruption.is_empty() {
         let fix =
             "stop every program that uses the database, then restore the latest backup: outboxd db restore BACKUP";
-        return Ok(vec![Finding::fail(NAME, report.damage.join("; "), fix)]);
+        return Ok(vec![Finding::fail(NAME, report.corruption.join("; "), fix)]);
     }
     let mut findings: Vec<Finding> = report.inconsistent.into_iter().map(|table| virtual_table(NAME, table)).collect();
     if findings.is_empty() || !report.unchecked.is_empty() {
@@ -117,7 +117,10 @@ fn integrity(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec<Find
     Ok(findings)
 }
 
-fn virtual_table(check: &'static str, Inconsistent { table, detail, has_external_content }: Inconsistent) -> Finding {
+fn virtual_table(
+    check: &'static str,
+    InconsistentTable { table, detail, has_external_content }: InconsistentTable,
+) -> Finding {
     let rebuild = format!("INSERT INTO {0} ({0}) VALUES ('rebuild')", quote(&table));
     if has_external_content {
         Finding::warn(check, detail, format!("if it should match its content table: {rebuild}"))
@@ -137,14 +140,14 @@ fn foreign_keys(conn: &Connection, time_limit: Option<Duration>) -> Result<Findi
     let (mut violations, mut unchecked) = (0, Vec::new());
     let count = || {
         for table in integrity::ordinary_tables(conn)? {
-            match integrity::attempt(conn.one(SQL, [&table], |row| row.get::<_, i64>(0)))? {
+            match integrity::attempt(conn.fetch_one(SQL, [&table], |row| row.get::<_, i64>(0)))? {
                 Ok(count) => violations += count,
                 Err(why) => unchecked.push(format!("{table} ({why})")),
             }
         }
         Ok(())
     };
-    if within(conn, time_limit, count)?.is_none() {
+    if with_time_limit(conn, time_limit, count)?.is_none() {
         return Ok(not_finished(NAME, time_limit));
     }
     if violations == 0 {
@@ -157,7 +160,7 @@ fn foreign_keys(conn: &Connection, time_limit: Option<Duration>) -> Result<Findi
     Ok(Finding::warn(NAME, detail, "list them with PRAGMA foreign_key_check"))
 }
 
-fn mode(conn: &Connection) -> Result<Finding> {
+fn journal_mode(conn: &Connection) -> Result<Finding> {
     let mode: String = conn.query_row("PRAGMA journal_mode", [], |r| r.get(0)).step("read the journal mode")?;
     Ok(if mode.eq_ignore_ascii_case("wal") {
         Finding::ok("journal mode", mode)
@@ -215,55 +218,55 @@ fn captures(conn: &Connection) -> Result<Finding> {
 }
 
 /// A check for rows that should not exist.
-struct Rule {
+struct RowCheck {
     check: &'static str,
     level: Level,
     /// Counts the offending rows.
     sql: &'static str,
-    what: &'static str,
+    description: &'static str,
     fix: &'static str,
 }
 
-const RULES: &[Rule] = &[
-    Rule {
+const ROW_CHECKS: &[RowCheck] = &[
+    RowCheck {
         check: "failure reasons",
         level: Level::Fail,
         sql: "SELECT count(*) FROM outbox_events WHERE status = 'failed' AND coalesce(last_error, '') = ''",
-        what: "failed events have no reason: another program changed their status",
+        description: "failed events have no reason: another program changed their status",
         fix: "outboxd events list --status failed, then outboxd events retry ID or outboxd events discard ID --reason WHY",
     },
-    Rule {
+    RowCheck {
         check: "pending events",
         level: Level::Fail,
         sql: "SELECT count(*) FROM outbox_events WHERE status = 'pending'
             AND (typeof(aggregate_version) <> 'integer' OR typeof(schema_version) <> 'integer' OR event_id = ''
                 OR aggregate_type = '' OR aggregate_id = '' OR event_type = '' OR octet_length(payload_json) > 67108864)",
-        what: "pending events can never be published: they bypassed the validation triggers or are larger than 64 MiB",
+        description: "pending events can never be published: they bypassed the validation triggers or are larger than 64 MiB",
         fix: "outboxd events list --status pending, then outboxd events discard ID --reason WHY",
     },
-    Rule {
+    RowCheck {
         check: "published events",
         level: Level::Warn,
         // Ignores rows that were published before the classic table was converted.
         sql: "SELECT count(*) FROM outbox_events WHERE status = 'published' AND stream_seq IS NULL
             AND published_at > (SELECT value FROM outboxd_meta WHERE key = 'created_at')",
-        what: "published events cannot be verified: another program published them, so their stream sequence is unknown",
+        description: "published events cannot be verified: another program published them, so their stream sequence is unknown",
         fix: "stop the classic relay that is running alongside outboxd",
     },
-    Rule {
+    RowCheck {
         check: "seq",
         level: Level::Fail,
         sql: "SELECT coalesce((SELECT max(seq) FROM outbox_events), 0)
             > coalesce((SELECT seq FROM sqlite_sequence WHERE name = 'outbox_events'), 0)",
-        what: "the AUTOINCREMENT counter is lower than the highest seq, so values would be reused",
+        description: "the AUTOINCREMENT counter is lower than the highest seq, so values would be reused",
         fix: "UPDATE sqlite_sequence SET seq = (SELECT max(seq) FROM outbox_events) WHERE name = 'outbox_events'",
     },
 ];
 
-impl Rule {
-    fn judge(&self, conn: &Connection, time_limit: Option<Duration>) -> Result<Finding> {
-        let Rule { check, level, sql, what, fix } = *self;
-        let count = within(conn, time_limit, || conn.query_row(sql, [], |r| r.get::<_, i64>(0)).step(STEP))?;
+impl RowCheck {
+    fn run(&self, conn: &Connection, time_limit: Option<Duration>) -> Result<Finding> {
+        let RowCheck { check, level, sql, description: what, fix } = *self;
+        let count = with_time_limit(conn, time_limit, || conn.query_row(sql, [], |r| r.get::<_, i64>(0)).step(STEP))?;
         Ok(match count {
             None => not_finished(check, time_limit),
             Some(0) => Finding::ok(check, ""),

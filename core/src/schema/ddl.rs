@@ -11,7 +11,7 @@
 //! ORMs parse these definitions too. See [`super::portable`] for the resulting rules.
 
 use super::time_triggers;
-use crate::sqlite::sql_text::normal;
+use crate::sqlite::sql_text::normalize;
 
 /// The current schema version, stored in `outboxd_meta`. Numbers are never reused. The `upgrade` module lists the
 /// earlier ones.
@@ -37,7 +37,7 @@ macro_rules! recheck_schema {
 
 /// One object of the schema.
 #[derive(Clone, Copy, Debug)]
-pub struct Object {
+pub struct SchemaObject {
     /// `table`, `index`, `trigger` or `view`.
     pub kind: &'static str,
     pub name: &'static str,
@@ -45,7 +45,7 @@ pub struct Object {
     pub sql: &'static str,
 }
 
-impl Object {
+impl SchemaObject {
     /// Takes the name from the statement, which must start with `CREATE kind name`.
     const fn new(kind: &'static str, sql: &'static str) -> Self {
         let (_, rest) = sql.split_at("CREATE ".len() + kind.len() + " ".len());
@@ -57,32 +57,32 @@ impl Object {
     }
 
     /// Returns whether the stored SQL is equivalent to this definition.
-    pub(crate) fn is_same(&self, stored: &str) -> bool {
-        normal(stored) == normal(self.sql)
+    pub(crate) fn matches(&self, stored: &str) -> bool {
+        normalize(stored) == normalize(self.sql)
     }
 
     /// Returns whether the stored SQL is this view as earlier releases created it.
     pub(crate) fn is_earlier_view(&self, stored: &str) -> bool {
-        self.sql.strip_suffix(recheck_schema!()).is_some_and(|earlier| normal(stored) == normal(earlier))
+        self.sql.strip_suffix(recheck_schema!()).is_some_and(|earlier| normalize(stored) == normalize(earlier))
     }
 }
 
 /// Returns whether the stored SQL is our Debezium view, and not the application's own object named `outbox`.
 pub(crate) fn is_debezium_view(stored: &str) -> bool {
-    DEBEZIUM_VIEW.is_same(stored) || DEBEZIUM_VIEW.is_earlier_view(stored)
+    DEBEZIUM_VIEW.matches(stored) || DEBEZIUM_VIEW.is_earlier_view(stored)
 }
 
-const fn table(sql: &'static str) -> Object {
-    Object::new("table", sql)
+const fn table(sql: &'static str) -> SchemaObject {
+    SchemaObject::new("table", sql)
 }
-const fn index(sql: &'static str) -> Object {
-    Object::new("index", sql)
+const fn index(sql: &'static str) -> SchemaObject {
+    SchemaObject::new("index", sql)
 }
-const fn trigger(sql: &'static str) -> Object {
-    Object::new("trigger", sql)
+const fn trigger(sql: &'static str) -> SchemaObject {
+    SchemaObject::new("trigger", sql)
 }
-const fn view(sql: &'static str) -> Object {
-    Object::new("view", sql)
+const fn view(sql: &'static str) -> SchemaObject {
+    SchemaObject::new("view", sql)
 }
 
 /// The columns of `outbox_events` that a classic table has too.
@@ -107,7 +107,7 @@ pub const CLASSIC_COLUMNS: [&str; 13] = [
 /// The payload is last, so that reading other columns does not traverse its overflow pages. The CHECK on `status`
 /// avoids IN, because SQLite would build a temporary table for a list of more than two values on every insert and
 /// update.
-pub const OUTBOX: Object = table(
+pub const OUTBOX: SchemaObject = table(
     "CREATE TABLE outbox_events (
     event_id          TEXT NOT NULL UNIQUE,
     aggregate_type    TEXT NOT NULL,
@@ -134,7 +134,7 @@ pub const OUTBOX: Object = table(
 );
 
 /// The inbox's deduplication records. An existing classic table has the same two columns and is left unchanged.
-pub const PROCESSED: Object = table(
+pub const PROCESSED: SchemaObject = table(
     "CREATE TABLE processed_events (
     event_id     TEXT PRIMARY KEY NOT NULL,
     processed_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP
@@ -142,7 +142,7 @@ pub const PROCESSED: Object = table(
 );
 
 /// The table of the example domain, created only on request.
-pub const ASSETS: Object = table(
+pub const ASSETS: SchemaObject = table(
     "CREATE TABLE assets (
     asset_id   TEXT PRIMARY KEY NOT NULL,
     name       TEXT NOT NULL,
@@ -154,7 +154,7 @@ pub const ASSETS: Object = table(
 
 /// The last version of each asset that the inbox has applied, per source. Created on first use, like [`ASSETS`]. An
 /// empty blob as the source marks a version from schema 5, which counts for every source.
-pub const ASSET_VERSIONS: Object = table(
+pub const ASSET_VERSIONS: SchemaObject = table(
     "CREATE TABLE outboxd_asset_versions (
     asset_id TEXT NOT NULL,
     source   TEXT NOT NULL,
@@ -164,7 +164,7 @@ pub const ASSET_VERSIONS: Object = table(
 );
 
 /// Responses to requests that carried an `Idempotency-Key`. Created on first use.
-pub const IDEMPOTENCY: Object = table(
+pub const IDEMPOTENCY: SchemaObject = table(
     "CREATE TABLE outboxd_idempotency (
     id      INTEGER PRIMARY KEY AUTOINCREMENT,
     key     TEXT NOT NULL UNIQUE,
@@ -179,7 +179,7 @@ pub const OPTIONAL_TABLES: [&str; 4] =
     [IDEMPOTENCY.name, ASSET_VERSIONS.name, "outboxd_inbox_failures", "outboxd_inbox_versions"];
 
 /// All required tables except the outbox and `processed_events`.
-pub static TABLES: &[Object] = &[
+pub static TABLES: &[SchemaObject] = &[
     table("CREATE TABLE outboxd_meta (key TEXT PRIMARY KEY NOT NULL, value BLOB) WITHOUT ROWID"),
     table(
         "CREATE TABLE outboxd_leases (
@@ -305,7 +305,7 @@ pub static TABLES: &[Object] = &[
 
 /// The indexes. The first has the same name as the classic relay's, so that its `CREATE INDEX IF NOT EXISTS` is a
 /// no-op.
-pub static INDEXES: &[Object] = &[
+pub static INDEXES: &[SchemaObject] = &[
     index("CREATE INDEX idx_outbox_delivery ON outbox_events (seq) WHERE status = 'pending'"),
     index("CREATE INDEX outboxd_failed ON outbox_events (aggregate_type, aggregate_id, seq) WHERE status = 'failed'"),
     // Lets the triggers keep one entry per aggregate, however often it is modified while no relay is running.
@@ -324,7 +324,7 @@ pub static INDEXES: &[Object] = &[
 ///
 /// For a valid row with only the seven required columns, just the WHEN clause runs. The body validates all other rows
 /// and reports what is wrong. `NEW.seq` is -1 if the statement omits it. [`TIME_INSERT`] validates the times.
-pub const GUARD_INSERT: Object = trigger(
+pub const GUARD_INSERT: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_guard_insert BEFORE INSERT ON outbox_events
 WHEN (NEW.seq = -1 AND NEW.status = 'pending'
     AND typeof(NEW.event_id) = 'text' AND NEW.event_id <> ''
@@ -391,7 +391,7 @@ END",
 ///
 /// The content of a pending row cannot change either. The relay may already have read it, and would publish the old
 /// content.
-pub const GUARD_UPDATE: Object = trigger(
+pub const GUARD_UPDATE: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_guard_update BEFORE UPDATE OF seq, event_id, aggregate_type, aggregate_id,
     aggregate_version, event_type, schema_version, payload_json, headers_json ON outbox_events
 BEGIN
@@ -415,17 +415,17 @@ END",
 );
 
 /// Validates and normalizes the times of a new row.
-pub const TIME_INSERT: Object = trigger(time_triggers::INSERT);
+pub const TIME_INSERT: SchemaObject = trigger(time_triggers::INSERT);
 
 /// Validates and normalizes `available_at` when it is assigned.
-pub const TIME_UPDATE: Object = trigger(time_triggers::UPDATE);
+pub const TIME_UPDATE: SchemaObject = trigger(time_triggers::UPDATE);
 
 /// Records the aggregate of a row that is modified behind the relay's cursor in `outboxd_touched`. The entry always
 /// gets a new ID, so that a relay that has read the previous entry does not delete the new one with it.
-pub const TOUCH_UPDATE: Object = trigger(time_triggers::TOUCH_UPDATE);
+pub const TOUCH_UPDATE: SchemaObject = trigger(time_triggers::TOUCH_UPDATE);
 
 /// See [`TOUCH_UPDATE`].
-pub const TOUCH_DELETE: Object = trigger(
+pub const TOUCH_DELETE: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_touch_delete AFTER DELETE ON outbox_events
 WHEN OLD.status <> 'published'
 BEGIN
@@ -436,7 +436,7 @@ END",
 
 /// A shorthand for inserting events, which assigns the version and ID and builds the envelope. Application triggers and
 /// capture triggers use it.
-pub const EMIT_VIEW: Object = view(concat!(
+pub const EMIT_VIEW: SchemaObject = view(concat!(
     "CREATE VIEW outboxd_emit AS
 SELECT aggregate_type, aggregate_id, event_type, payload_json AS data, schema_version, event_id, headers_json \
 FROM outbox_events",
@@ -445,7 +445,7 @@ FROM outbox_events",
 
 /// Generates a UUIDv7 (RFC 9562, section 5.7) and inserts again. This is a separate trigger because both the row and
 /// the envelope need the ID, and SQLite may evaluate an expression with `randomblob` once for each use.
-pub const EMIT_ID: Object = trigger(
+pub const EMIT_ID: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_emit_id INSTEAD OF INSERT ON outboxd_emit
 WHEN NEW.event_id IS NULL
 BEGIN
@@ -462,7 +462,7 @@ END",
 /// raised to the highest version in the outbox, ignoring versions from
 /// [`VERSION_FOLLOWED`](crate::limits::VERSION_FOLLOWED) up. [`GUARD_INSERT`] rejects a repeated ID, because its
 /// version differs.
-pub const EMIT_INSERT: Object = trigger(
+pub const EMIT_INSERT: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_emit_insert INSTEAD OF INSERT ON outboxd_emit
 WHEN NEW.event_id IS NOT NULL
 BEGIN
@@ -492,7 +492,7 @@ END",
 );
 
 /// The outbox with the column names of Debezium's outbox event router (`db migrate --compat debezium`).
-pub const DEBEZIUM_VIEW: Object = view(concat!(
+pub const DEBEZIUM_VIEW: SchemaObject = view(concat!(
     "CREATE VIEW outbox AS
 SELECT event_id AS id, aggregate_type AS aggregatetype, aggregate_id AS aggregateid, event_type AS type, \
     payload_json AS payload FROM outbox_events",
@@ -501,7 +501,7 @@ SELECT event_id AS id, aggregate_type AS aggregatetype, aggregate_id AS aggregat
 
 /// Inserts the event with the next version from a counter, which survives the pruning of old rows. A repeated ID keeps
 /// its version, so that [`GUARD_INSERT`] can distinguish a retry from a different event.
-pub const DEBEZIUM_INSERT: Object = trigger(
+pub const DEBEZIUM_INSERT: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_debezium_insert INSTEAD OF INSERT ON outbox
 BEGIN
     SELECT RAISE(ABORT, 'outboxd: id, aggregatetype and aggregateid must be given')
@@ -524,7 +524,7 @@ END",
 
 /// Ignores deletes. Applications written for Debezium delete their row immediately, but the event must stay until it is
 /// published and pruned.
-pub const DEBEZIUM_DELETE: Object = trigger(
+pub const DEBEZIUM_DELETE: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_debezium_delete INSTEAD OF DELETE ON outbox
 BEGIN
     SELECT 1;
@@ -532,13 +532,13 @@ END",
 );
 
 /// The Debezium view and its triggers, in creation order.
-pub static DEBEZIUM: &[Object] = &[DEBEZIUM_VIEW, DEBEZIUM_INSERT, DEBEZIUM_DELETE];
+pub static DEBEZIUM: &[SchemaObject] = &[DEBEZIUM_VIEW, DEBEZIUM_INSERT, DEBEZIUM_DELETE];
 
 /// Triggers of the outbox and of its views.
-pub static TRIGGERS: &[Object] =
+pub static TRIGGERS: &[SchemaObject] =
     &[GUARD_INSERT, GUARD_UPDATE, TIME_INSERT, TIME_UPDATE, TOUCH_UPDATE, TOUCH_DELETE, EMIT_ID, EMIT_INSERT];
 
 /// Returns the objects that `db init` creates, except `assets`, in creation order.
-pub fn objects() -> impl DoubleEndedIterator<Item = &'static Object> {
+pub fn objects() -> impl DoubleEndedIterator<Item = &'static SchemaObject> {
     [&OUTBOX, &PROCESSED].into_iter().chain(TABLES).chain(INDEXES).chain([&EMIT_VIEW]).chain(TRIGGERS)
 }

@@ -11,8 +11,8 @@ use rusqlite::{Connection, Row};
 
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::{mentions, name_parent_column, quote};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::sql_text::{add_parent_column, mentions, quote};
+use crate::sqlite::statements::CachedStatements;
 
 /// A foreign key of another table that points at the outbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(crate) fn find(conn: &Connection) -> Result<Dependents> {
     const KEYS: &str = "SELECT m.name, f.\"from\", f.\"to\" FROM sqlite_master m, pragma_foreign_key_list(m.name) f
         WHERE m.type = 'table' AND lower(f.\"table\") = 'outbox_events' AND lower(m.name) <> 'outbox_events'";
     let mut found = Dependents::default();
-    for (kind, name, table, sql) in objects_of_others(conn)? {
+    for (kind, name, table, sql) in application_objects(conn)? {
         let own = table.eq_ignore_ascii_case("outbox_events");
         match kind.as_str() {
             "index" if own => found.indexes.push((name, sql)),
@@ -55,17 +55,17 @@ pub(crate) fn find(conn: &Connection) -> Result<Dependents> {
         }
     }
     let read = |r: &Row<'_>| Ok(Reference { table: r.get(0)?, column: r.get(1)?, parent_column: r.get(2)? });
-    found.references = conn.list(KEYS, [], read).step(STEP)?;
+    found.references = conn.fetch_all(KEYS, [], read).step(STEP)?;
     Ok(found)
 }
 
 /// The type, name, table and SQL of a schema object.
-type Stored = (String, String, String, String);
+type StoredObject = (String, String, String, String);
 
 /// Returns the schema objects that are not ours.
-pub(crate) fn objects_of_others(conn: &Connection) -> Result<Vec<Stored>> {
+pub(crate) fn application_objects(conn: &Connection) -> Result<Vec<StoredObject>> {
     const SQL: &str = "SELECT type, name, tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL ORDER BY rowid";
-    let mut objects: Vec<Stored> = conn.list(SQL, [], |r| r.try_into()).step(STEP)?;
+    let mut objects: Vec<StoredObject> = conn.fetch_all(SQL, [], |r| r.try_into()).step(STEP)?;
     // A view named `outbox` may be the application's own.
     objects.retain(|(_, name, _, sql)| !is_ours(name) && !ddl::is_debezium_view(sql));
     Ok(objects)
@@ -80,13 +80,13 @@ pub(crate) fn is_ours(name: &str) -> bool {
 }
 
 /// The result of each probe: SQLite's error, or the number of foreign key violations.
-pub(crate) type Tried = BTreeMap<String, std::result::Result<i64, String>>;
+pub(crate) type ProbeResults = BTreeMap<String, std::result::Result<i64, String>>;
 
 /// Compiles a query on every view and each kind of write to every table with triggers, without running them. Also
 /// counts foreign key violations.
-pub(crate) fn try_all(conn: &Connection, dependents: &Dependents) -> Result<Tried> {
-    let mut results = Tried::new();
-    let names = |sql| conn.list(sql, [], |r| r.get::<_, String>(0)).step(STEP);
+pub(crate) fn probe(conn: &Connection, dependents: &Dependents) -> Result<ProbeResults> {
+    let mut results = ProbeResults::new();
+    let names = |sql| conn.fetch_all(sql, [], |r| r.get::<_, String>(0)).step(STEP);
     let mut compile = |what: String, sql: &str| {
         results.insert(what, conn.prepare(sql).map(|_| 0).map_err(|e| e.to_string()));
     };
@@ -111,7 +111,7 @@ pub(crate) fn try_all(conn: &Connection, dependents: &Dependents) -> Result<Trie
 }
 
 /// Returns an error if a probe that succeeded before fails afterwards.
-pub(crate) fn compare(before: &Tried, after: &Tried) -> Result<()> {
+pub(crate) fn check_regressions(before: &ProbeResults, after: &ProbeResults) -> Result<()> {
     let mut broken = Vec::new();
     for (what, old) in before {
         match (old, after.get(what)) {
@@ -137,7 +137,7 @@ pub(crate) fn row_counts(conn: &Connection, dependents: &Dependents) -> Result<B
 }
 
 /// Recreates the application's indexes and triggers on the outbox.
-pub(crate) fn restore(conn: &Connection, dependents: &Dependents) -> Result<()> {
+pub(crate) fn recreate(conn: &Connection, dependents: &Dependents) -> Result<()> {
     for (name, sql) in dependents.indexes.iter().chain(&dependents.triggers) {
         conn.execute_batch(sql)
             .map_err(|e| StoreError::Refused(format!("cannot recreate {name}, so nothing was changed: {e}")))?;
@@ -147,7 +147,7 @@ pub(crate) fn restore(conn: &Connection, dependents: &Dependents) -> Result<()> 
 
 /// Adds `event_id` to foreign keys that omit the parent column. They referred to the old primary key, and would
 /// otherwise refer to `seq`.
-pub(crate) fn name_parent_columns(conn: &Connection, dependents: &Dependents) -> Result<()> {
+pub(crate) fn add_parent_columns(conn: &Connection, dependents: &Dependents) -> Result<()> {
     const STEP: &str = "update the foreign keys that reference the outbox";
     let implicit: Vec<&str> =
         dependents.references.iter().filter(|r| r.parent_column.is_none()).map(|r| r.table.as_str()).collect();
@@ -157,7 +157,7 @@ pub(crate) fn name_parent_columns(conn: &Connection, dependents: &Dependents) ->
     conn.execute_batch("PRAGMA writable_schema = ON").step(STEP)?;
     for table in implicit {
         let Some((_, sql)) = schema::stored_sql(conn, table)? else { continue };
-        if let Some(edited) = name_parent_column(&sql, "outbox_events", "event_id") {
+        if let Some(edited) = add_parent_column(&sql, "outbox_events", "event_id") {
             conn.execute("UPDATE sqlite_master SET sql = ?1 WHERE type = 'table' AND name = ?2", (edited, table))
                 .step(STEP)?;
         }
@@ -177,21 +177,21 @@ pub(crate) fn extra_definitions(conn: &Connection, columns: &[String]) -> Result
         let default = default.map(|d| format!(" DEFAULT ({d})")).unwrap_or_default();
         let _ = writeln!(text, "    {} {kind}{not_null}{default},", quote(column));
     }
-    Ok((text, own_keys(conn)?))
+    Ok((text, table_constraints(conn)?))
 }
 
-fn own_keys(conn: &Connection) -> Result<String> {
+fn table_constraints(conn: &Connection) -> Result<String> {
     // A self-reference without a column referred to the old primary key.
     const SQL: &str = "SELECT id, \"from\", \"table\",
             coalesce(\"to\", CASE WHEN lower(\"table\") = 'outbox_events' THEN 'event_id' END),
             'ON UPDATE ' || on_update || ' ON DELETE ' || on_delete
         FROM pragma_foreign_key_list('outbox_events') ORDER BY id, seq";
     let columns: Vec<(i64, String, String, Option<String>, String)> =
-        conn.list(SQL, [], |r| r.try_into()).step(STEP)?;
+        conn.fetch_all(SQL, [], |r| r.try_into()).step(STEP)?;
     // SQLite merges a UNIQUE constraint that the new table already has.
     const UNIQUE: &str = "SELECT group_concat('\"' || replace(i.name, '\"', '\"\"') || '\"')
         FROM pragma_index_list('outbox_events') AS l, pragma_index_info(l.name) AS i WHERE l.origin = 'u' GROUP BY l.name";
-    let unique: Vec<String> = conn.list(UNIQUE, [], |r| r.get(0)).step(STEP)?;
+    let unique: Vec<String> = conn.fetch_all(UNIQUE, [], |r| r.get(0)).step(STEP)?;
     let mut text: String = unique.iter().map(|columns| format!(",\n    UNIQUE ({columns})")).collect();
     for key in columns.chunk_by(|one, next| one.0 == next.0) {
         let (_, _, table, _, rules) = &key[0];

@@ -12,9 +12,9 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::outbox::audit;
-use crate::schema::takeover::{self, Plan};
-use crate::schema::{self, Layout, ddl, repair, upgrade};
-use crate::sqlite::connection::{self, Access, Settings};
+use crate::schema::takeover::{self, ConversionPlan};
+use crate::schema::{self, SchemaLayout, ddl, repair, upgrade};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 
 /// The options of `db migrate`.
@@ -32,31 +32,31 @@ pub struct MigrateOptions {
 
 /// What a migration did, or would do.
 #[derive(Clone, Debug)]
-pub struct Migration {
+pub struct MigrationReport {
     pub path: PathBuf,
-    pub from: Layout,
+    pub from: SchemaLayout,
     /// The analysis of a classic outbox. `None` if the database already has our schema.
-    pub plan: Option<Plan>,
+    pub plan: Option<ConversionPlan>,
     /// A description of each change. Empty if none was needed.
-    pub done: Vec<String>,
+    pub changes: Vec<String>,
     /// What a dry run found missing or outdated in a database of the current version.
     pub repairs: Vec<String>,
     /// Notices for the operator, such as the conversion to WAL mode.
     pub notes: Vec<String>,
     /// How long the write lock was held; `None` for a dry run.
-    pub locked: Option<Duration>,
+    pub lock_duration: Option<Duration>,
 }
 
-impl Migration {
-    fn of(path: &Path, from: Layout) -> Self {
+impl MigrationReport {
+    fn new(path: &Path, from: SchemaLayout) -> Self {
         Self {
             path: path.into(),
             from,
             plan: None,
-            done: Vec::new(),
+            changes: Vec::new(),
             repairs: Vec::new(),
             notes: Vec::new(),
-            locked: None,
+            lock_duration: None,
         }
     }
 }
@@ -66,20 +66,24 @@ impl Migration {
 /// # Errors
 /// Returns [`StoreError::NoFile`], [`StoreError::NoTables`], [`StoreError::Newer`], [`StoreError::Foreign`], or
 /// [`StoreError::Refused`] with all reasons. The database is unchanged in each case.
-pub fn migrate(path: &Path, options: &MigrateOptions) -> Result<Migration> {
-    migrate_telling(path, options, &|_| {})
+pub fn migrate(path: &Path, options: &MigrateOptions) -> Result<MigrationReport> {
+    migrate_with_progress(path, options, &|_| {})
 }
 
 /// Like [`migrate`], but calls `progress` at the start of each step.
 ///
 /// # Errors
 /// See [`migrate`].
-pub fn migrate_telling(path: &Path, options: &MigrateOptions, progress: &dyn Fn(String)) -> Result<Migration> {
-    let settings = Settings { busy_timeout: Duration::from_secs(30), ..Settings::default() };
+pub fn migrate_with_progress(
+    path: &Path,
+    options: &MigrateOptions,
+    progress: &dyn Fn(String),
+) -> Result<MigrationReport> {
+    let settings = ConnectionSettings { busy_timeout: Duration::from_secs(30), ..ConnectionSettings::default() };
     // Convert to WAL mode only at the end, so that a rejected migration leaves the file unchanged.
-    let mut conn = connection::open_as_it_is(path, Access::Write, &settings)?;
+    let mut conn = connection::open_without_conversion(path, Access::Write, &settings)?;
     let mut upgraded = Vec::new();
-    if matches!(schema::inspect(&conn)?, Layout::Ours { version } if upgrade::is_released(version)) {
+    if matches!(schema::inspect(&conn)?, SchemaLayout::Ours { version } if upgrade::is_released(version)) {
         progress("backing up and upgrading the database".into());
         upgraded = upgrade::upgrade(&mut conn, path)?;
     }
@@ -91,30 +95,32 @@ pub fn migrate_telling(path: &Path, options: &MigrateOptions, progress: &dyn Fn(
     let tx = connection::begin(&mut conn, path)?;
     let started = std::time::Instant::now();
     progress("analyzing the database".into());
-    let mut migration = Migration::of(path, schema::inspect(&tx)?);
-    migration.done = upgraded;
+    let mut migration = MigrationReport::new(path, schema::inspect(&tx)?);
+    migration.changes = upgraded;
     match migration.from {
-        Layout::Classic => {
-            let plan = takeover::inventory(&tx, path)?;
-            migration.done.extend(takeover::run(&tx, &plan, options, progress)?);
+        SchemaLayout::Classic => {
+            let plan = takeover::analyze(&tx, path)?;
+            migration.changes.extend(takeover::run(&tx, &plan, options, progress)?);
             migration.plan = Some(plan);
         }
-        Layout::Ours { version: ddl::VERSION } => migration.done.extend(schema::fix(&tx)?),
-        Layout::Ours { .. } | Layout::Empty | Layout::Foreign { .. } => schema::require(&tx, path)?,
+        SchemaLayout::Ours { version: ddl::VERSION } => migration.changes.extend(schema::repair_all(&tx)?),
+        SchemaLayout::Ours { .. } | SchemaLayout::Empty | SchemaLayout::Foreign { .. } => {
+            schema::require_current(&tx, path)?
+        }
     }
     if options.debezium && !has_debezium(&tx)? {
         for object in ddl::DEBEZIUM {
             tx.execute_batch(object.sql).step("create the Debezium view")?;
         }
         repair::record_debezium(&tx)?;
-        migration.done.push("the Debezium-compatible view outbox was added".into());
+        migration.changes.push("the Debezium-compatible view outbox was added".into());
     }
-    if !migration.done.is_empty() {
-        audit::write(&tx, &options.actor, "db migrate", &path.display().to_string(), &migration.done.join("; "))?;
+    if !migration.changes.is_empty() {
+        audit::write(&tx, &options.actor, "db migrate", &path.display().to_string(), &migration.changes.join("; "))?;
     }
     progress("committing".into());
     tx.commit().step("commit the migration")?;
-    migration.locked = Some(started.elapsed());
+    migration.lock_duration = Some(started.elapsed());
     drop(conn);
     match connection::open(path, Access::Write, &settings) {
         Ok(opened) => migration.notes.extend(opened.notes),
@@ -128,22 +134,24 @@ pub fn migrate_telling(path: &Path, options: &MigrateOptions, progress: &dyn Fn(
 ///
 /// # Errors
 /// See [`migrate`].
-pub fn examine(path: &Path, options: &MigrateOptions) -> Result<Migration> {
-    let conn = connection::open(path, Access::Read, &Settings::default())?.conn;
+pub fn dry_run(path: &Path, options: &MigrateOptions) -> Result<MigrationReport> {
+    let conn = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
     let tx = conn.unchecked_transaction().step("read the database")?;
-    let mut migration = Migration::of(path, schema::inspect(&tx)?);
+    let mut migration = MigrationReport::new(path, schema::inspect(&tx)?);
     match migration.from {
-        Layout::Classic => migration.plan = Some(takeover::inventory(&tx, path)?),
-        Layout::Ours { version: ddl::VERSION } => {
+        SchemaLayout::Classic => migration.plan = Some(takeover::analyze(&tx, path)?),
+        SchemaLayout::Ours { version: ddl::VERSION } => {
             migration.repairs = schema::differences(&tx)?.iter().map(|what| format!("needs repair: {what}")).collect();
         }
-        Layout::Ours { version } if upgrade::is_released(version) => {}
-        Layout::Ours { .. } | Layout::Empty | Layout::Foreign { .. } => schema::require(&tx, path)?,
+        SchemaLayout::Ours { version } if upgrade::is_released(version) => {}
+        SchemaLayout::Ours { .. } | SchemaLayout::Empty | SchemaLayout::Foreign { .. } => {
+            schema::require_current(&tx, path)?
+        }
     }
     if options.debezium && has_debezium(&tx)? {
         migration.notes.push("the view outbox already exists".into());
     }
-    migration.notes.extend(connection::switch_ahead(path)?);
+    migration.notes.extend(connection::wal_conversion_notice(path)?);
     Ok(migration)
 }
 

@@ -24,14 +24,14 @@ use std::path::Path;
 
 use rusqlite::{Connection, ToSql, Transaction};
 
-use crate::sqlite::connection::{self, Access, Settings};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::{count, quote};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::sql_text::{count_keyword, quote};
+use crate::sqlite::statements::CachedStatements;
 
 /// The kind of outbox schema in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Layout {
+pub enum SchemaLayout {
     /// There is no outbox, but there may be application tables.
     Empty,
     /// A classic outbox: a pre-existing table with the conventional layout, which `db migrate` converts.
@@ -44,13 +44,13 @@ pub enum Layout {
 
 /// What [`init`] did.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Made {
+pub struct InitReport {
     /// Whether our tables were created. False if the database already had them.
-    pub tables: bool,
+    pub created_tables: bool,
     /// A description of each missing object that was recreated.
     pub restored: Vec<String>,
     /// Whether the `assets` table was created.
-    pub example: bool,
+    pub created_example: bool,
     /// The source that identifies this outbox.
     pub source: String,
     /// Notices for the operator, such as the conversion to WAL mode.
@@ -58,7 +58,7 @@ pub struct Made {
 }
 
 /// Determines which outbox schema the database has.
-pub fn inspect(conn: &Connection) -> Result<Layout> {
+pub fn inspect(conn: &Connection) -> Result<SchemaLayout> {
     const STEP: &str = "read the schema";
     let outbox = columns(conn, "outbox_events").step(STEP)?;
     let meta = columns(conn, "outboxd_meta").step(STEP)?;
@@ -66,50 +66,50 @@ pub fn inspect(conn: &Connection) -> Result<Layout> {
     if !meta.is_empty() {
         let version = meta_get(conn, "schema_version")?.and_then(|v| v.parse().ok());
         return Ok(match version {
-            Some(version) if has_seq || version > ddl::VERSION => Layout::Ours { version },
+            Some(version) if has_seq || version > ddl::VERSION => SchemaLayout::Ours { version },
             // The outbox was dropped, or our tables were copied without their rows. `init` restores what is missing.
-            _ if outbox.is_empty() || has_seq => Layout::Empty,
+            _ if outbox.is_empty() || has_seq => SchemaLayout::Empty,
             _ => foreign("outbox_events", "outboxd_meta exists, but outbox_events does not have outboxd's layout"),
         });
     }
     // An uninstall leaves a classic table. If more of our objects remain, `outboxd_meta` was dropped instead.
-    let is_ours = outbox.iter().any(|c| c == "stream_seq") && restore::has_remains(conn)?;
+    let is_ours = outbox.iter().any(|c| c == "stream_seq") && restore::was_initialized(conn)?;
     if outbox.is_empty() || is_ours {
-        return Ok(Layout::Empty);
+        return Ok(SchemaLayout::Empty);
     }
     let missing: Vec<&str> =
         ddl::CLASSIC_COLUMNS.into_iter().filter(|c| !outbox.iter().any(|o| o.eq_ignore_ascii_case(c))).collect();
     let is_table = stored_sql(conn, "outbox_events")?.is_some_and(|(kind, _)| kind == "table");
     Ok(match missing.as_slice() {
-        [] if is_table => Layout::Classic,
+        [] if is_table => SchemaLayout::Classic,
         [] => foreign("outbox_events", "it is a view"),
         _ => foreign("outbox_events", &format!("it lacks the columns {}", missing.join(", "))),
     })
 }
 
-fn foreign(table: &str, why: &str) -> Layout {
-    Layout::Foreign { table: table.into(), why: why.into() }
+fn foreign(table: &str, why: &str) -> SchemaLayout {
+    SchemaLayout::Foreign { table: table.into(), why: why.into() }
 }
 
 /// Returns an error unless the database has our schema at the current version.
-pub fn require(conn: &Connection, path: &Path) -> Result<()> {
+pub fn require_current(conn: &Connection, path: &Path) -> Result<()> {
     let path = path.to_path_buf();
     match inspect(conn)? {
-        Layout::Ours { version } if version == ddl::VERSION => Ok(()),
-        Layout::Ours { version: found } if upgrade::is_released(found) => {
+        SchemaLayout::Ours { version } if version == ddl::VERSION => Ok(()),
+        SchemaLayout::Ours { version: found } if upgrade::is_released(found) => {
             Err(StoreError::Older { path, found, known: ddl::VERSION })
         }
-        Layout::Ours { version } if version < ddl::VERSION => Err(StoreError::Unsuitable {
+        SchemaLayout::Ours { version } if version < ddl::VERSION => Err(StoreError::Unsuitable {
             path,
             why: format!(
                 "it has schema version {version}, which no release wrote; run `db migrate` of release 1b53c8f first, which \
                  upgrades versions 2 to 4"
             ),
         }),
-        Layout::Ours { version: found } => Err(StoreError::Newer { path, found, known: ddl::VERSION }),
-        Layout::Empty => Err(StoreError::NoTables { path }),
-        Layout::Classic => Err(StoreError::Classic { path }),
-        Layout::Foreign { table, why } => Err(StoreError::Foreign { path, table, why }),
+        SchemaLayout::Ours { version: found } => Err(StoreError::Newer { path, found, known: ddl::VERSION }),
+        SchemaLayout::Empty => Err(StoreError::NoTables { path }),
+        SchemaLayout::Classic => Err(StoreError::Classic { path }),
+        SchemaLayout::Foreign { table, why } => Err(StoreError::Foreign { path, table, why }),
     }
 }
 
@@ -119,17 +119,21 @@ pub fn require(conn: &Connection, path: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`StoreError::Classic`], [`StoreError::Foreign`], or an error from [`connection::open`].
-pub fn init(path: &Path, source: &str, example: bool) -> Result<Made> {
-    let mut opened = connection::open(path, Access::Create, &Settings::default())?;
+pub fn init(path: &Path, source: &str, example: bool) -> Result<InitReport> {
+    let mut opened = connection::open(path, Access::Create, &ConnectionSettings::default())?;
     let tx = connection::begin(&mut opened.conn, path)?;
-    let (tables, restored) = match require(&tx, path) {
-        Ok(()) => (false, restore::parts(&tx)?),
-        Err(StoreError::NoTables { .. }) if restore::has_remains(&tx)? => (false, restore::outbox(&tx, path, source)?),
+    let (tables, restored) = match require_current(&tx, path) {
+        Ok(()) => (false, restore::restore_missing(&tx)?),
+        Err(StoreError::NoTables { .. }) if restore::was_initialized(&tx)? => {
+            (false, restore::restore_outbox(&tx, path, source)?)
+        }
         Err(StoreError::NoTables { .. }) => {
             create(&tx, source)?;
             (true, Vec::new())
         }
-        Err(StoreError::Older { found, .. }) if upgrade::has_lost_tables(&tx, found)? => (false, restore::parts(&tx)?),
+        Err(StoreError::Older { found, .. }) if upgrade::has_lost_tables(&tx, found)? => {
+            (false, restore::restore_missing(&tx)?)
+        }
         // An application may run this at every start, with a different version than the daemon's. Upgrades are left to
         // the daemon.
         Err(StoreError::Older { .. } | StoreError::Newer { .. } | StoreError::Unsuitable { .. }) => (false, Vec::new()),
@@ -138,13 +142,13 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Made> {
     let example = example && create_assets(&tx)?;
     let source = meta_get(&tx, "source")?.unwrap_or_default();
     tx.commit().step("commit the new tables")?;
-    Ok(Made { tables, restored, example, source, notes: opened.notes })
+    Ok(InitReport { created_tables: tables, restored, created_example: example, source, notes: opened.notes })
 }
 
 /// Creates our tables, indexes and triggers. An existing classic `processed_events` is kept.
 pub fn create(tx: &Transaction<'_>, source: &str) -> Result<()> {
     for object in ddl::objects() {
-        if object.name != ddl::PROCESSED.name || !keep_processed(tx)? {
+        if object.name != ddl::PROCESSED.name || !has_processed_table(tx)? {
             tx.execute_batch(object.sql).step("create the tables")?;
         }
     }
@@ -152,7 +156,7 @@ pub fn create(tx: &Transaction<'_>, source: &str) -> Result<()> {
 }
 
 /// Restores the initial rows of `outboxd_meta` if our tables were emptied, as test suites do.
-pub fn keep_meta(tx: &Transaction<'_>, source: &str) -> Result<()> {
+pub fn ensure_meta(tx: &Transaction<'_>, source: &str) -> Result<()> {
     match meta_get(tx, "schema_version")? {
         Some(_) => Ok(()),
         None => write_meta(tx, source, "init"),
@@ -202,7 +206,7 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
                     found.push(format!("the table {} lacks {}", object.name, missing.join(", ")));
                 }
             }
-            Some((_, sql)) if !object.is_same(&sql) => {
+            Some((_, sql)) if !object.matches(&sql) => {
                 found.push(format!("the {} {} differs from outboxd's definition", object.kind, object.name));
             }
             Some(_) => {}
@@ -213,13 +217,13 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
 
 /// Repairs the [`differences`] that need no change to rows: missing tables and columns, outdated table definitions, and
 /// missing or different indexes, triggers and views. Returns a message for each change.
-pub(crate) fn fix(tx: &Transaction<'_>) -> Result<Vec<String>> {
+pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "repair the schema";
     upgrade::add_columns(tx)?;
     let mut changes = portable::update_tables(tx)?;
     for object in repair::expected(tx)? {
         match stored_sql(tx, object.name)? {
-            Some((_, sql)) if object.kind == "table" || object.is_same(&sql) => continue,
+            Some((_, sql)) if object.kind == "table" || object.matches(&sql) => continue,
             Some((kind, _)) => tx.execute_batch(&format!("DROP {kind} {}", quote(object.name))).step(STEP)?,
             None => {}
         }
@@ -230,8 +234,8 @@ pub(crate) fn fix(tx: &Transaction<'_>) -> Result<Vec<String>> {
     Ok(changes)
 }
 
-fn missing_columns(conn: &Connection, object: &ddl::Object, sql: &str) -> Result<Vec<String>> {
-    if object.name == ddl::OUTBOX.name && count(sql, "autoincrement") == 0 {
+fn missing_columns(conn: &Connection, object: &ddl::SchemaObject, sql: &str) -> Result<Vec<String>> {
+    if object.name == ddl::OUTBOX.name && count_keyword(sql, "autoincrement") == 0 {
         return Ok(vec!["AUTOINCREMENT".into()]);
     }
     let memory = Connection::open_in_memory().step("compare the schema")?;
@@ -242,7 +246,7 @@ fn missing_columns(conn: &Connection, object: &ddl::Object, sql: &str) -> Result
 }
 
 /// Returns whether a compatible `processed_events` table exists. Fails if an incompatible one does.
-pub(crate) fn keep_processed(conn: &Connection) -> Result<bool> {
+pub(crate) fn has_processed_table(conn: &Connection) -> Result<bool> {
     let found = columns(conn, ddl::PROCESSED.name).step("read the schema")?;
     if found.is_empty() {
         return Ok(false);
@@ -289,37 +293,37 @@ pub fn has_assets(conn: &Connection) -> Result<bool> {
 }
 
 /// Returns SQLite's schema cookie (`PRAGMA schema_version`), which grows with every schema change and in-place restore.
-pub fn changes(conn: &Connection) -> Result<i64> {
-    conn.one("PRAGMA schema_version", [], |r| r.get(0)).step("read PRAGMA schema_version")
+pub fn cookie(conn: &Connection) -> Result<i64> {
+    conn.fetch_one("PRAGMA schema_version", [], |r| r.get(0)).step("read PRAGMA schema_version")
 }
 
 /// Reads a value from `outboxd_meta` as text.
 pub fn meta_get(conn: &Connection, key: &str) -> Result<Option<String>> {
     const SQL: &str = "SELECT CAST(value AS TEXT) FROM outboxd_meta WHERE key = ?1";
-    conn.find(SQL, [key], |r| r.get(0)).map(Option::flatten).step("read outboxd_meta")
+    conn.fetch_optional(SQL, [key], |r| r.get(0)).map(Option::flatten).step("read outboxd_meta")
 }
 
 /// Reads a value from `outboxd_meta` as an integer.
 pub(crate) fn meta_number(conn: &Connection, key: &str) -> Result<Option<i64>> {
     const SQL: &str = "SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = ?1";
-    conn.find(SQL, [key], |r| r.get(0)).step("read outboxd_meta")
+    conn.fetch_optional(SQL, [key], |r| r.get(0)).step("read outboxd_meta")
 }
 
 /// Writes a value to `outboxd_meta`.
 pub(crate) fn meta_set(tx: &Transaction<'_>, key: &str, value: impl ToSql) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES (?1, ?2)
         ON CONFLICT (key) DO UPDATE SET value = excluded.value";
-    tx.change(SQL, (key, value)).map(drop).step("write outboxd_meta")
+    tx.execute_cached(SQL, (key, value)).map(drop).step("write outboxd_meta")
 }
 
 /// Returns the column names of a table or view in order, or an empty list if it does not exist.
 pub(crate) fn columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
-    conn.list("SELECT name FROM pragma_table_xinfo(?1) ORDER BY cid", [table], |r| r.get(0))
+    conn.fetch_all("SELECT name FROM pragma_table_xinfo(?1) ORDER BY cid", [table], |r| r.get(0))
 }
 
 /// Returns the type and SQL of a schema object.
 pub(crate) fn stored_sql(conn: &Connection, name: &str) -> Result<Option<(String, String)>> {
     const SQL: &str = "SELECT type, coalesce(sql, '') FROM sqlite_master
         WHERE lower(name) = lower(?1) AND type IN ('table', 'view', 'index', 'trigger')";
-    conn.find(SQL, [name], |r| r.try_into()).step("read the schema")
+    conn.fetch_optional(SQL, [name], |r| r.try_into()).step("read the schema")
 }

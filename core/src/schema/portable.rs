@@ -11,7 +11,7 @@ use rusqlite::Transaction;
 
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::{normal, tokens};
+use crate::sqlite::sql_text::{normalize, tokens};
 
 const SEPARATOR: &str = " /* expr */";
 
@@ -31,12 +31,12 @@ pub(super) fn separate_defaults(sql: &str) -> String {
 
 /// Returns the text that should replace a table's `stored` definition, or `None` if it is fine. Columns that the application
 /// has added are kept.
-pub(super) fn definition(object: &ddl::Object, stored: &str) -> Option<String> {
+pub(super) fn definition(object: &ddl::SchemaObject, stored: &str) -> Option<String> {
     // `processed_events` may be the application's own table.
     if object.kind != "table" || object.name == ddl::PROCESSED.name {
         return None;
     }
-    let lacks_types = !object.is_same(stored) && normal(stored) == normal(&object.sql.replace(" BLOB", ""));
+    let lacks_types = !object.matches(stored) && normalize(stored) == normalize(&object.sql.replace(" BLOB", ""));
     let expected = if lacks_types { object.sql.to_owned() } else { separate_defaults(stored) };
     (expected != stored).then_some(expected)
 }
@@ -54,7 +54,7 @@ pub(super) fn update_tables(tx: &Transaction<'_>) -> Result<Vec<String>> {
         return Ok(Vec::new());
     }
     // The new schema version makes other connections reload the schema.
-    let version = schema::changes(tx)? + 1;
+    let version = schema::cookie(tx)? + 1;
     tx.execute_batch("PRAGMA writable_schema = ON").step(STEP)?;
     let updated = changes.iter().try_for_each(|(table, sql)| tx.execute(UPDATE, (table, sql)).map(drop));
     let updated = updated.and_then(|()| tx.pragma_update(None, "schema_version", version));
@@ -67,7 +67,7 @@ pub(super) fn update_tables(tx: &Transaction<'_>) -> Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sqlite::statements::Statements;
+    use crate::sqlite::statements::CachedStatements;
 
     #[test]
     fn only_defaults_with_nested_parentheses_get_a_comment() {
@@ -86,7 +86,7 @@ mod tests {
         for table in ddl::objects().chain(optional).filter(|object| object.kind == "table") {
             assert_eq!(separate_defaults(table.sql), table.sql);
             conn.execute_batch(table.sql).unwrap();
-            let untyped: Vec<String> = conn.list(UNTYPED, [table.name], |row| row.get(0)).unwrap();
+            let untyped: Vec<String> = conn.fetch_all(UNTYPED, [table.name], |row| row.get(0)).unwrap();
             assert_eq!(untyped, [""; 0], "{}", table.name);
         }
     }

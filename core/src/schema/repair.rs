@@ -11,13 +11,13 @@ use rusqlite::{Connection, Transaction};
 use crate::outbox::audit;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// The key in `outboxd_meta` which records that the optional Debezium view was added.
 const DEBEZIUM_KEY: &str = "debezium_view";
 
 /// Returns every object that this database should have, in creation order.
-pub(super) fn expected(conn: &Connection) -> Result<Vec<&'static ddl::Object>> {
+pub(super) fn expected(conn: &Connection) -> Result<Vec<&'static ddl::SchemaObject>> {
     let has_debezium = match schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)? {
         // The application may have its own table or view with this name.
         Some((_, sql)) => ddl::is_debezium_view(&sql),
@@ -43,8 +43,9 @@ pub(super) fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
 ///
 /// The list is empty if a table is missing too, or if the database has another schema version. Those cases need `db init` or
 /// an upgrade.
-pub fn missing(conn: &Connection) -> Result<Vec<&'static ddl::Object>> {
-    let names = conn.list("SELECT lower(name) FROM sqlite_master", [], |row| row.get(0)).step("read the schema")?;
+pub fn missing(conn: &Connection) -> Result<Vec<&'static ddl::SchemaObject>> {
+    let names =
+        conn.fetch_all("SELECT lower(name) FROM sqlite_master", [], |row| row.get(0)).step("read the schema")?;
     let names: HashSet<String> = names.into_iter().collect();
     let mut missing = expected(conn)?;
     missing.retain(|object| !names.contains(object.name));
@@ -57,7 +58,7 @@ pub fn missing(conn: &Connection) -> Result<Vec<&'static ddl::Object>> {
 }
 
 /// Lists objects for a message: `view outboxd_emit, trigger outboxd_emit_id`.
-pub fn describe(objects: &[&ddl::Object]) -> String {
+pub fn describe(objects: &[&ddl::SchemaObject]) -> String {
     objects.iter().map(|object| format!("{} {}", object.kind, object.name)).collect::<Vec<_>>().join(", ")
 }
 

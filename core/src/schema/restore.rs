@@ -12,10 +12,10 @@ use crate::capture;
 use crate::outbox::{audit, owner, rewound};
 use crate::schema::{self, ddl, portable, repair};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// Returns whether any object remains that only outboxd creates.
-pub(crate) fn has_remains(conn: &Connection) -> Result<bool> {
+pub(crate) fn was_initialized(conn: &Connection) -> Result<bool> {
     let exists = |name| schema::stored_sql(conn, name).map(|found| found.is_some());
     Ok(!capture::trigger_names(conn)?.is_empty() || exists(ddl::EMIT_VIEW.name)? || exists("outboxd_meta")?)
 }
@@ -23,19 +23,19 @@ pub(crate) fn has_remains(conn: &Connection) -> Result<bool> {
 /// Returns the names of our missing tables, in creation order.
 pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
     const SQL: &str = "SELECT lower(name) FROM sqlite_master WHERE type = 'table'";
-    let existing: Vec<String> = conn.list(SQL, [], |r| r.get(0)).step("read the schema")?;
+    let existing: Vec<String> = conn.fetch_all(SQL, [], |r| r.get(0)).step("read the schema")?;
     let tables = ddl::objects().filter(|object| object.kind == "table");
     Ok(tables.map(|object| object.name).filter(|name| !existing.iter().any(|t| t == name)).collect())
 }
 
 /// Restores what is missing beside an existing outbox, and updates outdated definitions. Unless a table is missing, other
 /// objects that merely differ are left to `db migrate`.
-pub(super) fn parts(tx: &Transaction<'_>) -> Result<Vec<String>> {
+pub(super) fn restore_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let changes = if missing_tables(tx)?.is_empty() {
         drop_earlier_views(tx)?;
         [portable::update_tables(tx)?, repair::create_missing(tx)?].concat()
     } else {
-        [schema::fix(tx)?, capture::adopt(tx, "db init")?].concat()
+        [schema::repair_all(tx)?, capture::recover_captures(tx, "db init")?].concat()
     };
     if !changes.is_empty() {
         audit::write(tx, "db init", "restore", "schema", &changes.join("; "))?;
@@ -56,12 +56,12 @@ fn drop_earlier_views(tx: &Transaction<'_>) -> Result<()> {
 
 /// Recreates the outbox and its related objects, or the initial rows of `outboxd_meta` after a schema-only dump. The
 /// result is treated like a restored backup of an empty outbox: see [`reconcile::mark_as_backup`].
-pub(super) fn outbox(tx: &Transaction<'_>, path: &Path, source: &str) -> Result<Vec<String>> {
-    schema::keep_processed(tx)?;
+pub(super) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) -> Result<Vec<String>> {
+    schema::has_processed_table(tx)?;
     let known = owner::last_source(path).unwrap_or_default();
     let source = if source.is_empty() { &known } else { source };
     let is_dropped = schema::stored_sql(tx, ddl::OUTBOX.name)?.is_none();
-    let mut changes = schema::fix(tx)?;
+    let mut changes = schema::repair_all(tx)?;
     // If the outbox was dropped, the schema version is either known or was lost with the tables.
     let different = if is_dropped { Vec::new() } else { schema::differences(tx)? };
     if !different.is_empty() {
@@ -72,8 +72,8 @@ pub(super) fn outbox(tx: &Transaction<'_>, path: &Path, source: &str) -> Result<
         )));
     }
     schema::write_meta(tx, source, "init")?;
-    rewound::mark_copy(tx)?;
-    changes.extend(capture::adopt(tx, "db init")?);
+    rewound::mark_as_backup(tx)?;
+    changes.extend(capture::recover_captures(tx, "db init")?);
     changes.push(if is_dropped {
         "unpublished events are lost; before publishing new events, outboxd scans the stream so that versions \
          continue above those that consumers have seen"
@@ -88,9 +88,9 @@ pub(super) fn outbox(tx: &Transaction<'_>, path: &Path, source: &str) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::capture::Definition;
-    use crate::outbox::owner::OwnerLock;
-    use crate::sqlite::connection::{self, Access, Settings};
+    use crate::capture::CaptureOptions;
+    use crate::outbox::owner::LeaderLock;
+    use crate::sqlite::connection::{self, Access, ConnectionSettings};
 
     const ORDER: &str = "INSERT INTO orders (state) VALUES ('placed')";
 
@@ -98,11 +98,12 @@ mod tests {
     fn shop(dir: &tempfile::TempDir) -> (std::path::PathBuf, Connection) {
         let path = dir.path().join("shop.db");
         schema::init(&path, "", false).unwrap();
-        let mut conn = connection::open(&path, Access::Write, &Settings::default()).unwrap().conn;
+        let mut conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         conn.execute_batch("CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT, secret TEXT)").unwrap();
         let tx = conn.transaction().unwrap();
         let (aggregate_type, exclude) = (Some("order".to_owned()), Some(vec!["secret".to_owned()]));
-        let definition = Definition { table: "orders".into(), aggregate_type, exclude, ..Definition::default() };
+        let definition =
+            CaptureOptions { table: "orders".into(), aggregate_type, exclude, ..CaptureOptions::default() };
         capture::add(&tx, "ann", &definition, false).unwrap();
         tx.commit().unwrap();
         conn.execute_batch(ORDER).unwrap();
@@ -126,16 +127,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, conn) = shop(&dir);
         let source = schema::meta_get(&conn, "source").unwrap().unwrap();
-        OwnerLock::try_take(&path).unwrap().unwrap().note_source(&source);
+        LeaderLock::try_acquire(&path).unwrap().unwrap().record_source(&source);
         for object in ddl::objects().filter(|object| object.kind == "table") {
             conn.execute_batch(&format!("DROP TABLE {}", object.name)).unwrap();
         }
         assert!(conn.execute_batch(ORDER).is_err(), "writes to the captured table fail");
         let report = schema::init(&path, "", false).unwrap();
-        assert_eq!((report.tables, &report.source), (false, &source));
+        assert_eq!((report.created_tables, &report.source), (false, &source));
         assert!(report.restored.iter().any(|what| what == "orders is captured as before"), "{report:?}");
         assert_healthy(&conn);
-        assert!(rewound::Comparison::begin(&conn, None).unwrap().is_needed(), "versions restarted at 1");
+        assert!(rewound::Reconciliation::begin(&conn, None).unwrap().is_needed(), "versions restarted at 1");
         assert_eq!(schema::init(&path, "", false).unwrap().restored, [""; 0]);
     }
 
@@ -153,7 +154,7 @@ mod tests {
             (path, copy)
         };
         let (path, copied) = copy("test.db", &dump);
-        assert!(matches!(schema::require(&copied, &path), Err(StoreError::NoTables { .. })));
+        assert!(matches!(schema::require_current(&copied, &path), Err(StoreError::NoTables { .. })));
         let report = schema::init(&path, "", false).unwrap();
         assert!(report.restored.iter().any(|what| what.contains("after a schema-only dump")), "{report:?}");
         assert!(!report.restored.iter().any(|what| what.contains("are lost")), "{report:?}");

@@ -7,11 +7,11 @@ use rusqlite::Connection;
 
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// A migration tool, recognized by its bookkeeping table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tool {
+pub struct MigrationTool {
     pub name: &'static str,
     /// The configuration that makes it ignore our tables.
     pub advice: String,
@@ -28,21 +28,21 @@ const DRIZZLE: &str = "in drizzle.config.ts: tablesFilter: [\"!outbox_*\", \"!ou
 
 const PRISMA: &str = "Prisma";
 
-impl Tool {
+impl MigrationTool {
     /// Returns true if the advice names each of our tables, so that a new table outdates it.
     pub(super) fn lists_tables(&self) -> bool {
         self.name == PRISMA
     }
 }
 
-impl fmt::Display for Tool {
+impl fmt::Display for MigrationTool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.name, self.advice)
     }
 }
 
 /// Returns the migration tools that manage this database.
-pub fn find(conn: &Connection) -> Result<Vec<Tool>> {
+pub fn find(conn: &Connection) -> Result<Vec<MigrationTool>> {
     const SQL: &str = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?1";
     let known = [
         ("alembic_version", "Alembic", ALEMBIC.to_owned()),
@@ -54,7 +54,7 @@ pub fn find(conn: &Connection) -> Result<Vec<Tool>> {
     let mut found = Vec::new();
     for (table, name, advice) in known {
         if conn.exists(SQL, [table]).step("detect migration tools")? {
-            found.push(Tool { name, advice });
+            found.push(MigrationTool { name, advice });
         }
     }
     Ok(found)

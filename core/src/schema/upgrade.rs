@@ -17,10 +17,10 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture;
 use crate::outbox::{audit, rows};
-use crate::schema::{self, Layout, ddl, tools, upkeep};
-use crate::sqlite::connection::{self, Access, Settings};
+use crate::schema::{self, SchemaLayout, ddl, tools, upkeep};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{self, Result, Step, StoreError, chain};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 use crate::time;
 
 const SCHEMA_1B53C8F: i64 = 5;
@@ -55,7 +55,7 @@ pub fn is_released(version: i64) -> bool {
 /// # Errors
 /// Those of [`schema::require`] if it is neither.
 pub fn outdated(conn: &Connection, path: &Path) -> Result<Option<i64>> {
-    match schema::require(conn, path) {
+    match schema::require_current(conn, path) {
         Ok(()) => Ok(None),
         Err(StoreError::Older { found, .. }) => Ok(Some(found)),
         Err(other) => Err(other),
@@ -69,8 +69,8 @@ pub fn outdated(conn: &Connection, path: &Path) -> Result<Option<i64>> {
 /// Those of [`outdated`] and of the transaction. The database is unchanged then.
 pub fn upgrade(conn: &mut Connection, path: &Path) -> Result<Vec<String>> {
     let Some(version) = outdated(conn, path)? else { return Ok(Vec::new()) };
-    let copy = save_copy(path, version);
-    let mut messages = upgrade_without_copy(conn, path)?;
+    let copy = save_backup(path, version);
+    let mut messages = upgrade_without_backup(conn, path)?;
     if !messages.is_empty() {
         messages.push(match copy {
             Ok(copy) => downgrade_advice(version, &copy),
@@ -94,21 +94,21 @@ fn downgrade_advice(version: i64, copy: &Path) -> String {
 }
 
 /// Like [`upgrade`], for a file that is itself a copy of a backup.
-pub(crate) fn upgrade_without_copy(conn: &mut Connection, path: &Path) -> Result<Vec<String>> {
+pub(crate) fn upgrade_without_backup(conn: &mut Connection, path: &Path) -> Result<Vec<String>> {
     let tx = connection::begin(conn, path)?;
     // Read under the write lock, because two daemons may start at the same time.
     let Some(version) = outdated(&tx, path)? else { return Ok(Vec::new()) };
     let mut messages = vec![format!("schema version {version} was upgraded to {}", ddl::VERSION)];
     let has_lost_tables = has_lost_tables(&tx, version)?;
-    schema::fix(&tx)?;
+    schema::repair_all(&tx)?;
     if has_lost_tables {
-        messages.extend(capture::adopt(&tx, "upgrade")?);
+        messages.extend(capture::recover_captures(&tx, "upgrade")?);
     }
     normalize_times(&tx)?;
     capture::upgrade_triggers(&tx)?;
     if version == SCHEMA_1B53C8F {
         keep_asset_versions(&tx)?;
-        let tools = tools::find(&tx)?.into_iter().filter(tools::Tool::lists_tables);
+        let tools = tools::find(&tx)?.into_iter().filter(tools::MigrationTool::lists_tables);
         messages.extend(tools.map(|tool| format!("the table {WAITING} is new; update the list for {tool}")));
     }
     schema::meta_set(&tx, "schema_version", ddl::VERSION)?;
@@ -200,7 +200,7 @@ fn normalize_times(tx: &Transaction<'_>) -> Result<()> {
             }
         }
         for change in changes {
-            tx.change(UPDATE, change).step(STEP)?;
+            tx.execute_cached(UPDATE, change).step(STEP)?;
         }
     }
     Ok(())
@@ -225,8 +225,8 @@ fn keep_asset_versions(tx: &Transaction<'_>) -> Result<()> {
 
 /// Saves a backup for a downgrade, unless it would take more than half of the free space: the application needs the
 /// disk too, and the upgrade is atomic without a backup.
-fn save_copy(path: &Path, version: i64) -> Result<PathBuf> {
-    let copy = error::upgrade_copy(path, version);
+fn save_backup(path: &Path, version: i64) -> Result<PathBuf> {
+    let copy = error::upgrade_backup_path(path, version);
     let size = std::fs::metadata(path).map_or(0, |meta| meta.len());
     let free = rustix::fs::statvfs(path).map_or(0, |s| s.f_bavail.saturating_mul(s.f_frsize));
     if free / 2 < size {
@@ -236,8 +236,8 @@ fn save_copy(path: &Path, version: i64) -> Result<PathBuf> {
     let new = connection::sidecar(&copy, ".new");
     let _ = std::fs::remove_file(&new);
     upkeep::backup(path, &new)?;
-    let layout = schema::inspect(&connection::open(&new, Access::Read, &Settings::default())?.conn)?;
-    if layout != (Layout::Ours { version }) {
+    let layout = schema::inspect(&connection::open(&new, Access::Read, &ConnectionSettings::default())?.conn)?;
+    if layout != (SchemaLayout::Ours { version }) {
         let _ = std::fs::remove_file(&new);
         return Err(StoreError::Refused("another process upgraded the database first".into()));
     }

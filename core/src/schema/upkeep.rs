@@ -10,20 +10,20 @@ use rusqlite::{Connection, Transaction};
 use crate::capture;
 use crate::event::Millis;
 use crate::maintenance;
-use crate::outbox::retention::{self, Class, Removed};
+use crate::outbox::retention::{self, DeleteResult, RetentionClass};
 use crate::outbox::{audit, owner};
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, upgrade};
-use crate::sqlite::connection::{self, Access, Settings, Synchronous};
+use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{mentions, quote};
 
-pub use backup::{Copied, backup};
-pub(crate) use backup::{copy_backup, sync_folder};
+pub use backup::{BackupReport, backup};
+pub(crate) use backup::{copy_backup, sync_parent_dir};
 
 /// What an uninstall removes and keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Uninstall {
+pub struct UninstallPlan {
     /// The type and name of each object, in removal order.
     pub removes: Vec<(String, String)>,
     /// What is kept, with the reason.
@@ -44,12 +44,12 @@ const FILE: &str = "file";
 ///
 /// # Errors
 /// Returns [`StoreError::Refused`] with all reasons why the uninstall cannot proceed.
-pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<Uninstall> {
+pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPlan> {
     const STEP: &str = "remove outboxd's schema objects";
-    let mut conn = connection::open(path, Access::Write, &Settings::default())?.conn;
+    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
     let tx = connection::begin(&mut conn, path)?;
     upgrade::outdated(&tx, path)?;
-    let mut plan = survey(&tx)?;
+    let mut plan = plan_uninstall(&tx)?;
     let files = [owner::lock_path(path)].into_iter().chain(maintenance::files(path));
     let files: Vec<_> = files.filter(|file| file.exists()).collect();
     plan.removes.extend(files.iter().map(|file| (FILE.into(), file.display().to_string())));
@@ -79,8 +79,8 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<Uninstall> {
     Ok(plan)
 }
 
-fn survey(conn: &Connection) -> Result<Uninstall> {
-    let mut plan = Uninstall::default();
+fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
+    let mut plan = UninstallPlan::default();
     let was_converted = schema::meta_get(conn, "origin")?.as_deref() == Some("migrate");
     let mut remove = |kind: &str, name: &str| plan.removes.push((kind.to_owned(), name.to_owned()));
     for trigger in capture::trigger_names(conn)? {
@@ -117,7 +117,7 @@ fn survey(conn: &Connection) -> Result<Uninstall> {
         let tables = references.iter().map(|r| format!("the table {} refers to the outbox", r.table));
         plan.blockers = own.chain(outer).chain(views).chain(tables).map(|b| format!("{b}; drop it first")).collect();
     }
-    plan.blockers.extend(users_of_views(conn, &plan.removes)?);
+    plan.blockers.extend(view_dependents(conn, &plan.removes)?);
     plan.unpublished = conn
         .query_row("SELECT count(*) FROM outbox_events WHERE status = 'pending'", [], |r| r.get::<_, i64>(0))
         .map(i64::unsigned_abs)
@@ -126,10 +126,10 @@ fn survey(conn: &Connection) -> Result<Uninstall> {
 }
 
 /// Describes the application's triggers and views that use one of our views. Dropping the view would break them.
-fn users_of_views(conn: &Connection, removes: &[(String, String)]) -> Result<Vec<String>> {
+fn view_dependents(conn: &Connection, removes: &[(String, String)]) -> Result<Vec<String>> {
     let views = removes.iter().filter(|(kind, _)| kind == "view").map(|(_, name)| name);
     let mut users = Vec::new();
-    for (kind, name, _, sql) in dependents::objects_of_others(conn)? {
+    for (kind, name, _, sql) in dependents::application_objects(conn)? {
         if kind == "trigger" || kind == "view" {
             let used = views.clone().filter(|view| mentions(&sql, view));
             users.extend(used.map(|view| format!("the {kind} {name} uses {view}; drop it first")));
@@ -139,7 +139,7 @@ fn users_of_views(conn: &Connection, removes: &[(String, String)]) -> Result<Vec
 }
 
 /// Tests whether writes succeed, by writing about as much as a batch of leases without leaving any data.
-pub fn try_to_write(tx: &Transaction<'_>) -> Result<()> {
+pub fn probe_write(tx: &Transaction<'_>) -> Result<()> {
     const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value) VALUES ('trial', zeroblob(65536));
         DELETE FROM outboxd_meta WHERE key = 'trial'";
     tx.execute_batch(SQL).step("perform a test write")
@@ -153,12 +153,12 @@ pub fn try_to_write(tx: &Transaction<'_>) -> Result<()> {
 /// Returns [`StoreError::Busy`] if another process keeps the lock. Chunks that were already deleted stay deleted.
 pub fn prune(
     path: &Path,
-    before: &[(Class, Millis)],
+    before: &[(RetentionClass, Millis)],
     actor: &str,
     pause: impl Fn(Duration),
 ) -> Result<Vec<(&'static str, u64)>> {
     const CHUNK: usize = 100;
-    let mut conn = connection::open(path, Access::Write, &Settings::default())?.conn;
+    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.
     connection::set_synchronous(&conn, Synchronous::Normal)?;
@@ -166,24 +166,24 @@ pub fn prune(
     for &(class, before) in before {
         let (mut cursor, mut deleted) = (0, 0u64);
         loop {
-            let found = retention::expired(&conn, class, before, cursor, CHUNK)?;
+            let found = retention::find_expired(&conn, class, before, cursor, CHUNK)?;
             cursor = found.cursor;
             let (mut ids, mut limit) = (&found.ids[..], usize::MAX);
             while !ids.is_empty() {
-                let ready = retention::read_ahead(&conn, class, ids)?;
+                let ready = retention::prefetch(&conn, class, ids)?;
                 let tx = connection::begin(&mut conn, path)?;
                 let started = Instant::now();
                 let tried = ready.min(limit);
                 let removed = retention::delete(&tx, class, &ids[..tried])?;
                 let removed = match tx.commit().step("delete expired rows") {
-                    Err(StoreError::Constraint(_)) => Removed::refused(&mut limit, tried),
+                    Err(StoreError::Constraint(_)) => DeleteResult::commit_rejected(&mut limit, tried),
                     committed => {
                         limit = limit.saturating_mul(2);
                         committed.map(|()| removed)?
                     }
                 };
-                ids = &ids[removed.done..];
-                deleted += removed.gone as u64;
+                ids = &ids[removed.processed..];
+                deleted += removed.deleted as u64;
                 pause(started.elapsed());
             }
             if !found.more {

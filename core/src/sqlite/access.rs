@@ -16,13 +16,13 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 
 use crate::sqlite::accounts::{Accounts, SystemAccounts};
-use crate::sqlite::connection::{folder, sidecar};
+use crate::sqlite::connection::{parent_dir, sidecar};
 
 /// Sets the owner, group and mode of an open file. Uses the descriptor because the path may have been replaced.
 ///
 /// Only root can change the owner. If the group cannot be set either, the file becomes private, so that another group
 /// does not gain access.
-pub(crate) fn share(file: &File, (uid, gid): (u32, u32), mode: u32) -> io::Result<()> {
+pub(crate) fn set_ownership(file: &File, (uid, gid): (u32, u32), mode: u32) -> io::Result<()> {
     let before = file.metadata()?;
     if (before.uid(), before.gid()) != (uid, gid) && fchown(file, Some(uid), Some(gid)).is_err() && before.gid() != gid
     {
@@ -39,10 +39,11 @@ pub(crate) fn share(file: &File, (uid, gid): (u32, u32), mode: u32) -> io::Resul
 ///
 /// # Errors
 /// Fails if the file exists or cannot be created.
-pub(crate) fn make_copy(file: &Path, original: &Path) -> io::Result<()> {
+pub(crate) fn create_like(file: &Path, original: &Path) -> io::Result<()> {
     let metadata = std::fs::metadata(original)?;
     // The original may be read-only, but the copy has yet to be written.
-    match share(&make(file)?, (metadata.uid(), metadata.gid()), metadata.mode() & 0o777 | 0o600) {
+    match set_ownership(&create_private_file(file)?, (metadata.uid(), metadata.gid()), metadata.mode() & 0o777 | 0o600)
+    {
         Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) => Ok(()),
         other => other,
     }
@@ -53,38 +54,43 @@ pub(crate) fn make_copy(file: &Path, original: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the file exists or cannot be created.
-pub(crate) fn make_new(file: &Path) -> io::Result<()> {
-    let dir = std::fs::metadata(folder(file))?;
-    let created = make(file)?;
+pub(crate) fn create_database_file(file: &Path) -> io::Result<()> {
+    let dir = std::fs::metadata(parent_dir(file))?;
+    let created = create_private_file(file)?;
     let creator = created.metadata()?.uid();
     let owner = if creator == 0 { dir.uid() } else { creator };
     match dir.mode() & 0o020 {
         0 if owner == creator => Ok(()),
-        0 => share(&created, (owner, dir.gid()), 0o600),
-        _ => share(&created, (owner, dir.gid()), 0o660),
+        0 => set_ownership(&created, (owner, dir.gid()), 0o600),
+        _ => set_ownership(&created, (owner, dir.gid()), 0o660),
     }
 }
 
-fn make(file: &Path) -> io::Result<File> {
+fn create_private_file(file: &Path) -> io::Result<File> {
     File::options().write(true).create_new(true).mode(0o600).open(file)
 }
 
 /// Checks the database's directory, the database and its sidecar files, and explains the first one that this process
 /// cannot access as SQLite requires. Returns `None` if all are accessible.
-pub fn hindrance(database: &Path) -> Option<String> {
+pub fn diagnose_permissions(database: &Path) -> Option<String> {
     // A relative path would hide an inaccessible ancestor directory.
     let database = &std::path::absolute(database).unwrap_or_else(|_| database.into());
     let create_files = Access::WRITE_OK | Access::EXEC_OK;
     let read_write = Access::READ_OK | Access::WRITE_OK;
-    lacks(folder(database), create_files, "write to this directory, where SQLite creates the -wal and -shm files", None)
-        .or_else(|| lacks(database, read_write, "read and write it", None))
-        .or_else(|| {
-            let sidecars = ["-wal", "-shm"].map(|suffix| sidecar(database, suffix));
-            sidecars.iter().find_map(|file| lacks(file, read_write, "read and write it", Some(database)))
-        })
+    explain_denial(
+        parent_dir(database),
+        create_files,
+        "write to this directory, where SQLite creates the -wal and -shm files",
+        None,
+    )
+    .or_else(|| explain_denial(database, read_write, "read and write it", None))
+    .or_else(|| {
+        let sidecars = ["-wal", "-shm"].map(|suffix| sidecar(database, suffix));
+        sidecars.iter().find_map(|file| explain_denial(file, read_write, "read and write it", Some(database)))
+    })
 }
 
-fn lacks(path: &Path, required: Access, action: &str, reference: Option<&Path>) -> Option<String> {
+fn explain_denial(path: &Path, required: Access, action: &str, reference: Option<&Path>) -> Option<String> {
     let errno = rustix::fs::access(path, required).err()?;
     let shown = path.display();
     match errno {
@@ -95,7 +101,7 @@ fn lacks(path: &Path, required: Access, action: &str, reference: Option<&Path>) 
         Errno::ACCESS | Errno::PERM => {
             // If stat fails too, an ancestor directory is inaccessible.
             let Ok(metadata) = std::fs::metadata(path) else {
-                return lacks(path.parent()?, Access::EXEC_OK, "enter it", None);
+                return explain_denial(path.parent()?, Access::EXEC_OK, "enter it", None);
             };
             let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             let user = format!("{} (uid {uid}, gid {gid})", SystemAccounts.user_name(uid));
@@ -154,8 +160,8 @@ mod tests {
     fn accessible_or_missing_file_has_no_diagnosis() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        assert_eq!(hindrance(&path), None);
+        assert_eq!(diagnose_permissions(&path), None);
         std::fs::write(&path, "").unwrap();
-        assert_eq!(hindrance(&path), None);
+        assert_eq!(diagnose_permissions(&path), None);
     }
 }

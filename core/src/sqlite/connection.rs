@@ -20,7 +20,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
 use crate::sqlite::access;
-use crate::sqlite::error::{Fault, Result, Step, StoreError};
+use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
 
 /// The access mode of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub enum Synchronous {
 
 /// Settings of one connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
+pub struct ConnectionSettings {
     /// How long a statement waits for another process's lock.
     pub busy_timeout: Duration,
     /// Whether commits checkpoint a long WAL, and the last connection checkpoints when it closes. See also
@@ -53,7 +53,7 @@ pub struct Settings {
     pub autocheckpoint: bool,
 }
 
-impl Default for Settings {
+impl Default for ConnectionSettings {
     fn default() -> Self {
         Self { busy_timeout: Duration::from_secs(5), autocheckpoint: true }
     }
@@ -70,27 +70,30 @@ pub fn disable_checkpoints(path: &Path) {
 
 fn may_checkpoint(path: &Path) -> bool {
     let files = NEVER_CHECKPOINTED.lock().unwrap_or_else(PoisonError::into_inner);
-    !files.iter().filter_map(|file| Identity::of(file)).any(|file| Some(file) == Identity::of(path))
+    !files
+        .iter()
+        .filter_map(|file| FileIdentity::from_path(file))
+        .any(|file| Some(file) == FileIdentity::from_path(path))
 }
 
 /// A new connection, with log messages about the file, such as its conversion to WAL mode.
 #[derive(Debug)]
-pub struct Opened {
+pub struct OpenedConnection {
     pub conn: Connection,
     pub notes: Vec<String>,
 }
 
 /// Identifies a file by device and inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct FileIdentity {
     pub dev: u64,
     pub ino: u64,
 }
 
-impl Identity {
+impl FileIdentity {
     /// Returns the identity of the file at `path`, or `None` if there is none. Uses `stat`, which does not affect
     /// SQLite's locks.
-    pub fn of(path: &Path) -> Option<Self> {
+    pub fn from_path(path: &Path) -> Option<Self> {
         std::fs::metadata(path).ok().map(|m| Self { dev: m.dev(), ino: m.ino() })
     }
 }
@@ -103,7 +106,7 @@ pub fn sidecar(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Returns the directory that contains `path`.
-pub fn folder(path: &Path) -> &Path {
+pub fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
@@ -118,62 +121,62 @@ const WAL_CAVEATS: &str = "WAL mode is stored in the file. While the daemon runs
 /// Returns [`StoreError::Unsuitable`] for a file on a network file system, with several hard links, mounted without its
 /// directory, or in rollback-journal mode and in use. Other common errors are [`StoreError::NoFile`],
 /// [`StoreError::NotADatabase`], [`StoreError::ReadOnly`] and [`StoreError::Denied`].
-pub fn open(path: &Path, access: Access, settings: &Settings) -> Result<Opened> {
-    let existed = Identity::of(path);
-    let conn = open_as_it_is(path, access, settings)?;
-    let mut notes = Vec::from_iter(caution(path));
-    if access != Access::Read && to_wal(&conn, path).map_err(|e| e.of_file(path))? && existed.is_some() {
+pub fn open(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<OpenedConnection> {
+    let existed = FileIdentity::from_path(path);
+    let conn = open_without_conversion(path, access, settings)?;
+    let mut notes = Vec::from_iter(file_system_warning(path));
+    if access != Access::Read && ensure_wal_mode(&conn, path).map_err(|e| e.with_path(path))? && existed.is_some() {
         notes.push(format!(
             "{} was in rollback-journal mode and is now in WAL mode; transactions over ATTACHed databases are now \
              atomic only within each file",
             path.display()
         ));
     }
-    Ok(Opened { conn, notes })
+    Ok(OpenedConnection { conn, notes })
 }
 
 /// Returns a notice for the user if [`open`] would convert the file to WAL mode.
 ///
 /// # Errors
 /// See [`open`].
-pub fn switch_ahead(path: &Path) -> Result<Option<String>> {
-    if Identity::of(path).is_none() {
+pub fn wal_conversion_notice(path: &Path) -> Result<Option<String>> {
+    if FileIdentity::from_path(path).is_none() {
         return Ok(None);
     }
-    let conn = open_as_it_is(path, Access::Read, &Settings::default())?;
+    let conn = open_without_conversion(path, Access::Read, &ConnectionSettings::default())?;
     let notice = || format!("{} will be converted to WAL mode, which outboxd requires. {WAL_CAVEATS}", path.display());
     Ok((!is_wal(&conn)?).then(notice))
 }
 
 /// Like [`open`], but leaves the journal mode unchanged.
-pub fn open_as_it_is(path: &Path, access: Access, settings: &Settings) -> Result<Connection> {
-    let existed = Identity::of(path);
+pub fn open_without_conversion(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
+    let existed = FileIdentity::from_path(path);
     match existed {
-        Some(_) => suitable(path)?,
-        None if access != Access::Create => return Err(StoreError::unseen(path)),
-        None if !folder(path).is_dir() => {
+        Some(_) => check_suitable(path)?,
+        None if access != Access::Create => return Err(StoreError::missing_or_inaccessible(path)),
+        None if !parent_dir(path).is_dir() => {
             let why = "its directory does not exist; create it first".into();
-            return Err(match StoreError::unseen(path) {
+            return Err(match StoreError::missing_or_inaccessible(path) {
                 StoreError::NoFile { path } => StoreError::Unsuitable { path, why },
                 inaccessible => inaccessible,
             });
         }
         None => {
             // If this fails, opening the connection reports the cause.
-            let _ = access::make_new(path);
+            let _ = access::create_database_file(path);
         }
     }
     let conn = connect(path, access, settings)?;
-    suitable(path)?;
-    if existed.is_some() && existed != Identity::of(path) {
+    check_suitable(path)?;
+    if existed.is_some() && existed != FileIdentity::from_path(path) {
         return Err(StoreError::Replaced { path: path.into() });
     }
     Ok(conn)
 }
 
 /// Opens and configures a connection, without checking that the file is suitable as a shared database.
-pub(crate) fn connect(path: &Path, access: Access, settings: &Settings) -> Result<Connection> {
-    let settings = Settings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
+pub(crate) fn connect(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
+    let settings = ConnectionSettings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
     let connect = |access| {
         let conn = Connection::open(uri(path, access)).step("open the database")?;
         configure(&conn, access, &settings).map(|()| conn)
@@ -185,7 +188,7 @@ pub(crate) fn connect(path: &Path, access: Access, settings: &Settings) -> Resul
         }
         other => other,
     }
-    .map_err(|e| e.of_file(path))
+    .map_err(|e| e.with_path(path))
 }
 
 /// Begins an IMMEDIATE transaction, which takes the write lock.
@@ -194,11 +197,11 @@ pub(crate) fn connect(path: &Path, access: Access, settings: &Settings) -> Resul
 /// Returns [`StoreError::Busy`] on timeout, or a permission error.
 pub fn begin<'a>(conn: &'a mut Connection, path: &Path) -> Result<Transaction<'a>> {
     let result = conn.transaction_with_behavior(TransactionBehavior::Immediate).step("acquire the write lock");
-    result.map_err(|e| e.of_file(path))
+    result.map_err(|e| e.with_path(path))
 }
 
 /// Returns whether the error is `SQLITE_READONLY_RECOVERY` or `SQLITE_READONLY_ROLLBACK`.
-fn needs_recovery(fault: &Fault) -> bool {
+fn needs_recovery(fault: &SqliteError) -> bool {
     use rusqlite::ffi::{SQLITE_READONLY_RECOVERY, SQLITE_READONLY_ROLLBACK};
     matches!(fault.cause.sqlite_extended_error_code(), Some(SQLITE_READONLY_RECOVERY | SQLITE_READONLY_ROLLBACK))
 }
@@ -221,10 +224,10 @@ pub fn uri(path: &Path, access: Access) -> String {
 }
 
 /// Applies the settings that all our connections share, including those opened by a pool.
-pub fn configure(conn: &Connection, access: Access, settings: &Settings) -> Result<()> {
+pub fn configure(conn: &Connection, access: Access, settings: &ConnectionSettings) -> Result<()> {
     const STEP: &str = "configure the connection";
-    set_patience(settings.busy_timeout);
-    conn.busy_handler(Some(wait_for_lock)).step(STEP)?;
+    set_busy_timeout(settings.busy_timeout);
+    conn.busy_handler(Some(busy_handler)).step(STEP)?;
     conn.set_prepared_statement_cache_capacity(128);
     // Without the query planner stability guarantee, SQLite recompiles a statement with `LIMIT ?` on every execution.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).step(STEP)?;
@@ -235,7 +238,7 @@ pub fn configure(conn: &Connection, access: Access, settings: &Settings) -> Resu
         if access == Access::Read { "ON" } else { "OFF" }
     ))
     .step(STEP)?;
-    crate::sqlite::wal::watch_commits(conn, settings.autocheckpoint);
+    crate::sqlite::wal::install_commit_hook(conn, settings.autocheckpoint);
     set_synchronous(conn, Synchronous::Full)?;
     crate::outbox::rows::register(conn)?;
     crate::sqlite::span::register(conn)?;
@@ -245,7 +248,7 @@ pub fn configure(conn: &Connection, access: Access, settings: &Settings) -> Resu
 
 /// Shrinks the page cache of a connection that reads alongside a busy writer. Every commit invalidates the cache, so a
 /// large one would only allocate new memory for each page of a backlog.
-pub fn cache_little(conn: &Connection) -> Result<()> {
+pub fn use_small_cache(conn: &Connection) -> Result<()> {
     conn.execute_batch("PRAGMA cache_size = 64").step("configure the connection")
 }
 
@@ -264,7 +267,7 @@ fn is_wal(conn: &Connection) -> Result<bool> {
 }
 
 /// Converts the database to WAL mode if necessary. Returns whether it was converted.
-fn to_wal(conn: &Connection, path: &Path) -> Result<bool> {
+fn ensure_wal_mode(conn: &Connection, path: &Path) -> Result<bool> {
     if is_wal(conn)? {
         return Ok(false);
     }
@@ -286,10 +289,10 @@ fn to_wal(conn: &Connection, path: &Path) -> Result<bool> {
 }
 
 /// Rejects a file whose locks or WAL would not be shared by all its writers.
-fn suitable(path: &Path) -> Result<()> {
+fn check_suitable(path: &Path) -> Result<()> {
     let unsuitable = |why: String| Err(StoreError::Unsuitable { path: path.into(), why });
     let Ok(meta) = std::fs::metadata(path) else {
-        return Err(StoreError::unseen(path));
+        return Err(StoreError::missing_or_inaccessible(path));
     };
     if !meta.is_file() {
         return unsuitable("it is not a regular file".into());
@@ -309,7 +312,7 @@ fn suitable(path: &Path) -> Result<()> {
                 .into(),
         );
     }
-    if let Some(kind) = file_system(path).and_then(network_file_system) {
+    if let Some(kind) = file_system_magic(path).and_then(network_file_system) {
         return unsuitable(format!(
             "it is on a network file system ({kind}), where locks and shared memory are unreliable; move it to a \
              local disk"
@@ -332,14 +335,14 @@ fn is_mount_point(mounts: &str, path: &Path) -> bool {
 }
 
 /// Returns the statfs(2) magic number of the file system that contains `path`.
-fn file_system(path: &Path) -> Option<u64> {
+fn file_system_magic(path: &Path) -> Option<u64> {
     rustix::fs::statfs(path).ok().map(|s| s.f_type as u64 & 0xffff_ffff)
 }
 
 /// Returns a warning if the database is on a file system that is only safe while no other machine uses it.
-pub fn caution(path: &Path) -> Option<String> {
+pub fn file_system_warning(path: &Path) -> Option<String> {
     // virtiofs shares its magic number with FUSE.
-    let shared = file_system(path) == Some(0x6573_5546);
+    let shared = file_system_magic(path) == Some(0x6573_5546);
     shared.then(|| {
         format!(
             "{} is on FUSE or virtiofs, where locks and shared memory work only within this machine; do not use the \
@@ -371,24 +374,24 @@ thread_local! {
     static BUSY_TIMEOUT: Cell<Duration> = const { Cell::new(Duration::from_secs(5)) };
     static WAITING_SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
     /// While this returns true, waiting does not count towards the timeout.
-    static EXEMPTION: RefCell<Option<Excuse>> = const { RefCell::new(None) };
+    static EXEMPTION: RefCell<Option<TimeoutExemption>> = const { RefCell::new(None) };
 }
 
 /// Returns true while waiting for a lock blocks no other process, and so does not count towards the busy timeout.
-pub type Excuse = Box<dyn Fn() -> bool>;
+pub type TimeoutExemption = Box<dyn Fn() -> bool>;
 
 /// Sets the busy timeout for statements that run on this thread.
 ///
 /// The busy handler is a plain function, so the timeout is thread-local. Code that runs on a worker thread must set it
 /// there first.
-pub fn set_patience(limit: Duration) {
+pub fn set_busy_timeout(limit: Duration) {
     BUSY_TIMEOUT.set(limit);
     EXEMPTION.take();
 }
 
 /// Like [`set_busy_timeout`], but restarts the timeout whenever `exemption` returns true. Applies until the next call
 /// to [`set_busy_timeout`] on this thread.
-pub fn set_patience_but(limit: Duration, exemption: Excuse) {
+pub fn set_busy_timeout_with_exemption(limit: Duration, exemption: TimeoutExemption) {
     BUSY_TIMEOUT.set(limit);
     EXEMPTION.set(Some(exemption));
 }
@@ -397,7 +400,7 @@ pub fn set_patience_but(limit: Duration, exemption: Excuse) {
 ///
 /// SQLite's default handler backs off to 100 ms and starves next to a busy writer: it got the lock once in 4.8 s,
 /// against 296 times for this one. The interval still grows a little, so that a lock held for minutes costs little CPU.
-fn wait_for_lock(calls: i32) -> bool {
+fn busy_handler(calls: i32) -> bool {
     if calls == 0 || EXEMPTION.with_borrow(|exemption| exemption.as_ref().is_some_and(|applies| applies())) {
         WAITING_SINCE.set(Some(Instant::now()));
     }
@@ -414,7 +417,7 @@ fn wait_for_lock(calls: i32) -> bool {
 }
 
 /// Runs `work`, interrupting its statements after `limit`. Returns `None` if it was interrupted.
-pub(crate) fn within<T>(
+pub(crate) fn with_time_limit<T>(
     conn: &Connection,
     limit: Option<Duration>,
     work: impl FnOnce() -> Result<T>,
@@ -427,7 +430,8 @@ pub(crate) fn within<T>(
     conn.progress_handler(INSTRUCTIONS, Some(move || started.elapsed() > limit)).step(STEP)?;
     let result = work();
     conn.progress_handler(0, None::<fn() -> bool>).step(STEP)?;
-    let code = result.as_ref().err().and_then(StoreError::fault).and_then(|fault| fault.cause.sqlite_error_code());
+    let code =
+        result.as_ref().err().and_then(StoreError::sqlite_error).and_then(|fault| fault.cause.sqlite_error_code());
     if code == Some(ErrorCode::OperationInterrupted) { Ok(None) } else { result.map(Some) }
 }
 
@@ -441,8 +445,12 @@ mod tests {
         tempfile::tempdir().unwrap()
     }
 
-    fn try_open(path: &Path, access: Access) -> Result<Opened> {
-        open(path, access, &Settings { busy_timeout: Duration::from_millis(50), ..Settings::default() })
+    fn try_open(path: &Path, access: Access) -> Result<OpenedConnection> {
+        open(
+            path,
+            access,
+            &ConnectionSettings { busy_timeout: Duration::from_millis(50), ..ConnectionSettings::default() },
+        )
     }
 
     #[test]
@@ -505,11 +513,11 @@ mod tests {
         let dir = dir();
         let path = dir.path().join("old.db");
         Connection::open(&path).unwrap().execute_batch("CREATE TABLE t (a)").unwrap();
-        let notice = switch_ahead(&path).unwrap();
+        let notice = wal_conversion_notice(&path).unwrap();
         assert!(notice.is_some_and(|text| text.contains("will be converted to WAL mode") && text.contains("ATTACH")));
         let opened = try_open(&path, Access::Write).unwrap();
         assert_eq!(opened.notes.len(), 1, "{:?}", opened.notes);
-        assert_eq!(switch_ahead(&path).unwrap(), None);
+        assert_eq!(wal_conversion_notice(&path).unwrap(), None);
         let mode: String = opened.conn.query_row("PRAGMA journal_mode", [], |r| r.get(0)).unwrap();
         assert_eq!(mode, "wal");
         drop(opened);

@@ -5,7 +5,7 @@ use std::path::Path;
 use rusqlite::{Connection, Transaction};
 
 use crate::schema::upgrade;
-use crate::sqlite::connection::{self, Access, Settings};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step};
 
 /// Opens an initialized database read-only.
@@ -13,7 +13,7 @@ use crate::sqlite::error::{Result, Step};
 /// # Errors
 /// See [`connection::open`] and [`upgrade::prepare_to_read`].
 pub fn open(path: &Path) -> Result<Connection> {
-    let conn = connection::open(path, Access::Read, &Settings::default())?.conn;
+    let conn = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_read(&conn, path)?;
     Ok(conn)
 }
@@ -30,8 +30,8 @@ pub fn read<T>(path: &Path, job: impl FnOnce(&Connection) -> Result<T>) -> Resul
 ///
 /// # Errors
 /// Returns the errors of [`connection::open`], [`upgrade::prepare_to_write`], `job` and the commit.
-pub fn change<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-    let mut conn = connection::open(path, Access::Write, &Settings::default())?.conn;
+pub fn write<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
+    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     let tx = connection::begin(&mut conn, path)?;
     let output = job(&tx)?;

@@ -13,7 +13,7 @@ use rusqlite::ErrorCode;
 /// A SQLite error and the operation that caused it. Displays as SQLite's message.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{cause}")]
-pub struct Fault {
+pub struct SqliteError {
     /// The operation, as a verb phrase such as `lease a batch`.
     pub step: &'static str,
     pub cause: Arc<rusqlite::Error>,
@@ -24,28 +24,28 @@ pub struct Fault {
 pub enum StoreError {
     /// Another process held the lock for longer than `busy_timeout`. Nothing was written, and the caller may retry.
     #[error("cannot {}: the database is locked by another process", .0.step)]
-    Busy(#[source] Fault),
+    Busy(#[source] SqliteError),
     /// The disk or the quota is full. SQLite rolled the transaction back.
     #[error("cannot {}: the disk is full; free some space, no repair is needed", .0.step)]
-    Full(#[source] Fault),
+    Full(#[source] SqliteError),
     /// The database is corrupt and must not be written.
     #[error("cannot {}: the database is corrupt; stop all writers and run `outboxd db check`", .0.step)]
-    Corrupt(#[source] Fault),
+    Corrupt(#[source] SqliteError),
     /// The file, its directory or its file system cannot be written by this user.
     #[error("cannot {}: the database is not writable by this user; check the owner and mode of the file, its -wal and -shm files, and its directory", .0.step)]
-    ReadOnly(#[source] Fault),
+    ReadOnly(#[source] SqliteError),
     /// The file or its directory cannot be opened by this user.
     #[error("cannot {}: the database cannot be opened by this user; check the owner and mode of the file and its directory", .0.step)]
-    Denied(#[source] Fault),
+    Denied(#[source] SqliteError),
     /// The operating system failed to read or write.
     #[error("cannot {}: reading or writing the file failed", .0.step)]
-    Io(#[source] Fault),
+    Io(#[source] SqliteError),
     /// A constraint or a validation trigger rejected the row.
     #[error("cannot {}: rejected by a constraint or trigger", .0.step)]
-    Constraint(#[source] Fault),
+    Constraint(#[source] SqliteError),
     /// Any other SQLite error.
     #[error("cannot {}", .0.step)]
-    Sqlite(#[source] Fault),
+    Sqlite(#[source] SqliteError),
 
     #[error("there is no database at {}; create one with `outboxd db init`", path.display())]
     NoFile { path: PathBuf },
@@ -56,7 +56,7 @@ pub enum StoreError {
     Replaced { path: PathBuf },
     /// Syncing committed transactions failed, so their durability is unknown.
     #[error("cannot sync the WAL of {} to disk ({why}); check the disk", path.display())]
-    Unsynced { path: PathBuf, why: String },
+    SyncFailed { path: PathBuf, why: String },
     /// This user cannot write the database, its directory or a sidecar file. The message names the file and the fix.
     #[error("{why}")]
     NoAccess { why: String },
@@ -72,10 +72,10 @@ pub enum StoreError {
     Foreign { path: PathBuf, table: String, why: String },
     #[error("{} has schema version {found}, older than this outboxd's version {known}; upgrade it with `outboxd db migrate`", path.display())]
     Older { path: PathBuf, found: i64, known: i64 },
-    #[error("{} has schema version {found}, newer than this outboxd's version {known}; {}", path.display(), downgrade(path, *known))]
+    #[error("{} has schema version {found}, newer than this outboxd's version {known}; {}", path.display(), downgrade_advice(path, *known))]
     Newer { path: PathBuf, found: i64, known: i64 },
     /// `outboxd maintenance` has locked the database. `pid` is its process, if known.
-    #[error("the database is closed for `outboxd maintenance`{}; try again when it has finished", process(*pid))]
+    #[error("the database is closed for `outboxd maintenance`{}; try again when it has finished", pid_suffix(*pid))]
     Maintenance { pid: Option<i32> },
 
     /// The request was rejected. Nothing was written.
@@ -96,17 +96,17 @@ pub enum StoreError {
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 /// Returns the path of the backup that an upgrade from schema `version` saves.
-pub(crate) fn upgrade_copy(database: &Path, version: i64) -> PathBuf {
+pub(crate) fn upgrade_backup_path(database: &Path, version: i64) -> PathBuf {
     super::connection::sidecar(database, &format!(".schema-{version}.bak"))
 }
 
-fn process(pid: Option<i32>) -> String {
+fn pid_suffix(pid: Option<i32>) -> String {
     pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
 }
 
 /// Returns advice for a database that a later release has upgraded. Mentions the backup only if it exists.
-fn downgrade(database: &Path, version: i64) -> String {
-    let copy = upgrade_copy(database, version);
+fn downgrade_advice(database: &Path, version: i64) -> String {
+    let copy = upgrade_backup_path(database, version);
     if !copy.exists() {
         return "install the outboxd that wrote it, or a later one".into();
     }
@@ -118,9 +118,9 @@ fn downgrade(database: &Path, version: i64) -> String {
 
 impl StoreError {
     /// Classifies a SQLite error. `step` is a verb phrase that completes "cannot ...".
-    pub fn at(step: &'static str, cause: rusqlite::Error) -> Self {
+    pub fn classify(step: &'static str, cause: rusqlite::Error) -> Self {
         use ErrorCode as Code;
-        let class: fn(Fault) -> Self = match cause.sqlite_error_code() {
+        let class: fn(SqliteError) -> Self = match cause.sqlite_error_code() {
             // A virtual table of the application, such as a full-text index, is inconsistent. The file itself is
             // intact.
             Some(_) if cause.sqlite_extended_error_code() == Some(rusqlite::ffi::SQLITE_CORRUPT_VTAB) => Self::Sqlite,
@@ -134,7 +134,7 @@ impl StoreError {
             // rusqlite's enum is non-exhaustive.
             Some(_) | None => Self::Sqlite,
         };
-        class(Fault { step, cause: Arc::new(cause) })
+        class(SqliteError { step, cause: Arc::new(cause) })
     }
 
     /// Converts the payload of a job's panic.
@@ -143,21 +143,21 @@ impl StoreError {
     }
 
     /// Returns the error for a path that cannot be found: the file is missing, or this user has no access to it.
-    pub fn unseen(path: &Path) -> Self {
+    pub fn missing_or_inaccessible(path: &Path) -> Self {
         let is_missing = matches!(std::fs::metadata(path), Err(e) if e.kind() == std::io::ErrorKind::NotFound);
-        match crate::sqlite::access::hindrance(path).filter(|_| !is_missing) {
+        match crate::sqlite::access::diagnose_permissions(path).filter(|_| !is_missing) {
             Some(why) => Self::NoAccess { why },
             None => Self::NoFile { path: path.into() },
         }
     }
 
     /// Refines an error that concerns the whole file, using its path.
-    pub fn of_file(self, path: &Path) -> Self {
+    pub fn with_path(self, path: &Path) -> Self {
         match &self {
             Self::Corrupt(fault) if fault.cause.sqlite_error_code() == Some(ErrorCode::NotADatabase) => {
                 Self::NotADatabase { path: path.into() }
             }
-            Self::Denied(_) | Self::ReadOnly(_) => match crate::sqlite::access::hindrance(path) {
+            Self::Denied(_) | Self::ReadOnly(_) => match crate::sqlite::access::diagnose_permissions(path) {
                 // If the file is missing, this explains why it cannot be created.
                 Some(why) => Self::NoAccess { why },
                 None if matches!(std::fs::metadata(path), Err(e) if e.kind() == std::io::ErrorKind::NotFound) => {
@@ -177,12 +177,12 @@ impl StoreError {
 
     /// Returns whether the file can no longer be trusted. The caller must stop publishing, then reopen it or exit.
     pub fn is_fatal(&self) -> bool {
-        let is_gone = matches!(self, Self::Replaced { .. } | Self::NoFile { .. } | Self::Unsynced { .. });
-        is_gone || self.is_damage()
+        let is_gone = matches!(self, Self::Replaced { .. } | Self::NoFile { .. } | Self::SyncFailed { .. });
+        is_gone || self.is_corruption()
     }
 
     /// Returns whether the file is corrupt, so that retrying cannot help.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         matches!(self, Self::Corrupt(_) | Self::NotADatabase { .. })
     }
 
@@ -202,7 +202,7 @@ impl StoreError {
 
     /// Returns whether a trigger or constraint of the application rejected a particular row, so that other rows may
     /// still succeed. A statement that fails to compile does not count, because it fails for every row.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_row_rejection(&self) -> bool {
         match self {
             Self::Constraint(_) | Self::Refused(_) => true,
             Self::Sqlite(fault) => matches!(&*fault.cause, rusqlite::Error::SqliteFailure(..)),
@@ -211,12 +211,12 @@ impl StoreError {
     }
 
     /// Returns the underlying SQLite error, if any.
-    pub fn fault(&self) -> Option<&Fault> {
+    pub fn sqlite_error(&self) -> Option<&SqliteError> {
         std::error::Error::source(self)?.downcast_ref()
     }
 
     /// Returns the message of the violated constraint or validation trigger (`RAISE(ABORT, '...')`).
-    pub fn refusal(&self) -> Option<String> {
+    pub fn constraint_message(&self) -> Option<String> {
         match self {
             Self::Constraint(fault) => Some(fault.to_string()),
             _ => None,
@@ -227,7 +227,7 @@ impl StoreError {
 /// Uses a generic description of the operation. Prefer [`Step::step`].
 impl From<rusqlite::Error> for StoreError {
     fn from(cause: rusqlite::Error) -> Self {
-        Self::at("access the database", cause)
+        Self::classify("access the database", cause)
     }
 }
 
@@ -239,7 +239,7 @@ pub trait Step<T> {
 
 impl<T> Step<T> for rusqlite::Result<T> {
     fn step(self, step: &'static str) -> Result<T> {
-        self.map_err(|cause| StoreError::at(step, cause))
+        self.map_err(|cause| StoreError::classify(step, cause))
     }
 }
 
@@ -268,7 +268,7 @@ mod tests {
         )
         .unwrap();
         let error = conn.execute("INSERT INTO t VALUES (1)", []).step("insert").unwrap_err();
-        assert_eq!(error.refusal().as_deref(), Some("not this one"));
+        assert_eq!(error.constraint_message().as_deref(), Some("not this one"));
         assert_eq!(chain(&error), "cannot insert: rejected by a constraint or trigger: not this one");
     }
 

@@ -11,19 +11,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
-use crate::sqlite::wal::index::{Header, READ_MARKS};
-use crate::sqlite::writes::yielding::Locks;
+use crate::sqlite::wal::index::{READ_MARKS, WalIndexHeader};
+use crate::sqlite::writes::yielding::LockState;
 
 /// Offsets of the locks in the -shm file (sqlite.org/walformat.html, section 2.3.1), stable since SQLite 3.7.0.
-const WRITER: u64 = 120;
-const CHECKPOINTER: u64 = 121;
+const WRITE_LOCK: u64 = 120;
+const CHECKPOINT_LOCK: u64 = 121;
 /// The locks of read marks 0 to 4, each of which pins a snapshot. Readers of mark 0 ignore the WAL and block
 /// checkpoints.
-const FIRST_READER: u64 = 123;
-const READERS: u64 = READ_MARKS as u64;
+const FIRST_READ_LOCK: u64 = 123;
+const READ_LOCKS: u64 = READ_MARKS as u64;
 /// The range of the database file that a WAL-mode connection keeps locked until it closes (sqlite.org/lockingv3.html).
 const SHARED_FIRST: u64 = 0x4000_0002;
-const OPENS: u64 = 510;
+const SHARED_SIZE: u64 = 510;
 
 /// Returns a descriptor that stays open until the file is deleted: closing any descriptor of a file drops all POSIX locks that
 /// the process has on it, including SQLite's.
@@ -45,78 +45,78 @@ pub(super) fn keep_open(path: &Path) -> Option<Arc<File>> {
 /// Returns whether another process has this WAL-mode database open. Takes no lock and is cheap enough to call before
 /// each transaction.
 pub fn is_open_elsewhere(database: &Path) -> bool {
-    Holders::of(database).held(FlockType::WriteLock, SHARED_FIRST, OPENS).is_some()
+    LockInspector::new(database).conflicting_lock(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE).is_some()
 }
 
 /// Queries the locks that other processes hold on one file.
 #[derive(Clone, Debug)]
-pub struct Holders(Option<Arc<File>>);
+pub struct LockInspector(Option<Arc<File>>);
 
-impl Holders {
+impl LockInspector {
     /// Inspects `file`, which is usually the -shm. That file exists while any connection is open.
-    pub fn of(file: &Path) -> Self {
+    pub fn new(file: &Path) -> Self {
         Self(keep_open(file))
     }
 
     /// Describes the other process that holds the write lock, such as `process 4711 (sqlite3)`.
     pub fn writer(&self) -> Option<String> {
-        self.who(FlockType::ReadLock, WRITER, 1)
+        self.describe_holder(FlockType::ReadLock, WRITE_LOCK, 1)
     }
 
     /// Describes one of the other processes that hold a snapshot.
     pub fn reader(&self) -> Option<String> {
-        self.who(FlockType::WriteLock, FIRST_READER, READERS)
+        self.describe_holder(FlockType::WriteLock, FIRST_READ_LOCK, READ_LOCKS)
     }
 
     /// Describes another process that has the database open. The inspected file must be the database, not its -shm.
-    pub fn user(&self) -> Option<String> {
-        self.who(FlockType::WriteLock, SHARED_FIRST, OPENS)
+    pub fn connected_process(&self) -> Option<String> {
+        self.describe_holder(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE)
     }
 
     /// Returns whether another process holds the write lock.
     pub fn is_writing(&self) -> bool {
-        self.held(FlockType::ReadLock, WRITER, 1).is_some()
+        self.conflicting_lock(FlockType::ReadLock, WRITE_LOCK, 1).is_some()
     }
 
     /// Returns whether another process holds the write lock or is running a checkpoint.
     pub fn is_writing_or_checkpointing(&self) -> bool {
-        self.held(FlockType::ReadLock, WRITER, CHECKPOINTER - WRITER + 1).is_some()
+        self.conflicting_lock(FlockType::ReadLock, WRITE_LOCK, CHECKPOINT_LOCK - WRITE_LOCK + 1).is_some()
     }
 
     /// Returns the header of the WAL index, or that of an empty WAL if it cannot be read.
-    pub fn header(&self) -> Header {
-        let mut bytes = [0; Header::SIZE];
+    pub fn header(&self) -> WalIndexHeader {
+        let mut bytes = [0; WalIndexHeader::SIZE];
         let is_read = self.0.as_ref().is_some_and(|file| file.read_exact_at(&mut bytes, 0).is_ok());
-        if is_read { Header::parse(&bytes) } else { Header::default() }
+        if is_read { WalIndexHeader::parse(&bytes) } else { WalIndexHeader::default() }
     }
 
     /// Returns which snapshots other processes are reading, and whether one of them is writing.
-    pub fn locks(&self) -> Locks {
+    pub fn locks(&self) -> LockState {
         let mut held = [false; READ_MARKS];
-        if self.held(FlockType::WriteLock, FIRST_READER, READERS).is_some() {
+        if self.conflicting_lock(FlockType::WriteLock, FIRST_READ_LOCK, READ_LOCKS).is_some() {
             // An exclusive lock on a mark belongs to a checkpoint, not to a reader.
             let is_shared = |lock: Flock| lock.typ == FlockType::ReadLock;
             held = std::array::from_fn(|mark| {
-                self.held(FlockType::WriteLock, FIRST_READER + mark as u64, 1).is_some_and(is_shared)
+                self.conflicting_lock(FlockType::WriteLock, FIRST_READ_LOCK + mark as u64, 1).is_some_and(is_shared)
             });
         }
         let header = self.header();
-        let mut locks = Locks { snapshot: header.commits, is_writing: self.is_writing(), ..Locks::default() };
+        let mut locks = LockState { snapshot: header.commits, is_writing: self.is_writing(), ..LockState::default() };
         for mark in (0..READ_MARKS).filter(|mark| held[*mark]) {
             *(if header.is_current(mark) { &mut locks.current } else { &mut locks.stale }) |= 1 << mark;
         }
         locks
     }
 
-    fn held(&self, kind: FlockType, start: u64, length: u64) -> Option<Flock> {
+    fn conflicting_lock(&self, kind: FlockType, start: u64, length: u64) -> Option<Flock> {
         let mut lock = Flock::from(kind);
         (lock.start, lock.length) = (start, length);
         fcntl_getlk(&**self.0.as_ref()?, &lock).ok()?
     }
 
-    fn who(&self, kind: FlockType, start: u64, length: u64) -> Option<String> {
+    fn describe_holder(&self, kind: FlockType, start: u64, length: u64) -> Option<String> {
         // The kernel reports no PID for a process in another PID namespace.
-        let Some(pid) = self.held(kind, start, length)?.pid else {
+        let Some(pid) = self.conflicting_lock(kind, start, length)?.pid else {
             return Some("a process in another container".into());
         };
         let pid = pid.as_raw_nonzero();

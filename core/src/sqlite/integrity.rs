@@ -10,7 +10,7 @@ use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{quote, tokens};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "check the database";
 
@@ -19,7 +19,7 @@ const MAX_PROBLEMS: usize = 20;
 
 /// How thorough a check is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Depth {
+pub(crate) enum CheckDepth {
     /// `quick_check`, which does not compare indexes with their tables.
     Quick,
     /// `integrity_check`.
@@ -28,18 +28,18 @@ pub(crate) enum Depth {
 
 /// The result of a check.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct IntegrityReport {
     /// Corruption of the file.
-    pub(crate) damage: Vec<String>,
+    pub(crate) corruption: Vec<String>,
     /// Virtual tables that fail their module's check. The pages that hold them may be intact.
-    pub(crate) inconsistent: Vec<Inconsistent>,
+    pub(crate) inconsistent: Vec<InconsistentTable>,
     /// What could not be checked, each with the reason.
     pub(crate) unchecked: Vec<String>,
 }
 
 /// A virtual table that fails its module's check, such as a full-text index that does not match its content.
 #[derive(Debug)]
-pub(crate) struct Inconsistent {
+pub(crate) struct InconsistentTable {
     pub(crate) table: String,
     pub(crate) detail: String,
     /// It indexes another table (`content=`). The application decides which rows and when, so a difference may be intended.
@@ -47,21 +47,21 @@ pub(crate) struct Inconsistent {
 }
 
 /// Checks one snapshot of the database.
-pub(crate) fn check(conn: &Connection, depth: Depth) -> Result<Report> {
+pub(crate) fn check(conn: &Connection, depth: CheckDepth) -> Result<IntegrityReport> {
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
-    let mut report = Report::default();
+    let mut report = IntegrityReport::default();
     match report.fill(conn, depth) {
-        Err(StoreError::Corrupt(fault)) => report.damage.push(fault.to_string()),
+        Err(StoreError::Corrupt(fault)) => report.corruption.push(fault.to_string()),
         other => other?,
     }
-    report.damage.truncate(MAX_PROBLEMS);
+    report.corruption.truncate(MAX_PROBLEMS);
     Ok(report)
 }
 
 /// Returns the names of the tables that are not virtual.
 pub(crate) fn ordinary_tables(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 ORDER BY name";
-    conn.list(SQL, [], |row| row.get(0)).step(STEP)
+    conn.fetch_all(SQL, [], |row| row.get(0)).step(STEP)
 }
 
 /// Separates a statement that cannot run on this schema (the inner error, SQLite's message) from a failure of the file or an
@@ -79,8 +79,8 @@ pub(crate) fn attempt<T>(result: rusqlite::Result<T>) -> Result<Result<T, String
 }
 
 /// Runs the pragma on one table or on all, and returns the problems.
-fn run(conn: &Connection, depth: Depth, table: Option<&str>) -> rusqlite::Result<Vec<String>> {
-    let pragma = if depth == Depth::Quick { "quick_check" } else { "integrity_check" };
+fn run(conn: &Connection, depth: CheckDepth, table: Option<&str>) -> rusqlite::Result<Vec<String>> {
+    let pragma = if depth == CheckDepth::Quick { "quick_check" } else { "integrity_check" };
     let argument = table.map_or_else(|| MAX_PROBLEMS.to_string(), quote);
     let mut statement = conn.prepare(&format!("PRAGMA main.{pragma}({argument})"))?;
     let lines: Vec<String> = statement.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
@@ -100,12 +100,12 @@ fn tables_with_logarithms(conn: &Connection) -> Result<Vec<String>> {
                 && !three[0].is_name("references")
         })
     };
-    let objects: Vec<(String, String)> = conn.list(SQL, [], |row| row.try_into()).step(STEP)?;
+    let objects: Vec<(String, String)> = conn.fetch_all(SQL, [], |row| row.try_into()).step(STEP)?;
     Ok(objects.into_iter().filter(|(_, sql)| calls_logarithm(sql)).map(|(table, _)| table).collect())
 }
 
-impl Report {
-    fn fill(&mut self, conn: &Connection, depth: Depth) -> Result<()> {
+impl IntegrityReport {
+    fn fill(&mut self, conn: &Connection, depth: CheckDepth) -> Result<()> {
         let whole = attempt(run(conn, depth, None))?;
         let is_clean = whole.as_ref().is_ok_and(Vec::is_empty);
         let virtual_table_lines = self.check_virtual_tables(conn, (!is_clean).then_some(depth))?;
@@ -113,7 +113,7 @@ impl Report {
         match whole {
             // Only the check of the whole file finds pages that nothing uses. Its lines about pages start with asterisks.
             Ok(lines) if is_clean || inexact.is_empty() || lines[0].starts_with("***") => {
-                self.damage.extend(lines.into_iter().filter(|line| !virtual_table_lines.contains(line)));
+                self.corruption.extend(lines.into_iter().filter(|line| !virtual_table_lines.contains(line)));
             }
             _ => self.check_each_table(conn, depth, &inexact)?,
         }
@@ -122,13 +122,13 @@ impl Report {
 
     /// Records the virtual tables that cannot be opened, which SQLite's check skips. With `depth` it checks the others,
     /// and returns the lines that they add to the check of the whole file.
-    fn check_virtual_tables(&mut self, conn: &Connection, depth: Option<Depth>) -> Result<Vec<String>> {
+    fn check_virtual_tables(&mut self, conn: &Connection, depth: Option<CheckDepth>) -> Result<Vec<String>> {
         const SQL: &str = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0 ORDER BY name";
-        let tables: Vec<(String, String)> = conn.list(SQL, [], |row| row.try_into()).step(STEP)?;
+        let tables: Vec<(String, String)> = conn.fetch_all(SQL, [], |row| row.try_into()).step(STEP)?;
         let mut all_lines = Vec::new();
         for (table, sql) in tables {
             let checked = conn
-                .list("SELECT name FROM pragma_table_info(?1)", [&table], |_| Ok(()))
+                .fetch_all("SELECT name FROM pragma_table_info(?1)", [&table], |_| Ok(()))
                 .and_then(|_| depth.map_or(Ok(Vec::new()), |depth| run(conn, depth, Some(&table))));
             let checked = match checked {
                 Err(error) if error.sqlite_extended_error_code() == Some(ffi::SQLITE_CORRUPT_VTAB) => {
@@ -143,7 +143,7 @@ impl Report {
                 Ok(detail) if !detail.starts_with("unable to validate") => {
                     let has_external_content =
                         tokens(&sql).windows(2).any(|pair| pair[0].is_name("content") && pair[1].text == "=");
-                    self.inconsistent.push(Inconsistent { table, detail, has_external_content });
+                    self.inconsistent.push(InconsistentTable { table, detail, has_external_content });
                 }
                 Ok(why) | Err(why) => self.unchecked.push(format!("the virtual table {table} ({why})")),
             }
@@ -151,17 +151,17 @@ impl Report {
         Ok(all_lines)
     }
 
-    fn check_each_table(&mut self, conn: &Connection, depth: Depth, inexact: &[String]) -> Result<()> {
+    fn check_each_table(&mut self, conn: &Connection, depth: CheckDepth, inexact: &[String]) -> Result<()> {
         let mut remaining = Vec::new();
         // The check of sqlite_schema includes the freelist.
         for table in std::iter::once("sqlite_schema".to_owned()).chain(ordinary_tables(conn)?) {
             match attempt(run(conn, depth, Some(&table)))? {
                 Ok(lines) if !lines.is_empty() && inexact.contains(&table) => {
-                    self.damage.extend(run(conn, Depth::Quick, Some(&table)).step(STEP)?);
+                    self.corruption.extend(run(conn, CheckDepth::Quick, Some(&table)).step(STEP)?);
                     let why = "they differ, which may be due to the rounding of logarithms in another SQLite version";
                     self.unchecked.push(format!("the index entries of {table} ({why})"));
                 }
-                Ok(lines) => self.damage.extend(lines),
+                Ok(lines) => self.corruption.extend(lines),
                 Err(why) => {
                     self.unchecked.push(format!("the values and index order of {table} ({why})"));
                     remaining.push(table);
@@ -179,7 +179,7 @@ impl Report {
         let mut cells = HashMap::<String, Cells>::new();
         let mut statement = conn.prepare("SELECT name, pageno, pagetype, ncell FROM dbstat").step(STEP)?;
         let mut rows = statement.query([]).step(STEP)?;
-        while self.damage.len() < MAX_PROBLEMS
+        while self.corruption.len() < MAX_PROBLEMS
             && let Some(row) = rows.next().step(STEP)?
         {
             let (name, page, kind, count): (String, i64, String, i64) = row.try_into().step(STEP)?;
@@ -189,7 +189,7 @@ impl Report {
                 Some(true) => Some("is used twice"),
                 Some(false) => (kind == "corrupted").then_some("is malformed"),
             };
-            self.damage.extend(problem.map(|problem| format!("page {page} of {name} {problem}")));
+            self.corruption.extend(problem.map(|problem| format!("page {page} of {name} {problem}")));
             let cells = cells.entry(name).or_default();
             cells.all += count;
             cells.in_leaves += if kind == "leaf" { count } else { 0 };
@@ -200,14 +200,14 @@ impl Report {
     /// Verifies that each index of the table that is not partial has one entry for each row.
     fn compare_counts(&mut self, conn: &Connection, table: &str, cells: &HashMap<String, Cells>) -> Result<()> {
         const INDEXES: &str = "SELECT name FROM pragma_index_list(?1) WHERE NOT partial";
-        let Some(table_cells) = cells.get(table).filter(|_| self.damage.is_empty()) else { return Ok(()) };
-        let indexes: Vec<String> = conn.list(INDEXES, [table], |row| row.get(0)).step(STEP)?;
+        let Some(table_cells) = cells.get(table).filter(|_| self.corruption.is_empty()) else { return Ok(()) };
+        let indexes: Vec<String> = conn.fetch_all(INDEXES, [table], |row| row.get(0)).step(STEP)?;
         // The primary key of a WITHOUT ROWID table has no b-tree of its own.
         let has_rowid = indexes.iter().all(|index| cells.contains_key(index));
         let rows = if has_rowid { table_cells.in_leaves } else { table_cells.all };
         for index in indexes {
             if let Some(entries) = cells.get(&index).map(|cells| cells.all).filter(|entries| *entries != rows) {
-                self.damage.push(format!("index {index} has {entries} entries for {rows} rows"));
+                self.corruption.push(format!("index {index} has {entries} entries for {rows} rows"));
             }
         }
         Ok(())

@@ -13,9 +13,9 @@ const WINDOW: Millis = 3_600_000;
 /// outage is not diluted by the hourly mean.
 const RECENT: Millis = 600_000;
 /// The shortest period that gives a meaningful rate.
-const LEAST: Millis = 60_000;
+const MIN_SPAN: Millis = 60_000;
 /// The history required for forecasts of more than two hours.
-const TRUSTED: Millis = 600_000;
+const TRUSTED_SPAN: Millis = 600_000;
 /// The change in bytes below which there is no trend.
 const NOISE: u64 = 16 << 20;
 
@@ -24,11 +24,11 @@ const DAY: Millis = 24 * HOUR;
 
 /// Samples of the free disk space over the last hour.
 #[derive(Clone, Debug, Default)]
-pub struct Outlook(VecDeque<(Millis, u64)>);
+pub struct DiskForecast(VecDeque<(Millis, u64)>);
 
-impl Outlook {
+impl DiskForecast {
     /// Records that `free` bytes were available at `now`. Discards the history if the clock went backwards.
-    pub fn note(&mut self, now: Millis, free: u64) {
+    pub fn record(&mut self, now: Millis, free: u64) {
         if self.0.back().is_some_and(|(at, _)| *at > now) {
             self.0.clear();
         }
@@ -40,22 +40,22 @@ impl Outlook {
 
     /// Returns the milliseconds from the last sample until the disk is full, or `None` if there is no trend or too
     /// little history. A short history only yields short-term forecasts.
-    pub fn full_in(&self) -> Option<Millis> {
+    pub fn time_until_full(&self) -> Option<Millis> {
         let (&(started, first), &(now, free)) = (self.0.front()?, self.0.back()?);
         // A small disk has a lower threshold.
         let is_trend = first.saturating_sub(free) >= NOISE.min(first / 20).max(1);
         let &(since, before) = self.0.iter().find(|(at, _)| now - at <= RECENT)?;
         let (span, consumed) = (now - since, before.saturating_sub(free));
-        if span < LEAST || consumed == 0 || !is_trend {
+        if span < MIN_SPAN || consumed == 0 || !is_trend {
             return None;
         }
         let full_in = (free as f64 / consumed as f64 * span as f64) as Millis;
-        (now - started >= TRUSTED || full_in < 2 * HOUR).then_some(full_in)
+        (now - started >= TRUSTED_SPAN || full_in < 2 * HOUR).then_some(full_in)
     }
 
     /// Returns whether the disk will be full within three days, which is enough notice to cover a weekend.
     pub fn is_alarming(&self) -> bool {
-        self.full_in().is_some_and(|left| left < 3 * DAY)
+        self.time_until_full().is_some_and(|left| left < 3 * DAY)
     }
 }
 
@@ -66,10 +66,10 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     /// Simulates a disk that loses `per_minute` bytes each minute.
-    fn after(minutes: i64, start: u64, per_minute: u64) -> Outlook {
-        let mut forecast = Outlook::default();
+    fn after(minutes: i64, start: u64, per_minute: u64) -> DiskForecast {
+        let mut forecast = DiskForecast::default();
         for minute in 0..=minutes {
-            forecast.note(minute * 60_000, start - per_minute * minute.unsigned_abs());
+            forecast.record(minute * 60_000, start - per_minute * minute.unsigned_abs());
         }
         forecast
     }
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn forecast_extrapolates_a_steady_rate() {
         let forecast = after(100, 10 * GIB, 20 << 20);
-        let hours = forecast.full_in().unwrap() as f64 / HOUR as f64;
+        let hours = forecast.time_until_full().unwrap() as f64 / HOUR as f64;
         // 10 GiB minus 100 x 20 MiB remain, at 1,200 MiB per hour.
         assert!((6.8..6.9).contains(&hours), "{hours}");
         assert!(forecast.is_alarming());
@@ -89,24 +89,24 @@ mod tests {
         let mut left = 100 * GIB;
         for minute in 51..=62 {
             left -= GIB;
-            forecast.note(minute * 60_000, left);
+            forecast.record(minute * 60_000, left);
         }
-        assert_eq!(forecast.full_in(), Some(88 * 60_000), "an outage that began twelve minutes ago");
+        assert_eq!(forecast.time_until_full(), Some(88 * 60_000), "an outage that began twelve minutes ago");
         for minute in 63..=73 {
-            forecast.note(minute * 60_000, left);
+            forecast.record(minute * 60_000, left);
         }
-        assert_eq!(forecast.full_in(), None, "the outage has ended");
+        assert_eq!(forecast.time_until_full(), None, "the outage has ended");
     }
 
     #[test]
     fn no_forecast_without_a_trend() {
-        assert_eq!(after(100, 10 * GIB, 0).full_in(), None);
+        assert_eq!(after(100, 10 * GIB, 0).time_until_full(), None);
         // 60 x 100 KiB is below the noise threshold.
-        assert_eq!(after(100, 10 * GIB, 100 << 10).full_in(), None);
-        let mut grows = Outlook::default();
-        (0..100).for_each(|n| grows.note(n * 60_000, GIB + n.unsigned_abs()));
-        assert_eq!(grows.full_in(), None);
-        assert_eq!(Outlook::default().full_in(), None);
+        assert_eq!(after(100, 10 * GIB, 100 << 10).time_until_full(), None);
+        let mut grows = DiskForecast::default();
+        (0..100).for_each(|n| grows.record(n * 60_000, GIB + n.unsigned_abs()));
+        assert_eq!(grows.time_until_full(), None);
+        assert_eq!(DiskForecast::default().time_until_full(), None);
     }
 
     #[test]
@@ -114,23 +114,23 @@ mod tests {
         // Five minutes at 20 MiB leave 8 hours, but that may have been a file copy.
         assert!(!after(5, 10 * GIB, 20 << 20).is_alarming());
         assert!(after(5, 10 * GIB, 200 << 20).is_alarming());
-        assert_eq!(after(0, GIB, 0).full_in(), None);
+        assert_eq!(after(0, GIB, 0).time_until_full(), None);
     }
 
     #[test]
     fn small_disk_has_a_lower_threshold() {
-        let mut forecast = Outlook::default();
-        forecast.note(0, 20 << 20);
-        forecast.note(60_000, 10 << 20);
-        assert_eq!(forecast.full_in(), Some(60_000));
-        forecast.note(120_000, 0);
-        assert_eq!(forecast.full_in(), Some(0));
+        let mut forecast = DiskForecast::default();
+        forecast.record(0, 20 << 20);
+        forecast.record(60_000, 10 << 20);
+        assert_eq!(forecast.time_until_full(), Some(60_000));
+        forecast.record(120_000, 0);
+        assert_eq!(forecast.time_until_full(), Some(0));
     }
 
     #[test]
     fn backwards_clock_resets_the_history() {
         let mut forecast = after(100, 10 * GIB, 20 << 20);
-        forecast.note(0, GIB);
-        assert_eq!(forecast.full_in(), None);
+        forecast.record(0, GIB);
+        assert_eq!(forecast.time_until_full(), None);
     }
 }

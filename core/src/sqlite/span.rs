@@ -14,24 +14,24 @@ use crate::event::Seq;
 use crate::sqlite::error::{Result, Step};
 
 /// The largest gap within a span. Beyond it, another statement is cheaper than skipping the rows in between.
-const APART: Seq = 16;
+const MAX_GAP: Seq = 16;
 
 /// The maximum number of rows in a span. A statement journals each page that it changes. A small journal stays in the
 /// CPU cache, and the next statement reuses its memory.
-const LONGEST: usize = 64;
+const MAX_ROWS: usize = 64;
 
 /// Splits ascending rows into spans. Returns the first `seq`, the last `seq` and the rows of each.
 pub(crate) fn spans<T>(rows: &[T], seq: impl Fn(&T) -> Seq) -> Vec<(Seq, Seq, &[T])> {
-    let spans = rows.chunk_by(|one, next| seq(next) - seq(one) <= APART).flat_map(|near| near.chunks(LONGEST));
+    let spans = rows.chunk_by(|one, next| seq(next) - seq(one) <= MAX_GAP).flat_map(|near| near.chunks(MAX_ROWS));
     spans.filter_map(|span| Some((seq(span.first()?), seq(span.last()?), span))).collect()
 }
 
 /// The size of a table entry: `seq` and stream sequence, eight bytes each.
-const ENTRY: usize = 16;
+const ENTRY_SIZE: usize = 16;
 
 /// Encodes pairs of `seq` and stream sequence, which must be sorted by `seq`.
-pub(crate) fn table(entries: &[(Seq, i64)]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(entries.len() * ENTRY);
+pub(crate) fn encode_table(entries: &[(Seq, i64)]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(entries.len() * ENTRY_SIZE);
     for (seq, stream_seq) in entries {
         bytes.extend_from_slice(&seq.to_le_bytes());
         bytes.extend_from_slice(&stream_seq.to_le_bytes());
@@ -40,10 +40,10 @@ pub(crate) fn table(entries: &[(Seq, i64)]) -> Vec<u8> {
 }
 
 /// Looks up the stream sequence of a row in an encoded table.
-fn place(table: &[u8], seq: Seq) -> Option<i64> {
-    let (entries, _) = table.as_chunks::<ENTRY>();
+fn lookup(table: &[u8], seq: Seq) -> Option<i64> {
+    let (entries, _) = table.as_chunks::<ENTRY_SIZE>();
     let number =
-        |entry: &[u8; ENTRY], at: usize| entry[at..].first_chunk().map_or(0, |bytes| i64::from_le_bytes(*bytes));
+        |entry: &[u8; ENTRY_SIZE], at: usize| entry[at..].first_chunk().map_or(0, |bytes| i64::from_le_bytes(*bytes));
     let found = entries.binary_search_by_key(&seq, |entry| number(entry, 0)).ok()?;
     Some(number(&entries[found], 8))
 }
@@ -53,7 +53,7 @@ pub(crate) fn register(conn: &Connection) -> Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_DIRECTONLY;
     conn.create_scalar_function("outboxd_place", 2, flags, |ctx| {
         Ok(match (ctx.get_raw(0), ctx.get_raw(1)) {
-            (ValueRef::Blob(table), ValueRef::Integer(seq)) => place(table, seq),
+            (ValueRef::Blob(table), ValueRef::Integer(seq)) => lookup(table, seq),
             _ => None,
         })
     })
@@ -79,12 +79,12 @@ mod tests {
     #[test]
     fn lookup_finds_exactly_the_encoded_rows() {
         let entries: Vec<(Seq, i64)> = (1..500).map(|n| (n * 3, i64::MAX - n)).collect();
-        let table = table(&entries);
+        let table = encode_table(&entries);
         for (seq, expected) in &entries {
-            assert_eq!(place(&table, *seq), Some(*expected));
-            assert_eq!(place(&table, seq + 1), None);
+            assert_eq!(lookup(&table, *seq), Some(*expected));
+            assert_eq!(lookup(&table, seq + 1), None);
         }
-        assert_eq!(place(&table, 0), None);
-        assert_eq!(place(&[], 1), None);
+        assert_eq!(lookup(&table, 0), None);
+        assert_eq!(lookup(&[], 1), None);
     }
 }

@@ -52,7 +52,7 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token<'_>> {
                 at = sql[at + 2..].find("*/").map_or(b.len(), |n| at + n + 4);
                 continue;
             }
-            quote @ (b'\'' | b'"' | b'`') => at = closing(b, at, quote),
+            quote @ (b'\'' | b'"' | b'`') => at = end_of_quoted(b, at, quote),
             b'[' => at = sql[at..].find(']').map_or(b.len(), |n| at + n + 1),
             c if is_word(c) => {
                 while at < b.len() && is_word(b[at]) {
@@ -67,7 +67,7 @@ pub(crate) fn tokens(sql: &str) -> Vec<Token<'_>> {
 }
 
 /// Returns the offset just past the closing quote. A doubled quote is an escape.
-fn closing(b: &[u8], start: usize, quote: u8) -> usize {
+fn end_of_quoted(b: &[u8], start: usize, quote: u8) -> usize {
     let mut at = start + 1;
     while at < b.len() {
         if b[at] == quote {
@@ -85,7 +85,7 @@ fn is_word(c: u8) -> bool {
     c.is_ascii_alphanumeric() || c == b'_' || c == b'$' || c >= 0x80
 }
 
-fn bare(text: &str) -> &str {
+fn strip_identifier_quotes(text: &str) -> &str {
     let inner = text.strip_prefix(['"', '`', '[']).and_then(|rest| rest.strip_suffix(['"', '`', ']']));
     inner.unwrap_or(text)
 }
@@ -97,7 +97,7 @@ pub(crate) fn unquoted(text: &str) -> Cow<'_, str> {
             return inner.replace(doubled, quote).into();
         }
     }
-    bare(text).into()
+    strip_identifier_quotes(text).into()
 }
 
 /// Returns whether a statement refers to this table or column.
@@ -134,13 +134,13 @@ fn table_positions<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = &'a Toke
 }
 
 /// Counts the occurrences of a keyword in a statement.
-pub(crate) fn count(sql: &str, keyword: &str) -> usize {
+pub(crate) fn count_keyword(sql: &str, keyword: &str) -> usize {
     tokens(sql).iter().filter(|t| t.text.eq_ignore_ascii_case(keyword)).count()
 }
 
 /// Rewrites each `REFERENCES parent` without a column list to `REFERENCES parent(column)`. Returns `None` if there is
 /// no such reference.
-pub(crate) fn name_parent_column(sql: &str, parent: &str, column: &str) -> Option<String> {
+pub(crate) fn add_parent_column(sql: &str, parent: &str, column: &str) -> Option<String> {
     let (found, mut edited) = (tokens(sql), sql.to_owned());
     // Iterate in reverse, so that an insertion does not move the remaining offsets.
     for (at, pair) in found.windows(2).enumerate().rev() {
@@ -158,9 +158,11 @@ pub(crate) fn quote(name: &str) -> String {
 }
 
 /// Normalizes a statement for comparison: one space between tokens, and no double quotes around names.
-pub(crate) fn normal(sql: &str) -> String {
-    let words: Vec<&str> =
-        tokens(sql).iter().map(|t| if t.text.starts_with('"') { bare(t.text) } else { t.text }).collect();
+pub(crate) fn normalize(sql: &str) -> String {
+    let words: Vec<&str> = tokens(sql)
+        .iter()
+        .map(|t| if t.text.starts_with('"') { strip_identifier_quotes(t.text) } else { t.text })
+        .collect();
     words.join(" ")
 }
 
@@ -203,7 +205,7 @@ mod tests {
         ] {
             assert!(!mentions(sql, "t"), "{sql}");
         }
-        assert_eq!(name_parent_column("a REFERENCES 't'", "t", "id").as_deref(), Some("a REFERENCES 't'(id)"));
+        assert_eq!(add_parent_column("a REFERENCES 't'", "t", "id").as_deref(), Some("a REFERENCES 't'(id)"));
     }
 
     #[test]
@@ -214,7 +216,7 @@ mod tests {
 
     #[test]
     fn byte_order_mark_and_vertical_tab_are_white_space() {
-        assert_eq!(normal("\u{feff}SELECT \u{b}a FROM \u{feff}t"), "SELECT a FROM t");
+        assert_eq!(normalize("\u{feff}SELECT \u{b}a FROM \u{feff}t"), "SELECT a FROM t");
         assert_eq!(tokens(":\u{feff}a")[1].text, "\u{feff}a");
     }
 
@@ -224,25 +226,25 @@ mod tests {
                    g REFERENCES outbox_events (event_id), h REFERENCES other, i DEFAULT 'references outbox_events')";
         let expected = "CREATE TABLE n (e TEXT REFERENCES outbox_events(event_id) ON DELETE CASCADE, f REFERENCES \"outbox_events\"(event_id), \
                     g REFERENCES outbox_events (event_id), h REFERENCES other, i DEFAULT 'references outbox_events')";
-        assert_eq!(name_parent_column(sql, "outbox_events", "event_id").as_deref(), Some(expected));
-        assert_eq!(name_parent_column(expected, "outbox_events", "event_id"), None);
+        assert_eq!(add_parent_column(sql, "outbox_events", "event_id").as_deref(), Some(expected));
+        assert_eq!(add_parent_column(expected, "outbox_events", "event_id"), None);
     }
 
     #[test]
     fn normalization_ignores_quotes_and_white_space() {
-        assert_eq!(normal("CREATE TABLE \"t\" (a,\n  b)"), normal("CREATE TABLE t (a, b)"));
-        assert_ne!(normal("CREATE TABLE t (a DEFAULT 'x')"), normal("CREATE TABLE t (a DEFAULT 'y')"));
+        assert_eq!(normalize("CREATE TABLE \"t\" (a,\n  b)"), normalize("CREATE TABLE t (a, b)"));
+        assert_ne!(normalize("CREATE TABLE t (a DEFAULT 'x')"), normalize("CREATE TABLE t (a DEFAULT 'y')"));
     }
 
     proptest! {
         #[test]
         fn arbitrary_text_does_not_panic(sql in "\\PC{0,60}") {
-            let _ = name_parent_column(&sql, "outbox_events", "event_id");
+            let _ = add_parent_column(&sql, "outbox_events", "event_id");
         }
 
         #[test]
         fn unbalanced_quotes_do_not_panic(sql in "[a'\"`\\[\\]/*\\- \né]{0,20}") {
-            let _ = normal(&sql);
+            let _ = normalize(&sql);
         }
     }
 }

@@ -5,25 +5,30 @@ use rusqlite::{Connection, OptionalExtension, Params, Result, Row};
 /// Prepares, caches and runs a statement in one call. Pass `|r| r.try_into()` as `read` to get each row as a tuple.
 ///
 /// Each call pays for a cache lookup, so a loop over many rows should prepare its statement once instead.
-pub trait Statements {
+pub trait CachedStatements {
     /// Executes a statement and returns the number of changed rows.
-    fn change(&self, sql: &str, values: impl Params) -> Result<usize>;
+    fn execute_cached(&self, sql: &str, values: impl Params) -> Result<usize>;
 
     /// Returns whether the query yields a row.
     fn exists(&self, sql: &str, values: impl Params) -> Result<bool>;
 
     /// Returns the first row of a query that always yields one.
-    fn one<T>(&self, sql: &str, values: impl Params, read: impl FnOnce(&Row<'_>) -> Result<T>) -> Result<T>;
+    fn fetch_one<T>(&self, sql: &str, values: impl Params, read: impl FnOnce(&Row<'_>) -> Result<T>) -> Result<T>;
 
     /// Returns the first row, if any.
-    fn find<T>(&self, sql: &str, values: impl Params, read: impl FnOnce(&Row<'_>) -> Result<T>) -> Result<Option<T>>;
+    fn fetch_optional<T>(
+        &self,
+        sql: &str,
+        values: impl Params,
+        read: impl FnOnce(&Row<'_>) -> Result<T>,
+    ) -> Result<Option<T>>;
 
     /// Returns all rows.
-    fn list<T>(&self, sql: &str, values: impl Params, read: impl FnMut(&Row<'_>) -> Result<T>) -> Result<Vec<T>>;
+    fn fetch_all<T>(&self, sql: &str, values: impl Params, read: impl FnMut(&Row<'_>) -> Result<T>) -> Result<Vec<T>>;
 }
 
-impl Statements for Connection {
-    fn change(&self, sql: &str, values: impl Params) -> Result<usize> {
+impl CachedStatements for Connection {
+    fn execute_cached(&self, sql: &str, values: impl Params) -> Result<usize> {
         self.prepare_cached(sql)?.execute(values)
     }
 
@@ -31,15 +36,20 @@ impl Statements for Connection {
         self.prepare_cached(sql)?.exists(values)
     }
 
-    fn one<T>(&self, sql: &str, values: impl Params, read: impl FnOnce(&Row<'_>) -> Result<T>) -> Result<T> {
+    fn fetch_one<T>(&self, sql: &str, values: impl Params, read: impl FnOnce(&Row<'_>) -> Result<T>) -> Result<T> {
         self.prepare_cached(sql)?.query_row(values, read)
     }
 
-    fn find<T>(&self, sql: &str, values: impl Params, read: impl FnOnce(&Row<'_>) -> Result<T>) -> Result<Option<T>> {
-        self.one(sql, values, read).optional()
+    fn fetch_optional<T>(
+        &self,
+        sql: &str,
+        values: impl Params,
+        read: impl FnOnce(&Row<'_>) -> Result<T>,
+    ) -> Result<Option<T>> {
+        self.fetch_one(sql, values, read).optional()
     }
 
-    fn list<T>(&self, sql: &str, values: impl Params, read: impl FnMut(&Row<'_>) -> Result<T>) -> Result<Vec<T>> {
+    fn fetch_all<T>(&self, sql: &str, values: impl Params, read: impl FnMut(&Row<'_>) -> Result<T>) -> Result<Vec<T>> {
         self.prepare_cached(sql)?.query_map(values, read)?.collect()
     }
 }

@@ -16,19 +16,19 @@ use std::time::{Duration, Instant};
 use rusqlite::hooks::Wal;
 use rusqlite::{Connection, Transaction};
 
-use crate::sqlite::connection::{Excuse, set_patience, set_patience_but};
+use crate::sqlite::connection::{TimeoutExemption, set_busy_timeout, set_busy_timeout_with_exemption};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::holders::keep_open;
 
 /// The WAL size in pages at which a commit triggers a checkpoint. It is half of SQLite's default, so that the
 /// application's commits rarely reach their own threshold.
-pub const PAGES: i32 = 500;
+pub const CHECKPOINT_PAGES: i32 = 500;
 /// The threshold while no other process is writing. It is higher because a checkpoint costs three syncs.
-pub const PAGES_ALONE: i32 = 900;
+pub const CHECKPOINT_PAGES_UNCONTENDED: i32 = 900;
 
 /// A commit that wrote to the WAL.
 #[derive(Clone, Copy, Debug)]
-pub struct Logged {
+pub struct WalCommit {
     /// When the write lock was released.
     pub released: Instant,
     /// The size of the WAL in pages after the commit.
@@ -37,13 +37,13 @@ pub struct Logged {
 
 thread_local! {
     /// The last commit on this thread.
-    static LAST_COMMIT: Cell<Option<Logged>> = const { Cell::new(None) };
+    static LAST_COMMIT: Cell<Option<WalCommit>> = const { Cell::new(None) };
     /// Set during [`commit_without_checkpoint`].
     static SKIP_CHECKPOINT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Commits, and leaves the much slower [`checkpoint`] to the caller. Returns `None` if nothing was written.
-pub fn commit_only(tx: Transaction<'_>) -> Result<Option<Logged>> {
+pub fn commit_without_checkpoint(tx: Transaction<'_>) -> Result<Option<WalCommit>> {
     LAST_COMMIT.set(None);
     SKIP_CHECKPOINT.set(true);
     let committed = tx.commit();
@@ -53,20 +53,20 @@ pub fn commit_only(tx: Transaction<'_>) -> Result<Option<Logged>> {
 
 /// Runs a passive checkpoint, which copies as much as readers allow and blocks no writer. Errors are ignored, because
 /// the next commit tries again.
-pub fn write_back(conn: &Connection) {
-    let _ = conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], counts);
+pub fn checkpoint(conn: &Connection) {
+    let _ = conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], checkpoint_result);
 }
 
 /// Installs a WAL hook that records when each commit releases the write lock. The hook replaces SQLite's automatic
 /// checkpoint, so it also checkpoints if `autocheckpoint` is set.
-pub fn watch_commits(conn: &Connection, autocheckpoint: bool) {
+pub fn install_commit_hook(conn: &Connection, autocheckpoint: bool) {
     fn record(_: &Wal, pages: i32) -> rusqlite::Result<()> {
-        LAST_COMMIT.set(Some(Logged { released: Instant::now(), pages }));
+        LAST_COMMIT.set(Some(WalCommit { released: Instant::now(), pages }));
         Ok(())
     }
     fn record_and_checkpoint(wal: &Wal, pages: i32) -> rusqlite::Result<()> {
         record(wal, pages)?;
-        if pages >= PAGES && !SKIP_CHECKPOINT.get() {
+        if pages >= CHECKPOINT_PAGES && !SKIP_CHECKPOINT.get() {
             // As in SQLite's own hook, a failure does not affect the commit, and the next commit tries again.
             let _ = wal.checkpoint();
         }
@@ -80,10 +80,10 @@ pub fn watch_commits(conn: &Connection, autocheckpoint: bool) {
 /// SQLite defers that sync to the first checkpoint that finds no newer commit. Next to a busy application, that is the
 /// checkpoint that holds the write lock.
 #[derive(Debug)]
-pub struct Body(Option<Arc<File>>);
+pub struct DatabaseSyncer(Option<Arc<File>>);
 
-impl Body {
-    pub fn of(path: &Path) -> Self {
+impl DatabaseSyncer {
+    pub fn new(path: &Path) -> Self {
         Self(keep_open(path))
     }
 
@@ -95,22 +95,22 @@ impl Body {
 
 /// The result of an attempt to truncate the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tidied {
+pub enum TruncateResult {
     /// The WAL file is empty.
-    Cut,
+    Truncated,
     /// A reader of an old snapshot still needs the WAL.
-    Kept,
+    BlockedByReader,
     /// The WAL was checkpointed but not truncated, because writers left no gap or a reader outlasted the timeout.
     Busy,
     /// `database.checkpoint = "off"`: a replicator runs the checkpoints.
-    NotOurs,
+    Disabled,
 }
 
 /// How long to wait for a gap between other processes' transactions. This wait blocks no other process.
-const GAP: Duration = Duration::from_millis(250);
+const MAX_GAP_WAIT: Duration = Duration::from_millis(250);
 /// The delay before retrying while another process is checkpointing. SQLite does not call the busy handler for that
 /// lock.
-const AGAIN: Duration = Duration::from_micros(100);
+const RETRY_DELAY: Duration = Duration::from_micros(100);
 
 /// Checkpoints the WAL, then truncates it if that blocks other writers for no longer than `timeout`.
 ///
@@ -119,36 +119,44 @@ const AGAIN: Duration = Duration::from_micros(100);
 /// while `is_writing` returns true does not count towards `timeout`.
 ///
 /// `guard` is called before the truncation, and its result is dropped afterwards.
-pub fn tidy<T>(conn: &Connection, timeout: Duration, is_writing: Excuse, guard: impl FnOnce() -> T) -> Result<Tidied> {
+pub fn truncate<T>(
+    conn: &Connection,
+    timeout: Duration,
+    is_writing: TimeoutExemption,
+    guard: impl FnOnce() -> T,
+) -> Result<TruncateResult> {
     const STEP: &str = "checkpoint the WAL";
-    let (_, frames, checkpointed) = conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], counts).step(STEP)?;
+    let (_, frames, checkpointed) =
+        conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], checkpoint_result).step(STEP)?;
     if checkpointed < frames {
-        return Ok(Tidied::Kept);
+        return Ok(TruncateResult::BlockedByReader);
     }
     let _guard = guard();
     let started = Instant::now();
-    set_patience_but(timeout, Box::new(move || started.elapsed() < GAP && is_writing()));
+    set_busy_timeout_with_exemption(timeout, Box::new(move || started.elapsed() < MAX_GAP_WAIT && is_writing()));
     let result = loop {
-        match conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], counts).step(STEP) {
+        match conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], checkpoint_result).step(STEP) {
             // A negative frame count means that another process is checkpointing.
-            Ok((true, ..0, _)) if started.elapsed() < GAP => std::thread::sleep(AGAIN),
-            result => break result.map(|(busy, _, _)| if busy { Tidied::Busy } else { Tidied::Cut }),
+            Ok((true, ..0, _)) if started.elapsed() < MAX_GAP_WAIT => std::thread::sleep(RETRY_DELAY),
+            result => {
+                break result.map(|(busy, _, _)| if busy { TruncateResult::Busy } else { TruncateResult::Truncated });
+            }
         }
     };
-    set_patience(timeout);
+    set_busy_timeout(timeout);
     result
 }
 
 /// Reads the result of `PRAGMA wal_checkpoint`: whether it was blocked, the frames in the WAL, and the frames
 /// checkpointed.
-fn counts(row: &rusqlite::Row<'_>) -> rusqlite::Result<(bool, i64, i64)> {
+fn checkpoint_result(row: &rusqlite::Row<'_>) -> rusqlite::Result<(bool, i64, i64)> {
     Ok((row.get(0)?, row.get(1)?, row.get(2)?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sqlite::connection::{self, Access, Settings};
+    use crate::sqlite::connection::{self, Access, ConnectionSettings};
 
     fn two_connections() -> (tempfile::TempDir, Connection, Connection) {
         let dir = tempfile::tempdir().unwrap();
@@ -161,24 +169,31 @@ mod tests {
         (dir, one, Connection::open(&path).unwrap())
     }
 
-    fn try_truncate(conn: &Connection) -> Tidied {
-        tidy(conn, Duration::from_millis(5), Box::new(|| false), || ()).unwrap()
+    fn try_truncate(conn: &Connection) -> TruncateResult {
+        truncate(conn, Duration::from_millis(5), Box::new(|| false), || ()).unwrap()
     }
 
     #[test]
     fn commit_checkpoints_a_long_wal_unless_skipped() {
         let (dir, mut writer, _) = two_connections();
-        watch_commits(&writer, true);
+        install_commit_hook(&writer, true);
         let pages_in_file = || (std::fs::metadata(dir.path().join("a.db")).unwrap().len() / 4096) as i32;
-        let fill = |conn: &Connection| conn.execute("INSERT INTO t VALUES (zeroblob(?1 * 4096))", [PAGES]).unwrap();
+        let fill =
+            |conn: &Connection| conn.execute("INSERT INTO t VALUES (zeroblob(?1 * 4096))", [CHECKPOINT_PAGES]).unwrap();
         let tx = writer.transaction().unwrap();
         fill(&tx);
-        assert!(commit_only(tx).unwrap().unwrap().pages > PAGES && pages_in_file() < PAGES);
-        write_back(&writer);
-        assert!(pages_in_file() > PAGES);
+        assert!(
+            commit_without_checkpoint(tx).unwrap().unwrap().pages > CHECKPOINT_PAGES
+                && pages_in_file() < CHECKPOINT_PAGES
+        );
+        checkpoint(&writer);
+        assert!(pages_in_file() > CHECKPOINT_PAGES);
         fill(&writer);
-        assert!(pages_in_file() > 2 * PAGES);
-        assert!(commit_only(writer.transaction().unwrap()).unwrap().is_none(), "an empty transaction writes nothing");
+        assert!(pages_in_file() > 2 * CHECKPOINT_PAGES);
+        assert!(
+            commit_without_checkpoint(writer.transaction().unwrap()).unwrap().is_none(),
+            "an empty transaction writes nothing"
+        );
     }
 
     #[test]
@@ -187,7 +202,7 @@ mod tests {
         writer.execute_batch("INSERT INTO t VALUES (zeroblob(1000000))").unwrap();
         let bytes = || std::fs::metadata(dir.path().join("a.db-wal")).unwrap().len();
         assert!(bytes() > 1_000_000);
-        assert_eq!(try_truncate(&other), Tidied::Cut);
+        assert_eq!(try_truncate(&other), TruncateResult::Truncated);
         assert_eq!(bytes(), 0);
     }
 
@@ -195,16 +210,16 @@ mod tests {
     fn waiting_for_a_writer_is_exempt_from_the_timeout() {
         let (_dir, writer, _) = two_connections();
         let path = std::path::PathBuf::from(writer.path().unwrap());
-        let ours = connection::open(&path, Access::Write, &Settings::default()).unwrap().conn;
+        let ours = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         writer.execute_batch("BEGIN IMMEDIATE; INSERT INTO t VALUES (2)").unwrap();
         let try_truncate =
-            |is_writing: bool| tidy(&ours, Duration::from_millis(5), Box::new(move || is_writing), || ()).unwrap();
-        assert_eq!(try_truncate(false), Tidied::Busy, "without the exemption, the timeout expires");
+            |is_writing: bool| truncate(&ours, Duration::from_millis(5), Box::new(move || is_writing), || ()).unwrap();
+        assert_eq!(try_truncate(false), TruncateResult::Busy, "without the exemption, the timeout expires");
         let commits = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(50));
             writer.execute_batch("COMMIT").unwrap();
         });
-        assert_eq!(try_truncate(true), Tidied::Cut);
+        assert_eq!(try_truncate(true), TruncateResult::Truncated);
         commits.join().unwrap();
     }
 
@@ -214,10 +229,10 @@ mod tests {
         let reader = Connection::open(writer.path().unwrap()).unwrap();
         reader.execute_batch("BEGIN; SELECT * FROM t").unwrap();
         writer.execute_batch("INSERT INTO t VALUES (2)").unwrap();
-        assert_eq!(try_truncate(&other), Tidied::Kept);
+        assert_eq!(try_truncate(&other), TruncateResult::BlockedByReader);
         // The write lock is free again.
         writer.execute_batch("INSERT INTO t VALUES (3)").unwrap();
         reader.execute_batch("COMMIT").unwrap();
-        assert_eq!(try_truncate(&other), Tidied::Cut);
+        assert_eq!(try_truncate(&other), TruncateResult::Truncated);
     }
 }

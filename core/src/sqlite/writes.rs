@@ -16,65 +16,65 @@ use crate::event::Seq;
 
 /// The daemon's own write transactions and the recent activity of other processes.
 #[derive(Debug, Default)]
-pub struct Writes {
+pub struct WriteTracker {
     state: Mutex<State>,
-    over: Condvar,
-    read: Condvar,
+    write_finished: Condvar,
+    read_started: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// Our writes in progress: at most one, or two if the WAL is truncated while a transaction waits for the lock.
-    under_way: usize,
+    active: usize,
     /// The writes in progress that the WAL watcher is notified of.
-    heard: usize,
+    active_watched: usize,
     /// Whether we truncated the WAL, which looks like an external commit to the writer.
-    cut: bool,
+    truncated: bool,
     /// The number of watched writes started so far.
-    begun: u64,
-    others_at: Option<Instant>,
+    watched_total: u64,
+    last_external_commit: Option<Instant>,
     /// When the writer began to wait for the lock.
     waiting_since: Option<Instant>,
     /// Whether the relay was notified of new rows and has not read since.
     unread: bool,
     /// The average time that the relay holds the lock per changed row, or zero if unknown.
-    row: Duration,
+    hold_per_row: Duration,
     /// The `seq` of the newest event at the relay's last transaction.
-    end: Option<Seq>,
+    last_seq: Option<Seq>,
     /// The rows that the relay changed recently, minus [`OUTRUN_FACTOR`] for each new event.
     lead: i64,
 }
 
 /// How long the relay aims to hold the lock while another process is writing. SQLite's default busy handler sleeps for
 /// 1, 2, 5 and 10 ms, and should succeed at its first retry.
-const BRIEF: Duration = Duration::from_micros(500);
+const TARGET_HOLD: Duration = Duration::from_micros(500);
 /// The bounds on rows per transaction while another process is writing. With fewer rows, the commit costs more than the
 /// rows.
-const ROWS: std::ops::RangeInclusive<u64> = 16..=128;
+const CONTENDED_ROWS: std::ops::RangeInclusive<u64> = 16..=128;
 /// A relay that is this many times faster than new events arrive can afford to yield more.
-const FASTER: i64 = 4;
+const OUTRUN_FACTOR: i64 = 4;
 /// The bound on the accumulated lead or lag, in rows.
-const LEAD: i64 = 1_000;
+const MAX_LEAD: i64 = 1_000;
 
 /// Marks one of our writes as in progress until dropped. While it holds the write lock, every change to the WAL is
 /// ours.
 #[derive(Debug)]
-pub struct OwnWrite<'a> {
-    writes: &'a Writes,
-    is_heard: bool,
+pub struct WriteGuard<'a> {
+    writes: &'a WriteTracker,
+    is_watched: bool,
 }
 
-impl Writes {
+impl WriteTracker {
     /// How long after an external commit another process still counts as writing.
-    pub const LATELY: Duration = Duration::from_secs(1);
+    pub const EXTERNAL_WRITER_WINDOW: Duration = Duration::from_secs(1);
 
     /// Records that the writer is waiting for the lock. A retry keeps the original start time.
-    pub fn wait_for_lock(&self) {
+    pub fn start_lock_wait(&self) {
         self.state().waiting_since.get_or_insert_with(Instant::now);
     }
 
     /// Records that the writer is no longer blocked by another process.
-    pub fn lock_was_free(&self) {
+    pub fn end_lock_wait(&self) {
         self.state().waiting_since = None;
     }
 
@@ -85,94 +85,94 @@ impl Writes {
 
     /// Records the start of one of our transactions, at which point all earlier external commits are visible.
     /// `is_watched` is true if the WAL watcher is notified of its writes.
-    pub fn begin(&self, is_heard: bool) -> OwnWrite<'_> {
+    pub fn begin(&self, is_heard: bool) -> WriteGuard<'_> {
         let mut state = self.state();
-        state.under_way += 1;
-        state.heard += usize::from(is_heard);
-        state.begun += u64::from(is_heard);
-        OwnWrite { writes: self, is_heard }
+        state.active += 1;
+        state.active_watched += usize::from(is_heard);
+        state.watched_total += u64::from(is_heard);
+        WriteGuard { writes: self, is_watched: is_heard }
     }
 
     /// Records that we are truncating the WAL.
-    pub fn cut(&self) -> OwnWrite<'_> {
-        self.state().cut = true;
+    pub fn begin_truncation(&self) -> WriteGuard<'_> {
+        self.state().truncated = true;
         self.begin(true)
     }
 
     /// Returns whether one of our transactions is in progress in addition to the truncation.
-    pub fn beside_cut(&self) -> bool {
-        self.state().under_way > 1
+    pub fn is_writing_during_truncation(&self) -> bool {
+        self.state().active > 1
     }
 
     /// Returns whether the WAL was truncated since the last call.
-    pub fn was_cut(&self) -> bool {
-        std::mem::take(&mut self.state().cut)
+    pub fn take_truncated(&self) -> bool {
+        std::mem::take(&mut self.state().truncated)
     }
 
     /// Waits up to `timeout` until no watched write is in progress. Returns how many have started so far, and whether
     /// all have finished.
-    pub fn wait(&self, timeout: Duration) -> (u64, bool) {
-        let waited = self.over.wait_timeout_while(self.state(), timeout, |state| state.heard > 0);
+    pub fn wait_for_watched_writes(&self, timeout: Duration) -> (u64, bool) {
+        let waited = self.write_finished.wait_timeout_while(self.state(), timeout, |state| state.active_watched > 0);
         let state = waited.unwrap_or_else(PoisonError::into_inner).0;
-        (state.begun, state.heard == 0)
+        (state.watched_total, state.active_watched == 0)
     }
 
     /// Records a commit by another process.
-    pub fn note_others(&self) {
-        self.state().others_at = Some(Instant::now());
+    pub fn record_external_commit(&self) {
+        self.state().last_external_commit = Some(Instant::now());
     }
 
     /// Returns whether another process has committed within the last second.
-    pub fn others_write(&self) -> bool {
-        self.state().others_at.is_some_and(|at| at.elapsed() < Self::LATELY)
+    pub fn has_external_writer(&self) -> bool {
+        self.state().last_external_commit.is_some_and(|at| at.elapsed() < Self::EXTERNAL_WRITER_WINDOW)
     }
 
     /// Records that the relay held the lock for `hold` to change `rows` rows.
-    pub fn note_hold(&self, rows: u64, hold: Duration) {
+    pub fn record_hold(&self, rows: u64, hold: Duration) {
         // With few rows, the commit dominates the time.
-        if rows >= *ROWS.start() {
+        if rows >= *CONTENDED_ROWS.start() {
             let mut state = self.state();
-            let (sample, average) = (hold.div_f64(rows as f64), state.row);
+            let (sample, average) = (hold.div_f64(rows as f64), state.hold_per_row);
             // A moving average. The sample is capped so that a single disk stall has little effect.
-            state.row = if average.is_zero() { sample } else { (average * 7 + sample.min(average * 4)) / 8 };
+            state.hold_per_row = if average.is_zero() { sample } else { (average * 7 + sample.min(average * 4)) / 8 };
         }
     }
 
     /// Records that the relay changed `rows` rows, and that the newest event is `end`.
-    pub fn note_progress(&self, rows: u64, end: Seq) {
+    pub fn record_progress(&self, rows: u64, end: Seq) {
         let mut state = self.state();
-        let new = end.saturating_sub(state.end.replace(end).unwrap_or(end)).max(0);
-        let lead = state.lead.saturating_add_unsigned(rows).saturating_sub(new.saturating_mul(FASTER));
-        state.lead = lead.clamp(-LEAD, LEAD);
+        let new = end.saturating_sub(state.last_seq.replace(end).unwrap_or(end)).max(0);
+        let lead = state.lead.saturating_add_unsigned(rows).saturating_sub(new.saturating_mul(OUTRUN_FACTOR));
+        state.lead = lead.clamp(-MAX_LEAD, MAX_LEAD);
     }
 
     /// Returns whether another process is writing while the relay drains a backlog much faster than new events arrive.
-    pub fn outruns_others(&self) -> bool {
-        self.others_write() && self.state().lead > 0
+    pub fn outruns_external_writer(&self) -> bool {
+        self.has_external_writer() && self.state().lead > 0
     }
 
     /// Returns how many rows the relay may change per transaction, or `None` if no other process is writing.
-    pub fn brief(&self) -> Option<usize> {
-        let row = self.state().row;
-        let rows = BRIEF.as_nanos().checked_div(row.as_nanos()).map_or(*ROWS.end(), |rows| rows as u64);
-        self.others_write().then_some(rows.clamp(*ROWS.start(), *ROWS.end()) as usize)
+    pub fn contended_row_limit(&self) -> Option<usize> {
+        let row = self.state().hold_per_row;
+        let rows = TARGET_HOLD.as_nanos().checked_div(row.as_nanos()).map_or(*CONTENDED_ROWS.end(), |rows| rows as u64);
+        self.has_external_writer().then_some(rows.clamp(*CONTENDED_ROWS.start(), *CONTENDED_ROWS.end()) as usize)
     }
 
     /// Records that the relay is being notified of new rows.
-    pub fn told(&self) {
+    pub fn mark_unread(&self) {
         self.state().unread = true;
     }
 
     /// Records that the relay is starting a read, which sees everything committed so far.
-    pub fn read_begins(&self) {
+    pub fn begin_read(&self) {
         if std::mem::take(&mut self.state().unread) {
-            self.read.notify_all();
+            self.read_started.notify_all();
         }
     }
 
     /// Waits up to `timeout` until the relay has started a read since it was last notified.
     pub fn wait_for_read(&self, timeout: Duration) {
-        drop(self.read.wait_timeout_while(self.state(), timeout, |state| state.unread));
+        drop(self.read_started.wait_timeout_while(self.state(), timeout, |state| state.unread));
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -180,14 +180,14 @@ impl Writes {
     }
 }
 
-impl Drop for OwnWrite<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.writes.state();
-        state.under_way -= 1;
-        state.heard -= usize::from(self.is_heard);
+        state.active -= 1;
+        state.active_watched -= usize::from(self.is_watched);
         drop(state);
-        if self.is_heard {
-            self.writes.over.notify_all();
+        if self.is_watched {
+            self.writes.write_finished.notify_all();
         }
     }
 }
@@ -198,14 +198,22 @@ mod tests {
 
     #[test]
     fn wait_ends_with_the_write_or_the_timeout() {
-        let writes = Writes::default();
+        let writes = WriteTracker::default();
         let unwatched = writes.begin(false);
-        assert_eq!(writes.wait(Duration::from_secs(60)), (0, true), "no watched write is in progress");
+        assert_eq!(
+            writes.wait_for_watched_writes(Duration::from_secs(60)),
+            (0, true),
+            "no watched write is in progress"
+        );
         drop(unwatched);
         let own = writes.begin(true);
-        assert_eq!(writes.wait(Duration::from_millis(1)), (1, false), "the write is still in progress");
+        assert_eq!(
+            writes.wait_for_watched_writes(Duration::from_millis(1)),
+            (1, false),
+            "the write is still in progress"
+        );
         std::thread::scope(|scope| {
-            let waiter = scope.spawn(|| writes.wait(Duration::from_secs(60)));
+            let waiter = scope.spawn(|| writes.wait_for_watched_writes(Duration::from_secs(60)));
             drop(own);
             assert_eq!(waiter.join().expect("no panic"), (1, true));
         });
@@ -213,25 +221,25 @@ mod tests {
 
     #[test]
     fn own_writes_are_not_external() {
-        let writes = Writes::default();
+        let writes = WriteTracker::default();
         drop(writes.begin(false));
-        assert!(!writes.others_write());
-        writes.note_others();
-        assert!(writes.others_write());
+        assert!(!writes.has_external_writer());
+        writes.record_external_commit();
+        assert!(writes.has_external_writer());
     }
 
     #[test]
     fn relay_outruns_only_while_several_times_faster() {
-        let (writes, mut end) = (Writes::default(), 1_000_000);
-        writes.note_progress(100, end);
-        assert!(!writes.outruns_others(), "no other process is writing");
+        let (writes, mut end) = (WriteTracker::default(), 1_000_000);
+        writes.record_progress(100, end);
+        assert!(!writes.outruns_external_writer(), "no other process is writing");
         let mut outruns = |transactions, new_events| {
             for _ in 0..transactions {
                 end += new_events;
-                writes.note_progress(100, end);
+                writes.record_progress(100, end);
             }
-            writes.note_others();
-            writes.outruns_others()
+            writes.record_external_commit();
+            writes.outruns_external_writer()
         };
         assert!(outruns(1_000, 10));
         assert!(!outruns(10, 50), "a long lead is soon forgotten");
@@ -241,16 +249,16 @@ mod tests {
 
     #[test]
     fn row_limit_follows_the_measured_hold_time() {
-        let (writes, ms) = (Writes::default(), Duration::from_millis(1));
-        writes.note_hold(100, ms);
-        assert_eq!(writes.brief(), None, "no other process is writing");
-        writes.note_others();
-        assert_eq!(writes.brief(), Some(50));
-        writes.note_hold(1, 100 * ms);
-        assert_eq!(writes.brief(), Some(50), "a single row is not a useful sample");
-        (0..50).for_each(|_| writes.note_hold(100, 20 * ms));
-        assert_eq!(writes.brief(), Some(16), "a slow disk");
-        (0..50).for_each(|_| writes.note_hold(1_000, ms));
-        assert_eq!(writes.brief(), Some(128));
+        let (writes, ms) = (WriteTracker::default(), Duration::from_millis(1));
+        writes.record_hold(100, ms);
+        assert_eq!(writes.contended_row_limit(), None, "no other process is writing");
+        writes.record_external_commit();
+        assert_eq!(writes.contended_row_limit(), Some(50));
+        writes.record_hold(1, 100 * ms);
+        assert_eq!(writes.contended_row_limit(), Some(50), "a single row is not a useful sample");
+        (0..50).for_each(|_| writes.record_hold(100, 20 * ms));
+        assert_eq!(writes.contended_row_limit(), Some(16), "a slow disk");
+        (0..50).for_each(|_| writes.record_hold(1_000, ms));
+        assert_eq!(writes.contended_row_limit(), Some(128));
     }
 }

@@ -95,7 +95,7 @@ fn what_can_never_be_published_is_refused_in_every_way_of_inserting() {
         (with("aggregate_version", 0), "aggregate_version"),
         (with("aggregate_version", -1), "aggregate_version"),
         (with("aggregate_version", 1.5), "aggregate_version"),
-        (with("aggregate_version", limits::VERSION + 1), "aggregate_version"),
+        (with("aggregate_version", limits::MAX_VERSION + 1), "aggregate_version"),
         (with("aggregate_version", i64::MAX), "aggregate_version"),
         (with("aggregate_version", text("many")), "aggregate_version"),
         (with("aggregate_version", Value::Null), "aggregate_version"),
@@ -372,7 +372,7 @@ fn the_schema_works_with_the_systems_sqlite_program() {
     child.stdin.take().unwrap().write_all(schema::script().as_bytes()).unwrap();
     assert!(child.wait().unwrap().success());
     let conn = Connection::open(&made).unwrap();
-    assert_eq!(schema::inspect(&conn).unwrap(), schema::Layout::Ours { version: ddl::VERSION });
+    assert_eq!(schema::inspect(&conn).unwrap(), schema::SchemaLayout::Ours { version: ddl::VERSION });
     assert_eq!(schema::differences(&conn).unwrap(), [] as [String; 0]);
 }
 
@@ -404,7 +404,7 @@ for sql, passes in json.load(sys.stdin):
     child.stdin.take().unwrap().write_all(schema::script().as_bytes()).unwrap();
     assert!(child.wait().unwrap().success());
     let conn = Connection::open(&made).unwrap();
-    assert_eq!(schema::inspect(&conn).unwrap(), schema::Layout::Ours { version: ddl::VERSION });
+    assert_eq!(schema::inspect(&conn).unwrap(), schema::SchemaLayout::Ours { version: ddl::VERSION });
     assert_eq!(schema::differences(&conn).unwrap(), [] as [String; 0]);
 }
 

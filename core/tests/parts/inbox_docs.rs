@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outboxd_core::inbox::identity::{Body, Inbound, identify};
+use outboxd_core::inbox::identity::{EventBody, InboundMessage, identify};
 use outboxd_core::inbox::sql;
 use outboxd_core::schema;
 use rusqlite::Connection;
@@ -23,14 +23,17 @@ fn the_messages_of_foreign_producers_are_understood() {
     for (body, content_type, source) in
         [(&examples[0], "application/json", ""), (&examples[1], "application/cloudevents+json", "shop")]
     {
-        let message = Inbound {
+        let message = InboundMessage {
             headers: [("Content-Type", content_type)].into_iter().collect(),
             payload: body.clone().into(),
-            ..Inbound::default()
+            ..InboundMessage::default()
         };
         let event = identify(&message).unwrap();
         assert_eq!((&*event.source, &*event.event_id, &*event.event_type), (source, "ord-17", "order.placed"));
-        assert!(matches!(&event.body, Body::Json { data: Some(data), .. } if data == r#"{"total":99}"#), "{event:?}");
+        assert!(
+            matches!(&event.body, EventBody::Json { data: Some(data), .. } if data == r#"{"total":99}"#),
+            "{event:?}"
+        );
     }
 }
 

@@ -1,9 +1,9 @@
 //! Leases and settlements on a real file: I1 to I4, I7 and I8 of ARCHITECTURE.md.
 
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::outbox::lease::{self, Fenced, Grant, LeaseRequest, SettleRequest, Settlement, Unknown};
+use outboxd_core::outbox::lease::{self, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_core::outbox::{owner, rewound, rows};
-use outboxd_core::relay::decide::Verdict;
+use outboxd_core::relay::decide::RowUpdate;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::Result;
@@ -21,7 +21,7 @@ impl Db {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
-        let conn = connection::open(&path, Access::Write, &connection::Settings::default()).unwrap().conn;
+        let conn = connection::open(&path, Access::Write, &connection::ConnectionSettings::default()).unwrap().conn;
         for i in 1..=rows {
             insert(&conn, &format!("e{i}"), &format!("a{}", i % 3), i as i64);
         }
@@ -39,44 +39,44 @@ impl Db {
         self.write(|tx| lease::take_over(tx, true))
     }
 
-    fn lease(&mut self, epoch: i64, seqs: &[Seq]) -> Fenced<Grant> {
+    fn lease(&mut self, epoch: i64, seqs: &[Seq]) -> Fenced<LeaseGrant> {
         let request = LeaseRequest {
-            to_come: 0..0,
+            open_range: 0..0,
             epoch,
             publisher: 0,
             seqs: seqs.to_vec(),
             now: NOW,
             expires_at: NOW + 30_000,
-            floor: 41,
+            lower_bound: 41,
             stream_created: "then".into(),
         };
         self.write(|tx| lease::lease(tx, &request))
     }
 
-    fn granted(&mut self, epoch: i64, seqs: &[Seq]) -> Grant {
+    fn granted(&mut self, epoch: i64, seqs: &[Seq]) -> LeaseGrant {
         match self.lease(epoch, seqs) {
             Fenced::Applied(grant) => grant,
             Fenced::Lost => panic!("lost"),
         }
     }
 
-    fn settle(&mut self, epoch: i64, token: i64, verdicts: &[(Seq, Verdict)], finished: bool) -> Fenced<usize> {
-        let settlements = verdicts.iter().map(|(seq, verdict)| Settlement {
+    fn settle(&mut self, epoch: i64, token: i64, verdicts: &[(Seq, RowUpdate)], finished: bool) -> Fenced<usize> {
+        let settlements = verdicts.iter().map(|(seq, verdict)| LeasedUpdate {
             token,
             seq: *seq,
-            verdict: verdict.clone(),
-            suspect: true,
+            update: verdict.clone(),
+            in_doubt: true,
         });
-        let request = SettleRequest {
+        let request = RecordRequest {
             epoch,
             now: NOW,
             stream: "EVENTS".into(),
             hold: true,
-            settlements: settlements.collect(),
+            updates: settlements.collect(),
             finished: if finished { vec![token] } else { Vec::new() },
-            unknown: Vec::new(),
+            in_doubt: Vec::new(),
         };
-        self.write(|tx| lease::settle(tx, &request))
+        self.write(|tx| lease::record_results(tx, &request))
     }
 
     fn row(&self, seq: Seq) -> (String, i64, Option<String>, Option<i64>) {
@@ -98,8 +98,8 @@ fn insert(conn: &Connection, id: &str, aggregate: &str, version: i64) {
     .unwrap();
 }
 
-fn published(stream_seq: u64) -> Verdict {
-    Verdict::Published { stream_seq, note: None }
+fn published(stream_seq: u64) -> RowUpdate {
+    RowUpdate::Published { stream_seq, note: None }
 }
 
 #[test]
@@ -158,8 +158,8 @@ fn a_take_over_makes_what_was_leased_suspect_and_counts_the_crash() {
     let third = db.take_over();
     assert_eq!(db.count("SELECT crashes FROM outboxd_suspects WHERE seq = 1"), 2);
     let found = rows::read_rows(&db.conn, &[1], 1 << 20).unwrap();
-    let rows::Numbered::Pending(found) = &found[0] else { panic!("{found:?}") };
-    assert_eq!((found.event.crashes, found.event.suspect.as_ref().map(|s| s.floor)), (2, Some(41)));
+    let rows::RowLookup::Pending(found) = &found[0] else { panic!("{found:?}") };
+    assert_eq!((found.event.crashes, found.event.in_doubt.as_ref().map(|s| s.lower_bound)), (2, Some(41)));
     let grant = db.granted(third, &[1]);
     db.settle(third, grant.token, &[(1, published(2))], true);
     assert_eq!(db.count("SELECT count(*) FROM outboxd_suspects WHERE seq = 1"), 0, "its fate is known now");
@@ -184,7 +184,7 @@ fn an_orderly_release_keeps_the_doubt_and_counts_no_crash() {
     let mut db = Db::with_rows(2);
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1, 2]);
-    let unknown = [Unknown { seq: 1, floor: 9, stream_created: "then".into() }];
+    let unknown = [InDoubtRow { seq: 1, lower_bound: 9, stream_created: "then".into() }];
     assert_eq!(db.write(|tx| lease::release(tx, epoch, &[grant.token], &unknown)), Fenced::Applied(()));
     assert_eq!(db.count("SELECT count(*) FROM outboxd_leases"), 0);
     assert_eq!(db.count("SELECT count(*) FROM outboxd_suspects WHERE seq = 1 AND crashes = 0 AND floor = 9"), 1);
@@ -196,15 +196,15 @@ fn i4_and_i7_failures_count_and_have_a_reason() {
     let mut db = Db::with_rows(2);
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1, 2]);
-    let retry = Verdict::RetryAt { available_at: NOW + 1_500, reason: "why".into() };
-    let failed = Verdict::Failed { reason: "too large".into() };
+    let retry = RowUpdate::RetryAt { available_at: NOW + 1_500, reason: "why".into() };
+    let failed = RowUpdate::Failed { reason: "too large".into() };
     db.settle(epoch, grant.token, &[(1, retry), (2, failed)], true);
     assert_eq!(db.row(1), ("pending".into(), 1, Some("why".into()), None));
     assert_eq!(db.row(2), ("failed".into(), 1, Some("too large".into()), None));
     assert_eq!(db.count("SELECT failing_since FROM outbox_events WHERE seq = 1"), NOW);
     assert_eq!(db.count("SELECT count(*) FROM outboxd_touched"), 0, "the relay knows what it wrote itself");
     let found = rows::read_rows(&db.conn, &[1], 1 << 20).unwrap();
-    let rows::Numbered::Pending(found) = &found[0] else { panic!("{found:?}") };
+    let rows::RowLookup::Pending(found) = &found[0] else { panic!("{found:?}") };
     assert_eq!((found.event.due_at, found.event.attempt_count), (Some(NOW + 1_500), 1));
 }
 
@@ -213,11 +213,11 @@ fn a_failed_event_holds_its_later_ones_only() {
     let mut db = Db::with_rows(9); // a1: 1 4 7, a2: 2 5 8, a0: 3 6 9
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[4]);
-    db.settle(epoch, grant.token, &[(4, Verdict::Failed { reason: "x".into() })], true);
-    let share = rows::Share { publisher: 0, publishers: 1, rows: 100, bytes: 1 << 20 };
+    db.settle(epoch, grant.token, &[(4, RowUpdate::Failed { reason: "x".into() })], true);
+    let share = rows::ReadScope { publisher: 0, publishers: 1, rows: 100, bytes: 1 << 20 };
     let held = || {
         let ahead = rows::read_ahead(&db.conn, share, 0).unwrap();
-        ahead.rows.iter().filter(|f| f.held).map(|f| f.event.seq).collect::<Vec<_>>()
+        ahead.rows.iter().filter(|f| f.blocked).map(|f| f.event.seq).collect::<Vec<_>>()
     };
     assert_eq!(held(), [7]);
     db.conn.execute("UPDATE outbox_events SET holds = 0 WHERE seq = 4", []).unwrap();
@@ -239,13 +239,13 @@ fn reading_ahead_is_in_commit_order_bounded_and_complete_over_the_shares() {
     let db = Db::with_rows(300);
     let mut seen = Vec::new();
     for publisher in 0..3 {
-        let share = rows::Share { publisher, publishers: 3, rows: 20, bytes: 1 << 20 };
+        let share = rows::ReadScope { publisher, publishers: 3, rows: 20, bytes: 1 << 20 };
         let mut cursor = 0;
         loop {
             let ahead = rows::read_ahead(&db.conn, share, cursor).unwrap();
             assert!(ahead.rows.len() <= 20);
             assert!(ahead.rows.windows(2).all(|w| w[0].event.seq < w[1].event.seq));
-            assert!(ahead.rows.iter().all(|f| f.event.key.owner(3) == publisher));
+            assert!(ahead.rows.iter().all(|f| f.event.key.partition(3) == publisher));
             seen.extend(ahead.rows.iter().map(|f| f.event.seq));
             cursor = ahead.cursor;
             if !ahead.more {
@@ -262,22 +262,26 @@ fn what_changes_behind_the_position_is_told() {
     let mut db = Db::with_rows(3);
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1]);
-    db.settle(epoch, grant.token, &[(1, Verdict::Failed { reason: "x".into() })], true);
-    assert_eq!(rows::read_touched(&db.conn, 10).unwrap(), []);
+    db.settle(epoch, grant.token, &[(1, RowUpdate::Failed { reason: "x".into() })], true);
+    assert_eq!(rows::read_modified(&db.conn, 10).unwrap(), []);
     db.conn.execute("UPDATE outbox_events SET status = 'pending', attempt_count = 0 WHERE seq = 1", []).unwrap();
     db.conn.execute("DELETE FROM outbox_events WHERE seq = 2", []).unwrap();
-    let touched = rows::read_touched(&db.conn, 10).unwrap();
+    let touched = rows::read_modified(&db.conn, 10).unwrap();
     assert_eq!(touched.iter().map(|t| t.key.to_string()).collect::<Vec<_>>(), ["asset/a1", "asset/a2"]);
     let last = touched.last().unwrap().id;
-    assert_eq!(db.write(|tx| owner::next_touched(tx, epoch - 1, last)), Fenced::Lost, "the next owner has not read it");
-    assert_eq!(db.write(|tx| owner::next_touched(tx, epoch, last)), Fenced::Applied(vec![]));
+    assert_eq!(
+        db.write(|tx| owner::next_modified(tx, epoch - 1, last)),
+        Fenced::Lost,
+        "the next owner has not read it"
+    );
+    assert_eq!(db.write(|tx| owner::next_modified(tx, epoch, last)), Fenced::Applied(vec![]));
 }
 
 #[test]
 fn a_copy_has_no_owner() {
     let mut db = Db::with_rows(1);
     let epoch = db.take_over();
-    rewound::mark_copy(&db.conn).unwrap();
+    rewound::mark_as_backup(&db.conn).unwrap();
     assert_eq!(db.lease(epoch, &[1]), Fenced::Lost, "also not the one that it was made under");
 }
 
@@ -302,8 +306,8 @@ fn a_retry_of_the_relay_does_not_hide_what_somebody_else_has_touched() {
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1]);
     db.conn.execute("DELETE FROM outbox_events WHERE seq = 4", []).unwrap();
-    let retry = Verdict::RetryAt { available_at: NOW + 1_500, reason: "why".into() };
+    let retry = RowUpdate::RetryAt { available_at: NOW + 1_500, reason: "why".into() };
     db.settle(epoch, grant.token, &[(1, retry)], true);
-    let touched = rows::read_touched(&db.conn, 10).unwrap();
+    let touched = rows::read_modified(&db.conn, 10).unwrap();
     assert_eq!(touched.iter().map(|t| t.key.to_string()).collect::<Vec<_>>(), ["asset/a1"]);
 }

@@ -7,20 +7,22 @@ use std::time::Duration;
 
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
-use outboxd_core::message::Format;
+use outboxd_core::message::BodyFormat;
 use outboxd_core::outbox::lease::{self, Epoch};
-use outboxd_core::outbox::mark::Mark;
+use outboxd_core::outbox::mark::OutboxGeneration;
 use outboxd_core::outbox::rows;
-use outboxd_core::relay::decide::{Class, Duplicate, Outcome, RetryRules};
-use outboxd_core::relay::jobs::Follows;
-use outboxd_core::relay::lanes::Ticket;
-use outboxd_core::relay::machine::{Effect, Facts, Input, Machine};
-use outboxd_core::relay::rules::{Crew, MaxRate, RelayRules};
-use outboxd_core::relay::stream::{Found, Link, Report, Shipment, Topology, Whereabouts};
+use outboxd_core::relay::decide::{DuplicateStatus, ErrorClass, PublishResult, RetryPolicy};
+use outboxd_core::relay::jobs::NextWrite;
+use outboxd_core::relay::lanes::RequestId;
+use outboxd_core::relay::machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
+use outboxd_core::relay::rules::{MaxRate, Partitioning, RelaySettings};
+use outboxd_core::relay::stream::{
+    ConnectionState, LookupResponse, LookupResult, PublishCompletion, PublishRequest, StreamCapabilities,
+};
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::{Result, StoreError};
-use outboxd_core::subject::Template;
+use outboxd_core::subject::SubjectTemplate;
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 const T: Millis = 1_800_000_000_000;
@@ -30,8 +32,8 @@ const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggre
 
 struct Harness {
     conn: Connection,
-    machine: Machine,
-    link: Link,
+    machine: PublisherStateMachine,
+    link: ConnectionState,
     now: Millis,
     /// How far the system clock has jumped backwards.
     clock_jump: Millis,
@@ -45,49 +47,49 @@ struct Harness {
     /// If set, every write fails with this error.
     write_error: Option<StoreError>,
     /// Publish requests that have not been answered yet.
-    in_flight: Vec<Shipment>,
+    in_flight: Vec<PublishRequest>,
     /// Effects that the harness does not perform itself.
-    unhandled: Vec<Effect>,
+    unhandled: Vec<PublisherEffect>,
     /// The hint of each write of results so far.
-    next_writes: Vec<Follows>,
+    next_writes: Vec<NextWrite>,
     /// All effects so far, as text.
     trace: String,
     _dir: tempfile::TempDir,
 }
 
-fn up(generation: u64) -> Link {
-    let capabilities = Topology {
+fn up(generation: u64) -> ConnectionState {
+    let capabilities = StreamCapabilities {
         stream: "EVENTS".into(),
         created: "then".into(),
         last_seq: 0,
-        atomic: false,
+        atomic_batches: false,
         max_batch: 1,
-        max_message: 1 << 20,
+        max_message_bytes: 1 << 20,
         duplicate_window: Duration::from_secs(120),
         server_version: String::new(),
         replicas: 1,
     };
-    Link::Up { generation, topology: Arc::new(capabilities), on_trial: None }
+    ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
 }
 
-fn rules() -> Arc<RelayRules> {
+fn rules() -> Arc<RelaySettings> {
     let s = Duration::from_secs;
-    Arc::new(RelayRules {
+    Arc::new(RelaySettings {
         barrier: true,
         source: "test".into(),
         stream: "EVENTS".into(),
-        template: Template::parse("events.{aggregate_id}").unwrap(),
-        formerly: Vec::new(),
-        format: Format::Envelope,
+        template: SubjectTemplate::parse("events.{aggregate_id}").unwrap(),
+        previous_templates: Vec::new(),
+        format: BodyFormat::Envelope,
         ordered: true,
-        hold: true,
+        block_on_failure: true,
         batch: 32,
         batch_bytes: 1 << 20,
         linger: Duration::ZERO,
         max_rate: MaxRate::default(),
         lease: s(30),
         ack_wait: s(5),
-        retry: RetryRules {
+        retry: RetryPolicy {
             backoff: Backoff::new(s(1), 2.0, s(60), Jitter::None).unwrap(),
             max_attempts: 3,
             min_failing_for: s(300),
@@ -115,18 +117,24 @@ impl Harness {
         Self::with_settings(rules(), events)
     }
 
-    fn with_settings(settings: Arc<RelayRules>, events: usize) -> Self {
+    fn with_settings(settings: Arc<RelaySettings>, events: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         schema::init(&path, "test", false).unwrap();
-        let mut conn = connection::open(&path, Access::Write, &connection::Settings::default()).unwrap().conn;
+        let mut conn = connection::open(&path, Access::Write, &connection::ConnectionSettings::default()).unwrap().conn;
         let epoch: Epoch = write(&mut conn, None, |tx| lease::take_over(tx, false)).unwrap();
         for event in 1..=events {
             let id = format!("e{event}");
             conn.execute(INSERT, (&id, &id, 1)).unwrap();
         }
-        let machine =
-            Machine::new(0, Crew { publishers: 1, batches: 1 }, epoch, Mark::of(&conn).unwrap(), settings, false);
+        let machine = PublisherStateMachine::new(
+            0,
+            Partitioning { publishers: 1, batches_per_fetch: 1 },
+            epoch,
+            OutboxGeneration::read(&conn).unwrap(),
+            settings,
+            false,
+        );
         Self {
             conn,
             machine,
@@ -147,57 +155,72 @@ impl Harness {
     }
 
     /// Feeds an input to the state machine and runs database jobs until none is left. Returns the number of writes.
-    fn feed(&mut self, input: Input) -> usize {
+    fn feed(&mut self, input: PublisherInput) -> usize {
         let (mut inputs, mut effects, mut reads, mut writes) = (VecDeque::from([input]), Vec::new(), 0, 0);
         while let Some(input) = inputs.pop_front() {
             let Self { now, clock_jump, last_ack, .. } = *self;
             let monotonic = now + clock_jump;
-            let env = Facts { now, steady: monotonic, link: &self.link, last_ack, brief: None, traced: false };
+            let env = PublisherEnv {
+                now,
+                monotonic,
+                connection: &self.link,
+                last_ack,
+                max_rows_per_write: None,
+                tracing_enabled: false,
+            };
             self.machine.step(input, &env, &mut || 0.5, &mut effects);
             for effect in effects.drain(..) {
                 self.trace += &format!("{effect:?}\n");
                 let (conn, write_error) = (&mut self.conn, self.write_error.as_ref());
-                if matches!(effect, Effect::Read(_) | Effect::Take(_)) {
+                if matches!(effect, PublisherEffect::Read(_) | PublisherEffect::ReadAndLease(_)) {
                     reads += 1;
                     assert!(reads < 100, "the publisher keeps reading");
-                    inputs.extend(self.wakes.then_some(Input::Wake));
+                    inputs.extend(self.wakes.then_some(PublisherInput::Wake));
                     if let Some(version) = &mut self.busy {
                         *version += 1;
                         conn.execute(INSERT, (format!("e1-{version}"), "e1", *version)).unwrap();
                     }
                 }
                 let reply = match effect {
-                    Effect::Read(job) => {
-                        inputs.push_back(Input::Read(job.run(conn)));
+                    PublisherEffect::Read(job) => {
+                        inputs.push_back(PublisherInput::RowsRead(job.run(conn)));
                         continue;
                     }
-                    Effect::Take(job) => Input::Taken(write(conn, write_error, |tx| job.run(tx))),
-                    Effect::Join(job) => {
-                        inputs.push_back(Input::Taken(job.run(conn)));
+                    PublisherEffect::ReadAndLease(job) => {
+                        PublisherInput::RowsReadAndLeased(write(conn, write_error, |tx| job.run(tx)))
+                    }
+                    PublisherEffect::ReadUnderOpenLease(job) => {
+                        inputs.push_back(PublisherInput::RowsReadAndLeased(job.run(conn)));
                         continue;
                     }
-                    Effect::Lease(job) => Input::Leased(write(conn, write_error, |tx| job.run(tx))),
-                    Effect::Renew(_) if self.delays_renewals => continue,
-                    Effect::Renew(job) => Input::Renewed(write(conn, write_error, |tx| job.run(tx))),
-                    Effect::Settle(job) => {
-                        self.next_writes.push(job.follows);
-                        Input::Settled(write(conn, write_error, |tx| job.run(tx)))
+                    PublisherEffect::Lease(job) => PublisherInput::Leased(write(conn, write_error, |tx| job.run(tx))),
+                    PublisherEffect::Renew(_) if self.delays_renewals => continue,
+                    PublisherEffect::Renew(job) => PublisherInput::Renewed(write(conn, write_error, |tx| job.run(tx))),
+                    PublisherEffect::RecordResults(job) => {
+                        self.next_writes.push(job.next_write);
+                        PublisherInput::ResultsRecorded(write(conn, write_error, |tx| job.run(tx)))
                     }
-                    Effect::Identify(seq) => Input::Identified(rows::read_key(conn, seq)),
-                    Effect::Release(job) => Input::Released(write(conn, write_error, |tx| job.run(tx))),
-                    Effect::Ship { shipments: requests, .. } => {
+                    PublisherEffect::ReadAggregateKey(seq) => {
+                        PublisherInput::AggregateKeyRead(rows::read_key(conn, seq))
+                    }
+                    PublisherEffect::Release(job) => {
+                        PublisherInput::Released(write(conn, write_error, |tx| job.run(tx)))
+                    }
+                    PublisherEffect::Publish { requests, .. } => {
                         self.in_flight.extend(requests);
                         continue;
                     }
-                    Effect::Acked(at) => {
+                    PublisherEffect::AdvanceLastAck(at) => {
                         self.last_ack = self.last_ack.max(at);
                         continue;
                     }
-                    Effect::SetBack(at) => {
+                    PublisherEffect::RewindLastAck(at) => {
                         self.last_ack = self.last_ack.min(at);
                         continue;
                     }
-                    Effect::WakeAt(_) | Effect::Tell(_) | Effect::LookAtStream => continue,
+                    PublisherEffect::WakeAt(_) | PublisherEffect::Telemetry(_) | PublisherEffect::CheckStream => {
+                        continue;
+                    }
                     other => {
                         self.unhandled.push(other);
                         continue;
@@ -212,21 +235,21 @@ impl Harness {
     }
 
     /// Completes all requests in flight. Returns the number of writes that followed.
-    fn complete_all(&mut self, result: impl Fn(u64) -> Outcome) -> usize {
-        let completion = |(request, seq): (Shipment, u64)| Report {
-            ticket: request.ticket,
-            outcome: result(seq),
+    fn complete_all(&mut self, result: impl Fn(u64) -> PublishResult) -> usize {
+        let completion = |(request, seq): (PublishRequest, u64)| PublishCompletion {
+            request_id: request.request_id,
+            result: result(seq),
             stream: "EVENTS".into(),
         };
         let completions = std::mem::take(&mut self.in_flight).into_iter().zip(1..).map(completion).collect();
-        self.feed(Input::Reports(completions))
+        self.feed(PublisherInput::PublishCompleted(completions))
     }
 
     /// Removes the first pending lookup and returns its groups.
-    fn take_lookup(&mut self) -> Option<Vec<(Ticket, usize)>> {
-        let is_lookup = |effect: &Effect| matches!(effect, Effect::LookUp { .. });
+    fn take_lookup(&mut self) -> Option<Vec<(RequestId, usize)>> {
+        let is_lookup = |effect: &PublisherEffect| matches!(effect, PublisherEffect::LookUp { .. });
         let at = self.unhandled.iter().position(is_lookup)?;
-        if let Effect::LookUp { asked: groups, .. } = self.unhandled.remove(at) { Some(groups) } else { None }
+        if let PublisherEffect::LookUp { groups, .. } = self.unhandled.remove(at) { Some(groups) } else { None }
     }
 
     fn count(&self, rows: &str) -> i64 {
@@ -234,22 +257,22 @@ impl Harness {
     }
 }
 
-fn stored(stream_seq: u64) -> Outcome {
-    Outcome::Stored { stream_seq, duplicate: Duplicate::No }
+fn stored(stream_seq: u64) -> PublishResult {
+    PublishResult::Stored { stream_seq, duplicate: DuplicateStatus::New }
 }
 
-fn no_ack(_: u64) -> Outcome {
-    Outcome::Unknown { detail: "no ack".into() }
+fn no_ack(_: u64) -> PublishResult {
+    PublishResult::Unknown { detail: "no ack".into() }
 }
 
-fn rejected(_: u64) -> Outcome {
-    Outcome::Refused { class: Class::Subject, code: 503, detail: "no responders".into() }
+fn rejected(_: u64) -> PublishResult {
+    PublishResult::Rejected { class: ErrorClass::Subject, code: 503, detail: "no responders".into() }
 }
 
 #[test]
 fn results_are_recorded_in_one_transaction() {
     let mut harness = Harness::new(20);
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     assert_eq!((harness.in_flight.len(), harness.count("outboxd_leases")), (20, 1));
     assert_eq!(harness.complete_all(stored), 1, "all results share one transaction");
     assert_eq!(harness.count("outbox_events WHERE status = 'published' AND stream_seq = seq"), 20);
@@ -259,20 +282,29 @@ fn results_are_recorded_in_one_transaction() {
 #[test]
 fn fenced_publisher_ignores_further_inputs() {
     let mut harness = Harness::new(3);
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     write(&mut harness.conn, None, |tx| lease::take_over(tx, true)).unwrap();
     let unanswered = harness.in_flight.pop();
-    assert!(unanswered.is_some() && harness.machine.awaits_stream());
+    assert!(unanswered.is_some() && harness.machine.is_waiting_for_broker());
     harness.complete_all(stored);
-    assert!(matches!(harness.unhandled.as_slice(), [Effect::Lost]), "{:?}", harness.unhandled);
+    assert!(matches!(harness.unhandled.as_slice(), [PublisherEffect::Fenced]), "{:?}", harness.unhandled);
     let before = harness.trace.len();
-    for input in [Input::Wake, Input::Tick, Input::Pause(false), Input::Adopt(rules())] {
+    for input in [
+        PublisherInput::Wake,
+        PublisherInput::Tick,
+        PublisherInput::SetPaused(false),
+        PublisherInput::Reconfigure(rules()),
+    ] {
         harness.feed(input);
     }
     assert_eq!(&harness.trace[before..], "");
-    assert!(!harness.machine.awaits_stream(), "a fenced publisher waits for no replies");
-    harness.feed(Input::Drain);
-    assert!(matches!(harness.unhandled.as_slice(), [Effect::Lost, Effect::Drained]), "{:?}", harness.unhandled);
+    assert!(!harness.machine.is_waiting_for_broker(), "a fenced publisher waits for no replies");
+    harness.feed(PublisherInput::Drain);
+    assert!(
+        matches!(harness.unhandled.as_slice(), [PublisherEffect::Fenced, PublisherEffect::Drained]),
+        "{:?}",
+        harness.unhandled
+    );
 }
 
 #[test]
@@ -281,45 +313,49 @@ fn restore_is_detected_before_the_first_read() {
     // SQLite treats an in-place restore as a schema change. The backup may contain this publisher's epoch.
     let version: i64 = harness.conn.query_row("PRAGMA schema_version", [], |row| row.get(0)).unwrap();
     harness.conn.pragma_update(None, "schema_version", version + 1).unwrap();
-    harness.feed(Input::Wake);
-    assert!(matches!(harness.unhandled.as_slice(), [Effect::Lost]), "{:?}", harness.unhandled);
+    harness.feed(PublisherInput::Wake);
+    assert!(matches!(harness.unhandled.as_slice(), [PublisherEffect::Fenced]), "{:?}", harness.unhandled);
     assert_eq!((harness.in_flight.len(), harness.count("outboxd_leases")), (0, 0));
 }
 
 #[test]
 fn drain_waits_for_completions_and_records_in_doubt_rows() {
     let mut harness = Harness::new(3);
-    harness.feed(Input::Wake);
-    harness.feed(Input::Drain);
+    harness.feed(PublisherInput::Wake);
+    harness.feed(PublisherInput::Drain);
     assert!(harness.unhandled.is_empty(), "{:?}", harness.unhandled);
     harness.complete_all(|seq| if seq == 1 { stored(seq) } else { no_ack(seq) });
-    assert!(matches!(harness.unhandled.as_slice(), [Effect::Drained]), "{:?}", harness.unhandled);
+    assert!(matches!(harness.unhandled.as_slice(), [PublisherEffect::Drained]), "{:?}", harness.unhandled);
     assert_eq!((harness.count("outboxd_leases"), harness.count("outboxd_suspects")), (0, 2));
 }
 
 #[test]
 fn drain_completes_when_the_publisher_is_fenced() {
     let mut harness = Harness::new(3);
-    harness.feed(Input::Wake);
-    harness.feed(Input::Drain);
+    harness.feed(PublisherInput::Wake);
+    harness.feed(PublisherInput::Drain);
     write(&mut harness.conn, None, |tx| lease::take_over(tx, true)).unwrap();
     harness.complete_all(stored);
-    assert!(matches!(harness.unhandled.as_slice(), [Effect::Drained, Effect::Lost]), "{:?}", harness.unhandled);
+    assert!(
+        matches!(harness.unhandled.as_slice(), [PublisherEffect::Drained, PublisherEffect::Fenced]),
+        "{:?}",
+        harness.unhandled
+    );
 }
 
 #[test]
 fn pause_and_outage_release_all_leases() {
-    for state in [Link::Down { since: T, reason: "test".into() }, up(1)] {
+    for state in [ConnectionState::Down { since: T, reason: "test".into() }, up(1)] {
         let mut harness = Harness::new(40);
-        harness.feed(Input::Wake);
+        harness.feed(PublisherInput::Wake);
         let is_pause = state == harness.link;
         harness.link = state;
-        harness.feed(if is_pause { Input::Pause(true) } else { Input::Wake });
-        harness.complete_all(|_| Outcome::NotSent);
+        harness.feed(if is_pause { PublisherInput::SetPaused(true) } else { PublisherInput::Wake });
+        harness.complete_all(|_| PublishResult::NotSent);
         assert_eq!((harness.count("outboxd_leases"), harness.in_flight.len()), (0, 0));
         harness.link = up(2);
-        harness.feed(Input::Pause(false));
-        harness.feed(Input::Wake);
+        harness.feed(PublisherInput::SetPaused(false));
+        harness.feed(PublisherInput::Wake);
         while !harness.in_flight.is_empty() {
             harness.complete_all(stored);
         }
@@ -331,14 +367,14 @@ fn pause_and_outage_release_all_leases() {
 fn effects_are_deterministic() {
     let run_scenario = || {
         let mut harness = Harness::new(100);
-        harness.feed(Input::Wake);
+        harness.feed(PublisherInput::Wake);
         harness.complete_all(|seq| if seq % 3 == 0 { rejected(seq) } else { no_ack(seq) });
         harness.now += 70_000;
-        harness.feed(Input::Tick);
+        harness.feed(PublisherInput::Tick);
         // Many in-doubt rows are in memory when the connection is lost.
         harness.link = up(2);
-        harness.feed(Input::Wake);
-        harness.link = Link::Down { since: T, reason: "test".into() };
+        harness.feed(PublisherInput::Wake);
+        harness.link = ConnectionState::Down { since: T, reason: "test".into() };
         harness.complete_all(no_ack);
         harness.trace
     };
@@ -351,7 +387,7 @@ fn effects_are_deterministic() {
 fn expired_lease_is_detected_despite_a_clock_jump() {
     let mut harness = Harness::new(1);
     harness.conn.execute(INSERT, ("behind it", "e1", 2)).unwrap();
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     assert_eq!(harness.in_flight.len(), 1);
     // A minute passes while the system clock jumps back by a minute.
     harness.clock_jump = 60_000;
@@ -364,10 +400,10 @@ fn expired_lease_is_detected_despite_a_clock_jump() {
 fn publisher_frozen_during_a_renewal_waits_for_the_reply() {
     let mut harness = Harness::new(1);
     harness.conn.execute(INSERT, ("behind it", "e1", 2)).unwrap();
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     harness.delays_renewals = true;
     harness.now += 16_000;
-    harness.feed(Input::Tick);
+    harness.feed(PublisherInput::Tick);
     harness.now += 60_000;
     harness.complete_all(stored);
     assert!(harness.in_flight.is_empty(), "the lease has expired: {:?}", harness.in_flight);
@@ -376,66 +412,70 @@ fn publisher_frozen_during_a_renewal_waits_for_the_reply() {
 #[test]
 fn failed_renewal_is_retried_after_a_delay() {
     let mut harness = Harness::new(1);
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     harness.write_error = Some(StoreError::Crashed("test".into()));
     harness.now += 16_000;
-    assert_eq!(harness.feed(Input::Tick), 1);
-    assert_eq!(harness.feed(Input::Tick), 0, "the delay has not expired");
+    assert_eq!(harness.feed(PublisherInput::Tick), 1);
+    assert_eq!(harness.feed(PublisherInput::Tick), 0, "the delay has not expired");
     harness.write_error = None;
     harness.now += 250;
-    assert_eq!(harness.feed(Input::Tick), 1);
+    assert_eq!(harness.feed(PublisherInput::Tick), 1);
     assert_eq!(harness.count(&format!("outboxd_leases WHERE expires_at = {}", harness.now + 30_000)), 1);
 }
 
 #[test]
 fn stalled_publisher_probes_despite_constant_inserts() {
     let mut harness = Harness::new(3);
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     harness.complete_all(no_ack);
     harness.busy = Some(1);
     for _ in 0..3 {
         harness.now += 250;
-        harness.feed(Input::Wake);
+        harness.feed(PublisherInput::Wake);
     }
-    let lookups = harness.unhandled.iter().filter(|effect| matches!(effect, Effect::LookUp { .. })).count();
+    let lookups = harness.unhandled.iter().filter(|effect| matches!(effect, PublisherEffect::LookUp { .. })).count();
     assert!(lookups > 0, "no probe was started: {:?}", harness.unhandled);
 }
 
 #[test]
 fn requests_for_an_old_connection_are_resent_immediately() {
     let mut harness = Harness::new(2);
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     harness.link = up(2);
-    harness.feed(Input::Wake);
-    harness.complete_all(|_| Outcome::NotSent);
+    harness.feed(PublisherInput::Wake);
+    harness.complete_all(|_| PublishResult::NotSent);
     assert_eq!(harness.in_flight.len(), 2);
 }
 
 #[test]
 fn rejected_row_is_reread_without_ordering_or_new_commits() {
-    let mut harness = Harness::with_settings(Arc::new(RelayRules { ordered: false, ..(*rules()).clone() }), 1);
+    let mut harness = Harness::with_settings(Arc::new(RelaySettings { ordered: false, ..(*rules()).clone() }), 1);
     let trigger =
         "CREATE TEMP TRIGGER no BEFORE UPDATE OF status ON outbox_events BEGIN SELECT RAISE(ABORT, 'no'); END";
     harness.conn.execute_batch(trigger).unwrap();
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     harness.complete_all(stored);
     harness.conn.execute_batch("DROP TRIGGER no").unwrap();
     harness.now += 60_000;
-    harness.feed(Input::Tick);
+    harness.feed(PublisherInput::Tick);
     assert!(harness.take_lookup().is_some(), "{}", harness.trace);
 }
 
 #[test]
 fn missing_event_is_looked_up_again_after_a_reconnect() {
     let mut harness = Harness::new(1);
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     harness.complete_all(no_ack);
-    let found =
-        |groups| Input::Found(groups, Ok(Found { stream: "EVENTS".into(), places: vec![Whereabouts::Missing] }));
+    let found = |groups| {
+        PublisherInput::LookupCompleted(
+            groups,
+            Ok(LookupResponse { stream: "EVENTS".into(), results: vec![LookupResult::Missing] }),
+        )
+    };
     let mut groups = None;
     while groups.is_none() {
         harness.now += 250;
-        harness.feed(Input::Tick);
+        harness.feed(PublisherInput::Tick);
         groups = harness.take_lookup();
     }
     harness.link = up(2);
@@ -444,37 +484,40 @@ fn missing_event_is_looked_up_again_after_a_reconnect() {
     let groups = harness.take_lookup().expect("a second lookup");
     harness.feed(found(groups));
     assert_eq!(harness.in_flight.len(), 1);
-    harness.complete_all(|_| Outcome::Refused { class: Class::Counted, code: 500, detail: "test".into() });
+    harness.complete_all(|_| PublishResult::Rejected { class: ErrorClass::Other, code: 500, detail: "test".into() });
     assert_eq!(harness.count("outboxd_suspects"), 1, "the previous stream may have the event");
 }
 
 #[test]
 fn new_events_linger_and_are_sent_together() {
     let mut harness = Harness::new(1);
-    harness.feed(Input::Adopt(Arc::new(RelayRules { linger: Duration::from_millis(100), ..(*rules()).clone() })));
+    harness.feed(PublisherInput::Reconfigure(Arc::new(RelaySettings {
+        linger: Duration::from_millis(100),
+        ..(*rules()).clone()
+    })));
     assert_eq!(harness.in_flight.len(), 1, "existing events do not linger");
     harness.complete_all(stored);
     for (event, at) in [("second", T), ("third", T + 99)] {
         harness.now = at;
         harness.conn.execute(INSERT, (event, event, 1)).unwrap();
-        harness.feed(Input::Wake);
+        harness.feed(PublisherInput::Wake);
         assert!(harness.in_flight.is_empty(), "{event}: {:?}", harness.in_flight);
         assert!(harness.trace.ends_with(&format!("WakeAt({})\n", T + 100)), "{event}");
     }
     harness.now = T + 100;
-    harness.feed(Input::Tick);
+    harness.feed(PublisherInput::Tick);
     assert_eq!((harness.in_flight.len(), harness.count("outboxd_leases")), (2, 1));
 }
 
 /// Returns a harness in which three events were sent under one open lease and are not recorded yet.
 fn low_traffic() -> Harness {
     let mut harness = Harness::new(1);
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     harness.complete_all(stored);
     for (event, writes) in [("second", 1), ("third", 0), ("fourth", 0)] {
         harness.now += 20;
         harness.conn.execute(INSERT, (event, event, 1)).unwrap();
-        assert_eq!((harness.feed(Input::Wake), harness.in_flight.len()), (writes, 1), "{event}");
+        assert_eq!((harness.feed(PublisherInput::Wake), harness.in_flight.len()), (writes, 1), "{event}");
         assert_eq!(harness.complete_all(stored), 0, "{event} is recorded later");
     }
     assert_eq!((harness.count("outbox_events WHERE status = 'pending'"), harness.count("outboxd_leases")), (3, 1));
@@ -486,7 +529,7 @@ fn open_lease_sends_without_writes_and_records_once() {
     let mut harness = low_traffic();
     assert!(harness.trace.ends_with(&format!("WakeAt({})\n", T + 210)), "{}", harness.trace);
     harness.now = T + 210;
-    assert_eq!(harness.feed(Input::Tick), 1);
+    assert_eq!(harness.feed(PublisherInput::Tick), 1);
     assert_eq!((harness.count("outbox_events WHERE status = 'pending'"), harness.count("outboxd_leases")), (0, 0));
 }
 
@@ -498,7 +541,7 @@ fn low_traffic_needs_two_commits_per_second() {
         harness.now += 20;
         let id = format!("steady{event}");
         harness.conn.execute(INSERT, (&id, &id, 1)).unwrap();
-        writes += harness.feed(Input::Wake);
+        writes += harness.feed(PublisherInput::Wake);
         assert_eq!(harness.in_flight.len(), 1, "{id} is sent immediately");
         writes += harness.complete_all(stored);
     }
@@ -517,18 +560,18 @@ fn open_lease_is_released_by_a_pause_and_in_doubt_after_a_crash() {
     write(&mut harness.conn, None, |tx| lease::take_over(tx, true)).unwrap();
     assert_eq!(harness.count("outboxd_suspects WHERE crashes = 1"), 4, "any of these events may have been sent");
     assert_eq!(harness.count("outboxd_suspects WHERE seq = 6"), 0, "this event was created after the lease closed");
-    harness.feed(Input::Wake);
-    assert!(harness.in_flight.is_empty() && matches!(harness.unhandled.as_slice(), [Effect::Lost]));
+    harness.feed(PublisherInput::Wake);
+    assert!(harness.in_flight.is_empty() && matches!(harness.unhandled.as_slice(), [PublisherEffect::Fenced]));
 
     let mut harness = low_traffic();
-    assert_eq!(harness.feed(Input::Pause(true)), 1);
+    assert_eq!(harness.feed(PublisherInput::SetPaused(true)), 1);
     assert_eq!((harness.count("outbox_events WHERE status = 'pending'"), harness.count("outboxd_leases")), (0, 0));
 }
 
 #[test]
 fn backlog_does_not_linger_and_a_shorter_linger_applies_immediately() {
     let mut harness = Harness::new(100);
-    let linger = |linger| Input::Adopt(Arc::new(RelayRules { linger, ..(*rules()).clone() }));
+    let linger = |linger| PublisherInput::Reconfigure(Arc::new(RelaySettings { linger, ..(*rules()).clone() }));
     // More commits are announced during each read.
     harness.wakes = true;
     harness.feed(linger(Duration::from_secs(3_600)));
@@ -540,7 +583,7 @@ fn backlog_does_not_linger_and_a_shorter_linger_applies_immediately() {
     assert_eq!(sent, 100);
     harness.wakes = false;
     harness.conn.execute(INSERT, ("new", "new", 1)).unwrap();
-    harness.feed(Input::Wake);
+    harness.feed(PublisherInput::Wake);
     assert!(harness.in_flight.is_empty());
     harness.feed(linger(Duration::ZERO));
     assert_eq!(harness.in_flight.len(), 1);
@@ -550,28 +593,28 @@ fn backlog_does_not_linger_and_a_shorter_linger_applies_immediately() {
 fn rate_limit_bounds_sending_and_leasing() {
     let mut harness = Harness::new(100);
     let max_rate = MaxRate { events: 10, bytes: 0 };
-    harness.feed(Input::Adopt(Arc::new(RelayRules { max_rate, ..(*rules()).clone() })));
+    harness.feed(PublisherInput::Reconfigure(Arc::new(RelaySettings { max_rate, ..(*rules()).clone() })));
     let mut sent = 0;
     for _ in 0..500 {
         sent += harness.in_flight.len();
         harness.complete_all(stored);
         harness.now += 10;
-        harness.feed(Input::Tick);
+        harness.feed(PublisherInput::Tick);
     }
     assert!((50..=52).contains(&sent), "{sent} in five seconds");
     let leased = "SELECT coalesce(group_concat(seqs), '') FROM outboxd_leases";
     let leased: String = harness.conn.query_row(leased, [], |row| row.get(0)).unwrap();
     assert!(lease::parse_ranges(&leased).len() <= 40, "an operator cannot discard these leased rows: {leased}");
     // Removing the limit takes effect immediately.
-    harness.feed(Input::Adopt(rules()));
+    harness.feed(PublisherInput::Reconfigure(rules()));
     assert!(harness.in_flight.len() > 2, "{:?}", harness.in_flight);
 }
 
 #[test]
 fn results_do_not_wait_for_a_lease_at_the_end_of_a_backlog() {
-    for (events, expected) in [(1_000, Follows::Lease), (50, Follows::Nothing)] {
-        let mut harness = Harness::with_settings(Arc::new(RelayRules { batch: 100, ..(*rules()).clone() }), events);
-        harness.feed(Input::Wake);
+    for (events, expected) in [(1_000, NextWrite::Lease), (50, NextWrite::Nothing)] {
+        let mut harness = Harness::with_settings(Arc::new(RelaySettings { batch: 100, ..(*rules()).clone() }), events);
+        harness.feed(PublisherInput::Wake);
         // The other requests stay in flight.
         harness.in_flight.truncate(40);
         harness.complete_all(stored);

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outboxd_core::schema::migrate::{self, MigrateOptions, Migration};
-use outboxd_core::schema::{self, Layout};
+use outboxd_core::schema::migrate::{self, MigrateOptions, MigrationReport};
+use outboxd_core::schema::{self, SchemaLayout};
 use outboxd_core::sqlite::error::StoreError;
 use proptest::prelude::*;
 use rusqlite::{Connection, params};
@@ -60,11 +60,11 @@ impl Old {
         self.conn.execute_batch(sql).unwrap();
     }
 
-    fn migrate(self) -> (New, Migration) {
+    fn migrate(self) -> (New, MigrationReport) {
         self.migrate_with(&MigrateOptions::default())
     }
 
-    fn migrate_with(self, options: &MigrateOptions) -> (New, Migration) {
+    fn migrate_with(self, options: &MigrateOptions) -> (New, MigrationReport) {
         let Old { _dir, path, conn } = self;
         drop(conn);
         let migration = migrate::migrate(&path, options).unwrap();
@@ -80,7 +80,7 @@ impl Old {
         let before = std::fs::read(&path).unwrap();
         let error = migrate::migrate(&path, &MigrateOptions::default()).unwrap_err();
         assert!(matches!(&error, StoreError::Refused(text) if text.contains(why)), "{error:?}");
-        let dry = migrate::examine(&path, &MigrateOptions::default()).unwrap_err();
+        let dry = migrate::dry_run(&path, &MigrateOptions::default()).unwrap_err();
         assert!(dry.to_string().contains(why), "{dry}");
         assert!(before == std::fs::read(&path).unwrap(), "the file was changed by a refusal");
     }
@@ -150,8 +150,8 @@ fn running_it_again_is_fine() {
     old.insert("e1", "a", 1);
     let (new, _) = old.migrate();
     let again = migrate::migrate(&new.path, &MigrateOptions::default()).unwrap();
-    assert_eq!(again.done, Vec::<String>::new());
-    assert_eq!(again.from, Layout::Ours { version: outboxd_core::schema::ddl::VERSION });
+    assert_eq!(again.changes, Vec::<String>::new());
+    assert_eq!(again.from, SchemaLayout::Ours { version: outboxd_core::schema::ddl::VERSION });
     assert_eq!(number(&new.conn, "SELECT count(*) FROM outbox_events"), 1);
 }
 
@@ -163,11 +163,11 @@ fn a_dry_run_changes_nothing_and_tells_the_same() {
     }
     drop(old.conn);
     let before = std::fs::read(&old.path).unwrap();
-    let dry = migrate::examine(&old.path, &MigrateOptions::default()).unwrap();
+    let dry = migrate::dry_run(&old.path, &MigrateOptions::default()).unwrap();
     let plan = dry.plan.unwrap();
     assert_eq!((plan.rows, plan.dependents.views.as_slice()), (50, ["waiting".to_owned()].as_slice()));
     assert!(plan.estimate.is_some());
-    assert!(dry.done.is_empty() && dry.locked.is_none());
+    assert!(dry.changes.is_empty() && dry.lock_duration.is_none());
     assert!(before == std::fs::read(&old.path).unwrap());
 }
 
@@ -389,8 +389,12 @@ fn odd_times_keep_their_instant_and_unreadable_ones_are_reported() {
         ]
     );
     let plan = migration.plan.unwrap();
-    assert_eq!((plan.times_rewritten, plan.times_unreadable, plan.odd.len()), (3, 2, 5));
-    assert!(plan.odd.iter().any(|(id, what)| id == "e5" && what.contains("'soon' cannot be read")), "{:?}", plan.odd);
+    assert_eq!((plan.times_rewritten, plan.times_unreadable, plan.anomalies.len()), (3, 2, 5));
+    assert!(
+        plan.anomalies.iter().any(|(id, what)| id == "e5" && what.contains("'soon' cannot be read")),
+        "{:?}",
+        plan.anomalies
+    );
 }
 
 #[test]
@@ -416,7 +420,7 @@ fn no_scheduled_event_becomes_due() {
     assert_eq!(rows[5..], ["failed due", "pending due", "pending due"]);
     let reason = text(&new.conn, "SELECT last_error FROM outbox_events WHERE status = 'failed'");
     assert!(reason.starts_with("available_at was '01/01/2099', which is not a time"), "{reason}");
-    assert_eq!(migration.plan.unwrap().unscheduled, 1);
+    assert_eq!(migration.plan.unwrap().invalid_available_at, 1);
 }
 
 #[test]
@@ -426,7 +430,7 @@ fn a_time_and_an_id_that_are_not_utf_8_are_reported_too() {
     old.run("UPDATE outbox_events SET event_id = CAST(x'65ff' AS TEXT), created_at = CAST(x'ff' AS TEXT)");
     let (_, migration) = old.migrate();
     let odd = ("e\u{fffd}".to_owned(), "created_at '\u{fffd}' cannot be read".to_owned());
-    assert_eq!(migration.plan.unwrap().odd, [odd]);
+    assert_eq!(migration.plan.unwrap().anomalies, [odd]);
 }
 
 #[test]
@@ -443,7 +447,7 @@ fn rows_that_can_never_be_published_are_failed_with_the_reason() {
     );
     let (new, migration) = old.migrate();
     let plan = migration.plan.unwrap();
-    assert_eq!((plan.withdrawn, plan.not_json), (3, 1));
+    assert_eq!((plan.unpublishable, plan.not_json), (3, 1));
     assert_eq!(
         number(
             &new.conn,
@@ -465,7 +469,7 @@ fn old_failed_rows_hold_when_asked() {
     old.run("UPDATE outbox_events SET status = 'failed' WHERE event_id = 'e1'");
     let (new, migration) = old.migrate_with(&MigrateOptions { failed_hold: true, ..MigrateOptions::default() });
     assert_eq!(number(&new.conn, "SELECT holds FROM outbox_events WHERE event_id = 'e1'"), 1);
-    assert!(migration.done.iter().any(|d| d.contains("1 aggregates are held")), "{:?}", migration.done);
+    assert!(migration.changes.iter().any(|d| d.contains("1 aggregates are held")), "{:?}", migration.changes);
 }
 
 #[test]
@@ -543,8 +547,8 @@ fn debezium_applications_write_through_the_view() {
     let path = dir.path().join("app.db");
     schema::init(&path, "s", false).unwrap();
     let options = MigrateOptions { debezium: true, ..MigrateOptions::default() };
-    assert_eq!(migrate::migrate(&path, &options).unwrap().done.len(), 1);
-    assert_eq!(migrate::migrate(&path, &options).unwrap().done.len(), 0, "again is fine");
+    assert_eq!(migrate::migrate(&path, &options).unwrap().changes.len(), 1);
+    assert_eq!(migrate::migrate(&path, &options).unwrap().changes.len(), 0, "again is fine");
     let conn = Connection::open(&path).unwrap();
     let put = |id: &str, aggregate: &str, payload: &str| {
         conn.execute("INSERT INTO outbox (id, aggregatetype, aggregateid, type, payload) VALUES (?1, 'order', ?2, 'OrderCreated', ?3)", [id, aggregate, payload])
@@ -624,10 +628,10 @@ fn kill_in_the_middle(mode: &str) {
     let status = child.wait().unwrap();
     assert!(!status.success(), "it was killed after {written} bytes, and yet ended with {status}");
     // also for a reader, who has to roll the other's half transaction back first
-    let dry = migrate::examine(&path, &MigrateOptions::default()).unwrap();
+    let dry = migrate::dry_run(&path, &MigrateOptions::default()).unwrap();
     assert_eq!(dry.plan.unwrap().rows, 100_000);
     let conn = Connection::open(&path).unwrap();
-    assert_eq!(schema::inspect(&conn).unwrap(), Layout::Classic);
+    assert_eq!(schema::inspect(&conn).unwrap(), SchemaLayout::Classic);
     assert_eq!(text(&conn, sum), before);
     assert_eq!(text(&conn, "PRAGMA integrity_check"), "ok");
     drop(conn);
@@ -655,7 +659,7 @@ fn outdated_definitions_are_updated_in_place_beside_an_open_connection() {
     const SCHEMA: &str = "SELECT rootpage || ' ' || coalesce(sql, name) FROM sqlite_master ORDER BY name";
     const META_TYPE: &str = "SELECT type FROM pragma_table_info('outboxd_meta') WHERE name = 'value'";
     let init = |path: &Path| schema::init(path, "", false).unwrap().restored;
-    let migrate = |path: &Path| migrate::migrate(path, &MigrateOptions::default()).unwrap().done;
+    let migrate = |path: &Path| migrate::migrate(path, &MigrateOptions::default()).unwrap().changes;
     for update in [init, migrate] {
         let old = old("ALTER TABLE outbox_events ADD COLUMN tenant TEXT DEFAULT 'main'");
         old.insert("e1", "a", 1);

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, SettleRequest, Settlement};
+use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_core::outbox::operate;
-use outboxd_core::relay::decide::Verdict;
+use outboxd_core::relay::decide::RowUpdate;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::Result;
@@ -90,7 +90,7 @@ impl World {
     }
 
     fn open(&mut self) {
-        let settings = connection::Settings::default();
+        let settings = connection::ConnectionSettings::default();
         self.conn = Some(connection::open(&self.path, Access::Write, &settings).unwrap().conn);
         self.epoch = self.write(|tx| lease::take_over(tx, true));
     }
@@ -125,13 +125,13 @@ impl World {
         // the owner keeps its own books: what it holds already it does not lease again
         let seqs: Vec<Seq> = seqs.into_iter().filter(|seq| !leased.contains(seq)).collect();
         let request = LeaseRequest {
-            to_come: 0..0,
+            open_range: 0..0,
             epoch: self.epoch,
             publisher: 0,
             seqs: seqs.clone(),
             now: NOW,
             expires_at: NOW + 1_000,
-            floor: self.next_stream_seq,
+            lower_bound: self.next_stream_seq,
             stream_created: "then".into(),
         };
         let Fenced::Applied(grant) = self.write(|tx| lease::lease(tx, &request)) else { panic!("the owner lost") };
@@ -153,19 +153,19 @@ impl World {
         let seq = seqs[row % seqs.len()];
         let stream_seq = self.next_stream_seq;
         let verdict = match fate {
-            Fate::Published => Verdict::Published { stream_seq, note: None },
-            Fate::Retry => Verdict::RetryAt { available_at: NOW + 5, reason: "why".into() },
-            Fate::Failed => Verdict::Failed { reason: "why".into() },
+            Fate::Published => RowUpdate::Published { stream_seq, note: None },
+            Fate::Retry => RowUpdate::RetryAt { available_at: NOW + 5, reason: "why".into() },
+            Fate::Failed => RowUpdate::Failed { reason: "why".into() },
         };
-        let request = SettleRequest {
+        let request = RecordRequest {
             epoch,
             now: NOW,
             stream: "EVENTS".into(),
             hold: true,
-            settlements: vec![Settlement { token, seq, verdict, suspect: true }],
-            ..SettleRequest::default()
+            updates: vec![LeasedUpdate { token, seq, update: verdict, in_doubt: true }],
+            ..RecordRequest::default()
         };
-        let outcome = self.write(|tx| lease::settle(tx, &request));
+        let outcome = self.write(|tx| lease::record_results(tx, &request));
         if stale {
             assert_eq!(outcome, Fenced::Lost, "I3");
             return;

@@ -4,13 +4,13 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outboxd_core::outbox::figures::{self, Filter};
-use outboxd_core::outbox::retention::{self, Class};
+use outboxd_core::outbox::figures::{self, EventFilter};
+use outboxd_core::outbox::retention::{self, RetentionClass};
 use outboxd_core::outbox::{browse, lease, operate, owner, pause};
 use outboxd_core::schema::check::{self, Level};
 use outboxd_core::schema::upkeep;
 use outboxd_core::schema::{self, migrate};
-use outboxd_core::sqlite::connection::{self, Access, Settings};
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::time;
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
@@ -28,14 +28,14 @@ fn fresh() -> File {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     schema::init(&path, "test", false).unwrap();
-    let conn = connection::open(&path, Access::Write, &Settings::default()).unwrap().conn;
+    let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
     File { dir, path, conn }
 }
 
 impl File {
     /// An event of `aggregate` at a version, created `age` seconds before [`NOW`].
     fn event(&self, id: &str, aggregate: &str, version: i64, age: i64) {
-        let at = time::text(NOW - age * 1_000);
+        let at = time::format_stored(NOW - age * 1_000);
         self.conn
             .execute(
                 "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
@@ -54,7 +54,7 @@ impl File {
     }
 
     fn publish(&self, id: &str, seq: i64) {
-        let at = time::text(NOW - 1_000);
+        let at = time::format_stored(NOW - 1_000);
         self.run(&format!(
             "UPDATE outbox_events SET status = 'published', stream = 'EVENTS', stream_seq = {seq}, published_at = '{at}' WHERE event_id = '{id}'"
         ));
@@ -110,7 +110,7 @@ fn counts_are_those_of_the_rows() {
     assert_eq!(counts.outbox.held_aggregates, 1, "c has nothing behind its failed event");
     assert_eq!(counts.outbox.oldest_pending_age_seconds, 70.0, "a waits behind its failed event");
     assert_eq!((counts.inbox.processed, counts.inbox.duplicates, counts.inbox.dead, counts.inbox_stored), (8, 2, 1, 1));
-    assert_eq!(figures::published(&file.conn).unwrap(), 1);
+    assert_eq!(figures::count_published(&file.conn).unwrap(), 1);
     file.run("UPDATE outbox_events SET holds = 0");
     let counts = figures::counts(&file.conn, NOW).unwrap();
     assert_eq!((counts.outbox.held_aggregates, counts.outbox.oldest_pending_age_seconds), (0, 80.0));
@@ -120,7 +120,7 @@ fn counts_are_those_of_the_rows() {
 fn the_oldest_age_is_that_of_an_event_that_is_due() {
     let file = fresh();
     let age = || figures::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds;
-    let at = |seconds: i64| time::text(NOW + seconds * 1_000);
+    let at = |seconds: i64| time::format_stored(NOW + seconds * 1_000);
     file.event("later", "a", 1, 500);
     file.run(&format!("UPDATE outbox_events SET available_at = '{}'", at(3600)));
     assert_eq!(age(), 0.0, "scheduled for later");
@@ -147,7 +147,7 @@ fn behind_an_event_that_is_tried_again_nothing_is_late_and_the_next_outage_shows
     file.event("poison", "a", 1, 300);
     file.event("behind", "a", 2, 290);
     let tried = |seconds: i64| {
-        let at = time::text(NOW + seconds * 1_000);
+        let at = time::format_stored(NOW + seconds * 1_000);
         file.run(&format!(
             "UPDATE outbox_events SET attempt_count = 3, available_at = '{at}' WHERE event_id = 'poison'"
         ));
@@ -166,14 +166,14 @@ fn behind_an_event_that_is_tried_again_nothing_is_late_and_the_next_outage_shows
 fn an_event_that_is_tried_again_hides_none_of_another_aggregate_also_where_ids_are_not_utf8() {
     let file = fresh();
     for (id, aggregate, age) in [("poison", "61ff", 300), ("late", "62ff", 40)] {
-        let at = time::text(NOW - age * 1_000);
+        let at = time::format_stored(NOW - age * 1_000);
         file.run(&format!(
             "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
                 schema_version, payload_json, created_at, available_at)
              VALUES ('{id}', 'asset', CAST(x'{aggregate}' AS TEXT), 1, 'asset.made', 1, '{{}}', '{at}', '{at}')"
         ));
     }
-    let next = time::text(NOW + 20_000);
+    let next = time::format_stored(NOW + 20_000);
     file.run(&format!("UPDATE outbox_events SET attempt_count = 3, available_at = '{next}' WHERE event_id = 'poison'"));
     assert_eq!(figures::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds, 40.0);
 }
@@ -183,7 +183,7 @@ fn many_held_events_at_the_head_do_not_hide_the_one_that_is_late() {
     let file = fresh();
     file.event("poison", "a", 1, 300);
     file.fail("poison");
-    let at = time::text(NOW - 200_000);
+    let at = time::format_stored(NOW - 200_000);
     file.run(&format!("WITH RECURSIVE n(i) AS (SELECT 2 UNION ALL SELECT i + 1 FROM n WHERE i < 12000)
         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
             payload_json, created_at, available_at)
@@ -233,23 +233,33 @@ fn lists_are_narrowed_by_every_filter() {
         UPDATE outbox_events SET event_type = 'asset.lost' WHERE event_id = 'b1';
         UPDATE outbox_events SET status = 'pending' WHERE event_id = 'b1'",
     );
-    let list = |filter: Filter, limit| -> Vec<String> {
+    let list = |filter: EventFilter, limit| -> Vec<String> {
         figures::list(&file.conn, &filter, limit).unwrap().into_iter().map(|l| l.event_id).collect()
     };
-    let status = |s: &str| Filter { status: Some(s.into()), ..Filter::default() };
-    assert_eq!(list(Filter::default(), 9), ["c1", "b1", "a2", "a1"]);
-    assert_eq!(list(Filter::default(), 2), ["c1", "b1"]);
+    let status = |s: &str| EventFilter { status: Some(s.into()), ..EventFilter::default() };
+    assert_eq!(list(EventFilter::default(), 9), ["c1", "b1", "a2", "a1"]);
+    assert_eq!(list(EventFilter::default(), 2), ["c1", "b1"]);
     assert_eq!(list(status("pending"), 9), ["a2", "b1"]);
     assert_eq!(list(status("failed"), 9), ["a1"]);
     assert_eq!(list(status("published"), 9), ["c1"]);
-    assert_eq!(list(Filter { aggregate: Some(("asset".into(), "a".into())), ..Filter::default() }, 9), ["a2", "a1"]);
-    assert_eq!(list(Filter { event_type: Some("asset.lost".into()), ..Filter::default() }, 9), ["b1"]);
-    assert_eq!(list(Filter { created_before: Some(NOW - 75_000), ..Filter::default() }, 9), ["a2", "a1"]);
     assert_eq!(
-        list(Filter { status: Some("pending".into()), event_type: Some("asset.lost".into()), ..Filter::default() }, 9),
+        list(EventFilter { aggregate: Some(("asset".into(), "a".into())), ..EventFilter::default() }, 9),
+        ["a2", "a1"]
+    );
+    assert_eq!(list(EventFilter { event_type: Some("asset.lost".into()), ..EventFilter::default() }, 9), ["b1"]);
+    assert_eq!(list(EventFilter { created_before: Some(NOW - 75_000), ..EventFilter::default() }, 9), ["a2", "a1"]);
+    assert_eq!(
+        list(
+            EventFilter {
+                status: Some("pending".into()),
+                event_type: Some("asset.lost".into()),
+                ..EventFilter::default()
+            },
+            9
+        ),
         ["b1"]
     );
-    assert_eq!(list(Filter { created_since: Some(NOW - 75_000), ..Filter::default() }, 9), ["c1", "b1"]);
+    assert_eq!(list(EventFilter { created_since: Some(NOW - 75_000), ..EventFilter::default() }, 9), ["c1", "b1"]);
 }
 
 #[test]
@@ -265,7 +275,8 @@ fn events_of_any_time_are_found_page_by_page() {
     file.run("DELETE FROM outbox_events WHERE seq BETWEEN 120 AND 150");
     let ago = |minutes: i64| Some(NOW - minutes * MINUTE * 1_000);
     for status in [None, Some("pending".to_owned())] {
-        let mut filter = Filter { status, created_since: ago(1_005), created_before: ago(955), ..Filter::default() };
+        let mut filter =
+            EventFilter { status, created_since: ago(1_005), created_before: ago(955), ..EventFilter::default() };
         let mut pages = Vec::new();
         loop {
             let page = figures::list(&file.conn, &filter, 2).unwrap();
@@ -296,7 +307,8 @@ fn a_search_that_is_ended_at_every_event_finds_each_one_once_also_after_the_cloc
         COMMIT",
     );
     let (since, before) = (NOW - 150_000, NOW - 50_000);
-    let range = format!("created_at >= '{}' AND created_at < '{}'", time::text(since), time::text(before));
+    let range =
+        format!("created_at >= '{}' AND created_at < '{}'", time::format_stored(since), time::format_stored(before));
     for status in [None, Some("pending"), Some("failed"), Some("published")] {
         for aggregate in [None, Some("a")] {
             let order = if matches!(status, Some("pending" | "failed")) { "ASC" } else { "DESC" };
@@ -306,12 +318,12 @@ fn a_search_that_is_ended_at_every_event_finds_each_one_once_also_after_the_cloc
                 status.unwrap_or("%"),
                 aggregate.unwrap_or("%")
             ));
-            let mut filter = Filter {
+            let mut filter = EventFilter {
                 status: status.map(str::to_owned),
                 aggregate: aggregate.map(|id| ("asset".to_owned(), id.to_owned())),
                 created_since: Some(since),
                 created_before: Some(before),
-                ..Filter::default()
+                ..EventFilter::default()
             };
             let mut ids = Vec::new();
             loop {
@@ -329,8 +341,8 @@ fn a_search_that_is_ended_at_every_event_finds_each_one_once_also_after_the_cloc
 fn an_event_is_shown_whole_with_its_lease() {
     let file = fresh();
     file.event("a1", "a", 1, 90);
-    assert_eq!(figures::show(&file.conn, "nobody", NOW).unwrap(), None);
-    let event = figures::show(&file.conn, "a1", NOW).unwrap().unwrap();
+    assert_eq!(figures::event_details(&file.conn, "nobody", NOW).unwrap(), None);
+    let event = figures::event_details(&file.conn, "a1", NOW).unwrap().unwrap();
     assert_eq!(
         (event.payload_json.as_str(), event.payload_is_blob, event.lease, event.crashes),
         ("{\"id\":\"a1\"}", false, None, 0)
@@ -341,7 +353,7 @@ fn an_event_is_shown_whole_with_its_lease() {
         NOW + 1_000
     ));
     file.fail("a1");
-    let event = figures::show(&file.conn, "a1", NOW).unwrap().unwrap();
+    let event = figures::event_details(&file.conn, "a1", NOW).unwrap().unwrap();
     assert_eq!(
         (event.lease, event.lease_expires_at.as_deref(), event.crashes),
         (Some(1), Some("2026-10-07 01:20:01.000"), 2)
@@ -362,7 +374,7 @@ fn an_event_that_comes_long_after_an_open_lease_has_not_joined_it() {
         NOW - 90_000,
         NOW + 1_000
     ));
-    let lease = |id| figures::show(&file.conn, id, NOW).unwrap().unwrap().lease;
+    let lease = |id| figures::event_details(&file.conn, id, NOW).unwrap().unwrap().lease;
     assert_eq!((lease("a1"), lease("b1")), (Some(1), None));
     assert_eq!(figures::counts(&file.conn, NOW).unwrap().leased, 1);
 }
@@ -386,7 +398,7 @@ fn a_retry_gives_a_clean_start_and_leaves_a_trace() {
     let clean = "SELECT count(*) FROM outbox_events WHERE event_id = 'a1' AND status = 'pending' AND attempt_count = 0
         AND available_at = created_at AND failing_since IS NULL AND last_error IS NULL AND holds = 1";
     assert_eq!(file.number(clean), 1);
-    let trace = browse::changes(&file.conn, 9).unwrap();
+    let trace = browse::audit_entries(&file.conn, 9).unwrap();
     assert_eq!(
         (trace.len(), trace[0].actor.as_str(), trace[0].verb.as_str(), trace[0].target.as_str()),
         (1, "ann", "events retry", "a1")
@@ -405,16 +417,16 @@ fn a_discard_keeps_the_payload_and_spares_what_may_be_stored() {
     file.run(&format!(
         "INSERT INTO outboxd_leases (epoch, publisher, leased_at, expires_at, seqs) VALUES (1, 0, 0, {}, '{}'), (1, 0, 0, {}, '3')",
         NOW + 1,
-        lease::ranges(&[2]),
+        lease::format_ranges(&[2]),
         NOW
     ));
     file.run("INSERT INTO outboxd_suspects (seq, floor) VALUES (5, 7), (6, -1)");
     assert!(file.write(|tx| operate::discard(tx, "ann", &ids(&["e1"]), " ", false)).is_err(), "without a reason");
     let all = ids(&["e1", "e2", "e3", "e4", "e5", "e6", "e9", "e1"]);
-    let why = |changed: &operate::Changed| -> Vec<(String, bool)> {
+    let why = |changed: &operate::OperationResult| -> Vec<(String, bool)> {
         changed.left.iter().map(|(id, why)| (id.clone(), why.contains("the relay is publishing it"))).collect()
     };
-    let relay = owner::OwnerLock::try_take(&file.path).unwrap();
+    let relay = owner::LeaderLock::try_acquire(&file.path).unwrap();
     let left = operate::would_discard(&file.conn, &all, true).unwrap();
     let named = |ids: &[(&str, bool)]| ids.iter().map(|(id, in_hand)| ((*id).to_owned(), *in_hand)).collect::<Vec<_>>();
     let in_hand = named(&[("e2", true), ("e3", true), ("e9", false)]);
@@ -455,19 +467,19 @@ fn a_pause_lasts_until_its_end_or_until_somebody_resumes() {
     assert_eq!((until(&file, NOW), until(&file, NOW + 10)), (Some(NOW + 10), None));
     let endless = file.write(|tx| pause::begin(tx, "ann", NOW, None)).unwrap();
     assert_eq!(until(&file, NOW), Some(i64::MAX));
-    file.write(|tx| pause::end(tx, short)).unwrap();
+    file.write(|tx| pause::expire(tx, short)).unwrap();
     assert_eq!(pause::read(&file.conn).unwrap(), Some(endless), "another one has begun");
     assert!(file.write(|tx| pause::resume(tx, "ann")).unwrap());
     assert!(!file.write(|tx| pause::resume(tx, "ann")).unwrap(), "again changes nothing");
     assert_eq!(until(&file, NOW), None);
-    let verbs: Vec<String> = browse::changes(&file.conn, 9).unwrap().into_iter().map(|a| a.verb).collect();
+    let verbs: Vec<String> = browse::audit_entries(&file.conn, 9).unwrap().into_iter().map(|a| a.verb).collect();
     assert_eq!(verbs, ["resume", "pause", "pause"]);
 }
 
 #[test]
 fn a_late_publish_of_an_old_event_does_not_end_the_walk_over_old_ones() {
     let file = fresh();
-    let old = time::text(NOW - 10_000);
+    let old = time::format_stored(NOW - 10_000);
     for (seq, id) in (1..).zip(["failed", "retried", "old", "new"]) {
         file.event(id, id, 1, if id == "new" { 0 } else { 100 });
         if id != "failed" {
@@ -475,7 +487,7 @@ fn a_late_publish_of_an_old_event_does_not_end_the_walk_over_old_ones() {
         }
     }
     file.run(&format!("UPDATE outbox_events SET published_at = '{old}' WHERE event_id = 'old'"));
-    let piece = |after| retention::expired(&file.conn, Class::Published, NOW - 5_000, after, 2).unwrap();
+    let piece = |after| retention::find_expired(&file.conn, RetentionClass::Published, NOW - 5_000, after, 2).unwrap();
     assert!(piece(0).ids.is_empty() && piece(0).more, "nothing to delete, and more behind it");
     assert_eq!((piece(2).ids, piece(3).more), (vec![3], false));
 }
@@ -483,7 +495,7 @@ fn a_late_publish_of_an_old_event_does_not_end_the_walk_over_old_ones() {
 #[test]
 fn retention_takes_only_what_is_old_and_proven() {
     let file = fresh();
-    let old = time::text(NOW - 10_000);
+    let old = time::format_stored(NOW - 10_000);
     for (i, id) in ["old", "unproven", "failed", "pending", "kept", "young"].into_iter().enumerate() {
         file.event(id, id, 1, 100);
         if !matches!(id, "failed" | "pending") {
@@ -502,9 +514,9 @@ fn retention_takes_only_what_is_old_and_proven() {
         "INSERT INTO processed_events VALUES ('p1', '{old}'), ('p2', '{young}'), ('p3', 'once');
          INSERT INTO inbox_events (subject, payload, state, done_at) VALUES ('s', 'p', 'done', '{old}'), ('s', 'p', 'dead', '{old}'), ('s', 'p', 'stored', NULL), ('s', 'p', 'done', '{young}');
          INSERT INTO outboxd_audit (at, actor, verb, target) VALUES ('{old}', 'a', 'v', 't'), ('{young}', 'a', 'v', 't')",
-        young = time::text(NOW)
+        young = time::format_stored(NOW)
     ));
-    let before: Vec<(Class, i64)> = Class::ALL.into_iter().map(|c| (c, NOW - 5_000)).collect();
+    let before: Vec<(RetentionClass, i64)> = RetentionClass::ALL.into_iter().map(|c| (c, NOW - 5_000)).collect();
     let pauses = Cell::new(0);
     let removed = upkeep::prune(&file.path, &before, "ann", |_| pauses.set(pauses.get() + 1)).unwrap();
     assert_eq!(removed, [("outbox_events", 1), ("processed_events", 1), ("inbox_events", 1), ("outboxd_audit", 1)]);
@@ -527,7 +539,7 @@ fn a_clock_that_is_ahead_at_a_start_is_believed_after_a_day_and_one_that_is_set_
     const DAY: i64 = 86_400_000;
     const AHEAD: i64 = NOW + 365 * DAY;
     let mut file = fresh();
-    let mut start = |wall| file.write(|tx| retention::note_start(tx, wall, None)).unwrap();
+    let mut start = |wall| file.write(|tx| retention::record_start(tx, wall, None)).unwrap();
     assert_eq!([start(NOW), start(NOW + DAY)], [NOW, NOW]);
     // whoever looks for the reason starts it again and again
     assert_eq!([AHEAD, AHEAD + 5, AHEAD - 5].map(&mut start), [NOW + DAY; 3]);
@@ -535,8 +547,8 @@ fn a_clock_that_is_ahead_at_a_start_is_believed_after_a_day_and_one_that_is_set_
     assert_eq!([start(AHEAD), start(AHEAD + DAY)], [NOW + DAY + 9, AHEAD], "it has stayed there");
     // a month of running
     let later = AHEAD + 30 * DAY;
-    file.write(|tx| retention::note_start(tx, later, Some(later))).unwrap();
-    let next = file.write(|tx| retention::note_start(tx, later + 9, None)).unwrap();
+    file.write(|tx| retention::record_start(tx, later, Some(later))).unwrap();
+    let next = file.write(|tx| retention::record_start(tx, later + 9, None)).unwrap();
     assert_eq!(next, later, "a restart holds nothing up");
 }
 
@@ -547,10 +559,10 @@ fn a_young_dedupe_record_stays_whatever_the_application_has_in_a_column_named_ro
         "DROP TABLE processed_events;
          CREATE TABLE processed_events (event_id TEXT PRIMARY KEY, processed_at TEXT, rowid INTEGER);
          INSERT INTO processed_events VALUES ('old', '{old}', 7), ('young', '{young}', 7)",
-        old = time::text(NOW - 10_000),
-        young = time::text(NOW)
+        old = time::format_stored(NOW - 10_000),
+        young = time::format_stored(NOW)
     ));
-    let removed = upkeep::prune(&file.path, &[(Class::Processed, NOW - 5_000)], "ann", |_| ()).unwrap();
+    let removed = upkeep::prune(&file.path, &[(RetentionClass::Processed, NOW - 5_000)], "ann", |_| ()).unwrap();
     assert_eq!(removed, [("processed_events", 1)]);
     assert_eq!(file.text("SELECT event_id FROM processed_events"), "young");
 }
@@ -566,7 +578,7 @@ fn a_reference_that_only_the_commit_checks_keeps_its_event_and_no_other() {
         "CREATE TABLE mails (event TEXT REFERENCES outbox_events (event_id) DEFERRABLE INITIALLY DEFERRED);
          INSERT INTO mails VALUES ('kept')",
     );
-    let removed = upkeep::prune(&file.path, &[(Class::Published, NOW)], "ann", |_| ()).unwrap();
+    let removed = upkeep::prune(&file.path, &[(RetentionClass::Published, NOW)], "ann", |_| ()).unwrap();
     assert_eq!(removed, [("outbox_events", 2)]);
     assert_eq!(file.text("SELECT group_concat(event_id) FROM outbox_events"), "kept");
 }
@@ -575,19 +587,19 @@ fn a_reference_that_only_the_commit_checks_keeps_its_event_and_no_other() {
 fn a_walk_over_many_rows_goes_in_pieces_and_ends_at_the_young_ones() {
     let mut file = fresh();
     file.run(&format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000)
-        INSERT INTO outboxd_audit (at, actor, verb, target) SELECT CASE WHEN i <= 450 THEN '{}' ELSE '{}' END, 'a', 'v', 't' FROM n", time::text(NOW - 10_000), time::text(NOW)));
+        INSERT INTO outboxd_audit (at, actor, verb, target) SELECT CASE WHEN i <= 450 THEN '{}' ELSE '{}' END, 'a', 'v', 't' FROM n", time::format_stored(NOW - 10_000), time::format_stored(NOW)));
     let (mut cursor, mut pieces, mut gone) = (0, 0, 0);
     loop {
-        let found = retention::expired(&file.conn, Class::Audit, NOW - 5_000, cursor, 100).unwrap();
+        let found = retention::find_expired(&file.conn, RetentionClass::Audit, NOW - 5_000, cursor, 100).unwrap();
         cursor = found.cursor;
         pieces += 1;
         // a transaction ends after a time, not after so many rows
         let mut ids = &found.ids[..];
         while !ids.is_empty() {
-            let ready = retention::read_ahead(&file.conn, Class::Audit, ids).unwrap();
-            let removed = file.write(|tx| retention::delete(tx, Class::Audit, &ids[..ready])).unwrap();
-            gone += removed.gone;
-            ids = &ids[removed.done..];
+            let ready = retention::prefetch(&file.conn, RetentionClass::Audit, ids).unwrap();
+            let removed = file.write(|tx| retention::delete(tx, RetentionClass::Audit, &ids[..ready])).unwrap();
+            gone += removed.deleted;
+            ids = &ids[removed.processed..];
         }
         if !found.more {
             break;
@@ -641,7 +653,7 @@ fn a_backup_is_whole_beside_a_writer_and_never_overwrites() {
     let made = upkeep::backup(&file.path, &copy).unwrap();
     assert_eq!((made.events, made.bytes > 0), (1, true));
     let opened = Connection::open(&copy).unwrap();
-    schema::require(&opened, &copy).unwrap();
+    schema::require_current(&opened, &copy).unwrap();
     assert_eq!(schema::meta_get(&opened, "x").unwrap(), None);
     assert!(upkeep::backup(&file.path, &copy).unwrap_err().to_string().contains("exists already"));
     let nowhere = file.dir.path().join("no/such/folder/x.db");
@@ -670,7 +682,7 @@ fn an_uninstall_lists_first_and_then_removes_what_was_made() {
     file.run("DROP TRIGGER made");
     assert!(upkeep::uninstall(&file.path, true, true).unwrap().done);
     assert_eq!(file.text("SELECT group_concat(name) FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'"), "business");
-    assert_eq!(schema::inspect(&file.conn).unwrap(), schema::Layout::Empty);
+    assert_eq!(schema::inspect(&file.conn).unwrap(), schema::SchemaLayout::Empty);
 }
 
 #[test]

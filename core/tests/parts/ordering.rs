@@ -7,13 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use outboxd_core::event::{AggregateKey, Millis, PendingEvent, Seq, Suspect};
-use outboxd_core::relay::lanes::{Admission, Asked, Doubt, FlightRule, Lanes, Row, Rows, Trip};
+use outboxd_core::event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq};
+use outboxd_core::relay::lanes::{
+    Admission, AggregateQueues, LeasedEvent, LeasedEvents, LookupState, RequestKind, RequestOptions, RequestedRow,
+};
 use proptest::prelude::*;
 
 /// The queues under test, with a minimal model of the database and the stream.
 struct Model {
-    queues: Lanes,
+    queues: AggregateQueues,
     now: Millis,
     /// Pending rows, each with its aggregate, attempt count and due time.
     pending: BTreeMap<Seq, (u8, u32, Option<Millis>)>,
@@ -53,7 +55,7 @@ enum Update {
 /// The result of a read that has not been delivered to the queues yet.
 struct Snapshot {
     reloaded: Vec<(AggregateKey, bool, Vec<Seq>)>,
-    requested: Vec<(Asked, Option<(PendingEvent, bool)>)>,
+    requested: Vec<(RequestedRow, Option<(PendingEvent, bool)>)>,
     ahead: Vec<(PendingEvent, bool)>,
     rewinds: u64,
 }
@@ -104,16 +106,16 @@ fn key(aggregate: u8) -> AggregateKey {
 }
 
 /// Marks rows as in doubt since `sent_at`, unless they already were.
-fn doubt(rows: &mut [Row], sent_at: Millis) {
+fn doubt(rows: &mut [LeasedEvent], sent_at: Millis) {
     for row in rows {
-        row.unknown_since.get_or_insert(sent_at);
+        row.in_doubt_since.get_or_insert(sent_at);
     }
 }
 
 impl Model {
     fn new(block_on_failure: bool, max_batch: usize) -> Self {
         Self {
-            queues: Lanes::new(true, block_on_failure),
+            queues: AggregateQueues::new(true, block_on_failure),
             now: 1_000_000,
             pending: BTreeMap::new(),
             failed: BTreeSet::new(),
@@ -151,10 +153,10 @@ impl Model {
             attempt_count,
             failing_since: None,
             crashes: 0,
-            suspect: self
+            in_doubt: self
                 .in_doubt
                 .contains(&seq)
-                .then(|| Box::new(Suspect { floor: 0, stream_created: String::new(), subjects: String::new() })),
+                .then(|| Box::new(InDoubt { lower_bound: 0, stream_created: String::new(), subjects: String::new() })),
             replay: 0,
         };
         Some((event, blocked))
@@ -163,12 +165,16 @@ impl Model {
     /// Leases a row, if it is still pending.
     fn take(&mut self, event: PendingEvent) {
         if !self.pending.contains_key(&event.seq) {
-            return self.queues.not_leased(&event);
+            return self.queues.lease_skipped(&event);
         }
         assert!(self.leased.insert(event.seq), "row {} leased twice", event.seq);
-        let doubt = if event.suspect.is_some() { Doubt::Yes } else { Doubt::No };
-        if let Some(to_release) = self.queues.leased(Row { event: event.into(), token: 1, unknown_since: None, doubt })
-        {
+        let doubt = if event.in_doubt.is_some() { LookupState::Needed } else { LookupState::NotNeeded };
+        if let Some(to_release) = self.queues.lease_granted(LeasedEvent {
+            event: event.into(),
+            token: 1,
+            in_doubt_since: None,
+            lookup: doubt,
+        }) {
             self.release(vec![to_release]);
         }
     }
@@ -178,7 +184,7 @@ impl Model {
         if self.snapshot.is_some() || !self.leasing.is_empty() {
             return;
         }
-        self.queues.read_begins();
+        self.queues.begin_read();
         let stale = self.queues.take_stale(rows);
         let reloaded = stale.into_iter().map(|aggregate| {
             let number: u8 = aggregate.id.parse().unwrap();
@@ -188,7 +194,7 @@ impl Model {
             (aggregate, blocked, seqs)
         });
         let reloaded = reloaded.collect();
-        let requested = self.queues.ask(rows, self.now);
+        let requested = self.queues.request_rows(rows, self.now);
         let requested = requested
             .into_iter()
             .map(|row| {
@@ -204,20 +210,21 @@ impl Model {
     fn deliver(&mut self) {
         let Some(Snapshot { reloaded, requested, ahead, rewinds }) = self.snapshot.take() else { return };
         for (aggregate, blocked, seqs) in reloaded {
-            self.queues.reread(&aggregate, blocked, &seqs, false);
+            self.queues.reload(&aggregate, blocked, &seqs, false);
         }
         let mut taken = Vec::new();
         for (row, found) in requested {
-            let admission = self.queues.answer(&row, found.as_ref().map(|(e, blocked)| (e, *blocked)), self.now);
-            if admission == Admission::Take {
+            let admission =
+                self.queues.admit_requested(&row, found.as_ref().map(|(e, blocked)| (e, *blocked)), self.now);
+            if admission == Admission::Lease {
                 taken.push(found.unwrap().0);
             }
         }
         // As in the state machine, rows are not offered if the cursor was rewound during the read.
         let cursor = ahead.last().map(|(event, _)| event.seq);
-        if cursor.is_some_and(|cursor| self.queues.read_up_to(cursor, rewinds)) {
+        if cursor.is_some_and(|cursor| self.queues.advance_cursor(cursor, rewinds)) {
             for (event, blocked) in ahead {
-                if self.queues.admit(&event, blocked, self.now) == Admission::Take {
+                if self.queues.admit(&event, blocked, self.now) == Admission::Lease {
                     taken.push(event);
                 }
             }
@@ -234,17 +241,21 @@ impl Model {
 
     /// Starts as many requests as fit in the window and appends their IDs to `request_ids`.
     fn send(&mut self, window: usize, request_ids: &mut Vec<u64>) {
-        self.queues.expire(self.now);
+        self.queues.unblock_due(self.now);
         self.queues.unpark(self.now, usize::MAX);
-        let options =
-            FlightRule { max_messages: self.max_batch, max_bytes: 1 << 20, look_after: LOOKUP_AFTER, connection: 1 };
+        let options = RequestOptions {
+            max_messages: self.max_batch,
+            max_bytes: 1 << 20,
+            lookup_after: LOOKUP_AFTER,
+            generation: 1,
+        };
         loop {
             let room = window.saturating_sub(self.queues.in_flight());
-            let Some((request_id, request)) = self.queues.next_flight(self.now, room, options) else { break };
+            let Some((request_id, request)) = self.queues.next_request(self.now, room, options) else { break };
             let numbers: Vec<Seq> =
                 request.rows.iter().map(|r| r.event.seq).filter(|seq| !self.unordered.contains(seq)).collect();
             assert!(numbers.windows(2).all(|w| w[0] < w[1]), "a batch is out of order: {numbers:?}");
-            for row in request.rows.iter().filter(|_| request.trip != Trip::Look) {
+            for row in request.rows.iter().filter(|_| request.kind != RequestKind::Lookup) {
                 let forgotten = self.stored.get(&row.event.seq).is_some_and(|at| self.now - at > DUPLICATE_WINDOW);
                 assert!(!forgotten, "{} is resent after the duplicate window", row.event.seq);
             }
@@ -253,18 +264,18 @@ impl Model {
     }
 
     fn complete(&mut self, request_id: u64, reply: Reply) {
-        let Some(request) = self.queues.land(request_id) else { return };
-        let aggregate: u8 = request.lane.id.parse().unwrap();
+        let Some(request) = self.queues.finish_request(request_id) else { return };
+        let aggregate: u8 = request.key.id.parse().unwrap();
         let head = request.rows[0].event.seq;
-        let queue_key = request.lane.clone();
-        if request.trip == Trip::Look {
-            let (found, mut missing): (Vec<Row>, Vec<Row>) =
+        let queue_key = request.key.clone();
+        if request.kind == RequestKind::Lookup {
+            let (found, mut missing): (Vec<LeasedEvent>, Vec<LeasedEvent>) =
                 request.rows.into_iter().partition(|row| self.stored.contains_key(&row.event.seq));
             self.publish(aggregate, &found);
             missing
                 .iter_mut()
-                .for_each(|row| (row.doubt, row.unknown_since) = (Doubt::DispelledOver(request.over), None));
-            return self.queues.put_back(&queue_key, missing.into());
+                .for_each(|row| (row.lookup, row.in_doubt_since) = (LookupState::MissingOn(request.generation), None));
+            return self.queues.requeue(&queue_key, missing.into());
         }
         let single = request.rows.len() == 1;
         let known = request.rows.iter().any(|row| self.stored.contains_key(&row.event.seq));
@@ -280,12 +291,12 @@ impl Model {
             Reply::Retry(_) | Reply::Fail if known && single => self.publish(aggregate, &request.rows),
             Reply::Retry(wait) if single => {
                 let due = self.now + Millis::from(wait) + 1;
-                let to_release = self.queues.retry(&queue_key, head, due);
+                let to_release = self.queues.mark_for_retry(&queue_key, head, due);
                 self.release(to_release);
                 self.updates.push((aggregate, head, Update::Retry(due)));
             }
             Reply::Fail if single => {
-                let to_release = self.queues.failed(&queue_key, head, self.now);
+                let to_release = self.queues.mark_failed(&queue_key, head, self.now);
                 self.release(to_release);
                 self.updates.push((aggregate, head, Update::Failed));
             }
@@ -301,21 +312,21 @@ impl Model {
             Reply::AckLost | Reply::Doubt => {
                 let mut rows = request.rows;
                 doubt(&mut rows, request.sent_at);
-                self.queues.put_back(&queue_key, rows);
+                self.queues.requeue(&queue_key, rows);
             }
             Reply::Retry(_) | Reply::Fail | Reply::SplitBatch => self.split_batch(&queue_key, request.rows),
         }
     }
 
-    fn split_batch(&mut self, queue_key: &AggregateKey, rows: Rows) {
-        self.queues.one_by_one(queue_key, rows.last().unwrap().event.seq);
-        self.queues.put_back(queue_key, rows);
+    fn split_batch(&mut self, queue_key: &AggregateKey, rows: LeasedEvents) {
+        self.queues.disable_batching(queue_key, rows.last().unwrap().event.seq);
+        self.queues.requeue(queue_key, rows);
     }
 
-    fn publish(&mut self, aggregate: u8, rows: &[Row]) {
+    fn publish(&mut self, aggregate: u8, rows: &[LeasedEvent]) {
         self.updates.extend(rows.iter().map(|row| (aggregate, row.event.seq, Update::Published)));
         if !rows.is_empty() {
-            self.queues.published(&key(aggregate), rows.len());
+            self.queues.mark_published(&key(aggregate), rows.len());
         }
     }
 
@@ -341,22 +352,23 @@ impl Model {
             }
         }
         for (aggregate, ..) in updates {
-            self.queues.settled(&key(aggregate), 1);
+            self.queues.mark_recorded(&key(aggregate), 1);
         }
     }
 
     /// Releases rows. Those in doubt are marked as such by the next commit.
-    fn release_with_doubt(&mut self, rows: Vec<Row>) {
-        let (doubts, others): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(|row| row.unknown_since.is_some());
-        let doubt = |row: &Row| (row.event.key.id.parse().unwrap(), row.event.seq, Update::Doubt);
+    fn release_with_doubt(&mut self, rows: Vec<LeasedEvent>) {
+        let (doubts, others): (Vec<LeasedEvent>, Vec<LeasedEvent>) =
+            rows.into_iter().partition(|row| row.in_doubt_since.is_some());
+        let doubt = |row: &LeasedEvent| (row.event.key.id.parse().unwrap(), row.event.seq, Update::Doubt);
         self.updates.extend(doubts.iter().map(doubt));
         self.release(others);
     }
 
-    fn release(&mut self, rows: Vec<Row>) {
+    fn release(&mut self, rows: Vec<LeasedEvent>) {
         for row in rows {
             assert!(self.leased.remove(&row.event.seq), "row {} released twice", row.event.seq);
-            if row.unknown_since.is_some() || row.doubt == Doubt::Yes {
+            if row.in_doubt_since.is_some() || row.lookup == LookupState::Needed {
                 self.in_doubt.insert(row.event.seq);
             }
         }
@@ -422,30 +434,30 @@ impl Model {
                         self.unordered.insert(row.1);
                     }
                 }
-                self.queues.touch(&key(aggregate));
+                self.queues.invalidate(&key(aggregate));
             }
             Step::Discard(aggregate) => {
                 self.failed.retain(|(a, _)| *a != aggregate);
-                self.queues.touch(&key(aggregate));
+                self.queues.invalidate(&key(aggregate));
             }
             Step::Postpone(aggregate, wait) => {
                 let due = self.now + Millis::from(wait) + 1;
                 if let Some(row) = self.pending.values_mut().find(|row| row.0 == aggregate) {
                     (row.1, row.2) = (row.1 + 1, Some(due));
                 }
-                self.queues.touch(&key(aggregate));
+                self.queues.invalidate(&key(aggregate));
             }
             Step::Rewind => {
-                self.queues.set_hold(!self.block_on_failure);
-                self.queues.set_hold(self.block_on_failure);
+                self.queues.set_block_on_failure(!self.block_on_failure);
+                self.queues.set_block_on_failure(self.block_on_failure);
             }
             Step::Skip => {
                 self.block_on_failure = false;
-                self.queues.set_hold(false);
+                self.queues.set_block_on_failure(false);
             }
             Step::Crash => {
                 // Memory is lost, and the leases are recovered.
-                self.queues = Lanes::new(true, self.block_on_failure);
+                self.queues = AggregateQueues::new(true, self.block_on_failure);
                 self.in_doubt.extend(std::mem::take(&mut self.leased));
                 self.snapshot = None;
                 self.leasing.clear();
@@ -471,7 +483,7 @@ impl Model {
                 .pending
                 .iter()
                 .any(|(seq, row)| !self.block_on_failure || !self.failed.iter().any(|(a, s)| *a == row.0 && s < seq));
-            if !free && self.queues.is_quiet() {
+            if !free && self.queues.is_idle() {
                 assert!(self.leased.is_empty(), "leases left over: {:?}", self.leased);
                 return;
             }
@@ -577,13 +589,13 @@ fn blocked_row_is_sent_if_blocking_ends_while_the_failure_is_recorded() {
 
 #[test]
 fn read_started_before_a_rewind_does_not_move_the_cursor() {
-    let mut queues = Lanes::new(true, true);
+    let mut queues = AggregateQueues::new(true, true);
     let before = queues.rewinds();
-    assert!(queues.read_up_to(7, before));
-    queues.set_hold(false);
-    assert!(!queues.read_up_to(9, before));
+    assert!(queues.advance_cursor(7, before));
+    queues.set_block_on_failure(false);
+    assert!(!queues.advance_cursor(9, before));
     assert_eq!(queues.cursor(), 0);
-    assert!(queues.read_up_to(3, queues.rewinds()));
+    assert!(queues.advance_cursor(3, queues.rewinds()));
     assert_eq!(queues.cursor(), 3);
 }
 

@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use outboxd_core::event::Seq;
 use outboxd_core::outbox::browse;
-use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, SettleRequest, Settlement};
-use outboxd_core::outbox::replay::{self, Manner, Missing, Page};
-use outboxd_core::outbox::rows::{self, Numbered};
-use outboxd_core::relay::decide::Verdict;
-use outboxd_core::sqlite::connection::{self, Access, Settings};
+use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
+use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
+use outboxd_core::outbox::rows::{self, RowLookup};
+use outboxd_core::relay::decide::RowUpdate;
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::{schema, time};
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 
 /// 2026-10-07 01:20:00 UTC.
 const NOW: i64 = 1_791_336_000_000;
 const WINDOW: i64 = 120_000;
-const PAGE: Page = Page { after: 0, rows: 100, bytes: 1 << 20 };
+const PAGE: PageRequest = PageRequest { after: 0, rows: 100, bytes: 1 << 20 };
 
 struct File {
     _dir: tempfile::TempDir,
@@ -29,10 +29,10 @@ impl File {
         let dir = tempfile::tempdir().unwrap();
         let path: PathBuf = dir.path().join("app.db");
         schema::init(&path, "test", false).unwrap();
-        let conn = connection::open(&path, Access::Write, &Settings::default()).unwrap().conn;
+        let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         let file = Self { _dir: dir, conn };
         for n in 1..=4 {
-            let at = time::text(NOW - (500 - n * 100) * 1_000);
+            let at = time::format_stored(NOW - (500 - n * 100) * 1_000);
             file.conn
                 .execute(
                     "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
@@ -65,43 +65,43 @@ impl File {
         answer
     }
 
-    fn replay(&mut self, names: &[&str], new_id: bool) -> outboxd_core::outbox::operate::Changed {
+    fn replay(&mut self, names: &[&str], new_id: bool) -> outboxd_core::outbox::operate::OperationResult {
         let names = ids(names);
-        let manner = Manner { new_id, window: WINDOW, now: NOW };
+        let manner = ReplaySettings { new_id, window: WINDOW, now: NOW };
         self.write(|tx| replay::replay(tx, "ann", &names, manner).unwrap())
     }
 
     fn pending(&self, seq: Seq) -> Box<outboxd_core::event::PendingEvent> {
         match rows::read_rows(&self.conn, &[seq], 1 << 20).unwrap().remove(0) {
-            Numbered::Pending(found) => found.event,
+            RowLookup::Pending(found) => found.event,
             other => panic!("{other:?}"),
         }
     }
 
     /// Leases row `seq` and settles it with a verdict.
-    fn settle(&mut self, seq: Seq, verdict: Verdict) {
+    fn settle(&mut self, seq: Seq, verdict: RowUpdate) {
         let epoch = self.write(|tx| lease::take_over(tx, false).unwrap());
         let request = LeaseRequest {
-            to_come: 0..0,
+            open_range: 0..0,
             epoch,
             publisher: 0,
             seqs: vec![seq],
             now: NOW,
             expires_at: NOW + 30_000,
-            floor: 9,
+            lower_bound: 9,
             stream_created: "then".into(),
         };
         let Fenced::Applied(grant) = self.write(|tx| lease::lease(tx, &request).unwrap()) else { panic!("lost") };
-        let settlements = vec![Settlement { token: grant.token, seq, verdict, suspect: true }];
-        let request = SettleRequest {
+        let settlements = vec![LeasedUpdate { token: grant.token, seq, update: verdict, in_doubt: true }];
+        let request = RecordRequest {
             epoch,
             now: NOW,
             stream: "EVENTS".into(),
-            settlements,
+            updates: settlements,
             finished: vec![grant.token],
-            ..SettleRequest::default()
+            ..RecordRequest::default()
         };
-        assert_eq!(self.write(|tx| lease::settle(tx, &request).unwrap()), Fenced::Applied(1));
+        assert_eq!(self.write(|tx| lease::record_results(tx, &request).unwrap()), Fenced::Applied(1));
     }
 }
 
@@ -113,13 +113,13 @@ fn ids(names: &[&str]) -> Vec<String> {
 fn events_are_chosen_by_the_time_they_were_created() {
     let file = File::new();
     let of = |from: i64, to: Option<i64>, page| -> Vec<String> {
-        let found = replay::replayable(&file.conn, NOW - from * 1_000, to.map(|t| NOW - t * 1_000), page).unwrap();
+        let found = replay::read_replayable(&file.conn, NOW - from * 1_000, to.map(|t| NOW - t * 1_000), page).unwrap();
         found.into_iter().map(|r| r.event_id).collect()
     };
     assert_eq!(of(1_000, None, PAGE), ["e1", "e2", "e3", "e4"]);
     assert_eq!(of(350, Some(150), PAGE), ["e2", "e3"]);
-    assert_eq!(of(1_000, None, Page { rows: 2, ..PAGE }), ["e1", "e2"]);
-    assert_eq!(of(1_000, None, Page { after: 2, ..PAGE }), ["e3", "e4"]);
+    assert_eq!(of(1_000, None, PageRequest { rows: 2, ..PAGE }), ["e1", "e2"]);
+    assert_eq!(of(1_000, None, PageRequest { after: 2, ..PAGE }), ["e3", "e4"]);
 }
 
 #[test]
@@ -130,17 +130,17 @@ fn a_replay_inside_of_the_duplicate_window_needs_a_new_id() {
     assert_eq!(changed.left.len(), 2, "{changed:?}");
     assert!(changed.left[0].1.contains("--as-new-msg-id") && changed.left[0].1.contains("01:20:20"), "{changed:?}");
     let row = file.pending(1);
-    assert_eq!((row.replay, row.suspect, row.attempt_count), (0, None, 0), "sent as if for the first time");
+    assert_eq!((row.replay, row.in_doubt, row.attempt_count), (0, None, 0), "sent as if for the first time");
     assert_eq!(file.text("SELECT count(*) FROM outboxd_touched"), "Integer(1)", "the relay reads the aggregate again");
     assert_eq!(file.text("SELECT status || stream_seq FROM outbox_events WHERE seq = 4"), "Text(\"published4\")");
 
     let changed = file.replay(&["e4", "e1"], true);
     assert_eq!((changed.done, changed.left.len()), (ids(&["e4"]), 1), "e1 is pending already");
     let row = file.pending(4);
-    assert_eq!((row.replay, row.suspect), (1, None), "a new id cannot be there: no look");
+    assert_eq!((row.replay, row.in_doubt), (1, None), "a new id cannot be there: no look");
     let again = file.replay(&["e3"], true);
     assert_eq!((again.done.len(), file.pending(3).replay), (1, 2), "no number is given twice");
-    let rows = browse::changes(&file.conn, 9).unwrap();
+    let rows = browse::audit_entries(&file.conn, 9).unwrap();
     assert_eq!(rows.iter().filter(|a| a.verb == "events replay").count(), 3);
     assert!(rows.iter().all(|a| a.actor == "ann"));
 }
@@ -149,26 +149,26 @@ fn a_replay_inside_of_the_duplicate_window_needs_a_new_id() {
 fn a_replay_keeps_its_number_over_retries_and_crashes_and_loses_it_when_it_is_published() {
     let mut file = File::new();
     file.replay(&["e2"], true);
-    file.settle(2, Verdict::RetryAt { available_at: NOW + 5, reason: "slow".into() });
-    assert_eq!((file.pending(2).replay, file.pending(2).suspect), (1, None));
+    file.settle(2, RowUpdate::RetryAt { available_at: NOW + 5, reason: "slow".into() });
+    assert_eq!((file.pending(2).replay, file.pending(2).in_doubt), (1, None));
     // leased, and its owner dies: it may be stored above the floor of that lease
     let epoch = file.write(|tx| lease::take_over(tx, false).unwrap());
     let request = LeaseRequest {
-        to_come: 0..0,
+        open_range: 0..0,
         epoch,
         publisher: 0,
         seqs: vec![2],
         now: NOW,
         expires_at: NOW + 30_000,
-        floor: 41,
+        lower_bound: 41,
         stream_created: "then".into(),
     };
     file.write(|tx| lease::lease(tx, &request).unwrap());
     file.write(|tx| lease::take_over(tx, true).unwrap());
     let row = file.pending(2);
-    assert_eq!((row.replay, row.crashes, row.suspect.as_ref().map(|s| s.floor)), (1, 1, Some(41)));
-    assert_eq!(row.suspect.unwrap().stream_created, "then");
-    file.settle(2, Verdict::Published { stream_seq: 42, note: None });
+    assert_eq!((row.replay, row.crashes, row.in_doubt.as_ref().map(|s| s.lower_bound)), (1, 1, Some(41)));
+    assert_eq!(row.in_doubt.unwrap().stream_created, "then");
+    file.settle(2, RowUpdate::Published { stream_seq: 42, note: None });
     assert_eq!(file.text("SELECT count(*) FROM outboxd_suspects"), "Integer(0)");
 }
 
@@ -177,10 +177,10 @@ fn a_row_of_unknown_fate_is_looked_for_above_its_lease_also_in_a_replay() {
     let mut file = File::new();
     file.replay(&["e2"], true);
     let epoch = file.write(|tx| lease::take_over(tx, false).unwrap());
-    let unknown = [lease::Unknown { seq: 2, floor: 77, stream_created: "then".into() }];
+    let unknown = [lease::InDoubtRow { seq: 2, lower_bound: 77, stream_created: "then".into() }];
     file.write(|tx| lease::release(tx, epoch, &[], &unknown).unwrap());
     let row = file.pending(2);
-    assert_eq!((row.replay, row.suspect.map(|s| s.floor)), (1, Some(77)));
+    assert_eq!((row.replay, row.in_doubt.map(|s| s.lower_bound)), (1, Some(77)));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn a_repair_touches_only_what_it_was_asked_about() {
     let mut file = File::new();
     file.run("UPDATE outbox_events SET stream = NULL, stream_seq = NULL WHERE event_id = 'e1'");
     let missing =
-        |id: &str, stream_seq, new_id, found_at| Missing { event_id: id.into(), stream_seq, new_id, found_at };
+        |id: &str, stream_seq, new_id, found_at| MissingEvent { event_id: id.into(), stream_seq, new_id, found_at };
     let rows = [
         missing("e1", 1, false, None),
         missing("e2", 2, false, None),
@@ -198,9 +198,9 @@ fn a_repair_touches_only_what_it_was_asked_about() {
     let changed = file.write(|tx| replay::repair(tx, "ann", &rows).unwrap());
     assert_eq!(changed.done, ["e2", "e4"], "e1 is unproven, e3 stands elsewhere by now");
     let second = file.pending(2);
-    assert_eq!((second.replay, second.suspect.map(|s| s.floor)), (0, Some(0)), "looked for in the whole stream");
+    assert_eq!((second.replay, second.in_doubt.map(|s| s.lower_bound)), (0, Some(0)), "looked for in the whole stream");
     let fourth = file.pending(4);
-    assert_eq!((fourth.replay, fourth.suspect.map(|s| s.floor)), (1, Some(0)));
+    assert_eq!((fourth.replay, fourth.in_doubt.map(|s| s.lower_bound)), (1, Some(0)));
     let moved = [missing("e3", 3, false, Some(30))];
     assert_eq!(file.write(|tx| replay::repair(tx, "ann", &moved).unwrap()).done, ["e3"]);
     assert_eq!(file.text("SELECT status || stream_seq FROM outbox_events WHERE seq = 3"), "Text(\"published30\")");
@@ -210,11 +210,11 @@ fn a_repair_touches_only_what_it_was_asked_about() {
 fn proven_rows_come_with_their_payload_in_bounded_pages() {
     let file = File::new();
     file.run("UPDATE outbox_events SET stream_seq = NULL WHERE event_id = 'e2'");
-    let read = |since, page| replay::proven(&file.conn, since, page).unwrap();
+    let read = |since, page| replay::read_verifiable(&file.conn, since, page).unwrap();
     let all = read(None, PAGE);
     assert_eq!(all.iter().map(|r| r.event_id.as_str()).collect::<Vec<_>>(), ["e1", "e3", "e4"]);
     assert_eq!((all[0].stream_seq, &all[0].payload), (Some(1), &Bytes::from_static(b"{\"n\":1}")));
-    assert_eq!(read(None, Page { bytes: 1, ..PAGE }).len(), 1, "one row is always read");
+    assert_eq!(read(None, PageRequest { bytes: 1, ..PAGE }).len(), 1, "one row is always read");
     assert_eq!(read(Some(NOW - 250_000), PAGE).len(), 2);
     assert_eq!(replay::count_published(&file.conn).unwrap(), (3, 1));
 }

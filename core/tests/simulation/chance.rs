@@ -2,9 +2,9 @@
 
 /// SplitMix64. Every seed is usable, and consecutive seeds give uncorrelated sequences.
 #[derive(Clone, Debug)]
-pub(crate) struct Chance(u64);
+pub(crate) struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -18,12 +18,12 @@ impl Chance {
     }
 
     /// Returns a number in `low..=high`.
-    pub(crate) fn within(&mut self, low: i64, high: i64) -> i64 {
+    pub(crate) fn between(&mut self, low: i64, high: i64) -> i64 {
         low + (self.next() % (high - low + 1).unsigned_abs()).cast_signed()
     }
 
     pub(crate) fn one_in(&mut self, n: i64) -> bool {
-        self.within(1, n) == 1
+        self.between(1, n) == 1
     }
 
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
@@ -31,7 +31,7 @@ impl Chance {
     }
 
     /// Returns a uniformly distributed number in `[0, 1)`.
-    pub(crate) fn draw(&mut self) -> f64 {
+    pub(crate) fn next_f64(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 }

@@ -10,27 +10,27 @@ use std::sync::Once;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::rewound;
 use outboxd_core::schema;
-use outboxd_core::sqlite::connection::{self, Access, Settings};
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::Result;
 use rusqlite::backup::Backup;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 
-use super::chance::Chance;
+use super::chance::Rng;
 
 thread_local! {
     static NOW: Cell<Millis> = const { Cell::new(0) };
-    static CHANCE: RefCell<Chance> = RefCell::new(Chance::new(0));
+    static RNG: RefCell<Rng> = RefCell::new(Rng::new(0));
     /// All seeds on a thread reuse one connection. That keeps its statements prepared, which halves the run time.
-    static USED: Cell<Option<Connection>> = const { Cell::new(None) };
+    static CACHED_CONNECTION: Cell<Option<Connection>> = const { Cell::new(None) };
 }
 
 /// The Unix epoch as a Julian day in milliseconds, the unit of SQLite's clock.
-const EPOCH: i64 = 210_866_760_000_000;
+const UNIX_EPOCH_JULIAN_MS: i64 = 210_866_760_000_000;
 
 unsafe extern "C" fn now(_: *mut ffi::sqlite3_vfs, out: *mut i64) -> c_int {
     // SAFETY: SQLite passes a valid pointer for the result.
-    unsafe { *out = NOW.get() + EPOCH };
+    unsafe { *out = NOW.get() + UNIX_EPOCH_JULIAN_MS };
     ffi::SQLITE_OK
 }
 
@@ -54,9 +54,9 @@ fn register_clock() {
 fn open() -> Connection {
     register_clock();
     let conn = Connection::open_in_memory_with_flags_and_vfs(Default::default(), c"simulated").expect("memory");
-    connection::configure(&conn, Access::Write, &Settings::default()).expect("the connection is configured");
+    connection::configure(&conn, Access::Write, &ConnectionSettings::default()).expect("the connection is configured");
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
-    let random = || CHANCE.with_borrow_mut(Chance::next);
+    let random = || RNG.with_borrow_mut(Rng::next);
     conn.create_scalar_function("random", 0, flags, move |_| Ok(random().cast_signed())).expect("random()");
     let blob = move |length: i64| (0..length).map(|_| random() as u8).collect::<Vec<u8>>();
     conn.create_scalar_function("randomblob", 1, flags, move |ctx| Ok(blob(ctx.get(0)?))).expect("randomblob()");
@@ -85,16 +85,16 @@ pub(crate) struct Database {
 impl Database {
     /// Returns a database in its freshly initialized state.
     pub(crate) fn new(seed: u64, now: Millis) -> Self {
-        CHANCE.set(Chance::new(seed));
+        RNG.set(Rng::new(seed));
         Self::set_clock(now);
-        let mut database = Self { conn: Some(USED.take().unwrap_or_else(create)), disk: None };
-        database.empty();
-        database.write(|tx| schema::keep_meta(tx, SOURCE)).expect("the meta table is initialized");
+        let mut database = Self { conn: Some(CACHED_CONNECTION.take().unwrap_or_else(create)), disk: None };
+        database.clear();
+        database.write(|tx| schema::ensure_meta(tx, SOURCE)).expect("the meta table is initialized");
         database
     }
 
     /// Empties every table and resets the counters, as a test suite's database cleaner would.
-    pub(crate) fn empty(&mut self) {
+    pub(crate) fn clear(&mut self) {
         // Sorting by name clears the outbox before the tables that its triggers write to, and `sqlite_sequence` last.
         const TABLES: &str = "SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name";
         let emptied = self.write(|tx| {
@@ -130,7 +130,7 @@ impl Database {
     pub(crate) fn backup(&self) -> Connection {
         let mut backup = open();
         copy(self.conn(), &mut backup);
-        rewound::mark_copy(&backup).expect("the backup is marked");
+        rewound::mark_as_backup(&backup).expect("the backup is marked");
         backup
     }
 
@@ -156,7 +156,7 @@ impl Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
-        USED.set(self.conn.take());
+        CACHED_CONNECTION.set(self.conn.take());
     }
 }
 

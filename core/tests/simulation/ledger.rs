@@ -7,24 +7,24 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use bytes::Bytes;
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::message::carries;
-use outboxd_core::outbox::lease::{self, Epoch, Grant, SettleRequest};
+use outboxd_core::message::contains_payload;
+use outboxd_core::outbox::lease::{self, Epoch, LeaseGrant, RecordRequest};
 use outboxd_core::outbox::pause;
-use outboxd_core::relay::lanes::Token;
+use outboxd_core::relay::lanes::LeaseToken;
 use rusqlite::{Connection, OptionalExtension};
 
-use super::stream::Stream;
+use super::stream::StreamModel;
 
 /// A violated invariant and a description of the violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Broken {
-    pub(crate) promise: Promise,
-    pub(crate) what: String,
+pub(crate) struct Violation {
+    pub(crate) invariant: Invariant,
+    pub(crate) detail: String,
 }
 
 /// An invariant of the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Promise {
+pub(crate) enum Invariant {
     /// I1: A published row has the stream sequence of an ack for that same event.
     Acked,
     /// I2: A row is leased to at most one publisher and has at most one publish request in flight.
@@ -32,13 +32,13 @@ pub(crate) enum Promise {
     /// I3: A row update without the current epoch and the lease's token changes nothing.
     Fenced,
     /// I4: `attempt_count` increases only for results that are specific to the row.
-    Counted,
+    AttemptCount,
     /// I5: No event overtakes an earlier unfinished event of its aggregate.
     InOrder,
     /// I7: A `failed` row has a reason.
-    Reasoned,
+    FailureReason,
     /// I8: No event is lost.
-    Kept,
+    NoLoss,
     /// The stream has one copy of each event, unless the server lost the first.
     OneCopy,
     /// An event is never published after its discard has succeeded.
@@ -53,7 +53,7 @@ pub(crate) enum Promise {
 
 /// The expected state of a committed event.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct ExpectedEvent {
     pub(crate) seq: Seq,
     pub(crate) aggregate: String,
     /// The original payload, followed by each edited version.
@@ -62,17 +62,17 @@ pub(crate) struct Entry {
     /// Whether the event can never be published.
     poisoned: bool,
     /// Whether the database should contain the event.
-    state: State,
+    state: ExpectedState,
     /// How many times an operator has replayed the event.
     replays: usize,
     /// Rejections by the stream that count as attempts, since the attempt count was last reset.
-    refusals: i64,
-    copies: Vec<Copy>,
+    rejections: i64,
+    copies: Vec<StoredCopy>,
 }
 
 /// A copy of an event that a stream stored.
 #[derive(Debug, PartialEq, Eq)]
-struct Copy {
+struct StoredCopy {
     stream: &'static str,
     /// Creation time of the stream.
     created: String,
@@ -80,41 +80,41 @@ struct Copy {
     body: Bytes,
 }
 
-impl Entry {
+impl ExpectedEvent {
     /// Returns whether a retry cannot help, because the event is poisoned or the stream may have it with another
     /// payload.
-    pub(crate) fn is_hopeless(&self) -> bool {
+    pub(crate) fn must_be_discarded(&self) -> bool {
         self.poisoned || self.payloads.len() > 1
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
-    Kept,
+pub(crate) enum ExpectedState {
+    Present,
     Discarded,
     /// The event was lost when the database reverted to an earlier state.
-    WentBack,
+    Lost,
 }
 
 /// The state and rejection count of each event at the time of a backup or sync.
-pub(crate) type Snapshot = BTreeMap<String, (State, i64)>;
+pub(crate) type Snapshot = BTreeMap<String, (ExpectedState, i64)>;
 
 /// The expected state of all events, and the first violation found.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
-    entries: BTreeMap<String, Entry>,
+pub(crate) struct Oracle {
+    entries: BTreeMap<String, ExpectedEvent>,
     /// For each aggregate, the events that have never been stored and that block their successors.
-    to_come: BTreeMap<String, BTreeSet<Seq>>,
+    unpublished: BTreeMap<String, BTreeSet<Seq>>,
     /// Whether `on_failed = "skip"` has ever been set. From then on, events may overtake a failed predecessor.
-    skips: bool,
+    skips_failed: bool,
     /// The incarnation of the publisher that holds each lease.
-    lessees: BTreeMap<Token, u64>,
-    pub(crate) broken: Option<Broken>,
+    lease_holders: BTreeMap<LeaseToken, u64>,
+    pub(crate) violation: Option<Violation>,
 }
 
 /// A row of `outbox_events`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Row {
+struct OutboxRow {
     event_id: String,
     status: String,
     attempts: i64,
@@ -124,13 +124,13 @@ struct Row {
     payload: String,
 }
 
-impl Ledger {
-    fn break_promise(&mut self, invariant: Promise, detail: String) {
-        self.broken.get_or_insert(Broken { promise: invariant, what: detail });
+impl Oracle {
+    fn report_violation(&mut self, invariant: Invariant, detail: String) {
+        self.violation.get_or_insert(Violation { invariant, detail });
     }
 
     /// Records an event that the application committed.
-    pub(crate) fn committed(
+    pub(crate) fn on_commit(
         &mut self,
         id: String,
         seq: Seq,
@@ -139,86 +139,86 @@ impl Ledger {
         scheduled: bool,
         poisoned: bool,
     ) {
-        if !(scheduled || self.skips && poisoned) {
-            self.to_come.entry(aggregate.clone()).or_default().insert(seq);
+        if !(scheduled || self.skips_failed && poisoned) {
+            self.unpublished.entry(aggregate.clone()).or_default().insert(seq);
         }
-        let entry = Entry {
+        let entry = ExpectedEvent {
             seq,
             aggregate,
             payloads: vec![payload],
             scheduled,
             poisoned,
-            state: State::Kept,
+            state: ExpectedState::Present,
             replays: 0,
-            refusals: 0,
+            rejections: 0,
             copies: Vec::new(),
         };
         self.entries.insert(id, entry);
     }
 
     /// Records that rejected events, past and future, no longer block their successors.
-    pub(crate) fn begin_to_skip(&mut self) {
-        self.skips = true;
-        for entry in self.entries.values().filter(|entry| entry.refusals > 0 || entry.poisoned) {
-            if let Some(unpublished) = self.to_come.get_mut(&entry.aggregate) {
+    pub(crate) fn skip_failed_events(&mut self) {
+        self.skips_failed = true;
+        for entry in self.entries.values().filter(|entry| entry.rejections > 0 || entry.poisoned) {
+            if let Some(unpublished) = self.unpublished.get_mut(&entry.aggregate) {
                 unpublished.remove(&entry.seq);
             }
         }
     }
 
     /// Records that an event's payload was edited.
-    pub(crate) fn corrected(&mut self, id: &str, payload: Bytes) {
+    pub(crate) fn on_payload_edit(&mut self, id: &str, payload: Bytes) {
         if let Some(entry) = self.entries.get_mut(id) {
             entry.payloads.push(payload);
         }
     }
 
-    pub(crate) fn events(&self) -> usize {
+    pub(crate) fn event_count(&self) -> usize {
         self.entries.len()
     }
 
-    pub(crate) fn entry(&self, id: &str) -> Option<&Entry> {
+    pub(crate) fn entry(&self, id: &str) -> Option<&ExpectedEvent> {
         self.entries.get(id)
     }
 
-    pub(crate) fn discarded(&mut self, id: &str) {
+    pub(crate) fn on_discard(&mut self, id: &str) {
         if let Some(entry) = self.entries.get_mut(id) {
-            entry.state = State::Discarded;
-            if let Some(unpublished) = self.to_come.get_mut(&entry.aggregate) {
+            entry.state = ExpectedState::Discarded;
+            if let Some(unpublished) = self.unpublished.get_mut(&entry.aggregate) {
                 unpublished.remove(&entry.seq);
             }
         }
     }
 
     /// Records an operator's retry, which resets the attempt count.
-    pub(crate) fn retried(&mut self, id: &str) {
+    pub(crate) fn on_retry(&mut self, id: &str) {
         if let Some(entry) = self.entries.get_mut(id) {
-            entry.refusals = 0;
+            entry.rejections = 0;
         }
     }
 
-    pub(crate) fn replayed(&mut self, id: &str) {
-        self.retried(id);
+    pub(crate) fn on_replay(&mut self, id: &str) {
+        self.on_retry(id);
         if let Some(entry) = self.entries.get_mut(id) {
             entry.replays += 1;
         }
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
-        self.entries.iter().map(|(id, entry)| (id.clone(), (entry.state, entry.refusals))).collect()
+        self.entries.iter().map(|(id, entry)| (id.clone(), (entry.state, entry.rejections))).collect()
     }
 
     /// Records that the database was restored to the state of `snapshot`.
     ///
     /// Events that reappear do not block their successors, because a later event of the aggregate may already be in
     /// flight.
-    pub(crate) fn go_back(&mut self, snapshot: &Snapshot) {
+    pub(crate) fn on_restore(&mut self, snapshot: &Snapshot) {
         for (id, entry) in &mut self.entries {
-            let (state, rejections) = snapshot.get(id).copied().unwrap_or((State::WentBack, 0));
+            let (state, rejections) = snapshot.get(id).copied().unwrap_or((ExpectedState::Lost, 0));
             // The restored row has its old attempt count, even if an operator has retried it since.
-            (entry.state, entry.refusals) = (state, entry.refusals.max(rejections));
-            if entry.state != State::Kept
-                && let Some(unpublished) = self.to_come.get_mut(&entry.aggregate)
+            (entry.state, entry.rejections) = (state, entry.rejections.max(rejections));
+            if entry.state != ExpectedState::Present
+                && let Some(unpublished) = self.unpublished.get_mut(&entry.aggregate)
             {
                 unpublished.remove(&entry.seq);
             }
@@ -226,72 +226,76 @@ impl Ledger {
     }
 
     /// Records a power loss that reverted the database to `on_disk`, and checks that no lost event was published.
-    pub(crate) fn lost_power(&mut self, on_disk: &Snapshot) {
-        let is_phantom = |(id, entry): &(&String, &Entry)| {
-            entry.state != State::WentBack && !entry.copies.is_empty() && !on_disk.contains_key(*id)
+    pub(crate) fn on_power_loss(&mut self, on_disk: &Snapshot) {
+        let is_phantom = |(id, entry): &(&String, &ExpectedEvent)| {
+            entry.state != ExpectedState::Lost && !entry.copies.is_empty() && !on_disk.contains_key(*id)
         };
         if let Some(id) = self.entries.iter().find(is_phantom).map(|(id, _)| id.clone()) {
-            self.break_promise(Promise::Committed, format!("{id} was published before its commit was on disk"));
+            self.report_violation(Invariant::Committed, format!("{id} was published before its commit was on disk"));
         }
-        self.go_back(on_disk);
+        self.on_restore(on_disk);
     }
 
     /// Reports that a message was published while its previous attempt was still in flight.
-    pub(crate) fn sent_twice(&mut self, msg_id: &str) {
-        self.break_promise(Promise::OneLease, format!("{msg_id} was published while already in flight"));
+    pub(crate) fn on_concurrent_publish(&mut self, msg_id: &str) {
+        self.report_violation(Invariant::OneLease, format!("{msg_id} was published while already in flight"));
     }
 
     /// Records a rejection that counts as an attempt.
-    pub(crate) fn refused(&mut self, msg_id: &str) {
-        let skips = self.skips;
+    pub(crate) fn on_rejection(&mut self, msg_id: &str) {
+        let skips = self.skips_failed;
         let Some(entry) = self.entries.get_mut(event_id(msg_id)) else { return };
-        entry.refusals += 1;
-        if skips && let Some(unpublished) = self.to_come.get_mut(&entry.aggregate) {
+        entry.rejections += 1;
+        if skips && let Some(unpublished) = self.unpublished.get_mut(&entry.aggregate) {
             unpublished.remove(&entry.seq);
         }
     }
 
     /// Records and checks a message that the stream stored at `seq`.
-    pub(crate) fn stored(&mut self, msg_id: &str, seq: u64, stream: &Stream) {
+    pub(crate) fn on_store(&mut self, msg_id: &str, seq: u64, stream: &StreamModel) {
         let created = stream.state().created;
         let body = stream.get(seq).map(|message| message.body.clone()).unwrap_or_default();
-        let copy = Copy { stream: stream.name, created, seq, body };
+        let copy = StoredCopy { stream: stream.name, created, seq, body };
         let Some(entry) = self.entries.get_mut(event_id(msg_id)) else {
-            return self.break_promise(Promise::Committed, format!("{msg_id} was published but never committed"));
+            return self.report_violation(Invariant::Committed, format!("{msg_id} was published but never committed"));
         };
         // A server that lost its last messages reuses their sequence numbers, so check that each copy still exists.
-        let is_live = |earlier_copy: &&Copy| {
+        let is_live = |earlier_copy: &&StoredCopy| {
             let exists = || stream.get(earlier_copy.seq).is_some_and(|m| event_id(&m.msg_id) == event_id(msg_id));
             earlier_copy.created == copy.created && earlier_copy.seq != seq && exists()
         };
         let live_copies =
             entry.copies.iter().filter(is_live).map(|earlier_copy| earlier_copy.seq).collect::<BTreeSet<_>>().len();
-        let (is_first, row_seq, discarded) = (entry.copies.is_empty(), entry.seq, entry.state == State::Discarded);
+        let (is_first, row_seq, discarded) =
+            (entry.copies.is_empty(), entry.seq, entry.state == ExpectedState::Discarded);
         let (allowed, aggregate) = (entry.replays, entry.aggregate.clone());
         // The relay may still publish an event that the database has since lost, so its order is not checked.
-        let is_ordered = is_first && !entry.scheduled && entry.state != State::WentBack;
-        let is_same = entry.payloads.iter().any(|payload| carries(&copy.body, payload));
+        let is_ordered = is_first && !entry.scheduled && entry.state != ExpectedState::Lost;
+        let is_same = entry.payloads.iter().any(|payload| contains_payload(&copy.body, payload));
         if !entry.copies.contains(&copy) {
             entry.copies.push(copy);
         }
         if discarded {
-            self.break_promise(Promise::Discarded, format!("{msg_id} was stored at {seq} after it was discarded"));
+            self.report_violation(Invariant::Discarded, format!("{msg_id} was stored at {seq} after it was discarded"));
         }
         if live_copies > allowed {
-            self.break_promise(
-                Promise::OneCopy,
+            self.report_violation(
+                Invariant::OneCopy,
                 format!("{msg_id} was stored at {seq}, but the stream already has a copy"),
             );
         }
         if !is_same {
-            self.break_promise(Promise::Committed, format!("{msg_id} was stored at {seq} with a different payload"));
+            self.report_violation(
+                Invariant::Committed,
+                format!("{msg_id} was stored at {seq} with a different payload"),
+            );
         }
-        let unpublished = self.to_come.entry(aggregate).or_default();
+        let unpublished = self.unpublished.entry(aggregate).or_default();
         unpublished.remove(&row_seq);
         if let Some(earlier) = unpublished.first().copied().filter(|first| is_ordered && *first < row_seq) {
             let detail =
                 format!("{msg_id} (row {row_seq}) was stored at {seq} before row {earlier} of the same aggregate");
-            self.break_promise(Promise::InOrder, detail);
+            self.report_violation(Invariant::InOrder, detail);
         }
     }
 
@@ -299,31 +303,34 @@ impl Ledger {
     ///
     /// A row can appear in two leases of the same publisher, because a finished or released row stays in its lease
     /// until the whole lease ends.
-    pub(crate) fn leased(&mut self, incarnation: u64, grants: &[Grant], conn: &Connection) {
+    pub(crate) fn on_lease(&mut self, incarnation: u64, grants: &[LeaseGrant], conn: &Connection) {
         let has_rows = grants.iter().any(|grant| !grant.seqs.is_empty());
         if has_rows && pause::read(conn).expect("a pause").is_some() {
-            self.break_promise(Promise::Paused, format!("leases were granted while publishing is paused: {grants:?}"));
+            self.report_violation(
+                Invariant::Paused,
+                format!("leases were granted while publishing is paused: {grants:?}"),
+            );
         }
-        self.lessees.extend(grants.iter().map(|grant| (grant.token, incarnation)));
+        self.lease_holders.extend(grants.iter().map(|grant| (grant.token, incarnation)));
         let mut statement =
             conn.prepare_cached("SELECT token, seqs, leased_at FROM outboxd_leases").expect("the leases");
         let leases = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).expect("leases");
         let mut holders: BTreeMap<Seq, Option<u64>> = BTreeMap::new();
         let mut conflict = None;
         for lease in leases {
-            let (token, seqs, leased_at): (Token, String, Millis) = lease.expect("a lease");
-            let holder = self.lessees.get(&token).copied();
+            let (token, seqs, leased_at): (LeaseToken, String, Millis) = lease.expect("a lease");
+            let holder = self.lease_holders.get(&token).copied();
             let has_other_holder = |seq: &Seq| *holders.entry(*seq).or_insert(holder) != holder;
             conflict = conflict
-                .or(lease::rows_of(conn, &seqs, leased_at).expect("its rows").into_iter().find(has_other_holder));
+                .or(lease::rows_in_lease(conn, &seqs, leased_at).expect("its rows").into_iter().find(has_other_holder));
         }
         if let Some(seq) = conflict {
-            self.break_promise(Promise::OneLease, format!("row {seq} is leased to two publishers"));
+            self.report_violation(Invariant::OneLease, format!("row {seq} is leased to two publishers"));
         }
     }
 
     /// Reads the rows that `request` is about to update. Pass the result to [`Oracle::check_update`] afterwards.
-    pub(crate) fn before_settlement(&self, conn: &Connection, request: &SettleRequest) -> Before {
+    pub(crate) fn rows_before_update(&self, conn: &Connection, request: &RecordRequest) -> RowsBeforeUpdate {
         let current_epoch: Option<Epoch> = conn
             .prepare_cached("SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = 'epoch'")
             .and_then(|mut s| s.query_row([], |row| row.get(0)).optional())
@@ -332,60 +339,61 @@ impl Ledger {
             .prepare_cached("SELECT seqs, leased_at FROM outboxd_leases WHERE token = ?1 AND epoch = ?2")
             .expect("the table of leases");
         let mut leased: BTreeMap<i64, HashSet<Seq>> = BTreeMap::new();
-        let rows = request.settlements.iter().map(|update| {
+        let rows = request.updates.iter().map(|update| {
             let held = leased.entry(update.token).or_insert_with(|| {
                 let lease: Option<(String, Millis)> = lease
                     .query_row([update.token, request.epoch], |row| Ok((row.get(0)?, row.get(1)?)))
                     .optional()
                     .expect("a lease");
-                let rows =
-                    |(seqs, leased_at): (String, Millis)| lease::rows_of(conn, &seqs, leased_at).expect("its rows");
+                let rows = |(seqs, leased_at): (String, Millis)| {
+                    lease::rows_in_lease(conn, &seqs, leased_at).expect("its rows")
+                };
                 lease.map(rows).unwrap_or_default().into_iter().collect()
             });
             let may_change = current_epoch == Some(request.epoch) && held.contains(&update.seq);
-            (update.seq, may_change, row(conn, update.seq))
+            (update.seq, may_change, read_row(conn, update.seq))
         });
-        Before(rows.collect())
+        RowsBeforeUpdate(rows.collect())
     }
 
     /// Checks the rows that were changed by recording results.
-    pub(crate) fn check_settlement(&mut self, conn: &Connection, before: Before) {
+    pub(crate) fn check_update(&mut self, conn: &Connection, before: RowsBeforeUpdate) {
         for (seq, may_change, before) in before.0 {
-            let after = row(conn, seq);
+            let after = read_row(conn, seq);
             if before == after {
                 continue;
             }
             if !may_change {
                 let detail =
                     format!("row {seq} was updated without a lease of the current leader: {before:?} became {after:?}");
-                self.break_promise(Promise::Fenced, detail);
+                self.report_violation(Invariant::Fenced, detail);
             }
             let Some(row) = after else { continue };
             self.check_row(seq, &row);
         }
     }
 
-    fn check_row(&mut self, seq: Seq, row: &Row) {
+    fn check_row(&mut self, seq: Seq, row: &OutboxRow) {
         let Some(entry) = self.entries.get(&row.event_id) else { return };
         let is_published = row.status == "published";
         // One more attempt is allowed if the event was published, if it failed locally because it has no valid subject,
         // or if it was edited and so collides with its earlier payload in the stream.
-        let max_attempts = entry.refusals + i64::from(is_published || entry.poisoned || entry.payloads.len() > 1);
+        let max_attempts = entry.rejections + i64::from(is_published || entry.poisoned || entry.payloads.len() > 1);
         if row.attempts > max_attempts {
             let detail = format!("row {seq} has {} attempts, but at most {max_attempts} are expected", row.attempts);
-            return self.break_promise(Promise::Counted, detail);
+            return self.report_violation(Invariant::AttemptCount, detail);
         }
         if row.status == "failed" && row.reason.as_deref().unwrap_or_default().is_empty() {
-            return self.break_promise(Promise::Reasoned, format!("row {seq} has failed without a reason"));
+            return self.report_violation(Invariant::FailureReason, format!("row {seq} has failed without a reason"));
         }
-        let matches_row = |copy: &Copy| {
+        let matches_row = |copy: &StoredCopy| {
             let is_same_position = (Some(copy.stream), Some(copy.seq)) == (row.stream.as_deref(), row.stream_seq);
-            is_same_position && carries(&copy.body, row.payload.as_bytes())
+            is_same_position && contains_payload(&copy.body, row.payload.as_bytes())
         };
         if is_published && !entry.copies.iter().any(matches_row) {
             let detail =
                 format!("row {seq} is published without a matching copy: {row:?}; stored copies: {:?}", entry.copies);
-            self.break_promise(Promise::Acked, detail);
+            self.report_violation(Invariant::Acked, detail);
         }
     }
 
@@ -393,8 +401,8 @@ impl Ledger {
     /// a restore.
     pub(crate) fn check_all(&mut self, conn: &Connection) {
         let mut problem = None;
-        for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.state == State::Kept) {
-            match row(conn, entry.seq) {
+        for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.state == ExpectedState::Present) {
+            match read_row(conn, entry.seq) {
                 Some(row) if row.event_id == *id => {
                     if row.status == "published" && entry.copies.is_empty() {
                         problem = Some(format!("{id} is marked as published but was never stored"));
@@ -404,41 +412,45 @@ impl Ledger {
             }
         }
         if let Some(detail) = problem {
-            self.break_promise(Promise::Kept, detail);
+            self.report_violation(Invariant::NoLoss, detail);
         }
-        let rows: Vec<Seq> =
-            self.entries.values().filter(|entry| entry.state == State::Kept).map(|entry| entry.seq).collect();
+        let rows: Vec<Seq> = self
+            .entries
+            .values()
+            .filter(|entry| entry.state == ExpectedState::Present)
+            .map(|entry| entry.seq)
+            .collect();
         for seq in rows {
-            if let Some(row) = row(conn, seq) {
+            if let Some(row) = read_row(conn, seq) {
                 self.check_row(seq, &row);
             }
         }
     }
 
     /// Reports that events are still undelivered at the time limit.
-    pub(crate) fn undelivered(&mut self, conn: &Connection, waited: i64) {
-        let undelivered = self.entries.values().filter_map(|entry| Some((entry.seq, row(conn, entry.seq)?)));
+    pub(crate) fn on_timeout(&mut self, conn: &Connection, waited: i64) {
+        let undelivered = self.entries.values().filter_map(|entry| Some((entry.seq, read_row(conn, entry.seq)?)));
         let undelivered: Vec<_> = undelivered.filter(|(_, row)| row.status != "published").collect();
         let detail = format!(
             "{} events are undelivered {waited} ms after the last fault, first: {:?}",
             undelivered.len(),
             undelivered.first()
         );
-        self.break_promise(Promise::Delivered, detail);
+        self.report_violation(Invariant::Delivered, detail);
     }
 }
 
 /// For each row: its sequence number, whether the update may change it, and its previous contents.
-pub(crate) struct Before(Vec<(Seq, bool, Option<Row>)>);
+pub(crate) struct RowsBeforeUpdate(Vec<(Seq, bool, Option<OutboxRow>)>);
 
-fn row(conn: &Connection, seq: Seq) -> Option<Row> {
+fn read_row(conn: &Connection, seq: Seq) -> Option<OutboxRow> {
     conn.prepare_cached(
         "SELECT event_id, status, attempt_count, last_error, stream, stream_seq, payload_json
          FROM outbox_events WHERE seq = ?1",
     )
     .and_then(|mut s| {
         s.query_row([seq], |row| {
-            Ok(Row {
+            Ok(OutboxRow {
                 event_id: row.get(0)?,
                 status: row.get(1)?,
                 attempts: row.get(2)?,

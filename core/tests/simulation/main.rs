@@ -40,33 +40,37 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use acts::Act;
-use ledger::Broken;
-use plan::{Kind, Parts, Plan};
-use plants::Plant;
-use world::World;
+use acts::Fault;
+use ledger::Violation;
+use plan::{EffectKind, SeedPlan, StepList};
+use plants::InjectedBug;
+use world::Simulator;
 
 /// Runs a plan and returns the final state.
-fn play(plan: &Plan, bug: Option<Plant>, traced: bool) -> World {
-    let mut world = World::new(plan);
-    world.plant = bug;
+fn simulate(plan: &SeedPlan, bug: Option<InjectedBug>, traced: bool) -> Simulator {
+    let mut world = Simulator::new(plan);
+    world.bug = bug;
     world.trace = traced.then(Vec::new);
-    world.play();
+    world.run_to_end();
     world
 }
 
 /// Shrinks a failing plan by removing ever smaller groups of steps, as long as the same invariant is violated.
-fn shrink(plan: Plan, violation: &Broken) -> Plan {
+fn shrink(plan: SeedPlan, violation: &Violation) -> SeedPlan {
     let mut smallest = plan;
-    let mut chunk_size = smallest.parts().len() / 2;
+    let mut chunk_size = smallest.steps().len() / 2;
     while chunk_size > 0 {
-        let parts: Vec<usize> = smallest.parts().into_iter().collect();
+        let parts: Vec<usize> = smallest.steps().into_iter().collect();
         let mut is_shorter = false;
         for chunk in parts.chunks(chunk_size) {
             let remaining: BTreeSet<usize> =
-                smallest.parts().into_iter().filter(|part| !chunk.contains(part)).collect();
+                smallest.steps().into_iter().filter(|part| !chunk.contains(part)).collect();
             let shorter = smallest.with_only(remaining);
-            if play(&shorter, None, false).ledger.broken.is_some_and(|found| found.promise == violation.promise) {
+            if simulate(&shorter, None, false)
+                .oracle
+                .violation
+                .is_some_and(|found| found.invariant == violation.invariant)
+            {
                 (smallest, is_shorter) = (shorter, true);
             }
         }
@@ -76,14 +80,14 @@ fn shrink(plan: Plan, violation: &Broken) -> Plan {
 }
 
 /// Shrinks a failing plan and formats its trace, the violation and a command to reproduce it.
-fn report(plan: Plan, violation: &Broken) -> String {
+fn failure_report(plan: SeedPlan, violation: &Violation) -> String {
     let seed = plan.seed;
     let shortest = shrink(plan, violation);
-    let world = play(&shortest, None, true);
+    let world = simulate(&shortest, None, true);
     let trace = world.trace.unwrap_or_default();
-    let parts = shortest.parts();
-    let command = format!("cargo simulate --seed {seed} --only {}", Parts(&parts));
-    let Broken { promise: invariant, what: detail } = world.ledger.broken.as_ref().unwrap_or(violation);
+    let parts = shortest.steps();
+    let command = format!("cargo simulate --seed {seed} --only {}", StepList(&parts));
+    let Violation { invariant, detail } = world.oracle.violation.as_ref().unwrap_or(violation);
     format!(
         "{}\n\nseed {seed} violates the invariant {invariant:?}: {detail}\nto reproduce: {command}",
         trace.join("\n")
@@ -91,18 +95,18 @@ fn report(plan: Plan, violation: &Broken) -> String {
 }
 
 /// Runs a range of seeds on all cores. Returns the first failure and the fault coverage.
-fn play_all(seeds: std::ops::Range<u64>, bug: Option<Plant>) -> (Option<(u64, Broken)>, Met) {
+fn simulate_seeds(seeds: std::ops::Range<u64>, bug: Option<InjectedBug>) -> (Option<(u64, Violation)>, Coverage) {
     let (next, threads) = (AtomicU64::new(seeds.start), std::thread::available_parallelism().map_or(1, usize::from));
     let worker = || {
-        let (mut failed, mut coverage) = (None, Met::new());
+        let (mut failed, mut coverage) = (None, Coverage::new());
         while failed.is_none() {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds.end {
                 break;
             }
-            let world = play(&Plan::new(seed), bug, false);
-            world.struck.iter().for_each(|pair| *coverage.entry(*pair).or_default() += 1);
-            if let Some(violation) = world.ledger.broken {
+            let world = simulate(&SeedPlan::new(seed), bug, false);
+            world.injected.iter().for_each(|pair| *coverage.entry(*pair).or_default() += 1);
+            if let Some(violation) = world.oracle.violation {
                 // Stop the other workers.
                 next.store(seeds.end, Ordering::Relaxed);
                 failed = Some((seed, violation));
@@ -112,7 +116,7 @@ fn play_all(seeds: std::ops::Range<u64>, bug: Option<Plant>) -> (Option<(u64, Br
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|_| scope.spawn(worker)).collect();
-        let mut all = (None, Met::new());
+        let mut all = (None, Coverage::new());
         for thread in threads {
             let (failed, coverage) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             all.0 = all.0.into_iter().chain(failed).min_by_key(|(seed, _)| *seed);
@@ -123,14 +127,14 @@ fn play_all(seeds: std::ops::Range<u64>, bug: Option<Plant>) -> (Option<(u64, Br
 }
 
 /// How often each fault was injected at each kind of effect, or between effects (`None`).
-type Met = BTreeMap<(Act, Option<Kind>), u64>;
+type Coverage = BTreeMap<(Fault, Option<EffectKind>), u64>;
 
-fn table(coverage: &Met) -> String {
-    let kinds = || Kind::ALL.into_iter().map(Some).chain([None]);
+fn coverage_table(coverage: &Coverage) -> String {
+    let kinds = || EffectKind::ALL.into_iter().map(Some).chain([None]);
     let mut text = format!("{:18}", "");
-    let name = |kind: Option<Kind>| kind.map_or("between".into(), |kind| format!("{kind:?}"));
+    let name = |kind: Option<EffectKind>| kind.map_or("between".into(), |kind| format!("{kind:?}"));
     kinds().for_each(|kind| text.push_str(&format!("{:>13}", name(kind))));
-    for fault in Act::ALL {
+    for fault in Fault::ALL {
         text.push_str(&format!("\n{:18}", format!("{fault:?}")));
         let count = |kind| coverage.get(&(fault, kind)).copied().unwrap_or(0);
         kinds().for_each(|kind| text.push_str(&format!("{:>13}", count(kind))));
@@ -139,10 +143,10 @@ fn table(coverage: &Met) -> String {
 }
 
 /// Prints how many seeds it takes to detect each injected bug.
-fn find_plants(seeds: u64) {
-    for (bug, invariant) in Plant::ALL {
-        let found = match play_all(1..seeds + 1, Some(bug)).0 {
-            Some((seed, violation)) if violation.promise == invariant => format!("{seed:>6}"),
+fn find_injected_bugs(seeds: u64) {
+    for (bug, invariant) in InjectedBug::ALL {
+        let found = match simulate_seeds(1..seeds + 1, Some(bug)).0 {
+            Some((seed, violation)) if violation.invariant == invariant => format!("{seed:>6}"),
             Some((seed, violation)) => format!("{seed:>6}, detected as {violation:?}"),
             None => format!("not detected in {seeds} seeds"),
         };
@@ -161,25 +165,25 @@ pub(crate) fn main() {
         value(name).map(|text| text.parse::<u64>().unwrap_or_else(|_| panic!("{name} takes a number, not {text}")))
     };
     if let Some(seed) = number("--seed") {
-        let mut plan = Plan::new(seed);
-        plan.only = value("--only").map(|text| Parts::parse(&text));
-        let world = play(&plan, None, true);
+        let mut plan = SeedPlan::new(seed);
+        plan.only = value("--only").map(|text| StepList::parse(&text));
+        let world = simulate(&plan, None, true);
         println!("{}", world.trace.unwrap_or_default().join("\n"));
         println!(
             "\nseed {seed}: {}",
-            world.ledger.broken.map_or("all invariants hold".into(), |violation| format!("{violation:?}"))
+            world.oracle.violation.map_or("all invariants hold".into(), |violation| format!("{violation:?}"))
         );
         return;
     }
     let (first, count) = (number("--from").unwrap_or(1), number("--seeds").unwrap_or(10_000));
     if arguments.iter().any(|argument| argument == "--plants") {
-        return find_plants(count);
+        return find_injected_bugs(count);
     }
     let start = std::time::Instant::now();
-    let (failed, coverage) = play_all(first..first + count, None);
-    println!("{}", table(&coverage));
+    let (failed, coverage) = simulate_seeds(first..first + count, None);
+    println!("{}", coverage_table(&coverage));
     if let Some((seed, violation)) = failed {
-        println!("\n{}", report(Plan::new(seed), &violation));
+        println!("\n{}", failure_report(SeedPlan::new(seed), &violation));
         std::process::exit(1);
     }
     println!("\nall invariants hold for {count} seeds starting at {first} ({:.0?})", start.elapsed());
@@ -191,9 +195,9 @@ mod tests {
 
     #[test]
     fn invariants_hold_for_1000_seeds() {
-        let (failed, _) = play_all(1..1_001, None);
+        let (failed, _) = simulate_seeds(1..1_001, None);
         if let Some((seed, violation)) = failed {
-            panic!("{}", report(Plan::new(seed), &violation));
+            panic!("{}", failure_report(SeedPlan::new(seed), &violation));
         }
     }
 
@@ -201,14 +205,15 @@ mod tests {
     /// would give both the same epoch.
     #[test]
     fn two_daemons_never_share_an_epoch() {
-        let violation = play(&Plan::new(4_481_519), None, false).ledger.broken;
+        let violation = simulate(&SeedPlan::new(4_481_519), None, false).oracle.violation;
         assert!(violation.is_none(), "{violation:?}");
     }
 
     #[test]
     fn same_seed_produces_same_trace() {
         for seed in 1..21 {
-            let [first, second] = [1, 2].map(|_| play(&Plan::new(seed), None, true).trace.expect("tracing is enabled"));
+            let [first, second] =
+                [1, 2].map(|_| simulate(&SeedPlan::new(seed), None, true).trace.expect("tracing is enabled"));
             let differs = first.iter().zip(&second).position(|(first, second)| first != second);
             assert_eq!(differs.map(|at| (&first[at], &second[at])), None, "seed {seed}");
             assert_eq!(first.len(), second.len(), "seed {seed}");
@@ -218,18 +223,22 @@ mod tests {
     #[test]
     fn every_seed_has_minimum_events_and_faults() {
         for seed in 1..101 {
-            let world = play(&Plan::new(seed), None, false);
-            assert!(world.ledger.events() >= plan::EVENTS, "seed {seed}: {} events", world.ledger.events());
-            assert!(world.struck.len() >= plan::STRIKES as usize, "seed {seed}: {:?}", world.struck);
+            let world = simulate(&SeedPlan::new(seed), None, false);
+            assert!(
+                world.oracle.event_count() >= plan::MIN_EVENTS,
+                "seed {seed}: {} events",
+                world.oracle.event_count()
+            );
+            assert!(world.injected.len() >= plan::MIN_FAULTS as usize, "seed {seed}: {:?}", world.injected);
         }
     }
 
     #[test]
     fn injected_bugs_violate_expected_invariants() {
-        for (bug, invariant) in Plant::ALL.into_iter().filter(|(bug, _)| !Plant::RARE.contains(bug)) {
-            let (failed, _) = play_all(1..1_001, Some(bug));
+        for (bug, invariant) in InjectedBug::ALL.into_iter().filter(|(bug, _)| !InjectedBug::RARE.contains(bug)) {
+            let (failed, _) = simulate_seeds(1..1_001, Some(bug));
             let (_, violation) = failed.unwrap_or_else(|| panic!("{bug:?} was not detected"));
-            assert_eq!(violation.promise, invariant, "{bug:?}: {}", violation.what);
+            assert_eq!(violation.invariant, invariant, "{bug:?}: {}", violation.detail);
         }
     }
 }

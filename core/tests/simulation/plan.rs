@@ -8,66 +8,66 @@ use std::fmt;
 use outboxd_core::event::Millis;
 use outboxd_core::relay::rules::MaxRate;
 
-use super::acts::Act;
-use super::chance::Chance;
+use super::acts::Fault;
+use super::chance::Rng;
 
 /// A kind of publisher effect at which a fault can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum EffectKind {
     Read,
     Take,
     Join,
     Lease,
     Renew,
-    Settle,
+    Record,
     Release,
-    Ship,
+    Publish,
     LookUp,
-    LookAtStream,
+    ProbeStream,
 }
 
-impl Kind {
-    pub(crate) const ALL: [Kind; 10] = [
-        Kind::Read,
-        Kind::Take,
-        Kind::Join,
-        Kind::Lease,
-        Kind::Renew,
-        Kind::Settle,
-        Kind::Release,
-        Kind::Ship,
-        Kind::LookUp,
-        Kind::LookAtStream,
+impl EffectKind {
+    pub(crate) const ALL: [EffectKind; 10] = [
+        EffectKind::Read,
+        EffectKind::Take,
+        EffectKind::Join,
+        EffectKind::Lease,
+        EffectKind::Renew,
+        EffectKind::Record,
+        EffectKind::Release,
+        EffectKind::Publish,
+        EffectKind::LookUp,
+        EffectKind::ProbeStream,
     ];
 }
 
 /// Whether a fault is injected before an effect is performed, or after it but before its result is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Moment {
+pub(crate) enum Phase {
     Before,
     After,
 }
 
 /// A fault and when to inject it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Strike {
-    pub(crate) when: When,
-    pub(crate) act: Act,
+pub(crate) struct PlannedFault {
+    pub(crate) trigger: Trigger,
+    pub(crate) fault: Fault,
 }
 
 /// When a fault is injected. If its trigger has not fired by the time all events are delivered, the simulator writes
 /// more events and relaxes the trigger.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum When {
+pub(crate) enum Trigger {
     /// At the `nth` effect of a kind.
-    At { kind: Kind, nth: u32, moment: Moment },
+    At { kind: EffectKind, nth: u32, phase: Phase },
     /// This long after the previous fault, regardless of effects. Faults do the most harm in pairs.
     SoonAfter(Millis),
 }
 
 /// An event that the application writes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Draft {
+pub(crate) struct PlannedEvent {
     pub(crate) aggregate: u8,
     /// How long after its commit the event becomes due, if it is scheduled.
     pub(crate) delay: Option<Millis>,
@@ -86,38 +86,38 @@ pub(crate) enum Poison {
 /// A transaction with many events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Burst {
-    Long,
-    Wide,
+    OneAggregate,
+    ManyAggregates,
 }
 
 /// A transaction of the application.
 #[derive(Clone, Debug)]
-pub(crate) struct Commit {
+pub(crate) struct PlannedCommit {
     pub(crate) at: Millis,
-    pub(crate) events: Vec<Draft>,
+    pub(crate) events: Vec<PlannedEvent>,
     pub(crate) rolls_back: bool,
 }
 
 /// The operator's settings for batching and rate limiting.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct RateSettings {
     /// How long new events wait for more to fill a batch.
     pub(crate) linger: Millis,
     pub(crate) max_rate: MaxRate,
 }
 
-impl Pace {
-    pub(crate) const ALL: [Pace; 4] = [
-        Pace { linger: 0, max_rate: MaxRate { events: 0, bytes: 0 } },
-        Pace { linger: 100, max_rate: MaxRate { events: 0, bytes: 0 } },
-        Pace { linger: 0, max_rate: MaxRate { events: 40, bytes: 0 } },
-        Pace { linger: 2_000, max_rate: MaxRate { events: 200, bytes: 20_000 } },
+impl RateSettings {
+    pub(crate) const ALL: [RateSettings; 4] = [
+        RateSettings { linger: 0, max_rate: MaxRate { events: 0, bytes: 0 } },
+        RateSettings { linger: 100, max_rate: MaxRate { events: 0, bytes: 0 } },
+        RateSettings { linger: 0, max_rate: MaxRate { events: 40, bytes: 0 } },
+        RateSettings { linger: 2_000, max_rate: MaxRate { events: 200, bytes: 20_000 } },
     ];
 }
 
 /// Everything that is generated from a seed before the run.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct SeedPlan {
     pub(crate) seed: u64,
     pub(crate) publishers: usize,
     pub(crate) lease: Millis,
@@ -126,64 +126,69 @@ pub(crate) struct Plan {
     /// The server's processing time per publish request, regardless of its number of messages.
     pub(crate) service_time: Millis,
     pub(crate) hold: bool,
-    pub(crate) pace: Pace,
-    pub(crate) commits: Vec<Commit>,
-    pub(crate) strikes: Vec<Strike>,
+    pub(crate) rate_settings: RateSettings,
+    pub(crate) commits: Vec<PlannedCommit>,
+    pub(crate) faults: Vec<PlannedFault>,
     /// The steps that remain after shrinking, numbered as in [`Self::steps`]. `None` means all of them.
     pub(crate) only: Option<BTreeSet<usize>>,
 }
 
 /// The minimum number of events that a seed commits.
-pub(crate) const EVENTS: usize = 30;
+pub(crate) const MIN_EVENTS: usize = 30;
 /// The minimum number of faults that a seed injects.
-pub(crate) const STRIKES: i64 = 3;
+pub(crate) const MIN_FAULTS: i64 = 3;
 
-impl Plan {
+impl SeedPlan {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut rng = Chance::new(seed);
+        let mut rng = Rng::new(seed);
         let (mut commits, mut events, mut at) = (Vec::new(), 0, 0);
-        let aggregates = rng.within(2, 6);
+        let aggregates = rng.between(2, 6);
         // Bursts are large enough to trigger atomic batches, either of one aggregate or, with a slow server, of many.
-        let burst = rng.pick(&[None, None, None, None, None, None, None, Some(Burst::Long), None, None, None, None]);
-        let burst = if rng.one_in(48) { Some(Burst::Wide) } else { burst };
+        let burst =
+            rng.pick(&[None, None, None, None, None, None, None, Some(Burst::OneAggregate), None, None, None, None]);
+        let burst = if rng.one_in(48) { Some(Burst::ManyAggregates) } else { burst };
         let longest_gap = rng.pick(&[1_500, 1_500, 60]);
-        while events < EVENTS || commits.len() < 6 {
+        while events < MIN_EVENTS || commits.len() < 6 {
             let longest = if rng.one_in(3) { 3 } else { longest_gap };
-            at += rng.within(0, longest);
+            at += rng.between(0, longest);
             let rolls_back = rng.one_in(8);
             let count = match burst.filter(|_| events == 0) {
-                None => rng.within(1, 5),
-                Some(Burst::Long) => rng.within(130, 260),
-                Some(Burst::Wide) => rng.within(300, 500),
+                None => rng.between(1, 5),
+                Some(Burst::OneAggregate) => rng.between(130, 260),
+                Some(Burst::ManyAggregates) => rng.between(300, 500),
             };
-            let aggregate = rng.within(1, aggregates) as u8;
-            let planned_events: Vec<Draft> = (0..count)
-                .map(|number| Draft {
+            let aggregate = rng.between(1, aggregates) as u8;
+            let planned_events: Vec<PlannedEvent> = (0..count)
+                .map(|number| PlannedEvent {
                     aggregate: match burst.filter(|_| count > 5) {
-                        None => rng.within(1, aggregates) as u8,
-                        Some(Burst::Long) => aggregate,
-                        Some(Burst::Wide) => (number % 250) as u8,
+                        None => rng.between(1, aggregates) as u8,
+                        Some(Burst::OneAggregate) => aggregate,
+                        Some(Burst::ManyAggregates) => (number % 250) as u8,
                     },
-                    delay: rng.one_in(12).then(|| rng.within(1, 20_000)),
+                    delay: rng.one_in(12).then(|| rng.between(1, 20_000)),
                     poison: rng.one_in(60).then(|| rng.pick(&[Poison::TooLarge, Poison::NoSubject])),
                 })
                 .collect();
             events += if rolls_back { 0 } else { planned_events.len() };
-            commits.push(Commit { at, events: planned_events, rolls_back });
+            commits.push(PlannedCommit { at, events: planned_events, rolls_back });
         }
-        let mut faults: Vec<Strike> = Vec::new();
-        for _ in 0..rng.within(STRIKES, 6) {
-            let kind = rng.pick(&Kind::ALL);
-            if let Some(fault) = opening(kind) {
-                let nth = rng.within(1, 6) as u32;
-                faults.push(Strike { when: When::At { kind: Kind::Ship, nth, moment: Moment::After }, act: fault });
+        let mut faults: Vec<PlannedFault> = Vec::new();
+        for _ in 0..rng.between(MIN_FAULTS, 6) {
+            let kind = rng.pick(&EffectKind::ALL);
+            if let Some(fault) = prerequisite(kind) {
+                let nth = rng.between(1, 6) as u32;
+                faults.push(PlannedFault {
+                    trigger: Trigger::At { kind: EffectKind::Publish, nth, phase: Phase::After },
+                    fault,
+                });
             }
-            let planned = strike(kind, &mut rng);
+            let planned = random_fault(kind, &mut rng);
             faults.push(planned);
             if rng.one_in(2) {
                 let longest = rng.pick(&[10, 100, 2_000]);
-                let acts = if rng.one_in(2) { planned.act.companions() } else { &Act::ALL };
-                faults.push(Strike { when: When::SoonAfter(rng.within(0, longest)), act: rng.pick(acts) });
+                let acts = if rng.one_in(2) { planned.fault.follow_ups() } else { &Fault::ALL };
+                faults
+                    .push(PlannedFault { trigger: Trigger::SoonAfter(rng.between(0, longest)), fault: rng.pick(acts) });
             }
         }
         Self {
@@ -192,11 +197,11 @@ impl Plan {
             lease: rng.pick(&[4_000, 10_000, 30_000]),
             ack_wait: rng.pick(&[1_000, 2_000, 3_000]),
             duplicate_window: rng.pick(&[10_000, 30_000, 120_000]),
-            service_time: if burst == Some(Burst::Wide) { 1 } else { 0 },
+            service_time: if burst == Some(Burst::ManyAggregates) { 1 } else { 0 },
             hold: !rng.one_in(4),
-            pace: if rng.one_in(4) { rng.pick(&Pace::ALL) } else { Pace::ALL[0] },
+            rate_settings: if rng.one_in(4) { rng.pick(&RateSettings::ALL) } else { RateSettings::ALL[0] },
             commits,
-            strikes: faults,
+            faults,
             only: None,
         }
     }
@@ -207,52 +212,57 @@ impl Plan {
     }
 
     /// Returns the numbers of the remaining steps. Commits are numbered first, then faults.
-    pub(crate) fn parts(&self) -> BTreeSet<usize> {
-        let all = 0..self.commits.len() + self.strikes.len();
-        all.filter(|step| self.has(*step)).collect()
+    pub(crate) fn steps(&self) -> BTreeSet<usize> {
+        let all = 0..self.commits.len() + self.faults.len();
+        all.filter(|step| self.has_step(*step)).collect()
     }
 
     pub(crate) fn has_commit(&self, index: usize) -> bool {
-        self.has(index)
+        self.has_step(index)
     }
 
-    pub(crate) fn has_strike(&self, index: usize) -> bool {
-        self.has(self.commits.len() + index)
+    pub(crate) fn has_fault(&self, index: usize) -> bool {
+        self.has_step(self.commits.len() + index)
     }
 
-    fn has(&self, step: usize) -> bool {
+    fn has_step(&self, step: usize) -> bool {
         self.only.as_ref().is_none_or(|only| only.contains(&step))
     }
 }
 
 /// Returns the fault that must hit an in-flight request before an effect of this kind can occur.
-pub(crate) fn opening(kind: Kind) -> Option<Act> {
+pub(crate) fn prerequisite(kind: EffectKind) -> Option<Fault> {
     match kind {
-        Kind::Read | Kind::Take | Kind::Join | Kind::Lease | Kind::Settle | Kind::Ship => None,
-        Kind::Renew => Some(Act::SetClockBack),
-        Kind::Release => Some(Act::Stop),
-        Kind::LookUp => Some(Act::Crash),
-        Kind::LookAtStream => Some(Act::LoseAck),
+        EffectKind::Read
+        | EffectKind::Take
+        | EffectKind::Join
+        | EffectKind::Lease
+        | EffectKind::Record
+        | EffectKind::Publish => None,
+        EffectKind::Renew => Some(Fault::SetClockBack),
+        EffectKind::Release => Some(Fault::Stop),
+        EffectKind::LookUp => Some(Fault::Crash),
+        EffectKind::ProbeStream => Some(Fault::LoseAck),
     }
 }
 
-fn strike(kind: Kind, rng: &mut Chance) -> Strike {
-    let nth = if opening(kind).is_some() { 1 } else { rng.within(1, 6) as u32 };
-    let phase = rng.pick(&[Moment::Before, Moment::After]);
-    Strike { when: When::At { kind, nth, moment: phase }, act: rng.pick(&Act::ALL) }
+fn random_fault(kind: EffectKind, rng: &mut Rng) -> PlannedFault {
+    let nth = if prerequisite(kind).is_some() { 1 } else { rng.between(1, 6) as u32 };
+    let phase = rng.pick(&[Phase::Before, Phase::After]);
+    PlannedFault { trigger: Trigger::At { kind, nth, phase }, fault: rng.pick(&Fault::ALL) }
 }
 
 /// A set of step numbers in the command-line format, such as `0-3,7`.
-pub(crate) struct Parts<'a>(pub &'a BTreeSet<usize>);
+pub(crate) struct StepList<'a>(pub &'a BTreeSet<usize>);
 
-impl fmt::Display for Parts<'_> {
+impl fmt::Display for StepList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let numbers: Vec<i64> = self.0.iter().map(|step| *step as i64).collect();
-        f.write_str(&outboxd_core::outbox::lease::ranges(&numbers))
+        f.write_str(&outboxd_core::outbox::lease::format_ranges(&numbers))
     }
 }
 
-impl Parts<'_> {
+impl StepList<'_> {
     pub(crate) fn parse(text: &str) -> BTreeSet<usize> {
         outboxd_core::outbox::lease::parse_ranges(text).into_iter().filter_map(|step| step.try_into().ok()).collect()
     }

@@ -8,80 +8,81 @@ use std::time::Duration;
 
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
-use outboxd_core::message::Format;
+use outboxd_core::message::BodyFormat;
 use outboxd_core::outbox::lease::{Epoch, Fenced};
-use outboxd_core::outbox::mark::Mark;
-use outboxd_core::outbox::owner::{self, Claim};
+use outboxd_core::outbox::mark::OutboxGeneration;
+use outboxd_core::outbox::owner::{self, LeadershipClaim};
 use outboxd_core::outbox::{pause, rows};
-use outboxd_core::relay::decide::RetryRules;
+use outboxd_core::relay::decide::RetryPolicy;
 use outboxd_core::relay::jobs::{
-    JoinJob, LeaseJob, OwnerJob, ReadJob, ReleaseJob, RenewJob, SettleJob, TakeJob, TakenSet,
+    LeaderJob, LeaseJob, ReadAndLeaseJob, ReadAndLeaseOutput, ReadJob, ReadUnderOpenLeaseJob, RecordResultsJob,
+    ReleaseJob, RenewJob,
 };
-use outboxd_core::relay::machine::{Effect, Facts, Input, Machine};
-use outboxd_core::relay::owner::{Owner, OwnerEffect, OwnerInput};
-use outboxd_core::relay::rules::{Crew, RelayRules};
+use outboxd_core::relay::machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
+use outboxd_core::relay::owner::{LeaderEffect, LeaderElection, LeaderInput};
+use outboxd_core::relay::rules::{Partitioning, RelaySettings};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::subject::Template;
+use outboxd_core::subject::SubjectTemplate;
 
 use super::database::SOURCE;
-use super::link::Connection;
-use super::plan::{Kind, Moment, Pace, Plan};
-use super::plants::{self, Plant};
+use super::link::SimConnection;
+use super::plan::{EffectKind, Phase, RateSettings, SeedPlan};
+use super::plants::{self, InjectedBug};
 use super::words;
-use super::world::{Event, World, line};
+use super::world::{SimEvent, Simulator, trace_line};
 
 /// A simulated daemon process.
 pub(crate) struct Daemon {
     pub(crate) is_alive: bool,
     pub(crate) frozen_until: Option<Millis>,
-    owner: Owner,
+    election: LeaderElection,
     /// `Some` if this daemon holds the leader lock, with whether the previous holder crashed. Another daemon can take
     /// the lock once this one has exited.
     lock: Option<bool>,
     has_crashed: bool,
     /// Whether the daemon has seen that publishing is paused.
     is_paused: bool,
-    pub(crate) publishers: Vec<Publisher>,
+    pub(crate) publishers: Vec<SimPublisher>,
     pub(crate) last_ack: Millis,
-    pub(crate) connection: Connection,
+    pub(crate) connection: SimConnection,
     /// Replaced connections that are still finishing their in-flight requests.
-    pub(crate) leaving: Vec<Connection>,
+    pub(crate) draining: Vec<SimConnection>,
     /// Set if the database may be older than the stream. Nothing is published until the two are reconciled.
-    pub(crate) must_compare: Option<Epoch>,
+    pub(crate) must_reconcile: Option<Epoch>,
     /// The writer's queue.
-    jobs: VecDeque<Asked>,
+    jobs: VecDeque<WriterJob>,
 }
 
 /// A publisher of a daemon. A restarted publisher has the same index but a new incarnation number.
-pub(crate) struct Publisher {
+pub(crate) struct SimPublisher {
     index: usize,
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     epoch: Epoch,
-    machine: Machine,
+    machine: PublisherStateMachine,
     /// The next timer, on the monotonic clock.
     alarm: Option<Millis>,
     is_drained: bool,
 }
 
 /// A job for the writer, and who submitted it. All jobs of a daemon share one queue.
-pub(crate) enum Asked {
-    Owner(Box<OwnerJob>),
-    Publisher { life: u64, job: Job },
+pub(crate) enum WriterJob {
+    Leader(Box<LeaderJob>),
+    Publisher { incarnation: u64, job: PublisherJob },
 }
 
 /// A publisher's job for a reader connection.
 #[derive(Debug)]
-pub(crate) enum Reading {
+pub(crate) enum ReaderJob {
     Read(ReadJob),
-    Join(JoinJob),
+    Join(ReadUnderOpenLeaseJob),
 }
 
 /// A publisher's job for the writer.
-pub(crate) enum Job {
-    Take(TakeJob),
+pub(crate) enum PublisherJob {
+    Take(ReadAndLeaseJob),
     Lease(LeaseJob),
     Renew(RenewJob),
-    Settle(SettleJob),
+    Record(RecordResultsJob),
     Release(ReleaseJob),
     Identify(i64),
 }
@@ -90,9 +91,9 @@ pub(crate) enum Job {
 #[derive(Clone, Debug)]
 pub(crate) struct Configuration {
     pub(crate) subject: usize,
-    pub(crate) format: Format,
+    pub(crate) format: BodyFormat,
     pub(crate) hold: bool,
-    pub(crate) pace: Pace,
+    pub(crate) rate_settings: RateSettings,
     publishers: usize,
     lease: Millis,
     ack_wait: Millis,
@@ -102,33 +103,33 @@ pub(crate) struct Configuration {
 const SUBJECTS: [&str; 3] = ["events.{aggregate_id}", "events.v2.{aggregate_id}", "events.{event}.{aggregate_id}"];
 
 impl Configuration {
-    pub(crate) fn new(plan: &Plan) -> Self {
-        let Plan { publishers, lease, ack_wait, hold, pace: rate_settings, .. } = *plan;
-        Self { subject: 0, format: Format::Envelope, hold, pace: rate_settings, publishers, lease, ack_wait }
+    pub(crate) fn new(plan: &SeedPlan) -> Self {
+        let SeedPlan { publishers, lease, ack_wait, hold, rate_settings, .. } = *plan;
+        Self { subject: 0, format: BodyFormat::Envelope, hold, rate_settings, publishers, lease, ack_wait }
     }
 
     pub(crate) fn next_subject(&mut self) {
         self.subject = (self.subject + 1) % SUBJECTS.len();
     }
 
-    fn rules(&self, stream: &str) -> RelayRules {
+    fn settings(&self, stream: &str) -> RelaySettings {
         let millis = |millis: Millis| Duration::from_millis(millis.unsigned_abs());
-        RelayRules {
+        RelaySettings {
             barrier: true,
             source: SOURCE.into(),
             stream: stream.into(),
-            template: Template::parse(SUBJECTS[self.subject]).expect("a template"),
-            formerly: Vec::new(),
+            template: SubjectTemplate::parse(SUBJECTS[self.subject]).expect("a template"),
+            previous_templates: Vec::new(),
             format: self.format,
             ordered: true,
-            hold: self.hold,
+            block_on_failure: self.hold,
             batch: 64,
             batch_bytes: 1 << 20,
-            linger: millis(self.pace.linger),
-            max_rate: self.pace.max_rate,
+            linger: millis(self.rate_settings.linger),
+            max_rate: self.rate_settings.max_rate,
             lease: millis(self.lease),
             ack_wait: millis(self.ack_wait),
-            retry: RetryRules {
+            retry: RetryPolicy {
                 backoff: Backoff::new(millis(100), 2.0, millis(10_000), Jitter::Full).expect("a backoff"),
                 max_attempts: 3,
                 min_failing_for: millis(1_000),
@@ -137,104 +138,108 @@ impl Configuration {
     }
 }
 
-impl World {
+impl Simulator {
     /// Starts a daemon unless two are already running. The second one becomes a standby.
-    pub(crate) fn start(&mut self) {
+    pub(crate) fn start_daemon(&mut self) {
         if self.daemons.iter().filter(|daemon| daemon.is_alive).count() > 1 {
             return;
         }
         let is_paused = pause::read(self.database.conn()).expect("a pause").is_some();
-        let is_paused = is_paused && self.plant != Some(Plant::LeasesInPause);
-        let publishers = Crew::new(self.configuration.publishers);
+        let is_paused = is_paused && self.bug != Some(InjectedBug::LeasesWhilePaused);
+        let publishers = Partitioning::new(self.configuration.publishers);
         self.daemons.push(Daemon {
             is_alive: true,
             frozen_until: None,
-            owner: Owner::new(publishers, Arc::new(self.configuration.rules(self.stream.name)), is_paused),
+            election: LeaderElection::new(
+                publishers,
+                Arc::new(self.configuration.settings(self.stream.name)),
+                is_paused,
+            ),
             lock: None,
             has_crashed: false,
             is_paused,
             publishers: Vec::new(),
             last_ack: 0,
-            connection: Connection::none(self.instant()),
-            leaving: Vec::new(),
-            must_compare: None,
+            connection: SimConnection::disconnected(self.instant()),
+            draining: Vec::new(),
+            must_reconcile: None,
             jobs: VecDeque::new(),
         });
         let daemon = self.daemons.len() - 1;
-        let delay = self.chance.within(1, 20);
-        self.after(delay, Event::Connect { daemon });
-        self.own(daemon, OwnerInput::Tick);
+        let delay = self.rng.between(1, 20);
+        self.schedule(delay, SimEvent::Connect { daemon });
+        self.step_leader(daemon, LeaderInput::Tick);
     }
 
     /// Feeds an input to the leader election state machine and performs its effects.
-    pub(crate) fn own(&mut self, daemon: usize, input: OwnerInput) {
+    pub(crate) fn step_leader(&mut self, daemon: usize, input: LeaderInput) {
         let now = self.instant();
-        for effect in self.daemons[daemon].owner.step(input, now) {
-            self.perform_own(daemon, effect);
+        for effect in self.daemons[daemon].election.step(input, now) {
+            self.perform_leader_effect(daemon, effect);
         }
     }
 
-    fn own_later(&mut self, daemon: usize, delay: Millis, input: OwnerInput) {
-        self.after(delay, Event::Own { daemon, input: Box::new(input) });
+    fn step_leader_after(&mut self, daemon: usize, delay: Millis, input: LeaderInput) {
+        self.schedule(delay, SimEvent::LeaderInput { daemon, input: Box::new(input) });
     }
 
-    fn perform_own(&mut self, daemon: usize, effect: OwnerEffect) {
+    fn perform_leader_effect(&mut self, daemon: usize, effect: LeaderEffect) {
         match effect {
-            OwnerEffect::Wait(delay) => self.own_later(daemon, millis(delay), OwnerInput::Tick),
-            OwnerEffect::Look { longest } => {
-                let signs = owner::read_signs(self.database.conn(), self.wall(), longest);
-                let (lock, delay) = (Ok(self.lock(daemon)), self.chance.within(0, 3));
-                self.own_later(daemon, delay, OwnerInput::Seen { lock, signs });
+            LeaderEffect::TickAfter(delay) => self.step_leader_after(daemon, millis(delay), LeaderInput::Tick),
+            LeaderEffect::Poll { max_lease: longest } => {
+                let signs = owner::read_heartbeats(self.database.conn(), self.system_time(), longest);
+                let (lock, delay) = (Ok(self.try_lock(daemon)), self.rng.between(0, 3));
+                self.step_leader_after(daemon, delay, LeaderInput::Polled { lock, heartbeats: signs });
             }
-            OwnerEffect::Write(job, delay) => {
-                let delay = millis(delay) + self.chance.within(0, 5);
-                self.after(delay, Event::OwnerWrites { daemon, job: Box::new(job) });
+            LeaderEffect::Write(job, delay) => {
+                let delay = millis(delay) + self.rng.between(0, 5);
+                self.schedule(delay, SimEvent::LeaderWrite { daemon, job: Box::new(job) });
             }
-            OwnerEffect::Refresh => {
-                self.after(10, Event::Refreshed { daemon });
+            LeaderEffect::ReloadConfig => {
+                self.schedule(10, SimEvent::ConfigRefreshed { daemon });
             }
-            OwnerEffect::StandBy { lost } => {
-                self.note(|| format!("daemon {daemon} is on standby, lost epoch {lost:?}"));
+            LeaderEffect::BecomeStandby { lost_epoch: lost } => {
+                self.log(|| format!("daemon {daemon} is on standby, lost epoch {lost:?}"));
                 self.daemons[daemon].lock = None;
             }
-            OwnerEffect::Relay { epoch, claim } => {
-                self.note(|| {
+            LeaderEffect::BecomeLeader { epoch, claim } => {
+                self.log(|| {
                     let reason = match claim {
-                        Claim::Lock { crashed: false } => "it has the lock",
-                        Claim::Lock { crashed: true } => "it has the lock of a crashed leader",
-                        Claim::Silence { .. } => "the leader's heartbeat stopped",
-                        Claim::Back(_) => "no other daemon has taken over",
+                        LeadershipClaim::Lock { crashed: false } => "it has the lock",
+                        LeadershipClaim::Lock { crashed: true } => "it has the lock of a crashed leader",
+                        LeadershipClaim::HeartbeatTimeout { .. } => "the leader's heartbeat stopped",
+                        LeadershipClaim::Reclaim(_) => "no other daemon has taken over",
                     };
                     format!("daemon {daemon} is the leader with epoch {epoch}: {reason}")
                 });
-                self.doubt_database(daemon, epoch);
+                self.require_reconciliation(daemon, epoch);
             }
-            OwnerEffect::Start { publisher: index, epoch, machine, .. } => {
-                self.lives += 1;
-                let (incarnation, machine) = (self.lives, *machine);
-                let publisher = Publisher { index, life: incarnation, epoch, machine, alarm: None, is_drained: false };
+            LeaderEffect::StartPublisher { publisher: index, epoch, machine, .. } => {
+                self.last_id += 1;
+                let (incarnation, machine) = (self.last_id, *machine);
+                let publisher = SimPublisher { index, incarnation, epoch, machine, alarm: None, is_drained: false };
                 self.daemons[daemon].publishers.push(publisher);
-                self.hear(daemon, incarnation, 0, Input::Wake);
+                self.send_input(daemon, incarnation, 0, PublisherInput::Wake);
             }
-            OwnerEffect::Tell(index, input) => {
+            LeaderEffect::SendToPublisher(index, input) => {
                 let publisher = self.daemons[daemon].publishers.iter().find(|publisher| publisher.index == index);
-                if let Some(incarnation) = publisher.map(|publisher| publisher.life) {
-                    self.hear(daemon, incarnation, 0, input);
+                if let Some(incarnation) = publisher.map(|publisher| publisher.incarnation) {
+                    self.send_input(daemon, incarnation, 0, input);
                 }
             }
-            OwnerEffect::Dismiss => self.daemons[daemon].publishers.clear(),
-            OwnerEffect::Note(settings) => {
-                self.database.write(|tx| owner::note(tx, &settings)).expect("the subject is recorded");
-                self.synced();
+            LeaderEffect::StopPublishers => self.daemons[daemon].publishers.clear(),
+            LeaderEffect::RecordDestination(settings) => {
+                self.database.write(|tx| owner::record_destination(tx, &settings)).expect("the subject is recorded");
+                self.sync_database();
             }
-            OwnerEffect::Crashed { .. } | OwnerEffect::Trouble(..) => {}
-            OwnerEffect::GiveUp(_) => self.crash(daemon),
+            LeaderEffect::ReportCrash { .. } | LeaderEffect::ReportError(..) => {}
+            LeaderEffect::GiveUp(_) => self.crash(daemon),
         }
     }
 
     /// Tries to take the leader lock, and returns whether the previous holder crashed. Like the real file lock, it is
     /// released when its holder exits.
-    fn lock(&mut self, daemon: usize) -> Option<bool> {
+    fn try_lock(&mut self, daemon: usize) -> Option<bool> {
         let others = self.daemons.iter_mut().enumerate().filter(|(index, _)| *index != daemon);
         let mut crashed = true;
         for (_, holder) in others.filter(|(_, other)| other.lock.is_some()) {
@@ -247,39 +252,39 @@ impl World {
     }
 
     /// Runs a job of the leader election state machine on the writer.
-    fn write_own(&mut self, daemon: usize, job: Box<OwnerJob>) {
-        let (now, system_time, bug) = (self.instant(), self.wall(), self.plant);
-        let result = if self.troubles.disk_is_full {
-            full()
+    fn run_leader_job(&mut self, daemon: usize, job: Box<LeaderJob>) {
+        let (now, system_time, bug) = (self.instant(), self.system_time(), self.bug);
+        let result = if self.faults.disk_is_full {
+            disk_full()
         } else {
             self.database.write(|tx| {
-                let leases = plants::keep_leases(tx, bug)?;
+                let leases = plants::save_leases(tx, bug)?;
                 // The daemon's index replaces the random number, so two daemons never collide. In reality they do once
                 // in a million.
-                let result = plants::forge_own(&job, bug).run(tx, now, system_time, daemon as u32)?;
-                if matches!(result, OwnerInput::Taken(Some(_))) {
-                    plants::suspect_everybody(tx, bug)?;
-                    plants::put_back(tx, leases)?;
+                let result = plants::corrupt_leader_job(&job, bug).run(tx, now, system_time, daemon as u32)?;
+                if matches!(result, LeaderInput::TakeoverFinished(Some(_))) {
+                    plants::blame_all_for_crash(tx, bug)?;
+                    plants::restore_leases(tx, leases)?;
                 }
                 Ok(result)
             })
         };
-        let delay = self.chance.within(0, 3);
-        self.own_later(daemon, delay, result.unwrap_or_else(|error| OwnerInput::Failed(*job, error)));
+        let delay = self.rng.between(0, 3);
+        self.step_leader_after(daemon, delay, result.unwrap_or_else(|error| LeaderInput::JobFailed(*job, error)));
     }
 
     /// Applies the configuration that the daemon has reread, in order with other reloads.
-    pub(crate) fn refreshed(&mut self, daemon: usize) {
-        self.own(daemon, OwnerInput::Adopt(Arc::new(self.configuration.rules(self.stream.name))));
-        self.own(daemon, OwnerInput::Tick);
+    pub(crate) fn on_config_refreshed(&mut self, daemon: usize) {
+        self.step_leader(daemon, LeaderInput::Reconfigure(Arc::new(self.configuration.settings(self.stream.name))));
+        self.step_leader(daemon, LeaderInput::Tick);
     }
 
     /// Crashes one publisher while its daemon keeps running.
     pub(crate) fn crash_publisher(&mut self, daemon: usize, incarnation: u64) {
         let publishers = &mut self.daemons[daemon].publishers;
-        if let Some(at) = publishers.iter().position(|publisher| publisher.life == incarnation) {
+        if let Some(at) = publishers.iter().position(|publisher| publisher.incarnation == incarnation) {
             let publisher = publishers.remove(at).index;
-            self.own(daemon, OwnerInput::Crashed { publisher, why: "a bug".into() });
+            self.step_leader(daemon, LeaderInput::PublisherCrashed { publisher, reason: "a bug".into() });
         }
     }
 
@@ -288,281 +293,297 @@ impl World {
         if !self.daemons[daemon].is_alive {
             return;
         }
-        self.own(daemon, OwnerInput::Quiesce);
-        self.tell_all(daemon, || Input::Drain);
-        self.after(10_000, Event::Grace { daemon });
+        self.step_leader(daemon, LeaderInput::Drain);
+        self.broadcast(daemon, || PublisherInput::Drain);
+        self.schedule(10_000, SimEvent::ShutdownTimeout { daemon });
     }
 
     /// Terminates the daemon and schedules its restart.
-    pub(crate) fn end(&mut self, daemon: usize) {
-        self.note(|| format!("daemon {daemon} exits"));
+    pub(crate) fn exit(&mut self, daemon: usize) {
+        self.log(|| format!("daemon {daemon} exits"));
         let Daemon { is_alive, publishers, jobs, .. } = &mut self.daemons[daemon];
         publishers.clear();
         jobs.clear();
         if std::mem::take(is_alive) {
-            let delay = self.chance.within(1, 3_000);
-            self.after(delay, Event::Start);
+            let delay = self.rng.between(1, 3_000);
+            self.schedule(delay, SimEvent::Start);
         }
     }
 
     pub(crate) fn crash(&mut self, daemon: usize) {
         self.daemons[daemon].has_crashed |= self.daemons[daemon].is_alive;
-        self.end(daemon);
+        self.exit(daemon);
     }
 
     /// Handles a commit of another process, which may have added rows, modified rows that were already read, or paused
     /// publishing.
-    pub(crate) fn notice(&mut self, daemon: usize) {
-        let touched = rows::last_touched(self.database.conn()).expect("the modified rows") > 0;
+    pub(crate) fn on_external_commit(&mut self, daemon: usize) {
+        let touched = rows::last_modification_id(self.database.conn()).expect("the modified rows") > 0;
         let is_paused = pause::read(self.database.conn()).expect("a pause").is_some();
         if std::mem::replace(&mut self.daemons[daemon].is_paused, is_paused) != is_paused {
-            self.own(daemon, OwnerInput::Pause(is_paused));
+            self.step_leader(daemon, LeaderInput::SetPaused(is_paused));
         }
-        if self.plant != Some(Plant::TrustsNumbers) {
-            let end = Mark::of(self.database.conn()).expect("the end of the outbox");
-            self.own(daemon, OwnerInput::Marked(end));
+        if self.bug != Some(InjectedBug::IgnoresOutboxReset) {
+            let end = OutboxGeneration::read(self.database.conn()).expect("the end of the outbox");
+            self.step_leader(daemon, LeaderInput::GenerationObserved(end));
         }
-        self.own(daemon, OwnerInput::Wake { touched });
+        self.step_leader(daemon, LeaderInput::Wake { modified: touched });
     }
 
-    pub(crate) fn lives_of(&self, daemon: usize) -> Vec<u64> {
-        self.daemons[daemon].publishers.iter().map(|publisher| publisher.life).collect()
+    pub(crate) fn incarnations(&self, daemon: usize) -> Vec<u64> {
+        self.daemons[daemon].publishers.iter().map(|publisher| publisher.incarnation).collect()
     }
 
-    pub(crate) fn tell_all(&mut self, daemon: usize, input: impl Fn() -> Input) {
-        for incarnation in self.lives_of(daemon) {
-            self.hear(daemon, incarnation, 0, input());
+    pub(crate) fn broadcast(&mut self, daemon: usize, input: impl Fn() -> PublisherInput) {
+        for incarnation in self.incarnations(daemon) {
+            self.send_input(daemon, incarnation, 0, input());
         }
     }
 
-    pub(crate) fn hear(&mut self, daemon: usize, incarnation: u64, delay: Millis, input: Input) {
-        let input = Box::new(self.falsify(input));
-        self.after(delay, Event::Hear { daemon, life: incarnation, input });
+    pub(crate) fn send_input(&mut self, daemon: usize, incarnation: u64, delay: Millis, input: PublisherInput) {
+        let input = Box::new(self.corrupt_input(input));
+        self.schedule(delay, SimEvent::PublisherInput { daemon, incarnation, input });
     }
 
     /// Reconfigures all daemons, like `outboxd reload`.
     pub(crate) fn reload(&mut self) {
-        let settings = Arc::new(self.configuration.rules(self.stream.name));
+        let settings = Arc::new(self.configuration.settings(self.stream.name));
         for daemon in 0..self.daemons.len() {
             if self.daemons[daemon].is_alive {
-                self.own(daemon, OwnerInput::Adopt(settings.clone()));
+                self.step_leader(daemon, LeaderInput::Reconfigure(settings.clone()));
             }
         }
     }
 
-    pub(crate) fn alarm(&mut self, daemon: usize, incarnation: u64) {
+    pub(crate) fn on_alarm(&mut self, daemon: usize, incarnation: u64) {
         let now = self.now;
         let mut publishers = self.daemons[daemon].publishers.iter_mut();
-        if let Some(publisher) =
-            publishers.find(|publisher| publisher.life == incarnation && publisher.alarm.is_some_and(|at| at <= now))
+        if let Some(publisher) = publishers
+            .find(|publisher| publisher.incarnation == incarnation && publisher.alarm.is_some_and(|at| at <= now))
         {
             publisher.alarm = None;
-            self.step(daemon, incarnation, Input::Tick);
+            self.step_publisher(daemon, incarnation, PublisherInput::Tick);
         }
     }
 
     /// Feeds an input to a publisher's state machine and performs its effects.
-    pub(crate) fn step(&mut self, daemon: usize, incarnation: u64, input: Input) {
-        let (now, brief) = (self.wall(), self.chance.one_in(4).then_some(16));
-        let Self { daemons, chance: rng, effects, trace, .. } = self;
+    pub(crate) fn step_publisher(&mut self, daemon: usize, incarnation: u64, input: PublisherInput) {
+        let (now, brief) = (self.system_time(), self.rng.one_in(4).then_some(16));
+        let Self { daemons, rng, effects, trace, .. } = self;
         let Daemon { publishers, connection, last_ack, .. } = &mut daemons[daemon];
-        let Some(publisher) = publishers.iter_mut().find(|publisher| publisher.life == incarnation) else { return };
+        let Some(publisher) = publishers.iter_mut().find(|publisher| publisher.incarnation == incarnation) else {
+            return;
+        };
         if let Some(trace) = trace {
-            trace.push(line(self.now, &format!("{daemon}.{incarnation} < {}", words::heard(&input))));
+            trace.push(trace_line(self.now, &format!("{daemon}.{incarnation} < {}", words::format_input(&input))));
         }
-        let (link, last_ack) = (&connection.link, *last_ack);
-        let facts = Facts { now, steady: self.now, link, last_ack, brief, traced: false };
-        publisher.machine.step(input, &facts, &mut || rng.draw(), effects);
+        let (link, last_ack) = (&connection.state, *last_ack);
+        let facts = PublisherEnv {
+            now,
+            monotonic: self.now,
+            connection: link,
+            last_ack,
+            max_rows_per_write: brief,
+            tracing_enabled: false,
+        };
+        publisher.machine.step(input, &facts, &mut || rng.next_f64(), effects);
         for effect in std::mem::take(&mut self.effects) {
-            if !self.lives_of(daemon).contains(&incarnation) {
+            if !self.incarnations(daemon).contains(&incarnation) {
                 return;
             }
-            self.perform(daemon, incarnation, self.forge(effect));
+            self.perform(daemon, incarnation, self.corrupt_effect(effect));
         }
     }
 
-    fn perform(&mut self, daemon: usize, incarnation: u64, effect: Effect) {
-        if !matches!(effect, Effect::WakeAt(_) | Effect::Tell(_)) {
-            self.note(|| format!("{daemon}.{incarnation} > {}", words::done(&effect)));
+    fn perform(&mut self, daemon: usize, incarnation: u64, effect: PublisherEffect) {
+        if !matches!(effect, PublisherEffect::WakeAt(_) | PublisherEffect::Telemetry(_)) {
+            self.log(|| format!("{daemon}.{incarnation} > {}", words::format_effect(&effect)));
         }
         let kind = match &effect {
-            Effect::Read(_) => Some(Kind::Read),
-            Effect::Join(_) => Some(Kind::Join),
-            Effect::LookUp { .. } => Some(Kind::LookUp),
-            Effect::Ship { .. } => Some(Kind::Ship),
-            Effect::LookAtStream => Some(Kind::LookAtStream),
+            PublisherEffect::Read(_) => Some(EffectKind::Read),
+            PublisherEffect::ReadUnderOpenLease(_) => Some(EffectKind::Join),
+            PublisherEffect::LookUp { .. } => Some(EffectKind::LookUp),
+            PublisherEffect::Publish { .. } => Some(EffectKind::Publish),
+            PublisherEffect::CheckStream => Some(EffectKind::ProbeStream),
             // Faults for write effects are injected when the writer runs them.
             _ => None,
         };
         if let Some(kind) = kind {
-            self.strike(daemon, incarnation, kind, Moment::Before);
-            if !self.lives_of(daemon).contains(&incarnation) {
+            self.fault_point(daemon, incarnation, kind, Phase::Before);
+            if !self.incarnations(daemon).contains(&incarnation) {
                 return;
             }
         }
-        let mut submit = |job| self.ask_writer(daemon, Asked::Publisher { life: incarnation, job });
+        let mut submit = |job| self.submit_write(daemon, WriterJob::Publisher { incarnation, job });
         match effect {
-            Effect::Read(job) => self.ask_reader(daemon, incarnation, Reading::Read(job)),
-            Effect::Join(job) => self.ask_reader(daemon, incarnation, Reading::Join(job)),
-            Effect::Take(job) => submit(Job::Take(job)),
-            Effect::Lease(job) => submit(Job::Lease(job)),
-            Effect::Renew(job) => submit(Job::Renew(job)),
-            Effect::Settle(job) => submit(Job::Settle(job)),
-            Effect::Release(job) => submit(Job::Release(job)),
-            Effect::Identify(seq) => submit(Job::Identify(seq)),
-            Effect::Ship { over: generation, shipments: requests } => {
-                self.ship(daemon, incarnation, generation, requests)
+            PublisherEffect::Read(job) => self.submit_read(daemon, incarnation, ReaderJob::Read(job)),
+            PublisherEffect::ReadUnderOpenLease(job) => self.submit_read(daemon, incarnation, ReaderJob::Join(job)),
+            PublisherEffect::ReadAndLease(job) => submit(PublisherJob::Take(job)),
+            PublisherEffect::Lease(job) => submit(PublisherJob::Lease(job)),
+            PublisherEffect::Renew(job) => submit(PublisherJob::Renew(job)),
+            PublisherEffect::RecordResults(job) => submit(PublisherJob::Record(job)),
+            PublisherEffect::Release(job) => submit(PublisherJob::Release(job)),
+            PublisherEffect::ReadAggregateKey(seq) => submit(PublisherJob::Identify(seq)),
+            PublisherEffect::Publish { generation, requests } => {
+                self.publish(daemon, incarnation, generation, requests)
             }
-            Effect::LookUp { asked, sought: lookups } => self.look_up(daemon, incarnation, asked, lookups),
-            Effect::LookAtStream => self.want_look(daemon),
-            Effect::Acked(at) => self.daemons[daemon].last_ack = self.daemons[daemon].last_ack.max(at),
-            Effect::SetBack(at) => self.daemons[daemon].last_ack = self.daemons[daemon].last_ack.min(at),
-            Effect::WakeAt(at) => self.set_alarm(daemon, incarnation, at - self.ahead),
-            Effect::Tell(_) => {}
-            Effect::Drained => self.drained(daemon, incarnation),
-            Effect::Lost => {
+            PublisherEffect::LookUp { groups: asked, lookups } => self.look_up(daemon, incarnation, asked, lookups),
+            PublisherEffect::CheckStream => self.request_probe(daemon),
+            PublisherEffect::AdvanceLastAck(at) => {
+                self.daemons[daemon].last_ack = self.daemons[daemon].last_ack.max(at)
+            }
+            PublisherEffect::RewindLastAck(at) => self.daemons[daemon].last_ack = self.daemons[daemon].last_ack.min(at),
+            PublisherEffect::WakeAt(at) => self.set_alarm(daemon, incarnation, at - self.clock_offset),
+            PublisherEffect::Telemetry(_) => {}
+            PublisherEffect::Drained => self.on_drained(daemon, incarnation),
+            PublisherEffect::Fenced => {
                 let lost = self.daemons[daemon]
                     .publishers
                     .iter()
-                    .find(|publisher| publisher.life == incarnation)
+                    .find(|publisher| publisher.incarnation == incarnation)
                     .map(|publisher| publisher.epoch);
-                lost.into_iter().for_each(|epoch| self.own(daemon, OwnerInput::Lost(epoch)));
+                lost.into_iter().for_each(|epoch| self.step_leader(daemon, LeaderInput::Fenced(epoch)));
             }
         }
         if let Some(kind) = kind {
-            self.strike(daemon, incarnation, kind, Moment::After);
+            self.fault_point(daemon, incarnation, kind, Phase::After);
         }
     }
 
     /// Sets the publisher's timer unless an earlier one is already pending.
     fn set_alarm(&mut self, daemon: usize, incarnation: u64, at: Millis) {
         let now = self.now;
-        let publisher = self.daemons[daemon].publishers.iter_mut().find(|publisher| publisher.life == incarnation);
+        let publisher =
+            self.daemons[daemon].publishers.iter_mut().find(|publisher| publisher.incarnation == incarnation);
         if let Some(publisher) =
             publisher.filter(|publisher| publisher.alarm.is_none_or(|armed| armed <= now || at < armed))
         {
             publisher.alarm = Some(at);
-            self.after(at - now, Event::Alarm { daemon, life: incarnation });
+            self.schedule(at - now, SimEvent::Alarm { daemon, incarnation });
         }
     }
 
-    fn drained(&mut self, daemon: usize, incarnation: u64) {
+    fn on_drained(&mut self, daemon: usize, incarnation: u64) {
         let publishers = &mut self.daemons[daemon].publishers;
         publishers
             .iter_mut()
-            .filter(|publisher| publisher.life == incarnation)
+            .filter(|publisher| publisher.incarnation == incarnation)
             .for_each(|publisher| publisher.is_drained = true);
         if publishers.iter().all(|publisher| publisher.is_drained) {
-            self.end(daemon);
+            self.exit(daemon);
         }
     }
 
-    fn ask_reader(&mut self, daemon: usize, incarnation: u64, job: Reading) {
-        let (delay, job) = (self.chance.within(0, 3), Box::new(job));
-        self.after(delay, Event::Read { daemon, life: incarnation, job });
+    fn submit_read(&mut self, daemon: usize, incarnation: u64, job: ReaderJob) {
+        let (delay, job) = (self.rng.between(0, 3), Box::new(job));
+        self.schedule(delay, SimEvent::Read { daemon, incarnation, job });
     }
 
-    pub(crate) fn read(&mut self, daemon: usize, incarnation: u64, job: &Reading) {
+    pub(crate) fn run_read(&mut self, daemon: usize, incarnation: u64, job: &ReaderJob) {
         self.hide_pause(true);
         let result = match job {
-            Reading::Read(job) => Input::Read(job.run(self.database.conn())),
-            Reading::Join(job) => Input::Taken(job.run(self.database.conn())),
+            ReaderJob::Read(job) => PublisherInput::RowsRead(job.run(self.database.conn())),
+            ReaderJob::Join(job) => PublisherInput::RowsReadAndLeased(job.run(self.database.conn())),
         };
         self.hide_pause(false);
-        self.granted(incarnation, &result);
-        let delay = self.chance.within(0, 3) + std::mem::take(&mut self.troubles.stale_by);
-        self.hear(daemon, incarnation, delay, result);
+        self.check_grants(incarnation, &result);
+        let delay = self.rng.between(0, 3) + std::mem::take(&mut self.faults.next_read_delay);
+        self.send_input(daemon, incarnation, delay, result);
     }
 
-    pub(crate) fn ask_writer(&mut self, daemon: usize, job: Asked) {
+    pub(crate) fn submit_write(&mut self, daemon: usize, job: WriterJob) {
         self.daemons[daemon].jobs.push_back(job);
-        let delay = self.chance.within(0, 5);
-        self.after(delay, Event::Write { daemon });
+        let delay = self.rng.between(0, 5);
+        self.schedule(delay, SimEvent::Write { daemon });
     }
 
     /// Runs the oldest queued job, or waits if another program holds the write lock.
-    pub(crate) fn write(&mut self, daemon: usize) {
-        if self.troubles.locked_until > self.now {
-            return self.after(self.troubles.locked_until - self.now, Event::Write { daemon });
+    pub(crate) fn run_next_write(&mut self, daemon: usize) {
+        if self.faults.locked_until > self.now {
+            return self.schedule(self.faults.locked_until - self.now, SimEvent::Write { daemon });
         }
         let (incarnation, job) = match self.daemons[daemon].jobs.pop_front() {
-            Some(Asked::Publisher { life: incarnation, job }) => (incarnation, job),
-            Some(Asked::Owner(job)) => return self.write_own(daemon, job),
+            Some(WriterJob::Publisher { incarnation, job }) => (incarnation, job),
+            Some(WriterJob::Leader(job)) => return self.run_leader_job(daemon, job),
             None => return,
         };
         let kind = match &job {
-            Job::Take(_) => Some(Kind::Take),
-            Job::Lease(_) => Some(Kind::Lease),
-            Job::Renew(_) => Some(Kind::Renew),
-            Job::Settle(_) => Some(Kind::Settle),
-            Job::Release(_) => Some(Kind::Release),
-            Job::Identify(_) => None,
+            PublisherJob::Take(_) => Some(EffectKind::Take),
+            PublisherJob::Lease(_) => Some(EffectKind::Lease),
+            PublisherJob::Renew(_) => Some(EffectKind::Renew),
+            PublisherJob::Record(_) => Some(EffectKind::Record),
+            PublisherJob::Release(_) => Some(EffectKind::Release),
+            PublisherJob::Identify(_) => None,
         };
         if let Some(kind) = kind {
-            self.strike(daemon, incarnation, kind, Moment::Before);
+            self.fault_point(daemon, incarnation, kind, Phase::Before);
             let Daemon { is_alive, frozen_until, .. } = &self.daemons[daemon];
             if !is_alive {
                 return;
             }
-            if frozen_until.is_some_and(|until| until > self.now) || self.troubles.locked_until > self.now {
-                self.daemons[daemon].jobs.push_front(Asked::Publisher { life: incarnation, job });
-                return self.after(1, Event::Write { daemon });
+            if frozen_until.is_some_and(|until| until > self.now) || self.faults.locked_until > self.now {
+                self.daemons[daemon].jobs.push_front(WriterJob::Publisher { incarnation, job });
+                return self.schedule(1, SimEvent::Write { daemon });
             }
         }
-        let result = self.run(incarnation, job);
+        let result = self.run_publisher_job(incarnation, job);
         if let Some(kind) = kind {
-            self.strike(daemon, incarnation, kind, Moment::After);
+            self.fault_point(daemon, incarnation, kind, Phase::After);
         }
-        let delay = self.chance.within(0, 3);
-        self.hear(daemon, incarnation, delay, result);
+        let delay = self.rng.between(0, 3);
+        self.send_input(daemon, incarnation, delay, result);
     }
 
-    fn run(&mut self, incarnation: u64, job: Job) -> Input {
-        if self.troubles.disk_is_full {
-            return refuse(&job);
+    fn run_publisher_job(&mut self, incarnation: u64, job: PublisherJob) -> PublisherInput {
+        if self.faults.disk_is_full {
+            return fail_with_disk_full(&job);
         }
         self.hide_pause(true);
         let result = match job {
-            Job::Take(job) => Input::Taken(self.database.write(|tx| job.run(tx))),
-            Job::Lease(job) => Input::Leased(self.database.write(|tx| job.run(tx))),
-            Job::Renew(job) => Input::Renewed(self.database.write(|tx| job.run(tx))),
-            Job::Settle(job) => Input::Settled(self.settle(&job)),
-            Job::Release(job) => Input::Released(self.database.write(|tx| job.run(tx))),
-            Job::Identify(seq) => Input::Identified(rows::read_key(self.database.conn(), seq)),
+            PublisherJob::Take(job) => PublisherInput::RowsReadAndLeased(self.database.write(|tx| job.run(tx))),
+            PublisherJob::Lease(job) => PublisherInput::Leased(self.database.write(|tx| job.run(tx))),
+            PublisherJob::Renew(job) => PublisherInput::Renewed(self.database.write(|tx| job.run(tx))),
+            PublisherJob::Record(job) => PublisherInput::ResultsRecorded(self.record_results(&job)),
+            PublisherJob::Release(job) => PublisherInput::Released(self.database.write(|tx| job.run(tx))),
+            PublisherJob::Identify(seq) => PublisherInput::AggregateKeyRead(rows::read_key(self.database.conn(), seq)),
         };
         self.hide_pause(false);
-        self.granted(incarnation, &result);
+        self.check_grants(incarnation, &result);
         result
     }
 
     /// Reports granted leases to the oracle and syncs the database, because a lease must be durable before it is used.
-    fn granted(&mut self, incarnation: u64, result: &Input) {
+    fn check_grants(&mut self, incarnation: u64, result: &PublisherInput) {
         let grants = match result {
-            Input::Taken(Ok(Fenced::Applied(TakenSet { grant: Some(grant), to_come, .. }))) => {
+            PublisherInput::RowsReadAndLeased(Ok(Fenced::Applied(ReadAndLeaseOutput {
+                grant: Some(grant),
+                open_range: to_come,
+                ..
+            }))) => {
                 self.hide_open_lease(&to_come.seqs);
                 std::slice::from_ref(grant)
             }
-            Input::Leased(Ok(Fenced::Applied(Some(grants)))) => grants,
+            PublisherInput::Leased(Ok(Fenced::Applied(Some(grants)))) => grants,
             _ => return,
         };
-        self.ledger.leased(incarnation, grants, self.database.conn());
-        if self.plant != Some(Plant::SkipsBarrier) {
-            self.synced();
+        self.oracle.on_lease(incarnation, grants, self.database.conn());
+        if self.bug != Some(InjectedBug::SkipsBarrier) {
+            self.sync_database();
         }
     }
 
-    fn settle(&mut self, job: &SettleJob) -> Result<Fenced<usize>> {
+    fn record_results(&mut self, job: &RecordResultsJob) -> Result<Fenced<usize>> {
         let request = &job.request;
-        if let Some(update) = request.settlements.first().filter(|_| std::mem::take(&mut self.troubles.refuse_next)) {
-            self.troubles.refused_rows.insert(update.seq);
+        if let Some(update) = request.updates.first().filter(|_| std::mem::take(&mut self.faults.reject_next_update)) {
+            self.faults.rejected_rows.insert(update.seq);
         }
-        if let Some(row) = request.settlements.iter().find(|row| self.troubles.refused_rows.contains(&row.seq)) {
+        if let Some(row) = request.updates.iter().find(|row| self.faults.rejected_rows.contains(&row.seq)) {
             return Err(StoreError::Refused(format!("an application trigger rejects row {}", row.seq)));
         }
-        let before = self.ledger.before_settlement(self.database.conn(), request);
+        let before = self.oracle.rows_before_update(self.database.conn(), request);
         let result = self.database.write(|tx| job.run(tx));
-        self.meddle(request, &result);
-        self.ledger.check_settlement(self.database.conn(), before);
+        self.corrupt_rows(request, &result);
+        self.oracle.check_update(self.database.conn(), before);
         result
     }
 }
@@ -572,18 +593,18 @@ fn millis(time: Duration) -> Millis {
 }
 
 /// Returns an `SQLITE_FULL` error.
-fn full<T>() -> Result<T> {
+fn disk_full<T>() -> Result<T> {
     let error = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_FULL);
     Err::<T, _>(rusqlite::Error::SqliteFailure(error, None)).step("write")
 }
 
-fn refuse(job: &Job) -> Input {
+fn fail_with_disk_full(job: &PublisherJob) -> PublisherInput {
     match job {
-        Job::Take(_) => Input::Taken(full()),
-        Job::Lease(_) => Input::Leased(full()),
-        Job::Renew(_) => Input::Renewed(full()),
-        Job::Settle(_) => Input::Settled(full()),
-        Job::Release(_) => Input::Released(full()),
-        Job::Identify(_) => Input::Identified(full()),
+        PublisherJob::Take(_) => PublisherInput::RowsReadAndLeased(disk_full()),
+        PublisherJob::Lease(_) => PublisherInput::Leased(disk_full()),
+        PublisherJob::Renew(_) => PublisherInput::Renewed(disk_full()),
+        PublisherJob::Record(_) => PublisherInput::ResultsRecorded(disk_full()),
+        PublisherJob::Release(_) => PublisherInput::Released(disk_full()),
+        PublisherJob::Identify(_) => PublisherInput::AggregateKeyRead(disk_full()),
     }
 }

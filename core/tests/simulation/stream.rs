@@ -14,38 +14,38 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use outboxd_core::event::Millis;
-use outboxd_core::head::Head;
-use outboxd_core::inbox::identity::Inbound;
+use outboxd_core::head::MessageHead;
+use outboxd_core::inbox::identity::InboundMessage;
 use outboxd_core::message::WireMessage;
-use outboxd_core::relay::recalled::{Page, Recalled};
+use outboxd_core::relay::recalled::{StoredEvent, StoredEventPage};
 use outboxd_core::subject::matches;
 
 /// A stored message.
 #[derive(Clone, Debug)]
-pub(crate) struct Stored {
+pub(crate) struct StoredMessage {
     pub(crate) subject: String,
     pub(crate) msg_id: String,
     pub(crate) body: Bytes,
-    head: Head,
-    at: Millis,
+    head: MessageHead,
+    stored_at: Millis,
 }
 
 /// The body of a reply. `None` is status 503.
-pub(crate) type Answer = Option<String>;
+pub(crate) type ReplyBody = Option<String>;
 
 /// The server's reply to a publish request, and what it did.
 #[derive(Debug)]
-pub(crate) struct Reply {
-    pub(crate) answer: Answer,
+pub(crate) struct PublishReply {
+    pub(crate) body: ReplyBody,
     /// The sequence numbers that were assigned.
     pub(crate) stored: Vec<u64>,
     /// Whether the message itself caused the rejection, or the error code is unknown.
-    pub(crate) is_own_fault: bool,
+    pub(crate) counts_as_attempt: bool,
 }
 
 /// The fields of `STREAM.INFO` that the relay uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct StreamState {
     pub(crate) created: String,
     pub(crate) last_seq: u64,
     /// Whether the stream rejects new messages (`discard: new`).
@@ -54,11 +54,11 @@ pub(crate) struct State {
 
 /// A simulated stream.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct StreamModel {
     pub(crate) name: &'static str,
     /// The creation time in seconds, which is unique to each stream.
     created: u32,
-    messages: BTreeMap<u64, Stored>,
+    messages: BTreeMap<u64, StoredMessage>,
     last_seq: u64,
     /// The sequence and first-seen time of each message ID.
     ids: HashMap<String, (u64, Millis)>,
@@ -68,12 +68,12 @@ pub(crate) struct Stream {
     /// The message count at which new messages are rejected.
     pub(crate) max_messages: Option<usize>,
     /// Aggregates whose subjects the stream currently does not cover.
-    pub(crate) deaf_to: BTreeSet<String>,
+    pub(crate) uncovered_aggregates: BTreeSet<String>,
     /// How many of the next requests are rejected with an unknown error code.
-    pub(crate) odd_refusals: u32,
+    pub(crate) unknown_errors: u32,
 }
 
-impl Stream {
+impl StreamModel {
     pub(crate) fn new(name: &'static str, created: u32, duplicate_window: Millis) -> Self {
         Self {
             name,
@@ -84,13 +84,13 @@ impl Stream {
             duplicate_window,
             max_size: 4_096,
             max_messages: None,
-            deaf_to: BTreeSet::new(),
-            odd_refusals: 0,
+            uncovered_aggregates: BTreeSet::new(),
+            unknown_errors: 0,
         }
     }
 
-    pub(crate) fn state(&self) -> State {
-        State {
+    pub(crate) fn state(&self) -> StreamState {
+        StreamState {
             created: format!("2026-01-01T00:00:{:02}Z", self.created),
             last_seq: self.last_seq,
             full: self.is_full(1),
@@ -102,16 +102,17 @@ impl Stream {
     }
 
     /// Returns whether any of the messages has a subject that the stream does not cover.
-    pub(crate) fn refuses(&self, messages: &[WireMessage]) -> bool {
-        messages.iter().any(|message| self.deaf_to.iter().any(|token| message.head.subject().ends_with(token)))
+    pub(crate) fn has_uncovered_subject(&self, messages: &[WireMessage]) -> bool {
+        messages
+            .iter()
+            .any(|message| self.uncovered_aggregates.iter().any(|token| message.head.subject().ends_with(token)))
     }
 
     /// Handles a publish request with one message or an atomic batch.
-    pub(crate) fn publish(&mut self, messages: &[WireMessage], now: Millis) -> Reply {
-        let not_stored =
-            |body, counts_as_attempt| Reply { answer: body, stored: Vec::new(), is_own_fault: counts_as_attempt };
+    pub(crate) fn publish(&mut self, messages: &[WireMessage], now: Millis) -> PublishReply {
+        let not_stored = |body, counts_as_attempt| PublishReply { body, stored: Vec::new(), counts_as_attempt };
         let is_batch = messages.len() > 1;
-        if self.refuses(messages) {
+        if self.has_uncovered_subject(messages) {
             // In a batch, the message is never staged, so the commit finds a gap.
             let incomplete = || self.error(400, 10_176, "batch is incomplete");
             return not_stored(is_batch.then(incomplete).flatten(), false);
@@ -136,8 +137,8 @@ impl Stream {
         if self.is_full(messages.len()) {
             return not_stored(self.error(503, 10_077, "maximum messages exceeded"), false);
         }
-        if self.odd_refusals > 0 {
-            self.odd_refusals -= 1;
+        if self.unknown_errors > 0 {
+            self.unknown_errors -= 1;
             return not_stored(self.error(400, 19_999, "an error code of a newer server"), true);
         }
         let first = self.last_seq + 1;
@@ -146,42 +147,49 @@ impl Stream {
             let WireMessage { head, payload, .. } = message.clone();
             let (subject, msg_id) = (head.subject().to_owned(), head.msg_id().to_owned());
             self.ids.insert(msg_id.clone(), (self.last_seq, now));
-            self.messages.insert(self.last_seq, Stored { subject, msg_id, body: payload, head, at: now });
+            self.messages.insert(self.last_seq, StoredMessage { subject, msg_id, body: payload, head, stored_at: now });
         }
         let count = if is_batch { format!(r#","batch":"b","count":{}"#, messages.len()) } else { String::new() };
         let ack = format!(r#"{{"stream":"{}","seq":{}{count}}}"#, self.name, self.last_seq);
-        Reply { answer: Some(ack), stored: (first..=self.last_seq).collect(), is_own_fault: false }
+        PublishReply { body: Some(ack), stored: (first..=self.last_seq).collect(), counts_as_attempt: false }
     }
 
-    fn error(&self, code: u32, err_code: u32, description: &str) -> Answer {
+    fn error(&self, code: u32, err_code: u32, description: &str) -> ReplyBody {
         let error = format!(r#"{{"code":{code},"err_code":{err_code},"description":"{description}"}}"#);
         Some(format!(r#"{{"error":{error},"stream":"{}","seq":0}}"#, self.name))
     }
 
     /// `STREAM.MSG.GET` by sequence.
-    pub(crate) fn get(&self, seq: u64) -> Option<&Stored> {
+    pub(crate) fn get(&self, seq: u64) -> Option<&StoredMessage> {
         self.messages.get(&seq)
     }
 
     /// `STREAM.MSG.GET` with `next_by_subj`.
-    pub(crate) fn next_by_subject(&self, filter: &str, from: u64) -> Option<(u64, &Stored)> {
+    pub(crate) fn next_by_subject(&self, filter: &str, from: u64) -> Option<(u64, &StoredMessage)> {
         let mut later = self.messages.range(from..);
         later.find(|(_, message)| matches(filter, &message.subject)).map(|(seq, message)| (*seq, message))
     }
 
     /// Scans one page backwards from `before`. Returns the events of `source` in it and the page's lowest sequence.
-    pub(crate) fn older(&self, before: u64, source: &str) -> (Page, u64) {
+    pub(crate) fn page_before(&self, before: u64, source: &str) -> (StoredEventPage, u64) {
         const PAGE_SIZE: usize = 16;
         let page: Vec<_> = self.messages.range(..before).rev().take(PAGE_SIZE).collect();
         let first = page.last().map_or(0, |(seq, _)| **seq);
-        let to_event = |(seq, message): (&u64, &Stored)| {
-            let Stored { subject, head, at, .. } = message.clone();
+        let to_event = |(seq, message): (&u64, &StoredMessage)| {
+            let StoredMessage { subject, head, stored_at: at, .. } = message.clone();
             let (stored_at, headers) = (at * 1_000_000, head.headers().collect());
-            Recalled::of(&Inbound { stream_seq: *seq, subject, stored_at, headers, ..Inbound::default() }, source)
+            StoredEvent::from_message(
+                &InboundMessage { stream_seq: *seq, subject, stored_at, headers, ..InboundMessage::default() },
+                source,
+            )
         };
         let is_last = page.len() < PAGE_SIZE;
         (
-            Page { created: self.state().created, is_last, events: page.into_iter().filter_map(to_event).collect() },
+            StoredEventPage {
+                stream_created: self.state().created,
+                is_last,
+                events: page.into_iter().filter_map(to_event).collect(),
+            },
             first,
         )
     }
@@ -192,9 +200,9 @@ impl Stream {
     }
 
     /// Deletes and recreates the stream.
-    pub(crate) fn make_anew(&mut self) {
-        let uncovered_aggregates = std::mem::take(&mut self.deaf_to);
-        *self = Self { deaf_to: uncovered_aggregates, ..Self::new(self.name, self.created + 1, self.duplicate_window) };
+    pub(crate) fn recreate(&mut self) {
+        let uncovered_aggregates = std::mem::take(&mut self.uncovered_aggregates);
+        *self = Self { uncovered_aggregates, ..Self::new(self.name, self.created + 1, self.duplicate_window) };
     }
 
     /// Drops the last `count` messages, as after a power loss before they were synced. The server rebuilds the known
@@ -212,17 +220,17 @@ mod tests {
 
     fn message(id: &str) -> WireMessage {
         let (payload, event) = (Bytes::from_static(b"{}"), Bytes::from_static(b"{}"));
-        WireMessage { head: Head::new("events.a1", id, 0), payload, event }
+        WireMessage { head: MessageHead::new("events.a1", id, 0), payload, event }
     }
 
-    fn publish(stream: &mut Stream, ids: &[&str], now: Millis) -> String {
+    fn publish(stream: &mut StreamModel, ids: &[&str], now: Millis) -> String {
         let messages: Vec<_> = ids.iter().map(|id| message(id)).collect();
-        stream.publish(&messages, now).answer.unwrap_or_else(|| "503".into())
+        stream.publish(&messages, now).body.unwrap_or_else(|| "503".into())
     }
 
     #[test]
     fn duplicates_do_not_extend_duplicate_window() {
-        let mut stream = Stream::new("EVENTS", 1, 1_000);
+        let mut stream = StreamModel::new("EVENTS", 1, 1_000);
         assert_eq!(publish(&mut stream, &["a"], 0), r#"{"stream":"EVENTS","seq":1}"#);
         assert_eq!(publish(&mut stream, &["a"], 900), r#"{"stream":"EVENTS","seq":1,"duplicate":true}"#);
         stream.purge();
@@ -232,7 +240,7 @@ mod tests {
 
     #[test]
     fn batch_is_stored_atomically() {
-        let mut stream = Stream::new("EVENTS", 1, 1_000);
+        let mut stream = StreamModel::new("EVENTS", 1, 1_000);
         assert!(publish(&mut stream, &["a", "b"], 0).contains(r#""seq":2,"batch":"b","count":2"#));
         assert!(publish(&mut stream, &["c", "b"], 1).contains("10201"));
         stream.max_messages = Some(3);
@@ -243,7 +251,7 @@ mod tests {
 
     #[test]
     fn lost_messages_free_their_sequences_and_ids() {
-        let mut stream = Stream::new("EVENTS", 1, 1_000);
+        let mut stream = StreamModel::new("EVENTS", 1, 1_000);
         for id in ["a", "b", "c"] {
             publish(&mut stream, &[id], 0);
         }
@@ -251,7 +259,7 @@ mod tests {
         assert_eq!(stream.state().last_seq, 1);
         assert_eq!(publish(&mut stream, &["c"], 1), r#"{"stream":"EVENTS","seq":2}"#);
         let created = stream.state().created;
-        stream.make_anew();
+        stream.recreate();
         assert!(stream.state().created != created && stream.state().last_seq == 0);
         assert_eq!(publish(&mut stream, &["a"], 2), r#"{"stream":"EVENTS","seq":1}"#);
     }

@@ -5,59 +5,59 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::bench::drain::{BOUND, drain_world, percent};
-use crate::bench::report::{grouped, per_second};
-use crate::bench::{AGGREGATES, BenchWorld, Ground, each, median_of, rate};
+use crate::bench::drain::{DRAIN_TIMEOUT, drain_backlog, percent};
+use crate::bench::report::{format_rate, format_thousands};
+use crate::bench::{AGGREGATES, BenchContext, BenchFixture, median_of, micros_per_event, rate};
 use crate::node::Node;
-use crate::{Trouble, application, cannot, ensure, flood, wait};
+use crate::{LabError, application, cannot, ensure, flood, wait};
 
 /// Messages per pull request of the raw client. This is the default of `inbox.batch`.
 const BATCH: usize = 256;
 
 /// The target rate, as a fraction of the raw rate.
-const GOAL: f64 = 0.70;
+const TARGET_RATIO: f64 = 0.70;
 
-struct Applied {
+struct ApplyResult {
     /// Events per second from the first commit to the last.
-    flowing: f64,
+    steady: f64,
     /// Events per second from process start.
-    whole: f64,
+    with_startup: f64,
     /// CPU microseconds per event after the first commit.
     cpu: f64,
 }
 
-pub(super) fn inbox(ctx: &Ground<'_>) -> Result<Value, Trouble> {
+pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     let events = ctx.options.events;
     ctx.heading(&format!(
         "inbox: a second node applies {} events to `assets`, one savepoint or statement each, synchronous=full",
-        grouped(events as f64)
+        format_thousands(events as f64)
     ));
     let mut rounds = Vec::new();
     for round in 1..=ctx.options.rounds.max(1) {
-        let mut fixture = ctx.world("inbox")?;
+        let mut fixture = ctx.fixture("inbox")?;
         fixture.fill(events, AGGREGATES)?;
-        drain_world(&mut fixture)?;
+        drain_backlog(&mut fixture)?;
         let applied = apply(ctx, &fixture, events)?;
         let raw = flood::pull(&fixture.nats.url(), "EVENTS", events, BATCH)?;
-        let note = format!("pull + ack only {}", grouped(rate(events, raw.took)));
-        ctx.figure(&format!("round {round}"), &per_second(applied.flowing), &note);
+        let note = format!("pull + ack only {}", format_thousands(rate(events, raw.elapsed)));
+        ctx.row(&format!("round {round}"), &format_rate(applied.steady), &note);
         rounds.push((applied, raw));
     }
-    let steady = median_of(&rounds, |(applied, _)| applied.flowing);
-    let with_startup = median_of(&rounds, |(applied, _)| applied.whole);
+    let steady = median_of(&rounds, |(applied, _)| applied.steady);
+    let with_startup = median_of(&rounds, |(applied, _)| applied.with_startup);
     let cpu = median_of(&rounds, |(applied, _)| applied.cpu);
-    let raw_rate = median_of(&rounds, |(_, raw)| rate(events, raw.took));
-    let raw_cpu = median_of(&rounds, |(_, raw)| each(raw.cpu, events));
-    let ratio = median_of(&rounds, |(applied, raw)| applied.flowing / rate(events, raw.took));
-    ctx.figure("outboxd, median", &per_second(steady), &format!("CPU {cpu:.1} us/event"));
-    ctx.figure("including startup", &per_second(with_startup), "from process start");
+    let raw_rate = median_of(&rounds, |(_, raw)| rate(events, raw.elapsed));
+    let raw_cpu = median_of(&rounds, |(_, raw)| micros_per_event(raw.cpu, events));
+    let ratio = median_of(&rounds, |(applied, raw)| applied.steady / rate(events, raw.elapsed));
+    ctx.row("outboxd, median", &format_rate(steady), &format!("CPU {cpu:.1} us/event"));
+    ctx.row("including startup", &format_rate(with_startup), "from process start");
     let note = format!("CPU {raw_cpu:.1} us/event; no database");
-    ctx.figure("raw async-nats, median", &per_second(raw_rate), &note);
-    ctx.goal("outboxd / raw", &percent(ratio), "at least 70 %", ratio >= GOAL);
+    ctx.row("raw async-nats, median", &format_rate(raw_rate), &note);
+    ctx.target_row("outboxd / raw", &percent(ratio), "at least 70 %", ratio >= TARGET_RATIO);
     Ok(json!({
         "events": events,
         "events_per_second": steady,
-        "rounds": rounds.iter().map(|(applied, _)| applied.flowing).collect::<Vec<_>>(),
+        "rounds": rounds.iter().map(|(applied, _)| applied.steady).collect::<Vec<_>>(),
         "with_start_per_second": with_startup,
         "cpu_us_per_event": cpu,
         "raw": { "per_second": raw_rate, "cpu_us_per_event": raw_cpu, "batch": BATCH },
@@ -65,9 +65,9 @@ pub(super) fn inbox(ctx: &Ground<'_>) -> Result<Value, Trouble> {
     }))
 }
 
-fn apply(ctx: &Ground<'_>, fixture: &BenchWorld, events: usize) -> Result<Applied, Trouble> {
-    let mut node = Node::new(&ctx.executable, fixture.folder.path(), "plant-b", &fixture.nats.url())?;
-    node.set("relay.enabled", false).set("log.format", "text").handle("asset.*", "assets", "");
+fn apply(ctx: &BenchContext<'_>, fixture: &BenchFixture, events: usize) -> Result<ApplyResult, LabError> {
+    let mut node = Node::new(&ctx.executable, fixture.dir.path(), "plant-b", &fixture.nats.url())?;
+    node.set("relay.enabled", false).set("log.format", "text").add_handler("asset.*", "assets", "");
     node.write_config()?;
     node.init(&["--example"])?;
     const PROCESSED: &str = "SELECT coalesce(sum(processed), 0) FROM outboxd_inbox_position";
@@ -75,23 +75,23 @@ fn apply(ctx: &Ground<'_>, fixture: &BenchWorld, events: usize) -> Result<Applie
     let processed = || reader.query_row(PROCESSED, [], |row| row.get::<_, i64>(0)).map_err(cannot("poll the inbox"));
     let start = Instant::now();
     node.spawn()?;
-    let first = wait::until("the first event to be applied", BOUND, || {
+    let first = wait::until("the first event to be applied", DRAIN_TIMEOUT, || {
         let first = processed()?;
         ensure(first > 0, || "none yet").map(|()| first)
     })?;
     let (steady_start, cpu) = (Instant::now(), node.cpu_seconds()?);
-    wait::until("all events to be applied", BOUND, || {
+    wait::until("all events to be applied", DRAIN_TIMEOUT, || {
         let applied = processed()?;
         ensure(applied >= events as i64, || format!("{applied} of {events}"))
     })?;
     let remaining = events.saturating_sub(usize::try_from(first).unwrap_or(events));
-    let measured = Applied {
-        flowing: rate(remaining, steady_start.elapsed()),
-        whole: rate(events, start.elapsed()),
-        cpu: each(node.cpu_seconds()? - cpu, remaining),
+    let measured = ApplyResult {
+        steady: rate(remaining, steady_start.elapsed()),
+        with_startup: rate(events, start.elapsed()),
+        cpu: micros_per_event(node.cpu_seconds()? - cpu, remaining),
     };
-    let effects = application::number(&node.database(), "SELECT sum(version) FROM assets")?;
-    node.stop_well()?;
+    let effects = application::query_i64(&node.database(), "SELECT sum(version) FROM assets")?;
+    node.stop_cleanly()?;
     ensure(effects == events as i64, || format!("{effects} of {events} versions were applied"))?;
     Ok(measured)
 }

@@ -3,38 +3,38 @@
 
 use serde_json::{Value, json};
 
-use crate::Trouble;
-use crate::application::Generator;
-use crate::bench::drain::drain_world;
-use crate::bench::report::{grouped, per_second};
-use crate::bench::{AGGREGATES, Ground, PAYLOAD, each, rate};
+use crate::LabError;
+use crate::application::EventGenerator;
+use crate::bench::drain::drain_backlog;
+use crate::bench::report::{format_rate, format_thousands};
+use crate::bench::{AGGREGATES, BenchContext, PAYLOAD_BYTES, micros_per_event, rate};
 
 /// The number and size of the large rows. The size is just below the server's default `max_payload`.
-const LARGE: usize = 400;
+const LARGE_ROWS: usize = 400;
 const LARGE_BYTES: usize = 900 * 1_024;
 
 /// The target for peak resident memory.
-const GOAL: f64 = 64.0;
+const TARGET_PEAK_MIB: f64 = 64.0;
 
-pub(super) fn memory(ctx: &Ground<'_>) -> Result<Value, Trouble> {
+pub(super) fn memory(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     Ok(json!({
-        "large": backlog(ctx, LARGE, LARGE, LARGE_BYTES)?,
-        "small": backlog(ctx, ctx.options.pending, AGGREGATES, PAYLOAD)?,
+        "large": measure_backlog(ctx, LARGE_ROWS, LARGE_ROWS, LARGE_BYTES)?,
+        "small": measure_backlog(ctx, ctx.options.pending, AGGREGATES, PAYLOAD_BYTES)?,
     }))
 }
 
-fn backlog(ctx: &Ground<'_>, rows: usize, aggregates: usize, bytes: usize) -> Result<Value, Trouble> {
-    let (count, size) = (grouped(rows as f64), grouped(bytes as f64));
-    ctx.heading_on_servers(&format!("memory: {count} pending rows of {size} bytes, batch = 512"));
-    let mut fixture = ctx.world("memory")?;
+fn measure_backlog(ctx: &BenchContext<'_>, rows: usize, aggregates: usize, bytes: usize) -> Result<Value, LabError> {
+    let (count, size) = (format_thousands(rows as f64), format_thousands(bytes as f64));
+    ctx.heading_with_profile(&format!("memory: {count} pending rows of {size} bytes, batch = 512"));
+    let mut fixture = ctx.fixture("memory")?;
     fixture.node.set("relay.batch", 512);
     fixture.node.write_config()?;
-    fixture.fill_with(&mut Generator::new("asset", aggregates).sized(bytes), rows)?;
-    let drained = drain_world(&mut fixture)?;
-    let peak = drained.peak as f64 / f64::from(1 << 20);
-    ctx.goal("peak resident memory", &format!("{peak:.1} MiB"), "below 64 MiB", peak < GOAL);
-    let (rate, cpu) = (rate(rows, drained.took), each(drained.cpu, rows));
-    ctx.figure("drain rate", &per_second(rate), &format!("CPU {cpu:.1} us/event"));
+    fixture.fill_with(&mut EventGenerator::new("asset", aggregates).with_payload_size(bytes), rows)?;
+    let drained = drain_backlog(&mut fixture)?;
+    let peak = drained.peak_resident as f64 / f64::from(1 << 20);
+    ctx.target_row("peak resident memory", &format!("{peak:.1} MiB"), "below 64 MiB", peak < TARGET_PEAK_MIB);
+    let (rate, cpu) = (rate(rows, drained.elapsed), micros_per_event(drained.cpu, rows));
+    ctx.row("drain rate", &format_rate(rate), &format!("CPU {cpu:.1} us/event"));
     Ok(json!({
         "rows": rows, "payload_bytes": bytes, "peak_resident_mib": peak,
         "events_per_second": rate, "cpu_us_per_event": cpu,

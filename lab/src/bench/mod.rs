@@ -22,20 +22,20 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::{Trouble, finder, wait};
+use crate::{LabError, finder, wait};
 
 pub use crate::history::History;
-pub use world::Setting;
-use world::{BenchWorld, Ground};
+pub use world::ServerProfile;
+use world::{BenchContext, BenchFixture};
 
 /// Runs a benchmark, prints its results and returns them as JSON.
-type Run = fn(&Ground<'_>) -> Result<Value, Trouble>;
+type BenchmarkFn = fn(&BenchContext<'_>) -> Result<Value, LabError>;
 
 /// A benchmark: its key in the JSON output and the function that runs it.
 #[derive(Clone, Copy, Debug)]
-pub struct Measure(&'static str, Run);
+pub struct Benchmark(&'static str, BenchmarkFn);
 
-impl Measure {
+impl Benchmark {
     /// Drain rate of a backlog, compared with publishing alone and with the database work alone.
     pub const DRAIN: Self = Self("drain", drain::drain);
     /// Drain rate of a single aggregate's backlog, compared with plain atomic batches.
@@ -66,9 +66,9 @@ impl Measure {
 #[derive(Clone, Debug)]
 pub struct BenchOptions {
     /// The benchmarks to run, in order.
-    pub measures: Vec<Measure>,
+    pub benchmarks: Vec<Benchmark>,
     /// The durability and replication of the nats-servers.
-    pub server: Setting,
+    pub server: ServerProfile,
     /// The number of events in a backlog.
     pub events: usize,
     /// How many times each comparison is repeated.
@@ -84,7 +84,7 @@ pub struct BenchOptions {
 }
 
 /// The payload size of a benchmark event.
-const PAYLOAD: usize = 300;
+const PAYLOAD_BYTES: usize = 300;
 
 /// The number of aggregates in a backlog.
 const AGGREGATES: usize = 1_000;
@@ -92,7 +92,7 @@ const AGGREGATES: usize = 1_000;
 /// Runs the benchmarks and prints the results. Returns the exit code: 0 on success, 69 if no nats-server is available,
 /// and 1 on any other error.
 pub fn run(options: BenchOptions) -> u8 {
-    match measure(&options) {
+    match run_benchmarks(&options) {
         Ok(result) => {
             if options.json {
                 crate::print(&format!("{result:#}\n"));
@@ -101,27 +101,27 @@ pub fn run(options: BenchOptions) -> u8 {
         }
         Err(error) => {
             eprintln!("outboxd bench: {error}");
-            if matches!(error, Trouble::NoServer(_)) { 69 } else { 1 }
+            if matches!(error, LabError::ServerNotFound(_)) { 69 } else { 1 }
         }
     }
 }
 
-fn measure(options: &BenchOptions) -> Result<Value, Trouble> {
-    wait::end_on_interrupt();
+fn run_benchmarks(options: &BenchOptions) -> Result<Value, LabError> {
+    wait::install_signal_handlers();
     let server = finder::nats_server()?;
-    let ctx = Ground::new(options)?;
-    let environment = ctx.about(&server);
-    ctx.introduce(&environment);
+    let ctx = BenchContext::new(options)?;
+    let environment = ctx.environment(&server);
+    ctx.print_environment(&environment);
     let mut result = json!({ "about": environment });
-    for Measure(name, run) in &options.measures {
-        wait::interrupted()?;
+    for Benchmark(name, run) in &options.benchmarks {
+        wait::check_interrupted()?;
         result[*name] = run(&ctx)?;
     }
     Ok(result)
 }
 
 /// Calls `measure` for each rate and collects the results in a JSON object.
-fn at_rates(per_second: &[u64], measure: impl Fn(u64) -> Result<Value, Trouble>) -> Result<Value, Trouble> {
+fn at_rates(per_second: &[u64], measure: impl Fn(u64) -> Result<Value, LabError>) -> Result<Value, LabError> {
     per_second.iter().map(|rate| Ok((format!("at_{rate}_per_second"), measure(*rate)?))).collect()
 }
 
@@ -131,7 +131,7 @@ fn rate(events: usize, elapsed: Duration) -> f64 {
 }
 
 /// Converts a total time in seconds to microseconds per event.
-fn each(seconds: f64, events: usize) -> f64 {
+fn micros_per_event(seconds: f64, events: usize) -> f64 {
     seconds * 1e6 / events.max(1) as f64
 }
 

@@ -2,12 +2,12 @@
 
 use serde_json::Value;
 
-use crate::bench::Ground;
+use crate::bench::BenchContext;
 use crate::print;
 
-impl Ground<'_> {
+impl BenchContext<'_> {
     /// Prints the environment, with a warning for anything that invalidates the results.
-    pub(super) fn introduce(&self, environment: &Value) {
+    pub(super) fn print_environment(&self, environment: &Value) {
         let text = |name: &str| environment[name].as_str().unwrap_or("?").to_owned();
         self.line(&format!(
             "outboxd {} ({} build) · nats-server {}, {} · {} cores · files in {}",
@@ -35,18 +35,18 @@ impl Ground<'_> {
     }
 
     /// Prints the heading of a benchmark whose results depend on the server profile.
-    pub(super) fn heading_on_servers(&self, text: &str) {
-        self.heading(&format!("{text}, {}", self.options.server.words()));
+    pub(super) fn heading_with_profile(&self, text: &str) {
+        self.heading(&format!("{text}, {}", self.options.server.description()));
     }
 
     /// Prints one result, aligned in columns.
-    pub(super) fn figure(&self, name: &str, value: &str, note: &str) {
+    pub(super) fn row(&self, name: &str, value: &str, note: &str) {
         self.line(format!("  {name:<34}{value:>14}   {note}").trim_end());
     }
 
     /// Prints a result with its target and whether the target was met.
-    pub(super) fn goal(&self, name: &str, value: &str, target: &str, is_met: bool) {
-        self.figure(name, value, &format!("target: {target} ({})", if is_met { "met" } else { "MISSED" }));
+    pub(super) fn target_row(&self, name: &str, value: &str, target: &str, is_met: bool) {
+        self.row(name, value, &format!("target: {target} ({})", if is_met { "met" } else { "MISSED" }));
     }
 
     fn line(&self, text: &str) {
@@ -57,12 +57,12 @@ impl Ground<'_> {
 }
 
 /// Formats a rate in events per second.
-pub(super) fn per_second(events: f64) -> String {
-    format!("{} ev/s", grouped(events))
+pub(super) fn format_rate(events: f64) -> String {
+    format!("{} ev/s", format_thousands(events))
 }
 
 /// Rounds to an integer and adds thousands separators, as in "41,234".
-pub(super) fn grouped(value: f64) -> String {
+pub(super) fn format_thousands(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();
     for (i, c) in digits.chars().enumerate() {
@@ -80,9 +80,9 @@ mod tests {
 
     #[test]
     fn thousands_are_grouped() {
-        assert_eq!(grouped(0.4), "0");
-        assert_eq!(grouped(999.0), "999");
-        assert_eq!(grouped(41_234.4), "41,234");
-        assert_eq!(grouped(1_000_000.0), "1,000,000");
+        assert_eq!(format_thousands(0.4), "0");
+        assert_eq!(format_thousands(999.0), "999");
+        assert_eq!(format_thousands(41_234.4), "41,234");
+        assert_eq!(format_thousands(1_000_000.0), "1,000,000");
     }
 }

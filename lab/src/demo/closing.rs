@@ -3,55 +3,55 @@
 use std::time::Duration;
 
 use crate::application::{self, NewEvent};
-use crate::demo::acts::{STREAM, Scene};
-use crate::demo::stage::Stage;
-use crate::proof::Proof;
-use crate::{Trouble, ensure, wait};
+use crate::demo::acts::{Demo, STREAM};
+use crate::demo::stage::Console;
+use crate::proof::DeliveryReport;
+use crate::{LabError, ensure, wait};
 
-impl Scene {
+impl Demo {
     /// Sends a last event, stops the daemons and prints the summary table. Returns whether all checks passed.
-    pub(super) fn close(&mut self, console: &mut Stage) -> Result<bool, Trouble> {
-        console.act("Verification");
+    pub(super) fn verify(&mut self, console: &mut Console) -> Result<bool, LabError> {
+        console.section("Verification");
         let inbox_duplicates = self.b.status()?["inbox"]["duplicates"].as_u64().unwrap_or(0);
         console.step("sending a last event and stopping the daemons", || {
             self.commit(&[NewEvent::asset("last-evt-1", "last", 1, "Last")])?;
-            self.rest()?;
+            self.wait_until_delivered()?;
             let timeout = Duration::from_secs(30);
             let (a, b) = (self.a.stop(timeout)?, self.b.stop(timeout)?);
             ensure(a.success() && b.success(), || format!("the daemons did not stop cleanly on SIGTERM ({a}, {b})"))?;
             Ok("a last event was delivered; both daemons exited with code 0 on SIGTERM")
         })?;
-        wait::interrupted()?;
+        wait::check_interrupted()?;
 
         let messages = self.client()?.messages(STREAM)?;
-        let report = Proof::of(&self.ledger, &messages);
+        let report = DeliveryReport::check(&self.expected, &messages);
         let steady: Vec<_> = messages.into_iter().filter(|m| m.header("ce-id").starts_with("steady-")).collect();
-        let steady = Proof::of(&self.ledger, &steady);
+        let steady = DeliveryReport::check(&self.expected, &steady);
         let (a, b) = (self.a.database(), self.b.database());
-        let published = application::count(&a, "published")?;
+        let published = application::count_by_status(&a, "published")?;
         let applied =
-            application::number(&b, "SELECT count(*) FROM (SELECT DISTINCT asset_id, version FROM demo_effects)")?;
-        let effects = application::number(&b, "SELECT count(*) FROM demo_effects")?;
+            application::query_i64(&b, "SELECT count(*) FROM (SELECT DISTINCT asset_id, version FROM demo_effects)")?;
+        let effects = application::query_i64(&b, "SELECT count(*) FROM demo_effects")?;
         const DIGEST: &str = "SELECT count(*) || ' ' || coalesce(group_concat(asset_id || ' ' || name || ' ' || version, \
                               char(10)), '') FROM (SELECT * FROM assets ORDER BY asset_id)";
-        let same = application::text(&a, DIGEST)? == application::text(&b, DIGEST)?;
-        let assets = application::number(&b, "SELECT count(*) FROM assets")?;
+        let same = application::query_string(&a, DIGEST)? == application::query_string(&b, DIGEST)?;
+        let assets = application::query_i64(&b, "SELECT count(*) FROM assets")?;
 
         let expected = report.committed as i64;
-        let suppressed = (self.caught + inbox_duplicates) as i64;
+        let suppressed = (self.unrecorded + inbox_duplicates) as i64;
         let all = |n: i64| (n.to_string(), Some(n == expected));
         let any = |n: i64| (n.to_string(), Some(n > 0));
         let none = |n: usize| (n.to_string(), Some(n == 0));
-        let rows: Vec<Row> = vec![
+        let rows: Vec<SummaryRow> = vec![
             ("committed", any(expected), "events written at plant-a"),
             ("published", all(published), "marked in the outbox with their stream sequence"),
             ("in the stream", all(report.stored as i64), "read back and compared byte by byte"),
             ("applied once", all(applied), "at plant-b"),
             ("lost", none(report.lost.len()), ""),
             ("out of order", none(report.out_of_order.len()), "per aggregate, in the stream"),
-            ("stored twice", none(report.twice.len()), ""),
+            ("stored twice", none(report.duplicated.len()), ""),
             ("applied twice", none((effects - applied).max(0) as usize), ""),
-            ("altered or unknown", none(report.altered.len() + report.unissued.len()), ""),
+            ("altered or unknown", none(report.altered.len() + report.unexpected.len()), ""),
             ("identical assets", (assets.to_string(), Some(same)), "both databases compared row by row"),
             ("kill -9", (self.kills.to_string(), None), ""),
             ("duplicates stopped", any(suppressed), "stored but not yet recorded at a kill, or redelivered"),
@@ -62,15 +62,15 @@ impl Scene {
         for (name, (value, passed), note) in &rows {
             console.row(name, value, *passed, note);
         }
-        if !report.holds() {
+        if !report.passed() {
             console.quote(&report.to_string());
         }
-        Ok(report.holds() && rows.iter().all(|(_, (_, passed), _)| *passed != Some(false)))
+        Ok(report.passed() && rows.iter().all(|(_, (_, passed), _)| *passed != Some(false)))
     }
 }
 
 /// A name, a value with the result of its check (`None` if informational), and a note.
-type Row = (&'static str, (String, Option<bool>), &'static str);
+type SummaryRow = (&'static str, (String, Option<bool>), &'static str);
 
 fn millis(d: Duration) -> String {
     format!("{:.2} ms", d.as_secs_f64() * 1_000.0)

@@ -11,10 +11,10 @@ use std::time::Instant;
 
 use crate::server::NatsServer;
 use crate::workdir::Workdir;
-use crate::{Trouble, finder, wait};
+use crate::{LabError, finder, wait};
 
-use acts::Scene;
-use stage::Stage;
+use acts::Demo;
+use stage::Console;
 
 /// Options for [`run`].
 #[derive(Clone, Copy, Debug)]
@@ -28,19 +28,19 @@ pub struct DemoOptions {
 /// Runs the demo. Returns the exit code: 0 if all checks pass, 69 if no nats-server is available, and 1 if a check or a
 /// step fails.
 pub fn run(options: DemoOptions) -> u8 {
-    let mut console = Stage::new();
-    wait::end_on_interrupt();
-    match play(&mut console, options) {
+    let mut console = Console::new();
+    wait::install_signal_handlers();
+    match run_scenarios(&mut console, options) {
         Ok(true) => 0,
         Ok(false) => 1,
         Err(error) => {
-            console.close(false, &format!("the demo failed: {error}"));
-            if matches!(error, Trouble::NoServer(_)) { 69 } else { 1 }
+            console.finish(false, &format!("the demo failed: {error}"));
+            if matches!(error, LabError::ServerNotFound(_)) { 69 } else { 1 }
         }
     }
 }
 
-fn play(console: &mut Stage, options: DemoOptions) -> Result<bool, Trouble> {
+fn run_scenarios(console: &mut Console, options: DemoOptions) -> Result<bool, LabError> {
     let started = Instant::now();
     console.title(
         "outboxd demo",
@@ -56,23 +56,23 @@ fn play(console: &mut Stage, options: DemoOptions) -> Result<bool, Trouble> {
     if options.keep {
         dir.keep();
     }
-    let nats = NatsServer::start_with(&dir.path().join("nats"), acts::SMALL_MESSAGES)?;
-    console.line(&format!("  nats-server  {} on port {}", finder::said_version(&server), nats.port()));
+    let nats = NatsServer::start_with(&dir.path().join("nats"), acts::INITIAL_PAYLOAD_LIMIT)?;
+    console.line(&format!("  nats-server  {} on port {}", finder::version_string(&server), nats.port()));
     console.line(&format!("  files        {}", dir.path().display()));
 
-    let mut demo = Scene::new(&crate::this_executable()?, dir.path(), nats, options.fast)?;
+    let mut demo = Demo::new(&crate::current_executable()?, dir.path(), nats, options.fast)?;
     demo.commit_and_roll_back(console)?;
     demo.relay_and_apply(console)?;
-    demo.kill_between_ack_and_settle(console)?;
-    demo.take_the_broker_away(console)?;
-    demo.poison(console)?;
+    demo.kill_between_ack_and_record(console)?;
+    demo.broker_outage(console)?;
+    demo.poison_event(console)?;
     demo.reload(console)?;
-    let passed = demo.close(console)?;
+    let passed = demo.verify(console)?;
     if passed {
-        console.close(true, &format!("all checks passed in {:.0} s", started.elapsed().as_secs_f64()));
+        console.finish(true, &format!("all checks passed in {:.0} s", started.elapsed().as_secs_f64()));
     } else {
         dir.keep();
-        console.close(false, &format!("some checks failed; the files are kept in {}", dir.path().display()));
+        console.finish(false, &format!("some checks failed; the files are kept in {}", dir.path().display()));
     }
     if passed && options.keep {
         console.line(&format!("the files are kept in {}", dir.path().display()));

@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::io::{IsTerminal, stdout};
 use std::time::{Duration, Instant};
 
-use crate::{Trouble, print};
+use crate::{LabError, print};
 
 const BOLD: &str = "\x1b[1m";
 const DIM: &str = "\x1b[2m";
@@ -16,21 +16,21 @@ const RED: &str = "\x1b[31m";
 const CYAN: &str = "\x1b[36m";
 
 /// Shorter step durations are not shown.
-const WORTH_TELLING: Duration = Duration::from_millis(100);
+const MIN_SHOWN_DURATION: Duration = Duration::from_millis(100);
 
 /// The demo's output on stdout.
 #[derive(Debug)]
-pub(super) struct Stage {
-    live: bool,
+pub(super) struct Console {
+    is_terminal: bool,
     colour: bool,
-    acts: usize,
+    sections: usize,
 }
 
-impl Stage {
+impl Console {
     pub(super) fn new() -> Self {
         let live = stdout().is_terminal();
         let colour = live && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
-        Self { live, colour, acts: 0 }
+        Self { is_terminal: live, colour, sections: 0 }
     }
 
     pub(super) fn title(&self, title: &str, subtitle: &str) {
@@ -43,9 +43,9 @@ impl Stage {
         print(&(text.join("\n") + "\n"));
     }
 
-    pub(super) fn act(&mut self, heading: &str) {
-        self.acts += 1;
-        let number = self.acts.to_string();
+    pub(super) fn section(&mut self, heading: &str) {
+        self.sections += 1;
+        let number = self.sections.to_string();
         self.line(&format!("\n{}  {}", self.paint(CYAN, &number), self.paint(BOLD, heading)));
     }
 
@@ -53,21 +53,24 @@ impl Stage {
     pub(super) fn step<D: Display>(
         &self,
         progress: &str,
-        work: impl FnOnce() -> Result<D, Trouble>,
-    ) -> Result<(), Trouble> {
-        if self.live {
+        work: impl FnOnce() -> Result<D, LabError>,
+    ) -> Result<(), LabError> {
+        if self.is_terminal {
             print(&format!("   {} {}", self.paint(DIM, "…"), self.paint(DIM, progress)));
         }
         let start = Instant::now();
         let result = work();
-        if self.live {
+        if self.is_terminal {
             print("\r\x1b[2K");
         }
         match result {
             Ok(line) => {
                 let elapsed = start.elapsed();
-                let tail =
-                    if elapsed >= WORTH_TELLING { format!("  {:.1} s", elapsed.as_secs_f64()) } else { String::new() };
+                let tail = if elapsed >= MIN_SHOWN_DURATION {
+                    format!("  {:.1} s", elapsed.as_secs_f64())
+                } else {
+                    String::new()
+                };
                 self.line(&format!("   {} {line}{}", self.paint(GREEN, "✓"), self.paint(DIM, &tail)));
                 Ok(())
             }
@@ -98,7 +101,7 @@ impl Stage {
     }
 
     /// Prints the final line.
-    pub(super) fn close(&self, passed: bool, text: &str) {
+    pub(super) fn finish(&self, passed: bool, text: &str) {
         self.line(&format!("\n{}", self.paint(if passed { GREEN } else { RED }, text)));
     }
 

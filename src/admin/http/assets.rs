@@ -9,18 +9,18 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use serde_json::{Value, json};
 
-use crate::admin::http::body::{self, Media};
-use crate::admin::http::events::{submission, troubled};
-use crate::admin::http::problem::{Problem, bad};
-use crate::admin::http::{Answer, App, json_response};
-use crate::admin::ingest::Patience;
-use crate::database::writer::Kind;
+use crate::admin::http::body::{self, MediaType};
+use crate::admin::http::events::{ingest_problem, submission};
+use crate::admin::http::problem::{Problem, bad_request};
+use crate::admin::http::{AppState, RouteResult, json_response};
+use crate::admin::ingest::WhenBusy;
+use crate::database::writer::JobKind;
 use crate::limits;
-use outboxd_core::envelope::{Envelope, NewEvent, refuse_word};
-use outboxd_core::example::assets::{self, Change, Seen};
-use outboxd_core::example::idempotency::{self, Kept};
-use outboxd_core::headers::Object;
-use outboxd_core::outbox::insert::Extras;
+use outboxd_core::envelope::{Envelope, NewEvent, name_problem};
+use outboxd_core::example::assets::{self, AssetWrite, Precondition};
+use outboxd_core::example::idempotency::{self, StoredResponse};
+use outboxd_core::headers::OrderedObject;
+use outboxd_core::outbox::insert::InsertOptions;
 use outboxd_core::outbox::submit::Submission;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::time;
@@ -29,63 +29,64 @@ use outboxd_core::time;
 type AssetPath = Result<Path<String>, PathRejection>;
 
 /// Returns the current state of an asset.
-pub(super) async fn get(State(app): State<App>, path: AssetPath) -> Answer {
-    let id = id(path)?;
+pub(super) async fn get(State(app): State<AppState>, path: AssetPath) -> RouteResult {
+    let id = parse_id(path)?;
     let asset_id = id.clone();
     let found = app.services.ingest.read(move |conn| {
         let Some(asset) = assets::get(conn, &asset_id)? else { return Ok(None) };
-        let event = assets::event_of(conn, &asset_id, asset.version)?;
+        let event = assets::find_event_id(conn, &asset_id, asset.version)?;
         Ok(Some((asset, event)))
     });
-    let found = found.await.map_err(|error| troubled(&app, &error))?;
-    let (asset, event) = found.ok_or_else(|| missing(StatusCode::NOT_FOUND, &id))?;
-    Ok(respond(&answer(StatusCode::OK, &asset, event.as_deref())))
+    let found = found.await.map_err(|error| ingest_problem(&app, &error))?;
+    let (asset, event) = found.ok_or_else(|| asset_not_found(StatusCode::NOT_FOUND, &id))?;
+    Ok(to_response(&storable_response(StatusCode::OK, &asset, event.as_deref())))
 }
 
 /// Creates an asset, or updates it if the request's precondition holds.
-pub(super) async fn put(State(app): State<App>, path: AssetPath, headers: HeaderMap, body: Body) -> Answer {
-    let (id, seen, key) = match asked(path, &headers) {
+pub(super) async fn put(State(app): State<AppState>, path: AssetPath, headers: HeaderMap, body: Body) -> RouteResult {
+    let (id, seen, key) = match parse_head(path, &headers) {
         Ok(head) => head,
         Err(problem) => return Err(body::linger(body.into_data_stream(), problem).await),
     };
     let (bytes, reservation) = body::read(&app.services.ingest, body, limits::EVENT_BYTES).await?;
-    let (name, material) = content(&bytes)?;
-    let (put, clock) = (Wanted { id, seen, key, name, material }, app.services.clock.clone());
-    let rejection = unpublishable(&put, &submission(&app, Extras::default()));
-    let job = move |tx: &rusqlite::Transaction<'_>| change(tx, &put, rejection.as_deref(), clock.now());
+    let (name, material) = parse_body(&bytes)?;
+    let (put, clock) =
+        (PutRequest { id, precondition: seen, idempotency_key: key, name, material }, app.services.clock.clone());
+    let rejection = rejection_reason(&put, &submission(&app, InsertOptions::default()));
+    let job = move |tx: &rusqlite::Transaction<'_>| apply_put(tx, &put, rejection.as_deref(), clock.now());
     let started = Instant::now();
-    let written = app.services.ingest.write(Kind::Asset, Some(reservation), Patience::None, job).await;
+    let written = app.services.ingest.write(JobKind::Asset, Some(reservation), WhenBusy::Reject, job).await;
     app.services.metrics.ingest_committed(started.elapsed());
-    let response = written.map_err(|error| troubled(&app, &error))??;
-    Ok(respond(&response))
+    let response = written.map_err(|error| ingest_problem(&app, &error))??;
+    Ok(to_response(&response))
 }
 
 /// Parses the asset ID, the precondition and the idempotency key.
-fn asked(path: AssetPath, headers: &HeaderMap) -> Result<(String, Seen, Option<String>), Problem> {
-    let id = id(path)?;
-    Media::of(headers, &[Media::Json])?;
-    Ok((id, seen(headers)?, key(headers)?))
+fn parse_head(path: AssetPath, headers: &HeaderMap) -> Result<(String, Precondition, Option<String>), Problem> {
+    let id = parse_id(path)?;
+    MediaType::from_headers(headers, &[MediaType::Json])?;
+    Ok((id, parse_precondition(headers)?, parse_idempotency_key(headers)?))
 }
 
 /// A parsed `PUT` request.
-struct Wanted {
+struct PutRequest {
     id: String,
-    seen: Seen,
-    key: Option<String>,
+    precondition: Precondition,
+    idempotency_key: Option<String>,
     name: String,
     material: String,
 }
 
 /// Returns why the relay could never publish the event of this change, if there is a reason.
-fn unpublishable(put: &Wanted, submission: &Submission) -> Option<String> {
+fn rejection_reason(put: &PutRequest, submission: &Submission) -> Option<String> {
     // The id and the version are assigned in the transaction; these stand-ins are at least as long.
     let envelope = Envelope {
         event_id: "00000000-0000-0000-0000-000000000000",
-        event_type: if put.seen == Seen::Nothing { "asset.created" } else { "asset.updated" },
+        event_type: if put.precondition == Precondition::Absent { "asset.created" } else { "asset.updated" },
         schema_version: 1,
         aggregate_type: "asset",
         aggregate_id: &put.id,
-        aggregate_version: limits::VERSION,
+        aggregate_version: limits::MAX_VERSION,
         occurred_at: &time::rfc3339(submission.now),
         data: json!({"name": put.name, "material": put.material}),
     };
@@ -98,26 +99,26 @@ fn unpublishable(put: &Wanted, submission: &Submission) -> Option<String> {
         aggregate_version: envelope.aggregate_version,
         payload: json!(envelope).to_string().into(),
     };
-    submission.refusal(&event)
+    submission.rejection_reason(&event)
 }
 
 /// Applies the request in the transaction. The inner error is a rejection.
 ///
 /// The response is stored under the idempotency key only if something was written, so a rejected request is evaluated
 /// again when it is retried.
-fn change(
+fn apply_put(
     tx: &rusqlite::Transaction<'_>,
-    put: &Wanted,
+    put: &PutRequest,
     rejection: Option<&str>,
     now: i64,
 ) -> Result<Result<Value, Problem>, StoreError> {
-    let Wanted { id, seen, key, name, material } = put;
+    let PutRequest { id, precondition: seen, idempotency_key: key, name, material } = put;
     // The precondition is left out, because a client that missed the response may have read the asset again since.
     let request = json!({"put": id, "name": name, "material": material}).to_string();
     if let Some(key) = key
-        && let Some(stored) = idempotency::recall(tx, key, now)?
+        && let Some(stored) = idempotency::find(tx, key, now)?
     {
-        let response = serde_json::from_str(&stored.answer).ok().filter(|_| stored.request == request);
+        let response = serde_json::from_str(&stored.response).ok().filter(|_| stored.request == request);
         let detail = "this Idempotency-Key was used for a different request in the last 24 h; use a new key";
         return Ok(response.ok_or_else(|| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)));
     }
@@ -125,64 +126,67 @@ fn change(
         return Ok(Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, reason)));
     }
     let response = match assets::put(tx, id, seen, name, material, now)? {
-        Change::Conflict { current } => {
+        AssetWrite::Conflict { current } => {
             let detail =
                 format!("asset {id} is at version {current}; nothing was written, read it again before retrying");
             return Ok(Err(Problem::new(StatusCode::PRECONDITION_FAILED, detail)
                 .with("asset_id", id.as_str())
                 .with("version", current)
-                .header(header::ETAG, tag(current))));
+                .header(header::ETAG, etag(current))));
         }
-        Change::Missing => return Ok(Err(missing(StatusCode::PRECONDITION_FAILED, id))),
-        Change::Written { asset, event_id } => {
-            let code = if *seen == Seen::Nothing { StatusCode::CREATED } else { StatusCode::OK };
-            answer(code, &asset, Some(&event_id))
+        AssetWrite::Missing => return Ok(Err(asset_not_found(StatusCode::PRECONDITION_FAILED, id))),
+        AssetWrite::Written { asset, event_id } => {
+            let code = if *seen == Precondition::Absent { StatusCode::CREATED } else { StatusCode::OK };
+            storable_response(code, &asset, Some(&event_id))
         }
     };
     if let Some(key) = key {
-        idempotency::keep(tx, key, &Kept { request, answer: response.to_string() }, now)?;
+        idempotency::store(tx, key, &StoredResponse { request, response: response.to_string() }, now)?;
     }
     Ok(Ok(response))
 }
 
 /// Returns the status and body of a response as JSON, so that it can be stored under an idempotency key.
-fn answer(code: StatusCode, asset: &assets::Asset, event_id: Option<&str>) -> Value {
+fn storable_response(code: StatusCode, asset: &assets::Asset, event_id: Option<&str>) -> Value {
     json!({"status": code.as_u16(), "body": {
         "asset_id": asset.asset_id, "name": asset.name, "material": asset.material, "version": asset.version,
         "event_id": event_id,
     }})
 }
 
-fn respond(stored: &Value) -> Response {
+fn to_response(stored: &Value) -> Response {
     let code = stored["status"].as_u64().and_then(|code| StatusCode::from_u16(code as u16).ok());
     let mut response = json_response(code.unwrap_or(StatusCode::OK), &stored["body"]);
     if let Some(version) = stored["body"]["version"].as_i64() {
-        response.headers_mut().insert(header::ETAG, tag(version));
+        response.headers_mut().insert(header::ETAG, etag(version));
     }
     response
 }
 
-fn tag(version: i64) -> HeaderValue {
+fn etag(version: i64) -> HeaderValue {
     HeaderValue::from_str(&format!("\"{version}\"")).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
-fn missing(status: StatusCode, id: &str) -> Problem {
+fn asset_not_found(status: StatusCode, id: &str) -> Problem {
     Problem::new(status, format!("there is no asset {id}")).with("asset_id", id)
 }
 
-fn id(path: AssetPath) -> Result<String, Problem> {
-    let Path(id) = path.map_err(|rejection| bad(format!("invalid asset id: {}", rejection.body_text())))?;
-    if refuse_word(&id).is_some() {
-        return Err(bad(format!("an asset id must have 1 to {} characters and no NUL byte", limits::WORD)));
+fn parse_id(path: AssetPath) -> Result<String, Problem> {
+    let Path(id) = path.map_err(|rejection| bad_request(format!("invalid asset id: {}", rejection.body_text())))?;
+    if name_problem(&id).is_some() {
+        return Err(bad_request(format!(
+            "an asset id must have 1 to {} characters and no NUL byte",
+            limits::NAME_CHARS
+        )));
     }
     Ok(id)
 }
 
 /// Parses `If-Match` and `If-None-Match`. Exactly one of them is required.
-fn seen(headers: &HeaderMap) -> Result<Seen, Problem> {
+fn parse_precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
     let list = |name: HeaderName| -> Result<Option<String>, Problem> {
         let values: Result<Vec<&str>, _> = headers.get_all(&name).iter().map(HeaderValue::to_str).collect();
-        let values = values.map_err(|_| bad("an entity tag must be a quoted version, such as \"3\""))?;
+        let values = values.map_err(|_| bad_request("an entity tag must be a quoted version, such as \"3\""))?;
         Ok((!values.is_empty()).then(|| values.join(",")))
     };
     match (list(header::IF_MATCH)?, list(header::IF_NONE_MATCH)?) {
@@ -190,22 +194,24 @@ fn seen(headers: &HeaderMap) -> Result<Seen, Problem> {
             let detail = "a precondition is required: If-Match: \"VERSION\" to update, or If-None-Match: * to create";
             Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, detail))
         }
-        (None, Some(none)) if none.trim() == "*" => Ok(Seen::Nothing),
-        (None, Some(_)) => Err(bad("If-None-Match supports only *, which creates the asset if it does not exist")),
-        (Some(_), Some(_)) => Err(bad("send either If-Match or If-None-Match, not both")),
-        (Some(tags), None) if tags.trim() == "*" => Ok(Seen::Any),
+        (None, Some(none)) if none.trim() == "*" => Ok(Precondition::Absent),
+        (None, Some(_)) => {
+            Err(bad_request("If-None-Match supports only *, which creates the asset if it does not exist"))
+        }
+        (Some(_), Some(_)) => Err(bad_request("send either If-Match or If-None-Match, not both")),
+        (Some(tags), None) if tags.trim() == "*" => Ok(Precondition::Exists),
         (Some(tags), None) => {
-            let versions = versions(&tags);
+            let versions = parse_versions(&tags);
             versions
-                .map(Seen::Versions)
-                .ok_or_else(|| bad("If-Match must be * or a list of quoted versions, such as \"3\""))
+                .map(Precondition::Versions)
+                .ok_or_else(|| bad_request("If-Match must be * or a list of quoted versions, such as \"3\""))
         }
     }
 }
 
 /// Parses a list of entity tags into versions. Weak tags (RFC 9110, 13.1.1) and tags that are not versions match
 /// nothing.
-fn versions(tags: &str) -> Option<Vec<i64>> {
+fn parse_versions(tags: &str) -> Option<Vec<i64>> {
     let mut versions = Vec::new();
     let mut rest = tags.trim();
     loop {
@@ -222,28 +228,28 @@ fn versions(tags: &str) -> Option<Vec<i64>> {
 }
 
 /// Parses `Idempotency-Key`, with or without the quotes of a structured field.
-fn key(headers: &HeaderMap) -> Result<Option<String>, Problem> {
+fn parse_idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Problem> {
     let mut values = headers.get_all("idempotency-key").iter();
     let Some(value) = values.next() else { return Ok(None) };
     let text = value.to_str().unwrap_or("").trim();
     let bare = text.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(text);
     if bare.is_empty() || bare.len() > 255 || values.next().is_some() {
-        return Err(bad("Idempotency-Key must appear once and have 1 to 255 ASCII characters"));
+        return Err(bad_request("Idempotency-Key must appear once and have 1 to 255 ASCII characters"));
     }
     Ok(Some(bare.to_owned()))
 }
 
 /// Parses a JSON object with exactly the members `name` and `material`.
-fn content(bytes: &[u8]) -> Result<(String, String), Problem> {
+fn parse_body(bytes: &[u8]) -> Result<(String, String), Problem> {
     let invalid = |pointer: &str, detail: String| {
         Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail).with("pointer", pointer))
     };
-    let Object(members) = match serde_json::from_str(body::json_text(bytes)?) {
+    let OrderedObject(members) = match serde_json::from_str(body::json_text(bytes)?) {
         Ok(members) => members,
         Err(error) if error.is_data() => {
             return invalid("", "an asset must be a JSON object with name and material".into());
         }
-        Err(error) => return Err(bad(format!("invalid JSON: {error}"))),
+        Err(error) => return Err(bad_request(format!("invalid JSON: {error}"))),
     };
     let (mut name, mut material) = (None, None);
     for (member, value) in members {
@@ -254,7 +260,7 @@ fn content(bytes: &[u8]) -> Result<(String, String), Problem> {
             _ => return invalid(&pointer, format!("unknown member {member:?}; an asset has name and material")),
         };
         let Value::String(text) = value else { return invalid(&pointer, format!("{member} must be a string")) };
-        if let Some(reason) = refuse_word(&text) {
+        if let Some(reason) = name_problem(&text) {
             return invalid(&pointer, format!("{member} {reason}"));
         }
         if field.replace(text).is_some() {
@@ -272,38 +278,43 @@ fn content(bytes: &[u8]) -> Result<(String, String), Problem> {
 mod tests {
     use super::*;
 
-    fn parse(pairs: &[(HeaderName, &'static str)]) -> Result<Seen, u16> {
+    fn parse(pairs: &[(HeaderName, &'static str)]) -> Result<Precondition, u16> {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
             headers.append(name.clone(), HeaderValue::from_static(value));
         }
-        seen(&headers).map_err(|problem| problem.status.as_u16())
+        parse_precondition(&headers).map_err(|problem| problem.status.as_u16())
     }
 
     #[test]
     fn preconditions_are_parsed_as_versions() {
         use header::{IF_MATCH, IF_NONE_MATCH};
         assert_eq!(parse(&[]), Err(428));
-        assert_eq!(parse(&[(IF_NONE_MATCH, "*")]), Ok(Seen::Nothing));
-        assert_eq!(parse(&[(IF_MATCH, "*")]), Ok(Seen::Any));
+        assert_eq!(parse(&[(IF_NONE_MATCH, "*")]), Ok(Precondition::Absent));
+        assert_eq!(parse(&[(IF_MATCH, "*")]), Ok(Precondition::Exists));
         let versions = |tags: &'static str| parse(&[(IF_MATCH, tags)]);
-        assert_eq!(versions("\"3\""), Ok(Seen::Versions(vec![3])));
-        assert_eq!(versions(" \"3\" , \"4\",W/\"5\""), Ok(Seen::Versions(vec![3, 4])), "a weak tag matches nothing");
+        assert_eq!(versions("\"3\""), Ok(Precondition::Versions(vec![3])));
+        assert_eq!(
+            versions(" \"3\" , \"4\",W/\"5\""),
+            Ok(Precondition::Versions(vec![3, 4])),
+            "a weak tag matches nothing"
+        );
         for other in ["\"\"", "\"x\"", "\"1.5\"", "\"-1\"", "\"03\"", "\"9223372036854775808\"", "\"a,b\""] {
-            assert_eq!(versions(other), Ok(Seen::Versions(vec![])), "{other} matches no version");
+            assert_eq!(versions(other), Ok(Precondition::Versions(vec![])), "{other} matches no version");
         }
         for bad in ["3", "", "\"3", "\"3\" \"4\"", "\"3\",", "many", "'3'"] {
             assert_eq!(versions(bad), Err(400), "{bad}");
         }
-        assert_eq!(parse(&[(IF_MATCH, "\"3\""), (IF_MATCH, "\"4\"")]), Ok(Seen::Versions(vec![3, 4])));
+        assert_eq!(parse(&[(IF_MATCH, "\"3\""), (IF_MATCH, "\"4\"")]), Ok(Precondition::Versions(vec![3, 4])));
         assert_eq!(parse(&[(IF_NONE_MATCH, "\"3\"")]), Err(400));
         assert_eq!(parse(&[(IF_MATCH, "*"), (IF_NONE_MATCH, "*")]), Err(400));
     }
 
     #[test]
     fn asset_body_requires_exactly_name_and_material() {
-        let read =
-            |text: &str| content(text.as_bytes()).map_err(|p| (p.status.as_u16(), p.json().get("pointer").cloned()));
+        let read = |text: &str| {
+            parse_body(text.as_bytes()).map_err(|p| (p.status.as_u16(), p.to_json().get("pointer").cloned()))
+        };
         assert_eq!(read(r#"{"material":"S45C","name":"油圧"}"#), Ok(("油圧".into(), "S45C".into())));
         assert_eq!(read("{").unwrap_err(), (400, None));
         for (text, pointer) in [
@@ -328,7 +339,7 @@ mod tests {
             for value in values {
                 headers.append("idempotency-key", HeaderValue::from_static(value));
             }
-            key(&headers).map_err(|problem| problem.status.as_u16())
+            parse_idempotency_key(&headers).map_err(|problem| problem.status.as_u16())
         };
         assert_eq!(parse(&[]), Ok(None));
         assert_eq!(parse(&["abc-1"]), Ok(Some("abc-1".into())));

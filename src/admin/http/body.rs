@@ -8,14 +8,14 @@ use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::admin::http::problem::{Problem, bad};
-use crate::admin::ingest::{Ingest, Reserved};
+use crate::admin::http::problem::{Problem, bad_request};
+use crate::admin::ingest::{BytesPermit, Ingest};
 use crate::limits;
 use outboxd_core::envelope::json;
 
 /// The media types that the API accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Media {
+pub(super) enum MediaType {
     Json,
     /// One JSON text per line.
     Ndjson,
@@ -23,15 +23,15 @@ pub(super) enum Media {
     CloudEventBatch,
 }
 
-impl Media {
+impl MediaType {
     /// Returns the request's media type, or a 415 if it is not in `supported`, not UTF-8, or compressed.
-    pub(super) fn of(headers: &HeaderMap, supported: &[Media]) -> Result<Self, Problem> {
+    pub(super) fn from_headers(headers: &HeaderMap, supported: &[MediaType]) -> Result<Self, Problem> {
         let names: Vec<&str> = supported.iter().map(|m| m.name()).collect();
         let reject = |detail: String| {
             let accepted = HeaderValue::from_str(&names.join(", ")).expect("media types are ASCII");
             Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail).header(header::ACCEPT, accepted)
         };
-        refuse_compressed(headers)?;
+        reject_compressed(headers)?;
         let content_type = headers.get(header::CONTENT_TYPE).map(|v| v.to_str().unwrap_or("")).unwrap_or("");
         let mut parts = content_type.split(';').map(str::trim);
         let essence = parts.next().unwrap_or("");
@@ -52,10 +52,10 @@ impl Media {
 
     fn name(self) -> &'static str {
         match self {
-            Media::Json => "application/json",
-            Media::Ndjson => "application/x-ndjson",
-            Media::CloudEvent => "application/cloudevents+json",
-            Media::CloudEventBatch => "application/cloudevents-batch+json",
+            MediaType::Json => "application/json",
+            MediaType::Ndjson => "application/x-ndjson",
+            MediaType::CloudEvent => "application/cloudevents+json",
+            MediaType::CloudEventBatch => "application/cloudevents-batch+json",
         }
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn is_cloudevents_type(headers: &HeaderMap) -> bool {
     start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
 }
 
-pub(super) fn refuse_compressed(headers: &HeaderMap) -> Result<(), Problem> {
+pub(super) fn reject_compressed(headers: &HeaderMap) -> Result<(), Problem> {
     match headers.get(header::CONTENT_ENCODING) {
         Some(encoding) if !encoding.as_bytes().eq_ignore_ascii_case(b"identity") => {
             let detail = "compressed bodies are not supported; remove Content-Encoding";
@@ -80,11 +80,11 @@ pub(super) fn refuse_compressed(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// Returns a JSON body as text, without a byte order mark or surrounding white space.
 pub(super) fn json_text(bytes: &[u8]) -> Result<&str, Problem> {
-    json::text(bytes).map_err(|error| bad(format!("the body is {error}")))
+    json::text(bytes).map_err(|error| bad_request(format!("the body is {error}")))
 }
 
 /// Reads a whole body of at most `limit` bytes. The returned reservation counts it against the shared buffer budget.
-pub(super) async fn read(ingest: &Ingest, body: Body, limit: usize) -> Result<(Bytes, Reserved), Problem> {
+pub(super) async fn read(ingest: &Ingest, body: Body, limit: usize) -> Result<(Bytes, BytesPermit), Problem> {
     let too_large =
         || Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body exceeds the limit of {limit} bytes"));
     // An oversized `Content-Length` is rejected before anything is buffered.
@@ -93,25 +93,25 @@ pub(super) async fn read(ingest: &Ingest, body: Body, limit: usize) -> Result<(B
     if announced > limit as u64 {
         return Err(linger(body, too_large()).await);
     }
-    let deadline = Instant::now() + limits::HTTP_BODY_TIME;
-    let Some(mut reservation) = ingest.hold(0) else { return Err(crowded()) };
+    let deadline = Instant::now() + limits::HTTP_BODY_TIMEOUT;
+    let Some(mut reservation) = ingest.reserve_bytes(0) else { return Err(buffers_full()) };
     let mut buffer = BytesMut::new();
     loop {
         let chunk = match timeout_at(deadline, body.next()).await {
             Ok(Some(Ok(chunk))) => chunk,
             Ok(None) => break,
             Ok(Some(Err(error))) => {
-                return Err(bad(format!("the body is incomplete: {error}; nothing was written")));
+                return Err(bad_request(format!("the body is incomplete: {error}; nothing was written")));
             }
             Err(_) => {
-                let detail = format!("the body was not received within {} s", limits::HTTP_BODY_TIME.as_secs());
+                let detail = format!("the body was not received within {} s", limits::HTTP_BODY_TIMEOUT.as_secs());
                 return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, detail));
             }
         };
         let extra = if buffer.len() + chunk.len() > limit {
             Err(too_large())
         } else {
-            ingest.hold(chunk.len()).ok_or_else(crowded)
+            ingest.reserve_bytes(chunk.len()).ok_or_else(buffers_full)
         };
         match extra {
             Ok(extra) => reservation.merge(extra),
@@ -127,13 +127,13 @@ pub(super) async fn read(ingest: &Ingest, body: Body, limit: usize) -> Result<(B
 }
 
 /// Returns the response to a request that would exceed the shared buffer budget.
-pub(super) fn crowded() -> Problem {
+pub(super) fn buffers_full() -> Problem {
     Problem::new(StatusCode::TOO_MANY_REQUESTS, "too much request data is already buffered; nothing was written")
         .retry_after(1)
 }
 
 /// Rejects a request whose body has not been read.
-pub(super) async fn drained(request: Request, problem: Problem) -> Response {
+pub(super) async fn discard_and_reject(request: Request, problem: Problem) -> Response {
     // A client that sent `Expect: 100-continue` gets the response before it sends the body.
     if !request.headers().contains_key(header::EXPECT) {
         discard(request.into_body().into_data_stream()).await;
@@ -161,5 +161,5 @@ pub(super) async fn discard(mut body: BodyDataStream) {
         }
     };
     // The response is sent even if this times out.
-    let _ = timeout(limits::HTTP_LINGER_TIME, rest).await;
+    let _ = timeout(limits::HTTP_LINGER_TIMEOUT, rest).await;
 }

@@ -31,23 +31,23 @@ use crate::admin::http::listener::{Listener, Peer};
 use crate::limits;
 
 /// How long open connections get to finish when the listener is replaced or the daemon stops.
-const LEAVE: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves connections until `stop` is cancelled or the socket file is removed, then lets requests in progress finish.
 pub(super) async fn serve(listener: Listener, router: Router, stop: &CancellationToken) {
-    let table = Arc::new(Room::default());
+    let table = Arc::new(ConnectionTable::default());
     let mut tasks = JoinSet::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            () = listener.lost() => {
+            () = listener.socket_removed() => {
                 tracing::warn!("the HTTP socket file was removed; recreating it");
                 break;
             }
             Some(_) = tasks.join_next() => {}
             (stream, peer) = listener.accept() => {
-                let (handle, evict) = table.seat(peer);
-                let serve = serve_one(Connection::new(stream), handle, router.clone(), stop.clone());
+                let (handle, evict) = table.insert(peer);
+                let serve = serve_connection(IdleTimeoutStream::new(stream), handle, router.clone(), stop.clone());
                 tasks.spawn(evict.run_until_cancelled_owned(serve));
             }
         }
@@ -55,10 +55,15 @@ pub(super) async fn serve(listener: Listener, router: Router, stop: &Cancellatio
     drop(listener);
     let rest = async { while tasks.join_next().await.is_some() {} };
     // Connections that are still open after the timeout are aborted.
-    let _ = tokio::time::timeout(LEAVE, rest).await;
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, rest).await;
 }
 
-async fn serve_one(connection: Connection, handle: Guest, router: Router, stop: CancellationToken) {
+async fn serve_connection(
+    connection: IdleTimeoutStream,
+    handle: ConnectionHandle,
+    router: Router,
+    stop: CancellationToken,
+) {
     let (handle, router) = (Arc::new(handle), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(handle.clone());
@@ -66,7 +71,7 @@ async fn serve_one(connection: Connection, handle: Guest, router: Router, stop: 
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(limits::HTTP_IDLE)
+        .header_read_timeout(limits::HTTP_IDLE_TIMEOUT)
         .max_headers(limits::HTTP_HEADERS)
         .max_header_size(limits::HTTP_BUFFER)
         .max_buf_size(limits::HTTP_BUFFER)
@@ -83,55 +88,55 @@ async fn serve_one(connection: Connection, handle: Guest, router: Router, stop: 
 
 /// The open connections of one listener.
 #[derive(Default)]
-struct Room(Mutex<Vec<Seat>>);
+struct ConnectionTable(Mutex<Vec<ConnectionSlot>>);
 
-struct Seat {
+struct ConnectionSlot {
     peer: Peer,
     /// Whether a request is in progress, which protects the connection from eviction.
-    at_work: bool,
+    is_busy: bool,
     /// When the connection last became idle or busy.
     since: Instant,
-    leave: CancellationToken,
+    evict: CancellationToken,
 }
 
-impl Room {
-    fn seats(&self) -> MutexGuard<'_, Vec<Seat>> {
+impl ConnectionTable {
+    fn slots(&self) -> MutexGuard<'_, Vec<ConnectionSlot>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a connection, and returns its handle and the token that signals its eviction.
     ///
     /// If the table is full, the peer with the most idle connections loses the one that has been idle longest.
-    fn seat(self: &Arc<Self>, peer: Peer) -> (Guest, CancellationToken) {
-        let mut slots = self.seats();
+    fn insert(self: &Arc<Self>, peer: Peer) -> (ConnectionHandle, CancellationToken) {
+        let mut slots = self.slots();
         if slots.len() >= limits::HTTP_CONNECTIONS {
-            let is_idle = |slot: &&Seat| !slot.at_work;
+            let is_idle = |slot: &&ConnectionSlot| !slot.is_busy;
             let idle_count = |peer: Peer| slots.iter().filter(is_idle).filter(|slot| slot.peer == peer).count();
             let idle = slots.iter().enumerate().filter(|(_, slot)| is_idle(slot));
             let victim =
                 idle.max_by_key(|(_, slot)| (idle_count(slot.peer), Reverse(slot.since))).map(|(index, _)| index);
             // The request limit is below the connection limit, so there is always an idle connection.
             if let Some(index) = victim {
-                slots.swap_remove(index).leave.cancel();
+                slots.swap_remove(index).evict.cancel();
             }
         }
         let leave = CancellationToken::new();
-        slots.push(Seat { peer, at_work: false, since: Instant::now(), leave: leave.clone() });
-        (Guest { room: self.clone(), peer, leave: leave.clone() }, leave)
+        slots.push(ConnectionSlot { peer, is_busy: false, since: Instant::now(), evict: leave.clone() });
+        (ConnectionHandle { table: self.clone(), peer, evict: leave.clone() }, leave)
     }
 }
 
 /// A connection's entry in the [`ConnectionTable`]. Dropping it frees the slot.
-pub(super) struct Guest {
-    room: Arc<Room>,
+pub(super) struct ConnectionHandle {
+    table: Arc<ConnectionTable>,
     peer: Peer,
     /// Also identifies the slot in the table.
-    leave: CancellationToken,
+    evict: CancellationToken,
 }
 
-impl Guest {
+impl ConnectionHandle {
     /// Returns the peer's user ID if it is connected through a Unix socket.
-    pub(super) fn user(&self) -> Option<u32> {
+    pub(super) fn peer_uid(&self) -> Option<u32> {
         match self.peer {
             Peer::User(uid) => Some(uid),
             Peer::Address(_) => None,
@@ -139,32 +144,32 @@ impl Guest {
     }
 
     /// Marks the connection as busy. Returns `None` if [`limits::HTTP_REQUESTS`] requests are already in progress.
-    pub(super) fn work(self: &Arc<Self>) -> Option<Work> {
-        let has_capacity = self.room.seats().iter().filter(|slot| slot.at_work).count() < limits::HTTP_REQUESTS;
+    pub(super) fn begin_request(self: &Arc<Self>) -> Option<RequestGuard> {
+        let has_capacity = self.table.slots().iter().filter(|slot| slot.is_busy).count() < limits::HTTP_REQUESTS;
         has_capacity.then(|| {
-            self.set(true);
-            Work(self.clone())
+            self.set_busy(true);
+            RequestGuard(self.clone())
         })
     }
 
-    fn set(&self, is_busy: bool) {
-        if let Some(slot) = self.room.seats().iter_mut().find(|slot| slot.leave == self.leave) {
-            (slot.at_work, slot.since) = (is_busy, Instant::now());
+    fn set_busy(&self, is_busy: bool) {
+        if let Some(slot) = self.table.slots().iter_mut().find(|slot| slot.evict == self.evict) {
+            (slot.is_busy, slot.since) = (is_busy, Instant::now());
         }
     }
 }
 
-impl Drop for Guest {
+impl Drop for ConnectionHandle {
     fn drop(&mut self) {
-        self.room.seats().retain(|slot| slot.leave != self.leave);
+        self.table.slots().retain(|slot| slot.evict != self.evict);
     }
 }
 
 /// Keeps a connection marked as busy until the whole response has been passed to it.
-pub(super) struct Work(Arc<Guest>);
+pub(super) struct RequestGuard(Arc<ConnectionHandle>);
 
-impl Work {
-    pub(super) fn until_sent(self, response: Response) -> Response {
+impl RequestGuard {
+    pub(super) fn attach_to(self, response: Response) -> Response {
         response.map(|body| {
             Body::new(body.map_err(move |error| {
                 // Move the guard into the body, so that both are dropped together.
@@ -175,48 +180,48 @@ impl Work {
     }
 }
 
-impl Drop for Work {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.0.set(false);
+        self.0.set_busy(false);
     }
 }
 
 /// A stream that fails after [`limits::HTTP_IDLE_TIMEOUT`] without a read or write.
-struct Connection {
+struct IdleTimeoutStream {
     stream: Either<TcpStream, UnixStream>,
     idle: Pin<Box<Sleep>>,
 }
 
-impl Connection {
+impl IdleTimeoutStream {
     fn new(stream: Either<TcpStream, UnixStream>) -> Self {
-        Self { stream, idle: Box::pin(tokio::time::sleep(limits::HTTP_IDLE)) }
+        Self { stream, idle: Box::pin(tokio::time::sleep(limits::HTTP_IDLE_TIMEOUT)) }
     }
 
-    fn watch<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn apply_timeout<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if polled.is_ready() {
-            self.idle.as_mut().reset(Instant::now() + limits::HTTP_IDLE);
+            self.idle.as_mut().reset(Instant::now() + limits::HTTP_IDLE_TIMEOUT);
             return polled;
         }
         self.idle.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for IdleTimeoutStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
-        self.watch(cx, polled)
+        self.apply_timeout(cx, polled)
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for IdleTimeoutStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.watch(cx, polled)
+        self.apply_timeout(cx, polled)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_flush(cx);
-        self.watch(cx, polled)
+        self.apply_timeout(cx, polled)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

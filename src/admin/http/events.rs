@@ -14,111 +14,139 @@ use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::admin::http::body::{self, Media};
-use crate::admin::http::problem::{Problem, bad};
-use crate::admin::http::{Answer, App, json_response, stream, trace_context};
-use crate::admin::ingest::{IngestError, Patience, Reserved};
-use crate::database::writer::Kind;
+use crate::admin::http::body::{self, MediaType};
+use crate::admin::http::problem::{Problem, bad_request};
+use crate::admin::http::{AppState, RouteResult, json_response, stream, trace_context};
+use crate::admin::ingest::{BytesPermit, IngestError, WhenBusy};
+use crate::database::writer::JobKind;
 use crate::limits;
-use crate::telemetry::metrics::{Taken, Turned};
-use outboxd_core::envelope::{self, Accept, Document, Fault, Posted, cloudevent};
-use outboxd_core::outbox::insert::{Enqueued, Extras};
+use crate::telemetry::metrics::{IngestResult, RejectReason};
+use outboxd_core::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, SubmittedEvent, cloudevent};
+use outboxd_core::outbox::insert::{InsertOptions, InsertResult};
 use outboxd_core::outbox::submit::Submission;
 use outboxd_core::{headers, time};
 
 /// How a request carries its events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
+enum ContentMode {
     /// One JSON document: an event or an array.
-    Document(Accept),
+    Document(AcceptedFormats),
     Ndjson,
     /// A CloudEvent with its attributes in `ce-*` headers and its data in the body.
     Binary,
 }
 
 /// Handles `POST /v1/events`.
-pub(super) async fn post(State(app): State<App>, headers: HeaderMap, body: Body) -> Answer {
-    let (mode, extras) = match mode(&headers).and_then(|mode| Ok((mode, extras(&headers)?))) {
+pub(super) async fn post(State(app): State<AppState>, headers: HeaderMap, body: Body) -> RouteResult {
+    let (mode, extras) = match content_mode(&headers).and_then(|mode| Ok((mode, parse_extras(&headers)?))) {
         Ok(parsed) => parsed,
         Err(problem) => return Err(body::linger(body.into_data_stream(), problem).await),
     };
-    if mode == Mode::Ndjson {
+    if mode == ContentMode::Ndjson {
         return Ok(stream::serve(&app, extras, body));
     }
     let (bytes, reservation) = body::read(&app.services.ingest, body, limits::HTTP_BODY).await?;
     match parse(mode, &headers, &bytes, &app.services.ingest.source()) {
-        Ok(Document::One(event)) => one(&app, event, extras, reservation).await,
-        Ok(Document::Many(events)) => many(&app, events, extras, reservation).await,
+        Ok(EventDocument::One(event)) => insert_one(&app, event, extras, reservation).await,
+        Ok(EventDocument::Many(events)) => insert_many(&app, events, extras, reservation).await,
         Err((index, fault)) => {
-            app.services.metrics.ingested(Taken::refused, 1);
-            Err(Problem::of_fault(&fault).with("index", index))
+            app.services.metrics.ingested(IngestResult::refused, 1);
+            Err(Problem::from_invalid_event(&fault).with("index", index))
         }
     }
 }
 
 /// As the CloudEvents HTTP binding specifies, a CloudEvents media type takes precedence over `ce-*` headers.
-fn mode(headers: &HeaderMap) -> Result<Mode, Problem> {
+fn content_mode(headers: &HeaderMap) -> Result<ContentMode, Problem> {
     if headers.contains_key("ce-specversion") && !body::is_cloudevents_type(headers) {
-        return body::refuse_compressed(headers).map(|()| Mode::Binary);
+        return body::reject_compressed(headers).map(|()| ContentMode::Binary);
     }
-    Ok(match Media::of(headers, &[Media::Json, Media::Ndjson, Media::CloudEvent, Media::CloudEventBatch])? {
-        Media::Json => Mode::Document(Accept::Any),
-        Media::Ndjson => Mode::Ndjson,
-        Media::CloudEvent | Media::CloudEventBatch => Mode::Document(Accept::CloudEvents),
-    })
+    Ok(
+        match MediaType::from_headers(
+            headers,
+            &[MediaType::Json, MediaType::Ndjson, MediaType::CloudEvent, MediaType::CloudEventBatch],
+        )? {
+            MediaType::Json => ContentMode::Document(AcceptedFormats::Any),
+            MediaType::Ndjson => ContentMode::Ndjson,
+            MediaType::CloudEvent | MediaType::CloudEventBatch => ContentMode::Document(AcceptedFormats::CloudEvents),
+        },
+    )
 }
 
-fn parse(mode: Mode, headers: &HeaderMap, bytes: &Bytes, source: &str) -> Result<Document, (Option<usize>, Fault)> {
+fn parse(
+    mode: ContentMode,
+    headers: &HeaderMap,
+    bytes: &Bytes,
+    source: &str,
+) -> Result<EventDocument, (Option<usize>, EnvelopeError)> {
     let binary = || {
         let fields: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-        cloudevent::binary(&fields, bytes, source).map(Document::One).map_err(|fault| (None, fault))
+        cloudevent::parse_binary_mode(&fields, bytes, source).map(EventDocument::One).map_err(|fault| (None, fault))
     };
-    let Mode::Document(accept) = mode else { return binary() };
-    match envelope::document(bytes, accept, source) {
+    let ContentMode::Document(accept) = mode else { return binary() };
+    match envelope::parse_document(bytes, accept, source) {
         // A binary CloudEvent without `ce-specversion`: report that, not the missing `event_id`.
-        Err((None, Fault::Invalid { .. })) if accept == Accept::Any && headers.contains_key("ce-id") => binary(),
+        Err((None, EnvelopeError::Invalid { .. }))
+            if accept == AcceptedFormats::Any && headers.contains_key("ce-id") =>
+        {
+            binary()
+        }
         parsed => parsed,
     }
 }
 
 /// Combines the request's headers with the limits that are currently in force.
-pub(super) fn submission(app: &App, extras: Extras) -> Submission {
-    let largest = app.services.board.write(|status| status.nats_takes);
+pub(super) fn submission(app: &AppState, extras: InsertOptions) -> Submission {
+    let largest = app.services.shared_status.update(|status| status.max_message_bytes);
     let subjects = app.services.ingest.subject_rule();
-    Submission { extras: Extras { largest, ..extras }, subjects, now: app.services.clock.now() }
+    Submission {
+        extras: InsertOptions { max_message_size: largest, ..extras },
+        subjects,
+        now: app.services.clock.now(),
+    }
 }
 
-async fn one(app: &App, event: Posted, extras: Extras, reservation: Reserved) -> Answer {
+async fn insert_one(
+    app: &AppState,
+    event: SubmittedEvent,
+    extras: InsertOptions,
+    reservation: BytesPermit,
+) -> RouteResult {
     let (started, event, submission) = (Instant::now(), Arc::new(event), submission(app, extras));
     let shared = Arc::clone(&event);
     let job = move |tx: &rusqlite::Transaction<'_>| submission.insert(tx, &shared);
-    let result = app.services.ingest.write(Kind::Enqueue, Some(reservation), Patience::None, job).await;
-    let result = result.map_err(|error| troubled(app, &error))?;
-    count(app, std::slice::from_ref(&result), started);
-    let (code, label) = taken(&event, &result, "")?;
+    let result = app.services.ingest.write(JobKind::Enqueue, Some(reservation), WhenBusy::Reject, job).await;
+    let result = result.map_err(|error| ingest_problem(app, &error))?;
+    record_metrics(app, std::slice::from_ref(&result), started);
+    let (code, label) = insert_status(&event, &result, "")?;
     Ok(json_response(code, &json!({"result": label, "event_id": event.event_id()})))
 }
 
-async fn many(app: &App, events: Vec<Posted>, extras: Extras, reservation: Reserved) -> Answer {
+async fn insert_many(
+    app: &AppState,
+    events: Vec<SubmittedEvent>,
+    extras: InsertOptions,
+    reservation: BytesPermit,
+) -> RouteResult {
     let (started, events, submission) = (Instant::now(), Arc::new(events), submission(app, extras));
     let shared = Arc::clone(&events);
     let job = move |tx: &rusqlite::Transaction<'_>| submission.insert_all(tx, &shared);
-    let result = app.services.ingest.write(Kind::Enqueue, Some(reservation), Patience::None, job).await;
-    match result.map_err(|error| troubled(app, &error))? {
+    let result = app.services.ingest.write(JobKind::Enqueue, Some(reservation), WhenBusy::Reject, job).await;
+    match result.map_err(|error| ingest_problem(app, &error))? {
         Ok(inserted) => {
-            count(app, &inserted, started);
+            record_metrics(app, &inserted, started);
             let mut results = Vec::with_capacity(inserted.len());
             for (event, result) in events.iter().zip(&inserted) {
                 // This cannot fail: one rejected event fails the whole array and is handled below.
-                let (_, label) = taken(event, result, "")?;
+                let (_, label) = insert_status(event, result, "")?;
                 results.push(json!({"result": label, "event_id": event.event_id()}));
             }
-            let code = if inserted.contains(&Enqueued::Created) { StatusCode::CREATED } else { StatusCode::OK };
+            let code = if inserted.contains(&InsertResult::Created) { StatusCode::CREATED } else { StatusCode::OK };
             Ok(json_response(code, &Value::Array(results)))
         }
         Err((index, rejected)) => {
-            count(app, std::slice::from_ref(&rejected), started);
-            let problem = taken(&events[index], &rejected, &format!("/{index}")).err();
+            record_metrics(app, std::slice::from_ref(&rejected), started);
+            let problem = insert_status(&events[index], &rejected, &format!("/{index}")).err();
             let problem =
                 problem.unwrap_or_else(|| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "the event was rejected"));
             Err(problem.with("index", index))
@@ -129,97 +157,102 @@ async fn many(app: &App, events: Vec<Posted>, extras: Extras, reservation: Reser
 /// Returns the status code and `result` value for an accepted event, or the problem for a rejected one.
 ///
 /// `prefix` is the JSON pointer to the event within the request body.
-pub(super) fn taken(event: &Posted, result: &Enqueued, prefix: &str) -> Result<(StatusCode, &'static str), Problem> {
+pub(super) fn insert_status(
+    event: &SubmittedEvent,
+    result: &InsertResult,
+    prefix: &str,
+) -> Result<(StatusCode, &'static str), Problem> {
     let (id, version) = match event {
-        Posted::Envelope(_) => ("/event_id", "/aggregate_version"),
-        Posted::Cloud(_) => ("/id", "/aggregateversion"),
+        SubmittedEvent::Envelope(_) => ("/event_id", "/aggregate_version"),
+        SubmittedEvent::CloudEvent(_) => ("/id", "/aggregateversion"),
     };
     let (status, member, what) = match result {
-        Enqueued::Created => return Ok((StatusCode::CREATED, "created")),
-        Enqueued::Exists => return Ok((StatusCode::OK, "exists")),
-        Enqueued::KnownId { what } => (StatusCode::CONFLICT, id, what),
-        Enqueued::KnownVersion { what } => (StatusCode::CONFLICT, version, what),
-        Enqueued::Refused { what } => (StatusCode::UNPROCESSABLE_ENTITY, "", what),
+        InsertResult::Created => return Ok((StatusCode::CREATED, "created")),
+        InsertResult::Exists => return Ok((StatusCode::OK, "exists")),
+        InsertResult::IdConflict { what } => (StatusCode::CONFLICT, id, what),
+        InsertResult::VersionConflict { what } => (StatusCode::CONFLICT, version, what),
+        InsertResult::Rejected { what } => (StatusCode::UNPROCESSABLE_ENTITY, "", what),
     };
     Err(Problem::new(status, what).with("pointer", format!("{prefix}{member}")))
 }
 
 /// Records the insert results and the commit latency in the metrics.
-pub(super) fn count(app: &App, results: &[Enqueued], started: Instant) {
+pub(super) fn record_metrics(app: &AppState, results: &[InsertResult], started: Instant) {
     let metrics = &app.services.metrics;
     metrics.ingest_committed(started.elapsed());
-    for label in Taken::ALL.iter().copied() {
-        metrics.ingested(label, results.iter().filter(|result| class(result) == label).count() as u64);
+    for label in IngestResult::ALL.iter().copied() {
+        metrics.ingested(label, results.iter().filter(|result| metric_label(result) == label).count() as u64);
     }
 }
 
-fn class(result: &Enqueued) -> Taken {
+fn metric_label(result: &InsertResult) -> IngestResult {
     match result {
-        Enqueued::Created => Taken::created,
-        Enqueued::Exists => Taken::exists,
-        Enqueued::KnownId { .. } | Enqueued::KnownVersion { .. } => Taken::conflict,
-        Enqueued::Refused { .. } => Taken::refused,
+        InsertResult::Created => IngestResult::created,
+        InsertResult::Exists => IngestResult::exists,
+        InsertResult::IdConflict { .. } | InsertResult::VersionConflict { .. } => IngestResult::conflict,
+        InsertResult::Rejected { .. } => IngestResult::refused,
     }
 }
 
 /// Maps a failed database request to a response. After a timeout it is unknown whether the write was committed.
-pub(super) fn troubled(app: &App, error: &IngestError) -> Problem {
+pub(super) fn ingest_problem(app: &AppState, error: &IngestError) -> Problem {
     let metrics = &app.services.metrics;
     match error {
         IngestError::Busy => {
-            metrics.http_turned_away(Turned::busy);
+            metrics.http_rejected(RejectReason::busy);
             let detail = format!("{error}; nothing was written");
             Problem::new(StatusCode::TOO_MANY_REQUESTS, detail).retry_after(1)
         }
         IngestError::Closed => {
-            metrics.http_turned_away(Turned::stopping);
-            crate::admin::http::ingest_closed()
+            metrics.http_rejected(RejectReason::stopping);
+            crate::admin::http::shutting_down()
         }
-        IngestError::Late(_) => {
-            metrics.http_turned_away(Turned::late);
+        IngestError::Timeout(_) => {
+            metrics.http_rejected(RejectReason::late);
             let detail = format!(
                 "{error}: the database is locked by another process; retry the same request, which will not create \
                  duplicates"
             );
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry_after(5)
         }
-        IngestError::Store(error) => Problem::of_store(error),
+        IngestError::Store(error) => Problem::from_store_error(error),
     }
 }
 
 /// Parses the request headers that set optional columns for all of the request's events.
-fn extras(request_headers: &HeaderMap) -> Result<Extras, Problem> {
+fn parse_extras(request_headers: &HeaderMap) -> Result<InsertOptions, Problem> {
     let text = |name: &str| -> Result<Option<String>, Problem> {
         let mut values = request_headers.get_all(name).iter();
         let Some(value) = values.next() else { return Ok(None) };
         match (value.to_str(), values.next()) {
             (Ok(text), None) => Ok(Some(text.to_owned())),
-            (Err(_), _) => Err(wrong(name, "must be ASCII; write other characters as \\u escapes")),
-            (_, Some(_)) => Err(wrong(name, "must not be repeated")),
+            (Err(_), _) => Err(invalid_header(name, "must be ASCII; write other characters as \\u escapes")),
+            (_, Some(_)) => Err(invalid_header(name, "must not be repeated")),
         }
     };
-    let parse = |json: &str| headers::parse(json).map_err(|error| wrong(HEADERS, &error.to_string()));
+    let parse = |json: &str| headers::parse(json).map_err(|error| invalid_header(HEADERS, &error.to_string()));
     let mut members: BTreeMap<String, String> = match text(HEADERS)? {
         None => BTreeMap::new(),
         Some(json) => parse(&json)?.into_iter().collect(),
     };
     add_trace_context(&mut members, request_headers);
     // Normalize to the column's format, which sorts correctly as text.
-    let available_at = text(AVAILABLE_AT)?
-        .map(|at| time::normalize(&at).ok_or_else(|| wrong(AVAILABLE_AT, &format!("must be {}", time::FORMS))));
+    let available_at = text(AVAILABLE_AT)?.map(|at| {
+        time::normalize(&at).ok_or_else(|| invalid_header(AVAILABLE_AT, &format!("must be {}", time::FORMS)))
+    });
     let available_at = available_at.transpose()?;
     let headers_json = (!members.is_empty()).then(|| json!(members).to_string());
     if let Some(json) = &headers_json {
         parse(json)?;
     }
-    Ok(Extras { headers_json, available_at, largest: None })
+    Ok(InsertOptions { headers_json, available_at, max_message_size: None })
 }
 
 const HEADERS: &str = "outboxd-headers";
 const AVAILABLE_AT: &str = "outboxd-available-at";
 
-fn wrong(name: &str, reason: &str) -> Problem {
-    bad(format!("the header {name}: {reason}"))
+fn invalid_header(name: &str, reason: &str) -> Problem {
+    bad_request(format!("the header {name}: {reason}"))
 }
 
 /// Adds the request's trace context, unless `Outboxd-Headers` sets one. If the headers would become too large, members are
@@ -246,19 +279,19 @@ mod tests {
     use super::*;
     use axum::http::{HeaderName, HeaderValue};
 
-    fn extras_for(pairs: &[(&'static str, &'static str)]) -> Result<Extras, u16> {
+    fn extras_for(pairs: &[(&'static str, &'static str)]) -> Result<InsertOptions, u16> {
         let mut request_headers = HeaderMap::new();
         for (name, value) in pairs {
             request_headers.append(HeaderName::from_static(name), HeaderValue::from_static(value));
         }
-        extras(&request_headers).map_err(|problem| problem.status.as_u16())
+        parse_extras(&request_headers).map_err(|problem| problem.status.as_u16())
     }
 
     #[test]
     fn request_headers_become_event_headers() {
         const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let json = |pairs: &[(&'static str, &'static str)]| extras_for(pairs).unwrap().headers_json;
-        assert_eq!(extras_for(&[]), Ok(Extras::default()));
+        assert_eq!(extras_for(&[]), Ok(InsertOptions::default()));
         assert_eq!(json(&[("outboxd-headers", "{\"x\":\"k\\u00e4se\"}")]).unwrap(), "{\"x\":\"käse\"}");
         let traced = [("traceparent", PARENT), ("tracestate", "a=1"), ("outboxd-headers", "{}")];
         assert_eq!(json(&traced).unwrap(), format!("{{\"traceparent\":\"{PARENT}\",\"tracestate\":\"a=1\"}}"));
@@ -285,7 +318,7 @@ mod tests {
             let fields = [("outboxd-headers", own.as_str()), ("traceparent", PARENT), ("tracestate", "a=1,b=2")];
             let request_headers = fields.map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
             let stored: Value =
-                extras(&HeaderMap::from_iter(request_headers)).unwrap().headers_json.unwrap().parse().unwrap();
+                parse_extras(&HeaderMap::from_iter(request_headers)).unwrap().headers_json.unwrap().parse().unwrap();
             (stored["traceparent"].is_string(), stored["tracestate"].clone())
         };
         assert_eq!(names(95), (true, json!("a=1,b=2")));

@@ -12,27 +12,27 @@ use axum::middleware::Next;
 use axum::response::Response;
 use tokio::time::Instant;
 
-use crate::admin::http::App;
-use crate::admin::http::body::drained;
-use crate::admin::http::connection::{Guest, Work};
-use crate::admin::http::operate::Actor;
-use crate::admin::http::problem::{Problem, bad};
-use crate::admin::http::routes::{Access, Caller, Door};
+use crate::admin::http::AppState;
+use crate::admin::http::body::discard_and_reject;
+use crate::admin::http::connection::{ConnectionHandle, RequestGuard};
+use crate::admin::http::operate::AuditActor;
+use crate::admin::http::problem::{Problem, bad_request};
+use crate::admin::http::routes::{Access, Caller, ListenerPolicy};
 use crate::admin::http::token;
-use crate::telemetry::metrics::Turned;
+use crate::telemetry::metrics::RejectReason;
 
 /// Rejects unknown `Host` headers to prevent DNS rebinding, and adds the security headers to every response.
-pub(super) async fn everybody(hosts: Arc<[String]>, request: Request, next: Next) -> Response {
-    let mut response = match host(&request) {
-        Some(host) if hosts.contains(&host) || is_ours(&host) => next.run(request).await,
+pub(super) async fn check_host(hosts: Arc<[String]>, request: Request, next: Next) -> Response {
+    let mut response = match requested_host(&request) {
+        Some(host) if hosts.contains(&host) || is_local_host(&host) => next.run(request).await,
         Some(host) => {
             let detail = format!(
                 "unknown host {host:?}; to accept this name, add `hosts = [{host:?}]` under [http] in the \
                  configuration and run `outboxd reload`"
             );
-            drained(request, Problem::new(StatusCode::MISDIRECTED_REQUEST, detail)).await
+            discard_and_reject(request, Problem::new(StatusCode::MISDIRECTED_REQUEST, detail)).await
         }
-        None => drained(request, bad("the request has no Host header")).await,
+        None => discard_and_reject(request, bad_request("the request has no Host header")).await,
     };
     for (name, value) in [
         (header::CACHE_CONTROL, "no-store"),
@@ -47,50 +47,68 @@ pub(super) async fn everybody(hosts: Arc<[String]>, request: Request, next: Next
 }
 
 /// Runs the handler if the caller may use a route with this access level. Writes are also rejected during shutdown.
-pub(super) async fn admit(app: App, access: Access, is_write: bool, mut request: Request, next: Next) -> Response {
+pub(super) async fn authorize(
+    app: AppState,
+    access: Access,
+    is_write: bool,
+    mut request: Request,
+    next: Next,
+) -> Response {
     if access == Access::Open {
         return next.run(request).await;
     }
     match check(&app, access, is_write, &request) {
         Ok((actor, guard)) => {
             request.extensions_mut().insert(actor);
-            guard.until_sent(next.run(request).await)
+            guard.attach_to(next.run(request).await)
         }
         Err((reason, problem)) => {
-            app.services.metrics.http_turned_away(reason);
-            drained(request, problem).await
+            app.services.metrics.http_rejected(reason);
+            discard_and_reject(request, problem).await
         }
     }
 }
 
-fn check(app: &App, access: Access, is_write: bool, request: &Request) -> Result<(Actor, Work), (Turned, Problem)> {
+fn check(
+    app: &AppState,
+    access: Access,
+    is_write: bool,
+    request: &Request,
+) -> Result<(AuditActor, RequestGuard), (RejectReason, Problem)> {
     // `connection::serve` attaches a handle to every request.
-    let (headers, handle) = (request.headers(), request.extensions().get::<Arc<Guest>>());
-    let peer_uid = handle.and_then(|handle| handle.user());
-    if access != Access::Figures {
-        same_site(headers, &app.hosts).map_err(|problem| (Turned::cross_site, problem))?;
+    let (headers, handle) = (request.headers(), request.extensions().get::<Arc<ConnectionHandle>>());
+    let peer_uid = handle.and_then(|handle| handle.peer_uid());
+    if access != Access::Monitor {
+        check_same_origin(headers, &app.hosts).map_err(|problem| (RejectReason::cross_site, problem))?;
     }
-    let actor = allowed(app, access, headers, peer_uid).map_err(|problem| (Turned::unauthorised, problem))?;
+    let actor =
+        identify_actor(app, access, headers, peer_uid).map_err(|problem| (RejectReason::unauthorised, problem))?;
     if is_write && !app.services.ingest.is_open() {
-        return Err((Turned::stopping, crate::admin::http::ingest_closed()));
+        return Err((RejectReason::stopping, crate::admin::http::shutting_down()));
     }
     let overloaded =
-        || (Turned::busy, Problem::new(StatusCode::SERVICE_UNAVAILABLE, "too many requests").retry_after(1));
-    Ok((actor, handle.and_then(Guest::work).ok_or_else(overloaded)?))
+        || (RejectReason::busy, Problem::new(StatusCode::SERVICE_UNAVAILABLE, "too many requests").retry_after(1));
+    Ok((actor, handle.and_then(ConnectionHandle::begin_request).ok_or_else(overloaded)?))
 }
 
 /// Authenticates and authorizes the caller, and returns its name for the audit log.
-fn allowed(app: &App, access: Access, headers: &HeaderMap, peer_uid: Option<u32>) -> Result<Actor, Problem> {
-    if let Some(holder) = app.services.keys.holder(|key| token::carries(headers, key)) {
-        return Ok(Actor(format!("{holder}, dashboard")));
+fn identify_actor(
+    app: &AppState,
+    access: Access,
+    headers: &HeaderMap,
+    peer_uid: Option<u32>,
+) -> Result<AuditActor, Problem> {
+    if let Some(holder) = app.services.keys.find_actor(|key| token::has_bearer(headers, key)) {
+        return Ok(AuditActor(format!("{holder}, dashboard")));
     }
     let (caller, name) = app.tokens.caller(headers, peer_uid)?;
     let (is_local, produce_without_token) = (app.is_local, app.produce_without_token);
-    if access.admits(caller, Door { is_local, has_tokens: app.tokens.are_configured(), produce_without_token }) {
-        return Ok(Actor(format!("{name}, http")));
+    if access.allows(caller, ListenerPolicy { is_local, has_tokens: app.tokens.is_configured(), produce_without_token })
+    {
+        return Ok(AuditActor(format!("{name}, http")));
     }
-    let role = access.role().name();
-    if let Caller::With(other) = caller {
+    let role = access.required_role().name();
+    if let Caller::Token(other) = caller {
         let detail = format!(
             "the token {name} has the role `{}`, but this request needs `{role}`; create such a token with `outboxd \
              token NAME {role}`",
@@ -99,9 +117,9 @@ fn allowed(app: &App, access: Access, headers: &HeaderMap, peer_uid: Option<u32>
         return Err(Problem::new(StatusCode::FORBIDDEN, detail));
     }
     if headers.contains_key(header::AUTHORIZATION) {
-        app.wrong.tell();
+        app.invalid_tokens.record();
     }
-    let setup = if app.tokens.are_named() {
+    let setup = if app.tokens.has_named_file() {
         ""
     } else {
         "add `tokens = \"tokens\"` under [http] in the configuration, run `outboxd reload`, then "
@@ -115,7 +133,7 @@ fn allowed(app: &App, access: Access, headers: &HeaderMap, peer_uid: Option<u32>
         }
         _ => "",
     };
-    Err(token::unauthorised(format!(
+    Err(token::unauthorized(format!(
         "this request needs a token with the role `{role}`, sent as `Authorization: Bearer TOKEN`; {setup}create one \
          with `outboxd token NAME {role}`, or use a key from `outboxd dashboard`, which is valid for 12 \
          hours{alternative}"
@@ -124,10 +142,10 @@ fn allowed(app: &App, access: Access, headers: &HeaderMap, peer_uid: Option<u32>
 
 /// Logs requests with an invalid token, at most once a minute. They indicate guessing or a client with a revoked token.
 #[derive(Debug, Default)]
-pub(super) struct Wrong(Mutex<(u64, Option<Instant>)>);
+pub(super) struct InvalidTokenLog(Mutex<(u64, Option<Instant>)>);
 
-impl Wrong {
-    fn tell(&self) {
+impl InvalidTokenLog {
+    fn record(&self) {
         if let Some(requests) = self.count(Instant::now()) {
             tracing::warn!(requests, "rejected HTTP requests with an unknown or revoked token");
         }
@@ -144,7 +162,7 @@ impl Wrong {
 }
 
 /// Rejects cross-origin browser requests to prevent request forgery. Clients other than browsers send neither header.
-fn same_site(headers: &HeaderMap, hosts: &[String]) -> Result<(), Problem> {
+fn check_same_origin(headers: &HeaderMap, hosts: &[String]) -> Result<(), Problem> {
     let forbidden = |detail: String| Err(Problem::new(StatusCode::FORBIDDEN, detail));
     if let Some(site) = headers.get("sec-fetch-site")
         && !matches!(site.as_bytes(), b"same-origin" | b"none")
@@ -169,7 +187,7 @@ fn same_site(headers: &HeaderMap, hosts: &[String]) -> Result<(), Problem> {
 }
 
 /// Returns the host that the request is addressed to, in lower case and without the port.
-fn host(request: &Request) -> Option<String> {
+fn requested_host(request: &Request) -> Option<String> {
     let target = match request.uri().authority() {
         Some(authority) => authority.as_str(),
         None => request.headers().get(header::HOST)?.to_str().ok()?,
@@ -186,7 +204,7 @@ fn without_port(host: &str) -> &str {
 }
 
 /// Returns whether `host` is safe from DNS rebinding: an IP address, `localhost`, or this machine's host name.
-fn is_ours(host: &str) -> bool {
+fn is_local_host(host: &str) -> bool {
     if host.parse::<IpAddr>().is_ok() || host == "localhost" || host.ends_with(".localhost") {
         return true;
     }
@@ -207,7 +225,7 @@ mod tests {
             for (name, value) in pairs {
                 headers.insert(*name, HeaderValue::from_static(value));
             }
-            same_site(&headers, &["events.example".into()]).is_ok()
+            check_same_origin(&headers, &["events.example".into()]).is_ok()
         };
         assert!(is_allowed(&[]), "not a browser");
         assert!(is_allowed(&[("origin", "http://127.0.0.1:8787"), ("sec-fetch-site", "same-origin")]), "the dashboard");
@@ -227,7 +245,7 @@ mod tests {
 
     #[test]
     fn invalid_tokens_are_logged_once_a_minute() {
-        let (log, start) = (Wrong::default(), Instant::now());
+        let (log, start) = (InvalidTokenLog::default(), Instant::now());
         let counts: Vec<_> = (0..150).filter_map(|second| log.count(start + Duration::from_secs(second))).collect();
         assert_eq!(counts, [1, 60, 60]);
     }

@@ -9,13 +9,13 @@ use serde_json::json;
 
 use crate::admin::Health;
 use crate::admin::http::problem::Problem;
-use crate::admin::http::{Answer, App, json_response};
-use crate::telemetry::board::State as Condition;
+use crate::admin::http::{AppState, RouteResult, json_response};
 use crate::telemetry::metrics;
+use crate::telemetry::shared_status::DaemonState as Condition;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// How long a request waits for the database before reporting it as unavailable.
-const DATABASE_WAIT: Duration = Duration::from_secs(3);
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The OpenAPI 3.1 description of the API.
 pub(super) const OPENAPI: &str = include_str!("openapi.json");
@@ -25,7 +25,7 @@ pub(super) async fn openapi() -> Response {
 }
 
 /// Handles `GET /livez`, which succeeds if no loop has missed its heartbeat.
-pub(super) async fn livez(State(App { services, .. }): State<App>) -> Response {
+pub(super) async fn livez(State(AppState { services, .. }): State<AppState>) -> Response {
     let Health { alive, stuck, doing: _ } = services.health();
     let status = if alive { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     json_response(status, &json!({"alive": alive, "stuck": stuck}))
@@ -36,10 +36,10 @@ pub(super) async fn livez(State(App { services, .. }): State<App>) -> Response {
 ///
 /// The state of NATS is reported, but events are buffered without it, so it counts only if `http.ready_without_nats` is
 /// false.
-pub(super) async fn readyz(State(app): State<App>) -> Response {
+pub(super) async fn readyz(State(app): State<AppState>) -> Response {
     let services = &app.services;
-    let status = services.board.read();
-    let read = bounded((services.figures)()).await;
+    let status = services.shared_status.snapshot();
+    let read = with_timeout((services.stats)()).await;
     let serving = matches!(status.state, Condition::Running | Condition::Paused);
     let Health { stuck, .. } = services.health();
     let publishing = status.nats.connected && status.nats.reason.is_empty();
@@ -72,21 +72,21 @@ pub(super) async fn readyz(State(app): State<App>) -> Response {
     json_response(if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &body)
 }
 
-pub(super) async fn scrape(State(App { services, .. }): State<App>) -> Response {
-    let statistics = bounded((services.figures)()).await.ok();
-    let text = services.metrics.render(&services.board, statistics.as_ref(), services.clock.now());
+pub(super) async fn scrape(State(AppState { services, .. }): State<AppState>) -> Response {
+    let statistics = with_timeout((services.stats)()).await.ok();
+    let text = services.metrics.render(&services.shared_status, statistics.as_ref(), services.clock.now());
     ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 
-pub(super) async fn status(State(App { services, .. }): State<App>) -> Answer {
-    let status = bounded(services.status()).await;
+pub(super) async fn status(State(AppState { services, .. }): State<AppState>) -> RouteResult {
+    let status = with_timeout(services.status()).await;
     let status = status.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error).retry_after(1))?;
     Ok(json_response(StatusCode::OK, &json!(status)))
 }
 
-async fn bounded<T>(query: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {
-    match tokio::time::timeout(DATABASE_WAIT, query).await {
+async fn with_timeout<T>(query: impl Future<Output = Result<T, StoreError>>) -> Result<T, String> {
+    match tokio::time::timeout(DATABASE_TIMEOUT, query).await {
         Ok(read) => read.map_err(|error| chain(&error)),
-        Err(_) => Err(format!("the database did not respond within {} s", DATABASE_WAIT.as_secs())),
+        Err(_) => Err(format!("the database did not respond within {} s", DATABASE_TIMEOUT.as_secs())),
     }
 }

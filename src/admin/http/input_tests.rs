@@ -1,7 +1,7 @@
 //! Tests of CloudEvents, times, encodings and limits at `POST /v1/events` and `PUT /v1/assets/{id}`.
 
 use axum::http::Method;
-use outboxd_core::subject::Template;
+use outboxd_core::subject::SubjectTemplate;
 
 use super::write_tests::{JSON, NDJSON, event};
 use super::*;
@@ -14,7 +14,7 @@ fn cloudevent(source: &str, id: &str, total: i64) -> Value {
     json!({"specversion": "1.0", "id": id, "source": source, "type": "ticket.sold", "subject": "7", "data": {"total": total}})
 }
 
-impl World {
+impl TestServer {
     fn column(&self, expression: &str) -> Vec<String> {
         let database = self.database();
         let mut rows = database.prepare(&format!("SELECT {expression} FROM outbox_events ORDER BY seq")).unwrap();
@@ -22,13 +22,13 @@ impl World {
     }
 
     fn use_template(&self, template: &str) {
-        self.services.ingest.set_subject_rule(Template::parse(template).unwrap(), "test");
+        self.services.ingest.set_subject_rule(SubjectTemplate::parse(template).unwrap(), "test");
     }
 }
 
 #[tokio::test]
 async fn cloudevent_is_stored_once_per_source_and_id() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let created = server.post(STRUCTURED, &cloudevent("/north", "1", 99).to_string()).await;
     assert_eq!((created.status, created.json()), (201, json!({"result": "created", "event_id": "/north#1"})));
 
@@ -47,7 +47,7 @@ async fn cloudevent_is_stored_once_per_source_and_id() {
 
 #[tokio::test]
 async fn cloudevents_batch_is_one_transaction() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let batch = |events: &[(&str, i64)]| {
         events.iter().map(|(id, total)| cloudevent("s", id, *total)).collect::<Value>().to_string()
     };
@@ -63,17 +63,17 @@ async fn cloudevents_batch_is_one_transaction() {
 
 #[tokio::test]
 async fn unsupported_cloudevents_request_names_the_cause() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     server.post("Content-Type: application/cloudevents+protobuf\r\nce-specversion: 1.0\r\n", "").await.problem(415);
     server.post("ce-specversion: 1.0\r\nContent-Encoding: gzip\r\n", "").await.problem(415);
     let incomplete = server.post(&format!("{JSON}ce-id: 1\r\nce-source: s\r\nce-type: t\r\n"), "{}").await.problem(422);
     assert_eq!(incomplete["detail"], "the header ce-specversion is missing");
-    assert_eq!(server.events(), 0);
+    assert_eq!(server.event_count(), 0);
 }
 
 #[tokio::test]
 async fn every_time_format_gives_the_same_event() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let clean = event("e1", 1);
     for (n, form) in ["\"2026-12-01T13:00:00+01:00\"", "\"2026-12-01T12:00:00Z\"", "1796126400"].iter().enumerate() {
         let response = server.post(JSON, &clean.replace("\"2026-12-01T12:00:00Z\"", form)).await;
@@ -84,7 +84,7 @@ async fn every_time_format_gives_the_same_event() {
 
 #[tokio::test]
 async fn byte_order_marks_are_ignored_in_every_body() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let events = [1, 2, 3, 4].map(|n| event(&format!("e{n}"), n));
     assert_eq!(server.post(JSON, &format!("\u{feff}{}\r\n", events[0])).await.status, 201);
     assert_eq!(server.post(JSON, &format!("\u{feff} [{}]\u{a0}", events[1])).await.status, 201);
@@ -98,7 +98,7 @@ async fn byte_order_marks_are_ignored_in_every_body() {
 
 #[tokio::test]
 async fn oversized_subject_is_rejected_on_every_route() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     server.use_template("events.{aggregate_id}");
     let with_id = |event_id, id: &str| event(event_id, 1).replace("\"a\"", &format!("\"{id}\""));
     // Each of these characters takes nine bytes in a subject.
@@ -116,17 +116,17 @@ async fn oversized_subject_is_rejected_on_every_route() {
     server.post(STRUCTURED, &cloud.to_string()).await.problem(422);
     let asset = "{\"name\":\"n\",\"material\":\"m\"}";
     server.put(&format!("{}x", "%E9%83%A8".repeat(113)), "If-None-Match: *", asset).await.problem(422);
-    assert_eq!(server.events(), 1);
+    assert_eq!(server.event_count(), 1);
 
     server.use_template("events.longer.{aggregate_id}");
     assert_eq!(server.post(JSON, &with_id("e1", &longest)).await.status, 200, "a retry still finds its event");
-    server.services.board.write(|status| status.nats_takes = Some(1_000));
+    server.services.shared_status.update(|status| status.max_message_bytes = Some(1_000));
     server.put("a", "If-None-Match: *", asset).await.problem(422);
 }
 
 #[tokio::test]
 async fn request_head_limit_is_exact() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let head =
         |filler: &str| format!("GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nX: {filler}\r\n\r\n");
     for (size, status) in [(limits::HTTP_BUFFER, 200), (limits::HTTP_BUFFER + 1, 431), (100 * 1_024, 431)] {

@@ -45,16 +45,16 @@ use listener::Listener;
 use problem::Problem;
 use token::Tokens;
 
-pub(super) use listener::UNIX;
-pub use listener::socket;
+pub(super) use listener::UNIX_PREFIX;
+pub use listener::unix_socket;
 pub use routes::Role;
 pub use token::issue;
 
-const RETRY: Duration = Duration::from_secs(1);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state shared by all handlers. Cheap to clone.
 #[derive(Clone)]
-struct App {
+struct AppState {
     services: Services,
     tokens: Tokens,
     /// Additional accepted host names (`http.hosts`), in lower case.
@@ -63,9 +63,9 @@ struct App {
     is_local: bool,
     /// `http.produce_without_token`.
     produce_without_token: bool,
-    wrong: Arc<guard::Wrong>,
+    invalid_tokens: Arc<guard::InvalidTokenLog>,
     /// Limits event searches to one at a time.
-    searches: Arc<Semaphore>,
+    search_permit: Arc<Semaphore>,
     /// Whether `/readyz` fails while publishing is impossible.
     needs_nats: bool,
 }
@@ -84,64 +84,64 @@ pub async fn run(services: Services, mut config: watch::Receiver<Http>, stop: Ca
             }
         };
         // Join rather than select, so that requests in progress can finish when the configuration changes.
-        tokio::join!(serve_one(&services, &current, &end), end.run_until_cancelled(changed));
+        tokio::join!(serve_with_config(&services, &current, &end), end.run_until_cancelled(changed));
     }
-    services.board.write(|f| f.http.listen.clear());
+    services.shared_status.update(|f| f.http.listen.clear());
 }
 
-async fn serve_one(services: &Services, config: &Http, stop: &CancellationToken) {
-    let board = &services.board;
+async fn serve_with_config(services: &Services, config: &Http, stop: &CancellationToken) {
+    let shared_status = &services.shared_status;
     if config.listen.is_empty() {
-        board.write(|f| (f.http.listen, f.http.problem) = (String::new(), String::new()));
+        shared_status.update(|f| (f.http.listen, f.http.problem) = (String::new(), String::new()));
         return stop.cancelled().await;
     }
     let mut logged = String::new();
     while !stop.is_cancelled() {
-        let opened = Listener::open(&config.listen, &services.sockets).await;
-        match opened.and_then(|listener| listener.shown().map(|address| (listener, address))) {
+        let opened = Listener::bind(&config.listen, &services.sockets).await;
+        match opened.and_then(|listener| listener.local_address().map(|address| (listener, address))) {
             Ok((listener, address)) => {
-                board.write(|f| (f.http.listen, f.http.problem) = (address.clone(), String::new()));
+                shared_status.update(|f| (f.http.listen, f.http.problem) = (address.clone(), String::new()));
                 tracing::info!(listen = address, "HTTP server is listening");
                 logged.clear();
                 let is_local = listener.is_local();
                 connection::serve(listener, router(services.clone(), config, is_local), stop).await;
-                board.write(|f| f.http.listen.clear());
+                shared_status.update(|f| f.http.listen.clear());
             }
             Err(error) => {
                 let problem = format!("cannot listen on {}: {error}", config.listen);
-                board.write(|f| (f.http.listen, f.http.problem) = (String::new(), problem.clone()));
+                shared_status.update(|f| (f.http.listen, f.http.problem) = (String::new(), problem.clone()));
                 if problem != logged {
                     tracing::warn!(problem, "cannot start the HTTP server; retrying every second");
                     logged = problem;
                 }
-                let _ = tokio::time::timeout(RETRY, stop.cancelled()).await;
+                let _ = tokio::time::timeout(BIND_RETRY_INTERVAL, stop.cancelled()).await;
             }
         }
     }
 }
 
 fn router(services: Services, config: &Http, is_local: bool) -> Router {
-    routes::router(App {
+    routes::router(AppState {
         services,
         tokens: Tokens::new(config.token_file.clone(), config.tokens.clone()),
         hosts: config.hosts.clone().into(),
         is_local,
         produce_without_token: config.produce_without_token,
-        wrong: Arc::default(),
-        searches: Arc::new(Semaphore::new(1)),
+        invalid_tokens: Arc::default(),
+        search_permit: Arc::new(Semaphore::new(1)),
         needs_nats: !config.ready_without_nats,
     })
 }
 
 /// The result of a route's handler.
-type Answer = Result<Response, Problem>;
+type RouteResult = Result<Response, Problem>;
 
 fn json_response(status: StatusCode, body: &Value) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
 }
 
 /// Returns the response to a write that arrives during shutdown.
-fn ingest_closed() -> Problem {
+fn shutting_down() -> Problem {
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the daemon is stopping; nothing was written").retry_after(5)
 }
 

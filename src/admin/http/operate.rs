@@ -10,29 +10,29 @@ use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::admin::http::body::{self, Media};
-use crate::admin::http::events::troubled;
-use crate::admin::http::problem::{Problem, bad};
-use crate::admin::http::{Answer, App, json_response};
-use crate::admin::ingest::{IngestError, Patience, Reserved};
+use crate::admin::http::body::{self, MediaType};
+use crate::admin::http::events::ingest_problem;
+use crate::admin::http::problem::{Problem, bad_request};
+use crate::admin::http::{AppState, RouteResult, json_response};
+use crate::admin::ingest::{BytesPermit, IngestError, WhenBusy};
 use crate::admin::operate;
 use crate::admin::protocol::Request;
-use crate::database::writer::Kind;
+use crate::database::writer::JobKind;
 use crate::limits;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::StoreError;
 
 /// The caller's name for the audit log. The authorization middleware adds it to the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Actor(pub(super) String);
+pub(super) struct AuditActor(pub(super) String);
 
 /// The maximum size of a request, enough for the longest allowed list of IDs.
-const BODY: usize = 1_024 * 1_024;
+const MAX_BODY_BYTES: usize = 1_024 * 1_024;
 
 /// The commands available over HTTP. A pause without `minutes` lasts until `resume`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
-enum Order {
+enum OperateCommand {
     EventsRetry { ids: Vec<String> },
     EventsDiscard { ids: Vec<String>, reason: String },
     EventsReplay { ids: Vec<String> },
@@ -42,84 +42,90 @@ enum Order {
     Resume {},
 }
 
-impl Order {
-    fn read(bytes: &[u8]) -> Result<Request, Problem> {
-        let document: Value =
-            serde_json::from_str(body::json_text(bytes)?).map_err(|error| bad(format!("invalid JSON: {error}")))?;
-        let command = serde_json::from_value::<Self>(document).map_err(|error| unfit(error.to_string()))?;
+impl OperateCommand {
+    fn parse(bytes: &[u8]) -> Result<Request, Problem> {
+        let document: Value = serde_json::from_str(body::json_text(bytes)?)
+            .map_err(|error| bad_request(format!("invalid JSON: {error}")))?;
+        let command = serde_json::from_value::<Self>(document).map_err(|error| unprocessable(error.to_string()))?;
         command.into_request()
     }
 
     fn into_request(self) -> Result<Request, Problem> {
         Ok(match self {
-            Self::EventsRetry { ids } => Request::EventsRetry { ids: some(ids)?, dry_run: false },
+            Self::EventsRetry { ids } => Request::EventsRetry { ids: validate_ids(ids)?, dry_run: false },
             Self::EventsDiscard { ids, reason } => Request::EventsDiscard {
-                ids: some(ids)?,
-                reason: given(reason)?,
+                ids: validate_ids(ids)?,
+                reason: validate_reason(reason)?,
                 even_if_stored: false,
                 dry_run: false,
             },
             // Use new message IDs, because the stream would drop the old ones within its duplicate window.
             Self::EventsReplay { ids } => {
-                Request::EventsReplay { ids: some(ids)?, new_id: true, window_ms: 0, dry_run: false }
+                Request::EventsReplay { ids: validate_ids(ids)?, new_id: true, window_ms: 0, dry_run: false }
             }
-            Self::InboxRetry { ids } => Request::InboxRetry { ids: some(ids)? },
-            Self::InboxDiscard { ids, reason } => Request::InboxDiscard { ids: some(ids)?, reason: given(reason)? },
-            Self::Pause { minutes: Some(0) } => return Err(unfit("minutes must be at least 1".into())),
+            Self::InboxRetry { ids } => Request::InboxRetry { ids: validate_ids(ids)? },
+            Self::InboxDiscard { ids, reason } => {
+                Request::InboxDiscard { ids: validate_ids(ids)?, reason: validate_reason(reason)? }
+            }
+            Self::Pause { minutes: Some(0) } => return Err(unprocessable("minutes must be at least 1".into())),
             Self::Pause { minutes } => Request::Pause { for_ms: minutes.map(|m| u64::from(m) * 60_000) },
             Self::Resume {} => Request::Resume,
         })
     }
 }
 
-fn some<T>(ids: Vec<T>) -> Result<Vec<T>, Problem> {
+fn validate_ids<T>(ids: Vec<T>) -> Result<Vec<T>, Problem> {
     if ids.is_empty() || ids.len() > limits::EVENT_ARRAY {
-        return Err(unfit(format!("ids must have between 1 and {} entries, not {}", limits::EVENT_ARRAY, ids.len())));
+        return Err(unprocessable(format!(
+            "ids must have between 1 and {} entries, not {}",
+            limits::EVENT_ARRAY,
+            ids.len()
+        )));
     }
     Ok(ids)
 }
 
-fn given(reason: String) -> Result<String, Problem> {
+fn validate_reason(reason: String) -> Result<String, Problem> {
     if reason.trim().is_empty() {
-        return Err(unfit("a discard needs a reason for the audit log".into()));
+        return Err(unprocessable("a discard needs a reason for the audit log".into()));
     }
     Ok(reason)
 }
 
-fn unfit(detail: String) -> Problem {
+fn unprocessable(detail: String) -> Problem {
     Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
 }
 
 pub(super) async fn post(
-    State(app): State<App>,
-    Extension(actor): Extension<Actor>,
+    State(app): State<AppState>,
+    Extension(actor): Extension<AuditActor>,
     headers: HeaderMap,
     body: Body,
-) -> Answer {
-    if let Err(problem) = Media::of(&headers, &[Media::Json]) {
+) -> RouteResult {
+    if let Err(problem) = MediaType::from_headers(&headers, &[MediaType::Json]) {
         return Err(body::linger(body.into_data_stream(), problem).await);
     }
-    let (bytes, reservation) = body::read(&app.services.ingest, body, BODY).await?;
-    let result = change(&app, &bytes, reservation, actor).await?;
+    let (bytes, reservation) = body::read(&app.services.ingest, body, MAX_BODY_BYTES).await?;
+    let result = execute(&app, &bytes, reservation, actor).await?;
     Ok(json_response(StatusCode::OK, &result))
 }
 
-async fn change(app: &App, bytes: &[u8], reservation: Reserved, actor: Actor) -> Result<Value, Problem> {
+async fn execute(app: &AppState, bytes: &[u8], reservation: BytesPermit, actor: AuditActor) -> Result<Value, Problem> {
     let services = &app.services;
-    let request = Order::read(bytes)?;
+    let request = OperateCommand::parse(bytes)?;
     let mut result = Value::Null;
-    for part in operate::parts(&request) {
+    for part in operate::split_request(&request) {
         let job = services.job(&part, &actor.0, Millis::MAX);
-        let part_result = match services.ingest.write(Kind::Operate, None, Patience::None, job).await {
+        let part_result = match services.ingest.write(JobKind::Operate, None, WhenBusy::Reject, job).await {
             Err(IngestError::Store(error)) => Err(error),
             // Earlier parts are already committed, so the response must still report them.
             Err(error) if result.is_array() => Err(StoreError::Refused(error.to_string())),
-            part_result => Ok(part_result.map_err(|error| troubled(app, &error))?),
+            part_result => Ok(part_result.map_err(|error| ingest_problem(app, &error))?),
         };
-        operate::add(&mut result, &part, part_result).map_err(|error| Problem::of_store(&error))?;
+        operate::merge_result(&mut result, &part, part_result).map_err(|error| Problem::from_store_error(&error))?;
     }
     drop(reservation);
-    services.conclude(&request, &mut result).await;
+    services.finish_request(&request, &mut result).await;
     Ok(result)
 }
 
@@ -129,7 +135,7 @@ mod tests {
 
     #[test]
     fn command_requires_exactly_its_arguments() {
-        let read = |text: &str| Order::read(text.as_bytes()).map_err(|problem| problem.status.as_u16());
+        let read = |text: &str| OperateCommand::parse(text.as_bytes()).map_err(|problem| problem.status.as_u16());
         let retry = Request::EventsRetry { ids: vec!["a".into()], dry_run: false };
         assert_eq!(read(r#"{"verb": "events_retry", "ids": ["a"]}"#), Ok(retry));
         let replay = Request::EventsReplay { ids: vec!["a".into()], new_id: true, window_ms: 0, dry_run: false };

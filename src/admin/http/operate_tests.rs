@@ -2,14 +2,14 @@
 
 use axum::http::Method;
 
-use super::write_tests::Answer;
+use super::write_tests::TestResponse;
 use super::*;
 
 const RETRY: &str = "{\"verb\":\"events_retry\",\"ids\":[\"evt-1\"]}";
 const JSON: &str = "Content-Type: application/json\r\n";
 
 /// Inserts a failed event with a confidential payload.
-fn insert_failed_event(server: &World) {
+fn insert_failed_event(server: &TestServer) {
     let database = rusqlite::Connection::open(server.dir.path().join("app.db")).unwrap();
     database
         .execute_batch(
@@ -24,13 +24,13 @@ fn bearer(key: &str) -> String {
     format!("Authorization: Bearer {key}\r\n")
 }
 
-async fn operate(server: &World, headers: &str, body: &str) -> Answer {
+async fn operate(server: &TestServer, headers: &str, body: &str) -> TestResponse {
     server.send(Method::POST, "/v1/operate", &format!("{JSON}{headers}"), body).await
 }
 
 #[tokio::test]
 async fn operator_commands_require_a_key_even_without_tokens() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     insert_failed_event(&server);
     for headers in [String::new(), bearer(""), bearer("guessed")] {
         let problem = operate(&server, &headers, RETRY).await.problem(401);
@@ -54,7 +54,7 @@ async fn operator_commands_require_a_key_even_without_tokens() {
 
 #[tokio::test]
 async fn cross_site_request_is_rejected_even_with_a_key() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     insert_failed_event(&server);
     let key = bearer(&server.services.keys.issue("uid 7").unwrap());
     for from in ["Origin: http://evil.example\r\n", "Sec-Fetch-Site: cross-site\r\n"] {
@@ -71,7 +71,8 @@ async fn lists_require_a_token_or_key_once_a_token_is_configured() {
     let dir = tempfile::tempdir().unwrap();
     let token = dir.path().join("token");
     std::fs::write(&token, "s3cret\n").unwrap();
-    let server = world_under(Http { listen: "127.0.0.1:0".into(), token_file: Some(token), ..Http::default() }).await;
+    let server =
+        start_server_with(Http { listen: "127.0.0.1:0".into(), token_file: Some(token), ..Http::default() }).await;
     insert_failed_event(&server);
     let key = bearer(&server.services.keys.issue("uid 7").unwrap());
     for path in ["/v1/events", "/v1/events/evt-1", "/v1/inbox", "/v1/audit", "/v1/log", "/v1/events/evt-1/payload"] {
@@ -88,7 +89,7 @@ async fn lists_require_a_token_or_key_once_a_token_is_configured() {
 
 #[tokio::test]
 async fn event_list_filters_by_time_paginates_and_explains_waits() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     insert_failed_event(&server);
     let database = rusqlite::Connection::open(server.dir.path().join("app.db")).unwrap();
     database
@@ -127,7 +128,7 @@ async fn event_list_filters_by_time_paginates_and_explains_waits() {
 
 #[tokio::test]
 async fn invalid_filters_and_ids_are_rejected() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     for query in
         ["status=gone", "limit=0", "limit=501", "limit=x", "aggregate=asset", "colour=red", "from=noon", "after=x"]
     {

@@ -9,7 +9,7 @@ use crate::admin::http::problem::Problem;
 const INDEX: &str = include_str!("../page/index.html");
 
 /// Forbids external resources, inline scripts and styles, and requests to other origins.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 /// The name, media type and content of each file.
@@ -25,7 +25,10 @@ const FILES: [(&str, &str, &str); 8] = [
 ];
 
 pub(super) async fn index() -> Response {
-    let headers = [(header::CONTENT_TYPE, "text/html; charset=utf-8"), (header::CONTENT_SECURITY_POLICY, POLICY)];
+    let headers = [
+        (header::CONTENT_TYPE, "text/html; charset=utf-8"),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+    ];
     (headers, INDEX).into_response()
 }
 

@@ -4,7 +4,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value};
 
-use outboxd_core::envelope::Fault;
+use outboxd_core::envelope::EnvelopeError;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// An error response.
@@ -42,7 +42,7 @@ impl Problem {
     }
 
     /// Returns the problem document.
-    pub(super) fn json(&self) -> Map<String, Value> {
+    pub(super) fn to_json(&self) -> Map<String, Value> {
         let mut document = Map::new();
         document.insert("type".into(), "about:blank".into());
         document.insert("title".into(), self.status.canonical_reason().unwrap_or("error").into());
@@ -54,7 +54,7 @@ impl Problem {
 
     /// Maps a database error to a response: 503 if it is transient, 404 or 409 if the request caused it, and 500
     /// otherwise.
-    pub(super) fn of_store(error: &StoreError) -> Self {
+    pub(super) fn from_store_error(error: &StoreError) -> Self {
         let text = chain(error);
         match error {
             StoreError::Busy(_) | StoreError::Full(_) | StoreError::Io(_) | StoreError::Crashed(_) => {
@@ -73,7 +73,7 @@ impl Problem {
             | StoreError::NoFile { .. }
             | StoreError::NotADatabase { .. }
             | StoreError::Replaced { .. }
-            | StoreError::Unsynced { .. }
+            | StoreError::SyncFailed { .. }
             | StoreError::Unsuitable { .. }
             | StoreError::NoTables { .. }
             | StoreError::Classic { .. }
@@ -84,25 +84,25 @@ impl Problem {
     }
 
     /// Maps an invalid event to a response.
-    pub(super) fn of_fault(fault: &Fault) -> Self {
+    pub(super) fn from_invalid_event(fault: &EnvelopeError) -> Self {
         let (status, pointer) = match fault {
-            Fault::NotJson(_) => (StatusCode::BAD_REQUEST, None),
-            Fault::Invalid { pointer, .. } => (StatusCode::UNPROCESSABLE_ENTITY, Some(pointer)),
-            Fault::TooMany => (StatusCode::PAYLOAD_TOO_LARGE, None),
-            Fault::TooLarge { pointer, .. } => (StatusCode::PAYLOAD_TOO_LARGE, Some(pointer)),
+            EnvelopeError::NotJson(_) => (StatusCode::BAD_REQUEST, None),
+            EnvelopeError::Invalid { pointer, .. } => (StatusCode::UNPROCESSABLE_ENTITY, Some(pointer)),
+            EnvelopeError::TooMany => (StatusCode::PAYLOAD_TOO_LARGE, None),
+            EnvelopeError::TooLarge { pointer, .. } => (StatusCode::PAYLOAD_TOO_LARGE, Some(pointer)),
         };
         Self::new(status, fault.to_string()).with("pointer", pointer.cloned())
     }
 }
 
 /// Returns a 400 response.
-pub(super) fn bad(detail: impl Into<String>) -> Problem {
+pub(super) fn bad_request(detail: impl Into<String>) -> Problem {
     Problem::new(StatusCode::BAD_REQUEST, detail)
 }
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let body = format!("{}\n", Value::Object(self.json()));
+        let body = format!("{}\n", Value::Object(self.to_json()));
         let mut response = (self.status, [(header::CONTENT_TYPE, "application/problem+json")], body).into_response();
         response.headers_mut().extend(self.headers);
         response

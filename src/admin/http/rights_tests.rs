@@ -21,7 +21,7 @@ fn config_with_tokens(listen: &str, tokens: &std::path::Path) -> Http {
 
 #[tokio::test]
 async fn anonymous_local_caller_can_read_but_not_write() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     for path in ["/", "/livez", "/metrics", "/v1/status", "/v1/history", "/v1/events", "/v1/audit"] {
         assert_eq!(server.send(Method::GET, path, "", "").await.status, 200, "{path}");
     }
@@ -40,7 +40,7 @@ async fn anonymous_local_caller_can_read_but_not_write() {
 #[tokio::test]
 async fn produce_without_token_admits_local_producers_and_nothing_else() {
     let server =
-        world_under(Http { listen: "127.0.0.1:0".into(), produce_without_token: true, ..Http::default() }).await;
+        start_server_with(Http { listen: "127.0.0.1:0".into(), produce_without_token: true, ..Http::default() }).await;
     let post =
         async |headers: &str, id, version| server.send(Method::POST, "/v1/events", headers, &event(id, version)).await;
     assert_eq!(post(JSON, "e1", 1).await.status, 201);
@@ -58,17 +58,19 @@ async fn produce_without_token_admits_local_producers_and_nothing_else() {
     }
     post("Content-Type: text/plain\r\n", "e3", 3).await.problem(415);
     let foreign_host = "POST /v1/events HTTP/1.1\r\nHost: other.example\r\nConnection: close\r\n\r\n";
-    assert_eq!(server.ask(foreign_host).await.0, 421);
-    assert_eq!(server.events(), 3);
+    assert_eq!(server.send_raw(foreign_host).await.0, 421);
+    assert_eq!(server.event_count(), 3);
 }
 
 #[tokio::test]
 async fn produce_without_token_does_not_apply_to_a_unix_socket() {
     let dir = tempfile::tempdir().unwrap();
     let listen = format!("unix:{}", dir.path().join("http.sock").display());
-    let server =
-        world_under(Http { produce_without_token: true, ..config_with_tokens(&listen, &dir.path().join("tokens")) })
-            .await;
+    let server = start_server_with(Http {
+        produce_without_token: true,
+        ..config_with_tokens(&listen, &dir.path().join("tokens"))
+    })
+    .await;
     let rejected = server.send(Method::POST, "/v1/events", JSON, &event("e1", 1)).await.problem(401);
     assert!(
         rejected["detail"].as_str().unwrap().contains("only while http.listen is a loopback address"),
@@ -78,8 +80,8 @@ async fn produce_without_token_does_not_apply_to_a_unix_socket() {
 
 #[tokio::test]
 async fn event_too_large_for_the_nats_server_is_rejected() {
-    let server = world("127.0.0.1:0").await;
-    server.services.board.write(|status| status.nats_takes = Some(2_000));
+    let server = start_server("127.0.0.1:0").await;
+    server.services.shared_status.update(|status| status.max_message_bytes = Some(2_000));
     let large = event("e1", 1).replace("{\"n\":1}", &format!("{{\"n\":\"{}\"}}", "x".repeat(2_000)));
     let headers = format!("{}{JSON}", server.key);
     let rejected = server.send(Method::POST, "/v1/events", &headers, &large).await.problem(422);
@@ -91,7 +93,7 @@ async fn event_too_large_for_the_nats_server_is_rejected() {
 async fn named_token_is_limited_to_its_role_and_audited_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("tokens");
-    let server = world_under(config_with_tokens("127.0.0.1:0", &file)).await;
+    let server = start_server_with(config_with_tokens("127.0.0.1:0", &file)).await;
     let token = |name, role| bearer(&issue(&file, name, role).unwrap());
     let (shop, grafana, ann) =
         (token("shop", Role::Produce), token("grafana", Role::Read), token("ann", Role::Operate));
@@ -118,9 +120,9 @@ async fn named_token_is_limited_to_its_role_and_audited_by_name() {
 async fn only_health_and_static_files_are_open_on_a_public_address() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("tokens");
-    let server = world_under(config_with_tokens("0.0.0.0:0", &file)).await;
+    let server = start_server_with(config_with_tokens("0.0.0.0:0", &file)).await;
     let any = bearer(&issue(&file, "shop", Role::Produce).unwrap());
-    server.running();
+    server.set_running();
     for path in ["/", "/page/page.js", "/livez", "/readyz"] {
         assert_eq!(server.send(Method::GET, path, "", "").await.status, 200, "{path}");
     }
@@ -138,7 +140,7 @@ async fn unix_socket_requires_a_token_unless_the_peer_is_listed() {
     let (file, socket) = (dir.path().join("tokens"), dir.path().join("http.sock"));
     let me = rustix::process::geteuid().as_raw();
     std::fs::write(&file, format!("shop produce uid:{}\n", me + 1)).unwrap();
-    let server = world_under(config_with_tokens(&format!("unix:{}", socket.display()), &file)).await;
+    let server = start_server_with(config_with_tokens(&format!("unix:{}", socket.display()), &file)).await;
     assert_eq!(server.send(Method::GET, "/livez", "", "").await.status, 200);
     // A proxy may forward anyone's requests, so the loopback exemptions do not apply.
     for path in ["/metrics", "/v1/status"] {
@@ -154,16 +156,16 @@ async fn unix_socket_requires_a_token_unless_the_peer_is_listed() {
     server.send(Method::POST, "/v1/events", &token, &event("e3", 3)).await.problem(401);
 
     std::fs::remove_file(&socket).unwrap();
-    until("the socket is recreated", || if socket.exists() { Ok(()) } else { Err("removed".into()) }).await;
+    wait_until("the socket is recreated", || if socket.exists() { Ok(()) } else { Err("removed".into()) }).await;
     assert_eq!(server.send(Method::GET, "/livez", "", "").await.status, 200);
 }
 
 #[tokio::test]
 async fn configured_host_is_accepted_as_host_and_origin() {
     let hosts = vec!["outboxd".to_owned(), "events.example".to_owned()];
-    let server = world_under(Http { listen: "127.0.0.1:0".into(), hosts, ..Http::default() }).await;
+    let server = start_server_with(Http { listen: "127.0.0.1:0".into(), hosts, ..Http::default() }).await;
     let request = async |host: &str, more: &str| {
-        server.ask(&format!("GET {more}Host: {host}\r\nConnection: close\r\n\r\n")).await
+        server.send_raw(&format!("GET {more}Host: {host}\r\nConnection: close\r\n\r\n")).await
     };
     for host in ["outboxd:8787", "Events.Example", "localhost"] {
         assert_eq!(request(host, "/metrics HTTP/1.1\r\n").await.0, 200, "{host}");
@@ -177,7 +179,7 @@ async fn configured_host_is_accepted_as_host_and_origin() {
 
 #[tokio::test]
 async fn idle_connections_neither_block_new_ones_nor_evict_busy_ones() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let address = server.address().await;
     let mut busy = TcpStream::connect(&address).await.unwrap();
     let head = format!(

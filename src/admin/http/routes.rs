@@ -11,7 +11,7 @@ use axum::middleware::{self, Next};
 use axum::routing::{MethodFilter, MethodRouter, on};
 
 use crate::admin::http::problem::Problem;
-use crate::admin::http::{App, assets, events, guard, health, look, operate, page};
+use crate::admin::http::{AppState, assets, events, guard, health, look, operate, page};
 
 /// An entry of the route table.
 struct Endpoint {
@@ -20,7 +20,7 @@ struct Endpoint {
     /// The method in upper case. Every `GET` route also serves `HEAD`.
     method: &'static str,
     access: Access,
-    serve: MethodRouter<App>,
+    handler: MethodRouter<AppState>,
 }
 
 /// The access level of a route.
@@ -29,7 +29,7 @@ pub(super) enum Access {
     /// Health checks, and static files that contain no data.
     Open,
     /// Metrics, status, and reads of the example domain.
-    Figures,
+    Monitor,
     /// Lists that identify events and users.
     Read,
     /// Writing events.
@@ -51,16 +51,16 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Caller {
     /// Has no known token. On a loopback address this can be any local user.
-    Stranger,
+    Anonymous,
     /// Has a named token with this role.
-    With(Role),
+    Token(Role),
     /// Has the token of `http.token_file` or a key from `outboxd dashboard`, and may do everything.
     Trusted,
 }
 
 /// The properties of the listener that affect access.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Door {
+pub(super) struct ListenerPolicy {
     /// Whether the listener is bound to a loopback address.
     pub(super) is_local: bool,
     pub(super) has_tokens: bool,
@@ -70,23 +70,23 @@ pub(super) struct Door {
 
 impl Access {
     /// Returns whether `caller` may use a route with this access level.
-    pub(super) fn admits(self, caller: Caller, policy: Door) -> bool {
+    pub(super) fn allows(self, caller: Caller, policy: ListenerPolicy) -> bool {
         match (self, caller) {
             (Access::Open, _) | (_, Caller::Trusted) => true,
-            (Access::Figures, Caller::Stranger) => policy.is_local,
-            (Access::Figures, Caller::With(_)) => true,
-            (Access::Read, Caller::Stranger) => policy.is_local && !policy.has_tokens,
-            (Access::Read, Caller::With(role)) => role != Role::Produce,
+            (Access::Monitor, Caller::Anonymous) => policy.is_local,
+            (Access::Monitor, Caller::Token(_)) => true,
+            (Access::Read, Caller::Anonymous) => policy.is_local && !policy.has_tokens,
+            (Access::Read, Caller::Token(role)) => role != Role::Produce,
             (Access::Produce, _) if policy.is_local && policy.produce_without_token => true,
-            (Access::Produce, caller) => caller == Caller::With(Role::Produce),
-            (Access::Operate, caller) => caller == Caller::With(Role::Operate),
+            (Access::Produce, caller) => caller == Caller::Token(Role::Produce),
+            (Access::Operate, caller) => caller == Caller::Token(Role::Operate),
         }
     }
 
     /// Returns the least privileged role that is always allowed.
-    pub(super) fn role(self) -> Role {
+    pub(super) fn required_role(self) -> Role {
         match self {
-            Access::Open | Access::Figures | Access::Read => Role::Read,
+            Access::Open | Access::Monitor | Access::Read => Role::Read,
             Access::Produce => Role::Produce,
             Access::Operate => Role::Operate,
         }
@@ -105,62 +105,64 @@ impl Role {
     }
 
     /// Parses a role name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         [Role::Produce, Role::Read, Role::Operate].into_iter().find(|role| role.name() == name)
     }
 }
 
 fn endpoints() -> Vec<Endpoint> {
-    use Access::{Figures, Open, Operate, Produce, Read};
+    use Access::{Monitor, Open, Operate, Produce, Read};
     vec![
         get(Open, "/", page::index),
         get(Open, "/page/{file}", page::file),
         get(Open, "/livez", health::livez),
         get(Open, "/readyz", health::readyz),
-        get(Figures, "/metrics", health::scrape),
-        get(Figures, "/v1/status", health::status),
-        get(Figures, "/v1/history", look::history),
+        get(Monitor, "/metrics", health::scrape),
+        get(Monitor, "/v1/status", health::status),
+        get(Monitor, "/v1/history", look::history),
         get(Open, "/v1/openapi.json", health::openapi),
-        get(Figures, "/v1/assets/{id}", assets::get),
+        get(Monitor, "/v1/assets/{id}", assets::get),
         put(Produce, "/v1/assets/{id}", assets::put),
         get(Read, "/v1/events", look::events),
         post(Produce, "/v1/events", events::post),
         get(Read, "/v1/events/{id}", look::event),
         get(Operate, "/v1/events/{id}/payload", look::event_payload),
-        get(Read, "/v1/inbox", look::letters),
-        get(Operate, "/v1/inbox/{id}/payload", look::letter_payload),
+        get(Read, "/v1/inbox", look::dead_letters),
+        get(Operate, "/v1/inbox/{id}/payload", look::inbox_payload),
         get(Read, "/v1/audit", look::audit),
         get(Read, "/v1/log", look::log),
         post(Operate, "/v1/operate", operate::post),
     ]
 }
 
-fn get<H: Handler<T, App>, T: 'static>(access: Access, path: &'static str, handler: H) -> Endpoint {
-    Endpoint { path, method: "GET", access, serve: on(MethodFilter::GET, handler) }
+fn get<H: Handler<T, AppState>, T: 'static>(access: Access, path: &'static str, handler: H) -> Endpoint {
+    Endpoint { path, method: "GET", access, handler: on(MethodFilter::GET, handler) }
 }
 
-fn put<H: Handler<T, App>, T: 'static>(access: Access, path: &'static str, handler: H) -> Endpoint {
-    Endpoint { path, method: "PUT", access, serve: on(MethodFilter::PUT, handler) }
+fn put<H: Handler<T, AppState>, T: 'static>(access: Access, path: &'static str, handler: H) -> Endpoint {
+    Endpoint { path, method: "PUT", access, handler: on(MethodFilter::PUT, handler) }
 }
 
-fn post<H: Handler<T, App>, T: 'static>(access: Access, path: &'static str, handler: H) -> Endpoint {
-    Endpoint { path, method: "POST", access, serve: on(MethodFilter::POST, handler) }
+fn post<H: Handler<T, AppState>, T: 'static>(access: Access, path: &'static str, handler: H) -> Endpoint {
+    Endpoint { path, method: "POST", access, handler: on(MethodFilter::POST, handler) }
 }
 
-pub(super) fn router(app: App) -> Router {
+pub(super) fn router(app: AppState) -> Router {
     let hosts = app.hosts.clone();
-    let routes = endpoints().into_iter().fold(Router::new(), |router, Endpoint { path, method, access, serve }| {
-        let app = app.clone();
-        let checked =
-            move |request: Request, next: Next| guard::admit(app.clone(), access, method != "GET", request, next);
-        router.route(path, serve.route_layer(middleware::from_fn(checked)))
-    });
+    let routes =
+        endpoints().into_iter().fold(Router::new(), |router, Endpoint { path, method, access, handler: serve }| {
+            let app = app.clone();
+            let checked = move |request: Request, next: Next| {
+                guard::authorize(app.clone(), access, method != "GET", request, next)
+            };
+            router.route(path, serve.route_layer(middleware::from_fn(checked)))
+        });
     routes
         .fallback(|| async { Problem::new(StatusCode::NOT_FOUND, "no such route; see /v1/openapi.json") })
         .method_not_allowed_fallback(|| async {
             Problem::new(StatusCode::METHOD_NOT_ALLOWED, "this method is not allowed for this path")
         })
-        .layer(middleware::from_fn(move |request: Request, next: Next| guard::everybody(hosts.clone(), request, next)))
+        .layer(middleware::from_fn(move |request: Request, next: Next| guard::check_host(hosts.clone(), request, next)))
         .with_state(app)
 }
 
@@ -186,7 +188,7 @@ mod tests {
                 let security = operation.get("security").map(Value::to_string);
                 let access = match security.as_deref() {
                     None => Access::Open,
-                    Some(r#"[{},{"token":[]}]"#) => Access::Figures,
+                    Some(r#"[{},{"token":[]}]"#) => Access::Monitor,
                     Some(r#"[{},{"token":["read"]}]"#) => Access::Read,
                     Some(r#"[{},{"token":["produce"]}]"#) => Access::Produce,
                     Some(r#"[{"token":["operate"]}]"#) => Access::Operate,
@@ -204,21 +206,21 @@ mod tests {
     #[test]
     fn each_role_has_its_intended_access() {
         let callers =
-            [Caller::Stranger, Caller::With(Role::Produce), Caller::With(Role::Read), Caller::With(Role::Operate)];
+            [Caller::Anonymous, Caller::Token(Role::Produce), Caller::Token(Role::Read), Caller::Token(Role::Operate)];
         let allowed = |access: Access, is_local, has_tokens| {
-            let policy = Door { is_local, has_tokens, produce_without_token: false };
-            assert!(access.admits(Caller::Trusted, policy));
+            let policy = ListenerPolicy { is_local, has_tokens, produce_without_token: false };
+            assert!(access.allows(Caller::Trusted, policy));
             for caller in callers {
-                let expected = access.admits(caller, policy) || (access == Access::Produce && is_local);
-                let actual = access.admits(caller, Door { produce_without_token: true, ..policy });
+                let expected = access.allows(caller, policy) || (access == Access::Produce && is_local);
+                let actual = access.allows(caller, ListenerPolicy { produce_without_token: true, ..policy });
                 assert_eq!(actual, expected, "produce_without_token affects only producing on loopback: {access:?}");
             }
-            callers.map(|caller| u8::from(access.admits(caller, policy)))
+            callers.map(|caller| u8::from(access.allows(caller, policy)))
         };
         // The columns are: anonymous, produce, read, operate.
         for (access, local, local_with_tokens, remote) in [
             (Access::Open, [1, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1, 1]),
-            (Access::Figures, [1, 1, 1, 1], [1, 1, 1, 1], [0, 1, 1, 1]),
+            (Access::Monitor, [1, 1, 1, 1], [1, 1, 1, 1], [0, 1, 1, 1]),
             (Access::Read, [1, 0, 1, 1], [0, 0, 1, 1], [0, 0, 1, 1]),
             (Access::Produce, [0, 1, 0, 0], [0, 1, 0, 0], [0, 1, 0, 0]),
             (Access::Operate, [0, 0, 0, 1], [0, 0, 0, 1], [0, 0, 0, 1]),
@@ -226,7 +228,7 @@ mod tests {
             let actual = (allowed(access, true, false), allowed(access, true, true), allowed(access, false, true));
             assert_eq!(actual, (local, local_with_tokens, remote), "{access:?}");
         }
-        assert_eq!(Role::NAMES.map(|name| Role::named(name).unwrap().name()), Role::NAMES);
+        assert_eq!(Role::NAMES.map(|name| Role::from_name(name).unwrap().name()), Role::NAMES);
     }
 
     /// Collects every `$ref` in `value`.

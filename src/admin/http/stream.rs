@@ -19,56 +19,63 @@ use futures_util::{FutureExt, StreamExt, stream};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::admin::http::App;
-use crate::admin::http::body::{crowded, discard};
-use crate::admin::http::events::{count, submission, taken, troubled};
+use crate::admin::http::AppState;
+use crate::admin::http::body::{buffers_full, discard};
+use crate::admin::http::events::{ingest_problem, insert_status, record_metrics, submission};
 use crate::admin::http::problem::Problem;
-use crate::admin::ingest::{Patience, Reserved};
-use crate::database::writer::Kind;
+use crate::admin::ingest::{BytesPermit, WhenBusy};
+use crate::database::writer::JobKind;
 use crate::limits;
-use crate::telemetry::metrics::Taken;
-use outboxd_core::envelope::{self, Posted, json};
-use outboxd_core::outbox::insert::{Enqueued, Extras};
+use crate::telemetry::metrics::IngestResult;
+use outboxd_core::envelope::{self, SubmittedEvent, json};
+use outboxd_core::outbox::insert::{InsertOptions, InsertResult};
 
 /// Starts ingesting `body` in a task, and returns a response that streams the results.
-pub(super) fn serve(app: &App, extras: Extras, body: Body) -> Response {
-    let Some(held) = app.services.ingest.hold(0) else { return crowded().into_response() };
+pub(super) fn serve(app: &AppState, extras: InsertOptions, body: Body) -> Response {
+    let Some(held) = app.services.ingest.reserve_bytes(0) else { return buffers_full().into_response() };
     let (results, mut receiver) = mpsc::channel(limits::HTTP_UNREAD_GROUPS);
-    let ingest = Producer { app: app.clone(), extras, lines: Lines::default(), group: Vec::new(), held, results };
+    let ingest = StreamIngest {
+        app: app.clone(),
+        extras,
+        lines: LineSplitter::default(),
+        group: Vec::new(),
+        reservation: held,
+        results,
+    };
     tokio::spawn(ingest.run(body.into_data_stream()));
     let chunks = stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(Ok::<Bytes, std::convert::Infallible>);
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(chunks)).into_response()
 }
 
 /// A line of the request, with its event or parse error.
-struct Line {
+struct ParsedLine {
     number: u64,
-    read: Result<Posted, Problem>,
+    event: Result<SubmittedEvent, Problem>,
 }
 
 /// The result lines of a group, or the number of its first line and the error that aborts the stream.
-type Answered = Result<String, (u64, Problem)>;
+type GroupResult = Result<String, (u64, Problem)>;
 
 /// The task that reads one request body and writes its events.
-struct Producer {
-    app: App,
-    extras: Extras,
-    lines: Lines,
-    group: Vec<Line>,
+struct StreamIngest {
+    app: AppState,
+    extras: InsertOptions,
+    lines: LineSplitter,
+    group: Vec<ParsedLine>,
     /// Covers the bytes that have been received but not yet passed to the writer.
-    held: Reserved,
+    reservation: BytesPermit,
     results: mpsc::Sender<Bytes>,
 }
 
-impl Producer {
+impl StreamIngest {
     async fn run(mut self, mut body: BodyDataStream) {
         let ingest = self.app.services.ingest.clone();
-        let deadline = tokio::time::Instant::now() + limits::HTTP_STREAM_TIME;
-        let mut in_flight: Option<BoxFuture<'static, Answered>> = None;
+        let deadline = tokio::time::Instant::now() + limits::HTTP_STREAM_TIMEOUT;
+        let mut in_flight: Option<BoxFuture<'static, GroupResult>> = None;
         let mut abort_reason: Option<Problem> = None;
         let mut due = tokio::time::Instant::now();
         loop {
-            if self.fill() {
+            if self.fill_group() {
                 due = tokio::time::Instant::now() + limits::HTTP_GROUP_WAIT;
             }
             let complete =
@@ -78,7 +85,7 @@ impl Producer {
             }
             if abort_reason.is_none() && self.lines.number >= limits::HTTP_STREAM_LINES && !self.lines.buffer.is_empty()
             {
-                abort_reason = Some(too_long());
+                abort_reason = Some(stream_too_long());
             }
             let reading = abort_reason.is_none() && !self.lines.ended && !self.is_full();
             if in_flight.is_none() && self.group.is_empty() && !reading {
@@ -91,93 +98,95 @@ impl Producer {
                     in_flight = None;
                     let results = match result {
                         Ok(results) => results,
-                        Err((first_line, problem)) => return self.finish(problem, first_line, body).await,
+                        Err((first_line, problem)) => return self.abort(problem, first_line, body).await,
                     };
                     if self.results.send(results.into()).await.is_err() {
                         // The client has disconnected.
                         return;
                     }
                 }
-                () = ingest.closing(), if abort_reason.is_none() => abort_reason = Some(crate::admin::http::ingest_closed()),
+                () = ingest.closing(), if abort_reason.is_none() => abort_reason = Some(crate::admin::http::shutting_down()),
                 () = tokio::time::sleep_until(due), if gathering => {}
-                () = tokio::time::sleep_until(deadline), if abort_reason.is_none() => abort_reason = Some(too_long()),
+                () = tokio::time::sleep_until(deadline), if abort_reason.is_none() => abort_reason = Some(stream_too_long()),
                 chunk = body.next(), if reading => match chunk {
-                    Some(Ok(chunk)) => match ingest.hold(chunk.len()) {
+                    Some(Ok(chunk)) => match ingest.reserve_bytes(chunk.len()) {
                         Some(extra) => {
-                            self.held.merge(extra);
+                            self.reservation.merge(extra);
                             self.lines.feed(&chunk);
                         }
-                        None => abort_reason = Some(crowded()),
+                        None => abort_reason = Some(buffers_full()),
                     },
                     None => self.lines.end(),
                     // The connection broke. Complete lines are still committed, although their results cannot be
                     // delivered.
-                    Some(Err(_)) => self.lines.cut(),
+                    Some(Err(_)) => self.lines.drop_partial_line(),
                 },
             }
         }
         if let Some(problem) = abort_reason {
             let first_line = self.lines.number + 1;
-            self.finish(problem, first_line, body).await;
+            self.abort(problem, first_line, body).await;
         }
     }
 
     fn is_full(&self) -> bool {
         let lines = self.group.len();
-        lines >= limits::HTTP_GROUP || (lines > 0 && self.lines.taken >= limits::HTTP_GROUP_BYTES)
+        lines >= limits::HTTP_GROUP_LINES || (lines > 0 && self.lines.consumed >= limits::HTTP_GROUP_BYTES)
     }
 
     /// Moves buffered lines into the group. Returns whether that started a new group.
-    fn fill(&mut self) -> bool {
+    fn fill_group(&mut self) -> bool {
         let (was_empty, source) = (self.group.is_empty(), self.app.services.ingest.source());
         while !self.is_full() && self.lines.number < limits::HTTP_STREAM_LINES {
             let Some((number, line)) = self.lines.next() else { break };
-            let read = line.and_then(|line| envelope::line(&line, &source).map_err(|fault| Problem::of_fault(&fault)));
-            self.group.push(Line { number, read });
+            let read = line.and_then(|line| {
+                envelope::parse_line(&line, &source).map_err(|fault| Problem::from_invalid_event(&fault))
+            });
+            self.group.push(ParsedLine { number, event: read });
         }
         if self.group.is_empty() {
             // Release the budget held for blank and skipped lines.
-            drop(self.held.split(std::mem::take(&mut self.lines.taken)));
+            drop(self.reservation.split(std::mem::take(&mut self.lines.consumed)));
         }
         was_empty && !self.group.is_empty()
     }
 
     /// Returns a future that commits the current group and formats its results.
-    fn submit(&mut self) -> BoxFuture<'static, Answered> {
+    fn submit(&mut self) -> BoxFuture<'static, GroupResult> {
         let (app, extras, group) = (self.app.clone(), self.extras.clone(), Arc::new(std::mem::take(&mut self.group)));
-        let reservation = self.held.split(std::mem::take(&mut self.lines.taken));
+        let reservation = self.reservation.split(std::mem::take(&mut self.lines.consumed));
         let first = group.first().map_or(0, |line| line.number);
         async move {
             let started = Instant::now();
             // This is a placeholder. The result of an unparsable line comes from its parse error.
-            let rejected = || Enqueued::Refused { what: String::new() };
-            let results = if group.iter().all(|line| line.read.is_err()) {
-                app.services.metrics.ingested(Taken::refused, group.len() as u64);
+            let rejected = || InsertResult::Rejected { what: String::new() };
+            let results = if group.iter().all(|line| line.event.is_err()) {
+                app.services.metrics.ingested(IngestResult::refused, group.len() as u64);
                 vec![rejected(); group.len()]
             } else {
                 let (lines, submission) = (Arc::clone(&group), submission(&app, extras));
                 let job = move |tx: &rusqlite::Transaction<'_>| {
-                    let enqueue = |line: &Line| match &line.read {
+                    let enqueue = |line: &ParsedLine| match &line.event {
                         Ok(event) => submission.insert(tx, event),
                         Err(_) => Ok(rejected()),
                     };
                     lines.iter().map(enqueue).collect::<Result<Vec<_>, _>>()
                 };
-                let results = app.services.ingest.write(Kind::Enqueue, reservation, Patience::Some, job).await;
-                let results = results.map_err(|error| (first, troubled(&app, &error)))?;
-                count(&app, &results, started);
+                let results = app.services.ingest.write(JobKind::Enqueue, reservation, WhenBusy::Wait, job).await;
+                let results = results.map_err(|error| (first, ingest_problem(&app, &error)))?;
+                record_metrics(&app, &results, started);
                 results
             };
             let mut text = String::with_capacity(group.len() * 96);
-            text.extend(group.iter().zip(&results).map(|(line, enqueued)| result(line, enqueued)));
+            text.extend(group.iter().zip(&results).map(|(line, enqueued)| result_line(line, enqueued)));
             Ok(text)
         }
         .boxed()
     }
 
     /// Sends a final line that reports that nothing from `first_line` on was accepted.
-    async fn finish(self, problem: Problem, first_line: u64, body: BodyDataStream) {
-        let mut last = problem.with("line", first_line).with("ended", true).json();
+    async fn abort(self, problem: Problem, first_line: u64, body: BodyDataStream) {
+        let mut last = problem.with("line", first_line).with("ended", true).to_json();
         let detail =
             format!("line {first_line} and later lines were not accepted: {}", last["detail"].as_str().unwrap_or(""));
         last.insert("detail".into(), detail.into());
@@ -190,15 +199,15 @@ impl Producer {
     }
 }
 
-fn too_long() -> Problem {
-    let (lines, seconds) = (limits::HTTP_STREAM_LINES, limits::HTTP_STREAM_TIME.as_secs());
+fn stream_too_long() -> Problem {
+    let (lines, seconds) = (limits::HTTP_STREAM_LINES, limits::HTTP_STREAM_TIMEOUT.as_secs());
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("a stream is limited to {lines} lines and {seconds} s"))
 }
 
 /// Formats the response line for one request line.
-fn result(Line { number, read }: &Line, enqueued: &Enqueued) -> String {
+fn result_line(ParsedLine { number, event: read }: &ParsedLine, enqueued: &InsertResult) -> String {
     let problem = match read {
-        Ok(event) => match taken(event, enqueued, "") {
+        Ok(event) => match insert_status(event, enqueued, "") {
             Ok((code, label)) => {
                 let (code, id) = (code.as_u16(), Value::from(event.event_id()));
                 return format!("{{\"line\":{number},\"status\":{code},\"result\":\"{label}\",\"event_id\":{id}}}\n");
@@ -207,12 +216,12 @@ fn result(Line { number, read }: &Line, enqueued: &Enqueued) -> String {
         },
         Err(problem) => problem.clone(),
     };
-    format!("{}\n", Value::Object(problem.with("line", *number).json()))
+    format!("{}\n", Value::Object(problem.with("line", *number).to_json()))
 }
 
 /// Splits incoming chunks into lines. Blank lines are counted but not returned.
 #[derive(Debug, Default)]
-struct Lines {
+struct LineSplitter {
     buffer: BytesMut,
     /// The length of the buffer's prefix that is known to contain no newline.
     searched: usize,
@@ -221,12 +230,12 @@ struct Lines {
     /// The number of the last line that was returned or skipped.
     number: u64,
     /// Bytes removed from the buffer whose reservation has not been released or passed on yet.
-    taken: usize,
+    consumed: usize,
     /// Whether the input has ended.
     ended: bool,
 }
 
-impl Lines {
+impl LineSplitter {
     fn feed(&mut self, chunk: &[u8]) {
         self.buffer.extend_from_slice(chunk);
     }
@@ -240,7 +249,7 @@ impl Lines {
     }
 
     /// Ends the input after a broken connection, and discards an incomplete last line.
-    fn cut(&mut self) {
+    fn drop_partial_line(&mut self) {
         self.ended = true;
         let complete = self.buffer.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
         self.buffer.truncate(complete);
@@ -252,16 +261,16 @@ impl Lines {
         loop {
             let Some(at) = self.buffer[self.searched..].iter().position(|b| *b == b'\n') else {
                 self.searched = self.buffer.len();
-                return self.outgrown();
+                return self.skip_oversized();
             };
             let line = self.buffer.split_to(self.searched + at + 1);
-            (self.searched, self.taken) = (0, self.taken + line.len());
+            (self.searched, self.consumed) = (0, self.consumed + line.len());
             if std::mem::take(&mut self.skipping) {
                 continue;
             }
             self.number += 1;
-            if line.len() - 1 > LONGEST {
-                return Some((self.number, Err(too_large())));
+            if line.len() - 1 > MAX_LINE_BYTES {
+                return Some((self.number, Err(line_too_long())));
             }
             if !is_blank(&line) {
                 return Some((self.number, Ok(line.freeze())));
@@ -270,18 +279,18 @@ impl Lines {
     }
 
     /// Rejects an incomplete line once it exceeds the limit, and starts discarding the rest of it.
-    fn outgrown(&mut self) -> Option<(u64, Result<Bytes, Problem>)> {
-        if !self.skipping && self.buffer.len() <= LONGEST {
+    fn skip_oversized(&mut self) -> Option<(u64, Result<Bytes, Problem>)> {
+        if !self.skipping && self.buffer.len() <= MAX_LINE_BYTES {
             return None;
         }
-        self.taken += self.buffer.len();
+        self.consumed += self.buffer.len();
         self.buffer.clear();
         self.searched = 0;
         if std::mem::replace(&mut self.skipping, true) {
             return None;
         }
         self.number += 1;
-        Some((self.number, Err(too_large())))
+        Some((self.number, Err(line_too_long())))
     }
 }
 
@@ -291,9 +300,9 @@ fn is_blank(line: &[u8]) -> bool {
 }
 
 /// The maximum size of an event, plus an allowance for surrounding white space.
-const LONGEST: usize = limits::EVENT_BYTES + 1_024;
+const MAX_LINE_BYTES: usize = limits::EVENT_BYTES + 1_024;
 
-fn too_large() -> Problem {
+fn line_too_long() -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the line exceeds the limit of {} bytes", limits::EVENT_BYTES))
 }
 
@@ -302,7 +311,7 @@ mod tests {
     use super::*;
 
     /// Returns the number and text of every complete line. The text is `None` if the line is too long.
-    fn drain(lines: &mut Lines) -> Vec<(u64, Option<String>)> {
+    fn drain(lines: &mut LineSplitter) -> Vec<(u64, Option<String>)> {
         let mut found = Vec::new();
         while let Some((number, line)) = lines.next() {
             found.push((number, line.ok().map(|l| String::from_utf8_lossy(&l).trim().to_owned())));
@@ -318,7 +327,7 @@ mod tests {
     fn lines_are_reassembled_from_chunks_of_any_size() {
         let whole = b"one\r\n\n two \n\nthree";
         for size in 1..whole.len() {
-            let mut lines = Lines::default();
+            let mut lines = LineSplitter::default();
             let mut found = Vec::new();
             for piece in whole.chunks(size) {
                 lines.feed(piece);
@@ -332,34 +341,34 @@ mod tests {
 
     #[test]
     fn incomplete_line_is_dropped_when_the_connection_breaks() {
-        let mut lines = Lines::default();
+        let mut lines = LineSplitter::default();
         lines.feed(b"one\ntw");
-        lines.cut();
+        lines.drop_partial_line();
         assert_eq!(drain(&mut lines), [text(1, "one")]);
         assert!(lines.ended);
         // The same holds if the incomplete line was already searched for a newline.
-        let mut slow = Lines::default();
+        let mut slow = LineSplitter::default();
         slow.feed(b"one\ntw");
         assert_eq!(drain(&mut slow), [text(1, "one")]);
-        slow.cut();
+        slow.drop_partial_line();
         assert_eq!(drain(&mut slow), []);
     }
 
     #[test]
     fn oversized_line_is_rejected_once_and_not_buffered() {
-        let mut lines = Lines::default();
+        let mut lines = LineSplitter::default();
         let mut found = Vec::new();
         for _ in 0..100 {
             lines.feed(&[b'x'; 60_000]);
             found.extend(drain(&mut lines));
-            assert!(lines.buffer.len() <= LONGEST);
+            assert!(lines.buffer.len() <= MAX_LINE_BYTES);
         }
         lines.feed(b"\nshort\n");
         found.extend(drain(&mut lines));
         assert_eq!(found, [(1, None), text(2, "short")]);
-        assert_eq!(lines.taken, 100 * 60_000 + 7, "every byte is accounted for");
-        let mut at_once = Lines::default();
-        at_once.feed(&[&[b'x'; LONGEST + 1][..], b"\n"].concat());
+        assert_eq!(lines.consumed, 100 * 60_000 + 7, "every byte is accounted for");
+        let mut at_once = LineSplitter::default();
+        at_once.feed(&[&[b'x'; MAX_LINE_BYTES + 1][..], b"\n"].concat());
         assert_eq!(drain(&mut at_once), [(1, None)]);
     }
 }

@@ -22,15 +22,15 @@ use crate::admin::ingest::Ingest;
 use crate::database::pool::{Store, StoreOptions};
 use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs};
 use crate::ports::Clock;
-use crate::telemetry::board::{Board, State as Condition};
 use crate::telemetry::metrics::Metrics;
-use outboxd_core::outbox::figures::Figures;
+use crate::telemetry::shared_status::{DaemonState as Condition, SharedStatus};
+use outboxd_core::outbox::figures::DatabaseStats;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::sqlite::error::StoreError;
 
 /// How long a request waits for its commit in these tests.
-const PATIENCE: Duration = Duration::from_secs(1);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct FixedClock;
 
@@ -40,11 +40,11 @@ impl Clock for FixedClock {
     }
 }
 
-struct World {
+struct TestServer {
     services: Services,
     /// The stubbed database statistics. `None` makes reading them fail.
-    figures: Arc<Mutex<Option<Figures>>>,
-    rules: watch::Sender<Http>,
+    statistics: Arc<Mutex<Option<DatabaseStats>>>,
+    config: watch::Sender<Http>,
     stop: CancellationToken,
     task: tokio::task::JoinHandle<()>,
     writer: ractor::ActorRef<crate::database::writer::WriterMsg>,
@@ -53,62 +53,62 @@ struct World {
     key: String,
 }
 
-impl Drop for World {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.task.abort();
         self.writer.stop(None);
     }
 }
 
-async fn world(listen: &str) -> World {
-    world_under(Http { listen: listen.into(), ..Http::default() }).await
+async fn start_server(listen: &str) -> TestServer {
+    start_server_with(Http { listen: listen.into(), ..Http::default() }).await
 }
 
-async fn world_under(rules: Http) -> World {
+async fn start_server_with(rules: Http) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     schema::init(&path, "test", false).unwrap();
     let store = Store::open(&StoreOptions::new(&path)).await.unwrap();
-    let (board, writer) = (Board::default(), Writer::default());
+    let (shared_status, writer) = (SharedStatus::default(), Writer::default());
     let args = WriterArgs {
         store: store.clone(),
-        board: board.clone(),
+        shared_status: shared_status.clone(),
         metrics: Metrics::new(),
         clock: Arc::new(FixedClock),
-        durability: Durability { settle: Synchronous::Full, barrier: true },
+        durability: Durability { record_results: Synchronous::Full, barrier: true },
     };
     let (actor, _) = Actor::spawn(None, WriterActor, args).await.unwrap();
-    writer.seat(actor.clone());
-    let mut statistics = Figures::default();
+    writer.set(actor.clone());
+    let mut statistics = DatabaseStats::default();
     statistics.counts.outbox.pending = 4;
     let figures = Arc::new(Mutex::new(Some(statistics)));
     let shared = figures.clone();
-    let read: crate::admin::ReadFigures = Arc::new(move || {
+    let read: crate::admin::StatsReader = Arc::new(move || {
         let result = shared.lock().unwrap().clone().ok_or(StoreError::Crashed("gone".into()));
         Box::pin(std::future::ready(result))
     });
     let services = Services {
-        board,
+        shared_status,
         metrics: Metrics::new(),
         clock: Arc::new(FixedClock),
-        figures: read,
+        stats: read,
         writer: writer.clone(),
-        ingest: Ingest::new(store, writer).patient_for(PATIENCE),
+        ingest: Ingest::new(store, writer).with_timeout(COMMIT_TIMEOUT),
         control: tokio::sync::mpsc::channel(1).0,
-        rates: crate::admin::rates::Meter::default(),
+        rates: crate::admin::rates::RateMeter::default(),
         history: crate::admin::history::History::default(),
-        keys: crate::admin::keys::Keys::default(),
-        sockets: crate::admin::socket::Held::default(),
+        keys: crate::admin::keys::DashboardKeys::default(),
+        sockets: crate::admin::socket::PreboundSockets::default(),
         inboxes: tokio::sync::watch::channel(Default::default()).1,
     };
     let (rules, receiver) = watch::channel(rules);
     let stop = CancellationToken::new();
     let task = tokio::spawn(run(services.clone(), receiver, stop.clone()));
     let key = format!("Authorization: Bearer {}\r\n", services.keys.issue("uid 7").unwrap());
-    World { services, figures, rules, stop, task, writer: actor, dir, key }
+    TestServer { services, statistics: figures, config: rules, stop, task, writer: actor, dir, key }
 }
 
-async fn until<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
+async fn wait_until<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     let mut last = String::new();
     for _ in 0..1_000 {
         match check() {
@@ -120,10 +120,10 @@ async fn until<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T
     panic!("{what}: not within 10 s, last: {last}");
 }
 
-impl World {
+impl TestServer {
     async fn address(&self) -> String {
-        until("the server is listening", || {
-            let status = self.services.board.read();
+        wait_until("the server is listening", || {
+            let status = self.services.shared_status.snapshot();
             if status.http.listen.is_empty() { Err(status.http.problem) } else { Ok(status.http.listen) }
         })
         .await
@@ -131,12 +131,12 @@ impl World {
 
     async fn get(&self, path: &str) -> (u16, String) {
         let address = self.address().await;
-        self.ask(&format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")).await
+        self.send_raw(&format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")).await
     }
 
-    async fn ask(&self, request: &str) -> (u16, String) {
+    async fn send_raw(&self, request: &str) -> (u16, String) {
         let address = self.address().await;
-        let mut stream = match address.strip_prefix(UNIX) {
+        let mut stream = match address.strip_prefix(UNIX_PREFIX) {
             Some(path) => Either::Left(UnixStream::connect(path).await.unwrap()),
             None => Either::Right(TcpStream::connect(address).await.unwrap()),
         };
@@ -148,19 +148,19 @@ impl World {
         (status, response)
     }
 
-    fn running(&self) {
-        self.services.board.write(|f| f.state = Condition::Running);
+    fn set_running(&self) {
+        self.services.shared_status.update(|f| f.state = Condition::Running);
     }
 }
 
 #[tokio::test]
 async fn livez_depends_only_on_heartbeats() {
-    let server = world("127.0.0.1:0").await;
-    *server.figures.lock().unwrap() = None;
+    let server = start_server("127.0.0.1:0").await;
+    *server.statistics.lock().unwrap() = None;
     assert_eq!(server.get("/livez").await.0, 200, "neither the database nor NATS matters");
-    drop(server.services.board.loops().register("writer", Duration::ZERO));
-    until("the loop is reported as stuck", || {
-        let stuck = server.services.board.loops().stuck();
+    drop(server.services.shared_status.loops().register("writer", Duration::ZERO));
+    wait_until("the loop is reported as stuck", || {
+        let stuck = server.services.shared_status.loops().stuck();
         if stuck.is_empty() { Err("alive".into()) } else { Ok(()) }
     })
     .await;
@@ -171,28 +171,29 @@ async fn livez_depends_only_on_heartbeats() {
 
 #[tokio::test]
 async fn readyz_requires_the_database_but_only_reports_nats() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     assert_eq!(server.get("/readyz").await.0, 503, "starting");
-    server.running();
+    server.set_running();
     let (status, body) = server.get("/readyz").await;
     assert_eq!(status, 200, "{body}");
     assert!(body.contains("\"nats\":\"buffering\""), "{body}");
-    server.services.board.write(|f| f.state = Condition::Paused);
+    server.services.shared_status.update(|f| f.state = Condition::Paused);
     let (status, body) = server.get("/readyz").await;
     assert!(status == 200 && body.contains("\"paused\":true"), "{body}");
-    *server.figures.lock().unwrap() = None;
+    *server.statistics.lock().unwrap() = None;
     let (status, body) = server.get("/readyz").await;
     assert!(status == 503 && body.contains("the database worker stopped: gone"), "{body}");
 }
 
 #[tokio::test]
 async fn readyz_can_be_configured_to_require_nats() {
-    let server = world_under(Http { listen: "127.0.0.1:0".into(), ready_without_nats: false, ..Http::default() }).await;
-    server.running();
+    let server =
+        start_server_with(Http { listen: "127.0.0.1:0".into(), ready_without_nats: false, ..Http::default() }).await;
+    server.set_running();
     assert_eq!(server.get("/readyz").await.0, 503);
-    server.services.board.write(|f| f.nats.connected = true);
+    server.services.shared_status.update(|f| f.nats.connected = true);
     assert_eq!(server.get("/readyz").await.0, 200);
-    server.services.board.write(|f| f.nats.reason = "stream EVENTS is missing".into());
+    server.services.shared_status.update(|f| f.nats.reason = "stream EVENTS is missing".into());
     let (status, body) = server.get("/readyz").await;
     assert!(status == 503 && body.contains("publishing cannot work"), "{body}");
     assert_eq!(server.get("/livez").await.0, 200, "liveness never depends on NATS");
@@ -200,8 +201,8 @@ async fn readyz_can_be_configured_to_require_nats() {
 
 #[tokio::test]
 async fn metrics_status_and_dashboard_are_served() {
-    let server = world("127.0.0.1:0").await;
-    server.running();
+    let server = start_server("127.0.0.1:0").await;
+    server.set_running();
     let (_, metrics) = server.get("/metrics").await;
     assert!(metrics.contains("outboxd_events{state=\"pending\"} 4"), "{metrics}");
     assert!(metrics.contains("application/openmetrics-text"), "{metrics}");
@@ -217,8 +218,8 @@ async fn metrics_status_and_dashboard_are_served() {
 
 #[tokio::test]
 async fn metrics_are_served_while_the_database_is_unavailable() {
-    let server = world("127.0.0.1:0").await;
-    *server.figures.lock().unwrap() = None;
+    let server = start_server("127.0.0.1:0").await;
+    *server.statistics.lock().unwrap() = None;
     let (status, body) = server.get("/metrics").await;
     assert_eq!(status, 200);
     assert!(body.contains("outboxd_oldest_pending_age_seconds NaN"), "{body}");
@@ -227,27 +228,27 @@ async fn metrics_are_served_while_the_database_is_unavailable() {
 
 #[tokio::test]
 async fn unknown_host_is_rejected() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let request = |host: &str| format!("GET /livez HTTP/1.1\r\n{host}Connection: close\r\n\r\n");
     for host in ["Host: attacker.example\r\n", "Host: localhost.attacker.example:8787\r\n"] {
-        let (status, body) = server.ask(&request(host)).await;
+        let (status, body) = server.send_raw(&request(host)).await;
         assert_eq!(status, 421, "{host}");
         assert!(body.contains("application/problem+json"), "{body}");
     }
-    assert_eq!(server.ask(&request("")).await.0, 400);
+    assert_eq!(server.send_raw(&request("")).await.0, 400);
     for host in ["Host: localhost:8787\r\n", "Host: 127.0.0.1\r\n", "Host: [::1]:8787\r\n"] {
-        assert_eq!(server.ask(&request(host)).await.0, 200, "{host}");
+        assert_eq!(server.send_raw(&request(host)).await.0, 200, "{host}");
     }
 }
 
 #[tokio::test]
 async fn errors_are_problem_documents() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let (status, body) = server.get("/nothing").await;
     assert!(status == 404 && body.contains("application/problem+json"), "{body}");
     let address = server.address().await;
     let request = format!("DELETE /livez HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    let (status, body) = server.ask(&request).await;
+    let (status, body) = server.send_raw(&request).await;
     assert!(status == 405 && body.contains("\"status\":405"), "{body}");
 }
 
@@ -255,36 +256,36 @@ async fn errors_are_problem_documents() {
 async fn port_in_use_is_reported_and_retried() {
     let occupier = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = occupier.local_addr().unwrap().to_string();
-    let server = world(&address).await;
-    until("the bind error is reported", || {
-        let status = server.services.board.read();
+    let server = start_server(&address).await;
+    wait_until("the bind error is reported", || {
+        let status = server.services.shared_status.snapshot();
         if status.http.problem.contains(&address) { Ok(()) } else { Err(status.http.problem) }
     })
     .await;
     drop(occupier);
     assert_eq!(server.get("/livez").await.0, 200);
-    assert_eq!(server.services.board.read().http.problem, "");
+    assert_eq!(server.services.shared_status.snapshot().http.problem, "");
 }
 
 #[tokio::test]
 async fn listener_can_be_moved_and_disabled() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let first = server.address().await;
-    server.rules.send_replace(Http { listen: ":0".into(), ..Http::default() });
-    until("another port", || {
-        let listen = server.services.board.read().http.listen;
+    server.config.send_replace(Http { listen: ":0".into(), ..Http::default() });
+    wait_until("another port", || {
+        let listen = server.services.shared_status.snapshot().http.listen;
         if listen.is_empty() || listen == first { Err(listen) } else { Ok(()) }
     })
     .await;
     assert_eq!(server.get("/livez").await.0, 200);
-    until("the old port is closed", || match std::net::TcpStream::connect(&first) {
+    wait_until("the old port is closed", || match std::net::TcpStream::connect(&first) {
         Ok(_) => Err("it is open".into()),
         Err(_) => Ok(()),
     })
     .await;
-    server.rules.send_replace(Http { listen: String::new(), ..Http::default() });
-    until("off", || {
-        let listen = server.services.board.read().http.listen;
+    server.config.send_replace(Http { listen: String::new(), ..Http::default() });
+    wait_until("off", || {
+        let listen = server.services.shared_status.snapshot().http.listen;
         if listen.is_empty() { Ok(()) } else { Err(listen) }
     })
     .await;
@@ -292,7 +293,7 @@ async fn listener_can_be_moved_and_disabled() {
 
 #[tokio::test]
 async fn request_in_progress_finishes_after_a_configuration_change() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let address = server.address().await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
     let head = format!(
@@ -303,8 +304,8 @@ async fn request_in_progress_finishes_after_a_configuration_change() {
     stream.write_all(head.as_bytes()).await.unwrap();
     // The response has started, and ends after the last chunk of the request.
     stream.read_exact(&mut [0; 1]).await.unwrap();
-    server.rules.send_replace(Http { listen: String::new(), ..Http::default() });
-    until("the port is closed", || match std::net::TcpStream::connect(&address) {
+    server.config.send_replace(Http { listen: String::new(), ..Http::default() });
+    wait_until("the port is closed", || match std::net::TcpStream::connect(&address) {
         Ok(_) => Err("it is open".into()),
         Err(_) => Ok(()),
     })
@@ -317,7 +318,7 @@ async fn request_in_progress_finishes_after_a_configuration_change() {
 
 #[tokio::test]
 async fn idle_connection_does_not_block_shutdown() {
-    let mut server = world("127.0.0.1:0").await;
+    let mut server = start_server("127.0.0.1:0").await;
     let _idle = TcpStream::connect(server.address().await).await.unwrap();
     server.stop.cancel();
     let task = std::mem::replace(&mut server.task, tokio::spawn(async {}));

@@ -22,30 +22,30 @@ use sha2::{Digest, Sha256};
 use crate::admin::http::problem::Problem;
 use crate::admin::http::routes::{Caller, Role};
 use crate::admin::keys;
-use crate::admin::socket::NOBODY;
+use crate::admin::socket::OVERFLOW_UID;
 use crate::limits;
 use outboxd_core::text;
 
 /// The maximum size of a token file.
-const LARGEST: u64 = 64 * 1024;
+const MAX_FILE_BYTES: u64 = 64 * 1024;
 
 /// The configured token files and their cached contents. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tokens {
-    one: Option<Arc<Watched<Vec<u8>>>>,
-    named: Option<Arc<Watched<Vec<Named>>>>,
+    token_file: Option<Arc<WatchedFile<Vec<u8>>>>,
+    named: Option<Arc<WatchedFile<Vec<NamedToken>>>>,
 }
 
 /// A line of `http.tokens`.
 #[derive(Debug, PartialEq, Eq)]
-struct Named {
+struct NamedToken {
     name: String,
     role: Role,
-    proof: Proof,
+    credential: Credential,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Proof {
+enum Credential {
     /// The SHA-256 hash of the token, in hexadecimal.
     Hash(String),
     /// The user ID of a Unix socket's peer, as reported by the kernel.
@@ -55,11 +55,11 @@ enum Proof {
 impl Tokens {
     pub(super) fn new(one: Option<PathBuf>, named: Option<PathBuf>) -> Self {
         let tokens = Self {
-            one: one.map(|path| Watched::new(path, single)),
-            named: named.map(|path| Watched::new(path, lines)),
+            token_file: one.map(|path| WatchedFile::new(path, parse_token_file)),
+            named: named.map(|path| WatchedFile::new(path, parse_named_tokens)),
         };
         // Read the files now, so that problems are logged at startup and not at the first request.
-        let _ = (tokens.one.as_ref().map(|file| file.current()), tokens.known());
+        let _ = (tokens.token_file.as_ref().map(|file| file.current()), tokens.named_tokens());
         tokens
     }
 
@@ -68,40 +68,40 @@ impl Tokens {
     pub(super) fn caller(&self, headers: &HeaderMap, user: Option<u32>) -> Result<(Caller, String), Problem> {
         let Some(presented) = bearer(headers) else {
             return match user {
-                Some(user) => self.of(&Proof::User(user)),
-                None => Ok((Caller::Stranger, String::new())),
+                Some(user) => self.look_up(&Credential::User(user)),
+                None => Ok((Caller::Anonymous, String::new())),
             };
         };
-        if let Some(file) = &self.one
-            && is_same(presented, &file.current()?)
+        if let Some(file) = &self.token_file
+            && constant_time_eq(presented, &file.current()?)
         {
             return Ok((Caller::Trusted, "token".into()));
         }
-        if presented.len() < limits::TOKEN {
-            return Ok((Caller::Stranger, String::new()));
+        if presented.len() < limits::MIN_TOKEN_BYTES {
+            return Ok((Caller::Anonymous, String::new()));
         }
-        self.of(&Proof::Hash(format!("{:x}", Sha256::digest(presented))))
+        self.look_up(&Credential::Hash(format!("{:x}", Sha256::digest(presented))))
     }
 
-    fn of(&self, credential: &Proof) -> Result<(Caller, String), Problem> {
-        let known = self.known()?;
-        let found = known.iter().find(|named| named.proof == *credential);
-        Ok(found.map_or((Caller::Stranger, String::new()), |named| (Caller::With(named.role), named.name.clone())))
+    fn look_up(&self, credential: &Credential) -> Result<(Caller, String), Problem> {
+        let known = self.named_tokens()?;
+        let found = known.iter().find(|named| named.credential == *credential);
+        Ok(found.map_or((Caller::Anonymous, String::new()), |named| (Caller::Token(named.role), named.name.clone())))
     }
 
     /// Returns the named tokens. There are none until `outboxd token` creates the file.
-    fn known(&self) -> Result<Arc<Vec<Named>>, Problem> {
+    fn named_tokens(&self) -> Result<Arc<Vec<NamedToken>>, Problem> {
         match &self.named {
             Some(file) if !matches!(file.path.try_exists(), Ok(false)) => file.current(),
             _ => Ok(Arc::default()),
         }
     }
 
-    pub(super) fn are_configured(&self) -> bool {
-        self.one.is_some() || self.named.is_some()
+    pub(super) fn is_configured(&self) -> bool {
+        self.token_file.is_some() || self.named.is_some()
     }
 
-    pub(super) fn are_named(&self) -> bool {
+    pub(super) fn has_named_file(&self) -> bool {
         self.named.is_some()
     }
 }
@@ -115,16 +115,16 @@ fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
 }
 
 /// Returns whether the request's bearer token is `key`. The comparison takes constant time.
-pub(super) fn carries(headers: &HeaderMap, key: &[u8]) -> bool {
-    bearer(headers).is_some_and(|presented| is_same(presented, key))
+pub(super) fn has_bearer(headers: &HeaderMap, key: &[u8]) -> bool {
+    bearer(headers).is_some_and(|presented| constant_time_eq(presented, key))
 }
 
-fn is_same(presented: &[u8], token: &[u8]) -> bool {
+fn constant_time_eq(presented: &[u8], token: &[u8]) -> bool {
     let differing = presented.iter().zip(token.iter().cycle()).fold(0, |all, (a, b)| all | (a ^ b));
     !token.is_empty() && presented.len() == token.len() && differing == 0
 }
 
-fn single(path: &Path, bytes: &[u8]) -> Vec<u8> {
+fn parse_token_file(path: &Path, bytes: &[u8]) -> Vec<u8> {
     // A token that is not UTF-8 is compared as it is.
     let decoded = text::decode_trimmed(bytes);
     let token = decoded.as_ref().map_or(bytes.trim_ascii(), String::as_bytes);
@@ -134,24 +134,24 @@ fn single(path: &Path, bytes: &[u8]) -> Vec<u8> {
             "http.token_file has several lines or is not UTF-8, so no request can match it; save only the token, as UTF-8"
         );
     }
-    if token.len() < limits::TOKEN {
+    if token.len() < limits::MIN_TOKEN_BYTES {
         tracing::warn!(
             path = %path.display(),
             "the token in http.token_file is shorter than {} characters and can be guessed; generate one with \
              `openssl rand -hex 32`",
-            limits::TOKEN
+            limits::MIN_TOKEN_BYTES
         );
     }
     token.to_vec()
 }
 
-fn lines(path: &Path, bytes: &[u8]) -> Vec<Named> {
+fn parse_named_tokens(path: &Path, bytes: &[u8]) -> Vec<NamedToken> {
     // A comment in another encoding must not invalidate the tokens.
     let text = text::decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes));
     let lines = text.lines().flat_map(|line| line.split('\r')).map(|line| line.trim_start_matches('\u{feff}').trim());
     let lines = (1..).zip(lines).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let parsed = lines.filter_map(|(number, line)| {
-        let named = line_of(line);
+        let named = parse_line(line);
         if named.is_none() {
             // Do not log the line itself, because it may contain a plaintext token.
             tracing::warn!(
@@ -166,16 +166,16 @@ fn lines(path: &Path, bytes: &[u8]) -> Vec<Named> {
     parsed.collect()
 }
 
-fn line_of(line: &str) -> Option<Named> {
+fn parse_line(line: &str) -> Option<NamedToken> {
     let mut words = line.split_whitespace();
-    let (name, role, proof) = (words.next()?, Role::named(words.next()?)?, words.next()?);
+    let (name, role, proof) = (words.next()?, Role::from_name(words.next()?)?, words.next()?);
     let proof = match proof.strip_prefix("uid:") {
         // The kernel reports this ID for every user that is not mapped into our user namespace.
-        Some(uid) => Proof::User(uid.parse().ok().filter(|uid| *uid != NOBODY)?),
+        Some(uid) => Credential::User(uid.parse().ok().filter(|uid| *uid != OVERFLOW_UID)?),
         None if proof.len() != 64 || !proof.bytes().all(|byte| byte.is_ascii_hexdigit()) => return None,
-        None => Proof::Hash(proof.to_ascii_lowercase()),
+        None => Credential::Hash(proof.to_ascii_lowercase()),
     };
-    words.next().is_none().then(|| Named { name: name.to_owned(), role, proof })
+    words.next().is_none().then(|| NamedToken { name: name.to_owned(), role, credential: proof })
 }
 
 /// Generates a token and appends its hash to the file. The token itself is not stored.
@@ -183,7 +183,7 @@ fn line_of(line: &str) -> Option<Named> {
 /// # Errors
 /// Fails if the file cannot be written, in which case no token was issued.
 pub fn issue(path: &Path, name: &str, role: Role) -> io::Result<String> {
-    let token = keys::random()?;
+    let token = keys::random_hex()?;
     let hash = Sha256::digest(token.as_bytes());
     let existing = std::fs::read(path).unwrap_or_default();
     if let [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] = existing[..] {
@@ -205,38 +205,38 @@ pub fn issue(path: &Path, name: &str, role: Role) -> io::Result<String> {
 
 /// A parsed file that is reloaded when it changes.
 #[derive(Debug)]
-struct Watched<T> {
+struct WatchedFile<T> {
     path: PathBuf,
     parse: fn(&Path, &[u8]) -> T,
-    read: Mutex<Option<(Stamp, Arc<T>)>>,
+    cached: Mutex<Option<(FileStamp, Arc<T>)>>,
 }
 
 /// Device, inode, modification time and size. One of them changes when the file is written or replaced.
-type Stamp = (u64, u64, i64, i64, u64);
+type FileStamp = (u64, u64, i64, i64, u64);
 
-impl<T> Watched<T> {
+impl<T> WatchedFile<T> {
     fn new(path: PathBuf, parse: fn(&Path, &[u8]) -> T) -> Arc<Self> {
-        Arc::new(Self { path, parse, read: Mutex::default() })
+        Arc::new(Self { path, parse, cached: Mutex::default() })
     }
 
     fn current(&self) -> Result<Arc<T>, Problem> {
-        self.look().map_err(|error| {
+        self.reload_if_changed().map_err(|error| {
             tracing::warn!(path = %self.path.display(), %error, "cannot read the token file; its tokens are rejected");
             let detail = "the daemon cannot read a token file; see its log for the reason";
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry_after(10)
         })
     }
 
-    fn look(&self) -> io::Result<Arc<T>> {
+    fn reload_if_changed(&self) -> io::Result<Arc<T>> {
         let meta = std::fs::metadata(&self.path)?;
         let stamp = (meta.dev(), meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len());
-        let mut cached = self.read.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((known, parsed)) = &*cached
             && *known == stamp
         {
             return Ok(parsed.clone());
         }
-        if meta.len() > LARGEST {
+        if meta.len() > MAX_FILE_BYTES {
             return Err(io::Error::other(format!("the token file is too large ({} bytes)", meta.len())));
         }
         let parsed = Arc::new((self.parse)(&self.path, &std::fs::read(&self.path)?));
@@ -245,7 +245,7 @@ impl<T> Watched<T> {
     }
 }
 
-pub(super) fn unauthorised(detail: String) -> Problem {
+pub(super) fn unauthorized(detail: String) -> Problem {
     Problem::new(StatusCode::UNAUTHORIZED, detail)
         .header(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"outboxd\""))
 }
@@ -262,13 +262,13 @@ mod tests {
 
     #[test]
     fn token_must_match_exactly() {
-        assert!(carries(&headers("Bearer secret"), b"secret"));
-        assert!(carries(&headers("bearer secret "), b"secret"));
+        assert!(has_bearer(&headers("Bearer secret"), b"secret"));
+        assert!(has_bearer(&headers("bearer secret "), b"secret"));
         for wrong in ["Bearer secre", "Bearer secrets", "Bearer", "Basic secret", "Bearer ", ""] {
-            assert!(!carries(&headers(wrong), b"secret"), "{wrong:?}");
+            assert!(!has_bearer(&headers(wrong), b"secret"), "{wrong:?}");
         }
-        assert!(!carries(&HeaderMap::new(), b"secret"));
-        assert!(!carries(&headers("Bearer "), b""), "an empty token matches nothing");
+        assert!(!has_bearer(&HeaderMap::new(), b"secret"));
+        assert!(!has_bearer(&headers("Bearer "), b""), "an empty token matches nothing");
     }
 
     #[test]
@@ -278,7 +278,7 @@ mod tests {
         let tokens = Tokens::new(Some(path.clone()), None);
         let caller =
             |value: &str| tokens.caller(&headers(value), None).map(|(caller, _)| caller).map_err(|p| p.status.as_u16());
-        let (yes, no) = (Ok(Caller::Trusted), Ok(Caller::Stranger));
+        let (yes, no) = (Ok(Caller::Trusted), Ok(Caller::Anonymous));
         assert_eq!(caller("Bearer one"), Err(503));
         std::fs::write(&path, "one\n").unwrap();
         assert_eq!((caller("Bearer one"), caller("Bearer two")), (yes, no));
@@ -313,7 +313,7 @@ mod tests {
         for saved in saved_forms(&line).into_iter().chain([latin1_comment]) {
             std::fs::write(&path, &saved).unwrap();
             let named = Tokens::new(None, Some(path.clone())).caller(&headers(&format!("Bearer {token}")), None);
-            assert_eq!(named.unwrap(), (Caller::With(Role::Produce), "shop".into()), "{saved:?}");
+            assert_eq!(named.unwrap(), (Caller::Token(Role::Produce), "shop".into()), "{saved:?}");
         }
     }
 
@@ -331,7 +331,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tokens");
         let tokens = Tokens::new(None, Some(path.clone()));
-        assert_eq!(tokens.caller(&headers("Bearer any"), None).unwrap().0, Caller::Stranger, "there is no file yet");
+        assert_eq!(tokens.caller(&headers("Bearer any"), None).unwrap().0, Caller::Anonymous, "there is no file yet");
         std::fs::write(&path, "# a comment\n\nnot a valid line").unwrap();
         let issued = [("shop", Role::Produce), ("grafana", Role::Read), ("ann", Role::Operate)]
             .map(|(name, role)| (name, role, issue(&path, name, role).unwrap()));
@@ -340,13 +340,13 @@ mod tests {
         for (name, role, token) in &issued {
             assert!(!text.contains(token.as_str()));
             let caller = tokens.caller(&headers(&format!("Bearer {token}")), None).unwrap();
-            assert_eq!(caller, (Caller::With(*role), (*name).to_owned()));
+            assert_eq!(caller, (Caller::Token(*role), (*name).to_owned()));
         }
         // A manually added token that is short enough to guess is rejected.
         let short = Sha256::digest(b"hunter2").iter().map(|b| format!("{b:02x}")).collect::<String>();
         std::fs::write(&path, format!("shop produce {short}\n")).unwrap();
         for rejected in ["hunter2", issued[0].2.as_str()] {
-            assert_eq!(tokens.caller(&headers(&format!("Bearer {rejected}")), None).unwrap().0, Caller::Stranger);
+            assert_eq!(tokens.caller(&headers(&format!("Bearer {rejected}")), None).unwrap().0, Caller::Anonymous);
         }
         // Symbolic links are not followed, because root may be writing in another user's directory.
         let link = dir.path().join("link");

@@ -12,13 +12,13 @@ use crate::limits;
 
 /// A parsed HTTP response.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct TestResponse {
     pub(super) status: u16,
     head: String,
     pub(super) body: String,
 }
 
-impl Answer {
+impl TestResponse {
     fn parse(text: &str) -> Self {
         let (head, body) = text.split_once("\r\n\r\n").unwrap_or((text, ""));
         let status = head.split(' ').nth(1).and_then(|s| s.parse().ok()).unwrap_or(0);
@@ -60,23 +60,23 @@ fn decode_chunked(mut body: &str) -> String {
 pub(super) const JSON: &str = "Content-Type: application/json\r\n";
 pub(super) const NDJSON: &str = "Content-Type: application/x-ndjson\r\n";
 
-impl World {
+impl TestServer {
     /// Sends one request on a new connection.
-    pub(super) async fn send(&self, method: Method, path: &str, headers: &str, body: &str) -> Answer {
+    pub(super) async fn send(&self, method: Method, path: &str, headers: &str, body: &str) -> TestResponse {
         let address = self.address().await;
-        let host = if address.starts_with(UNIX) { "localhost" } else { &address };
+        let host = if address.starts_with(UNIX_PREFIX) { "localhost" } else { &address };
         let length = body.len();
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
         );
-        Answer::parse(&self.ask(&request).await.1)
+        TestResponse::parse(&self.send_raw(&request).await.1)
     }
 
-    pub(super) async fn post(&self, media: &str, body: &str) -> Answer {
+    pub(super) async fn post(&self, media: &str, body: &str) -> TestResponse {
         self.send(Method::POST, "/v1/events", &format!("{}{media}", self.key), body).await
     }
 
-    pub(super) async fn put(&self, id: &str, precondition: &str, body: &str) -> Answer {
+    pub(super) async fn put(&self, id: &str, precondition: &str, body: &str) -> TestResponse {
         let headers = format!("{}{JSON}{precondition}\r\n", self.key);
         self.send(Method::PUT, &format!("/v1/assets/{id}"), &headers, body).await
     }
@@ -89,7 +89,7 @@ impl World {
         self.database().query_row(sql, [], |row| row.get(0)).unwrap()
     }
 
-    pub(super) fn events(&self) -> i64 {
+    pub(super) fn event_count(&self) -> i64 {
         self.query_number("SELECT count(*) FROM outbox_events")
     }
 }
@@ -103,7 +103,7 @@ pub(super) fn event(id: &str, version: i64) -> String {
 
 #[tokio::test]
 async fn asset_is_created_read_and_updated_by_version() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let unit = r#"{"name":"Hydraulic unit A","material":"S45C"}"#;
     server.send(Method::GET, "/v1/assets/asset-042", "", "").await.problem(404);
     server.put("asset-042", "If-Match: \"1\"", unit).await.problem(412);
@@ -125,12 +125,12 @@ async fn asset_is_created_read_and_updated_by_version() {
     assert!(changed.head.contains("etag: \"2\""));
     assert_eq!(server.put("asset-042", "If-Match: \"1\"", unit).await.problem(412)["version"], 2);
     assert_eq!(server.put("asset-042", "If-Match: *", unit).await.json()["version"], 3);
-    assert_eq!(server.events(), 3, "one event for each change, none for a conflict");
+    assert_eq!(server.event_count(), 3, "one event for each change, none for a conflict");
 }
 
 #[tokio::test]
 async fn asset_ids_are_percent_decoded() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let unit = r#"{"name":"n","material":"m"}"#;
     for (path, id) in
         [("a%2Fb", "a/b"), ("%E6%B2%B9", "油"), ("a%20b%25", "a b%"), ("a.b:c@d", "a.b:c@d"), ("..%2f", "../")]
@@ -139,7 +139,7 @@ async fn asset_ids_are_percent_decoded() {
         assert_eq!((created.status, created.json()["asset_id"].clone()), (201, json!(id)), "{path}: {created:?}");
         assert_eq!(server.send(Method::GET, &format!("/v1/assets/{path}"), "", "").await.json()["asset_id"], id);
     }
-    for bad in ["%ff", "a%00b", &"x".repeat(limits::WORD + 1)] {
+    for bad in ["%ff", "a%00b", &"x".repeat(limits::NAME_CHARS + 1)] {
         server.put(bad, "If-None-Match: *", unit).await.problem(400);
     }
     for unrouted in ["", "a/", "a/b"] {
@@ -149,7 +149,7 @@ async fn asset_ids_are_percent_decoded() {
 
 #[tokio::test]
 async fn idempotency_key_replays_the_response() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let unit = r#"{"name":"n","material":"m"}"#;
     let create = "If-None-Match: *\r\nIdempotency-Key: k1";
     let first = server.put("a", create, unit).await;
@@ -161,7 +161,7 @@ async fn idempotency_key_replays_the_response() {
     }
     server.put("a", create, r#"{"name":"other","material":"m"}"#).await.problem(422);
     server.put("b", create, unit).await.problem(422);
-    assert_eq!(server.events(), 1);
+    assert_eq!(server.event_count(), 1);
     // A conflict wrote nothing, so the retry is evaluated again.
     let change = |version: u8| format!("If-Match: \"{version}\"\r\nIdempotency-Key: k2");
     server.put("a", &change(7), unit).await.problem(412);
@@ -172,7 +172,7 @@ async fn idempotency_key_replays_the_response() {
 
 #[tokio::test]
 async fn foreign_assets_table_disables_only_the_asset_routes() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     server.database().execute_batch("CREATE TABLE assets (isin TEXT, price REAL)").unwrap();
     let rejected = server.put("a", "If-None-Match: *", r#"{"name":"n","material":"m"}"#).await.problem(409);
     assert!(rejected["detail"].as_str().unwrap().contains("an incompatible table assets"), "{rejected}");
@@ -182,7 +182,7 @@ async fn foreign_assets_table_disables_only_the_asset_routes() {
 
 #[tokio::test]
 async fn event_is_created_deduplicated_or_conflicts() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let created = server.post(JSON, &format!("\n {} \r\n", event("e1", 1))).await;
     assert_eq!((created.status, created.json()), (201, json!({"result": "created", "event_id": "e1"})));
     let again = server.post(JSON, &event("e1", 1)).await;
@@ -192,7 +192,7 @@ async fn event_is_created_deduplicated_or_conflicts() {
     let version = server.post(JSON, &event("e2", 1)).await.problem(409);
     assert_eq!(version["pointer"], "/aggregate_version");
     assert!(version["detail"].as_str().unwrap().contains("event e1"), "{version}");
-    assert_eq!(server.events(), 1);
+    assert_eq!(server.event_count(), 1);
     let payload: String =
         server.database().query_row("SELECT payload_json FROM outbox_events", [], |row| row.get(0)).unwrap();
     assert_eq!(payload, event("e1", 1), "the object is stored verbatim, without white space around it");
@@ -204,7 +204,7 @@ async fn event_is_created_deduplicated_or_conflicts() {
 
 #[tokio::test]
 async fn array_is_one_transaction_and_errors_name_the_index() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let array = |events: &[String]| format!("[{}]", events.join(",\n"));
     let created = server.post(JSON, &array(&[event("e1", 1), event("e2", 2), event("e1", 1)])).await;
     assert_eq!(created.status, 201, "{created:?}");
@@ -217,12 +217,12 @@ async fn array_is_one_transaction_and_errors_name_the_index() {
     assert_eq!((&bad["index"], &bad["pointer"]), (&json!(1), &json!("/1/aggregate_type")));
     server.post(JSON, "[]").await.problem(422);
     server.post(JSON, "[").await.problem(400);
-    assert_eq!(server.events(), 2, "all or nothing");
+    assert_eq!(server.event_count(), 2, "all or nothing");
 }
 
 #[tokio::test]
 async fn every_stream_line_gets_a_result_in_order() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let mut body = String::new();
     for n in 1..=1_000 {
         body.push_str(&event(&format!("e{n}"), n));
@@ -246,12 +246,12 @@ async fn every_stream_line_gets_a_result_in_order() {
     assert_eq!((&lines[1_002]["status"], &lines[1_002]["pointer"]), (&json!(409), &json!("/event_id")));
     assert_eq!((&lines[1_003]["status"], &lines[1_003]["pointer"]), (&json!(422), &json!("/aggregate_version")));
     let ordered = "SELECT count(*) FROM outbox_events WHERE seq = aggregate_version";
-    assert_eq!((server.events(), server.query_number(ordered)), (1_000, 1_000));
+    assert_eq!((server.event_count(), server.query_number(ordered)), (1_000, 1_000));
 }
 
 #[tokio::test]
 async fn stream_is_committed_and_acknowledged_incrementally() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let address = server.address().await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
     let key = &server.key;
@@ -274,28 +274,28 @@ async fn stream_is_committed_and_acknowledged_incrementally() {
             assert!(read > 0, "{received}");
             received.push_str(&String::from_utf8_lossy(&buffer[..read]));
         }
-        assert_eq!(server.events(), n, "an acknowledged line is committed");
+        assert_eq!(server.event_count(), n, "an acknowledged line is committed");
     }
     // Disconnect in the middle of a line. The complete lines stay, and the partial one is dropped.
     drop(stream);
     assert_eq!(server.post(JSON, &event("e4", 4)).await.status, 201);
-    assert_eq!(server.events(), 4);
+    assert_eq!(server.event_count(), 4);
 }
 
 #[tokio::test]
 async fn oversized_line_does_not_affect_other_lines() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let long = event("e2", 2).replace("{\"n\":1}", &format!("{{\"n\":\"{}\"}}", "x".repeat(limits::EVENT_BYTES)));
     let body = format!("{}\n{long}\n{}\n", event("e1", 1), event("e3", 3));
     let lines = server.post(NDJSON, &body).await.lines();
     let statuses: Vec<u64> = lines.iter().filter_map(|line| line["status"].as_u64()).collect();
     assert_eq!(statuses, [201, 413, 201], "{lines:?}");
-    assert_eq!(server.events(), 2);
+    assert_eq!(server.event_count(), 2);
 }
 
 #[tokio::test]
 async fn unsupported_media_types_are_rejected() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     for media in [
         "",
         "Content-Type: text/plain\r\n",
@@ -308,13 +308,13 @@ async fn unsupported_media_types_are_rejected() {
     let unit = r#"{"name":"n","material":"m"}"#;
     let lines = format!("{}{NDJSON}If-None-Match: *\r\n", server.key);
     server.send(Method::PUT, "/v1/assets/a", &lines, unit).await.problem(415);
-    assert_eq!(server.events(), 0);
+    assert_eq!(server.event_count(), 0);
     assert_eq!(server.post("content-type: Application/JSON; Charset=\"UTF-8\"\r\n", &event("e1", 1)).await.status, 201);
 }
 
 #[tokio::test]
 async fn oversized_body_gets_a_response_although_the_client_is_still_sending() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let large = format!("[{}]", " ".repeat(limits::HTTP_BODY));
     server.post(JSON, &large).await.problem(413);
     let one = event("e", 1).replace("{\"n\":1}", &format!("{{\"n\":\"{}\"}}", "x".repeat(limits::EVENT_BYTES)));
@@ -325,30 +325,30 @@ async fn oversized_body_gets_a_response_although_the_client_is_still_sending() {
         .put("a", "If-None-Match: *", &format!("{{\"name\":\"{}\"}}", "x".repeat(limits::EVENT_BYTES)))
         .await
         .problem(413);
-    assert_eq!(server.events(), 0);
+    assert_eq!(server.event_count(), 0);
 }
 
 #[tokio::test]
 async fn rejected_body_releases_its_budget_before_it_is_discarded() {
-    let server = world("127.0.0.1:0").await;
-    let app = App {
+    let server = start_server("127.0.0.1:0").await;
+    let app = AppState {
         services: server.services.clone(),
         tokens: Tokens::new(None, None),
         hosts: Vec::new().into(),
         is_local: true,
         produce_without_token: false,
-        wrong: Arc::default(),
-        searches: Arc::new(Semaphore::new(1)),
+        invalid_tokens: Arc::default(),
+        search_permit: Arc::new(Semaphore::new(1)),
         needs_nats: false,
     };
     let spare = 10;
-    let _others = server.services.ingest.hold(limits::HTTP_HELD - spare).unwrap();
+    let _others = server.services.ingest.reserve_bytes(limits::HTTP_BUFFERED_BYTES - spare).unwrap();
     for media in ["application/json", "application/x-ndjson"] {
         let (sender, receiver) = std::sync::mpsc::channel();
         let ingest = server.services.ingest.clone();
         // The first chunk uses up the budget, the second is rejected, and the third is discarded.
         let chunks = [spare, 1, 1].into_iter().map(move |bytes| {
-            sender.send(ingest.hold(spare).is_some()).unwrap();
+            sender.send(ingest.reserve_bytes(spare).is_some()).unwrap();
             Ok::<_, std::convert::Infallible>(vec![b'x'; bytes])
         });
         let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static(media))]);
@@ -363,7 +363,7 @@ async fn rejected_body_releases_its_budget_before_it_is_discarded() {
 
 #[tokio::test]
 async fn truncated_body_writes_nothing() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let address = server.address().await;
     let whole = event("e1", 1);
     for head in [
@@ -378,7 +378,7 @@ async fn truncated_body_writes_nothing() {
         stream.read_to_string(&mut response).await.unwrap();
         assert!(response.is_empty() || response.starts_with("HTTP/1.1 400"), "{response}");
     }
-    assert_eq!(server.events(), 0);
+    assert_eq!(server.event_count(), 0);
 }
 
 #[tokio::test]
@@ -386,7 +386,8 @@ async fn writes_require_the_token_and_health_checks_do_not() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("token");
     std::fs::write(&file, "s3cret\n").unwrap();
-    let server = world_under(Http { listen: "127.0.0.1:0".into(), token_file: Some(file), ..Http::default() }).await;
+    let server =
+        start_server_with(Http { listen: "127.0.0.1:0".into(), token_file: Some(file), ..Http::default() }).await;
     let post = async |headers: &str| server.send(Method::POST, "/v1/events", headers, &event("e1", 1)).await;
     let rejected = post(JSON).await;
     rejected.problem(401);
@@ -395,14 +396,14 @@ async fn writes_require_the_token_and_health_checks_do_not() {
     server.send(Method::PUT, "/v1/assets/a", &format!("{JSON}If-None-Match: *\r\n"), "{}").await.problem(401);
     assert_eq!(server.get("/livez").await.0, 200);
     let with = post(&format!("{JSON}Authorization: Bearer s3cret\r\n")).await;
-    assert_eq!((with.status, server.events()), (201, 1));
+    assert_eq!((with.status, server.event_count()), (201, 1));
     let (_, metrics) = server.get("/metrics").await;
     assert!(metrics.contains("outboxd_http_turned_away_total{reason=\"unauthorised\"} 3"), "{metrics}");
 }
 
 #[tokio::test]
 async fn cross_site_request_writes_nothing() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     for page in ["Origin: http://evil.example\r\n", "Origin: null\r\n", "Sec-Fetch-Site: cross-site\r\n"] {
         server.post(&format!("{JSON}{page}"), &event("e1", 1)).await.problem(403);
         server.put("a", page.trim_end(), "{}").await.problem(403);
@@ -410,12 +411,12 @@ async fn cross_site_request_writes_nothing() {
     let preflight = server.send(Method::OPTIONS, "/v1/events", "Origin: http://evil.example\r\n", "").await;
     preflight.problem(405);
     assert!(!preflight.head.contains("access-control"), "{preflight:?}");
-    assert_eq!(server.events(), 0);
+    assert_eq!(server.event_count(), 0);
 }
 
 #[tokio::test]
 async fn unknown_methods_and_paths_are_problem_documents() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     for (method, path, allow) in [
         (Method::PUT, "/v1/events", "post"),
         (Method::DELETE, "/v1/assets/a", "put"),
@@ -436,7 +437,7 @@ async fn unknown_methods_and_paths_are_problem_documents() {
 
 #[tokio::test]
 async fn malformed_request_closes_only_its_connection() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let flood: String = (0..200).map(|n| format!("X-{n}: {}\r\n", "v".repeat(100))).collect();
     let long = format!("X: {}\r\n", "v".repeat(limits::HTTP_BUFFER * 2));
     for (raw, status) in [
@@ -446,7 +447,7 @@ async fn malformed_request_closes_only_its_connection() {
         (format!("GET /livez HTTP/1.1\r\nHost: localhost\r\n{long}\r\n"), 431),
         ("GET /livez HTTP/1.1\r\nHost: localhost\r\nBad Name: x\r\n\r\n".to_owned(), 400),
     ] {
-        let (actual, text) = server.ask(&raw).await;
+        let (actual, text) = server.send_raw(&raw).await;
         assert_eq!(actual, status, "{text}");
     }
     assert_eq!(server.get("/livez").await.0, 200);
@@ -454,7 +455,7 @@ async fn malformed_request_closes_only_its_connection() {
 
 #[tokio::test]
 async fn pipelined_requests_get_responses_in_order() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let address = server.address().await;
     let (mut requests, key) = (String::new(), &server.key);
     for n in 1..=20 {
@@ -465,7 +466,7 @@ async fn pipelined_requests_get_responses_in_order() {
             body.len()
         ));
     }
-    let (_, responses) = server.ask(&requests).await;
+    let (_, responses) = server.send_raw(&requests).await;
     let ids: Vec<&str> = responses.split("\"event_id\":\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
     assert_eq!(ids, (1..=20).map(|n| format!("e{n}")).collect::<Vec<_>>());
     assert_eq!(server.query_number("SELECT count(*) FROM outbox_events WHERE seq = aggregate_version"), 20);
@@ -473,18 +474,18 @@ async fn pipelined_requests_get_responses_in_order() {
 
 #[tokio::test]
 async fn locked_database_times_out_writes_but_not_health_checks() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let other = server.database();
     other.execute_batch("BEGIN IMMEDIATE").unwrap();
     let started = Instant::now();
-    let posts = (0..limits::WRITER_GATE + 8).map(|n| {
+    let posts = (0..limits::WRITER_PERMITS + 8).map(|n| {
         let body = event(&format!("e{n}"), n as i64 + 1);
         let server = &server;
         async move { server.post_with_long_timeout(&body).await }
     });
     let responses = futures_util::future::join_all(posts);
     let health_check = async {
-        while server.services.ingest.under_way() < limits::WRITER_GATE {
+        while server.services.ingest.in_flight() < limits::WRITER_PERMITS {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         server.get("/livez").await.0
@@ -492,22 +493,22 @@ async fn locked_database_times_out_writes_but_not_health_checks() {
     let (responses, health) = futures_util::future::join(responses, health_check).await;
     assert_eq!(health, 200, "waiting writes must leave connections for health checks");
     let count = |status: u16| responses.iter().filter(|a| a.status == status).count();
-    assert_eq!((count(429), count(503)), (8, limits::WRITER_GATE), "{:?}", responses.first());
+    assert_eq!((count(429), count(503)), (8, limits::WRITER_PERMITS), "{:?}", responses.first());
     assert!(responses.iter().all(|a| a.head.contains("retry-after: ")));
-    assert!(started.elapsed() >= PATIENCE);
+    assert!(started.elapsed() >= COMMIT_TIMEOUT);
     other.execute_batch("ROLLBACK").unwrap();
-    until("no request is waiting", || match server.services.ingest.under_way() {
+    wait_until("no request is waiting", || match server.services.ingest.in_flight() {
         0 => Ok(()),
         n => Err(format!("{n} wait")),
     })
     .await;
     assert_eq!(server.post(JSON, &event("after", 1)).await.status, 201);
-    assert!(server.events() <= 2, "timed-out requests must not be written later, except for the one in progress");
+    assert!(server.event_count() <= 2, "timed-out requests must not be written later, except for the one in progress");
 }
 
 #[tokio::test]
 async fn shutdown_finishes_accepted_requests_and_rejects_new_ones() {
-    let server = world("127.0.0.1:0").await;
+    let server = start_server("127.0.0.1:0").await;
     let address = server.address().await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
     let key = &server.key;
@@ -515,23 +516,23 @@ async fn shutdown_finishes_accepted_requests_and_rejects_new_ones() {
         format!("POST /v1/events HTTP/1.1\r\nHost: {address}\r\n{key}{NDJSON}Transfer-Encoding: chunked\r\n\r\n");
     let line = format!("{}\n", event("e1", 1));
     stream.write_all(format!("{head}{:x}\r\n{line}\r\n", line.len()).as_bytes()).await.unwrap();
-    until("the line committed", || if server.events() == 1 { Ok(()) } else { Err("not yet".into()) }).await;
+    wait_until("the line committed", || if server.event_count() == 1 { Ok(()) } else { Err("not yet".into()) }).await;
     server.services.ingest.close().await;
     let rejected = server.post(JSON, &event("e2", 2)).await;
     rejected.problem(503);
     assert!(rejected.head.contains("retry-after: "));
     let mut response = String::new();
     tokio::time::timeout(Duration::from_secs(10), stream.read_to_string(&mut response)).await.unwrap().unwrap();
-    let response = Answer::parse(&response);
+    let response = TestResponse::parse(&response);
     let lines = response.lines();
     assert_eq!(lines[0]["result"], "created");
     assert_eq!((&lines[1]["status"], &lines[1]["line"], &lines[1]["ended"]), (&json!(503), &json!(2), &json!(true)));
-    assert_eq!(server.events(), 1);
+    assert_eq!(server.event_count(), 1);
 }
 
-impl World {
+impl TestServer {
     /// Posts an event, and waits for the response well beyond the commit timeout.
-    async fn post_with_long_timeout(&self, body: &str) -> Answer {
+    async fn post_with_long_timeout(&self, body: &str) -> TestResponse {
         let address = self.address().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
         let (length, key) = (body.len(), &self.key);
@@ -541,7 +542,7 @@ impl World {
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
         let read = stream.read_to_string(&mut response);
-        tokio::time::timeout(PATIENCE * 20, read).await.expect("no response").unwrap();
-        Answer::parse(&response)
+        tokio::time::timeout(COMMIT_TIMEOUT * 20, read).await.expect("no response").unwrap();
+        TestResponse::parse(&response)
     }
 }

@@ -5,15 +5,15 @@ use std::path::Path;
 use rusqlite::Transaction;
 use serde_json::{Value, json};
 
-use outboxd_core::capture::backfill::{self, Kind, missed};
-use outboxd_core::capture::{self, Definition, Done};
+use outboxd_core::capture::backfill::{self, BackfillKind, missed};
+use outboxd_core::capture::{self, CaptureOptions, CaptureResult};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::holders;
 
 pub(super) fn add(
     tx: &Transaction<'_>,
     actor: &str,
-    definition: &Definition,
+    definition: &CaptureOptions,
     dry_run: bool,
     skip_refused: bool,
 ) -> Result<Value> {
@@ -32,7 +32,7 @@ pub(super) fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> R
 }
 
 /// Records the tables that need a backfill, and returns all results as JSON.
-fn record_missed(tx: &Transaction<'_>, results: &[Done]) -> Result<Value> {
+fn record_missed(tx: &Transaction<'_>, results: &[CaptureResult]) -> Result<Value> {
     for result in results.iter().filter(|result| result.missed) {
         missed::mark(tx, &result.table, None)?;
     }
@@ -43,14 +43,20 @@ fn record_missed(tx: &Transaction<'_>, results: &[Done]) -> Result<Value> {
 ///
 /// The CLI chooses the next delay from two extra fields of the result: `data_version`, which reveals commits by other
 /// processes, and `alone`, which is true if no other process has the database open.
-pub(super) fn backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Kind, idle: bool) -> Result<Value> {
+pub(super) fn backfill(
+    tx: &Transaction<'_>,
+    actor: &str,
+    table: &str,
+    kind: BackfillKind,
+    idle: bool,
+) -> Result<Value> {
     let is_alone = || tx.path().is_some_and(|path| !holders::is_open_elsewhere(Path::new(path)));
     let hold = match idle {
-        false => backfill::HOLD,
-        true if is_alone() => backfill::ALONE_HOLD,
-        true => backfill::IDLE_HOLD,
+        false => backfill::TIME_BUDGET,
+        true if is_alone() => backfill::EXCLUSIVE_TIME_BUDGET,
+        true => backfill::IDLE_TIME_BUDGET,
     };
-    let mut result = json!(backfill::slice(tx, actor, table, kind, hold)?);
+    let mut result = json!(backfill::write_chunk(tx, actor, table, kind, hold)?);
     result["data_version"] = backfill::data_version(tx)?.into();
     // Checked again, because a process that opened the database meanwhile may be waiting for the lock.
     result["alone"] = is_alone().into();

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use outboxd_core::outbox::figures::{Captures, Withheld};
+use outboxd_core::outbox::figures::{CaptureStats, WithheldTable};
 
 /// The command that backfills every table with missed changes.
 pub const BACKFILL_MISSED: &str = "outboxd capture backfill --missed";
@@ -26,27 +26,27 @@ pub struct WithheldColumns {
 }
 
 impl CaptureStatus {
-    pub fn new(captures: &Captures) -> Self {
+    pub fn new(captures: &CaptureStats) -> Self {
         Self { missed: captures.missed.clone(), withheld: captures.withheld.iter().map(WithheldColumns::new).collect() }
     }
 }
 
 impl WithheldColumns {
-    fn new(Withheld { table, columns, exclude, .. }: &Withheld) -> Self {
-        let add = format!("outboxd capture add {}", shell_word(table));
+    fn new(WithheldTable { table, columns, exclude, .. }: &WithheldTable) -> Self {
+        let add = format!("outboxd capture add {}", shell_quote(table));
         // --exclude replaces the list, so the command must repeat the columns that are excluded already.
         let excluded = [exclude.as_slice(), columns].concat();
         Self {
             table: table.clone(),
             columns: columns.clone(),
-            include_command: format!("{add} --include {}", shell_word(&columns.join(","))),
-            exclude_command: format!("{add} --refresh --exclude {}", shell_word(&excluded.join(","))),
+            include_command: format!("{add} --include {}", shell_quote(&columns.join(","))),
+            exclude_command: format!("{add} --refresh --exclude {}", shell_quote(&excluded.join(","))),
         }
     }
 }
 
 /// Quotes `text` for a POSIX shell if necessary.
-fn shell_word(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "_-.,".contains(c));
     if is_plain { text.into() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
@@ -57,11 +57,11 @@ mod tests {
 
     #[test]
     fn the_commands_are_quoted_and_keep_earlier_exclusions() {
-        let withheld = Withheld {
+        let withheld = WithheldTable {
             table: "Ann's $t".into(),
             columns: vec!["otp".into()],
             exclude: vec!["pin".into()],
-            ..Withheld::default()
+            ..WithheldTable::default()
         };
         let shown = WithheldColumns::new(&withheld);
         assert_eq!(shown.include_command, r"outboxd capture add 'Ann'\''s $t' --include otp");

@@ -10,60 +10,79 @@ use crate::admin::protocol::Request;
 use crate::cli::context::{self, Context};
 use crate::cli::control::Session;
 use crate::cli::progress::Progress;
-use crate::cli::render::{self, visible};
+use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::words::count;
 use outboxd_core::capture;
-use outboxd_core::capture::backfill::{self, Kind, Told, missed};
+use outboxd_core::capture::backfill::{self, BackfillKind, BackfillProgress, missed};
 use outboxd_core::sqlite::direct;
 use outboxd_core::sqlite::error::StoreError;
 
 /// Backfills one table.
-pub fn one(context: &Context, table: &str, kind: Kind, dry_run: bool, as_json: bool) -> Result<Exit, CliError> {
-    let mut result = direct::read(context.database(), |conn| backfill::ahead(conn, table, kind))?;
+pub fn backfill_table(
+    context: &Context,
+    table: &str,
+    kind: BackfillKind,
+    dry_run: bool,
+    as_json: bool,
+) -> Result<Exit, CliError> {
+    let mut result = direct::read(context.database(), |conn| backfill::remaining(conn, table, kind))?;
     if !dry_run {
-        Backfill::new(context, kind, result.rows).run(&mut result).map_err(|error| resumable(error, result.rows))?;
+        Backfill::new(context, kind, result.rows)
+            .run(&mut result)
+            .map_err(|error| with_resume_hint(error, result.rows))?;
     }
     if as_json {
         return render::json(&json!(result));
     }
     let events = count(result.rows.unsigned_abs(), "event");
-    render::text(&format!("{}: {} {events} {}\n", visible(&result.table), made(dry_run), visible(&result.event_type)))
+    render::text(&format!(
+        "{}: {} {events} {}\n",
+        escape_control(&result.table),
+        created_label(dry_run),
+        escape_control(&result.event_type)
+    ))
 }
 
 /// Which tables [`many`] backfills.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tables {
+pub enum TableSelection {
     All,
     Missed,
 }
 
 /// The result for one of several tables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Outcome {
+pub struct TableResult {
     #[serde(flatten)]
-    pub result: Told,
+    pub result: BackfillProgress,
     pub skipped: bool,
     /// Why the table was skipped.
     pub detail: String,
 }
 
 /// Backfills several tables and prints a summary. Exits with 3 if it skipped a table that still exists.
-pub fn many(context: &Context, which: Tables, kind: Kind, dry_run: bool, as_json: bool) -> Result<Exit, CliError> {
+pub fn backfill_tables(
+    context: &Context,
+    which: TableSelection,
+    kind: BackfillKind,
+    dry_run: bool,
+    as_json: bool,
+) -> Result<Exit, CliError> {
     let tables = direct::read(context.database(), |conn| select(conn, which))?;
     let outcomes = run(context, &tables, kind, dry_run)?;
     let existing = direct::read(context.database(), backfill::existing_tables)?;
     let is_partial = outcomes.iter().any(|outcome| outcome.skipped && existing.contains(&outcome.result.table));
     let written =
         if as_json { render::json(&json!(outcomes)) } else { render::text(&summary(&outcomes, which, dry_run)) };
-    render::with_exit(written, if is_partial { Exit::Partly } else { Exit::Ok })
+    render::with_exit(written, if is_partial { Exit::Partial } else { Exit::Ok })
 }
 
-fn select(conn: &Connection, which: Tables) -> Result<Vec<String>, StoreError> {
+fn select(conn: &Connection, which: TableSelection) -> Result<Vec<String>, StoreError> {
     let mut tables = backfill::captured_tables(conn)?;
-    if which == Tables::Missed {
+    if which == TableSelection::Missed {
         // A table without triggers is currently missing changes. Select it so that the summary shows the fix.
-        let (missed, holes) = (missed::list(conn)?, capture::holes(conn)?);
+        let (missed, holes) = (missed::list(conn)?, capture::gaps(conn)?);
         tables.retain(|table| {
             missed.iter().any(|missed| missed.table == *table)
                 || holes.iter().any(|hole| hole.table == *table && !hole.overtaken)
@@ -76,13 +95,18 @@ fn select(conn: &Connection, which: Tables) -> Result<Vec<String>, StoreError> {
 ///
 /// # Errors
 /// Fails if the database or the daemon is unavailable.
-pub fn run(context: &Context, tables: &[String], kind: Kind, dry_run: bool) -> Result<Vec<Outcome>, CliError> {
+pub fn run(
+    context: &Context,
+    tables: &[String],
+    kind: BackfillKind,
+    dry_run: bool,
+) -> Result<Vec<TableResult>, CliError> {
     let conn = direct::open(context.database())?;
     let mut outcomes = Vec::new();
     for table in tables {
-        let empty = Told { table: table.clone(), event_type: String::new(), rows: 0, finished: false };
-        let mut outcome = Outcome { result: empty, skipped: false, detail: String::new() };
-        match backfill::ahead(&conn, table, kind) {
+        let empty = BackfillProgress { table: table.clone(), event_type: String::new(), rows: 0, finished: false };
+        let mut outcome = TableResult { result: empty, skipped: false, detail: String::new() };
+        match backfill::remaining(&conn, table, kind) {
             Ok(result) => outcome.result = result,
             Err(error) => outcome.skip(error.into())?,
         }
@@ -94,54 +118,55 @@ pub fn run(context: &Context, tables: &[String], kind: Kind, dry_run: bool) -> R
     }
     let mut backfill = Backfill::new(context, kind, outcomes.iter().map(|outcome| outcome.result.rows).sum());
     for outcome in outcomes.iter_mut().filter(|outcome| !outcome.skipped) {
-        backfill.progress.say(visible(&outcome.result.table));
+        backfill.progress.set_message(escape_control(&outcome.result.table));
         if let Err(error) = backfill.run(&mut outcome.result) {
-            outcome.skip(error).map_err(|error| resumable(error, backfill.events))?;
+            outcome.skip(error).map_err(|error| with_resume_hint(error, backfill.events))?;
         }
     }
     Ok(outcomes)
 }
 
-impl Outcome {
+impl TableResult {
     /// Records an error that concerns this table alone, and returns any other.
     fn skip(&mut self, error: CliError) -> Result<(), CliError> {
         if error.exit != Exit::Failure {
             return Err(error);
         }
-        (self.skipped, self.detail) = (true, error.what);
+        (self.skipped, self.detail) = (true, error.message);
         Ok(())
     }
 }
 
-fn resumable(error: CliError, events: i64) -> CliError {
+fn with_resume_hint(error: CliError, events: i64) -> CliError {
     let remedy = if error.exit == Exit::Failure { "" } else { "; run the same command again to continue" };
-    let what = format!("{} ({events} events were created{remedy})", error.what);
-    CliError { what, ..error }
+    let what = format!("{} ({events} events were created{remedy})", error.message);
+    CliError { message: what, ..error }
 }
 
-fn made(dry_run: bool) -> &'static str {
+fn created_label(dry_run: bool) -> &'static str {
     if dry_run { "would create" } else { "created" }
 }
 
-fn summary(outcomes: &[Outcome], which: Tables, dry_run: bool) -> String {
+fn summary(outcomes: &[TableResult], which: TableSelection, dry_run: bool) -> String {
     match (outcomes, which) {
-        ([], Tables::All) => return "no tables are captured\n".into(),
-        ([], Tables::Missed) => return "no table has missed changes\n".into(),
+        ([], TableSelection::All) => return "no tables are captured\n".into(),
+        ([], TableSelection::Missed) => return "no table has missed changes\n".into(),
         _ => {}
     }
     let (skipped, done): (Vec<_>, Vec<_>) = outcomes.iter().partition(|outcome| outcome.skipped);
-    let line =
-        |outcome: &&Outcome| format!("{}: skipped; {}\n", visible(&outcome.result.table), visible(&outcome.detail));
+    let line = |outcome: &&TableResult| {
+        format!("{}: skipped; {}\n", escape_control(&outcome.result.table), escape_control(&outcome.detail))
+    };
     let reasons: String = skipped.iter().map(line).collect();
     let events = count(outcomes.iter().map(|outcome| outcome.result.rows.unsigned_abs()).sum(), "event");
     let skipped = if skipped.is_empty() { String::new() } else { format!("; {} skipped", skipped.len()) };
-    format!("{reasons}{} {events} for {}{skipped}\n", made(dry_run), count(done.len() as u64, "table"))
+    format!("{reasons}{} {events} for {}{skipped}\n", created_label(dry_run), count(done.len() as u64, "table"))
 }
 
 /// Sends the requests of a backfill.
 struct Backfill<'a> {
     session: Session<'a>,
-    kind: Kind,
+    kind: BackfillKind,
     progress: Progress,
     pacer: Pacer,
     /// Events written so far, for all tables.
@@ -149,13 +174,13 @@ struct Backfill<'a> {
 }
 
 impl<'a> Backfill<'a> {
-    fn new(context: &'a Context, kind: Kind, rows: i64) -> Self {
-        let progress = Progress::of("backfill", rows.unsigned_abs(), "rows").or_lines("backfill", "rows");
+    fn new(context: &'a Context, kind: BackfillKind, rows: i64) -> Self {
+        let progress = Progress::bar("backfill", rows.unsigned_abs(), "rows").or_lines("backfill", "rows");
         Self { session: Session::new(context), kind, progress, pacer: Pacer::default(), events: 0 }
     }
 
     /// Backfills `result.table`. Afterwards `result.rows` is the number of events written, also after an error.
-    fn run(&mut self, result: &mut Told) -> Result<(), CliError> {
+    fn run(&mut self, result: &mut BackfillProgress) -> Result<(), CliError> {
         result.rows = 0;
         while !result.finished {
             let started = Instant::now();
@@ -163,10 +188,10 @@ impl<'a> Backfill<'a> {
             let request = Request::CaptureBackfill { table: result.table.clone(), kind: self.kind, idle };
             let (_, reply) = self.session.change(&request)?;
             self.pacer.observe(reply["data_version"].as_i64(), reply["alone"] == true, Instant::now());
-            let slice: Told = context::parsed(reply)?;
-            self.progress.add(slice.rows.unsigned_abs());
+            let slice: BackfillProgress = context::parse_result(reply)?;
+            self.progress.advance(slice.rows.unsigned_abs());
             self.events += slice.rows;
-            *result = Told { rows: result.rows + slice.rows, ..slice };
+            *result = BackfillProgress { rows: result.rows + slice.rows, ..slice };
             std::thread::sleep(self.pacer.pause(started.elapsed(), Instant::now()));
         }
         Ok(())
@@ -174,7 +199,7 @@ impl<'a> Backfill<'a> {
 }
 
 /// The longest pause between two transactions. A request that took longer was waiting for another program's lock.
-pub(super) const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long the database counts as busy after another process has committed.
 const BUSY_FOR: Duration = Duration::from_secs(2);
@@ -209,7 +234,7 @@ impl Pacer {
             true if self.is_alone => Duration::ZERO,
             true => transaction / 3,
         };
-        pause.min(LONGEST_PAUSE)
+        pause.min(MAX_PAUSE)
     }
 }
 

@@ -3,13 +3,13 @@
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cli::render::{self, Listing, visible};
-use outboxd_core::capture::Captured;
+use crate::cli::render::{self, Listing, escape_control};
+use outboxd_core::capture::CaptureInfo;
 
 /// What a request did with one table. The daemon of an earlier release omits some fields.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Report {
+pub(super) struct CaptureReport {
     table: String,
     #[serde(rename = "type")]
     aggregate_type: String,
@@ -20,9 +20,9 @@ pub(super) struct Report {
     pub(super) missed: bool,
 }
 
-impl Report {
+impl CaptureReport {
     /// Returns the prefix of a line that is not SQL.
-    pub(super) fn comment(in_script: bool) -> &'static str {
+    pub(super) fn comment_prefix(in_script: bool) -> &'static str {
         if in_script { "-- " } else { "" }
     }
 
@@ -36,13 +36,13 @@ impl Report {
             state => format!("{would}{state} as {}", self.aggregate_type),
         };
         let separator = if self.detail.is_empty() { "" } else { "; " };
-        let line = visible(&format!("{}: {what}{separator}{}", self.table, self.detail));
+        let line = escape_control(&format!("{}: {what}{separator}{}", self.table, self.detail));
         let script: String = self.sql.iter().map(|statement| format!("{statement};\n")).collect();
-        format!("{}{line}\n{script}", Self::comment(in_script))
+        format!("{}{line}\n{script}", Self::comment_prefix(in_script))
     }
 }
 
-pub(super) fn text(reports: &[Report], dry_run: bool) -> String {
+pub(super) fn text(reports: &[CaptureReport], dry_run: bool) -> String {
     if reports.is_empty() {
         return "no tables are captured\n".into();
     }
@@ -54,24 +54,24 @@ pub(super) fn text(reports: &[Report], dry_run: bool) -> String {
 }
 
 /// Prints the warnings to standard error.
-pub(super) fn warn(reports: &[Report]) {
-    for Report { table, warnings, .. } in reports {
+pub(super) fn warn(reports: &[CaptureReport]) {
+    for CaptureReport { table, warnings, .. } in reports {
         for warning in warnings {
-            render::complain(&visible(&format!("outboxd: warning: {table}: {warning}")));
+            render::stderr(&escape_control(&format!("outboxd: warning: {table}: {warning}")));
         }
     }
 }
 
 /// Returns the table of `capture list`. It shows only the options that differ from the defaults.
-pub(super) fn listing(captures: &[Captured]) -> Listing {
+pub(super) fn listing(captures: &[CaptureInfo]) -> Listing {
     let mut listing = Listing::new(&["table", "type", "key", "image", "options", "state", "detail"]);
     for capture in captures {
-        let Captured { table, aggregate_type, key, image, state, detail, withheld, .. } = capture;
+        let CaptureInfo { table, aggregate_type, key, image, state, detail, withheld, .. } = capture;
         let withheld = (!withheld.is_empty()).then(|| format!("withheld: {}", withheld.join(", ")));
         let detail: Vec<String> =
             withheld.into_iter().chain([detail.clone()]).filter(|part| !part.is_empty()).collect();
         let (options, detail) = (options(capture), detail.join("; "));
-        listing.row(vec![
+        listing.push_row(vec![
             json!(table),
             json!(aggregate_type),
             json!(key),
@@ -84,7 +84,7 @@ pub(super) fn listing(captures: &[Captured]) -> Listing {
     listing
 }
 
-fn options(capture: &Captured) -> String {
+fn options(capture: &CaptureInfo) -> String {
     let lists = [("--columns", &capture.columns), ("--exclude", &capture.exclude)];
     let lists = lists.into_iter().filter(|(_, columns)| !columns.is_empty());
     let flags = [
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn result_is_one_line_and_dry_run_is_a_script() {
-        let text = |result, dry_run| text(&serde_json::from_value::<Vec<Report>>(result).unwrap(), dry_run);
+        let text = |result, dry_run| text(&serde_json::from_value::<Vec<CaptureReport>>(result).unwrap(), dry_run);
         let done = json!([{"table": "orders", "type": "order", "state": "captured", "detail": ""}]);
         assert_eq!(text(done, false), "orders: captured as order\n");
         let dry =

@@ -4,12 +4,12 @@ use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
 
-use crate::cli::verbs::{Change, Json};
-use outboxd_core::capture::backfill::Kind;
-use outboxd_core::capture::{Definition, Image};
+use crate::cli::verbs::{ChangeFlags, JsonFlag};
+use outboxd_core::capture::backfill::BackfillKind;
+use outboxd_core::capture::{CaptureOptions, Image};
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum CaptureVerb {
+pub(in crate::cli) enum CaptureCommand {
     /// Capture a table's changes as TYPE.created, TYPE.updated and TYPE.deleted events
     #[command(override_usage = "outboxd capture add [OPTIONS] <TABLE|--all>")]
     Add {
@@ -22,19 +22,19 @@ pub(in crate::cli) enum CaptureVerb {
         #[command(flatten)]
         options: AddOptions,
         #[command(flatten)]
-        change: Change,
+        change: ChangeFlags,
     },
     /// List the captured tables and whether their triggers are up to date
     List {
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Update the triggers of captured tables after a schema change
     Refresh {
         /// Tables to refresh [default: all that can be refreshed]
         tables: Vec<String>,
         #[command(flatten)]
-        json: Json,
+        json: JsonFlag,
     },
     /// Emit an event for every row of a captured table, for consumers that are new or missed changes
     #[command(override_usage = "outboxd capture backfill [OPTIONS] <TABLE|--all|--missed>")]
@@ -50,10 +50,10 @@ pub(in crate::cli) enum CaptureVerb {
         missed: bool,
         /// Emit TYPE.snapshot, or TYPE.updated for consumers that do not handle snapshots
         #[arg(long = "as", value_name = "KIND", default_value = "snapshot")]
-        #[arg(value_parser = PossibleValuesParser::new(["snapshot", "updated"]).try_map(named::<Kind>))]
-        kind: Kind,
+        #[arg(value_parser = PossibleValuesParser::new(["snapshot", "updated"]).try_map(parse_variant::<BackfillKind>))]
+        kind: BackfillKind,
         #[command(flatten)]
-        change: Change,
+        change: ChangeFlags,
     },
     /// Stop capturing a table; drop its triggers but keep its version counters
     Remove {
@@ -64,7 +64,7 @@ pub(in crate::cli) enum CaptureVerb {
         #[arg(long)]
         forget_versions: bool,
         #[command(flatten)]
-        change: Change,
+        change: ChangeFlags,
     },
 }
 
@@ -78,7 +78,7 @@ pub(in crate::cli) struct AddOptions {
     aggregate_type: Option<String>,
     /// Event contents: the row after the change, the row before and after, or only its key [default: after]
     #[arg(long, value_name = "WHICH")]
-    #[arg(value_parser = PossibleValuesParser::new(["after", "both", "key"]).try_map(named::<Image>))]
+    #[arg(value_parser = PossibleValuesParser::new(["after", "both", "key"]).try_map(parse_variant::<Image>))]
     image: Option<Image>,
     /// Columns to omit from events; replaces the list of an existing capture
     #[arg(long, value_name = "COL", value_delimiter = ',')]
@@ -120,9 +120,9 @@ pub(in crate::cli) struct AddOptions {
 }
 
 impl AddOptions {
-    pub(super) fn definition(self, table: String) -> Definition {
+    pub(super) fn definition(self, table: String) -> CaptureOptions {
         let choice = |yes: bool, no: bool| (yes || no).then_some(yes);
-        Definition {
+        CaptureOptions {
             table,
             key: self.key,
             aggregate_type: self.aggregate_type,
@@ -140,6 +140,6 @@ impl AddOptions {
 }
 
 /// Parses an enum variant from its serde name.
-fn named<T: DeserializeOwned>(name: String) -> Result<T, serde_json::Error> {
+fn parse_variant<T: DeserializeOwned>(name: String) -> Result<T, serde_json::Error> {
     serde_json::from_value(name.into())
 }

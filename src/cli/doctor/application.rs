@@ -8,20 +8,20 @@ use crate::config::{Config, Handler};
 use outboxd_core::schema::check::Finding;
 
 /// A local listener accepts immediately unless its backlog is full.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) fn examine(config: &Config) -> Vec<Finding> {
+pub(super) fn check(config: &Config) -> Vec<Finding> {
     let handlers = config.inboxes().filter(|inbox| inbox.enabled).flat_map(|inbox| &inbox.handler);
-    let authorities: BTreeSet<String> = handlers.filter_map(Handler::application).collect();
-    authorities.iter().map(|authority| judge(authority)).collect()
+    let authorities: BTreeSet<String> = handlers.filter_map(Handler::http_authority).collect();
+    authorities.iter().map(|authority| check_listener(authority)).collect()
 }
 
-fn judge(authority: &str) -> Finding {
+fn check_listener(authority: &str) -> Finding {
     const NAME: &str = "application";
     let connect = || {
         let mut last_error = None;
         for address in authority.to_socket_addrs()? {
-            match TcpStream::connect_timeout(&address, PATIENCE) {
+            match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
                 Ok(_) => return Ok(()),
                 Err(error) => last_error = Some(error),
             }
@@ -47,8 +47,8 @@ mod tests {
     fn application_that_is_down_is_a_warning() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let authority = listener.local_addr().unwrap().to_string();
-        assert_eq!(judge(&authority).level, Level::Ok);
+        assert_eq!(check_listener(&authority).level, Level::Ok);
         drop(listener);
-        assert_eq!(judge(&authority).level, Level::Warn);
+        assert_eq!(check_listener(&authority).level, Level::Warn);
     }
 }

@@ -6,13 +6,13 @@ use rusqlite::Connection;
 
 use crate::admin::status::CaptureStatus;
 use outboxd_core::capture;
-use outboxd_core::outbox::figures::Captures;
+use outboxd_core::outbox::figures::CaptureStats;
 use outboxd_core::schema::check::Finding;
 use outboxd_core::sqlite::direct;
 use outboxd_core::sqlite::error::StoreError;
 
 /// Returns nothing if the database or the captures cannot be read, which other checks report.
-pub(super) fn examine(database: &Path) -> Vec<Finding> {
+pub(super) fn check(database: &Path) -> Vec<Finding> {
     direct::read(database, findings).unwrap_or_default()
 }
 
@@ -25,7 +25,7 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
             warning.split_once("; ").unwrap_or((&warning, "choose other options with `outboxd capture add`"));
         found.push(Finding::warn(NAME, format!("{table}: {what}"), fix));
     }
-    for withheld in CaptureStatus::new(&Captures::read(conn)?).withheld {
+    for withheld in CaptureStatus::new(&CaptureStats::read(conn)?).withheld {
         let (table, columns) = (withheld.table, withheld.columns.join(", "));
         found
             .push(Finding::ok(NAME, format!("{table}: withheld pending your review: {columns}; see `outboxd status`")));

@@ -6,45 +6,50 @@ use crate::admin::trouble::LATE_SECONDS;
 use crate::cli::CliError;
 use crate::cli::context::Context;
 use crate::cli::doctor::nats;
-use crate::cli::render::span;
-use crate::config::Loaded;
-use outboxd_core::outbox::exam::Exam;
+use crate::cli::render::duration;
+use crate::config::LoadedConfig;
+use outboxd_core::outbox::exam::DatabaseDiagnostics;
 use outboxd_core::schema::check::Finding;
 
 /// A write lock held for longer than this many seconds is not an ordinary transaction.
-const LOCKED: f64 = 5.0;
+const LOCK_WARNING_SECONDS: f64 = 5.0;
 
 /// The daemon's status. `None` if no daemon is running, and an error if one does not respond or denies access.
-pub(super) type Daemon = Result<Option<Status>, CliError>;
+pub(super) type StatusResult = Result<Option<Status>, CliError>;
 
-pub(super) fn ask(context: &Context) -> Daemon {
-    let Some((_, status)) = context.answer(&Request::Status)? else { return Ok(None) };
+pub(super) fn query_status(context: &Context) -> StatusResult {
+    let Some((_, status)) = context.call_daemon(&Request::Status)? else { return Ok(None) };
     serde_json::from_value(status).map(Some).map_err(|error| {
         CliError::failure(format!("cannot parse the daemon's status: {error}"))
             .fix("run `systemctl restart outboxd`; the running version differs from the installed one")
     })
 }
 
-pub(super) fn status(daemon: &Daemon) -> Option<&Status> {
+pub(super) fn status(daemon: &StatusResult) -> Option<&Status> {
     daemon.as_ref().ok()?.as_ref()
 }
 
-pub(super) fn judge(context: &Context, daemon: &Daemon, loaded: Option<&Loaded>, exam: Option<&Exam>) -> Vec<Finding> {
+pub(super) fn check(
+    context: &Context,
+    daemon: &StatusResult,
+    loaded: Option<&LoadedConfig>,
+    exam: Option<&DatabaseDiagnostics>,
+) -> Vec<Finding> {
     const NAME: &str = "daemon";
     let mut findings = match daemon {
-        Ok(Some(status)) => running(status, loaded),
-        Err(error) => vec![Finding::fail(NAME, error.what.clone(), error.fix.clone().unwrap_or_default())],
+        Ok(Some(status)) => check_running(status, loaded),
+        Err(error) => vec![Finding::fail(NAME, error.message.clone(), error.fix.clone().unwrap_or_default())],
         Ok(None) => {
             let fix = "run `systemctl start outboxd` or `outboxd run`";
             vec![Finding::warn(NAME, "no daemon is running on this database, so nothing is published", fix)]
         }
     };
-    findings.extend(nats::horizon(context.config()));
-    findings.extend(exam.map(|exam| events(exam, status(daemon))).unwrap_or_default());
+    findings.extend(nats::check_dedupe_horizon(context.config()));
+    findings.extend(exam.map(|exam| check_events(exam, status(daemon))).unwrap_or_default());
     findings
 }
 
-fn running(status: &Status, loaded: Option<&Loaded>) -> Vec<Finding> {
+fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> Vec<Finding> {
     const NAME: &str = "daemon";
     let activity = if status.doing.is_empty() { &status.state } else { &status.doing };
     let mut findings = vec![match status.state.as_str() {
@@ -63,7 +68,7 @@ fn running(status: &Status, loaded: Option<&Loaded>) -> Vec<Finding> {
         }
         _ => Finding::ok(
             NAME,
-            format!("pid {}, up {}, {activity}", status.pid.unwrap_or(0), span(status.uptime_seconds)),
+            format!("pid {}, up {}, {activity}", status.pid.unwrap_or(0), duration(status.uptime_seconds)),
         ),
     }];
     if status.version != env!("CARGO_PKG_VERSION") {
@@ -78,15 +83,16 @@ fn running(status: &Status, loaded: Option<&Loaded>) -> Vec<Finding> {
     if status.relay.role == "standby" {
         findings.push(Finding::ok("relay", "standby: another daemon publishes from this database"));
     }
-    if status.database.locked_seconds > LOCKED {
-        let detail = format!("another process has held the write lock for {}", span(status.database.locked_seconds));
+    if status.database.locked_seconds > LOCK_WARNING_SECONDS {
+        let detail =
+            format!("another process has held the write lock for {}", duration(status.database.locked_seconds));
         findings.push(Finding::warn(
             "write lock",
             detail,
             format!("find the process with `fuser -v {}`", status.database.path),
         ));
     }
-    findings.push(reload(status, loaded));
+    findings.push(check_reload(status, loaded));
     for (name, key, listener) in [("http", "http.listen", &status.http), ("socket", "admin.socket", &status.admin)] {
         findings.push(match (listener.problem.as_str(), listener.listen.as_str()) {
             ("", "") => Finding::ok(name, "off"),
@@ -98,7 +104,7 @@ fn running(status: &Status, loaded: Option<&Loaded>) -> Vec<Finding> {
 }
 
 /// Checks that the daemon is running with the current contents of the configuration file.
-fn reload(status: &Status, loaded: Option<&Loaded>) -> Finding {
+fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
     const NAME: &str = "running configuration";
     let config = &status.config;
     let generation = format!("generation {}", config.generation);
@@ -123,7 +129,7 @@ fn reload(status: &Status, loaded: Option<&Loaded>) -> Finding {
     }
 }
 
-fn events(exam: &Exam, status: Option<&Status>) -> Vec<Finding> {
+fn check_events(exam: &DatabaseDiagnostics, status: Option<&Status>) -> Vec<Finding> {
     let counts = &exam.counts;
     let mut findings = vec![match (counts.outbox.failed, counts.outbox.held_aggregates) {
         (0, _) => Finding::ok("failed events", "none"),
@@ -145,7 +151,7 @@ fn events(exam: &Exam, status: Option<&Status>) -> Vec<Finding> {
     }
     let is_publishing = status.is_some_and(|s| s.nats.connected && s.state == "running");
     let age = counts.outbox.oldest_pending_age_seconds;
-    let backlog = format!("{} pending, the oldest due for {}", counts.outbox.pending, span(age));
+    let backlog = format!("{} pending, the oldest due for {}", counts.outbox.pending, duration(age));
     findings.push(if is_publishing && age > LATE_SECONDS {
         Finding::warn(
             "backlog",

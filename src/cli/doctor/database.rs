@@ -6,13 +6,13 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::cli::context::{self, Context};
-use crate::cli::doctor::neighbours::Neighbour;
-use crate::cli::render::{bytes, span};
+use crate::cli::doctor::neighbours::OtherProcess;
+use crate::cli::render::{bytes, duration};
 use crate::config::{Apply, Checkpoint, Config};
-use crate::limits::LOG_ALARM;
+use crate::limits::WAL_WARN_BYTES;
 use outboxd_core::inbox::sql;
 use outboxd_core::maintenance::lock;
-use outboxd_core::outbox::exam::{self, Exam};
+use outboxd_core::outbox::exam::{self, DatabaseDiagnostics};
 use outboxd_core::schema::check::{self, Finding, Level};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::error::{StoreError, chain};
@@ -20,47 +20,51 @@ use outboxd_core::sqlite::{connection, direct};
 use outboxd_core::time;
 
 /// The time limit for each check that scans the database.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The disk counts as full below this much free space, or below 5% of its size if that is less.
-const FULL: u64 = 64 << 20;
+const MIN_FREE_BYTES: u64 = 64 << 20;
 
 /// The disk should have room for a NATS outage that lasts a weekend.
 const OUTAGE_DAYS: f64 = 3.0;
 
 /// A timestamp further in the future indicates a wrong clock rather than drift.
-const SKEW: i64 = 60_000;
+const MAX_CLOCK_SKEW_MS: i64 = 60_000;
 
-pub(super) fn examine(context: &Context, processes: &[Neighbour]) -> (Vec<Finding>, Option<Exam>) {
+pub(super) fn check(context: &Context, processes: &[OtherProcess]) -> (Vec<Finding>, Option<DatabaseDiagnostics>) {
     let path = context.database();
     match read(context) {
         Ok((mut findings, exam)) => {
             if let Some(exam) = &exam {
-                findings.extend([disk(path, exam), log(context.config(), exam, processes), clock(exam)]);
+                findings.extend([
+                    check_disk(path, exam),
+                    check_wal(context.config(), exam, processes),
+                    check_clock(exam),
+                ]);
             }
             (findings, exam)
         }
-        Err(error) => (vec![Finding::fail("database", chain(&error), fix_of(&error))], None),
+        Err(error) => (vec![Finding::fail("database", chain(&error), suggested_fix(&error))], None),
     }
 }
 
-fn read(context: &Context) -> Result<(Vec<Finding>, Option<Exam>), StoreError> {
+fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>), StoreError> {
     let path = context.database();
     lock::check(path)?;
     let conn = direct::open(path)?;
-    let mut findings = vec![match connection::caution(path) {
+    let mut findings = vec![match connection::file_system_warning(path) {
         None => Finding::ok("database", path.display().to_string()),
         Some(caution) => Finding::warn("database", caution, "move it to a local disk"),
     }];
-    findings.extend(check::findings(&conn, Some(PATIENCE))?);
+    findings.extend(check::run_checks(&conn, Some(CHECK_TIMEOUT))?);
     let durables: Vec<&str> = context.config().inboxes().map(|inbox| inbox.durable.as_str()).collect();
-    let exam = match exam::examine(&conn, path, &durables, context::now()) {
+    let exam = match exam::collect(&conn, path, &durables, context::now()) {
         Ok(exam) => Some(exam),
         // The queries need a missing table or index, which has been reported already.
         Err(_) if findings.iter().any(|f| f.level == Level::Fail) => None,
         Err(error) => return Err(error),
     };
-    findings.extend(handlers(context.config(), &conn));
+    findings.extend(check_handlers(context.config(), &conn));
     findings.extend(application_settings(&conn)?);
     Ok((findings, exam))
 }
@@ -77,13 +81,13 @@ fn application_settings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
 
 /// Checks the statements of `sql` handlers as the daemon does at startup. `config check` cannot, since it has no
 /// schema.
-fn handlers(config: &Config, conn: &Connection) -> Vec<Finding> {
+fn check_handlers(config: &Config, conn: &Connection) -> Vec<Finding> {
     const NAME: &str = "inbox handler";
     let mut findings = Vec::new();
     for handler in config.inboxes().flat_map(|inbox| &inbox.handler).filter(|h| h.apply == Apply::Sql) {
         for problem in sql::check(conn, &handler.sql) {
             let detail = format!("{:?}: {problem}", handler.event_type);
-            findings.push(if problem.may_pass() {
+            findings.push(if problem.is_transient() {
                 let fix = "run the application's migrations, or correct sql in [[inbox.handler]]";
                 Finding::warn(NAME, format!("{detail}; its events will wait"), fix)
             } else {
@@ -95,7 +99,7 @@ fn handlers(config: &Config, conn: &Connection) -> Vec<Finding> {
     findings
 }
 
-fn fix_of(error: &StoreError) -> &'static str {
+fn suggested_fix(error: &StoreError) -> &'static str {
     match error {
         StoreError::NoFile { .. } => "run `outboxd db init`, or correct database.path",
         StoreError::NoTables { .. } => "outboxd db init",
@@ -112,7 +116,7 @@ fn fix_of(error: &StoreError) -> &'static str {
         StoreError::Busy(_) => "stop the process that holds the lock; `fuser -v FILE` identifies it",
         StoreError::Maintenance { .. } => "run doctor again when the maintenance has finished",
         StoreError::Full(_) => "free up disk space",
-        StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Unsynced { .. } => {
+        StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::SyncFailed { .. } => {
             "stop the processes that use the database, then restore the latest backup with `outboxd db restore COPY`"
         }
         StoreError::Replaced { .. }
@@ -125,23 +129,23 @@ fn fix_of(error: &StoreError) -> &'static str {
     }
 }
 
-fn disk(path: &Path, exam: &Exam) -> Finding {
+fn check_disk(path: &Path, exam: &DatabaseDiagnostics) -> Finding {
     const NAME: &str = "disk";
     let Some(free) = exam.sizes.disk_free_bytes else {
         return Finding::ok(NAME, "free space is unknown");
     };
-    let directory = connection::folder(path);
+    let directory = connection::parent_dir(path);
     let days = exam.growth.filter(|growth| *growth > 0.0).map(|growth| free as f64 / growth);
     let mut detail = format!("{} free, the database uses {}", bytes(free), bytes(exam.sizes.bytes));
     if let (Some(days), Some(growth)) = (days, exam.growth) {
-        let days = span(days * 86_400.0);
+        let days = duration(days * 86_400.0);
         detail.push_str(&format!(
             "; without NATS the outbox would grow by {} per day and fill the disk in {days}",
             bytes(growth as u64)
         ));
     }
     let fix = format!("free up space on the disk of {}, or shorten retention.published", directory.display());
-    if free < exam.sizes.disk_bytes.map_or(FULL, |total| FULL.min(total / 20)) {
+    if free < exam.sizes.disk_bytes.map_or(MIN_FREE_BYTES, |total| MIN_FREE_BYTES.min(total / 20)) {
         Finding::fail(NAME, detail, fix)
     } else if exam.sizes.is_disk_low() || days.is_some_and(|days| days < OUTAGE_DAYS) {
         Finding::warn(NAME, detail, fix)
@@ -150,14 +154,14 @@ fn disk(path: &Path, exam: &Exam) -> Finding {
     }
 }
 
-fn log(config: &Config, exam: &Exam, processes: &[Neighbour]) -> Finding {
+fn check_wal(config: &Config, exam: &DatabaseDiagnostics, processes: &[OtherProcess]) -> Finding {
     const NAME: &str = "write-ahead log";
-    let Some(log) = exam.log else { return Finding::ok(NAME, "none") };
+    let Some(log) = exam.wal else { return Finding::ok(NAME, "none") };
     let detail = format!("{}, {} of it in use", bytes(exam.sizes.wal_bytes), bytes(log.used));
-    if log.used < LOG_ALARM {
+    if log.used < WAL_WARN_BYTES {
         return Finding::ok(NAME, detail);
     }
-    if config.database.checkpoint == Checkpoint::Off && log.copied == 0 {
+    if config.database.checkpoint == Checkpoint::Off && log.checkpointed == 0 {
         let fix = "check that the replicator is running; with database.checkpoint = \"off\" it is responsible for \
              checkpoints";
         return Finding::warn(NAME, detail, fix);
@@ -167,11 +171,15 @@ fn log(config: &Config, exam: &Exam, processes: &[Neighbour]) -> Finding {
         [] => "end the long-running transaction; run doctor as root to list the processes that may hold it".to_owned(),
         _ => format!("end the long-running transaction in one of these processes: {}", names.join(", ")),
     };
-    Finding::warn(NAME, format!("{detail}, {} checkpointed: a reader holds an old snapshot", bytes(log.copied)), fix)
+    Finding::warn(
+        NAME,
+        format!("{detail}, {} checkpointed: a reader holds an old snapshot", bytes(log.checkpointed)),
+        fix,
+    )
 }
 
 /// Checks for events dated in the future, which indicate an application that uses local time or has a wrong clock.
-fn clock(exam: &Exam) -> Finding {
+fn check_clock(exam: &DatabaseDiagnostics) -> Finding {
     const NAME: &str = "clock of applications";
     let Some(newest) = &exam.newest else { return Finding::ok(NAME, "no events yet") };
     match time::parse(&newest.created_at) {
@@ -180,12 +188,12 @@ fn clock(exam: &Exam) -> Finding {
             format!("created_at of event {} cannot be parsed", newest.event_id),
             "omit created_at from the INSERT to use its default",
         ),
-        Some(at) if at > context::now() + SKEW => Finding::warn(
+        Some(at) if at > context::now() + MAX_CLOCK_SKEW_MS => Finding::warn(
             NAME,
             format!(
                 "event {} is dated {} in the future",
                 newest.event_id,
-                span((at - context::now()) as f64 / 1_000.0)
+                duration((at - context::now()) as f64 / 1_000.0)
             ),
             "omit created_at from the INSERT to use its default; timestamps are in UTC",
         ),
@@ -196,28 +204,29 @@ fn clock(exam: &Exam) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::outbox::exam::Log;
-    use outboxd_core::outbox::figures::{Counts, Sizes};
-    use outboxd_core::outbox::replay::Outgoing;
+    use outboxd_core::outbox::exam::WalUsage;
+    use outboxd_core::outbox::figures::{Counts, FileSizes};
+    use outboxd_core::outbox::replay::OutboxRecord;
 
-    fn exam(free: u64, growth: Option<f64>, log: Log) -> Exam {
+    fn exam(free: u64, growth: Option<f64>, log: WalUsage) -> DatabaseDiagnostics {
         let sizes =
-            Sizes { bytes: 1 << 20, wal_bytes: log.used, disk_free_bytes: Some(free), disk_bytes: Some(1 << 40) };
-        Exam {
+            FileSizes { bytes: 1 << 20, wal_bytes: log.used, disk_free_bytes: Some(free), disk_bytes: Some(1 << 40) };
+        DatabaseDiagnostics {
             counts: Counts::default(),
             sizes,
-            log: Some(log),
+            wal: Some(log),
             growth,
             newest: None,
-            alone: false,
+            has_only_our_tables: false,
             positions: Vec::new(),
         }
     }
 
     #[test]
     fn disk_check_accounts_for_growth_during_an_outage() {
-        let level =
-            |free, growth| disk(Path::new("/srv/app.db"), &exam(free, growth, Log { used: 0, copied: 0 })).level;
+        let level = |free, growth| {
+            check_disk(Path::new("/srv/app.db"), &exam(free, growth, WalUsage { used: 0, checkpointed: 0 })).level
+        };
         assert_eq!(level(10 << 30, None), Level::Ok);
         assert_eq!(level(10 << 30, Some(1e9)), Level::Ok);
         assert_eq!(level(10 << 30, Some(5e9)), Level::Warn, "two days");
@@ -228,18 +237,18 @@ mod tests {
     #[test]
     fn large_wal_suggests_finding_the_reader() {
         let config = Config::default();
-        let long = exam(1 << 40, None, Log { used: 300 << 20, copied: 4 << 20 });
-        assert!(log(&config, &long, &[]).fix.contains("as root"), "{:?}", log(&config, &long, &[]));
-        let short = exam(1 << 40, None, Log { used: 4 << 20, copied: 0 });
-        assert_eq!(log(&config, &short, &[]).level, Level::Ok);
+        let long = exam(1 << 40, None, WalUsage { used: 300 << 20, checkpointed: 4 << 20 });
+        assert!(check_wal(&config, &long, &[]).fix.contains("as root"), "{:?}", check_wal(&config, &long, &[]));
+        let short = exam(1 << 40, None, WalUsage { used: 4 << 20, checkpointed: 0 });
+        assert_eq!(check_wal(&config, &short, &[]).level, Level::Ok);
     }
 
     #[test]
     fn future_or_invalid_timestamp_is_a_warning() {
-        let mut exam = exam(0, None, Log { used: 0, copied: 0 });
+        let mut exam = exam(0, None, WalUsage { used: 0, checkpointed: 0 });
         for (at, level) in [("1970-01-01 00:00", Level::Ok), ("soon", Level::Warn), ("9999-01-01 00:00", Level::Warn)] {
-            exam.newest = Some(Outgoing { created_at: at.into(), ..Outgoing::default() });
-            assert_eq!(clock(&exam).level, level, "{at}");
+            exam.newest = Some(OutboxRecord { created_at: at.into(), ..OutboxRecord::default() });
+            assert_eq!(check_clock(&exam).level, level, "{at}");
         }
     }
 }

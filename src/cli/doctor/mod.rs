@@ -16,60 +16,60 @@ pub(super) mod neighbours;
 
 use crate::cli::context::Context;
 use crate::cli::{CliError, Exit, findings, render};
-use crate::config::{self, LoadOptions, Loaded, Place, Problem};
+use crate::config::{self, LoadOptions, LoadedConfig, Location, Problem};
 use outboxd_core::schema::check::{Finding, Level};
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
 pub fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
-    let found = examine(options);
+    let found = run_checks(options);
     let exit = match found.iter().map(|f| f.level).max() {
         Some(Level::Fail) => Exit::Failure,
-        Some(Level::Warn) => Exit::Partly,
+        Some(Level::Warn) => Exit::Partial,
         Some(Level::Ok) | None => Exit::Ok,
     };
     render::with_exit(findings::show(&found, json), exit)
 }
 
-fn examine(options: &LoadOptions) -> Vec<Finding> {
+fn run_checks(options: &LoadOptions) -> Vec<Finding> {
     let (mut found, loaded) = configuration(options);
     // An invalid configuration may still name the database.
-    let Ok(context) = Context::look_for(options) else { return found };
-    let daemon = daemon::ask(&context);
+    let Ok(context) = Context::load_quietly(options) else { return found };
+    let daemon = daemon::query_status(&context);
     let pid = daemon::status(&daemon).and_then(|status| status.pid);
-    let writer = access::writer(pid, loaded.as_ref().map(|l| l.path.as_path()));
-    let neighbours = neighbours::examined(context.database(), pid);
+    let writer = access::daemon_credentials(pid, loaded.as_ref().map(|l| l.path.as_path()));
+    let neighbours = neighbours::inspect(context.database(), pid);
     // Check ownership before opening the database. When running as root, SQLite changes the owner of `-wal` and `-shm`
     // to that of the database.
-    found.extend(access::examine(context.database(), &writer));
-    found.extend(loaded.as_ref().map(|loaded| access::secrets(loaded, &writer)));
-    let (database_findings, exam) = database::examine(&context, &neighbours);
+    found.extend(access::check_database(context.database(), &writer));
+    found.extend(loaded.as_ref().map(|loaded| access::check_secrets(loaded, &writer)));
+    let (database_findings, exam) = database::check(&context, &neighbours);
     found.extend(database_findings);
-    found.extend(captures::examine(context.database()));
-    found.push(neighbours::judge(&neighbours));
-    found.push(neighbours::attached(&neighbours, exam.as_ref().is_some_and(|exam| exam.alone)));
-    found.extend(nats::examine(&context, exam.as_ref(), daemon::status(&daemon)));
-    found.extend(application::examine(context.config()));
-    found.extend(daemon::judge(&context, &daemon, loaded.as_ref(), exam.as_ref()));
+    found.extend(captures::check(context.database()));
+    found.push(neighbours::check_sqlite_versions(&neighbours));
+    found.push(neighbours::check_attached(&neighbours, exam.as_ref().is_some_and(|exam| exam.has_only_our_tables)));
+    found.extend(nats::check(&context, exam.as_ref(), daemon::status(&daemon)));
+    found.extend(application::check(context.config()));
+    found.extend(daemon::check(&context, &daemon, loaded.as_ref(), exam.as_ref()));
     found
 }
 
-fn configuration(options: &LoadOptions) -> (Vec<Finding>, Option<Loaded>) {
+fn configuration(options: &LoadOptions) -> (Vec<Finding>, Option<LoadedConfig>) {
     const NAME: &str = "configuration";
     match config::load(options) {
         Ok(loaded) => {
-            let warn = |p: &Problem| Finding::warn(NAME, p.message.clone(), format!("correct {}", p.place));
+            let warn = |p: &Problem| Finding::warn(NAME, p.message.clone(), format!("correct {}", p.location));
             let mut found: Vec<Finding> = loaded.warnings.iter().map(warn).collect();
             if found.is_empty() {
-                found.push(Finding::ok(NAME, loaded.file()));
+                found.push(Finding::ok(NAME, loaded.display_path()));
             }
             (found, Some(loaded))
         }
         Err(problems) => {
-            let fix = |place: &Place| match place {
-                Place::Nowhere => "outboxd config default > config.toml".to_owned(),
+            let fix = |place: &Location| match place {
+                Location::Unknown => "outboxd config default > config.toml".to_owned(),
                 place => format!("correct {place}, then run `outboxd config check`"),
             };
-            (problems.0.iter().map(|p| Finding::fail(NAME, p.message.clone(), fix(&p.place))).collect(), None)
+            (problems.0.iter().map(|p| Finding::fail(NAME, p.message.clone(), fix(&p.location))).collect(), None)
         }
     }
 }

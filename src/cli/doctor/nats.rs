@@ -6,62 +6,68 @@ use std::time::Duration;
 
 use crate::admin::status::Status;
 use crate::cli::context::{self, Context};
-use crate::cli::render::{bytes, span};
+use crate::cli::render::{bytes, duration};
 use crate::cli::verify;
 use crate::config::{Config, Manage};
 use crate::nats::consume::PullSettings;
-use crate::nats::examine::{DurableExam, StreamExam, TrialPublish};
+use crate::nats::examine::{ConsumerDiagnostics, StreamDiagnostics, TraceResult};
 use crate::nats::inspect::Inspector;
 use crate::nats::{Severity, topology};
 use crate::ports::{NOT_CONNECTED_YET, STANDING_BY};
-use outboxd_core::inbox::progress::Position;
-use outboxd_core::outbox::exam::{self, Exam};
+use outboxd_core::inbox::progress::InboxPosition;
+use outboxd_core::outbox::exam::{self, DatabaseDiagnostics};
 use outboxd_core::schema::check::{Finding, Level};
 use outboxd_core::sqlite::direct;
 use outboxd_core::sqlite::error::chain;
-use outboxd_core::subject::Fields;
+use outboxd_core::subject::SubjectFields;
 
 /// The time limit for all NATS checks together.
-const PATIENCE: Duration = Duration::from_secs(20);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The fraction of its limit at which a stream that rejects further messages counts as nearly full.
 const NEARLY_FULL: f64 = 0.8;
 
 /// The fix for a missing permission.
-const RIGHTS: &str =
+const PERMISSIONS_FIX: &str =
     "grant it under permissions { ... } in the server's configuration; docs/security.md lists what is required";
 
 /// A larger skew is worth a warning, because operators compare event timestamps with stream timestamps.
-const SKEW: i64 = 5_000;
+const MAX_CLOCK_SKEW_MS: i64 = 5_000;
 
 /// The number of recent stream messages that are compared with the outbox.
-const NEWEST: u64 = 100;
+const SAMPLE_MESSAGES: u64 = 100;
 
-pub(super) fn examine(context: &Context, exam: Option<&Exam>, daemon: Option<&Status>) -> Vec<Finding> {
+pub(super) fn check(context: &Context, exam: Option<&DatabaseDiagnostics>, daemon: Option<&Status>) -> Vec<Finding> {
     let config = context.config();
     if !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
         return vec![Finding::ok("nats", "not used: relay.enabled and inbox.enabled are false")];
     }
     let runtime = match verify::runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return vec![Finding::fail("nats", error.what, "free up memory or threads")],
+        Err(error) => return vec![Finding::fail("nats", error.message, "free up memory or threads")],
     };
     let mut findings = Vec::new();
-    let result =
-        runtime.block_on(async { tokio::time::timeout(PATIENCE, look(context, exam, daemon, &mut findings)).await });
+    let result = runtime.block_on(async {
+        tokio::time::timeout(CHECK_TIMEOUT, check_server(context, exam, daemon, &mut findings)).await
+    });
     if result.is_err() {
-        let detail = format!("the checks timed out after {} s", PATIENCE.as_secs());
+        let detail = format!("the checks timed out after {} s", CHECK_TIMEOUT.as_secs());
         findings.push(Finding::fail("nats", detail, "check the server and the network connection to it"));
     }
     findings
 }
 
-async fn look(context: &Context, exam: Option<&Exam>, daemon: Option<&Status>, findings: &mut Vec<Finding>) {
+async fn check_server(
+    context: &Context,
+    exam: Option<&DatabaseDiagnostics>,
+    daemon: Option<&Status>,
+    findings: &mut Vec<Finding>,
+) {
     let config = context.config();
     let inspector = match Inspector::connect(&config.nats).await {
         Ok(inspector) => inspector,
         Err(error) => {
-            let fix = match (error.refused, error.reason.contains("the credentials")) {
+            let fix = match (error.rejected, error.reason.contains("the credentials")) {
                 (true, true) => {
                     "set valid credentials in [nats]: user and password_file, token_file, nkey_seed_file or \
                      credentials_file"
@@ -75,32 +81,37 @@ async fn look(context: &Context, exam: Option<&Exam>, daemon: Option<&Status>, f
             return;
         }
     };
-    let server = inspector.server();
+    let server = inspector.server_info();
     findings.push(Finding::ok("nats", format!("nats-server {} at {}", server.version, config.nats.urls.join(", "))));
     if config.relay.enabled {
-        relay(context, exam, &inspector, findings).await;
+        check_relay(context, exam, &inspector, findings).await;
     }
     for (index, inbox) in config.inboxes().enumerate().filter(|(_, inbox)| inbox.enabled) {
         let position = exam.and_then(|exam| exam.positions.get(index)?.as_ref());
-        let source = exam.map_or(config.source.as_str(), |exam| source_of(config, exam));
-        let stalled = daemon.and_then(|status| stalled(status, &inbox.durable));
+        let source = exam.map_or(config.source.as_str(), |exam| effective_source(config, exam));
+        let stalled = daemon.and_then(|status| check_stalled(status, &inbox.durable));
         let (nats, inbox, source) = (config.nats.clone(), inbox.clone(), source.into());
-        let settings = PullSettings { nats, inbox, source, owns: false };
-        let finding = consuming(settings, position, &inspector).await;
+        let settings = PullSettings { nats, inbox, source, is_leader: false };
+        let finding = check_consumer(settings, position, &inspector).await;
         // Some errors are only visible to the client that creates the consumer or pulls from it.
         findings.push(stalled.filter(|_| finding.level == Level::Ok).unwrap_or(finding));
     }
 }
 
-async fn relay(context: &Context, exam: Option<&Exam>, inspector: &Inspector, findings: &mut Vec<Finding>) {
+async fn check_relay(
+    context: &Context,
+    exam: Option<&DatabaseDiagnostics>,
+    inspector: &Inspector,
+    findings: &mut Vec<Finding>,
+) {
     let config = context.config();
     let settings = crate::daemon::broker_settings(config);
-    let stream = match inspector.examine(&settings).await {
+    let stream = match inspector.diagnose_stream(&settings).await {
         Ok(Some(stream)) => stream,
         Ok(None) => return findings.push(no_stream(config)),
         Err(error) => {
-            let fix = match inspector.is_denied() {
-                true => RIGHTS,
+            let fix = match inspector.has_permission_errors() {
+                true => PERMISSIONS_FIX,
                 false => {
                     "enable JetStream for the server and the account (nats-server -js, or jetstream { }); restart \
                      the server if its disk was full"
@@ -109,20 +120,20 @@ async fn relay(context: &Context, exam: Option<&Exam>, inspector: &Inspector, fi
             return findings.push(Finding::fail("stream", error.to_string(), fix));
         }
     };
-    findings.extend(judge(&config.stream.name, &stream));
-    if stream.seen.findings.iter().any(|finding| finding.severity == Severity::Fatal) {
+    findings.extend(check_stream(&config.stream.name, &stream));
+    if stream.view.findings.iter().any(|finding| finding.severity == Severity::Fatal) {
         // The stream accepts nothing, so a trial publish would add no information.
         return;
     }
     let Some(exam) = exam else { return };
-    let source = source_of(config, exam);
-    let subject = subject(config, exam, source);
-    findings.push(publish(&subject, &config.stream.name, inspector.try_publish(&settings, &subject).await));
-    if stream.seen.size.messages > 0
+    let source = effective_source(config, exam);
+    let subject = sample_subject(config, exam, source);
+    findings.push(check_publish(&subject, &config.stream.name, inspector.trace_publish(&settings, &subject).await));
+    if stream.view.size.messages > 0
         // The relay works without permission to read the stream, so an error here is not reported.
-        && let Ok(newest) = inspector.newest(&settings, stream.seen.topology.last_seq, NEWEST).await
+        && let Ok(newest) = inspector.newest_ids(&settings, stream.view.capabilities.last_seq, SAMPLE_MESSAGES).await
     {
-        findings.push(same_source(context.database(), source, newest));
+        findings.push(check_duplicate_source(context.database(), source, newest));
     }
 }
 
@@ -144,11 +155,11 @@ fn no_stream(config: &Config) -> Finding {
     }
 }
 
-fn judge(name: &str, stream: &StreamExam) -> Vec<Finding> {
-    let StreamExam { seen, used, now, partial_interest, republished_to } = stream;
+fn check_stream(name: &str, stream: &StreamDiagnostics) -> Vec<Finding> {
+    let StreamDiagnostics { view: seen, usage: used, server_time: now, partial_interest, republished_to } = stream;
     let mut findings = Vec::new();
     for finding in &seen.findings {
-        let detail = format!("{name}: {}", finding.what());
+        let detail = format!("{name}: {}", finding.problem());
         findings.push(match finding.severity {
             Severity::Fatal => Finding::fail("stream", detail, finding.fix.clone()),
             Severity::Warning => Finding::warn("stream", detail, finding.fix.clone()),
@@ -185,14 +196,14 @@ fn judge(name: &str, stream: &StreamExam) -> Vec<Finding> {
     // A stream with asynchronous persistence supports neither batches nor replicas, and no `sync_interval` makes it
     // durable.
     let is_async = seen.findings.iter().any(|finding| finding.field == "persist_mode");
-    if !seen.topology.atomic && !is_async {
+    if !seen.capabilities.atomic_batches && !is_async {
         let reason = "not enabled: a backlog of one aggregate is published one event at a time";
         findings.push(Finding {
             fix: format!("use nats-server 2.12.1 or later, and run `nats stream edit {name} --allow-batch`"),
             ..Finding::ok("atomic batches", reason)
         });
     }
-    if seen.topology.replicas < 2 && !is_async {
+    if seen.capabilities.replicas < 2 && !is_async {
         let reason = "one replica: if the server loses power, it can lose messages acknowledged since its last sync";
         findings.push(Finding {
             fix: "set jetstream { sync_interval: always } in nats-server.conf, or use a cluster with replicas = 3"
@@ -201,8 +212,8 @@ fn judge(name: &str, stream: &StreamExam) -> Vec<Finding> {
         });
     }
     if let Some(skew) = now.map(|now| (now - context::now()).abs()) {
-        findings.push(if skew > SKEW {
-            let detail = format!("differs from the NATS server's clock by {}", span(skew as f64 / 1_000.0));
+        findings.push(if skew > MAX_CLOCK_SKEW_MS {
+            let detail = format!("differs from the NATS server's clock by {}", duration(skew as f64 / 1_000.0));
             Finding::warn("clock", detail, "run `timedatectl set-ntp true` on both machines")
         } else {
             Finding::ok("clock", "")
@@ -212,8 +223,8 @@ fn judge(name: &str, stream: &StreamExam) -> Vec<Finding> {
 }
 
 /// Returns the subject of the newest event, or of a placeholder event if the outbox is empty.
-fn subject(config: &Config, exam: &Exam, source: &str) -> String {
-    let placeholder = Fields {
+fn sample_subject(config: &Config, exam: &DatabaseDiagnostics, source: &str) -> String {
+    let placeholder = SubjectFields {
         aggregate_type: "asset",
         aggregate_id: "doctor",
         event_type: "asset.examined",
@@ -221,54 +232,54 @@ fn subject(config: &Config, exam: &Exam, source: &str) -> String {
         schema_version: 1,
         source,
     };
-    let fields = exam.newest.as_ref().map_or(placeholder, |newest| verify::fields(newest, source));
+    let fields = exam.newest.as_ref().map_or(placeholder, |newest| verify::subject_fields(newest, source));
     // An event whose subject is too long fails on its own and reports that in `last_error`.
     config.relay.template().render(&fields).unwrap_or_else(|_| "events.asset.doctor.examined".into())
 }
 
-fn publish(subject: &str, stream: &str, trial: TrialPublish) -> Finding {
+fn check_publish(subject: &str, stream: &str, trial: TraceResult) -> Finding {
     const NAME: &str = "publishing";
     match trial {
-        TrialPublish::Stored { here: false, .. } => {
+        TraceResult::Stored { here: false, .. } => {
             let fix = format!("relay.subject must match the stream's subjects; see `nats stream info {stream}`");
             Finding::fail(NAME, format!("no stream covers {subject}"), fix)
         }
-        TrialPublish::Stored { copies, .. } if copies.is_empty() => {
+        TraceResult::Stored { copies, .. } if copies.is_empty() => {
             Finding::ok(NAME, format!("{subject} goes to {stream}"))
         }
-        TrialPublish::Stored { copies, .. } => {
-            let others: Vec<String> = copies.iter().map(|domain| topology::in_words(domain)).collect();
+        TraceResult::Stored { copies, .. } => {
+            let others: Vec<String> = copies.iter().map(|domain| topology::describe_domain(domain)).collect();
             let detail = format!("{subject} is also stored by the stream {stream} of {}", others.join(" and "));
-            Finding::warn(NAME, detail, topology::APART)
+            Finding::warn(NAME, detail, topology::LEAF_NODE_ADVICE)
         }
-        TrialPublish::Dropped => Finding::warn(
+        TraceResult::Dropped => Finding::warn(
             NAME,
             format!(
                 "{stream} acknowledges and drops {subject}: retention is interest, and no consumer covers this subject"
             ),
             format!("add a consumer for it, or run `nats stream edit {stream} --retention=limits`"),
         ),
-        TrialPublish::Imported { account } => Finding {
+        TraceResult::Imported { account } => Finding {
             fix: "set allow_trace: true on the export so that doctor can trace it to the stream".into(),
             ..Finding::ok(NAME, format!("{subject} is allowed and goes to account {account}"))
         },
-        TrialPublish::Allowed => Finding::ok(NAME, format!("{subject} is allowed")),
-        TrialPublish::Forbidden => Finding::fail(
+        TraceResult::Allowed => Finding::ok(NAME, format!("{subject} is allowed")),
+        TraceResult::Forbidden => Finding::fail(
             NAME,
             format!("the NATS user is not permitted to publish to {subject}; events stay pending"),
-            RIGHTS,
+            PERMISSIONS_FIX,
         ),
-        TrialPublish::Untried(reason) => Finding::ok(NAME, format!("not tested: {reason}")),
+        TraceResult::Skipped(reason) => Finding::ok(NAME, format!("not tested: {reason}")),
     }
 }
 
 /// Checks the newest stream messages for events that have this database's source but are not in its outbox. They
 /// indicate a cloned machine or a restored backup.
-fn same_source(database: &Path, source: &str, newest: Vec<(u64, String)>) -> Finding {
+fn check_duplicate_source(database: &Path, source: &str, newest: Vec<(u64, String)>) -> Finding {
     const NAME: &str = "source";
     let own = |(seq, id): (u64, String)| Some((seq, id.strip_prefix(source)?.strip_prefix(':')?.to_owned()));
     let own: Vec<(u64, String)> = newest.into_iter().filter_map(own).collect();
-    match direct::read(database, |conn| exam::strangers(conn, &own)) {
+    match direct::read(database, |conn| exam::unknown_event_ids(conn, &own)) {
         Ok(unknown) if unknown.is_empty() => Finding::ok(NAME, source),
         Ok(unknown) => Finding::warn(
             NAME,
@@ -287,44 +298,44 @@ fn same_source(database: &Path, source: &str, newest: Vec<(u64, String)>) -> Fin
 }
 
 /// Returns the configured source, or the one stored in the database if none is configured.
-fn source_of<'a>(config: &'a Config, exam: &'a Exam) -> &'a str {
+fn effective_source<'a>(config: &'a Config, exam: &'a DatabaseDiagnostics) -> &'a str {
     if config.source.is_empty() { &exam.counts.source } else { &config.source }
 }
 
 /// Reports why the running daemon is not pulling from this durable, unless it is starting or on standby.
-fn stalled(status: &Status, durable: &str) -> Option<Finding> {
+fn check_stalled(status: &Status, durable: &str) -> Option<Finding> {
     let reason = &status.inbox.durables.iter().find(|d| d.counts.durable == durable)?.facts.reason;
     let is_normal = reason.is_empty() || reason == NOT_CONNECTED_YET || reason.contains(STANDING_BY);
     let fix = "fix the cause on the server; the daemon retries at least every 30 s";
     (!is_normal).then(|| Finding::warn("inbox", format!("durable {durable}: the daemon is not pulling: {reason}"), fix))
 }
 
-async fn consuming(settings: PullSettings, position: Option<&Position>, inspector: &Inspector) -> Finding {
+async fn check_consumer(settings: PullSettings, position: Option<&InboxPosition>, inspector: &Inspector) -> Finding {
     const NAME: &str = "inbox";
     let inbox = settings.inbox.clone();
     let durable = format!("durable {} on {}", inbox.durable, inbox.stream);
-    match inspector.durable(settings, position).await {
-        Err(error) if inspector.is_denied() => Finding::fail(NAME, error.to_string(), RIGHTS),
+    match inspector.diagnose_consumer(settings, position).await {
+        Err(error) if inspector.has_permission_errors() => Finding::fail(NAME, error.to_string(), PERMISSIONS_FIX),
         Err(error) => Finding::fail(NAME, error.to_string(), "correct inbox.stream or inbox.domain"),
-        Ok(DurableExam::NoStream) => {
+        Ok(ConsumerDiagnostics::NoStream) => {
             let fix = "correct inbox.stream, or let the publisher create the stream; the inbox waits until it exists";
             Finding::warn(NAME, format!("stream {} does not exist", inbox.stream), fix)
         }
-        Ok(DurableExam::Refused(reason)) => {
+        Ok(ConsumerDiagnostics::Incompatible(reason)) => {
             Finding::fail(NAME, reason, "restore the previous value, or use a new inbox.durable")
         }
-        Ok(DurableExam::Missing) => {
+        Ok(ConsumerDiagnostics::Missing) => {
             Finding::ok(NAME, format!("{durable} does not exist yet; the daemon will create it"))
         }
-        Ok(DurableExam::NoRoom { max_consumers }) => Finding::fail(
+        Ok(ConsumerDiagnostics::LimitReached { max_consumers }) => Finding::fail(
             NAME,
             format!("{durable} cannot be created: the stream has reached its max_consumers of {max_consumers}"),
             format!("remove an unused consumer; list them with `nats consumer ls {}`", inbox.stream),
         ),
-        Ok(DurableExam::Paused { until, advice }) => {
+        Ok(ConsumerDiagnostics::Paused { until, advice }) => {
             Finding::warn(NAME, format!("{durable} is paused until {until}"), advice)
         }
-        Ok(DurableExam::Usable { update, behind, unacked, note, limits, loses_messages_after }) => {
+        Ok(ConsumerDiagnostics::Usable { update, behind, unacked, note, limits, loses_messages_after }) => {
             let note = note.map_or(String::new(), |note| format!("; {note}"));
             let limits = if limits.is_empty() { String::new() } else { format!("; limits: {}", limits.join(", ")) };
             let detail = format!("{durable}: {behind} messages behind, {unacked} unacknowledged{note}{limits}");
@@ -344,7 +355,7 @@ async fn consuming(settings: PullSettings, position: Option<&Position>, inspecto
 }
 
 /// Checks that the inbox keeps its deduplication records for as long as an event can be republished.
-pub(super) fn horizon(config: &Config) -> Option<Finding> {
+pub(super) fn check_dedupe_horizon(config: &Config) -> Option<Finding> {
     const NAME: &str = "dedupe horizon";
     let retention = &config.retention;
     if !config.inboxes().any(|inbox| inbox.enabled) || retention.processed.is_zero() {

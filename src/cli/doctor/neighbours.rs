@@ -15,37 +15,37 @@ use std::path::{Path, PathBuf};
 
 use memchr::memmem;
 use outboxd_core::schema::check::Finding;
-use outboxd_core::sqlite::connection::Identity;
+use outboxd_core::sqlite::connection::FileIdentity;
 
 /// Another process that has the database open.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::cli) struct Neighbour {
+pub(in crate::cli) struct OtherProcess {
     pid: u32,
     name: String,
-    sqlite: Option<Version>,
+    sqlite: Option<SqliteVersion>,
     /// The other databases that it has open.
-    others: Vec<PathBuf>,
+    other_databases: Vec<PathBuf>,
 }
 
 /// The minor and patch numbers of a SQLite 3 version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Version(u32, u32);
+struct SqliteVersion(u32, u32);
 
-impl Version {
+impl SqliteVersion {
     fn has_reset_bug(self) -> bool {
         match self {
-            Version(44, patch) => patch < 6,
-            Version(50, patch) => patch < 7,
-            Version(51, patch) => patch < 3,
-            Version(minor, _) => (7..51).contains(&minor),
+            SqliteVersion(44, patch) => patch < 6,
+            SqliteVersion(50, patch) => patch < 7,
+            SqliteVersion(51, patch) => patch < 3,
+            SqliteVersion(minor, _) => (7..51).contains(&minor),
         }
     }
 }
 
-impl std::fmt::Display for Neighbour {
+impl std::fmt::Display for OtherProcess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} (pid {}", self.name, self.pid)?;
-        if let Some(Version(minor, patch)) = self.sqlite {
+        if let Some(SqliteVersion(minor, patch)) = self.sqlite {
             write!(f, ", SQLite 3.{minor}.{patch}")?;
         }
         write!(f, ")")
@@ -53,26 +53,32 @@ impl std::fmt::Display for Neighbour {
 }
 
 /// Like [`list`], but also determines each process's SQLite version and other databases. This scans whole executables.
-pub(super) fn examined(database: &Path, daemon: Option<u32>) -> Vec<Neighbour> {
-    let Some(file) = Identity::of(database) else { return Vec::new() };
-    let examine = |n: Neighbour| Neighbour { sqlite: sqlite_of(n.pid), others: other_databases(n.pid, file), ..n };
-    of(database, daemon).into_iter().map(examine).collect()
+pub(super) fn inspect(database: &Path, daemon: Option<u32>) -> Vec<OtherProcess> {
+    let Some(file) = FileIdentity::from_path(database) else { return Vec::new() };
+    let examine = |n: OtherProcess| OtherProcess {
+        sqlite: sqlite_version(n.pid),
+        other_databases: other_databases(n.pid, file),
+        ..n
+    };
+    list(database, daemon).into_iter().map(examine).collect()
 }
 
 /// Lists the processes that have the database open, except this one and the daemon. Only processes whose descriptors
 /// this user may inspect are found.
-pub(in crate::cli) fn of(database: &Path, daemon: Option<u32>) -> Vec<Neighbour> {
-    let (Some(file), Ok(all)) = (Identity::of(database), std::fs::read_dir("/proc")) else { return Vec::new() };
+pub(in crate::cli) fn list(database: &Path, daemon: Option<u32>) -> Vec<OtherProcess> {
+    let (Some(file), Ok(all)) = (FileIdentity::from_path(database), std::fs::read_dir("/proc")) else {
+        return Vec::new();
+    };
     let own = std::process::id();
     let pids = all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
     // `stat` follows the descriptor's link without opening the file.
-    let has_open = |pid: u32| descriptors(pid).any(|d| Identity::of(&d) == Some(file));
+    let has_open = |pid: u32| descriptors(pid).any(|d| FileIdentity::from_path(&d) == Some(file));
     let others = pids.filter(|pid| *pid != own && Some(*pid) != daemon && has_open(*pid));
     let with_name = |pid| {
         let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        Neighbour { pid, name: name.trim_end().to_owned(), sqlite: None, others: Vec::new() }
+        OtherProcess { pid, name: name.trim_end().to_owned(), sqlite: None, other_databases: Vec::new() }
     };
-    let mut found: Vec<Neighbour> = others.map(with_name).collect();
+    let mut found: Vec<OtherProcess> = others.map(with_name).collect();
     found.sort_by_key(|n| n.pid);
     found
 }
@@ -82,14 +88,14 @@ fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Returns the databases other than `file` that a process has open, recognized by their headers.
-fn other_databases(pid: u32, file: Identity) -> Vec<PathBuf> {
+fn other_databases(pid: u32, file: FileIdentity) -> Vec<PathBuf> {
     let other = |d: PathBuf| {
         let path = std::fs::read_link(&d).ok()?;
         // Never open a `-shm` file, because closing it would drop SQLite's locks.
         let is_sidecar =
             ["-shm", "-wal"].iter().any(|suffix| path.as_os_str().as_encoded_bytes().ends_with(suffix.as_bytes()));
         let is_file = std::fs::metadata(&d).is_ok_and(|m| m.is_file());
-        (!is_sidecar && is_file && Identity::of(&d) != Some(file) && is_database(&d)).then_some(path)
+        (!is_sidecar && is_file && FileIdentity::from_path(&d) != Some(file) && is_database(&d)).then_some(path)
     };
     let others: BTreeSet<PathBuf> = descriptors(pid).filter_map(other).collect();
     others.into_iter().collect()
@@ -101,12 +107,12 @@ fn is_database(path: &Path) -> bool {
 }
 
 /// Returns a process's SQLite version, from a mapped library with "sqlite" in its name or else from the executable.
-fn sqlite_of(pid: u32) -> Option<Version> {
+fn sqlite_version(pid: u32) -> Option<SqliteVersion> {
     let program = PathBuf::from(format!("/proc/{pid}/exe"));
-    if Identity::of(&program) == Identity::of(Path::new("/proc/self/exe")) {
+    if FileIdentity::from_path(&program) == FileIdentity::from_path(Path::new("/proc/self/exe")) {
         // This is another outboxd process, such as a daemon that does not respond.
         let own = rusqlite::version_number().unsigned_abs();
-        return Some(Version(own / 1_000 % 1_000, own % 1_000));
+        return Some(SqliteVersion(own / 1_000 % 1_000, own % 1_000));
     }
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;
     let mut libraries: Vec<&str> = maps
@@ -122,12 +128,12 @@ fn sqlite_of(pid: u32) -> Option<Version> {
 }
 
 /// Larger binaries are not scanned.
-const LARGEST: u64 = 512 << 20;
+const MAX_BINARY_BYTES: u64 = 512 << 20;
 
 /// Returns the SQLite version compiled into a binary, or `None` if it contains none or several.
-fn version_in(path: &Path) -> Option<Version> {
+fn version_in(path: &Path) -> Option<SqliteVersion> {
     let mut file = std::fs::File::open(path).ok()?;
-    if file.metadata().ok().is_none_or(|m| !m.is_file() || m.size() > LARGEST) {
+    if file.metadata().ok().is_none_or(|m| !m.is_file() || m.size() > MAX_BINARY_BYTES) {
         return None;
     }
     let (mut is_sqlite, mut versions) = (false, BTreeSet::new());
@@ -152,13 +158,13 @@ fn version_in(path: &Path) -> Option<Version> {
 const OVERLAP: usize = 32;
 
 /// Parses `3.MINOR.PATCH` at `at` if it is a whole C string: preceded by a non-printable byte and terminated by NUL.
-fn version_at(bytes: &[u8], at: usize) -> Option<Version> {
+fn version_at(bytes: &[u8], at: usize) -> Option<SqliteVersion> {
     if (b' '..=b'~').contains(bytes.get(at.checked_sub(1)?)?) {
         return None;
     }
     let text = bytes[at..].iter().take(12).position(|byte| *byte == 0).map(|end| &bytes[at..at + end])?;
     let (minor, patch) = std::str::from_utf8(text).ok()?.strip_prefix("3.")?.split_once('.')?;
-    let version = Version(minor.parse().ok()?, patch.parse().ok()?);
+    let version = SqliteVersion(minor.parse().ok()?, patch.parse().ok()?);
     // WAL mode requires 3.7, so a lower version belongs to another library.
     (version.0 >= 7).then_some(version)
 }
@@ -167,10 +173,12 @@ fn version_at(bytes: &[u8], at: usize) -> Option<Version> {
 ///
 /// `alone` means that this database has no application tables. If it has some, other open databases are probably
 /// unrelated.
-pub(super) fn attached(processes: &[Neighbour], alone: bool) -> Finding {
+pub(super) fn check_attached(processes: &[OtherProcess], alone: bool) -> Finding {
     const NAME: &str = "attached databases";
-    let Some(process) = processes.iter().find(|n| alone && !n.others.is_empty()) else { return Finding::ok(NAME, "") };
-    let others: Vec<String> = process.others.iter().map(|path| path.display().to_string()).collect();
+    let Some(process) = processes.iter().find(|n| alone && !n.other_databases.is_empty()) else {
+        return Finding::ok(NAME, "");
+    };
+    let others: Vec<String> = process.other_databases.iter().map(|path| path.display().to_string()).collect();
     Finding::warn(
         NAME,
         format!(
@@ -183,12 +191,13 @@ pub(super) fn attached(processes: &[Neighbour], alone: bool) -> Finding {
 }
 
 /// Warns if a process uses a SQLite version with the WAL-reset bug.
-pub(super) fn judge(processes: &[Neighbour]) -> Finding {
+pub(super) fn check_sqlite_versions(processes: &[OtherProcess]) -> Finding {
     const NAME: &str = "other programs";
-    let list = |all: &[&Neighbour]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let old: Vec<&Neighbour> = processes.iter().filter(|n| n.sqlite.is_some_and(Version::has_reset_bug)).collect();
+    let list = |all: &[&OtherProcess]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let old: Vec<&OtherProcess> =
+        processes.iter().filter(|n| n.sqlite.is_some_and(SqliteVersion::has_reset_bug)).collect();
     if old.is_empty() {
-        let all: Vec<&Neighbour> = processes.iter().collect();
+        let all: Vec<&OtherProcess> = processes.iter().collect();
         let none = "no other process visible to this user has the database open";
         return Finding::ok(NAME, if all.is_empty() { none.to_owned() } else { list(&all) });
     }
@@ -211,22 +220,23 @@ mod tests {
     fn affected_versions_match_the_sqlite_advisory() {
         let bad = [(7, 0), (40, 1), (44, 5), (45, 0), (50, 6), (51, 2)];
         let good = [(44, 6), (50, 7), (51, 3), (52, 0), (53, 2)];
-        assert!(bad.iter().all(|(m, p)| Version(*m, *p).has_reset_bug()));
-        assert!(good.iter().all(|(m, p)| !Version(*m, *p).has_reset_bug()));
+        assert!(bad.iter().all(|(m, p)| SqliteVersion(*m, *p).has_reset_bug()));
+        assert!(good.iter().all(|(m, p)| !SqliteVersion(*m, *p).has_reset_bug()));
     }
 
     #[test]
     fn own_sqlite_version_is_found_in_the_executable() {
-        let Version(minor, patch) = version_in(&std::env::current_exe().unwrap()).expect("SQLite is linked in");
+        let SqliteVersion(minor, patch) = version_in(&std::env::current_exe().unwrap()).expect("SQLite is linked in");
         assert_eq!(format!("3.{minor}.{patch}"), rusqlite::version());
     }
 
     #[test]
     fn outbox_only_database_next_to_another_is_a_warning() {
         let others = vec![PathBuf::from("/srv/orders.db")];
-        let shop = Neighbour { pid: 7, name: "shop".into(), sqlite: Some(Version(53, 2)), others };
-        let found = attached(std::slice::from_ref(&shop), true);
+        let shop =
+            OtherProcess { pid: 7, name: "shop".into(), sqlite: Some(SqliteVersion(53, 2)), other_databases: others };
+        let found = check_attached(std::slice::from_ref(&shop), true);
         assert!(found.level == Level::Warn && found.detail.contains("/srv/orders.db"), "{found:?}");
-        assert_eq!(attached(&[shop], false).level, Level::Ok, "this database has application tables");
+        assert_eq!(check_attached(&[shop], false).level, Level::Ok, "this database has application tables");
     }
 }

@@ -15,7 +15,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{self, SignalKind};
 
 /// A signal within this time after the child's exit was meant for the child: supervisors signal a process and then its group.
-const ECHO: Duration = Duration::from_millis(500);
+const LATE_SIGNAL_WINDOW: Duration = Duration::from_millis(500);
 
 /// Runs a program with inherited standard streams. Returns its exit code, or 128 plus the signal that ended it.
 ///
@@ -41,7 +41,9 @@ pub(super) fn run(program: &OsStr, arguments: &[OsString], is_interrupted: Arc<A
     // If the thread cannot be spawned, the remaining work still runs but cannot be interrupted.
     let _ = std::thread::Builder::new().spawn(move || {
         runtime.block_on(async {
-            while [Signal::USR1, Signal::USR2].contains(&signals.next().await) || exited.elapsed() < ECHO {}
+            while [Signal::USR1, Signal::USR2].contains(&signals.next().await) || exited.elapsed() < LATE_SIGNAL_WINDOW
+            {
+            }
             is_interrupted.store(true, Ordering::Relaxed);
         });
     });

@@ -6,23 +6,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-use crate::limits::LOG_LARGE;
-use outboxd_core::sqlite::holders::Holders;
+use crate::limits::WAL_TRUNCATE_BYTES;
+use outboxd_core::sqlite::holders::LockInspector;
 
 /// Growth in bytes after which a WAL that could not be restarted is tried again.
-pub(super) const STEP: u64 = LOG_LARGE / 4;
+pub(super) const STEP_BYTES: u64 = WAL_TRUNCATE_BYTES / 4;
 
 /// Tracks the WAL length and wakes the checkpointer when it crosses a threshold.
 #[derive(Debug)]
-pub(in crate::database) struct LogGrowth {
-    holders: Holders,
+pub(in crate::database) struct WalGrowth {
+    holders: LockInspector,
     /// The WAL length in bytes after the last attempt to restart it, or 0 once it has restarted.
     handled_at: AtomicU64,
     grown: Notify,
 }
 
-impl LogGrowth {
-    pub(super) fn new(holders: Holders) -> Self {
+impl WalGrowth {
+    pub(super) fn new(holders: LockInspector) -> Self {
         Self { holders, handled_at: AtomicU64::new(0), grown: Notify::new() }
     }
 
@@ -42,7 +42,7 @@ impl LogGrowth {
     }
 
     /// Records an attempt to restart the WAL.
-    pub(in crate::database) fn handled(&self) {
+    pub(in crate::database) fn mark_handled(&self) {
         self.handled_at.store(self.holders.header().bytes(), Ordering::Relaxed);
     }
 
@@ -51,7 +51,7 @@ impl LogGrowth {
         if bytes < self.handled_at.load(Ordering::Relaxed) {
             self.handled_at.store(0, Ordering::Relaxed);
         }
-        bytes >= LOG_LARGE.max(self.handled_at.load(Ordering::Relaxed) + STEP)
+        bytes >= WAL_TRUNCATE_BYTES.max(self.handled_at.load(Ordering::Relaxed) + STEP_BYTES)
     }
 }
 
@@ -69,16 +69,19 @@ mod tests {
         const SETUP: &str =
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF; PRAGMA wal_autocheckpoint = 0; CREATE TABLE t (a)";
         conn.execute_batch(SETUP).unwrap();
-        let growth = LogGrowth::new(Holders::of(&dir.path().join("a.db-shm")));
+        let growth = WalGrowth::new(LockInspector::new(&dir.path().join("a.db-shm")));
         let is_signalled_after = |bytes: u64| {
             let mut exceeded = std::pin::pin!(growth.exceeded());
             assert!(exceeded.as_mut().now_or_never().is_none());
             conn.execute_batch(&format!("INSERT INTO t VALUES (zeroblob({bytes}))")).unwrap();
             growth.check();
-            exceeded.now_or_never().inspect(|()| growth.handled()).is_some()
+            exceeded.now_or_never().inspect(|()| growth.mark_handled()).is_some()
         };
-        assert_eq!([LOG_LARGE - STEP, STEP, STEP / 2, STEP / 2].map(is_signalled_after), [false, true, false, true]);
+        assert_eq!(
+            [WAL_TRUNCATE_BYTES - STEP_BYTES, STEP_BYTES, STEP_BYTES / 2, STEP_BYTES / 2].map(is_signalled_after),
+            [false, true, false, true]
+        );
         conn.execute_batch("PRAGMA wal_checkpoint(RESTART)").unwrap();
-        assert_eq!([LOG_LARGE - STEP, STEP].map(is_signalled_after), [false, true]);
+        assert_eq!([WAL_TRUNCATE_BYTES - STEP_BYTES, STEP_BYTES].map(is_signalled_after), [false, true]);
     }
 }

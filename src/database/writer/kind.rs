@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use crate::telemetry::metrics::Holder;
-use outboxd_core::relay::jobs::Follows;
+use crate::telemetry::metrics::WriteLockHolder;
+use outboxd_core::relay::jobs::NextWrite;
 use outboxd_core::sqlite::connection::Synchronous;
 
 /// The kind of a write job, which determines its urgency, its durability and its label in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum JobKind {
     Lease,
-    Settle(Follows),
+    Record(NextWrite),
     Release,
     /// Leader election, and recovery of the leases of a previous leader or publisher.
-    Own,
+    Leadership,
     Apply,
     /// A few inbound events, with no backlog behind them.
     ApplyFew,
@@ -27,39 +27,47 @@ pub enum Kind {
 ///
 /// Results that are recorded together with the next lease need no commit of their own, and pages that hold rows of
 /// several publishers are written only once.
-const COMPANY: Duration = Duration::from_millis(10);
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 
-impl Kind {
+impl JobKind {
     /// Returns whether the job's changes matter only to the relay itself.
-    pub(super) fn is_relays(self) -> bool {
+    pub(super) fn is_relay_internal(self) -> bool {
         match self {
-            Kind::Lease | Kind::Settle(_) | Kind::Release => true,
-            Kind::Own | Kind::Apply | Kind::ApplyFew | Kind::Asset | Kind::Enqueue | Kind::Prune | Kind::Operate => {
-                false
-            }
+            JobKind::Lease | JobKind::Record(_) | JobKind::Release => true,
+            JobKind::Leadership
+            | JobKind::Apply
+            | JobKind::ApplyFew
+            | JobKind::Asset
+            | JobKind::Enqueue
+            | JobKind::Prune
+            | JobKind::Operate => false,
         }
     }
 
     /// Returns the metrics label for the time that this job holds the write lock.
-    pub(super) fn holder(self) -> Holder {
+    pub(super) fn holder(self) -> WriteLockHolder {
         match self {
-            Kind::Lease | Kind::Settle(_) | Kind::Release | Kind::Own => Holder::relay,
-            Kind::Apply | Kind::ApplyFew => Holder::inbox,
-            Kind::Asset | Kind::Enqueue => Holder::ingest,
-            Kind::Prune => Holder::retention,
-            Kind::Operate => Holder::operator,
+            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Leadership => WriteLockHolder::relay,
+            JobKind::Apply | JobKind::ApplyFew => WriteLockHolder::inbox,
+            JobKind::Asset | JobKind::Enqueue => WriteLockHolder::ingest,
+            JobKind::Prune => WriteLockHolder::retention,
+            JobKind::Operate => WriteLockHolder::operator,
         }
     }
 
     /// Returns how long the job may be delayed for batching.
     ///
     /// Zero means that a caller is waiting. Such a job may also skip the gaps left for other writers, up to a limit.
-    pub(super) fn patience(self) -> Duration {
+    pub(super) fn batch_delay(self) -> Duration {
         match self {
-            Kind::Settle(_) | Kind::Release | Kind::Prune => COMPANY,
-            Kind::Lease | Kind::Own | Kind::Apply | Kind::ApplyFew | Kind::Asset | Kind::Enqueue | Kind::Operate => {
-                Duration::ZERO
-            }
+            JobKind::Record(_) | JobKind::Release | JobKind::Prune => BATCH_DELAY,
+            JobKind::Lease
+            | JobKind::Leadership
+            | JobKind::Apply
+            | JobKind::ApplyFew
+            | JobKind::Asset
+            | JobKind::Enqueue
+            | JobKind::Operate => Duration::ZERO,
         }
     }
 
@@ -69,8 +77,8 @@ impl Kind {
     /// lock, so fewer and larger commits are safer. `sync_hold` is the typical lock hold time of such a commit.
     pub(super) fn spacing(self, sync_hold: Duration) -> Duration {
         match self {
-            Kind::ApplyFew => (sync_hold * 400).clamp(Duration::from_millis(100), Duration::from_secs(1)),
-            Kind::Prune => Duration::from_millis(50),
+            JobKind::ApplyFew => (sync_hold * 400).clamp(Duration::from_millis(100), Duration::from_secs(1)),
+            JobKind::Prune => Duration::from_millis(50),
             _ => Duration::ZERO,
         }
     }
@@ -80,21 +88,21 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Durability {
     /// The sync level for recording publish results (`database.synchronous`).
-    pub settle: Synchronous,
+    pub record_results: Synchronous,
     /// Whether a lease is synced before its events are published (`relay.barrier`).
     pub barrier: bool,
 }
 
 /// When a commit has to be on disk, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Due {
+pub(super) enum SyncPoint {
     /// With the next fsync, whenever that happens.
-    Later,
+    Deferred,
     /// Before the caller gets its reply. Only the relay acts on such a commit, so the lock is released before the
     /// fsync.
-    Answer,
+    BeforeReply,
     /// Before the commit becomes visible.
-    Commit,
+    AtCommit,
 }
 
 impl Durability {
@@ -104,15 +112,17 @@ impl Durability {
     /// lookup before resending makes harmless. The commit of a lease is the barrier against phantom events: once it is
     /// on disk, so is everything that was read before it. Without the barrier, events are published without waiting for
     /// the disk.
-    pub(super) fn of(self, kind: Kind) -> Due {
+    pub(super) fn sync_point(self, kind: JobKind) -> SyncPoint {
         match kind {
-            Kind::Settle(_) if self.settle == Synchronous::Normal => Due::Later,
-            Kind::Lease if !self.barrier => Due::Later,
+            JobKind::Record(_) if self.record_results == Synchronous::Normal => SyncPoint::Deferred,
+            JobKind::Lease if !self.barrier => SyncPoint::Deferred,
             // Rows that reappear after a power failure are deleted again.
-            Kind::Prune => Due::Later,
-            Kind::Settle(Follows::Part) => Due::Later,
-            Kind::Lease | Kind::Settle(_) | Kind::Release | Kind::Own => Due::Answer,
-            Kind::Apply | Kind::ApplyFew | Kind::Asset | Kind::Enqueue | Kind::Operate => Due::Commit,
+            JobKind::Prune => SyncPoint::Deferred,
+            JobKind::Record(NextWrite::Chunk) => SyncPoint::Deferred,
+            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Leadership => SyncPoint::BeforeReply,
+            JobKind::Apply | JobKind::ApplyFew | JobKind::Asset | JobKind::Enqueue | JobKind::Operate => {
+                SyncPoint::AtCommit
+            }
         }
     }
 }

@@ -6,41 +6,41 @@
 use std::time::{Duration, Instant};
 
 use crate::database::pool::Store;
-use crate::telemetry::board::Board;
+use crate::telemetry::shared_status::SharedStatus;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// The initial interval between log lines about one stall. It doubles after each line.
-const AGAIN: Duration = Duration::from_secs(30);
-const RAREST: Duration = Duration::from_secs(3_600);
+const MIN_LOG_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_LOG_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// An ongoing stall.
 #[derive(Debug)]
-struct Lasting {
+struct Stall {
     since: Instant,
     /// `true` if another process holds the lock, `false` if the database is unwritable.
     locked: bool,
-    next: Instant,
-    pause: Duration,
-    refused: u64,
+    next_log_at: Instant,
+    log_interval: Duration,
+    failures: u64,
 }
 
 /// Tracks the current stall, if any.
 #[derive(Debug, Default)]
-pub(super) struct Trouble(Option<Lasting>);
+pub(super) struct StallReporter(Option<Stall>);
 
-impl Trouble {
+impl StallReporter {
     /// Reports that another process holds the write lock.
-    pub(super) fn locked(&mut self, store: &Store, board: &Board, now: Millis) {
-        let Some(stall) = self.due(true) else { return };
+    pub(super) fn report_locked(&mut self, store: &Store, shared_status: &SharedStatus, now: Millis) {
+        let Some(stall) = self.record_failure(true) else { return };
         let by = store.holders().writer().unwrap_or_else(|| "another process".into());
-        if stall.refused <= 1 {
+        if stall.failures <= 1 {
             tracing::warn!(by, "the database is locked; waiting, no events are lost");
         } else {
             let seconds = stall.since.elapsed().as_secs();
             tracing::warn!(by, seconds, "the database is still locked; waiting, no events are lost");
         }
-        board.write(|status| {
+        shared_status.update(|status| {
             status.unwritable_since = 0;
             status.database.unwritable.clear();
             status.database.locked_by = by;
@@ -51,16 +51,22 @@ impl Trouble {
     }
 
     /// Reports that the database cannot be written, regardless of the job.
-    pub(super) fn refused(&mut self, error: &StoreError, store: &Store, board: &Board, now: Millis) {
-        let Some(stall) = self.due(false) else { return };
-        let error = error.clone().of_file(store.path());
-        let (text, tries, seconds) = (error.to_string(), stall.refused, stall.since.elapsed().as_secs());
+    pub(super) fn report_unwritable(
+        &mut self,
+        error: &StoreError,
+        store: &Store,
+        shared_status: &SharedStatus,
+        now: Millis,
+    ) {
+        let Some(stall) = self.record_failure(false) else { return };
+        let error = error.clone().with_path(store.path());
+        let (text, tries, seconds) = (error.to_string(), stall.failures, stall.since.elapsed().as_secs());
         if tries <= 1 {
             tracing::error!(error = %chain(&error), "the database cannot be written; publishing is paused, no events are lost");
         } else {
             tracing::error!(error = %chain(&error), tries, seconds, "the database still cannot be written");
         }
-        board.write(|status| {
+        shared_status.update(|status| {
             status.locked_since = 0;
             status.database.locked_by.clear();
             status.database.unwritable = text;
@@ -71,9 +77,9 @@ impl Trouble {
     }
 
     /// Reports that the lock was acquired. An unwritable database counts as recovered only if `wrote` is set.
-    pub(super) fn over(&mut self, board: &Board, wrote: bool) {
+    pub(super) fn report_recovered(&mut self, shared_status: &SharedStatus, wrote: bool) {
         let Some(stall) = self.0.take_if(|stall| stall.locked || wrote) else { return };
-        board.write(|status| {
+        shared_status.update(|status| {
             (status.locked_since, status.unwritable_since) = (0, 0);
             status.database.locked_by.clear();
             status.database.unwritable.clear();
@@ -82,24 +88,24 @@ impl Trouble {
         if stall.locked {
             tracing::info!(seconds, "the database is no longer locked");
         } else {
-            tracing::info!(seconds, tries = stall.refused, "the database can be written again");
+            tracing::info!(seconds, tries = stall.failures, "the database can be written again");
         }
     }
 
     /// Counts a failure, and returns the stall if a log line is due.
-    fn due(&mut self, locked: bool) -> Option<&Lasting> {
+    fn record_failure(&mut self, locked: bool) -> Option<&Stall> {
         let now = Instant::now();
-        let new_stall = || Lasting { since: now, locked, next: now, pause: AGAIN, refused: 0 };
+        let new_stall = || Stall { since: now, locked, next_log_at: now, log_interval: MIN_LOG_INTERVAL, failures: 0 };
         if self.0.as_ref().is_some_and(|stall| stall.locked != locked) {
             self.0 = None;
         }
         let stall = self.0.get_or_insert_with(new_stall);
-        stall.refused += 1;
-        if now < stall.next {
+        stall.failures += 1;
+        if now < stall.next_log_at {
             return None;
         }
-        stall.next = now + stall.pause;
-        stall.pause = (stall.pause * 2).min(RAREST);
+        stall.next_log_at = now + stall.log_interval;
+        stall.log_interval = (stall.log_interval * 2).min(MAX_LOG_INTERVAL);
         Some(stall)
     }
 }
@@ -110,14 +116,14 @@ mod tests {
 
     #[test]
     fn stall_is_logged_at_first_and_then_at_growing_intervals() {
-        let mut reporter = Trouble::default();
-        assert!(reporter.due(true).is_some());
-        assert!((0..1_000).all(|_| reporter.due(true).is_none()));
+        let mut reporter = StallReporter::default();
+        assert!(reporter.record_failure(true).is_some());
+        assert!((0..1_000).all(|_| reporter.record_failure(true).is_none()));
         let stall = reporter.0.as_mut().unwrap();
-        assert_eq!((stall.refused, stall.pause), (1_001, AGAIN * 2));
-        stall.next = Instant::now();
-        assert!(reporter.due(true).is_some_and(|stall| stall.pause == AGAIN * 4));
+        assert_eq!((stall.failures, stall.log_interval), (1_001, MIN_LOG_INTERVAL * 2));
+        stall.next_log_at = Instant::now();
+        assert!(reporter.record_failure(true).is_some_and(|stall| stall.log_interval == MIN_LOG_INTERVAL * 4));
         // A different kind of stall starts over.
-        assert!(reporter.due(false).is_some_and(|stall| stall.refused == 1));
+        assert!(reporter.record_failure(false).is_some_and(|stall| stall.failures == 1));
     }
 }

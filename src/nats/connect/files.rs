@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use async_nats::rustls::pki_types::pem::{PemObject, SectionKind};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::{DialError, fault};
+use super::{DialError, dial_error};
 use crate::config::Nats;
 use outboxd_core::text;
 
@@ -39,29 +39,30 @@ impl Secrets {
         let credentials =
             |_: &Path, bytes: &[u8]| not_empty(trim_lines(&text::decode(bytes).map_err(|error| error.to_string())?));
         Ok(Self {
-            password: read("password_file", &nats.password_file, |_, bytes| readings(bytes))?.unwrap_or_default(),
-            token: read("token_file", &nats.token_file, |_, bytes| readings(bytes))?.unwrap_or_default(),
-            nkey_seed: read("nkey_seed_file", &nats.nkey_seed_file, seed)?,
-            credentials: read("credentials_file", &nats.credentials_file, credentials)?,
-            ca: read("tls.ca_file", &nats.tls.ca_file, Pem::certificates)?,
-            cert: read("tls.cert_file", &nats.tls.cert_file, Pem::certificates)?,
-            key: read("tls.key_file", &nats.tls.key_file, Pem::private_key)?,
+            password: read_file("password_file", &nats.password_file, |_, bytes| secret_candidates(bytes))?
+                .unwrap_or_default(),
+            token: read_file("token_file", &nats.token_file, |_, bytes| secret_candidates(bytes))?.unwrap_or_default(),
+            nkey_seed: read_file("nkey_seed_file", &nats.nkey_seed_file, seed)?,
+            credentials: read_file("credentials_file", &nats.credentials_file, credentials)?,
+            ca: read_file("tls.ca_file", &nats.tls.ca_file, Pem::certificates)?,
+            cert: read_file("tls.cert_file", &nats.tls.cert_file, Pem::certificates)?,
+            key: read_file("tls.key_file", &nats.tls.key_file, Pem::private_key)?,
         })
     }
 
     /// Returns the number of password or token candidates to try.
-    pub(super) fn readings(&self) -> usize {
+    pub(super) fn candidate_count(&self) -> usize {
         self.password.len().max(self.token.len())
     }
 }
 
-fn read<T>(
+fn read_file<T>(
     key: &str,
     path: &Option<PathBuf>,
     parse: impl FnOnce(&Path, &[u8]) -> Result<T, String>,
 ) -> Result<Option<T>, DialError> {
     let Some(path) = path else { return Ok(None) };
-    let file_error = |cause: &dyn Display| fault(format!("nats.{key} {}: {cause}", path.display()));
+    let file_error = |cause: &dyn Display| dial_error(format!("nats.{key} {}: {cause}", path.display()));
     let bytes = std::fs::read(path).map_err(|error| file_error(&error))?;
     parse(path, &bytes).map(Some).map_err(|cause| file_error(&cause))
 }
@@ -72,7 +73,7 @@ fn not_empty(text: String) -> Result<String, String> {
 
 /// Returns the possible values of a password or token file, most likely first. Whitespace and even a byte order mark
 /// can be part of a password, and only the server can tell whether they are.
-fn readings(bytes: &[u8]) -> Result<Vec<String>, String> {
+fn secret_candidates(bytes: &[u8]) -> Result<Vec<String>, String> {
     const LINE_END: [char; 2] = ['\r', '\n'];
     let decoded = text::decode(bytes).map_err(|error| error.to_string())?;
     let mut candidates = vec![not_empty(decoded.trim_end_matches(LINE_END).to_owned())?];
@@ -137,16 +138,18 @@ impl Pem {
         if !self.needs_copy {
             return Ok(self.path.clone());
         }
-        let copy = self.copy().map_err(|error| {
+        let copy = self.memory_copy().map_err(|error| {
             let path = self.path.display();
-            fault(format!("cannot convert {path} ({error}); save it as UTF-8 without a byte order mark or indentation"))
+            dial_error(format!(
+                "cannot convert {path} ({error}); save it as UTF-8 without a byte order mark or indentation"
+            ))
         })?;
         let path = format!("/proc/self/fd/{}", copy.as_raw_fd()).into();
         copies.push(copy);
         Ok(path)
     }
 
-    fn copy(&self) -> std::io::Result<File> {
+    fn memory_copy(&self) -> std::io::Result<File> {
         let mut copy = File::from(memfd_create("outboxd-pem", MemfdFlags::CLOEXEC)?);
         copy.write_all(self.text.as_bytes())?;
         Ok(copy)
@@ -162,7 +165,7 @@ mod tests {
 
     #[test]
     fn password_is_tried_with_whitespace_first() {
-        let read = |text: &str| readings(text.as_bytes()).unwrap();
+        let read = |text: &str| secret_candidates(text.as_bytes()).unwrap();
         assert_eq!(read("p w\r\n"), ["p w"]);
         assert_eq!(read(" p w \r\n"), [" p w ", "p w"]);
         assert_eq!(read("\u{feff}p w\n"), ["p w", "\u{feff}p w"]);

@@ -13,30 +13,32 @@ use futures_util::SinkExt;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
-use super::{Events, dial};
+use super::{ClientEvents, dial};
 use crate::config::Nats;
-use outboxd_core::relay::protocol_limits::{Limit, Probe, ProbeResult};
+use outboxd_core::relay::protocol_limits::{ProbeResult, SizeLimit, SizeProbe};
 
 /// If the server is silent for this long plus twice the handshake duration, it is assumed to be waiting for the
 /// payload. If it was merely slow, the message is sent, the connection is lost, and the size is probed again.
-const SILENCE: Duration = Duration::from_millis(200);
+const ACCEPT_DELAY: Duration = Duration::from_millis(200);
 
 /// The payload size announced by a control line probe. It is large enough that the line endings and pings that follow
 /// do not complete the message.
 const SMALL_PAYLOAD: &str = "64";
 
 /// Runs a probe on a fresh connection, which cannot be used afterwards.
-pub(in crate::nats) async fn run(mut client: Client, mut events: Events, probe: Probe) -> ProbeResult {
+pub(in crate::nats) async fn run(mut client: Client, mut events: ClientEvents, probe: SizeProbe) -> ProbeResult {
     // The client writes the subject verbatim after "PUB ". What it writes after that becomes the start of the payload.
-    let subject = format!("{}\r\n", arguments(probe)).into();
+    let subject = format!("{}\r\n", pub_arguments(probe)).into();
     if client.send(OutboundMessage { subject, reply: None, payload: Bytes::new(), headers: None }).await.is_err() {
         return ProbeResult::Inconclusive;
     }
-    let time_limit = SILENCE + 2 * events.handshake;
+    let time_limit = ACCEPT_DELAY + 2 * events.handshake;
     let rejection = async {
         loop {
-            match events.heard.recv().await {
-                Some(Event::ServerError(error)) if Limit::named_by(&error.to_string()) == Some(probe.limit) => {
+            match events.receiver.recv().await {
+                Some(Event::ServerError(error))
+                    if SizeLimit::from_server_error(&error.to_string()) == Some(probe.limit) =>
+                {
                     return ProbeResult::Rejected;
                 }
                 Some(Event::Disconnected | Event::Closed) | None => return ProbeResult::Inconclusive,
@@ -48,10 +50,10 @@ pub(in crate::nats) async fn run(mut client: Client, mut events: Events, probe: 
 }
 
 /// Returns the arguments of a `PUB` command that has the size under test.
-fn arguments(Probe { limit, size }: Probe) -> String {
+fn pub_arguments(SizeProbe { limit, size }: SizeProbe) -> String {
     match limit {
-        Limit::Payload => format!("_ {size}"),
-        Limit::ControlLine => format!("{:_>size$}", format!("_ {SMALL_PAYLOAD}")),
+        SizeLimit::Payload => format!("_ {size}"),
+        SizeLimit::ControlLine => format!("{:_>size$}", format!("_ {SMALL_PAYLOAD}")),
     }
 }
 
@@ -60,23 +62,23 @@ fn arguments(Probe { limit, size }: Probe) -> String {
 pub(in crate::nats) struct CurrentLimits {
     /// From the server's INFO. `None` if the connection failed.
     pub(in crate::nats) max_payload: Option<usize>,
-    pub(in crate::nats) probed: Vec<(Probe, ProbeResult)>,
+    pub(in crate::nats) probed: Vec<(SizeProbe, ProbeResult)>,
 }
 
 /// Reads `max_payload` and runs each probe on its own connection. Returns partial results after `time_limit`.
-pub(in crate::nats) async fn current_limits(nats: Nats, probes: Vec<Probe>, time_limit: Duration) -> CurrentLimits {
+pub(in crate::nats) async fn current_limits(nats: Nats, probes: Vec<SizeProbe>, time_limit: Duration) -> CurrentLimits {
     // A disconnected client keeps its task and socket until its runtime shuts down, so use a separate runtime.
     let on_own_runtime = move || {
         let runtime = Builder::new_current_thread().enable_all().build().ok()?;
         let mut current = CurrentLimits::default();
-        runtime.block_on(async { timeout(time_limit, ask(&nats, &probes, &mut current)).await.ok() });
+        runtime.block_on(async { timeout(time_limit, query_limits(&nats, &probes, &mut current)).await.ok() });
         runtime.shutdown_background();
         Some(current)
     };
     tokio::task::spawn_blocking(on_own_runtime).await.ok().flatten().unwrap_or_default()
 }
 
-async fn ask(nats: &Nats, probes: &[Probe], current: &mut CurrentLimits) {
+async fn query_limits(nats: &Nats, probes: &[SizeProbe], current: &mut CurrentLimits) {
     for index in 0..probes.len().max(1) {
         let Ok((client, events)) = dial(nats, "outboxd look-up").await else { return };
         current.max_payload = Some(client.max_payload());
@@ -92,7 +94,7 @@ mod tests {
 
     #[test]
     fn probe_has_exactly_the_size_under_test() {
-        assert_eq!(arguments(Probe { limit: Limit::Payload, size: 65_537 }), "_ 65537");
-        assert_eq!(arguments(Probe { limit: Limit::ControlLine, size: 10 }), "_______ 64");
+        assert_eq!(pub_arguments(SizeProbe { limit: SizeLimit::Payload, size: 65_537 }), "_ 65537");
+        assert_eq!(pub_arguments(SizeProbe { limit: SizeLimit::ControlLine, size: 10 }), "_______ 64");
     }
 }

@@ -10,7 +10,7 @@ use outboxd_core::relay::codes::ApiError;
 
 /// The metadata key that records the `max_ack_pending` requested by outboxd. If the consumer has another value, that
 /// value is a limit.
-pub(super) const ACK_PENDING: &str = "outboxd.max_ack_pending";
+pub(super) const ACK_PENDING_KEY: &str = "outboxd.max_ack_pending";
 
 /// The smallest `max_ack_pending` that outboxd asks for.
 pub(super) const DEFAULT_ACK_PENDING: i64 = 8_192;
@@ -60,7 +60,7 @@ impl PullLimits {
 impl ConsumerConfig {
     /// Returns `max_ack_pending` if it was set by an administrator or a broker limit rather than by outboxd.
     pub(super) fn ack_pending_limit(&self) -> Option<i64> {
-        let requested = self.metadata.get(ACK_PENDING).and_then(|requested| requested.parse().ok());
+        let requested = self.metadata.get(ACK_PENDING_KEY).and_then(|requested| requested.parse().ok());
         Some(self.max_ack_pending).filter(|max| *max != requested.unwrap_or(DEFAULT_ACK_PENDING))
     }
 

@@ -13,17 +13,17 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::page::{ALL, Entry, Page, stored_headers};
-use super::route::SUBJECT;
-use crate::nats::api::{Api, ApiFault, nanos};
-use outboxd_core::inbox::identity::Inbound;
+use super::page::{ALL_SUBJECTS, PageRead, StreamEntry, stored_headers};
+use super::route::MAX_SUBJECT_LEN;
+use crate::nats::api::{Api, RequestError, nanos};
+use outboxd_core::inbox::identity::InboundMessage;
 
 pub(super) const CREATE: &str = "CONSUMER.CREATE";
 const NEXT: &str = "CONSUMER.MSG.NEXT";
 const DELETE: &str = "CONSUMER.DELETE";
 
 /// The server removes a consumer that we could not delete after this time.
-const INACTIVE: Duration = Duration::from_secs(5);
+const INACTIVE_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The size of the omitted payload, appended by the server.
 const PAYLOAD_SIZE: &str = "Nats-Msg-Size";
@@ -32,60 +32,60 @@ const PAYLOAD_SIZE: &str = "Nats-Msg-Size";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Content {
     Headers,
-    Whole,
+    Full,
 }
 
 #[derive(Deserialize)]
-struct Created {
+struct CreateResponse {
     num_pending: u64,
-    config: Limits,
+    config: ConsumerLimits,
 }
 
 /// Limits that the account or the server imposes on a consumer.
 #[derive(Deserialize)]
-struct Limits {
+struct ConsumerLimits {
     #[serde(default)]
     max_batch: usize,
 }
 
 /// A consumer that starts at the next message of a page.
-pub(super) struct Consumer {
+pub(super) struct TemporaryConsumer {
     name: String,
     content: Content,
     /// How many messages one pull can return.
     available: usize,
 }
 
-impl Consumer {
-    pub(super) async fn create(api: &Api, from: u64, filter: &str, content: Content) -> Result<Self, ApiFault> {
+impl TemporaryConsumer {
+    pub(super) async fn create(api: &Api, from: u64, filter: &str, content: Content) -> Result<Self, RequestError> {
         let name = format!("outboxd-read-{}", uuid::Uuid::now_v7().simple());
         let config = json!({
             "name": name,
             "deliver_policy": "by_start_sequence",
             "opt_start_seq": from,
-            "filter_subject": if filter == ALL { "" } else { filter },
+            "filter_subject": if filter == ALL_SUBJECTS { "" } else { filter },
             "headers_only": content == Content::Headers,
             "ack_policy": "none",
             "num_replicas": 1,
             "mem_storage": true,
-            "inactive_threshold": nanos(INACTIVE),
+            "inactive_threshold": nanos(INACTIVE_THRESHOLD),
         });
         let request = json!({ "stream_name": api.stream, "config": config }).to_string();
         let subject = format!("{}.{name}", api.subject(CREATE));
-        let Created { num_pending, config } = api.request(CREATE, subject, request.into()).await?;
+        let CreateResponse { num_pending, config } = api.request(CREATE, subject, request.into()).await?;
         let pending = usize::try_from(num_pending).unwrap_or(usize::MAX);
         let available = if config.max_batch > 0 { pending.min(config.max_batch) } else { pending };
         Ok(Self { name, content, available })
     }
 
     /// Reads up to `limit` messages into the page.
-    pub(super) async fn pull(&self, api: &Api, page: &mut Page<'_>, limit: usize) -> Result<(), ApiFault> {
+    pub(super) async fn pull(&self, api: &Api, page: &mut PageRead<'_>, limit: usize) -> Result<(), RequestError> {
         let count = page.remaining().min(limit).min(self.available);
         if count == 0 {
             return Ok(());
         }
         // The server counts the subject and the reply subject too.
-        let max_bytes = api.client.max_payload() + 2 * SUBJECT;
+        let max_bytes = api.client.max_payload() + 2 * MAX_SUBJECT_LEN;
         let _permit = api.room(max_bytes).await;
         let request = json!({ "batch": count, "max_bytes": max_bytes, "no_wait": true }).to_string();
         let subject = format!("{}.{}", api.subject(NEXT), self.name);
@@ -101,7 +101,7 @@ impl Consumer {
                 None => {
                     let detail =
                         response.description.unwrap_or_else(|| "not a delivery from the temporary consumer".into());
-                    return Err(ApiFault::Garbled { what: NEXT, detail });
+                    return Err(RequestError::InvalidResponse { what: NEXT, detail });
                 }
             }
             if page.remaining() == 0 {
@@ -119,19 +119,19 @@ impl Consumer {
     }
 
     /// Returns the consumer sequence and the message, or `None` if this is not a delivery from this consumer.
-    fn parse(&self, response: &Message, stream: &str) -> Option<(u64, Entry)> {
+    fn parse(&self, response: &Message, stream: &str) -> Option<(u64, StreamEntry)> {
         // $JS.ACK[.<domain>.<account>].<stream>.<consumer>.<deliveries>.<stream seq>.<consumer seq>.<time>.<pending>
         let reply = response.reply.as_deref()?;
         let (_, numbers) = reply.split_once(&format!(".{stream}.{}.", self.name))?;
         let mut numbers = numbers.split('.').skip(1).map(|number| number.parse::<u64>().ok());
         let (stream_seq, delivery, time) = (numbers.next()??, numbers.next()??, numbers.next()??);
         let (omitted, added) = match self.content {
-            Content::Whole => (0, &[][..]),
+            Content::Full => (0, &[][..]),
             Content::Headers => {
                 (response.headers.as_ref()?.get_last(PAYLOAD_SIZE)?.as_str().parse().ok()?, &[PAYLOAD_SIZE][..])
             }
         };
-        let message = Inbound {
+        let message = InboundMessage {
             stream_seq,
             stored_at: i64::try_from(time).ok()?,
             subject: response.subject.to_string(),
@@ -140,6 +140,6 @@ impl Consumer {
             unreadable: None,
         };
         let size = response.length.saturating_sub(reply.len()).saturating_add(omitted);
-        Some((delivery, Entry { message, size, has_payload: omitted == 0 }))
+        Some((delivery, StreamEntry { message, size, has_payload: omitted == 0 }))
     }
 }

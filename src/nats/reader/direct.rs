@@ -10,12 +10,12 @@ use async_nats::Message;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
-use super::page::{Entry, Page, stored_headers};
+use super::page::{PageRead, StreamEntry, stored_headers};
 use crate::limits;
-use crate::nats::api::{Api, ApiFault, unix_nanos};
-use outboxd_core::inbox::identity::Inbound;
+use crate::nats::api::{Api, RequestError, unix_nanos};
+use outboxd_core::inbox::identity::InboundMessage;
 
-const VERB: &str = "DIRECT.GET";
+const DIRECT_GET: &str = "DIRECT.GET";
 
 /// The message and byte limits of a batch. At least one message is always returned.
 const BATCH: usize = 1_000;
@@ -32,15 +32,18 @@ const ADDED: &[&str] = &[STREAM, SUBJECT, SEQUENCE, TIME];
 const ADDED_IN_BATCH: &[&str] = &[STREAM, SUBJECT, SEQUENCE, TIME, PREVIOUS, "Nats-Num-Pending"];
 
 /// Reads one message. Returns `None` if no replica of our stream returned one.
-pub(super) async fn get(api: &Api, request: Value) -> Result<Option<Entry>, ApiFault> {
-    parse(api.send(VERB, api.subject(VERB), request.to_string().into()).await?, &api.stream, ADDED)
+pub(super) async fn get(api: &Api, request: Value) -> Result<Option<StreamEntry>, RequestError> {
+    parse(api.send(DIRECT_GET, api.subject(DIRECT_GET), request.to_string().into()).await?, &api.stream, ADDED)
 }
 
 /// Reads the start of a page with up to `concurrency` requests at a time, for servers without batched gets.
-pub(super) async fn read_singly(api: &Api, page: &mut Page<'_>, concurrency: usize) -> Result<(), ApiFault> {
+pub(super) async fn read_singly(api: &Api, page: &mut PageRead<'_>, concurrency: usize) -> Result<(), RequestError> {
     let largest = api.client.max_payload().max(1);
-    let count =
-        if page.is_contiguous() { page.remaining().min(concurrency).min(limits::READ_BACK / largest) } else { 1 };
+    let count = if page.is_contiguous() {
+        page.remaining().min(concurrency).min(limits::STREAM_READ_BYTES / largest)
+    } else {
+        1
+    };
     let _permit = api.room(count.max(1) * largest).await;
     let (first, filter) = (page.next, page.filter);
     // Only the first request skips deleted messages. The others would all return the same one.
@@ -59,16 +62,16 @@ pub(super) async fn read_singly(api: &Api, page: &mut Page<'_>, concurrency: usi
 }
 
 /// Reads the start of a page with one request.
-pub(super) async fn read_batch(api: &Api, page: &mut Page<'_>) -> Result<(), ApiFault> {
+pub(super) async fn read_batch(api: &Api, page: &mut PageRead<'_>) -> Result<(), RequestError> {
     let count = page.remaining().min(BATCH);
     let request = json!({ "seq": page.next, "next_by_subj": page.filter, "batch": count, "max_bytes": BATCH_BYTES });
     let _permit = api.room(BATCH_BYTES.max(api.client.max_payload())).await;
-    let mut responses = pin!(api.send_for_many(VERB, api.subject(VERB), request.to_string().into()).await?);
+    let mut responses = pin!(api.send_for_many(DIRECT_GET, api.subject(DIRECT_GET), request.to_string().into()).await?);
     let mut previous = 0;
     while page.remaining() > 0 {
         let Some(response) = responses.next().await.transpose()? else { break };
         // A connection between servers that breaks and recovers loses messages from the middle of a batch.
-        let follows = added(&response, PREVIOUS).and_then(|seq| seq.parse().ok()).unwrap_or(0) == previous;
+        let follows = appended_header(&response, PREVIOUS).and_then(|seq| seq.parse().ok()).unwrap_or(0) == previous;
         let Some(entry) = parse(response, &api.stream, ADDED_IN_BATCH)?.filter(|_| follows) else { break };
         previous = entry.message.stream_seq;
         page.push(entry);
@@ -78,27 +81,31 @@ pub(super) async fn read_batch(api: &Api, page: &mut Page<'_>) -> Result<(), Api
 
 /// Returns the header value that the server appended. A stored message can have a header of the same name, for example
 /// from `republish`.
-fn added<'a>(response: &'a Message, name: &'static str) -> Option<&'a str> {
+fn appended_header<'a>(response: &'a Message, name: &'static str) -> Option<&'a str> {
     response.headers.as_ref()?.get_last(name).map(|value| value.as_str())
 }
 
-fn parse(response: Message, stream: &str, appended: &[&str]) -> Result<Option<Entry>, ApiFault> {
-    let seq = added(&response, SEQUENCE).and_then(|seq| seq.parse().ok());
+fn parse(response: Message, stream: &str, appended: &[&str]) -> Result<Option<StreamEntry>, RequestError> {
+    let seq = appended_header(&response, SEQUENCE).and_then(|seq| seq.parse().ok());
     // The status is checked second, because older servers store and return a status that a publisher has sent.
-    let (Some(stream_seq), Some(subject), Some(headers)) = (seq, added(&response, SUBJECT), &response.headers) else {
+    let (Some(stream_seq), Some(subject), Some(headers)) =
+        (seq, appended_header(&response, SUBJECT), &response.headers)
+    else {
         return match response.status.map(|status| status.as_u16()) {
             // The end of the batch, or not found.
             Some(204 | 404) => Ok(None),
-            Some(code) => Err(ApiFault::Garbled { what: VERB, detail: format!("status {code}") }),
-            None => Err(ApiFault::Garbled { what: VERB, detail: "neither sequence nor subject".into() }),
+            Some(code) => Err(RequestError::InvalidResponse { what: DIRECT_GET, detail: format!("status {code}") }),
+            None => {
+                Err(RequestError::InvalidResponse { what: DIRECT_GET, detail: "neither sequence nor subject".into() })
+            }
         };
     };
-    if added(&response, STREAM) != Some(stream) {
+    if appended_header(&response, STREAM) != Some(stream) {
         return Ok(None);
     }
-    Ok(Some(Entry::whole(Inbound {
+    Ok(Some(StreamEntry::with_payload(InboundMessage {
         stream_seq,
-        stored_at: added(&response, TIME).map_or(0, unix_nanos),
+        stored_at: appended_header(&response, TIME).map_or(0, unix_nanos),
         subject: subject.to_owned(),
         headers: stored_headers(headers, appended),
         payload: response.payload.clone(),

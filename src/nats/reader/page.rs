@@ -2,37 +2,37 @@
 
 use async_nats::HeaderMap;
 
-use outboxd_core::inbox::identity::{Headers, Inbound};
+use outboxd_core::inbox::identity::{InboundHeaders, InboundMessage};
 
 /// The filter that matches every subject.
-pub(super) const ALL: &str = ">";
+pub(super) const ALL_SUBJECTS: &str = ">";
 
 /// A stored message.
 #[derive(Clone, Debug)]
-pub(in crate::nats) struct Entry {
-    pub(in crate::nats) message: Inbound,
+pub(in crate::nats) struct StreamEntry {
+    pub(in crate::nats) message: InboundMessage,
     /// Bytes of subject, headers and payload in the stream.
     pub(in crate::nats) size: usize,
     /// If false, only the headers were read. `StreamReader::fetch` reads the payload.
     pub(in crate::nats) has_payload: bool,
 }
 
-impl Entry {
-    pub(super) fn whole(message: Inbound) -> Self {
+impl StreamEntry {
+    pub(super) fn with_payload(message: InboundMessage) -> Self {
         // Count ": " and a line ending for each header, plus the first and last line of the block.
         let framing = 4 * message.headers.iter().count() + "NATS/1.0\r\n\r\n".len();
-        Self { size: message.bytes() + framing, message, has_payload: true }
+        Self { size: message.approx_size() + framing, message, has_payload: true }
     }
 }
 
 /// Returns the ID by which the server deduplicates a message.
-pub(in crate::nats) fn msg_id(message: &Inbound) -> Option<&str> {
+pub(in crate::nats) fn msg_id(message: &InboundMessage) -> Option<&str> {
     message.headers.iter().find(|(name, _)| *name == "Nats-Msg-Id").map(|(_, id)| id)
 }
 
 /// Returns the headers as they are stored, without those in `added`. The server appends its own after any stored
 /// headers of the same name.
-pub(super) fn stored_headers(headers: &HeaderMap, added: &[&str]) -> Headers {
+pub(super) fn stored_headers(headers: &HeaderMap, added: &[&str]) -> InboundHeaders {
     let fields = headers.iter().flat_map(|(name, values)| {
         let name: &str = name.as_ref();
         let stored = values.len().saturating_sub(usize::from(added.contains(&name)));
@@ -44,7 +44,7 @@ pub(super) fn stored_headers(headers: &HeaderMap, added: &[&str]) -> Headers {
 }
 
 /// A read in progress.
-pub(super) struct Page<'a> {
+pub(super) struct PageRead<'a> {
     /// Every matching message below this sequence has been passed on.
     pub(super) next: u64,
     /// The last sequence of interest.
@@ -52,16 +52,16 @@ pub(super) struct Page<'a> {
     pub(super) filter: &'a str,
     /// The maximum number of further messages.
     pub(super) limit: usize,
-    pub(super) each: &'a mut (dyn FnMut(Entry) + Send),
+    pub(super) on_entry: &'a mut (dyn FnMut(StreamEntry) + Send),
 }
 
-impl Page<'_> {
+impl PageRead<'_> {
     /// Accepts the next matching message, which also proves that there is none between `next` and it.
-    pub(super) fn push(&mut self, entry: Entry) {
+    pub(super) fn push(&mut self, entry: StreamEntry) {
         let seq = entry.message.stream_seq;
         if (self.next..=self.last).contains(&seq) {
             self.limit = self.limit.saturating_sub(1);
-            (self.each)(entry);
+            (self.on_entry)(entry);
         }
         self.next = self.next.max(seq.min(self.last).saturating_add(1));
     }
@@ -74,6 +74,6 @@ impl Page<'_> {
 
     /// Returns whether the next messages can be requested concurrently by sequence.
     pub(super) fn is_contiguous(&self) -> bool {
-        self.filter == ALL && self.limit > 1
+        self.filter == ALL_SUBJECTS && self.limit > 1
     }
 }

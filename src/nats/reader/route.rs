@@ -16,11 +16,11 @@ const JSON_OVERHEAD: usize = 4_096;
 const DIRECT_OVERHEAD: usize = 512;
 
 /// The server's default `max_control_line`, which bounds a subject.
-pub(super) const SUBJECT: usize = 4_096;
+pub(super) const MAX_SUBJECT_LEN: usize = 4_096;
 
 /// The path between the connected server and a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Route {
+pub(super) struct ReadRoute {
     /// The largest response in bytes, if responses may have to cross a leaf node connection.
     limit: Option<usize>,
     /// Upper bound of the size of a stored message, with its subject.
@@ -33,19 +33,19 @@ pub(super) struct Route {
     pub(super) consumers: bool,
 }
 
-impl Route {
+impl ReadRoute {
     pub(super) fn new(info: &StreamInfo, server: &ServerInfo) -> Self {
         let StreamInfo { config, cluster, domain, .. } = info;
         let same_domain = domain == server.domain.as_deref().unwrap_or_default();
         let same_cluster = !cluster.name.is_empty() && server.cluster.as_ref() == Some(&cluster.name);
         let is_local = same_domain && (same_cluster || cluster.leader == server.server_name);
         let max_msg_size = usize::try_from(config.max_msg_size).ok().filter(|size| *size > 0);
-        let version = topology::version_of_stream(config, &server.version);
+        let version = topology::stream_server_version(config, &server.version);
         Self {
             limit: (!is_local).then_some(server.max_payload),
-            largest: max_msg_size.map_or(usize::MAX, |size| size.saturating_add(SUBJECT)),
+            largest: max_msg_size.map_or(usize::MAX, |size| size.saturating_add(MAX_SUBJECT_LEN)),
             direct: config.allow_direct,
-            batches: config.allow_direct && topology::is_from(version, [2, 11, 0]),
+            batches: config.allow_direct && topology::version_at_least(version, [2, 11, 0]),
             consumers: config.retention == "limits",
         }
     }
@@ -84,7 +84,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn route(domain: &str, cluster: Value, config: Value) -> Route {
+    fn route(domain: &str, cluster: Value, config: Value) -> ReadRoute {
         let info = json!({ "created": "", "state": {}, "domain": domain, "cluster": cluster, "config": config });
         let server = ServerInfo {
             server_name: "a".into(),
@@ -92,7 +92,7 @@ mod tests {
             max_payload: MIB,
             ..ServerInfo::default()
         };
-        Route::new(&serde_json::from_value(info).unwrap(), &server)
+        ReadRoute::new(&serde_json::from_value(info).unwrap(), &server)
     }
 
     #[test]

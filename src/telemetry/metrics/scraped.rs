@@ -7,27 +7,27 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry};
 
-use crate::telemetry::board::{Board, Facts, State};
 use crate::telemetry::logging;
-use crate::telemetry::metrics::{By, Float, registered};
+use crate::telemetry::metrics::{FloatGauge, LabelFamily, register_metric};
+use crate::telemetry::shared_status::{DaemonState, LiveStatus, SharedStatus};
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::figures::Figures;
+use outboxd_core::outbox::figures::DatabaseStats;
 
 /// Rows of metric name, help text and a function that reads the value.
-type Table<F> = &'static [(&'static str, &'static str, F)];
+type MetricTable<F> = &'static [(&'static str, &'static str, F)];
 
 /// Gauges that are 1 if a condition holds and 0 otherwise.
-const SIGNS: Table<fn(&Facts) -> bool> = &[
+const FLAGS: MetricTable<fn(&LiveStatus) -> bool> = &[
     ("nats_connected", "1 while the relay is connected to NATS", |f| f.nats.connected),
     ("relay_active", "1 while this daemon is the leader, 0 while it is a standby or its relay is disabled", |f| {
         f.relay_role == "active"
     }),
-    ("paused", "1 while publishing is paused by an operator", |f| f.state == State::Paused),
-    ("source_shared", "1 while another relay publishes under the same source", |f| !f.twin.is_empty()),
+    ("paused", "1 while publishing is paused by an operator", |f| f.state == DaemonState::Paused),
+    ("source_shared", "1 while another relay publishes under the same source", |f| !f.duplicate_source_host.is_empty()),
     ("inbox_enabled", "1 if this daemon has an inbox and is not a standby", |f| {
         !f.inboxes.is_empty() && f.relay_role != "standby"
     }),
-    ("inbox_connected", "1 while all durable consumers of the inbox are pulling messages", Facts::inbox_connected),
+    ("inbox_connected", "1 while all durable consumers of the inbox are pulling messages", LiveStatus::inbox_connected),
     ("db_unwritable", "1 while the database is not writable, for example because the disk is full", |f| {
         !f.database.unwritable.is_empty()
     }),
@@ -40,7 +40,7 @@ const SIGNS: Table<fn(&Facts) -> bool> = &[
 ];
 
 /// Gauges read from the shared status.
-const LEVELS: Table<fn(&Facts, Millis) -> f64> = &[
+const DAEMON_GAUGES: MetricTable<fn(&LiveStatus, Millis) -> f64> = &[
     ("parked_aggregates", "Aggregates waiting to retry because their subject was rejected or got no reply", |f, _| {
         f.parked_aggregates.iter().sum::<u64>() as f64
     }),
@@ -67,7 +67,7 @@ const LEVELS: Table<fn(&Facts, Millis) -> f64> = &[
 ];
 
 /// Gauges read from the database.
-const FIGURES: Table<fn(&Figures) -> f64> = &[
+const DATABASE_GAUGES: MetricTable<fn(&DatabaseStats) -> f64> = &[
     (
         "oldest_pending_age_seconds",
         "Age of the oldest event that is due and not behind another event of its aggregate, 0 if there is none",
@@ -78,12 +78,14 @@ const FIGURES: Table<fn(&Figures) -> f64> = &[
     ("leased_events", "Events currently leased by this daemon", |f| f.counts.leased as f64),
     ("db_bytes", "Size of the database file", |f| f.sizes.bytes as f64),
     ("db_wal_bytes", "Size of the write-ahead log", |f| f.sizes.wal_bytes as f64),
-    ("disk_free_bytes", "Free space on the file system that holds the database", |f| known(f.sizes.disk_free_bytes)),
-    ("disk_bytes", "Size of the file system that holds the database", |f| known(f.sizes.disk_bytes)),
+    ("disk_free_bytes", "Free space on the file system that holds the database", |f| {
+        bytes_or_nan(f.sizes.disk_free_bytes)
+    }),
+    ("disk_bytes", "Size of the file system that holds the database", |f| bytes_or_nan(f.sizes.disk_bytes)),
 ];
 
 /// Counters that mirror totals kept elsewhere since the daemon started.
-const TOTALS: Table<fn(&Facts) -> u64> = &[
+const TOTALS: MetricTable<fn(&LiveStatus) -> u64> = &[
     ("nats_reconnects", "Successful connections to NATS after the first", |f| f.nats.reconnects),
     ("log_lines_dropped", "Log lines that were dropped because they could not be written", |_| {
         logging::dropped_lines()
@@ -94,60 +96,61 @@ fn seconds(millis: Millis) -> f64 {
     millis as f64 / 1000.0
 }
 
-fn known(bytes: Option<u64>) -> f64 {
+fn bytes_or_nan(bytes: Option<u64>) -> f64 {
     bytes.map_or(f64::NAN, |bytes| bytes as f64)
 }
 
 /// The registered metrics. Each `Vec` is in the order of its table.
 #[derive(Debug)]
-pub(super) struct Scraped {
-    signs: Vec<Gauge>,
-    levels: Vec<Float>,
-    figures: Vec<Float>,
+pub(super) struct ScrapedMetrics {
+    flags: Vec<Gauge>,
+    daemon: Vec<FloatGauge>,
+    database: Vec<FloatGauge>,
     totals: Vec<Counter>,
-    events: By<&'static str, Float>,
-    loops: Family<[(&'static str, String); 1], Float>,
+    events: LabelFamily<&'static str, FloatGauge>,
+    loops: Family<[(&'static str, String); 1], FloatGauge>,
     config: Family<[(&'static str, String); 2], Gauge>,
 }
 
-impl Scraped {
+impl ScrapedMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let events = ("events", "Rows in outbox_events by state; the published count may be up to a minute old");
         let loops = ("loop_last_progress_timestamp_seconds", "When each loop of the daemon last made progress");
         let config = ("config_info", "Digest and generation of the running configuration");
         Self {
-            signs: register(registry, SIGNS),
-            levels: register(registry, LEVELS),
-            figures: register(registry, FIGURES),
+            flags: register(registry, FLAGS),
+            daemon: register(registry, DAEMON_GAUGES),
+            database: register(registry, DATABASE_GAUGES),
             totals: register(registry, TOTALS),
-            events: registered(registry, events, Family::default()),
-            loops: registered(registry, loops, Family::default()),
-            config: registered(registry, config, Family::default()),
+            events: register_metric(registry, events, Family::default()),
+            loops: register_metric(registry, loops, Family::default()),
+            config: register_metric(registry, config, Family::default()),
         }
     }
 
     /// Sets all metrics. If the database could not be read, `stats` is `None` and its gauges are NaN rather than stale.
-    pub(super) fn set(&self, board: &Board, stats: Option<&Figures>, now: Millis) {
-        let status = board.read();
-        for (gauge, (.., read)) in self.signs.iter().zip(SIGNS) {
+    pub(super) fn update(&self, shared_status: &SharedStatus, stats: Option<&DatabaseStats>, now: Millis) {
+        let status = shared_status.snapshot();
+        for (gauge, (.., read)) in self.flags.iter().zip(FLAGS) {
             gauge.set(i64::from(read(&status)));
         }
-        for (gauge, (.., read)) in self.levels.iter().zip(LEVELS) {
+        for (gauge, (.., read)) in self.daemon.iter().zip(DAEMON_GAUGES) {
             gauge.set(read(&status, now));
         }
-        for (gauge, (.., read)) in self.figures.iter().zip(FIGURES) {
+        for (gauge, (.., read)) in self.database.iter().zip(DATABASE_GAUGES) {
             gauge.set(stats.map_or(f64::NAN, read));
         }
         for (counter, (.., read)) in self.totals.iter().zip(TOTALS) {
             counter.inc_by(read(&status).saturating_sub(counter.get()));
         }
-        let by_state = |f: &Figures| [f.counts.outbox.pending, f.counts.outbox.failed, f.published].map(|n| n as f64);
+        let by_state =
+            |f: &DatabaseStats| [f.counts.outbox.pending, f.counts.outbox.failed, f.published].map(|n| n as f64);
         let counts = stats.map_or([f64::NAN; 3], by_state);
         for (state, count) in ["pending", "failed", "published"].into_iter().zip(counts) {
             self.events.get_or_create(&[("state", state)]).set(count);
         }
         self.loops.clear();
-        for entry in board.loops().signs() {
+        for entry in shared_status.loops().statuses() {
             self.loops.get_or_create(&[("loop", entry.name)]).set(seconds(now) - entry.age.as_secs_f64());
         }
         self.config.clear();
@@ -156,6 +159,6 @@ impl Scraped {
     }
 }
 
-fn register<M: Metric + Clone + Default, F>(registry: &mut Registry, table: Table<F>) -> Vec<M> {
-    table.iter().map(|(name, help, _)| registered(registry, (*name, *help), M::default())).collect()
+fn register<M: Metric + Clone + Default, F>(registry: &mut Registry, table: MetricTable<F>) -> Vec<M> {
+    table.iter().map(|(name, help, _)| register_metric(registry, (*name, *help), M::default())).collect()
 }

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use super::{Operator, Pki, TOKEN, UNLIMITED, USER, nkey};
-use crate::{Rig, Site};
-use outboxd::nats::Settings;
-use outboxd::ports::Link;
+use crate::{TestBroker, TestServer};
+use outboxd::nats::PublishSettings;
+use outboxd::ports::ConnectionState;
 
 /// Returns `text` in various encodings, line endings and paddings.
 fn saved_forms(text: &str) -> Vec<Vec<u8>> {
@@ -20,14 +20,15 @@ fn saved_forms(text: &str) -> Vec<Vec<u8>> {
     ]
 }
 
-fn assert_connects(settings: &Settings, what: &str) {
-    let is_decided = |link: &Link| !matches!(link, Link::Down { reason, .. } if reason == "not connected yet");
-    let link = Rig::start(settings.clone()).await_link(what, is_decided);
-    assert!(link.topology().is_some(), "{what}: {link:?}");
+fn assert_connects(settings: &PublishSettings, what: &str) {
+    let is_decided =
+        |link: &ConnectionState| !matches!(link, ConnectionState::Down { reason, .. } if reason == "not connected yet");
+    let link = TestBroker::start(settings.clone()).await_state(what, is_decided);
+    assert!(link.capabilities().is_some(), "{what}: {link:?}");
 }
 
 /// Rewrites the file in every form, and connects with each.
-fn assert_every_form_connects(settings: &Settings, path: &Path) {
+fn assert_every_form_connects(settings: &PublishSettings, path: &Path) {
     let clean = std::fs::read_to_string(path).expect("readable");
     for (index, form) in saved_forms(&clean).into_iter().enumerate() {
         std::fs::write(path, form).expect("written");
@@ -35,9 +36,9 @@ fn assert_every_form_connects(settings: &Settings, path: &Path) {
     }
 }
 
-fn check_login(server: &str, secret: &str, key: fn(&mut Settings) -> &mut Option<PathBuf>) {
-    let site = Site::with(server);
-    let (mut settings, path) = (site.settings(), site.file("secret", secret));
+fn check_login(server: &str, secret: &str, key: fn(&mut PublishSettings) -> &mut Option<PathBuf>) {
+    let site = TestServer::with_config(server);
+    let (mut settings, path) = (site.settings(), site.write_file("secret", secret));
     *key(&mut settings) = Some(path.clone());
     assert_every_form_connects(&settings, &path);
 }
@@ -63,7 +64,7 @@ fn credentials_file_works_in_any_encoding() {
 #[test]
 fn tls_files_work_in_any_encoding() {
     let pki = Pki::new();
-    let site = Site::with(&pki.server(true));
+    let site = TestServer::with_config(&pki.server_config(true));
     let mut settings = site.settings();
     let paths = ["ca.pem", "client.pem", "client.key"].map(|name| pki.path(name));
     let tls = &mut settings.nats.tls;
@@ -76,10 +77,10 @@ fn tls_files_work_in_any_encoding() {
 #[test]
 fn password_may_contain_whitespace_or_a_byte_order_mark() {
     for password in ["inner space", " edge spaces ", "\u{feff}marked"] {
-        let site = Site::with(&format!("authorization {{ user: app, password: \"{password}\" }}"));
+        let site = TestServer::with_config(&format!("authorization {{ user: app, password: \"{password}\" }}"));
         let mut settings = site.settings();
         settings.nats.user = "app".into();
-        settings.nats.password_file = Some(site.file("password", &format!("{password}\n")));
+        settings.nats.password_file = Some(site.write_file("password", &format!("{password}\n")));
         assert_connects(&settings, password);
     }
 }

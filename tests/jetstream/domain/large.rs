@@ -3,10 +3,10 @@
 use async_nats::jetstream::stream::{Config, Source};
 
 use super::domain;
-use crate::{Rig, SOON, Site, message, sought, stored};
-use outboxd::nats::Settings;
-use outboxd::ports::{Message, Whereabouts};
-use outboxd_core::relay::decide::{Duplicate, Outcome};
+use crate::{TIMEOUT, TestBroker, TestServer, lookup_request, message, stored};
+use outboxd::nats::PublishSettings;
+use outboxd::ports::{LookupResult, Message};
+use outboxd_core::relay::decide::{DuplicateStatus, PublishResult};
 use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 
@@ -32,8 +32,8 @@ enum Restricted {
 
 /// A hub that hosts the stream, and a leaf node with a lower `max_payload`.
 struct LeafSetup {
-    hub: Site,
-    leaf: Site,
+    hub: TestServer,
+    leaf: TestServer,
     _stores: tempfile::TempDir,
 }
 
@@ -47,13 +47,13 @@ impl LeafSetup {
                  {{ user: {name}, password: secret\n{permissions} }}\n] }}\n"
             )
         };
-        let hub = Site::with(&format!(
+        let hub = TestServer::with_config(&format!(
             "{}{}leafnodes {{ listen: \"127.0.0.1:{port}\" }}",
             domain("hub", stores.path()),
             users("site", Restricted::Leaf)
         ));
-        hub.make_stream(change);
-        let leaf = Site::with(&format!(
+        hub.create_stream(change);
+        let leaf = TestServer::with_config(&format!(
             "{}{}max_payload: {MAX_PAYLOAD}\nleafnodes {{ remotes: [ {{ url: \"nats-leaf://site:secret@127.0.0.1:{port}\" }} ] }}",
             domain("leaf", stores.path()),
             users("relay", Restricted::Relay)
@@ -61,11 +61,11 @@ impl LeafSetup {
         Self { hub, leaf, _stores: stores }
     }
 
-    fn settings(&self) -> Settings {
+    fn settings(&self) -> PublishSettings {
         let mut settings = self.leaf.settings();
         settings.stream.domain = "hub".into();
         settings.nats.user = "relay".into();
-        settings.nats.password_file = Some(self.leaf.file("password", "secret"));
+        settings.nats.password_file = Some(self.leaf.write_file("password", "secret"));
         settings
     }
 
@@ -75,11 +75,11 @@ impl LeafSetup {
 
     /// Looks up the messages, which are stored from sequence `first` on, and one that was never sent.
     fn assert_found(&self, messages: &[Message], first: u64) {
-        let mut requests: Vec<_> = messages.iter().map(|message| sought(message, 0)).collect();
-        requests.push(sought(&message("a", "never", "{}"), 0));
-        let found = (first..).take(messages.len()).map(|stream_seq| Whereabouts::Stored { stream_seq });
-        let expected = found.chain([Whereabouts::Missing]).collect();
-        assert_eq!(Rig::up(self.settings()).look_up(requests), Ok(expected));
+        let mut requests: Vec<_> = messages.iter().map(|message| lookup_request(message, 0)).collect();
+        requests.push(lookup_request(&message("a", "never", "{}"), 0));
+        let found = (first..).take(messages.len()).map(|stream_seq| LookupResult::Stored { stream_seq });
+        let expected = found.chain([LookupResult::Missing]).collect();
+        assert_eq!(TestBroker::connected(self.settings()).look_up(requests), Ok(expected));
         assert_eq!(self.disconnects(), 0);
     }
 }
@@ -89,7 +89,7 @@ fn sized(id: &str, bytes: usize) -> Message {
 }
 
 /// Publishes to a stream that ends at `last`.
-fn publish(fixture: &mut Rig, messages: &[Message], last: u64) {
+fn publish(fixture: &mut TestBroker, messages: &[Message], last: u64) {
     for (seq, message) in (last + 1..).zip(messages) {
         assert_eq!(fixture.send(seq, message.clone()), stored(seq));
     }
@@ -107,7 +107,7 @@ fn messages_up_to_max_payload_are_found_with_and_without_direct_gets() {
         // This message must never cross the leaf node connection.
         setup.hub.client().publish("events.asset.a.updated", &[], &[0; 4 * MAX_PAYLOAD]).expect("published");
         let messages = [sized("1", 10), sized("2", LARGE), largest("3"), sized("4", 0)];
-        publish(&mut Rig::up(setup.settings()), &messages, 1);
+        publish(&mut TestBroker::connected(setup.settings()), &messages, 1);
         setup.assert_found(&messages, 2);
         let consumers = setup.hub.client().stream("EVENTS").expect("the stream").cached_info().state.consumer_count;
         assert_eq!(consumers, 0);
@@ -118,17 +118,17 @@ fn messages_up_to_max_payload_are_found_with_and_without_direct_gets() {
 fn large_duplicate_is_compared() {
     for allow_direct in [true, false] {
         let setup = LeafSetup::new(Restricted::Nobody, |config| config.allow_direct = allow_direct);
-        let mut fixture = Rig::up(setup.settings());
+        let mut fixture = TestBroker::connected(setup.settings());
         let messages = [sized("1", LARGE), largest("2")];
         publish(&mut fixture, &messages, 0);
         for (stream_seq, message) in (1..).zip(messages) {
             assert_eq!(
                 fixture.send(10 + stream_seq, message),
-                Outcome::Stored { stream_seq, duplicate: Duplicate::Same }
+                PublishResult::Stored { stream_seq, duplicate: DuplicateStatus::Verified }
             );
         }
         let other = sized("1", if allow_direct { 10 } else { LARGE - 1 });
-        assert!(matches!(fixture.send(20, other), Outcome::Collision { stream_seq: 1, .. }));
+        assert!(matches!(fixture.send(20, other), PublishResult::Collision { stream_seq: 1, .. }));
         assert_eq!(setup.disconnects(), 0);
     }
 }
@@ -138,14 +138,14 @@ fn without_permission_for_consumers_direct_gets_are_used_despite_a_mirror() {
     for restricted in [Restricted::Relay, Restricted::Leaf] {
         let setup = LeafSetup::new(restricted, |config| config.allow_direct = true);
         let messages: Vec<_> = (0..8).map(|n| sized(&n.to_string(), LARGE)).collect();
-        publish(&mut Rig::up(setup.settings()), &messages, 0);
+        publish(&mut TestBroker::connected(setup.settings()), &messages, 0);
         let client = setup.hub.client();
         let created = client.create_stream("RECENT", &[], |config| {
             config.mirror = Some(Source { name: "EVENTS".into(), ..Source::default() });
             (config.max_messages, config.allow_direct, config.mirror_direct) = (1, true, true);
         });
         created.expect("a mirror");
-        wait::until("the mirror has caught up", SOON, || {
+        wait::until("the mirror has caught up", TIMEOUT, || {
             let last = client.stream("RECENT").expect("the mirror").cached_info().state.last_sequence;
             if last == 8 { Ok(()) } else { Err(last) }
         })
@@ -157,13 +157,13 @@ fn without_permission_for_consumers_direct_gets_are_used_despite_a_mirror() {
 #[test]
 fn without_consumers_and_direct_gets_the_error_names_the_missing_permission() {
     let setup = LeafSetup::new(Restricted::Relay, |config| config.allow_direct = false);
-    let mut fixture = Rig::up(setup.settings());
+    let mut fixture = TestBroker::connected(setup.settings());
     let messages = [sized("1", MAX_PAYLOAD / 2), sized("2", LARGE)];
     publish(&mut fixture, &messages[..1], 0);
     setup.assert_found(&messages[..1], 1);
 
     publish(&mut fixture, &messages[1..], 1);
-    let error = fixture.look_up(vec![sought(&messages[1], 0)]).expect_err("it does not fit").to_string();
+    let error = fixture.look_up(vec![lookup_request(&messages[1], 0)]).expect_err("it does not fit").to_string();
     assert!(error.contains("too large for the leaf node connection"), "{error}");
     assert!(error.contains("may not publish to $JS.hub.API.CONSUMER.CREATE.EVENTS."), "{error}");
 }
@@ -177,9 +177,9 @@ fn headers_that_the_client_cannot_parse_are_skipped() {
     let block = "NATS/1.0\r\nno colon here\r\n\r\n";
     let mut socket = std::net::TcpStream::connect(("127.0.0.1", setup.hub.server.port())).expect("connected");
     write!(socket, "CONNECT {{\"headers\":true}}\r\nHPUB events.x {0} {0}\r\n{block}\r\n", block.len()).expect("sent");
-    wait::until("it is stored", SOON, || client.count("EVENTS").ok().filter(|count| *count == 1).ok_or("not yet"))
+    wait::until("it is stored", TIMEOUT, || client.count("EVENTS").ok().filter(|count| *count == 1).ok_or("not yet"))
         .unwrap_or_else(|timeout| panic!("{timeout}"));
     let messages = [largest("1")];
-    publish(&mut Rig::up(setup.settings()), &messages, 1);
+    publish(&mut TestBroker::connected(setup.settings()), &messages, 1);
     setup.assert_found(&messages, 2);
 }

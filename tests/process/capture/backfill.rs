@@ -32,7 +32,7 @@ fn all_tables_are_backfilled_and_the_others_skipped_with_the_reason() {
     let partly = node.cli(&["capture", "backfill", "--all", "--as", "updated"]).expect("it ran");
     assert_eq!(partly.code, Some(3), "{partly:?}");
     assert!(
-        partly.out.starts_with("rebuilt: skipped; ") && partly.out.contains("capture refresh rebuilt"),
+        partly.stdout.starts_with("rebuilt: skipped; ") && partly.stdout.contains("capture refresh rebuilt"),
         "{partly:?}"
     );
     assert_eq!(events(&node, "%.updated"), 4);
@@ -73,9 +73,9 @@ fn a_large_backfill_shows_progress_and_lets_the_application_write() {
             }
             backfill.join().expect("no panic")
         });
-        assert_eq!(answer.out, format!("items: made {ROWS} events items.snapshot\n"), "{answer:?}");
-        assert!(answer.err.starts_with(&format!("backfill: 0 of {ROWS} rows\n")), "{answer:?}");
-        assert!(answer.err.lines().count() < 10, "{answer:?}");
+        assert_eq!(answer.stdout, format!("items: made {ROWS} events items.snapshot\n"), "{answer:?}");
+        assert!(answer.stderr.starts_with(&format!("backfill: 0 of {ROWS} rows\n")), "{answer:?}");
+        assert!(answer.stderr.lines().count() < 10, "{answer:?}");
         assert_eq!(events(&node, "items.snapshot"), ROWS);
         // Beside a writer a transaction has at most 256 rows, so the backfill has about 80 gaps or more.
         let turns: i64 =

@@ -133,7 +133,7 @@ fn without_restore_drift_is_reported_and_nothing_is_changed() {
     let application = open(&node);
     application.execute_batch("CREATE TABLE people (id INTEGER PRIMARY KEY)").expect("a table");
     run(&node, "capture add people");
-    let triggers = application::text(&node.database(), TRIGGERS).expect("readable");
+    let triggers = application::query_string(&node.database(), TRIGGERS).expect("readable");
     application.execute_batch("ALTER TABLE people ADD COLUMN phone TEXT").expect("migrated");
     node.set("capture.restore", false).start().expect("up");
     let status = await_status(&node, "the drift", s(20), |status| status["database"]["capture_drift"] != "");
@@ -141,7 +141,7 @@ fn without_restore_drift_is_reported_and_nothing_is_changed() {
     assert_eq!((&trouble["about"], &trouble["level"]), (&json!("capture"), &json!("warn")), "{status}");
     assert!(trouble["detail"].to_string().contains("people: columns added: phone"), "{status}");
     await_log(&node, "a capture is out of date");
-    assert_eq!(application::text(&node.database(), TRIGGERS).expect("readable"), triggers);
+    assert_eq!(application::query_string(&node.database(), TRIGGERS).expect("readable"), triggers);
     assert_eq!(json_of(&node, "capture list --json")[0]["state"], "drift");
     run(&node, "capture refresh");
     await_status(&node, "no drift", s(20), |status| status["database"]["capture_drift"] == "");

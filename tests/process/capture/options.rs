@@ -30,12 +30,12 @@ fn all_tables_are_captured_and_the_others_skipped_with_the_reason() {
 
         run(&node, "capture add orders --type order");
         let answer = node.cli(&["capture", "add", "--all"]).expect("it ran");
-        let lines: Vec<&str> = answer.out.lines().collect();
+        let lines: Vec<&str> = answer.stdout.lines().collect();
         assert_eq!((answer.code, lines.len()), (Some(0), 3), "{answer:?}");
         assert!(lines[0].starts_with("log: skipped; log has no primary key"), "{answer:?}");
         assert!(lines[1].starts_with("search: skipped; search is a virtual table"), "{answer:?}");
         assert_eq!(lines[2], "4 tables: 1 captured, 1 unchanged, 2 skipped");
-        assert!(answer.err.contains("warning: users: ") && answer.err.contains("password_hash"), "{answer:?}");
+        assert!(answer.stderr.contains("warning: users: ") && answer.stderr.contains("password_hash"), "{answer:?}");
 
         let again = json_of(&node, "capture add --all --skip-unchanged --refresh --json");
         let states: Vec<&Value> = again.as_array().expect("a list").iter().map(|table| &table["state"]).collect();
@@ -93,7 +93,7 @@ fn likely_secrets_and_large_values_are_warned_about() {
         INSERT INTO users VALUES (1, 'x', zeroblob(600000));
         CREATE TABLE sessions (session_key TEXT PRIMARY KEY)";
     open(&node).execute_batch(tables).expect("the schema");
-    let warnings = |table: &str| node.cli(&["capture", "add", table]).expect("it ran").err;
+    let warnings = |table: &str| node.cli(&["capture", "add", table]).expect("it ran").stderr;
     let users = warnings("users");
     assert!(users.contains("--exclude password_hash") && users.contains("--exclude photo"), "{users}");
     let sessions = warnings("sessions");
@@ -101,7 +101,7 @@ fn likely_secrets_and_large_values_are_warned_about() {
 
     let doctor = || {
         let findings: Value =
-            serde_json::from_str(&node.cli(&["doctor", "--json"]).expect("it ran").out).expect("JSON");
+            serde_json::from_str(&node.cli(&["doctor", "--json"]).expect("it ran").stdout).expect("JSON");
         let findings = findings.as_array().expect("a list").iter().filter(|found| found["check"] == "captured columns");
         findings.map(Value::to_string).collect::<Vec<_>>()
     };
@@ -126,7 +126,7 @@ fn a_refresh_skips_a_dropped_table_and_records_missed_changes() {
         INSERT INTO users VALUES (1, 'owl')";
     application.execute_batch(migration).expect("migrated");
     let answer = node.cli(&["capture", "refresh"]).expect("it ran");
-    let lines: Vec<&str> = answer.out.lines().collect();
+    let lines: Vec<&str> = answer.stdout.lines().collect();
     assert_eq!((answer.code, lines.len()), (Some(3), 2), "{answer:?}");
     assert!(lines[0].starts_with("orders: skipped; ") && lines[0].contains("capture remove orders"), "{answer:?}");
     assert!(lines[1].starts_with("users: refreshed as users"), "{answer:?}");

@@ -4,9 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::path::Path;
 
-use outboxd_lab::application::{self, Ledger};
-use outboxd_lab::proof::Proof;
-use outboxd_lab::stream::Stored;
+use outboxd_lab::application::{self, ExpectedEvents};
+use outboxd_lab::proof::DeliveryReport;
+use outboxd_lab::stream::StoredMessage;
 
 /// What the application's own ledger does not know. Instants are nanoseconds since the epoch.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct Books {
     /// From the answer of `pause` to the order to resume.
     pub(super) pauses: Vec<(i128, i128)>,
     /// What the stream held before it was purged, in its order.
-    purged: Vec<Stored>,
+    purged: Vec<StoredMessage>,
     /// The last sequence of each purge, and when it was ordered.
     purges: Vec<(u64, i128)>,
     /// When the producer's database went back the last time: what was changed before may differ at the receivers.
@@ -44,15 +44,15 @@ impl Books {
         format!("{:.2} s", (instant - self.began) as f64 / 1e9)
     }
 
-    pub(super) fn discard(&mut self, ledger: &Ledger, id: &str, told: i128) {
-        ledger.withdraw(id);
+    pub(super) fn discard(&mut self, ledger: &ExpectedEvents, id: &str, told: i128) {
+        ledger.remove(id);
         self.replayed.remove(id);
         self.discarded.insert(id.to_owned(), told);
     }
 
     /// A copy takes the place of the database: events that are not in it and were not known to be published are owed to
     /// nobody. Answers their number.
-    pub(super) fn forget(&mut self, ledger: &Ledger, database: &Path, copy: &Path) -> usize {
+    pub(super) fn forget(&mut self, ledger: &ExpectedEvents, database: &Path, copy: &Path) -> usize {
         const OPEN: &str = "SELECT event_id FROM outbox_events WHERE status <> 'published'";
         const KEPT: &str = "SELECT event_id FROM outbox_events";
         let kept: HashSet<String> = ids(copy, KEPT).into_iter().collect();
@@ -62,13 +62,13 @@ impl Books {
         gone.len()
     }
 
-    pub(super) fn purge(&mut self, messages: Vec<Stored>, from: i128) {
+    pub(super) fn purge(&mut self, messages: Vec<StoredMessage>, from: i128) {
         self.purges.extend(messages.last().map(|last| (last.sequence, from)));
         self.purged.extend(messages);
     }
 
     /// All that the stream ever held.
-    pub(super) fn with_purged(&mut self, messages: Vec<Stored>) -> Vec<Stored> {
+    pub(super) fn with_purged(&mut self, messages: Vec<StoredMessage>) -> Vec<StoredMessage> {
         let mut all = std::mem::take(&mut self.purged);
         all.extend(messages);
         all
@@ -80,21 +80,21 @@ impl Books {
     }
 
     /// The end of the run: an order to discard without an answer was obeyed where its row is gone.
-    pub(super) fn close(&mut self, ledger: &Ledger, database: &Path) {
+    pub(super) fn close(&mut self, ledger: &ExpectedEvents, database: &Path) {
         let left: HashSet<String> = ids(database, "SELECT event_id FROM outbox_events").into_iter().collect();
         let gone: Vec<String> = self.unsure.drain(..).filter(|id| !left.contains(id)).collect();
         self.withdraw(ledger, &gone);
     }
 
-    fn withdraw(&mut self, ledger: &Ledger, ids: &[String]) {
+    fn withdraw(&mut self, ledger: &ExpectedEvents, ids: &[String]) {
         for id in ids {
-            ledger.withdraw(id);
+            ledger.remove(id);
             self.forgotten.insert(id.clone());
         }
     }
 
     /// Everything that is wrong with the stream, in words.
-    pub(super) fn judge(&self, ledger: &Ledger, stream: Vec<Stored>) -> Vec<String> {
+    pub(super) fn judge(&self, ledger: &ExpectedEvents, stream: Vec<StoredMessage>) -> Vec<String> {
         let mut wrong = Vec::new();
         // by event and message id: the newest sequence
         let mut copies: HashMap<String, HashMap<String, u64>> = HashMap::new();
@@ -131,28 +131,28 @@ impl Books {
         wrong
     }
 
-    fn compare(&self, ledger: &Ledger, owed: &[Stored]) -> Vec<String> {
+    fn compare(&self, ledger: &ExpectedEvents, owed: &[StoredMessage]) -> Vec<String> {
         let issued = ledger.entries();
-        let proof = Proof::of(ledger, owed);
+        let proof = DeliveryReport::check(ledger, owed);
         let ordered = |id: &&String| !self.unordered.contains(&issued[*id].aggregate);
         let kinds: [(&str, Vec<&String>); 4] = [
             ("lost", proof.lost.iter().collect()),
-            ("there twice", proof.twice.iter().collect()),
+            ("there twice", proof.duplicated.iter().collect()),
             ("out of order", proof.out_of_order.iter().filter(ordered).collect()),
             ("not what was committed", proof.altered.iter().collect()),
         ];
         let told = &|what, id: &String| format!("{id} of {} is {what}", self.second(issued[id].committed_ns));
         let wrong = kinds.into_iter().flat_map(|(what, ids)| ids.into_iter().map(move |id| told(what, id)));
-        wrong.chain(proof.unissued.iter().map(|id| format!("nobody committed {id}"))).collect()
+        wrong.chain(proof.unexpected.iter().map(|id| format!("nobody committed {id}"))).collect()
     }
 
-    fn broken_pauses(&self, ledger: &Ledger, owed: &[Stored]) -> Vec<String> {
+    fn broken_pauses(&self, ledger: &ExpectedEvents, owed: &[StoredMessage]) -> Vec<String> {
         let issued = ledger.entries();
-        let passed = |message: &&Stored| {
+        let passed = |message: &&StoredMessage| {
             let committed = issued.get(message.header("ce-id")).map_or(i128::MIN, |event| event.committed_ns);
             self.pauses.iter().any(|(from, to)| committed > *from && message.stored_ns < *to)
         };
-        let told = |message: &Stored| {
+        let told = |message: &StoredMessage| {
             format!("{} was stored at {}, during a pause", message.header("ce-id"), self.second(message.stored_ns))
         };
         owed.iter().filter(passed).map(told).collect()
@@ -175,7 +175,7 @@ pub(super) fn ids(database: &Path, query: &str) -> Vec<String> {
 }
 
 /// The application's JSON: the body, or the data of a structured CloudEvent.
-fn data(message: &Stored) -> bytes::Bytes {
+fn data(message: &StoredMessage) -> bytes::Bytes {
     if message.header("Content-Type") != "application/cloudevents+json" {
         return message.payload.clone();
     }
@@ -189,15 +189,15 @@ fn data(message: &Stored) -> bytes::Bytes {
 }
 
 mod tests {
-    use outboxd_lab::application::{Application, Generator, NewEvent};
+    use outboxd_lab::application::{Application, EventGenerator, NewEvent};
     use outboxd_lab::workdir::Workdir;
 
     use super::*;
 
     /// What the stream holds of an event, stored so many nanoseconds after the epoch.
-    fn stored(event: &NewEvent, msg_id: &str, stored_ns: i128) -> Stored {
+    fn stored(event: &NewEvent, msg_id: &str, stored_ns: i128) -> StoredMessage {
         let headers = [("ce-id", event.event_id.as_str()), ("Nats-Msg-Id", msg_id)];
-        Stored {
+        StoredMessage {
             sequence: 1,
             subject: String::new(),
             headers: headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
@@ -209,11 +209,11 @@ mod tests {
     #[test]
     fn a_broken_promise_is_seen() {
         let dir = Workdir::new("books").expect("a folder");
-        let (database, ledger) = (dir.path().join("app.db"), Ledger::default());
+        let (database, ledger) = (dir.path().join("app.db"), ExpectedEvents::default());
         let table = "CREATE TABLE outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
             schema_version, payload_json)";
         rusqlite::Connection::open(&database).expect("a database").execute_batch(table).expect("a table");
-        let events = Generator::new("a", 3).take(3);
+        let events = EventGenerator::new("a", 3).take(3);
         let mut application = Application::open(&database, &dir.path().join("record"), &ledger).expect("open");
         application.commit(&events).expect("committed");
         let late = application::now_ns();

@@ -37,7 +37,7 @@ fn freeze_daemon(chaos: &mut Chaos) -> Option<String> {
     let which = chaos.dice.random_range(0..2);
     let (side, nodes) = chaos.side();
     let database = nodes[0].database();
-    if nodes[which].daemon().expect("it was started").ended().is_some() {
+    if nodes[which].daemon().expect("it was started").try_wait().is_some() {
         return None; // an operator's play killed it in this round
     }
     freeze_without_the_lock(&mut nodes[which], &database);

@@ -46,7 +46,7 @@ fn adopt(chaos: &mut Chaos, change: impl Fn(&mut Node)) -> bool {
     for node in &mut chaos.nodes {
         change(node);
         // at once: a daemon may be starting just now
-        let new = node.folder().join("new.toml");
+        let new = node.dir().join("new.toml");
         std::fs::write(&new, node.config_text()).and_then(|()| std::fs::rename(new, node.config())).expect("written");
     }
     let told = [&[0][..], &[1], &[0, 1]][chaos.dice.random_range(0..3)];
@@ -93,7 +93,7 @@ fn discard(chaos: &mut Chaos) -> Option<String> {
     const SOME: &str = "SELECT coalesce(group_concat(event_id, ' '), '') FROM
         (SELECT event_id FROM outbox_events WHERE status <> 'published' ORDER BY random() LIMIT 8)";
     chaos.commit(100);
-    let found = application::text(&chaos.nodes[0].database(), SOME).expect("readable");
+    let found = application::query_string(&chaos.nodes[0].database(), SOME).expect("readable");
     let ids: Vec<&str> = found.split_whitespace().collect();
     if ids.is_empty() {
         return None;
@@ -145,8 +145,8 @@ pub(super) fn fix(chaos: &mut Chaos) -> Vec<String> {
         assert!(id.starts_with("poison") && why.contains("too large"), "{id} has failed by itself: {why}");
         let payload = NewEvent::asset(id, aggregate, 1, "fixed").payload;
         database.execute(CORRECT, (id, payload)).map_err(cannot("correct an event")).expect("corrected");
-        chaos.world.ledger.withdraw(id);
-        chaos.world.ledger.adopt(&path, aggregate).expect("readable");
+        chaos.world.ledger.remove(id);
+        chaos.world.ledger.import(&path, aggregate).expect("readable");
     }
     let ids: Vec<&str> = failed.iter().map(|(id, ..)| id.as_str()).collect();
     if ids.is_empty() {
@@ -185,7 +185,7 @@ fn put_back(chaos: &mut Chaos) -> Option<String> {
 
 fn go_back(chaos: &mut Chaos, replace: fn(&Node, &str)) -> Option<String> {
     let name = chaos.name("copy");
-    let folder = chaos.nodes[0].folder().to_owned();
+    let folder = chaos.nodes[0].dir().to_owned();
     let copy = folder.join(name).display().to_string();
     chaos.order(&["db", "backup", &copy]).ok().expect("a copy");
     change_parts(chaos);
@@ -205,7 +205,7 @@ fn go_back(chaos: &mut Chaos, replace: fn(&Node, &str)) -> Option<String> {
 
 /// Starts the daemons of a database that went back, and removes what is left of that.
 pub(super) fn start_on_copy(nodes: &mut [Node; 2]) {
-    for file in std::fs::read_dir(nodes[0].folder()).expect("a folder").flatten() {
+    for file in std::fs::read_dir(nodes[0].dir()).expect("a folder").flatten() {
         let name = file.file_name().to_string_lossy().into_owned();
         if name.starts_with("copy") || name.contains(".replaced-") {
             std::fs::remove_file(file.path()).expect("removed");
@@ -214,7 +214,7 @@ pub(super) fn start_on_copy(nodes: &mut [Node; 2]) {
     for node in nodes {
         // one after the other: a copy may have to be turned to WAL, and only who is alone with it can do that
         node.spawn().expect("started");
-        node.await_up().expect("up");
+        node.wait_until_ready().expect("up");
     }
 }
 
@@ -238,7 +238,8 @@ fn migrate(chaos: &mut Chaos) -> Option<String> {
     eventually("the capture refreshed", s(30), || {
         // one of them may be frozen
         let answers = chaos.nodes.iter().map(|node| node.cli(&["capture", "refresh", "parts"]).expect("it ends"));
-        let refused: Vec<String> = answers.filter(|answer| answer.code != Some(0)).map(|answer| answer.err).collect();
+        let refused: Vec<String> =
+            answers.filter(|answer| answer.code != Some(0)).map(|answer| answer.stderr).collect();
         if refused.len() < chaos.nodes.len() { Ok(()) } else { Err(refused.join("; ")) }
     });
     change_parts(chaos);
@@ -276,5 +277,5 @@ pub(super) fn change_parts(chaos: &mut Chaos) {
 /// the look at the stream has got a higher version.
 pub(super) fn adopt_parts(chaos: &Chaos) -> [usize; 3] {
     let path = chaos.nodes[0].database();
-    ["part-1", "part-2", "part-3"].map(|id| chaos.world.ledger.adopt(&path, id).expect("readable"))
+    ["part-1", "part-2", "part-3"].map(|id| chaos.world.ledger.import(&path, id).expect("readable"))
 }

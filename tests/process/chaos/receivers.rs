@@ -3,10 +3,10 @@
 
 use std::collections::{HashMap, HashSet};
 
-use outboxd_lab::application::{self, Issued};
+use outboxd_lab::application::{self, CommittedEvent};
 use outboxd_lab::cannot;
 use outboxd_lab::node::Node;
-use outboxd_lab::stream::Stored;
+use outboxd_lab::stream::StoredMessage;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
@@ -95,14 +95,14 @@ fn retry_all(chaos: &mut Chaos) -> Vec<Value> {
 }
 
 fn json(node: &Node, arguments: &[&str]) -> Value {
-    serde_json::from_str(&node.cli(arguments).expect("it ends").out).unwrap_or_default()
+    serde_json::from_str(&node.cli(arguments).expect("it ends").stdout).unwrap_or_default()
 }
 
 /// A table of a handler is away for a while: its events wait.
 pub(super) fn lose_table(chaos: &mut Chaos) -> Option<String> {
     // who starts without the table refuses to
     chaos.heal();
-    chaos.receivers.iter_mut().for_each(|node| node.await_up().expect("up"));
+    chaos.receivers.iter_mut().for_each(|node| node.wait_until_ready().expect("up"));
     execute(chaos, "ALTER TABLE effects RENAME TO effects_away");
     chaos.commit(50);
     chaos.linger(1_000);
@@ -113,7 +113,7 @@ pub(super) fn lose_table(chaos: &mut Chaos) -> Option<String> {
 /// The database of the receivers goes back to a copy. What it has had since comes again, as far as the stream has it.
 pub(super) fn restore(chaos: &mut Chaos) -> Option<String> {
     let name = chaos.name("copy");
-    let copy = chaos.receivers[0].folder().join(name).display().to_string();
+    let copy = chaos.receivers[0].dir().join(name).display().to_string();
     chaos.receivers[0].cli(&["db", "backup", &copy]).expect("it ran").ok().expect("a copy");
     chaos.commit(200);
     chaos.linger(1_000);
@@ -153,10 +153,10 @@ fn discard_outdated(chaos: &mut Chaos) {
 }
 
 /// All messages of the stream by their event.
-type Copies<'a> = HashMap<&'a str, Vec<&'a Stored>>;
+type Copies<'a> = HashMap<&'a str, Vec<&'a StoredMessage>>;
 
 /// Everything that is wrong with the receiving side, in words. `offered` is all that the stream ever held, in its order.
-pub(super) fn judge(chaos: &Chaos, offered: &[Stored]) -> Vec<String> {
+pub(super) fn judge(chaos: &Chaos, offered: &[StoredMessage]) -> Vec<String> {
     let mut copies = Copies::new();
     for message in offered {
         copies.entry(message.header("ce-id")).or_default().push(message);
@@ -226,8 +226,9 @@ fn wrong_states(chaos: &Chaos, had: &HashSet<&str>) -> Vec<String> {
     let [from, to] = [&chaos.nodes, &chaos.receivers].map(|side| side[0].database());
     let received: HashSet<String> = [ids(&to, ASSETS), ids(&to, PARTS)].concat().into_iter().collect();
     let entries = chaos.world.ledger.entries();
-    let is_new =
-        |(id, event): &(&String, &Issued)| event.committed_ns > chaos.books.went_back && had.contains(id.as_str());
+    let is_new = |(id, event): &(&String, &CommittedEvent)| {
+        event.committed_ns > chaos.books.went_back && had.contains(id.as_str())
+    };
     let told: HashSet<String> =
         entries.iter().filter(is_new).map(|(_, event)| format!("{} {}", event.aggregate, event.version)).collect();
     let is_told = |row: &String| told.contains(&row.split(' ').take(2).collect::<Vec<_>>().join(" "));
@@ -244,7 +245,7 @@ mod tests {
 
     #[test]
     fn a_wrong_effect_is_seen() {
-        let stored = |(sequence, id): (u64, &str)| Stored {
+        let stored = |(sequence, id): (u64, &str)| StoredMessage {
             sequence,
             subject: String::new(),
             headers: [("ce-id", id), ("Outboxd-Aggregate-Id", "a")].map(|(n, v)| (n.to_owned(), v.to_owned())).into(),

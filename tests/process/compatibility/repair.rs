@@ -19,7 +19,7 @@ fn shop(world: &World) -> (Node, String) {
 }
 
 fn query(node: &Node, sql: &str) -> String {
-    application::text(&node.database(), sql).expect(sql)
+    application::query_string(&node.database(), sql).expect(sql)
 }
 
 /// Waits for the repair, and checks that both views work.
@@ -68,7 +68,7 @@ fn objects_that_are_missing_at_the_start_are_reported_and_restored() {
     assert_eq!(error(&conn, DEBEZIUM), "cannot modify outbox because it is a view");
     for command in [&["db", "check"][..], &["doctor"]] {
         let answer = node.cli(command).expect("it ran");
-        assert!(answer.code == Some(1) && answer.out.contains("outboxd_debezium_insert is missing"), "{answer:?}");
+        assert!(answer.code == Some(1) && answer.stdout.contains("outboxd_debezium_insert is missing"), "{answer:?}");
     }
     assert!(run(&node, "db migrate --dry-run").contains("needs repair: the trigger outboxd_emit_id is missing"));
     let status = node.status().expect("status");
@@ -76,7 +76,7 @@ fn objects_that_are_missing_at_the_start_are_reported_and_restored() {
     conn.execute_batch("DROP VIEW outbox; DROP TRIGGER outboxd_guard_insert; DROP INDEX idx_outbox_delivery")
         .expect("dropped");
     let status = node.cli(&["status"]).expect("it ran");
-    assert!(status.code == Some(1) && status.err.contains("`outboxd db init` restores them"), "{status:?}");
+    assert!(status.code == Some(1) && status.stderr.contains("`outboxd db init` restores them"), "{status:?}");
     node.start().expect("up");
     assert_restored(&node, &schema);
 }

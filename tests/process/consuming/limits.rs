@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use async_nats::jetstream::consumer::PullConsumer;
 use futures_util::StreamExt;
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
-use outboxd_lab::server::Plan;
+use outboxd_lab::server::ServerOptions;
 use outboxd_lab::stream::Client;
 use serde_json::{Value, json};
 
@@ -70,7 +70,7 @@ fn assert_consumed(world: &World, node: &Node, events: i64) {
     assert_each_once_and_at_rest(world, node, events);
     let disordered = "SELECT count(*) FROM (SELECT event_id, lag(event_id) OVER (ORDER BY n) AS before FROM effects)
         WHERE before > event_id";
-    assert_eq!(application::number(&node.database(), disordered).expect("readable"), 0);
+    assert_eq!(application::query_i64(&node.database(), disordered).expect("readable"), 0);
     assert!(!node.log().contains("not pulling"), "{}", node.log());
 }
 
@@ -79,10 +79,14 @@ fn the_lowest_limits_of_server_account_and_stream_apply() {
     let account = "accounts { A { jetstream { max_ack_pending: 50 }, users: [{ user: a }] } }\nno_auth_user: a";
     let server = "limits { max_ack_pending: 100, max_request_batch: 7 }";
     for (stream, max_ack_pending) in [(json!({}), 50), (json!({ "consumer_limits": { "max_ack_pending": 1 } }), 1)] {
-        let world = World::planned(Plan { extra: account.into(), jetstream: server.into(), ..Plan::default() });
+        let world = World::planned(ServerOptions {
+            extra: account.into(),
+            jetstream: server.into(),
+            ..ServerOptions::default()
+        });
         let (client, mut node) = (world.client(), consumer(&world));
         create_stream(&client, &stream);
-        publish(&world, &mut Generator::new("asset", 3), 120);
+        publish(&world, &mut EventGenerator::new("asset", 3), 120);
         node.start().expect("up");
         assert_consumed(&world, &node, 120);
         let limits = format!("limits: max_ack_pending {max_ack_pending}, max_batch 7");
@@ -97,7 +101,7 @@ fn events_that_wait_do_not_use_up_max_ack_pending() {
     create_stream(&client, &json!({ "consumer_limits": { "max_ack_pending": 2 } }));
     let database = application::open(&node.database()).expect("open");
     database.execute_batch("ALTER TABLE effects RENAME TO later").expect("renamed");
-    publish(&world, &mut Generator::new("asset", 1), 30);
+    publish(&world, &mut EventGenerator::new("asset", 1), 30);
     node.start().expect("up");
     await_status(&node, "all events wait", s(20), |status| status["inbox"]["durables"][0]["waiting"] == 30);
     database.execute_batch("ALTER TABLE later RENAME TO effects").expect("renamed");
@@ -115,9 +119,9 @@ fn the_limits_of_an_administrators_consumer_survive_its_update_and_its_recreatio
     });
     create_consumer(&client, &limits);
     // the events in the middle exceed max_bytes
-    publish(&world, &mut Generator::new("a", 3), 60);
-    publish(&world, &mut Generator::new("b", 3).sized(5_000), 3);
-    publish(&world, &mut Generator::new("c", 3), 60);
+    publish(&world, &mut EventGenerator::new("a", 3), 60);
+    publish(&world, &mut EventGenerator::new("b", 3).with_payload_size(5_000), 3);
+    publish(&world, &mut EventGenerator::new("c", 3), 60);
     node.start().expect("up");
     assert_consumed(&world, &node, 123);
     assert_settings(&client, &merged(limits.clone(), &json!({ "ack_wait": 2 * SECOND })));
@@ -125,7 +129,7 @@ fn the_limits_of_an_administrators_consumer_survive_its_update_and_its_recreatio
     // another client takes a message, so the consumer no longer matches the database
     node.stop(s(20)).expect("stopped");
     let created = consumer_info(&client)["created"].clone();
-    publish(&world, &mut Generator::new("d", 3), 5);
+    publish(&world, &mut EventGenerator::new("d", 3), 5);
     let durable: PullConsumer =
         client.block_on(client.jetstream.get_consumer_from_stream("outboxd", "EVENTS")).expect("it exists");
     eventually("a message for another client", s(20), || {
@@ -146,7 +150,7 @@ fn max_waiting_of_one_does_not_stall_a_backlog() {
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "max_waiting": 1, "max_ack_pending": 3 }));
-    publish(&world, &mut Generator::new("asset", 3), 100);
+    publish(&world, &mut EventGenerator::new("asset", 3), 100);
     node.set("inbox.batch", 10).start().expect("up");
     assert_consumed(&world, &node, 100);
 }
@@ -158,8 +162,8 @@ fn limits_that_are_lowered_during_a_session_apply_at_the_next_request() {
     create_stream(&client, &json!({}));
     node.set("inbox.batch", 10).start().expect("up");
     await_pulling(&node);
-    let pulls = client.listen(PULLS).expect("listening");
-    let (mut events, mut total) = (Generator::new("asset", 3), 0);
+    let pulls = client.subscribe(PULLS).expect("listening");
+    let (mut events, mut total) = (EventGenerator::new("asset", 3), 0);
     for limit in [json!({ "max_batch": 5 }), json!({ "max_expires": 10 * SECOND }), json!({ "max_bytes": 3_000 })] {
         edit_consumer(&client, &limit);
         publish(&world, &mut events, 30);
@@ -176,11 +180,11 @@ fn a_tiny_max_expires_does_not_cause_a_busy_loop() {
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "max_expires": SECOND / 100 }));
-    let (pulls, begun) = (client.listen(PULLS).expect("listening"), Instant::now());
+    let (pulls, begun) = (client.subscribe(PULLS).expect("listening"), Instant::now());
     node.start().expect("up");
     eventually("eleven requests", s(20), || if pulls.count() > 10 { Ok(()) } else { Err(pulls.count()) });
     assert!(begun.elapsed() >= s(2), "eleven requests in {:?}", begun.elapsed());
-    publish(&world, &mut Generator::new("asset", 3), 10);
+    publish(&world, &mut EventGenerator::new("asset", 3), 10);
     assert_consumed(&world, &node, 10);
 }
 
@@ -192,7 +196,7 @@ fn a_refusal_that_no_limit_explains_is_logged_and_the_consumer_is_corrected() {
     node.set("inbox.batch", 2).start().expect("up");
     await_pulling(&node);
     edit_consumer(&client, &json!({ "priority_groups": ["a"], "priority_policy": "overflow" }));
-    publish(&world, &mut Generator::new("asset", 3), 20);
+    publish(&world, &mut EventGenerator::new("asset", 3), 20);
     assert_each_once_and_at_rest(&world, &node, 20);
     let refusal = "the server refuses pull requests: Bad Request - Priority Group missing";
     assert!(node.log().contains(refusal), "{}", node.log());
@@ -204,7 +208,7 @@ fn a_consumer_limit_of_the_account_is_named_in_log_status_and_doctor() {
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "durable_name": "other" }));
-    publish(&world, &mut Generator::new("asset", 3), 5);
+    publish(&world, &mut EventGenerator::new("asset", 3), 5);
     node.start().expect("up");
     let limit = "maximum consumers limit reached";
     await_status(&node, "the reason", s(20), |status| status["inbox"]["reason"].to_string().contains(limit));
@@ -220,7 +224,7 @@ fn a_pause_is_reported_and_survives_restarts() {
     let mut world = World::new();
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
-    let mut events = Generator::new("asset", 3);
+    let mut events = EventGenerator::new("asset", 3);
     publish(&world, &mut events, 5);
     node.start().expect("up");
     assert_consumed(&world, &node, 5);
@@ -239,7 +243,7 @@ fn a_pause_is_reported_and_survives_restarts() {
     // after a lost connection the inbox reads the stream directly, unless it is paused
     world.nats.stop().expect("stopped");
     await_status(&node, "the outage", s(20), |status| !status["troubles"].to_string().contains(&paused));
-    world.nats.resume().expect("started");
+    world.nats.restart().expect("started");
     assert_paused(&node);
 
     // a position behind that of the consumer makes the inbox re-create it
@@ -277,16 +281,16 @@ fn delete_markers_are_skipped_and_the_position_passes_them() {
     create_stream(&client, &json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 600 * SECOND }));
     node.start().expect("up");
     await_pulling(&node);
-    publish(&world, &mut Generator::new("asset", 3), 3);
+    publish(&world, &mut EventGenerator::new("asset", 3), 3);
     await_effects(&node, 3, "the events");
     // the three subjects expire, and each leaves a marker
-    client.change_stream("EVENTS", |config| (config.max_age, config.duplicate_window) = (s(2), s(1))).expect("changed");
+    client.update_stream("EVENTS", |config| (config.max_age, config.duplicate_window) = (s(2), s(1))).expect("changed");
     let settled = |seq: u64| {
         let status = await_status(&node, "the position", s(20), |s| s["inbox"]["durables"][0]["settled_seq"] == seq);
         (status["inbox"]["processed"].clone(), status["inbox"]["dead"].clone())
     };
     assert_eq!(settled(6), (json!(3), json!(0)));
-    client.change_stream("EVENTS", |config| config.max_age = s(600)).expect("changed");
+    client.update_stream("EVENTS", |config| config.max_age = s(600)).expect("changed");
     client.publish("events.empty", &[], b"").expect("published");
     assert_eq!(settled(7), (json!(3), json!(1)), "an empty message without the marker header is dead");
 }

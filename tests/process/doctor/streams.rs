@@ -2,7 +2,7 @@
 
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{PersistenceMode, Republish, RetentionPolicy, Source};
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::stream::Client;
 
 use crate::support::report::Report;
@@ -59,7 +59,7 @@ fn interest_retention_is_a_warning_while_a_subject_has_no_consumer() {
 fn consumer_limits_that_block_the_inbox_or_lose_its_events_are_named() {
     let world = World::new();
     let (client, mut node) = (world.client(), world.node("plant-b"));
-    node.set("relay.enabled", false).handle("*", "store", "").write_config().expect("written");
+    node.set("relay.enabled", false).add_handler("*", "store", "").write_config().expect("written");
     let limited =
         |c: &mut async_nats::jetstream::stream::Config| (c.retention, c.max_consumers) = (RetentionPolicy::Interest, 1);
     client.create_stream("EVENTS", &["events.>"], limited).expect("a stream");
@@ -83,7 +83,7 @@ fn a_stream_in_another_account_is_no_failure() {
         ));
         let mut node = world.node("plant-a");
         node.set("stream.max_age", "30d").start().expect("up");
-        world.application(&node).commit(&Generator::new("asset", 2).take(4)).expect("committed");
+        world.application(&node).commit(&EventGenerator::new("asset", 2).take(4)).expect("committed");
         await_published(&node, 4, s(20));
         let report = Report::of(&node);
         report.says("publishing", "ok", detail, "");
@@ -104,8 +104,8 @@ fn a_stream_gets_our_events_by_sourcing_and_not_by_republish() {
 
     client.create_stream("COPY", &["copy.asset.>"], |_| ()).expect("a stream");
     Report::of(&node).says("stream", "warn", "republish feeds the stream COPY", "--source=EVENTS");
-    let subscriber = client.listen("copy.>").expect("listening");
-    world.application(&node).commit(&Generator::new("asset", 2).take(40)).expect("committed");
+    let subscriber = client.subscribe("copy.>").expect("listening");
+    world.application(&node).commit(&EventGenerator::new("asset", 2).take(40)).expect("committed");
     node.start().expect("up");
     await_published(&node, 40, s(20));
     // the header alone decides; the last message also shows that COPY has seen all earlier ones
@@ -121,8 +121,13 @@ fn a_stream_gets_our_events_by_sourcing_and_not_by_republish() {
     let source = Source { name: "EVENTS".into(), ..Source::default() };
     client.create_stream("ARCHIVE", &[], |c| c.sources = Some(vec![source])).expect("a stream");
     let mut reader = world.node("plant-b");
-    reader.set("relay.enabled", false).set("inbox.stream", "ARCHIVE").handle("*", "store", "").start().expect("up");
+    reader
+        .set("relay.enabled", false)
+        .set("inbox.stream", "ARCHIVE")
+        .add_handler("*", "store", "")
+        .start()
+        .expect("up");
     eventually("the sourced events", s(20), || Some(processed(&reader)).filter(|n| *n == 40).ok_or("fewer"));
     let from_relay = "SELECT count(*) FROM inbox_events WHERE state = 'stored' AND source = 'plant-a'";
-    assert_eq!(application::number(&reader.database(), from_relay).expect("readable"), 40);
+    assert_eq!(application::query_i64(&reader.database(), from_relay).expect("readable"), 40);
 }

@@ -11,12 +11,12 @@ fn consumer(world: &World, schema: &str, sql: &str) -> Node {
     world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
     let mut node = world.node("hub");
     application::open(&node.database()).expect("open").execute_batch(schema).expect(schema);
-    node.handle("thing.*", "sql", sql).set("inbox.max_deliver", 1);
+    node.add_handler("thing.*", "sql", sql).set("inbox.max_deliver", 1);
     node
 }
 
 fn await_text(node: &Node, query: &str, wanted: &str) {
-    eventually(query, s(20), || match application::text(&node.database(), query) {
+    eventually(query, s(20), || match application::query_string(&node.database(), query) {
         Ok(found) if found.contains(wanted) => Ok(()),
         other => Err(format!("{other:?}; {}", node.log())),
     });
@@ -49,7 +49,7 @@ fn a_handler_writes_to_virtual_tables_directly_and_through_triggers() {
         || (SELECT count(*) FROM docs4 WHERE body MATCH 'hello') || (SELECT count(*) FROM docs5('hello'))
         || (SELECT count(*) FROM places) || ' ' || (SELECT sum(size) FROM docs)";
     await_text(&node, FOUND, "33333 12.0");
-    assert!(node.cli(&["db", "check"]).expect("it ran").out.ends_with("0 warn, 0 fail\n"));
+    assert!(node.cli(&["db", "check"]).expect("it ran").stdout.ends_with("0 warn, 0 fail\n"));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn a_handler_emits_events_directly_and_through_an_inbound_capture() {
     await_published(&node, 4, s(20));
     const EVENTS: &str =
         "SELECT group_concat(aggregate_type || aggregate_version, ' ' ORDER BY seq) FROM outbox_events";
-    assert_eq!(application::text(&node.database(), EVENTS).expect("readable"), "loud1 invoice1 loud1 invoice2");
+    assert_eq!(application::query_string(&node.database(), EVENTS).expect("readable"), "loud1 invoice1 loud1 invoice2");
 }
 
 #[test]

@@ -1,21 +1,21 @@
 //! Every command that reads the stream back, with an event that `STREAM.MSG.GET` cannot return across a leaf node connection.
 
-use outboxd_lab::application::{self, Application, Generator};
+use outboxd_lab::application::{self, Application, EventGenerator};
 use outboxd_lab::node::Node;
-use outboxd_lab::proof::Proof;
-use outboxd_lab::server::{NatsServer, Plan};
+use outboxd_lab::proof::DeliveryReport;
+use outboxd_lab::server::{NatsServer, ServerOptions};
 
 use super::Hub;
 use crate::support::{await_published, eventually, executable, processed, s};
 
 /// A leaf node with the default limits, and an outboxd that uses the stream at the hub.
 fn site(hub: &Hub) -> (Node, NatsServer) {
-    let plan = Plan {
+    let plan = ServerOptions {
         extra: format!("leafnodes {{ remotes: [ {{ url: \"nats-leaf://127.0.0.1:{}\" }} ] }}", hub.leaves),
         jetstream: "domain: north".into(),
-        ..Plan::default()
+        ..ServerOptions::default()
     };
-    let nats = NatsServer::start_as(&hub.dir.path().join("nats-north"), plan).expect("a leaf node");
+    let nats = NatsServer::start_with_options(&hub.dir.path().join("nats-north"), plan).expect("a leaf node");
     let mut node = Node::new(&executable(), hub.dir.path(), "north", &nats.url()).expect("a node");
     node.set("stream.domain", "hub").set("stream.duplicate_window", "100ms");
     node.write_config().expect("config.toml");
@@ -24,9 +24,9 @@ fn site(hub: &Hub) -> (Node, NatsServer) {
 }
 
 fn commit(hub: &Hub, node: &Node, prefix: &str, bytes: usize) {
-    let record = node.folder().join("committed");
+    let record = node.dir().join("committed");
     let mut application = Application::open(&node.database(), &record, &hub.ledger).expect("an application");
-    application.commit(&Generator::new(prefix, 2).sized(bytes).take(2)).expect("committed");
+    application.commit(&EventGenerator::new(prefix, 2).with_payload_size(bytes).take(2)).expect("committed");
 }
 
 fn assert_link_was_never_closed(leaf: &NatsServer) {
@@ -39,7 +39,7 @@ fn a_restored_database_is_compared_with_large_events_and_verified() {
     let (mut node, leaf) = site(&hub);
     let run = |node: &Node, arguments: &[&str]| node.cli(arguments).expect("it ran").ok().expect("it succeeded");
     commit(&hub, &node, "large", 900_000);
-    let copy = node.folder().join("copy.db").display().to_string();
+    let copy = node.dir().join("copy.db").display().to_string();
     run(&node, &["db", "backup", &copy]);
     node.start().expect("up");
     await_published(&node, 2, s(60));
@@ -50,8 +50,8 @@ fn a_restored_database_is_compared_with_large_events_and_verified() {
     commit(&hub, &node, "small", 300);
     node.start().expect("up again");
     await_published(&node, 4, s(60));
-    let proof = Proof::of(&hub.ledger, &hub.client().messages("EVENTS").expect("the stream"));
-    assert!(proof.holds(), "{proof}");
+    let proof = DeliveryReport::check(&hub.ledger, &hub.client().messages("EVENTS").expect("the stream"));
+    assert!(proof.passed(), "{proof}");
     assert_eq!(hub.client().count("EVENTS").expect("readable"), 4);
     let report: serde_json::Value = serde_json::from_str(&run(&node, &["verify", "--json"])).expect("JSON");
     assert_eq!((&report["checked"], &report["held"]), (&4.into(), &4.into()), "{report}");
@@ -63,7 +63,7 @@ fn doctor_and_a_restarted_inbox_leave_the_link_open() {
     let hub = Hub::start();
     let (mut node, leaf) = site(&hub);
     application::open(&node.database()).expect("open").execute_batch("CREATE TABLE seen (id)").expect("a table");
-    node.handle("*", "sql", "INSERT INTO seen VALUES (:event_id)").set("inbox.domain", "hub");
+    node.add_handler("*", "sql", "INSERT INTO seen VALUES (:event_id)").set("inbox.domain", "hub");
     let client = hub.client();
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
     for (round, bytes) in [(1, 900_000), (2, 10)] {

@@ -1,7 +1,7 @@
 //! Two subjects reach one stream by routes of different speed, so messages are stored and acked out of publish order.
 
 use futures_util::StreamExt;
-use outboxd_lab::application::{self, Generator, NewEvent};
+use outboxd_lab::application::{self, EventGenerator, NewEvent};
 
 use super::assert_nobody_paid;
 use crate::support::{World, await_published, s};
@@ -24,11 +24,11 @@ fn every_row_records_its_own_sequence_when_messages_overtake_each_other() {
     let mut node = world.node("plant-a");
     node.set("relay.ack_wait", "20s").set("relay.lease", "1m");
     let mut application = world.application(&node);
-    application.commit(&Generator::new("backlog", BACKLOG).take(BACKLOG)).expect("committed");
+    application.commit(&EventGenerator::new("backlog", BACKLOG).take(BACKLOG)).expect("committed");
     node.start().expect("up");
     await_published(&node, BACKLOG, s(30));
 
-    let mut group: Vec<NewEvent> = Generator::new("group", GROUP).take(GROUP);
+    let mut group: Vec<NewEvent> = EventGenerator::new("group", GROUP).take(GROUP);
     for (index, kind) in [(3, "order"), (GROUP - 1, "last")] {
         (group[index].aggregate_type, group[index].event_type) = (kind.into(), format!("{kind}.created"));
     }

@@ -93,7 +93,10 @@ fn invalid_text_in_any_column_fails_its_event_until_it_is_discarded() {
     assert_eq!((count(&node, "failed"), world.client().count("EVENTS").expect("counted")), (0, 7));
 
     const KEPT: &str = "SELECT detail ->> 'payload_hex' FROM outboxd_audit WHERE target = 'payload_json-1' AND verb = 'events discard'";
-    assert_eq!(application::text(&node.database(), KEPT).expect("an audit row"), "7b226e616d65223a224bf66c6e227d");
+    assert_eq!(
+        application::query_string(&node.database(), KEPT).expect("an audit row"),
+        "7b226e616d65223a224bf66c6e227d"
+    );
 }
 
 #[test]

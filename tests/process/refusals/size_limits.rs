@@ -1,6 +1,6 @@
 //! Events above a limit that the server enforces by closing the connection.
 
-use outboxd_lab::application::{self, Generator, NewEvent};
+use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
 use crate::support::{World, await_published, count, eventually, s};
@@ -16,7 +16,7 @@ fn large(id: &str, bytes: usize) -> NewEvent {
 
 /// Ordinary events with `odd` ones spread among them.
 fn among(name: &str, ordinary: usize, odd: impl IntoIterator<Item = NewEvent>) -> Vec<NewEvent> {
-    let mut events = Generator::new(name, 50).take(ordinary);
+    let mut events = EventGenerator::new(name, 50).take(ordinary);
     for (index, event) in (1..).zip(odd) {
         events.insert(index * 7, event);
     }
@@ -37,10 +37,10 @@ fn assert_outcome(world: &World, node: &Node, published: usize, failed: &[&str],
         0 => Ok(()),
         pending => Err(pending),
     });
-    let number = |sql: &str| application::number(&node.database(), sql).expect("readable");
+    let number = |sql: &str| application::query_i64(&node.database(), sql).expect("readable");
     for id in failed {
         let sql = format!("SELECT last_error FROM outbox_events WHERE status = 'failed' AND event_id = '{id}'");
-        let reason = application::text(&node.database(), &sql).expect("it has failed");
+        let reason = application::query_string(&node.database(), &sql).expect("it has failed");
         assert!(reason.contains(limit), "{reason}");
     }
     assert_eq!(count(node, "failed"), failed.len() as i64);

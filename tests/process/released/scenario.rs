@@ -7,7 +7,7 @@ use std::process::Command;
 
 use outboxd_lab::application::{self, NewEvent};
 use outboxd_lab::node::Node;
-use outboxd_lab::server::Plan;
+use outboxd_lab::server::ServerOptions;
 use serde_json::{Value, json};
 
 use super::{await_rows, interface};
@@ -23,13 +23,13 @@ pub(super) fn sql(node: &Node, statements: &str) {
 pub(super) fn run(node: &Node, command: &str) -> String {
     let answer = node.cli(&command.split(' ').collect::<Vec<_>>()).expect("it ran");
     assert_eq!(answer.code, Some(0), "{command}: {answer:?}");
-    answer.out
+    answer.stdout
 }
 
 /// Runs a command with `--json`, whatever its exit code.
 pub(super) fn json(node: &Node, command: &str) -> Value {
     let answer = node.cli(&command.split(' ').chain(["--json"]).collect::<Vec<_>>()).expect("it ran");
-    serde_json::from_str(&answer.out).unwrap_or_else(|e| panic!("{command}: {e}: {answer:?}"))
+    serde_json::from_str(&answer.stdout).unwrap_or_else(|e| panic!("{command}: {e}: {answer:?}"))
 }
 
 /// Publishes an event from another source. The colon in that source is escaped in the dedupe keys of some releases only.
@@ -54,9 +54,9 @@ fn node(world: &World, executable: &Path) -> Node {
     for class in ["published", "processed", "inbox", "audit"] {
         node.set(&format!("retention.{class}"), "0s");
     }
-    node.handle("remote.*", "sql", "INSERT INTO effects VALUES (:event_id)");
-    node.handle("late.*", "sql", "INSERT INTO late VALUES (:event_id)");
-    node.handle("asset.*", "assets", "");
+    node.add_handler("remote.*", "sql", "INSERT INTO effects VALUES (:event_id)");
+    node.add_handler("late.*", "sql", "INSERT INTO late VALUES (:event_id)");
+    node.add_handler("asset.*", "assets", "");
     node.write_config().expect("config.toml");
     node
 }
@@ -133,7 +133,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     );
     world.nats.stop().expect("stopped");
 
-    std::fs::write(node.folder().join("default.toml"), run(&node, "config default")).expect("written");
+    std::fs::write(node.dir().join("default.toml"), run(&node, "config default")).expect("written");
     let lines: String = names.iter().map(|name| format!("{name}\n")).collect();
     std::fs::write(fixture.with_extension("txt"), lines).expect("written");
     let members = ["-c", "--owner=0", "--group=0", "shop/app.db", "shop/default.toml", "nats/store"];
@@ -142,7 +142,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
 
 /// Unpacks a fixture. The server runs on its store, and the node, which uses this build's executable, is not started.
 pub(super) fn unpack(fixture: &Path) -> (World, Node) {
-    let world = World::prepared(Plan { extra: SERVER.into(), ..Plan::default() }, |server_folder| {
+    let world = World::prepared(ServerOptions { extra: SERVER.into(), ..ServerOptions::default() }, |server_folder| {
         tar(&["-x", "--no-same-owner"], &fixture.with_extension("tar.gz"), server_folder.parent().expect("a parent"));
     });
     let node = node(&world, &executable());

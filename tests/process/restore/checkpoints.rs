@@ -41,5 +41,5 @@ fn nothing_checkpoints_even_when_it_closes_the_last_connection() {
     assert_unchanged("the daemon");
 
     command(&node, &["db", "restore", "copy.db"]);
-    assert_eq!(application::number(&database, "SELECT count(*) FROM outbox_events").expect("readable"), 101);
+    assert_eq!(application::query_i64(&database, "SELECT count(*) FROM outbox_events").expect("readable"), 101);
 }

@@ -11,7 +11,7 @@ use super::command;
 use crate::support::World;
 
 fn rows(node: &Node) -> i64 {
-    application::number(&node.database(), "SELECT count(*) FROM t").expect("readable")
+    application::query_i64(&node.database(), "SELECT count(*) FROM t").expect("readable")
 }
 
 fn insert(node: &Node) {
@@ -23,7 +23,7 @@ fn insert(node: &Node) {
 fn with_faults(node: &Node, faults: &[&str], arguments: &[&str]) {
     let inner = node.command(arguments);
     let mut strace = Command::new("strace");
-    strace.current_dir(node.folder()).args(["-f", "-o", "trace"]).args(faults);
+    strace.current_dir(node.dir()).args(["-f", "-o", "trace"]).args(faults);
     let output = strace.arg(inner.get_program()).args(inner.get_args()).output().expect("strace runs");
     assert!(output.status.success(), "{arguments:?}: {output:?}");
 }
@@ -43,14 +43,14 @@ fn a_backup_needs_no_hard_links_permissions_or_locks() {
     insert(&node);
     with_faults(&node, &["-e", "inject=linkat:error=EPERM"], &["db", "restore", "copy.db"]);
     assert_eq!(rows(&node), 1);
-    let files = std::fs::read_dir(node.folder()).expect("readable").map(|entry| entry.expect("an entry").path());
+    let files = std::fs::read_dir(node.dir()).expect("readable").map(|entry| entry.expect("an entry").path());
     let kept = files.filter(|file| file.to_string_lossy().contains(".replaced-")).min().expect("the old file");
-    assert_eq!(application::number(&kept, "SELECT count(*) FROM t").expect("readable"), 2);
+    assert_eq!(application::query_i64(&kept, "SELECT count(*) FROM t").expect("readable"), 2);
 
     // NFS without a lock manager.
     std::fs::remove_file(kept).expect("removed");
     insert(&node);
-    let copy = node.folder().join("copy.db").display().to_string();
+    let copy = node.dir().join("copy.db").display().to_string();
     let nfs = ["-P", &copy, "-e", "inject=statfs:poke_exit=@arg2=6969000000000000", "-e", "inject=fcntl:error=ENOLCK"];
     with_faults(&node, &nfs, &["db", "restore", &copy]);
     assert_eq!(rows(&node), 1);
@@ -61,7 +61,7 @@ fn a_read_only_backup_in_wal_mode_with_hard_links_is_restored_and_left_alone() {
     let world = World::new();
     let node = world.node("shop");
     insert(&node);
-    let archive = node.folder().join("archive");
+    let archive = node.dir().join("archive");
     std::fs::create_dir(&archive).expect("a directory");
     std::fs::copy(node.database(), archive.join("monday.db")).expect("copied");
     std::fs::hard_link(archive.join("monday.db"), archive.join("tuesday.db")).expect("linked");
@@ -79,7 +79,7 @@ fn commits_in_the_wal_of_a_backup_are_restored() {
     let world = World::new();
     let node = world.node("shop");
     insert(&node);
-    let copy = node.folder().join("copy.db");
+    let copy = node.dir().join("copy.db");
     std::fs::copy(node.database(), &copy).expect("copied");
     let conn = application::open(&copy).expect("open");
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).expect("set");

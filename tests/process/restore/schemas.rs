@@ -52,9 +52,9 @@ fn extensions_of_the_application_are_named_and_stop_nothing() {
     for output in [copied, restored] {
         assert!(output.contains("not checked: the values and index order of users"), "{output}");
     }
-    assert_eq!(application::number(&node.database(), "SELECT count(*) FROM plain").expect("read"), 1);
+    assert_eq!(application::query_i64(&node.database(), "SELECT count(*) FROM plain").expect("read"), 1);
     assert_eq!(
-        application::number(&node.database(), "SELECT sum(id) FROM users NOT INDEXED").expect("read"),
+        application::query_i64(&node.database(), "SELECT sum(id) FROM users NOT INDEXED").expect("read"),
         2_001_000
     );
 
@@ -70,7 +70,7 @@ fn extensions_of_the_application_are_named_and_stop_nothing() {
     ] {
         assert!(checked.contains(expected), "{expected}: {checked}");
     }
-    let examined = node.cli(&["doctor"]).expect("it ran").out;
+    let examined = node.cli(&["doctor"]).expect("it ran").stdout;
     assert!(examined.contains("users (no such collation sequence: unicase)"), "{examined}");
     command(&node, &["db", "migrate"]);
 }
@@ -82,16 +82,15 @@ fn damage_is_found_in_a_table_with_an_unknown_collation() {
         let world = World::new();
         let node = node_with(&world, EXTENDED);
         const LEAF: &str = "SELECT pgoffset FROM dbstat WHERE name = 'sqlite_autoindex_users_1' AND pagetype = 'leaf'";
-        let page = application::number(&node.database(), LEAF).expect("a leaf").unsigned_abs();
+        let page = application::query_i64(&node.database(), LEAF).expect("a leaf").unsigned_abs();
         let file = std::fs::File::options().write(true).open(node.database()).expect("open");
         file.write_all_at(bytes, page + offset).expect("written");
 
         let checked = node.cli(&["db", "check"]).expect("it ran");
-        assert!(checked.code == Some(1) && checked.out.contains(expected), "{}{}", checked.out, checked.err);
+        assert!(checked.code == Some(1) && checked.stdout.contains(expected), "{}{}", checked.stdout, checked.stderr);
         let copied = node.cli(&["db", "backup", "copy.db"]).expect("it ran");
-        assert!(copied.code == Some(1) && copied.err.contains("the copy is damaged"), "{}", copied.err);
-        let names =
-            std::fs::read_dir(node.folder()).expect("readable").map(|entry| entry.expect("an entry").file_name());
+        assert!(copied.code == Some(1) && copied.stderr.contains("the copy is damaged"), "{}", copied.stderr);
+        let names = std::fs::read_dir(node.dir()).expect("readable").map(|entry| entry.expect("an entry").file_name());
         assert_eq!(names.filter(|name| name.to_string_lossy().starts_with("copy.db")).count(), 0);
     }
 }
@@ -115,7 +114,7 @@ fn a_stale_full_text_index_is_not_damage_of_the_file() {
 
     execute(&node, "UPDATE notes_content SET c0 = 'changed behind the index'");
     let checked = node.cli(&["db", "check"]).expect("it ran");
-    assert!(checked.code == Some(1) && checked.out.contains(r#"INSERT INTO "notes""#), "{}", checked.out);
+    assert!(checked.code == Some(1) && checked.stdout.contains(r#"INSERT INTO "notes""#), "{}", checked.stdout);
     execute(&node, "INSERT INTO notes (notes) VALUES ('rebuild'); INSERT INTO stale (stale) VALUES ('rebuild')");
     assert!(command(&node, &["db", "check"]).ends_with("0 warn, 0 fail\n"));
 }
@@ -132,7 +131,7 @@ fn an_index_of_logarithms_that_were_rounded_differently_is_not_damage() {
     let checked = command(&node_with(&World::new(), &index_on("log2(x)")), &["db", "check"]);
     assert!(checked.contains("not checked: the index entries of log"), "{checked}");
     let checked = node_with(&World::new(), &index_on("sqrt(x)")).cli(&["db", "check"]).expect("it ran");
-    assert!(checked.code == Some(1) && checked.out.contains("missing from index i"), "{}", checked.out);
+    assert!(checked.code == Some(1) && checked.stdout.contains("missing from index i"), "{}", checked.stdout);
 }
 
 #[test]
@@ -140,5 +139,5 @@ fn a_backup_leaves_out_deleted_data() {
     let world = World::new();
     let node = node_with(&world, "CREATE TABLE big (a); INSERT INTO big VALUES (zeroblob(4000000)); DELETE FROM big");
     command(&node, &["db", "backup", "copy.db"]);
-    assert!(std::fs::metadata(node.folder().join("copy.db")).expect("a copy").len() < 1_000_000);
+    assert!(std::fs::metadata(node.dir().join("copy.db")).expect("a copy").len() < 1_000_000);
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Generator};
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use rusqlite::{Connection, ErrorCode};
 
@@ -49,7 +49,7 @@ fn leases_and_settlements_do_not_fail_deferred_transactions() {
     let world = World::new();
     let node = relay(&world);
     let (editor, mut application) = (open_with_table(&node), world.application(&node));
-    let mut events = Generator::new("asset", 10);
+    let mut events = EventGenerator::new("asset", 10);
     let failed = (0..ROUNDS).filter(|_| {
         application.commit(&events.take(1)).expect("committed");
         edit_is_locked_out(&editor, || ())
@@ -64,17 +64,17 @@ fn leases_and_settlements_do_not_fail_deferred_transactions() {
 fn the_inbox_does_not_fail_deferred_transactions() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.handle("asset.*", "sql", "INSERT INTO pages VALUES (:event_id)");
+    node.add_handler("asset.*", "sql", "INSERT INTO pages VALUES (:event_id)");
     let editor = open_with_table(&node);
     node.start().expect("up");
-    let (client, mut events) = (world.client(), Generator::new("asset", 10));
+    let (client, mut events) = (world.client(), EventGenerator::new("asset", 10));
     let mut publish = || {
         let event = events.next_event();
         client.publish(&format!("events.asset.{}.created", event.aggregate_id), &[], event.payload.as_bytes())
     };
     let await_applied = |wanted: usize| {
         eventually("events are applied once", s(20), || {
-            match application::number(&node.database(), "SELECT count(*) FROM pages WHERE title <> 'edited'") {
+            match application::query_i64(&node.database(), "SELECT count(*) FROM pages WHERE title <> 'edited'") {
                 Ok(applied) if applied == wanted as i64 => Ok(()),
                 other => Err(format!("{other:?}")),
             }
@@ -92,7 +92,7 @@ fn readers_that_never_pause_do_not_hold_up_the_relay() {
     let world = World::new();
     let node = relay(&world);
     let (client, mut application) = (world.client(), world.application(&node));
-    let mut events = Generator::new("asset", 10);
+    let mut events = EventGenerator::new("asset", 10);
     let [permanent, first, second] = [(); 3].map(|()| application::open(&node.database()).expect("a reader"));
     const READ: &str = "BEGIN; SELECT count(*) FROM outbox_events";
     permanent.execute_batch(READ).expect("read");
@@ -132,7 +132,7 @@ fn a_migration_of_deferred_transactions_without_gaps_runs_to_its_end() {
     let world = World::new();
     let node = relay(&world);
     let mut application = world.application(&node);
-    let mut events = Generator::new("asset", 10);
+    let mut events = EventGenerator::new("asset", 10);
     application.commit(&events.take(1)).expect("committed");
     await_published(&node, 1, s(20));
     let migration = application::open(&node.database()).expect("a migration");

@@ -23,7 +23,7 @@ fn producer(world: &World, format: &str) -> (Node, String) {
     let mut node = world.node("plant-a");
     node.set("http.listen", "127.0.0.1:0").set("http.produce_without_token", true).set("relay.format", format);
     node.start().expect("up");
-    let url = format!("http://{}/v1/events", node.http().expect("served"));
+    let url = format!("http://{}/v1/events", node.http_address().expect("served"));
     (node, url)
 }
 
@@ -32,13 +32,13 @@ fn consumer(world: &World) -> Node {
     let mut node = world.node("hub");
     let database = rusqlite::Connection::open(node.database()).expect("opened");
     database.execute_batch("CREATE TABLE received (event_id, event_type, data)").expect("created");
-    node.handle("*", "sql", "INSERT INTO received VALUES (:event_id, :event_type, :data)").start().expect("up");
+    node.add_handler("*", "sql", "INSERT INTO received VALUES (:event_id, :event_type, :data)").start().expect("up");
     node
 }
 
 fn await_received(node: &Node, wanted: i64) {
     eventually("received events", s(20), || {
-        match application::number(&node.database(), "SELECT count(*) FROM received") {
+        match application::query_i64(&node.database(), "SELECT count(*) FROM received") {
             Ok(count) if count == wanted => Ok(()),
             other => Err(format!("{other:?}")),
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Application, Generator};
+use outboxd_lab::application::{self, Application, EventGenerator};
 use outboxd_lab::process::Process;
 use outboxd_lab::stream::Client;
 use rusqlite::types::Value;
@@ -17,7 +17,7 @@ const SINGLE_EVENTS: usize = 30;
 const BACKLOG: usize = 10_000;
 
 /// Commits events one at a time and returns the median time until one is in the stream.
-fn median_latency(client: &Client, application: &mut Application, events: &mut Generator) -> Duration {
+fn median_latency(client: &Client, application: &mut Application, events: &mut EventGenerator) -> Duration {
     let before = eventually("the stream exists", s(20), || client.count("EVENTS"));
     let publish = |sent| {
         application.commit(&events.take(1)).expect("committed");
@@ -50,7 +50,7 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     node.start().expect("up");
     let (client, mut application) = (world.client(), world.application(&node));
     application.connection().execute_batch("PRAGMA wal_autocheckpoint = 0").expect("set");
-    let mut events = Generator::new("asset", 100);
+    let mut events = EventGenerator::new("asset", 100);
     let alone = median_latency(&client, &mut application, &mut events);
 
     let (replica, log) =
@@ -89,8 +89,8 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     eventually("Litestream has run a checkpoint", s(90), || if size() > size_before { Ok(()) } else { Err(size()) });
     await_restored("every change is replicated");
 
-    assert_eq!(application::text(&restored, "PRAGMA integrity_check").expect("readable"), "ok");
-    assert_eq!(application::count(&restored, "published").expect("readable"), total as i64);
+    assert_eq!(application::query_string(&restored, "PRAGMA integrity_check").expect("readable"), "ok");
+    assert_eq!(application::count_by_status(&restored, "published").expect("readable"), total as i64);
     litestream.signal(Signal::TERM).expect("sent");
     assert!(litestream.wait(s(30)).expect("it ends").success());
     assert!(!node.log().contains("ERROR"), "{}", node.log());

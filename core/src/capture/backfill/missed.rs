@@ -8,14 +8,14 @@ use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 /// The key of the record of the capture `c`.
 const KEY: &str = "'missed ' || (c.spec ->> 'type')";
 
 /// A table that missed changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Missed {
+pub struct MissedChanges {
     pub table: String,
     /// When the capture was last known to be complete; `None` if unknown.
     pub from: Option<Millis>,
@@ -33,8 +33,8 @@ pub fn mark(tx: &Transaction<'_>, table: &str, from: Option<Millis>) -> Result<(
         FROM outboxd_captures AS c WHERE lower(c.table_name) = lower(?1)
         ON CONFLICT (key) DO UPDATE SET value = json_set(value, '$.to', excluded.value ->> 'to')"
     );
-    tx.change(&sql, (table, from)).step(STEP)?;
-    super::forget(tx, table)
+    tx.execute_cached(&sql, (table, from)).step(STEP)?;
+    super::clear_cursor(tx, table)
 }
 
 /// Removes the record of `table`, if it has one. The table must still be captured.
@@ -43,11 +43,11 @@ pub fn clear(tx: &Transaction<'_>, table: &str) -> Result<()> {
         "DELETE FROM outboxd_meta
         WHERE key IN (SELECT {KEY} FROM outboxd_captures AS c WHERE lower(c.table_name) = lower(?1))"
     );
-    tx.change(&sql, [table]).map(drop).step("clear the missed changes of a captured table")
+    tx.execute_cached(&sql, [table]).map(drop).step("clear the missed changes of a captured table")
 }
 
 /// The captured tables that missed changes, ordered by name.
-pub fn list(conn: &Connection) -> Result<Vec<Missed>> {
+pub fn list(conn: &Connection) -> Result<Vec<MissedChanges>> {
     const STEP: &str = "read the missed changes of captured tables";
     // The daemon asks once a second, and there is rarely a record.
     if !conn.exists("SELECT 1 FROM outboxd_meta WHERE key GLOB 'missed *'", []).step(STEP)? {
@@ -57,5 +57,5 @@ pub fn list(conn: &Connection) -> Result<Vec<Missed>> {
         "SELECT c.table_name, m.value ->> 'from', m.value ->> 'to'
         FROM outboxd_captures AS c JOIN outboxd_meta AS m ON m.key = {KEY} ORDER BY c.table_name"
     );
-    conn.list(&sql, [], |r| Ok(Missed { table: r.get(0)?, from: r.get(1)?, to: r.get(2)? })).step(STEP)
+    conn.fetch_all(&sql, [], |r| Ok(MissedChanges { table: r.get(0)?, from: r.get(1)?, to: r.get(2)? })).step(STEP)
 }

@@ -21,9 +21,9 @@ use crate::event::Seq;
 use crate::maintenance::Observer;
 use crate::outbox::{mark, owner};
 use crate::schema;
-use crate::sqlite::connection::{folder, sidecar};
+use crate::sqlite::connection::{parent_dir, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 
 pub(super) const STEP: &str = "use the baseline of the captured tables";
 
@@ -33,7 +33,7 @@ const TABLES: &str = "CREATE TABLE header (json TEXT);
 
 /// The state of the database when the baseline was saved.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Header {
+pub(super) struct BaselineHeader {
     pub(super) schema_changes: i64,
     pub(super) last_seq: Seq,
     /// The id of the event at `last_seq`, unless it was pruned.
@@ -74,7 +74,7 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
     let _snapshot = conn.unchecked_transaction().step(STEP)?;
     baseline.execute_batch(&format!("BEGIN; {TABLES}")).step(STEP)?;
     let missed = missed::list(conn)?;
-    let pending = conn.list(PENDING, [], |row| Ok(rows::text(row.get_ref(0)?).into_owned())).step(STEP)?;
+    let pending = conn.fetch_all(PENDING, [], |row| Ok(rows::text(row.get_ref(0)?).into_owned())).step(STEP)?;
     let mut insert = baseline.prepare("INSERT OR IGNORE INTO known VALUES (?1, ?2, ?3, ?4)").step(STEP)?;
     let mut captures = Vec::new();
     for (table, spec) in recorded(conn)? {
@@ -102,33 +102,33 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
             Err(error) => return Err(error),
         }
     }
-    let last_seq = mark::highest(conn)?;
+    let last_seq = mark::highest_seq(conn)?;
     let last_event = event_id(conn, last_seq)?;
-    let header = Header { schema_changes: schema::changes(conn)?, last_seq, last_event, captures };
+    let header = BaselineHeader { schema_changes: schema::cookie(conn)?, last_seq, last_event, captures };
     let json = serde_json::to_string(&header).expect("a header has only strings as keys");
     baseline.execute("INSERT INTO header VALUES (?1)", [json]).step(STEP)?;
     baseline.execute_batch("COMMIT").step(STEP)
 }
 
-impl Header {
+impl BaselineHeader {
     /// Returns true unless the outbox was dropped, emptied or restored since the baseline was saved.
     pub(super) fn is_same_outbox(&self, conn: &Connection) -> Result<bool> {
-        Ok(event_id(conn, self.last_seq)? == self.last_event && mark::highest(conn)? >= self.last_seq)
+        Ok(event_id(conn, self.last_seq)? == self.last_event && mark::highest_seq(conn)? >= self.last_seq)
     }
 }
 
 fn event_id(conn: &Connection, seq: Seq) -> Result<Option<String>> {
     const SQL: &str = "SELECT event_id FROM outbox_events WHERE seq = ?1";
-    conn.find(SQL, [seq], |row| Ok(rows::text(row.get_ref(0)?).into_owned())).step(STEP)
+    conn.fetch_optional(SQL, [seq], |row| Ok(rows::text(row.get_ref(0)?).into_owned())).step(STEP)
 }
 
 /// An exclusive claim on finishing the comparison, since several daemons may find the same baseline.
-pub(crate) struct Claim {
+pub(crate) struct BaselineClaim {
     path: PathBuf,
     _lock: Option<File>,
 }
 
-impl Claim {
+impl BaselineClaim {
     /// Returns `None` if there is no baseline.
     ///
     /// # Errors
@@ -150,13 +150,13 @@ impl Claim {
 
     /// Opens the baseline in a transaction that is never committed, so that an interrupted comparison can start over. Returns
     /// `None` if the baseline is incomplete.
-    pub(super) fn open(&self) -> Result<Option<(Connection, Header)>> {
+    pub(super) fn open(&self) -> Result<Option<(Connection, BaselineHeader)>> {
         let baseline = open(&self.path)?;
         baseline.execute_batch("BEGIN").step(STEP)?;
         if !baseline.exists("SELECT 1 FROM sqlite_master", []).step(STEP)? {
             return Ok(None);
         }
-        let json: String = baseline.one("SELECT json FROM header", [], |row| row.get(0)).step(STEP)?;
+        let json: String = baseline.fetch_one("SELECT json FROM header", [], |row| row.get(0)).step(STEP)?;
         let header = serde_json::from_str(&json).map_err(|error| unusable(&self.path, &error))?;
         Ok(Some((baseline, header)))
     }
@@ -178,7 +178,7 @@ fn open(path: &Path) -> Result<Connection> {
 fn delete(path: &Path) -> io::Result<()> {
     std::fs::remove_file(path)?;
     let _ = std::fs::remove_file(sidecar(path, "-journal"));
-    File::open(folder(path))?.sync_all()
+    File::open(parent_dir(path))?.sync_all()
 }
 
 fn unusable(path: &Path, error: &dyn std::fmt::Display) -> StoreError {

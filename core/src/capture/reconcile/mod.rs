@@ -17,40 +17,40 @@ use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Row, params_from_iter};
 
 use super::backfill::missed;
-use super::emit::Events;
-use super::installed::Installed;
-use super::triggers::{Image, Plan, column, literal};
-use super::{recorded, refusal, table};
+use super::emit::EventQuery;
+use super::installed::InstalledTriggers;
+use super::triggers::{Image, TriggerPlan, column, literal};
+use super::{recorded, split_rejection, table};
 use crate::event::Seq;
 use crate::maintenance::Observer;
 use crate::outbox::mark;
 use crate::schema;
 use crate::sqlite::connection::{self, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
-use crate::sqlite::statements::Statements;
+use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::writes::yielder::Yielder;
-use baseline::{Claim, Header, SavedCapture};
+use baseline::{BaselineClaim, BaselineHeader, SavedCapture};
 use rows::Members;
 
 const STEP: &str = "write events for the rows that changed";
 
 /// How long one transaction writes events. An equal pause follows, in which the application can write.
-const HOLD: Duration = Duration::from_millis(5);
+const TIME_BUDGET: Duration = Duration::from_millis(5);
 
 /// The event types of a capture, after the aggregate type and a dot. The application may write others.
-const VERBS: [&str; 4] = ["created", "updated", "deleted", "snapshot"];
+const EVENT_SUFFIXES: [&str; 4] = ["created", "updated", "deleted", "snapshot"];
 
 /// Compares every table of the baseline, and updates its record of missed changes. `database` is a canonical path.
 ///
 /// # Errors
 /// The observer's, [`StoreError::Busy`], and those that concern all tables.
-pub(crate) fn run(conn: &Connection, database: &Path, claim: &Claim, observer: &dyn Observer) -> Result<()> {
+pub(crate) fn run(conn: &Connection, database: &Path, claim: &BaselineClaim, observer: &dyn Observer) -> Result<()> {
     let Some((baseline, header)) = claim.open()? else { return Ok(()) };
     let snapshot = conn.unchecked_transaction().step(STEP)?;
     let comparison = Comparison {
         is_same_outbox: header.is_same_outbox(&snapshot)?,
-        last_seq: mark::highest(&snapshot)?,
-        schema_changes: schema::changes(&snapshot)?,
+        last_seq: mark::highest_seq(&snapshot)?,
+        schema_changes: schema::cookie(&snapshot)?,
         yielder: Yielder::new(database),
         baseline,
         header,
@@ -77,11 +77,11 @@ pub(crate) fn run(conn: &Connection, database: &Path, claim: &Claim, observer: &
 }
 
 /// Returns the plan of the capture with this aggregate type, if its triggers are in place.
-fn current_plan(conn: &Connection, aggregate_type: &str) -> Result<Option<Plan>> {
+fn current_plan(conn: &Connection, aggregate_type: &str) -> Result<Option<TriggerPlan>> {
     let capture = recorded(conn)?.into_iter().find(|(_, spec)| spec.aggregate_type == aggregate_type);
     let Some((name, spec)) = capture else { return Ok(None) };
-    let Ok(plan) = refusal(table::shape(conn, &name, &spec))? else { return Ok(None) };
-    Ok(Installed::read(conn, &name)?.matches(&plan).then_some(plan))
+    let Ok(plan) = split_rejection(table::trigger_plan(conn, &name, &spec))? else { return Ok(None) };
+    Ok(InstalledTriggers::read(conn, &name)?.matches(&plan).then_some(plan))
 }
 
 /// Returns a column as a parameter. Unlike a `String`, it may hold invalid UTF-8.
@@ -96,7 +96,7 @@ fn borrowed_from<'a>(row: &'a Row<'_>, first: usize) -> Result<Vec<ToSqlOutput<'
 
 struct Comparison<'a> {
     baseline: Connection,
-    header: Header,
+    header: BaselineHeader,
     yielder: Yielder,
     observer: &'a dyn Observer,
     /// If false, the events in the outbox may be older than what readers know.
@@ -108,7 +108,7 @@ struct Comparison<'a> {
 
 /// The numbers of events that were written for one table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Written {
+struct EventCounts {
     deletions: usize,
     snapshots: usize,
 }
@@ -133,24 +133,25 @@ impl Comparison<'_> {
             let capture =
                 (0_i64..).zip(&self.header.captures).find(|(_, saved)| saved.aggregate_type == aggregate_type);
             let verb = event_type.strip_prefix(&*aggregate_type).and_then(|rest| rest.strip_prefix('.'));
-            let (Some((index, saved)), Some(verb)) = (capture, verb.filter(|verb| VERBS.contains(verb))) else {
+            let (Some((index, saved)), Some(verb)) = (capture, verb.filter(|verb| EVENT_SUFFIXES.contains(verb)))
+            else {
                 continue;
             };
             let id = borrowed(event, 1)?;
             if verb == "deleted" && self.is_same_outbox {
-                self.baseline.change(DELETE, (index, id)).step(baseline::STEP)?;
+                self.baseline.execute_cached(DELETE, (index, id)).step(baseline::STEP)?;
                 continue;
             }
             let row = Members::of_event(&payload, saved.image);
             let key = row.as_ref().and_then(|row| row.select(&saved.key));
             let hash = row.filter(|_| self.is_same_outbox && saved.image != Image::Key).map(|row| row.hash());
-            self.baseline.change(UPSERT, (index, id, key, hash)).step(baseline::STEP)?;
+            self.baseline.execute_cached(UPSERT, (index, id, key, hash)).step(baseline::STEP)?;
         }
         Ok(())
     }
 
     /// Fills two tables in the baseline file: `seen` with the ids of all rows, and `changed` with the keys of those that differ.
-    fn find_changes(&self, conn: &Connection, index: i64, plan: &Plan) -> Result<()> {
+    fn find_changes(&self, conn: &Connection, index: i64, plan: &TriggerPlan) -> Result<()> {
         const STEP: &str = baseline::STEP;
         let key: Vec<String> = (1..=plan.key.len()).map(|i| format!("k{i}")).collect();
         let tables = format!(
@@ -178,8 +179,8 @@ impl Comparison<'_> {
     }
 
     /// Writes the deletions first, so that a unique value that moved to another row does not exist twice for a reader.
-    fn write_events(&self, conn: &Connection, index: i64, plan: &Plan) -> Result<Written> {
-        let types = VERBS.map(|verb| plan.event_type(verb)).join(", ");
+    fn write_events(&self, conn: &Connection, index: i64, plan: &TriggerPlan) -> Result<EventCounts> {
+        let types = EVENT_SUFFIXES.map(|verb| plan.event_type(verb)).join(", ");
         let has_no_newer_event = format!(
             "NOT EXISTS (SELECT 1 FROM outbox_events WHERE aggregate_type = {} AND aggregate_id = ?1 AND +seq > {} \
              AND event_type IN ({types}))",
@@ -187,7 +188,7 @@ impl Comparison<'_> {
             self.last_seq
         );
         let statements = |verb, data, source| {
-            plan.emit(&[Events { id: "?1".into(), event_type: plan.event_type(verb), data, source }])
+            plan.emit(&[EventQuery { id: "?1".into(), event_type: plan.event_type(verb), data, source }])
         };
 
         let gone = format!(
@@ -202,18 +203,24 @@ impl Comparison<'_> {
         let source = format!("{} AND {has_no_newer_event}", plan.row(&key));
         let snapshot = statements("snapshot", plan.data(&json, &json, &json), source);
         let snapshots = self.write_each(conn, plan, &format!("SELECT * FROM changed{index}"), &snapshot)?;
-        Ok(Written { deletions, snapshots })
+        Ok(EventCounts { deletions, snapshots })
     }
 
     /// Runs the statements of [`Plan::emit`] for each row of a query on the baseline file. Returns the number of events.
-    fn write_each(&self, conn: &Connection, plan: &Plan, query: &str, statements: &[String; 2]) -> Result<usize> {
+    fn write_each(
+        &self,
+        conn: &Connection,
+        plan: &TriggerPlan,
+        query: &str,
+        statements: &[String; 2],
+    ) -> Result<usize> {
         let mut query = self.baseline.prepare(query).step(baseline::STEP)?;
         let mut rows = query.query([]).step(baseline::STEP)?;
         let (mut next, mut written) = (rows.next().step(baseline::STEP)?, 0);
         while next.is_some() {
             self.observer.check()?;
             let tx = self.yielder.begin(conn)?;
-            if schema::changes(&tx)? != self.schema_changes
+            if schema::cookie(&tx)? != self.schema_changes
                 && current_plan(&tx, &plan.aggregate_type)?.as_ref() != Some(plan)
             {
                 return Err(StoreError::Conflict("its schema changed during the comparison".into()));
@@ -221,16 +228,16 @@ impl Comparison<'_> {
             let start = Instant::now();
             while let Some(row) = next {
                 let values = borrowed_from(row, 0)?;
-                tx.change(&statements[0], params_from_iter(&values)).step(STEP)?;
-                written += tx.change(&statements[1], params_from_iter(&values)).step(STEP)?;
+                tx.execute_cached(&statements[0], params_from_iter(&values)).step(STEP)?;
+                written += tx.execute_cached(&statements[1], params_from_iter(&values)).step(STEP)?;
                 next = rows.next().step(baseline::STEP)?;
-                if start.elapsed() >= HOLD {
+                if start.elapsed() >= TIME_BUDGET {
                     break;
                 }
             }
             tx.commit().step(STEP)?;
             self.yielder.finish();
-            std::thread::sleep(start.elapsed().min(HOLD));
+            std::thread::sleep(start.elapsed().min(TIME_BUDGET));
         }
         Ok(written)
     }
@@ -241,10 +248,10 @@ impl Comparison<'_> {
         conn: &Connection,
         saved: &SavedCapture,
         table: &str,
-        written: Result<Written>,
+        written: Result<EventCounts>,
     ) -> Result<()> {
         let is_complete = match written {
-            Ok(Written { deletions, snapshots }) => {
+            Ok(EventCounts { deletions, snapshots }) => {
                 if deletions + snapshots > 0 {
                     self.observer
                         .info(&format!("{table}: wrote events for {snapshots} changed and {deletions} deleted rows"));

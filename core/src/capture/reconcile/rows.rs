@@ -9,7 +9,7 @@ use rusqlite::{Connection, Row};
 use serde_json::value::RawValue;
 
 use crate::capture::Image;
-use crate::capture::triggers::{Plan, column};
+use crate::capture::triggers::{TriggerPlan, column};
 use crate::maintenance::Observer;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
@@ -62,7 +62,7 @@ pub(super) fn text(value: ValueRef<'_>) -> Cow<'_, str> {
 /// then the key.
 pub(super) fn scan(
     conn: &Connection,
-    plan: &Plan,
+    plan: &TriggerPlan,
     observer: &dyn Observer,
     mut visit: impl FnMut(&Row<'_>, &Members<'_>) -> Result<()>,
 ) -> Result<()> {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use serde::de::IgnoredAny;
 
-use super::{Body, MAX_DEPTH};
+use super::{EventBody, MAX_DEPTH};
 use crate::envelope::cloudevent::{decode_base64, decode_header, is_base64_encoding};
 use crate::envelope::{MEMBERS, json};
 
@@ -22,8 +22,8 @@ pub(super) struct Contents<'a> {
     /// `None` unless the payload is a structured CloudEvent.
     pub(super) attributes: Option<Attributes<'a>>,
     /// Empty if there is no envelope.
-    pub(super) envelope: Envelope<'a>,
-    pub(super) body: Body<'a>,
+    pub(super) envelope: EnvelopeFields<'a>,
+    pub(super) body: EventBody<'a>,
 }
 
 /// The identifying attributes of a structured CloudEvent. One of the wrong JSON type is `None`.
@@ -36,7 +36,7 @@ pub(super) struct Attributes<'a> {
 
 /// The identifying members of an envelope. One of the wrong JSON type is `None`.
 #[derive(Default)]
-pub(super) struct Envelope<'a> {
+pub(super) struct EnvelopeFields<'a> {
     pub(super) event_id: Option<Cow<'a, str>>,
     pub(super) event_type: Option<Cow<'a, str>>,
     pub(super) aggregate_type: Option<Cow<'a, str>>,
@@ -61,7 +61,7 @@ pub(super) fn read<'a>(payload: &'a [u8], declared: Declared<'_>) -> Contents<'a
 }
 
 fn structured<'a>(event: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>, String> {
-    event.refuse_duplicates(&["id", "source", "type", "data", "data_base64"])?;
+    event.reject_duplicates(&["id", "source", "type", "data", "data_base64"])?;
     let attributes =
         Attributes { id: event.string("id"), source: event.string("source"), event_type: event.string("type") };
     let declared = Declared {
@@ -87,10 +87,10 @@ fn structured<'a>(event: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents
 fn data<'a>(parsed: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>, String> {
     let whole = Cow::Borrowed(parsed.text);
     if !is_envelope(parsed, declared) {
-        let body = Body::Json { event: whole.clone(), data: Some(whole) };
-        return Ok(Contents { attributes: None, envelope: Envelope::default(), body });
+        let body = EventBody::Json { event: whole.clone(), data: Some(whole) };
+        return Ok(Contents { attributes: None, envelope: EnvelopeFields::default(), body });
     }
-    parsed.refuse_duplicates(&[
+    parsed.reject_duplicates(&[
         "event_id",
         "event_type",
         "aggregate_type",
@@ -98,7 +98,7 @@ fn data<'a>(parsed: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>,
         "aggregate_version",
         "data",
     ])?;
-    let envelope = Envelope {
+    let envelope = EnvelopeFields {
         event_id: parsed.string("event_id"),
         event_type: parsed.string("event_type"),
         aggregate_type: parsed.string("aggregate_type"),
@@ -108,7 +108,7 @@ fn data<'a>(parsed: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>,
     // A flat event has its data beside the envelope's members instead of in `data`.
     let is_flat = parsed.has_other_members && parsed.slot("data").is_none();
     let data = if is_flat { Some(whole.clone()) } else { parsed.get("data").map(Cow::Borrowed) };
-    Ok(Contents { attributes: None, envelope, body: Body::Json { event: whole, data } })
+    Ok(Contents { attributes: None, envelope, body: EventBody::Json { event: whole, data } })
 }
 
 fn is_envelope(parsed: &Parsed<'_>, declared: Declared<'_>) -> bool {
@@ -126,21 +126,21 @@ fn is_envelope(parsed: &Parsed<'_>, declared: Declared<'_>) -> bool {
 
 impl Contents<'_> {
     fn opaque(reason: String) -> Self {
-        Self { attributes: None, envelope: Envelope::default(), body: Body::Opaque(reason) }
+        Self { attributes: None, envelope: EnvelopeFields::default(), body: EventBody::Opaque(reason) }
     }
 
     /// Copies the result of [`data`], which has no attributes.
     fn into_owned(self) -> Contents<'static> {
         let own = |text: Cow<'_, str>| Cow::Owned(text.into_owned());
-        let Envelope { event_id, event_type, aggregate_type, aggregate_id, aggregate_version } = self.envelope;
+        let EnvelopeFields { event_id, event_type, aggregate_type, aggregate_id, aggregate_version } = self.envelope;
         let [event_id, event_type, aggregate_type, aggregate_id] =
             [event_id, event_type, aggregate_type, aggregate_id].map(|text| text.map(own));
         Contents {
             attributes: None,
-            envelope: Envelope { event_id, event_type, aggregate_type, aggregate_id, aggregate_version },
+            envelope: EnvelopeFields { event_id, event_type, aggregate_type, aggregate_id, aggregate_version },
             body: match self.body {
-                Body::Json { event, data } => Body::Json { event: own(event), data: data.map(own) },
-                Body::Opaque(reason) => Body::Opaque(reason),
+                EventBody::Json { event, data } => EventBody::Json { event: own(event), data: data.map(own) },
+                EventBody::Opaque(reason) => EventBody::Opaque(reason),
             },
         }
     }
@@ -206,7 +206,7 @@ impl<'a> Parsed<'a> {
         self.get(name).and_then(json::string)
     }
 
-    fn refuse_duplicates(&self, names: &[&str]) -> Result<(), String> {
+    fn reject_duplicates(&self, names: &[&str]) -> Result<(), String> {
         let repeated = names.iter().find(|name| self.slot(name).is_some_and(|(_, is_repeated)| is_repeated));
         repeated.map_or(Ok(()), |name| Err(format!("the member {name} is given twice")))
     }

@@ -28,162 +28,166 @@ use foldhash::HashMap;
 
 use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
 use crate::limits;
-use crate::relay::under_way::UnderWay;
+use crate::relay::under_way::InFlightMap;
 
 /// Identifies a publish request or lookup. Unique within a publisher.
-pub type Ticket = u64;
+pub type RequestId = u64;
 /// Identifies a lease (`outboxd_leases.token`).
-pub type Token = i64;
+pub type LeaseToken = i64;
 
 /// An event that is held in memory under a lease.
 #[derive(Clone, Debug)]
-pub struct Row {
+pub struct LeasedEvent {
     /// Boxed, because rows are moved often.
     pub event: Box<PendingEvent>,
-    pub token: Token,
+    pub token: LeaseToken,
     /// The time since which the event may be in transit or stored without an ack.
-    pub unknown_since: Option<Millis>,
+    pub in_doubt_since: Option<Millis>,
     /// Whether the event must be looked up in the stream before it is sent.
-    pub doubt: Doubt,
+    pub lookup: LookupState,
 }
 
 /// Whether an event must be looked up because the stream may already have it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doubt {
-    No,
-    Yes,
+pub enum LookupState {
+    NotNeeded,
+    Needed,
     /// A lookup on this connection generation did not find it. The next connection may reach a stream that has it.
-    DispelledOver(u64),
+    MissingOn(u64),
 }
 
 /// The events of a request. There is nearly always just one, which is stored inline.
-pub type Rows = smallvec::SmallVec<[Row; 1]>;
+pub type LeasedEvents = smallvec::SmallVec<[LeasedEvent; 1]>;
 
 /// Events of one aggregate that are being published or looked up.
 #[derive(Debug)]
-pub struct Flight {
-    pub lane: AggregateKey,
-    pub rows: Rows,
+pub struct InFlightRequest {
+    pub key: AggregateKey,
+    pub rows: LeasedEvents,
     pub sent_at: Millis,
     /// The generation of the connection that carries the request.
-    pub over: u64,
-    pub trip: Trip,
+    pub generation: u64,
+    pub kind: RequestKind,
 }
 
 /// What a request does, and what may be sent along with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trip {
+pub enum RequestKind {
     /// The events are looked up in the stream and not sent.
-    Look,
+    Lookup,
     /// The request may be an atomic batch or share one with other aggregates.
     Batchable,
     /// A single message outside any batch. Other requests may be in flight.
     Unbatched,
     /// A single message with no other request in flight.
-    Alone,
+    Exclusive,
 }
 
 /// What to do with a row that was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
     /// Lease it, then call [`AggregateQueues::lease_granted`] or [`AggregateQueues::lease_skipped`].
-    Take,
+    Lease,
     /// It must wait for an earlier event or a retry delay. Only its `seq` is kept.
-    Wait,
+    Deferred,
     /// It is not due yet. Only its `seq` is kept.
     Scheduled,
     /// It follows a failed event. It is dropped from memory until the aggregate is modified.
-    Held,
+    Blocked,
     /// It is already tracked or no longer pending.
     Known,
 }
 
 /// A row that is known only by its `seq` and should be read now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct RequestedRow {
     pub seq: Seq,
     /// `None` for a scheduled row.
-    pub lane: Option<AggregateKey>,
+    pub key: Option<AggregateKey>,
 }
 
 /// What keeps a queue from sending.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-enum Block {
+enum BlockState {
     #[default]
-    Free,
+    Unblocked,
     /// Rows with a `seq` of `from` or higher wait until `due`, for a retry or because the aggregate is `parked`.
     /// Earlier rows may be sent.
     Until { from: Seq, due: Millis, parked: bool },
     /// The head has failed and blocks its successors.
-    Held,
+    BehindFailed,
 }
 
 /// Whether a queue still matches its rows in the database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stale {
+enum Freshness {
     #[default]
-    No,
+    Fresh,
     /// The queue must be reloaded once it is idle.
-    Yes,
+    Stale,
     /// A reload is running. Another modification makes the queue stale again and discards the result.
-    Reading,
+    Reloading,
 }
 
 /// The unfinished events of one aggregate.
 #[derive(Debug, Default)]
-struct Lane {
+struct AggregateQueue {
     /// Leased rows that wait to be sent, in order.
-    ready: VecDeque<Row>,
-    flight: bool,
+    ready: VecDeque<LeasedEvent>,
+    has_request_in_flight: bool,
     /// The number of admitted rows whose lease is being written.
     leasing: usize,
     /// The number of rows whose update is not committed yet.
-    unsettled: usize,
+    unrecorded: usize,
     /// Rows known only by `seq`. They follow all rows in memory, except while the head waits for a retry.
-    waiting: BTreeSet<Seq>,
+    deferred: BTreeSet<Seq>,
     /// The number of `deferred` rows that are being read.
-    asked: usize,
+    requested: usize,
     /// Whether rows were dropped because `deferred` was full. The queue is then reloaded once it is empty.
     overflow: bool,
-    stale: Stale,
+    freshness: Freshness,
     /// The ID in `outboxd_touched` of the latest modification that a read has shown.
-    touched: i64,
+    last_modification: i64,
     /// The highest `seq` seen.
     tail: Seq,
-    block: Block,
+    block: BlockState,
     /// Rows up to this `seq` are sent individually, because a batch of them was rejected.
-    one_by_one_until: Seq,
-    queued: bool,
+    unbatched_until: Seq,
+    in_send_order: bool,
 }
 
-impl Lane {
-    fn nothing_under_way(&self) -> bool {
-        !self.flight && self.leasing == 0 && self.unsettled == 0 && self.ready.is_empty() && self.asked == 0
+impl AggregateQueue {
+    fn is_idle(&self) -> bool {
+        !self.has_request_in_flight
+            && self.leasing == 0
+            && self.unrecorded == 0
+            && self.ready.is_empty()
+            && self.requested == 0
     }
 
     /// Returns whether the queue's block, if any, lets this row through.
-    fn lets_pass(&self, seq: Seq) -> bool {
+    fn allows(&self, seq: Seq) -> bool {
         match &self.block {
-            Block::Free => true,
-            Block::Until { from, .. } => seq < *from,
-            Block::Held => false,
+            BlockState::Unblocked => true,
+            BlockState::Until { from, .. } => seq < *from,
+            BlockState::BehindFailed => false,
         }
     }
 
     /// Returns whether the next row can be sent now.
     fn may_send(&self) -> bool {
-        !self.flight && self.ready.front().is_some_and(|row| self.lets_pass(row.event.seq))
+        !self.has_request_in_flight && self.ready.front().is_some_and(|row| self.allows(row.event.seq))
     }
 
     /// Remembers a row by `seq`, to be read again later.
-    fn remember(&mut self, seq: Seq) {
+    fn defer(&mut self, seq: Seq) {
         self.tail = self.tail.max(seq);
-        if self.overflow && self.waiting.last().is_none_or(|last| seq > *last) {
+        if self.overflow && self.deferred.last().is_none_or(|last| seq > *last) {
             return;
         }
-        self.waiting.insert(seq);
-        if self.waiting.len() > limits::LANE_MEMORY {
-            self.waiting.pop_last();
+        self.deferred.insert(seq);
+        if self.deferred.len() > limits::AGGREGATE_QUEUE_LEN {
+            self.deferred.pop_last();
             self.overflow = true;
         }
     }
@@ -191,7 +195,7 @@ impl Lane {
 
 /// The consecutive times that an aggregate was parked.
 #[derive(Debug)]
-struct Refusal {
+struct ParkHistory {
     /// When it was first parked.
     since: Millis,
     times: u32,
@@ -200,71 +204,71 @@ struct Refusal {
 
 /// Limits and context for building a request.
 #[derive(Clone, Copy, Debug)]
-pub struct FlightRule {
+pub struct RequestOptions {
     /// The most messages per request. More than one makes it an atomic batch. A single message may still join a shared
     /// batch; see [`RequestKind`].
     pub max_messages: usize,
     /// The most bytes per batch, as counted by [`PendingEvent::weight`].
     pub max_bytes: usize,
     /// How long a row can be in doubt and still be resent without a lookup, relying on the duplicate window.
-    pub look_after: Millis,
+    pub lookup_after: Millis,
     /// The generation of the current connection.
-    pub connection: u64,
+    pub generation: u64,
 }
 
-impl FlightRule {
-    fn must_look(&self, row: &Row, now: Millis) -> bool {
-        let is_in_doubt = match row.doubt {
-            Doubt::No => false,
-            Doubt::Yes => true,
-            Doubt::DispelledOver(connection) => connection != self.connection,
+impl RequestOptions {
+    fn needs_lookup(&self, row: &LeasedEvent, now: Millis) -> bool {
+        let is_in_doubt = match row.lookup {
+            LookupState::NotNeeded => false,
+            LookupState::Needed => true,
+            LookupState::MissingOn(connection) => connection != self.generation,
         };
         // A time in the future means that the clock jumped backwards, so the real age is unknown.
-        is_in_doubt || row.unknown_since.is_some_and(|since| since > now || now - since >= self.look_after)
+        is_in_doubt || row.in_doubt_since.is_some_and(|since| since > now || now - since >= self.lookup_after)
     }
 }
 
 /// The queues of all aggregates in one publisher's partition.
 #[derive(Debug, Default)]
-pub struct Lanes {
+pub struct AggregateQueues {
     ordered: bool,
-    hold: bool,
-    lanes: HashMap<AggregateKey, Lane>,
+    block_on_failure: bool,
+    queues: HashMap<AggregateKey, AggregateQueue>,
     /// Queues with a row to send, in the order in which they became ready.
-    queue: VecDeque<AggregateKey>,
+    send_order: VecDeque<AggregateKey>,
     /// Queues that wait for a retry, by deadline.
-    due: BTreeSet<(Millis, AggregateKey)>,
+    retry_deadlines: BTreeSet<(Millis, AggregateKey)>,
     /// Parked queues, by deadline. The caller decides when to release them; see [`AggregateQueues::unpark`].
     parked: BTreeSet<(Millis, AggregateKey)>,
     /// Why each aggregate is parked. An entry remains during retries, until an event of the aggregate is stored.
-    refused: BTreeMap<AggregateKey, Refusal>,
+    park_history: BTreeMap<AggregateKey, ParkHistory>,
     /// Queues whose deferred rows can be read now.
     loadable: BTreeSet<AggregateKey>,
     /// The queue that was last taken from `loadable`.
-    last_asked: Option<AggregateKey>,
+    last_loaded: Option<AggregateKey>,
     /// Idle queues behind a failed head. They are removed when the next read begins.
-    held: Vec<AggregateKey>,
+    blocked: Vec<AggregateKey>,
     /// Queues to reload.
     stale: BTreeSet<AggregateKey>,
     scheduled: BTreeMap<Seq, Millis>,
     scheduled_due: BTreeSet<(Millis, Seq)>,
     /// Scheduled rows due at or after this time were dropped for lack of room. All retained rows are due earlier.
     scheduled_beyond: Option<Millis>,
-    flights: UnderWay<Flight>,
+    requests: InFlightMap<InFlightRequest>,
     cursor: Seq,
     rewinds: u64,
     ready_rows: usize,
     bytes: usize,
     in_flight: usize,
-    alone: bool,
+    exclusive_in_flight: bool,
     /// When the first quarantined row was read, which is soon after startup.
-    began: Option<Millis>,
+    quarantine_start: Option<Millis>,
 }
 
 /// The number of crashes with an event in flight after which the event is quarantined: delayed and sent alone.
-pub const CRASHES_BEFORE_ALONE: u32 = 3;
-const SHORTEST_SUSPICION: f64 = 1_000.0;
-const LONGEST_SUSPICION: f64 = 60_000.0;
+pub const QUARANTINE_CRASHES: u32 = 3;
+const MIN_QUARANTINE_MS: f64 = 1_000.0;
+const MAX_QUARANTINE_MS: f64 = 60_000.0;
 
 /// Returns how long after startup to delay an event that may have crashed the daemon.
 ///
@@ -272,15 +276,15 @@ const LONGEST_SUSPICION: f64 = 60_000.0;
 /// culprit are published. Events after it are not yet leased when it crashes the daemon, so that crash does not count
 /// against them. The delay grows with the number of crashes, up to a minute, which puts the culprit behind all others
 /// after the next start.
-fn suspicion(crashes: u32, seq: Seq) -> Millis {
-    let Some(extra_crashes) = crashes.checked_sub(CRASHES_BEFORE_ALONE) else { return 0 };
+fn quarantine_delay(crashes: u32, seq: Seq) -> Millis {
+    let Some(extra_crashes) = crashes.checked_sub(QUARANTINE_CRASHES) else { return 0 };
     // Fibonacci hashing spreads neighboring rows apart: multiply by 2^64 divided by the golden ratio, and keep the top
     // ten bits. Each crash uses another power of the multiplier, so that two rows that are close once do not stay close
     // and keep getting blamed together.
     let multiplier = 0x9e37_79b9_7f4a_7c15_u64.wrapping_pow(extra_crashes.saturating_add(1));
     let offset = (seq.cast_unsigned().wrapping_mul(multiplier) >> 54) as f64 / 1_024.0;
     let square = (1.0 + f64::from(extra_crashes) + offset).powi(2);
-    (LONGEST_SUSPICION * square / (square + LONGEST_SUSPICION / SHORTEST_SUSPICION - 1.0)) as Millis
+    (MAX_QUARANTINE_MS * square / (square + MAX_QUARANTINE_MS / MIN_QUARANTINE_MS - 1.0)) as Millis
 }
 
 /// Removes and returns the first entry if it is due at or before `until`.
@@ -289,31 +293,31 @@ fn pop_due<T: Ord>(deadlines: &mut BTreeSet<(Millis, T)>, until: Millis) -> Opti
     if is_due { deadlines.pop_first().map(|(_, first)| first) } else { None }
 }
 
-impl Lanes {
+impl AggregateQueues {
     /// Creates empty queues. `ordered` preserves order within an aggregate, and `block_on_failure` makes a failed event
     /// block its successors.
     pub fn new(ordered: bool, block_on_failure: bool) -> Self {
-        Self { ordered, hold: block_on_failure, ..Self::default() }
+        Self { ordered, block_on_failure, ..Self::default() }
     }
 
     /// Returns the key of an event's queue. Without ordering, every event has a queue of its own.
-    pub fn lane_key(&self, event: &PendingEvent) -> AggregateKey {
-        self.key_of(&event.key, event.seq)
+    pub fn queue_key(&self, event: &PendingEvent) -> AggregateKey {
+        self.queue_key_for(&event.key, event.seq)
     }
 
     /// Like [`AggregateQueues::queue_key`], but takes the event's aggregate and `seq`.
-    pub fn key_of(&self, aggregate: &AggregateKey, seq: Seq) -> AggregateKey {
+    pub fn queue_key_for(&self, aggregate: &AggregateKey, seq: Seq) -> AggregateKey {
         if self.ordered { aggregate.clone() } else { AggregateKey::new(&aggregate.kind, &seq.to_string()) }
     }
 
     /// Sets whether a failed event blocks its successors. A change causes all pending rows to be read again.
-    pub fn set_hold(&mut self, block_on_failure: bool) {
-        if self.hold != block_on_failure {
-            self.hold = block_on_failure;
+    pub fn set_block_on_failure(&mut self, block_on_failure: bool) {
+        if self.block_on_failure != block_on_failure {
+            self.block_on_failure = block_on_failure;
             self.rewind();
             // A queue may have dropped rows behind a failed event, and would treat them as known until it is reloaded.
-            for key in self.lanes.keys().cloned().collect::<Vec<_>>() {
-                self.touch(&key);
+            for key in self.queues.keys().cloned().collect::<Vec<_>>() {
+                self.invalidate(&key);
             }
         }
     }
@@ -350,35 +354,35 @@ impl Lanes {
 
     /// Returns the number of parked aggregates, including those that are being retried.
     pub fn parked(&self) -> usize {
-        self.refused.len()
+        self.park_history.len()
     }
 
     /// Returns whether the limit on queues is reached, so that reading ahead must wait.
     pub fn is_full(&self) -> bool {
-        self.lanes.len() >= limits::LANES
+        self.queues.len() >= limits::AGGREGATE_QUEUES
     }
 
     /// Returns whether no row is being read, leased, sent or recorded.
-    pub fn is_quiet(&self) -> bool {
-        self.flights.is_empty() && self.lanes.values().all(Lane::nothing_under_way)
+    pub fn is_idle(&self) -> bool {
+        self.requests.is_empty() && self.queues.values().all(AggregateQueue::is_idle)
     }
 
     /// Returns how many times in a row this aggregate was parked.
-    pub fn parked_before(&self, key: &AggregateKey) -> u32 {
-        self.refused.get(key).map_or(0, |history| history.times)
+    pub fn times_parked(&self, key: &AggregateKey) -> u32 {
+        self.park_history.get(key).map_or(0, |history| history.times)
     }
 
     /// Returns up to `limit` parked aggregates, each with the time it was first parked and the latest reason.
     pub fn parked_list(&self, limit: usize) -> Vec<(AggregateKey, Millis, String)> {
         let summarize =
-            |(key, history): (&AggregateKey, &Refusal)| (key.clone(), history.since, history.reason.clone());
-        self.refused.iter().take(limit).map(summarize).collect()
+            |(key, history): (&AggregateKey, &ParkHistory)| (key.clone(), history.since, history.reason.clone());
+        self.park_history.iter().take(limit).map(summarize).collect()
     }
 
     /// Returns when the next retry or scheduled row is due. For parked aggregates, see
     /// [`AggregateQueues::next_unpark`].
     pub fn next_due(&self) -> Option<Millis> {
-        let queue = self.due.first().map(|(due, _)| *due);
+        let queue = self.retry_deadlines.first().map(|(due, _)| *due);
         let scheduled = self.scheduled_due.first().map(|(due, _)| *due);
         queue.into_iter().chain(scheduled).min()
     }
@@ -389,83 +393,83 @@ impl Lanes {
     }
 
     /// Removes and returns a queue's leased rows. They are deferred, along with the rows in `also_defer`.
-    fn empty(&mut self, key: &AggregateKey, also_defer: &[Seq]) -> Vec<Row> {
-        let Some(queue) = self.lanes.get_mut(key) else { return Vec::new() };
-        let rows: Vec<Row> = queue.ready.drain(..).collect();
+    fn evict_ready_rows(&mut self, key: &AggregateKey, also_defer: &[Seq]) -> Vec<LeasedEvent> {
+        let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
+        let rows: Vec<LeasedEvent> = queue.ready.drain(..).collect();
         self.ready_rows -= rows.len();
-        self.bytes -= rows.iter().map(|row| row.event.weight()).sum::<usize>();
+        self.bytes -= rows.iter().map(|row| row.event.approx_size()).sum::<usize>();
         for seq in also_defer.iter().copied().chain(rows.iter().map(|row| row.event.seq)) {
-            queue.remember(seq);
+            queue.defer(seq);
         }
         rows
     }
 
     fn block(&mut self, key: &AggregateKey, from: Seq, due: Millis, parked: bool) {
         self.unblock(key);
-        if let Some(queue) = self.lanes.get_mut(key) {
-            queue.block = Block::Until { from, due, parked };
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.block = BlockState::Until { from, due, parked };
         }
     }
 
-    fn refuse(&mut self, key: &AggregateKey, now: Millis, reason: String) {
-        let first = || Refusal { since: now, times: 0, reason: String::new() };
-        let history = self.refused.entry(key.clone()).or_insert_with(first);
+    fn record_park(&mut self, key: &AggregateKey, now: Millis, reason: String) {
+        let first = || ParkHistory { since: now, times: 0, reason: String::new() };
+        let history = self.park_history.entry(key.clone()).or_insert_with(first);
         history.times = history.times.saturating_add(1);
         history.reason = reason;
     }
 
-    fn forget(&mut self, key: &AggregateKey) {
-        self.lanes.remove(key);
-        self.refused.remove(key);
+    fn remove_queue(&mut self, key: &AggregateKey) {
+        self.queues.remove(key);
+        self.park_history.remove(key);
     }
 
     /// Lets a blocked queue become due. This is separate from `block` because row updates may have to commit first.
-    fn arm(&mut self, key: &AggregateKey) {
-        if let Some(Block::Until { due, parked, .. }) = self.lanes.get(key).map(|queue| &queue.block) {
-            let deadlines = if *parked { &mut self.parked } else { &mut self.due };
+    fn start_block_timer(&mut self, key: &AggregateKey) {
+        if let Some(BlockState::Until { due, parked, .. }) = self.queues.get(key).map(|queue| &queue.block) {
+            let deadlines = if *parked { &mut self.parked } else { &mut self.retry_deadlines };
             deadlines.insert((*due, key.clone()));
         }
     }
 
     fn unblock(&mut self, key: &AggregateKey) {
-        let Some(queue) = self.lanes.get_mut(key) else { return };
-        if let Block::Until { due, parked, .. } = queue.block {
-            let deadlines = if parked { &mut self.parked } else { &mut self.due };
+        let Some(queue) = self.queues.get_mut(key) else { return };
+        if let BlockState::Until { due, parked, .. } = queue.block {
+            let deadlines = if parked { &mut self.parked } else { &mut self.retry_deadlines };
             deadlines.remove(&(due, key.clone()));
-            queue.block = Block::Free;
+            queue.block = BlockState::Unblocked;
         }
     }
 
     /// Determines what a queue does after a change: send, read deferred rows, reload or be removed.
-    fn tidy(&mut self, key: &AggregateKey) {
-        let Some(queue) = self.lanes.get_mut(key) else { return };
-        if !queue.queued && queue.may_send() {
-            queue.queued = true;
-            self.queue.push_back(key.clone());
+    fn reschedule(&mut self, key: &AggregateKey) {
+        let Some(queue) = self.queues.get_mut(key) else { return };
+        if !queue.in_send_order && queue.may_send() {
+            queue.in_send_order = true;
+            self.send_order.push_back(key.clone());
         }
-        let idle = queue.nothing_under_way();
-        if queue.stale != Stale::No {
+        let idle = queue.is_idle();
+        if queue.freshness != Freshness::Fresh {
             self.loadable.remove(key);
-            if idle && queue.stale == Stale::Yes {
+            if idle && queue.freshness == Freshness::Stale {
                 self.unblock(key);
                 self.stale.insert(key.clone());
             }
             return;
         }
-        if queue.block == Block::Held {
+        if queue.block == BlockState::BehindFailed {
             if idle {
-                self.held.push(key.clone());
+                self.blocked.push(key.clone());
             }
             return;
         }
-        let unblocked = queue.block == Block::Free;
-        if queue.asked == 0 && queue.waiting.first().is_some_and(|seq| queue.lets_pass(*seq)) {
+        let unblocked = queue.block == BlockState::Unblocked;
+        if queue.requested == 0 && queue.deferred.first().is_some_and(|seq| queue.allows(*seq)) {
             self.loadable.insert(key.clone());
         } else if unblocked && idle && queue.overflow {
-            queue.stale = Stale::Yes;
+            queue.freshness = Freshness::Stale;
             self.stale.insert(key.clone());
-        } else if unblocked && idle && queue.waiting.is_empty() {
-            self.forget(key);
+        } else if unblocked && idle && queue.deferred.is_empty() {
+            self.remove_queue(key);
         }
     }
 }

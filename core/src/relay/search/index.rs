@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::{Range, RangeInclusive};
 
-use crate::relay::stream::Sought;
+use crate::relay::stream::LookupRequest;
 
 /// The most entries of each kind that an index keeps, about 10 MB in all.
 pub(super) const CAPACITY: usize = 100_000;
 
 /// Where a message is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Location {
+pub struct MessageLocation {
     pub stream_seq: u64,
     /// The total bytes of its subject, headers and payload.
     pub size: usize,
@@ -22,11 +22,11 @@ pub struct Location {
 
 /// The locations of message IDs with a common prefix, within the scanned ranges of one stream.
 #[derive(Debug)]
-pub struct Index {
-    created: String,
+pub struct SearchIndex {
+    stream_created: String,
     prefix: String,
     /// Keyed by the hash of the message ID. A collision only costs a read.
-    locations: BTreeSet<(u64, Location)>,
+    locations: BTreeSet<(u64, MessageLocation)>,
     /// Start and exclusive end of the ranges whose messages are all recorded. They neither overlap nor touch.
     covered: BTreeMap<u64, u64>,
     /// For a message id, a range that does not hold it.
@@ -35,13 +35,13 @@ pub struct Index {
     highest: u64,
 }
 
-impl Index {
+impl SearchIndex {
     /// Creates an empty index for the source of these messages, in the stream that was created at `created`.
-    pub fn new(created: &str, requests: &[Sought]) -> Self {
+    pub fn new(created: &str, requests: &[LookupRequest]) -> Self {
         let source = requests.first().and_then(|request| request.msg_id.split_inclusive(':').next());
         let prefix = source.filter(|source| requests.iter().all(|request| request.msg_id.starts_with(source)));
         Self {
-            created: created.to_owned(),
+            stream_created: created.to_owned(),
             prefix: prefix.unwrap_or_default().to_owned(),
             locations: BTreeSet::new(),
             covered: BTreeMap::new(),
@@ -51,8 +51,8 @@ impl Index {
     }
 
     /// Returns whether this index can be used to search that stream for these messages.
-    pub fn serves(&self, created: &str, requests: &[Sought]) -> bool {
-        self.created == created && requests.iter().all(|request| request.msg_id.starts_with(&self.prefix))
+    pub fn applies_to(&self, created: &str, requests: &[LookupRequest]) -> bool {
+        self.stream_created == created && requests.iter().all(|request| request.msg_id.starts_with(&self.prefix))
     }
 
     /// Returns the highest sequence that was read. If the stream ends below it, the stream has lost messages and the
@@ -63,7 +63,7 @@ impl Index {
 
     /// Empties a full index. Call it before a range is recorded, not between [`SearchIndex::record`] and
     /// [`SearchIndex::cover`].
-    pub fn make_room(&mut self) {
+    pub fn clear_if_full(&mut self) {
         if self.locations.len().max(self.covered.len()) >= CAPACITY {
             self.locations.clear();
             self.covered.clear();
@@ -71,7 +71,7 @@ impl Index {
     }
 
     /// Records a stored message.
-    pub fn record(&mut self, msg_id: &str, location: Location) {
+    pub fn record(&mut self, msg_id: &str, location: MessageLocation) {
         if msg_id.starts_with(&self.prefix) {
             self.locations.insert((hash(msg_id), location));
         }
@@ -94,9 +94,9 @@ impl Index {
         (start <= end).then_some(start..=end)
     }
 
-    pub(super) fn locations(&self, msg_id: &str) -> impl Iterator<Item = Location> {
+    pub(super) fn locations(&self, msg_id: &str) -> impl Iterator<Item = MessageLocation> {
         let hash = hash(msg_id);
-        let from_lowest = self.locations.range((hash, Location { stream_seq: 0, size: 0 })..);
+        let from_lowest = self.locations.range((hash, MessageLocation { stream_seq: 0, size: 0 })..);
         from_lowest.take_while(move |(other, _)| *other == hash).map(|(_, location)| *location)
     }
 

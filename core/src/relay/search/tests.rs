@@ -3,19 +3,19 @@ use super::*;
 
 const CREATED: &str = "2026-01-01T00:00:00Z";
 
-fn lookup(id: &str, lower_bound: u64) -> Sought {
+fn lookup(id: &str, lower_bound: u64) -> LookupRequest {
     let (subjects, stream_created) = (vec!["events.a".into()], CREATED.into());
-    Sought { subjects, msg_id: format!("s:{id}"), event: "{}".into(), floor: lower_bound, stream_created }
+    LookupRequest { subjects, msg_id: format!("s:{id}"), payload: "{}".into(), lower_bound, stream_created }
 }
 
-fn at(stream_seq: u64) -> Location {
-    Location { stream_seq, size: 2 }
+fn at(stream_seq: u64) -> MessageLocation {
+    MessageLocation { stream_seq, size: 2 }
 }
 
 #[test]
 fn message_is_missing_only_after_a_scan_to_the_end() {
     let requests = [lookup("a", 10), lookup("b", 500)];
-    let mut search = Search::new(CREATED, 900, &requests);
+    let mut search = StreamSearch::new(CREATED, 900, &requests);
     assert_eq!(search.next(), Some(11));
     search.compare(12, "s:a", b"{}");
     assert_eq!(search.next(), Some(501), "no remaining message can be stored in between");
@@ -23,74 +23,74 @@ fn message_is_missing_only_after_a_scan_to_the_end() {
     assert_eq!(search.next(), Some(900));
     search.advance(901);
     assert_eq!(search.next(), None);
-    assert_eq!(search.into_places(), [Whereabouts::Stored { stream_seq: 12 }, Whereabouts::Missing]);
+    assert_eq!(search.into_results(), [LookupResult::Stored { stream_seq: 12 }, LookupResult::Missing]);
 }
 
 #[test]
 fn invalid_lower_bound_starts_the_search_at_the_beginning() {
-    assert_eq!(Search::new("later", 900, &[lookup("a", 10)]).next(), Some(1));
-    assert_eq!(Search::new(CREATED, 9, &[lookup("a", 10)]).next(), Some(1));
-    assert_eq!(Search::new(CREATED, 10, &[lookup("a", 10)]).next(), None);
+    assert_eq!(StreamSearch::new("later", 900, &[lookup("a", 10)]).next(), Some(1));
+    assert_eq!(StreamSearch::new(CREATED, 9, &[lookup("a", 10)]).next(), Some(1));
+    assert_eq!(StreamSearch::new(CREATED, 10, &[lookup("a", 10)]).next(), None);
 }
 
 #[test]
 fn matching_payload_wins_over_an_earlier_collision() {
     let requests = [lookup("a", 0), lookup("b", 0)];
-    let mut search = Search::new(CREATED, 9, &requests);
+    let mut search = StreamSearch::new(CREATED, 9, &requests);
     for (seq, id, body) in [(1, "s:a", "other"), (2, "s:b", "other"), (3, "s:a", "{}"), (4, "s:b", "third")] {
         search.compare(seq, id, body.as_bytes());
     }
-    let results = search.into_places();
-    assert_eq!(results[0], Whereabouts::Stored { stream_seq: 3 });
-    assert!(matches!(results[1], Whereabouts::Differs { stream_seq: 2, .. }), "{results:?}");
+    let results = search.into_results();
+    assert_eq!(results[0], LookupResult::Stored { stream_seq: 3 });
+    assert!(matches!(results[1], LookupResult::Collision { stream_seq: 2, .. }), "{results:?}");
 }
 
 #[test]
 fn search_reads_only_what_the_index_does_not_cover() {
     let requests = [lookup("a", 0), lookup("b", 0)];
-    let mut index = Index::new(CREATED, &requests);
+    let mut index = SearchIndex::new(CREATED, &requests);
     index.record("s:a", at(25));
     [20..30, 40..50, 30..35].into_iter().for_each(|range| index.cover(range));
-    let mut search = Search::new(CREATED, 60, &requests);
-    assert_eq!(search.step(&index), Step::Fetch(vec![at(25)]));
+    let mut search = StreamSearch::new(CREATED, 60, &requests);
+    assert_eq!(search.step(&index), SearchStep::Fetch(vec![at(25)]));
     search.dismiss(25);
     for gap in [1..=19, 35..=39, 50..=60] {
-        assert_eq!(search.step(&index), Step::Scan(gap.clone()));
+        assert_eq!(search.step(&index), SearchStep::Scan(gap.clone()));
         index.cover(*gap.start()..gap.end() + 1);
     }
-    assert_eq!(search.step(&index), Step::Done);
+    assert_eq!(search.step(&index), SearchStep::Done);
     assert_eq!(index.highest(), 60);
 }
 
 #[test]
 fn index_applies_to_one_source_in_one_stream() {
     let ours = [lookup("a", 0)];
-    let mut index = Index::new(CREATED, &ours);
+    let mut index = SearchIndex::new(CREATED, &ours);
     index.record("other:a", at(1));
     assert_eq!(index.locations("other:a").count(), 0);
-    assert!(index.serves(CREATED, &[lookup("b", 0)]));
-    assert!(!index.serves("later", &ours));
-    assert!(!index.serves(CREATED, &[Sought { msg_id: "other:a".into(), ..lookup("a", 0) }]));
+    assert!(index.applies_to(CREATED, &[lookup("b", 0)]));
+    assert!(!index.applies_to("later", &ours));
+    assert!(!index.applies_to(CREATED, &[LookupRequest { msg_id: "other:a".into(), ..lookup("a", 0) }]));
 }
 
 #[test]
 fn suspended_search_keeps_its_progress_when_the_index_overflows() {
     let (read, last) = (CAPACITY as u64, 2 * CAPACITY as u64);
     let first = [lookup("a", 5)];
-    let mut index = Index::new(CREATED, &first);
+    let mut index = SearchIndex::new(CREATED, &first);
     (6..read + 6).for_each(|seq| index.record(&format!("s:{seq}"), at(seq)));
     index.cover(6..read + 6);
-    let mut search = Search::new(CREATED, last, &first);
-    assert_eq!(search.step(&index), Step::Scan(read + 6..=last));
-    index.make_room();
+    let mut search = StreamSearch::new(CREATED, last, &first);
+    assert_eq!(search.step(&index), SearchStep::Scan(read + 6..=last));
+    index.clear_if_full();
     assert_eq!(index.first_gap(1, last), Some(1..=last));
 
     // Progress above a lower bound says nothing about the sequences below it.
     for (lower_bound, next) in [(5, read + 6), (2, 3)] {
         search.suspend(&mut index);
         let again = [lookup("a", lower_bound)];
-        let mut resumed = Search::new(CREATED, last, &again);
+        let mut resumed = StreamSearch::new(CREATED, last, &again);
         resumed.resume(&mut index);
-        assert_eq!(resumed.step(&index), Step::Scan(next..=last));
+        assert_eq!(resumed.step(&index), SearchStep::Scan(next..=last));
     }
 }

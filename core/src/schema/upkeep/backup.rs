@@ -14,15 +14,15 @@ use rusqlite::backup::{Backup, StepResult};
 use crate::outbox::rewound;
 use crate::schema::{self, ddl};
 use crate::sqlite::access;
-use crate::sqlite::connection::{self, Access, Settings, sidecar};
+use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::integrity::{self, Depth};
+use crate::sqlite::integrity::{self, CheckDepth};
 
 const STEP: &str = "copy the database";
 
 /// A completed backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Copied {
+pub struct BackupReport {
     pub file: PathBuf,
     pub bytes: u64,
     pub events: u64,
@@ -36,9 +36,9 @@ pub struct Copied {
 ///
 /// # Errors
 /// Returns [`StoreError::Refused`] if the file already exists or the backup is corrupt.
-pub fn backup(path: &Path, file: &Path) -> Result<Copied> {
-    let source = connection::open(path, Access::Read, &Settings::default())?.conn;
-    let mut copied = copy(&source, file, |part| access::make_copy(part, path))?;
+pub fn backup(path: &Path, file: &Path) -> Result<BackupReport> {
+    let source = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
+    let mut copied = copy(&source, file, |part| access::create_like(part, path))?;
     let mode = |path: &Path| fs::metadata(path).map_or(0, |meta| meta.mode());
     if mode(file) & !mode(path) & 0o066 != 0 {
         copied.notes.push(format!(
@@ -50,30 +50,31 @@ pub fn backup(path: &Path, file: &Path) -> Result<Copied> {
 }
 
 /// Like [`backup`], for a source that is itself a backup.
-pub(crate) fn copy_backup(backup: &Path, file: &Path) -> Result<Copied> {
-    let resolved = fs::canonicalize(backup).map_err(|_| StoreError::unseen(backup))?;
-    let before = fs::metadata(&resolved).map_err(|_| StoreError::unseen(backup))?;
+pub(crate) fn copy_backup(backup: &Path, file: &Path) -> Result<BackupReport> {
+    let resolved = fs::canonicalize(backup).map_err(|_| StoreError::missing_or_inaccessible(backup))?;
+    let before = fs::metadata(&resolved).map_err(|_| StoreError::missing_or_inaccessible(backup))?;
     if !before.is_file() {
         return Err(StoreError::Unsuitable { path: backup.into(), why: "it is not a regular file".into() });
     }
     // FAT and exFAT report every file as executable. Such a mode says nothing about who may use the database.
-    let is_elsewhere = fs::metadata(connection::folder(file)).is_ok_and(|folder| folder.dev() != before.dev());
+    let is_elsewhere = fs::metadata(connection::parent_dir(file)).is_ok_and(|folder| folder.dev() != before.dev());
     let has_no_permissions = is_elsewhere && before.mode() & 0o100 != 0;
-    let create =
-        |part: &Path| if has_no_permissions { access::make_new(part) } else { access::make_copy(part, backup) };
+    let create = |part: &Path| {
+        if has_no_permissions { access::create_database_file(part) } else { access::create_like(part, backup) }
+    };
 
     let has_journal = || ["-wal", "-journal"].iter().any(|suffix| sidecar(&resolved, suffix).exists());
     if has_journal() {
         // The WAL or journal may hold commits, or a program may have the file open. Only an ordinary connection handles
         // both.
-        let source = connection::connect(&resolved, Access::Read, &Settings::default())?;
+        let source = connection::connect(&resolved, Access::Read, &ConnectionSettings::default())?;
         return copy(&source, file, create);
     }
     // An immutable file is read without locks and without creating a -wal or -shm, so read-only media work too.
     let source = Connection::open(connection::uri(&resolved, Access::Read) + "&immutable=1").step("open the backup");
     let source = source
-        .and_then(|conn| connection::configure(&conn, Access::Read, &Settings::default()).map(|()| conn))
-        .map_err(|error| error.of_file(backup))?;
+        .and_then(|conn| connection::configure(&conn, Access::Read, &ConnectionSettings::default()).map(|()| conn))
+        .map_err(|error| error.with_path(backup))?;
     let copied = copy(&source, file, create)?;
     let version = |meta: &fs::Metadata| (meta.len(), meta.modified().ok());
     if has_journal() || !fs::metadata(&resolved).is_ok_and(|after| version(&after) == version(&before)) {
@@ -85,7 +86,7 @@ pub(crate) fn copy_backup(backup: &Path, file: &Path) -> Result<Copied> {
 }
 
 /// Writes, checks and renames a temporary file. `create` creates it empty, with its final permissions.
-fn copy(source: &Connection, file: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<Copied> {
+fn copy(source: &Connection, file: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<BackupReport> {
     let io = |e: io::Error| StoreError::Refused(format!("cannot write the backup {}: {e}", file.display()));
     if file.symlink_metadata().is_ok() {
         return Err(StoreError::Refused(format!(
@@ -103,8 +104,8 @@ fn copy(source: &Connection, file: &Path, create: impl FnOnce(&Path) -> io::Resu
         let _ = fs::remove_file(sidecar(&part, suffix));
     }
     let (events, notes) = named?;
-    sync_folder(file).map_err(io)?;
-    Ok(Copied { file: file.into(), bytes: fs::metadata(file).map_or(0, |meta| meta.len()), events, notes })
+    sync_parent_dir(file).map_err(io)?;
+    Ok(BackupReport { file: file.into(), bytes: fs::metadata(file).map_or(0, |meta| meta.len()), events, notes })
 }
 
 /// `VACUUM INTO` leaves out free pages, and the deleted data in them. But it has to compile the schema, which fails if that needs
@@ -134,7 +135,7 @@ fn open_part(part: &Path) -> Result<Connection> {
         "PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = MEMORY; PRAGMA ignore_check_constraints = ON";
     let conn = Connection::open(unlocked_uri(part)).step(STEP)?;
     conn.execute_batch(SETUP).step(STEP)?;
-    connection::configure(&conn, Access::Write, &Settings::default())?;
+    connection::configure(&conn, Access::Write, &ConnectionSettings::default())?;
     Ok(conn)
 }
 
@@ -145,10 +146,10 @@ fn finish(part: &Path) -> Result<(u64, Vec<String>)> {
     // A file may lack our tables, or have those of a classic outbox.
     let has_table = |table| schema::columns(&copy, table).map(|columns| !columns.is_empty()).step(STEP);
     if has_table("outboxd_suspects")? {
-        rewound::mark_copy(&copy)?;
+        rewound::mark_as_backup(&copy)?;
     }
-    let report = integrity::check(&copy, Depth::Quick)?;
-    if let Some(damage) = report.damage.first() {
+    let report = integrity::check(&copy, CheckDepth::Quick)?;
+    if let Some(damage) = report.corruption.first() {
         return Err(StoreError::Refused(format!("the backup is corrupt: {damage}")));
     }
     let inconsistent = report.inconsistent.iter().map(|found| format!("{}; see `outboxd db check`", found.detail));
@@ -172,8 +173,8 @@ fn link_or_rename(part: &Path, file: &Path) -> io::Result<()> {
 }
 
 /// Syncs the directory that holds `file`, if its file system can.
-pub(crate) fn sync_folder(file: &Path) -> io::Result<()> {
-    match File::open(connection::folder(file))?.sync_all() {
+pub(crate) fn sync_parent_dir(file: &Path) -> io::Result<()> {
+    match File::open(connection::parent_dir(file))?.sync_all() {
         Err(e) if matches!(e.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
         other => other,
     }

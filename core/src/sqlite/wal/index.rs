@@ -8,7 +8,7 @@ pub const READ_MARKS: usize = 5;
 
 /// The parsed fields of the header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Header {
+pub struct WalIndexHeader {
     /// Counts commits, and wraps around.
     pub commits: u32,
     /// Committed frames in the WAL.
@@ -19,7 +19,7 @@ pub struct Header {
     marks: [u32; READ_MARKS],
 }
 
-impl Header {
+impl WalIndexHeader {
     /// Bytes from the start of the file to the end of the read marks.
     pub const SIZE: usize = 120;
 
@@ -51,7 +51,7 @@ mod tests {
     use rusqlite::Connection;
 
     use super::*;
-    use crate::sqlite::holders::Holders;
+    use crate::sqlite::holders::LockInspector;
 
     #[test]
     fn header_agrees_with_sqlite() {
@@ -60,11 +60,11 @@ mod tests {
             let conn = Connection::open(dir.path().join("a.db")).unwrap();
             let setup = format!("PRAGMA page_size = {page_size}; PRAGMA journal_mode = WAL; CREATE TABLE t (a)");
             conn.execute_batch(&setup).unwrap();
-            let holders = Holders::of(&dir.path().join("a.db-shm"));
+            let holders = LockInspector::new(&dir.path().join("a.db-shm"));
             let before = holders.header();
             let reader = Connection::open(dir.path().join("a.db")).unwrap();
             reader.execute_batch("BEGIN; SELECT * FROM t").unwrap();
-            let current = |header: Header| (0..READ_MARKS).filter(|mark| header.is_current(*mark)).count();
+            let current = |header: WalIndexHeader| (0..READ_MARKS).filter(|mark| header.is_current(*mark)).count();
             assert_eq!(current(holders.header()), 1);
 
             conn.execute_batch("INSERT INTO t VALUES (1)").unwrap();

@@ -9,9 +9,9 @@ use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::holders::Holders;
-use crate::sqlite::statements::Statements;
-use crate::sqlite::writes::yielding::{Decision, LONGEST_DELAY, Policy};
+use crate::sqlite::holders::LockInspector;
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::writes::yielding::{MAX_DELAY, YieldDecision, YieldPolicy};
 
 /// Pause between two checks of the locks.
 const POLL: Duration = Duration::from_micros(200);
@@ -23,8 +23,8 @@ const UNKNOWN_SCHEMA: i64 = i64::MIN;
 /// the commit.
 #[derive(Debug)]
 pub struct Yielder {
-    holders: Holders,
-    policy: Mutex<Policy>,
+    holders: LockInspector,
+    policy: Mutex<YieldPolicy>,
     /// The schema version that the connection has parsed.
     parsed_schema: AtomicI64,
 }
@@ -33,8 +33,8 @@ impl Yielder {
     /// A connection to `database`, which must be a canonical path, has to stay open for as long as the result is used.
     pub fn new(database: &Path) -> Self {
         Self {
-            holders: Holders::of(&sidecar(database, "-shm")),
-            policy: Mutex::new(Policy::new(Instant::now())),
+            holders: LockInspector::new(&sidecar(database, "-shm")),
+            policy: Mutex::new(YieldPolicy::new(Instant::now())),
             parsed_schema: AtomicI64::new(UNKNOWN_SCHEMA),
         }
     }
@@ -61,8 +61,8 @@ impl Yielder {
                 let tx =
                     Transaction::new_unchecked(conn, TransactionBehavior::Immediate).step("begin a transaction")?;
                 // Unlike a query, this pragma does not load the schema.
-                let version = tx.one("PRAGMA schema_version", [], |r| r.get(0)).step("begin a transaction")?;
-                if self.parsed_schema.swap(version, Ordering::Relaxed) != version && started.elapsed() < LONGEST_DELAY {
+                let version = tx.fetch_one("PRAGMA schema_version", [], |r| r.get(0)).step("begin a transaction")?;
+                if self.parsed_schema.swap(version, Ordering::Relaxed) != version && started.elapsed() < MAX_DELAY {
                     drop(tx);
                     // If the schema cannot be loaded, the caller's own statements report the error.
                     let _ = conn.exists("SELECT 1 FROM sqlite_master", []);
@@ -89,7 +89,7 @@ impl Yielder {
             // A reader that begins between the check and the end of the commit fails. This leaves one frame for the commit.
             tx.cache_flush().step("write to the WAL")?;
         }
-        let may_commit = self.policy().before_commit(self.holders.locks(), Instant::now()) == Decision::Proceed;
+        let may_commit = self.policy().before_commit(self.holders.locks(), Instant::now()) == YieldDecision::Proceed;
         if !may_commit {
             // Rolling back a schema change discards the parsed schema.
             self.parsed_schema.store(UNKNOWN_SCHEMA, Ordering::Relaxed);
@@ -113,10 +113,10 @@ impl Yielder {
     }
 
     fn may_write(&self) -> bool {
-        self.policy().before_write(self.holders.locks(), Instant::now()) == Decision::Proceed
+        self.policy().before_write(self.holders.locks(), Instant::now()) == YieldDecision::Proceed
     }
 
-    fn policy(&self) -> MutexGuard<'_, Policy> {
+    fn policy(&self) -> MutexGuard<'_, YieldPolicy> {
         self.policy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

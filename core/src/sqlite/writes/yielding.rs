@@ -20,9 +20,9 @@ const BASE: i64 = 250_000;
 const MAX: i64 = 1_000_000;
 /// Extra waiting time after a schema change, and how long it remains available.
 const GRACE: i64 = 5_000_000;
-const GRACE_LASTS: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The longest delay of one write, however often the schema changes.
-pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(10);
+pub(super) const MAX_DELAY: Duration = Duration::from_secs(10);
 /// The lowest level to which the budget refills.
 const MIN: i64 = 1_000;
 /// A sleep may take longer than the budget allowed. This much of the excess is charged.
@@ -40,7 +40,7 @@ const QUIET: Duration = Duration::from_millis(2);
 
 /// The locks of other processes at one instant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Locks {
+pub struct LockState {
     /// Identifies the latest snapshot.
     pub snapshot: u32,
     /// Bit set of the read marks that are held on the latest snapshot.
@@ -53,7 +53,7 @@ pub struct Locks {
 
 /// What a write does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum YieldDecision {
     Proceed,
     /// Release the write lock if it is held, and check again shortly.
     Yield,
@@ -61,7 +61,7 @@ pub enum Decision {
 
 /// The waiting budget and the state of the current write.
 #[derive(Debug)]
-pub struct Policy {
+pub struct YieldPolicy {
     budget: i64,
     refill_level: i64,
     refilled_at: Instant,
@@ -69,12 +69,12 @@ pub struct Policy {
     grace_until: Instant,
     /// The latest snapshot, and when it was first seen unless it is our own commit.
     latest: Option<(u32, Option<Instant>)>,
-    write: Option<Write>,
+    write: Option<PendingWrite>,
 }
 
 /// A write between its first check and [`YieldPolicy::finish`].
 #[derive(Debug)]
-struct Write {
+struct PendingWrite {
     decided_at: Instant,
     /// The time charged for it.
     delay: i64,
@@ -94,7 +94,7 @@ struct Readers {
     waited: i64,
 }
 
-impl Policy {
+impl YieldPolicy {
     pub fn new(now: Instant) -> Self {
         Self {
             budget: BASE,
@@ -114,11 +114,11 @@ impl Policy {
 
     /// Records that another process has changed the schema.
     pub fn schema_changed(&mut self, now: Instant) {
-        (self.grace, self.grace_until) = (GRACE, now + GRACE_LASTS);
+        (self.grace, self.grace_until) = (GRACE, now + GRACE_PERIOD);
     }
 
     /// Decides whether to write. Called before the write lock is taken, and again once it is held.
-    pub fn before_write(&mut self, locks: Locks, now: Instant) -> Decision {
+    pub fn before_write(&mut self, locks: LockState, now: Instant) -> YieldDecision {
         let mut write = self.resume(now);
         // The busy handler waits for a writer. That is not charged, because the write would have to wait in any case.
         write.is_yielding = !write.gave_up && !locks.is_writing && {
@@ -130,7 +130,7 @@ impl Policy {
     }
 
     /// Decides whether to commit. The work that a rollback discards is charged like a wait.
-    pub fn before_commit(&mut self, locks: Locks, now: Instant) -> Decision {
+    pub fn before_commit(&mut self, locks: LockState, now: Instant) -> YieldDecision {
         let started = self.write.as_ref().map_or(now, |write| write.decided_at);
         let mut write = self.resume(now);
         write.is_yielding = !write.gave_up && locks.current != 0;
@@ -157,10 +157,17 @@ impl Policy {
     }
 
     /// Takes the write in progress and charges its last wait, or starts a new one.
-    fn resume(&mut self, now: Instant) -> Write {
+    fn resume(&mut self, now: Instant) -> PendingWrite {
         let Some(mut write) = self.write.take() else {
             self.refill(now);
-            return Write { decided_at: now, delay: 0, is_yielding: false, readers: None, useful: 0, gave_up: false };
+            return PendingWrite {
+                decided_at: now,
+                delay: 0,
+                is_yielding: false,
+                readers: None,
+                useful: 0,
+                gave_up: false,
+            };
         };
         let elapsed = micros(now - std::mem::replace(&mut write.decided_at, now));
         if write.is_yielding {
@@ -172,7 +179,7 @@ impl Policy {
         write
     }
 
-    fn observe(&mut self, write: &mut Write, locks: Locks, now: Instant) {
+    fn observe(&mut self, write: &mut PendingWrite, locks: LockState, now: Instant) {
         if self.latest.is_none_or(|(known, _)| known != locks.snapshot) {
             self.latest = Some((locks.snapshot, Some(now)));
         }
@@ -192,16 +199,16 @@ impl Policy {
         }
     }
 
-    fn decide(&mut self, mut write: Write) -> Decision {
-        let is_spent = (self.budget <= 0 && self.grace == 0) || write.delay >= micros(LONGEST_DELAY);
+    fn decide(&mut self, mut write: PendingWrite) -> YieldDecision {
+        let is_spent = (self.budget <= 0 && self.grace == 0) || write.delay >= micros(MAX_DELAY);
         write.gave_up |= write.is_yielding && is_spent;
         write.is_yielding &= !write.gave_up;
-        let decision = if write.is_yielding { Decision::Yield } else { Decision::Proceed };
+        let decision = if write.is_yielding { YieldDecision::Yield } else { YieldDecision::Proceed };
         self.write = Some(write);
         decision
     }
 
-    fn charge(&mut self, write: &mut Write, time: i64) {
+    fn charge(&mut self, write: &mut PendingWrite, time: i64) {
         let from_grace = time.min(self.grace);
         write.delay += time;
         self.grace -= from_grace;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use outboxd_core::capture::backfill::{self, HOLD, Kind, Told, missed};
-use outboxd_core::capture::{self, Definition, Image};
+use outboxd_core::capture::backfill::{self, BackfillKind, BackfillProgress, TIME_BUDGET, missed};
+use outboxd_core::capture::{self, CaptureOptions, Image};
 use outboxd_core::outbox::browse;
-use outboxd_core::sqlite::connection::{self, Access, Settings};
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::StoreError;
 use proptest::prelude::*;
 use rusqlite::Connection;
@@ -20,8 +20,8 @@ use super::statements::{items, statement};
 use super::{File, ITEMS, file, of, texts};
 
 impl File {
-    fn slice(&mut self, table: &str) -> Told {
-        self.change(|tx| backfill::slice(tx, "uid 1", table, Kind::Snapshot, HOLD)).unwrap()
+    fn slice(&mut self, table: &str) -> BackfillProgress {
+        self.change(|tx| backfill::write_chunk(tx, "uid 1", table, BackfillKind::Snapshot, TIME_BUDGET)).unwrap()
     }
 
     /// How many events, in how many transactions.
@@ -37,12 +37,12 @@ impl File {
     }
 
     fn ahead(&self, table: &str) -> i64 {
-        backfill::ahead(&self.conn, table, Kind::Snapshot).unwrap().rows
+        backfill::remaining(&self.conn, table, BackfillKind::Snapshot).unwrap().rows
     }
 }
 
 /// `rows` rows that were there before the capture.
-fn many(rows: u32, tables: &str, definition: &Definition) -> File {
+fn many(rows: u32, tables: &str, definition: &CaptureOptions) -> File {
     let mut file = file(tables);
     let insert = format!(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows}) INSERT INTO t SELECT i % 7, i, 'row ' || i, x'00' FROM n"
@@ -59,7 +59,7 @@ const PLAIN: &str = "CREATE TABLE t (area INTEGER, id INTEGER PRIMARY KEY, name 
 #[test]
 fn each_row_is_told_once_whatever_its_key_is_and_without_what_is_left_out() {
     let keyed = |key: &str| format!("CREATE TABLE t (area INTEGER, id INTEGER, name TEXT, secret BLOB, {key})");
-    let by = |key: &[&str]| Definition { key: Some(key.iter().map(|&k| k.into()).collect()), ..of("t") };
+    let by = |key: &[&str]| CaptureOptions { key: Some(key.iter().map(|&k| k.into()).collect()), ..of("t") };
     for (tables, definition) in [
         (PLAIN.to_owned(), of("t")),
         (PLAIN.to_owned(), by(&["area", "id"])),
@@ -68,7 +68,7 @@ fn each_row_is_told_once_whatever_its_key_is_and_without_what_is_left_out() {
         (keyed("PRIMARY KEY (name COLLATE NOCASE)"), of("t")),
         (keyed("UNIQUE (name)"), by(&["area", "name"])),
     ] {
-        let definition = Definition { exclude: Some(vec!["secret".into()]), ..definition };
+        let definition = CaptureOptions { exclude: Some(vec!["secret".into()]), ..definition };
         let mut file = many(1_000, &tables, &definition);
         assert_eq!(file.ahead("t"), 1_000, "{tables}");
         let (rows, slices) = file.backfill("T");
@@ -83,10 +83,10 @@ fn each_row_is_told_once_whatever_its_key_is_and_without_what_is_left_out() {
 #[test]
 fn the_events_are_those_of_an_update_that_changes_nothing() {
     for (image, inbound) in [(Image::After, false), (Image::Both, true), (Image::Key, false)] {
-        let definition = Definition { image: Some(image), inbound: Some(inbound), ..of("t") };
+        let definition = CaptureOptions { image: Some(image), inbound: Some(inbound), ..of("t") };
         let mut file = many(3, PLAIN, &definition);
         file.run("UPDATE t SET id = id");
-        file.change(|tx| backfill::slice(tx, "uid 1", "t", Kind::Updated, Duration::MAX)).unwrap();
+        file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Updated, Duration::MAX)).unwrap();
         let (data, history) = (file.data(), file.history());
         assert_eq!(data[..3], data[3..]);
         assert_eq!(history[3..], ["t.updated 1 2", "t.updated 2 2", "t.updated 3 2"]);
@@ -100,18 +100,18 @@ fn a_backfill_goes_on_where_it_was_killed_and_begins_again_when_it_is_finished()
     assert!(!first.finished && first.rows > 0, "{first:?}");
     // killed before its commit: neither events nor the place are there
     let tx = file.conn.transaction().unwrap();
-    backfill::slice(&tx, "uid 1", "t", Kind::Snapshot, HOLD).unwrap();
+    backfill::write_chunk(&tx, "uid 1", "t", BackfillKind::Snapshot, TIME_BUDGET).unwrap();
     drop(tx);
     // the row numbers stay: they are the key
     file.run("DELETE FROM t WHERE id = 1; VACUUM");
-    file.conn = connection::open(&file.path, Access::Write, &Settings::default()).unwrap().conn;
+    file.conn = connection::open(&file.path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
     assert_eq!(file.ahead("t"), 1_000 - first.rows);
     assert_eq!(backfill::finished(&file.conn).unwrap(), [""; 0]);
     assert_eq!(file.backfill("t").0, 1_000 - first.rows);
     assert_eq!(backfill::finished(&file.conn).unwrap(), ["t"]);
     assert_eq!(file.number("SELECT count(*) FROM outbox_events WHERE event_type = 't.snapshot'"), 1_000);
     assert_eq!((file.ahead("t"), file.backfill("t").0), (999, 999));
-    let rows = browse::changes(&file.conn, 9).unwrap();
+    let rows = browse::audit_entries(&file.conn, 9).unwrap();
     assert!(rows[..4].iter().all(|r| r.verb == "capture backfill" && r.target == "t"), "{rows:?}");
     let told: Vec<&str> = rows[..4].iter().rev().map(|r| r.detail.as_str()).collect();
     let (begun, finished) = ("begun: every row as t.snapshot", "finished");
@@ -123,7 +123,11 @@ fn a_backfill_under_another_name_tells_every_row() {
     let mut file = many(1_000, PLAIN, &of("t"));
     // broken off, because the readers do not know snapshots
     assert!(!file.slice("t").finished);
-    while !file.change(|tx| backfill::slice(tx, "uid 1", "t", Kind::Updated, HOLD)).unwrap().finished {}
+    while !file
+        .change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Updated, TIME_BUDGET))
+        .unwrap()
+        .finished
+    {}
     assert_eq!(file.number("SELECT count(*) FROM outbox_events WHERE event_type = 't.updated'"), 1_000);
     assert_eq!(backfill::finished(&file.conn).unwrap(), ["t"]);
     assert_eq!(file.ahead("t"), 1_000);
@@ -135,8 +139,8 @@ fn a_backfill_whose_table_lost_its_triggers_is_refused_and_then_begins_again() {
     file.slice("t");
     file.run("DROP TRIGGER outboxd_capture_update_t; UPDATE t SET name = 'unseen' WHERE id = 1");
     for error in [
-        file.change(|tx| backfill::slice(tx, "uid 1", "t", Kind::Snapshot, HOLD)).unwrap_err(),
-        backfill::ahead(&file.conn, "t", Kind::Snapshot).unwrap_err(),
+        file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, TIME_BUDGET)).unwrap_err(),
+        backfill::remaining(&file.conn, "t", BackfillKind::Snapshot).unwrap_err(),
     ] {
         let StoreError::Refused(why) = error else { panic!("{error:?}") };
         assert!(why.contains("`outboxd capture refresh t`"), "{why}");
@@ -145,7 +149,7 @@ fn a_backfill_whose_table_lost_its_triggers_is_refused_and_then_begins_again() {
     assert_eq!(file.ahead("t"), 1_000);
     file.backfill("t");
     assert_eq!(file.data().iter().filter(|data| data["name"] == "unseen").count(), 1);
-    let nobody = backfill::ahead(&file.conn, "u", Kind::Snapshot).unwrap_err();
+    let nobody = backfill::remaining(&file.conn, "u", BackfillKind::Snapshot).unwrap_err();
     assert!(matches!(nobody, StoreError::NotFound(_)), "{nobody:?}");
 }
 
@@ -176,7 +180,8 @@ fn the_cursor_survives_keys_of_every_storage_class() {
     file.add(&of("t")).unwrap();
     for left in (1..=13).rev() {
         assert_eq!(file.ahead("t"), left);
-        let slice = file.change(|tx| backfill::slice(tx, "uid 1", "t", Kind::Snapshot, Duration::ZERO)).unwrap();
+        let slice =
+            file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, Duration::ZERO)).unwrap();
         assert_eq!((slice.rows, slice.finished), (1, left == 1));
     }
     assert_eq!(file.number("SELECT count(DISTINCT aggregate_id) FROM outbox_events"), 13);
@@ -192,13 +197,13 @@ fn a_transaction_seeks_to_the_cursor_instead_of_scanning_the_rows_before_it() {
             let steps = Arc::new(AtomicU32::new(0));
             let counter = steps.clone();
             file.conn.progress_handler(100, Some(move || counter.fetch_add(1, Ordering::Relaxed) == u32::MAX)).unwrap();
-            file.change(|tx| backfill::slice(tx, "uid 1", "t", Kind::Snapshot, Duration::ZERO)).unwrap();
+            file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, Duration::ZERO)).unwrap();
             steps.load(Ordering::Relaxed)
         };
         let first = cost(&mut file);
         file.conn.progress_handler(0, None::<fn() -> bool>).unwrap();
         while file.ahead("t") > 1_024 {
-            file.change(|tx| backfill::slice(tx, "uid 1", "t", Kind::Snapshot, HOLD * 3)).unwrap();
+            file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, TIME_BUDGET * 3)).unwrap();
         }
         let late = cost(&mut file);
         assert!(late < first + 20, "{key}: {first} at the start, {late} near the end");
@@ -213,12 +218,12 @@ fn a_table_that_needs_a_function_of_the_application_is_refused_with_the_remedy()
     file.run("CREATE TABLE t (id INTEGER PRIMARY KEY, double AS (twice(id))); INSERT INTO t VALUES (1)");
     file.conn = Connection::open(&file.path).unwrap();
     file.add(&of("t")).unwrap();
-    let error = backfill::ahead(&file.conn, "t", Kind::Snapshot).unwrap_err();
+    let error = backfill::remaining(&file.conn, "t", BackfillKind::Snapshot).unwrap_err();
     assert!(
         matches!(&error, StoreError::Refused(why) if why.contains("twice") && why.contains("exclude")),
         "{error:?}"
     );
-    file.add(&Definition { exclude: Some(vec!["double".into()]), refresh: true, ..of("t") }).unwrap();
+    file.add(&CaptureOptions { exclude: Some(vec!["double".into()]), refresh: true, ..of("t") }).unwrap();
     assert_eq!(file.backfill("t").0, 1);
 }
 
@@ -230,7 +235,7 @@ fn a_renamed_and_a_dropped_table_are_refused_with_their_remedies() {
         ("DROP TABLE u", "`outboxd capture remove t`", 0),
     ] {
         file.run(sql);
-        let error = backfill::ahead(&file.conn, "t", Kind::Snapshot).unwrap_err();
+        let error = backfill::remaining(&file.conn, "t", BackfillKind::Snapshot).unwrap_err();
         assert!(matches!(&error, StoreError::Refused(why) if why.contains(remedy)), "{error:?}");
         assert_eq!(backfill::existing_tables(&file.conn).unwrap().len(), existing);
     }
@@ -286,7 +291,7 @@ proptest! {
         file.add(&of("items")).unwrap();
         for sql in &seen {
             // one row a transaction
-            file.change(|tx| backfill::slice(tx, "uid 1", "items", Kind::Snapshot, Duration::ZERO)).unwrap();
+            file.change(|tx| backfill::write_chunk(tx, "uid 1", "items", BackfillKind::Snapshot, Duration::ZERO)).unwrap();
             let _ = file.conn.execute(sql, []);
         }
         file.backfill("items");

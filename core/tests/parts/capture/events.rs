@@ -1,6 +1,6 @@
 //! What an event holds, for tables and values of every kind.
 
-use outboxd_core::capture::{self, Definition, Image};
+use outboxd_core::capture::{self, CaptureOptions, Image};
 use outboxd_core::limits;
 use outboxd_core::schema::ddl;
 use proptest::strategy::{Strategy as _, ValueTree as _};
@@ -13,7 +13,7 @@ use super::{File, file, names, of, played, python, texts};
 fn insert_upsert_delete_replace_and_ignore_are_events_and_a_rollback_is_none() {
     let file = File::captured(
         "CREATE TABLE orders (id TEXT PRIMARY KEY, customer TEXT, total REAL, blob BLOB)",
-        &Definition { aggregate_type: Some("order".into()), key: Some(vec!["id".into()]), ..of("orders") },
+        &CaptureOptions { aggregate_type: Some("order".into()), key: Some(vec!["id".into()]), ..of("orders") },
     );
     file.run("BEGIN; INSERT INTO orders VALUES ('o1', 'Ann', 12.5, x'00ff'); ROLLBACK");
     file.run(
@@ -49,7 +49,7 @@ fn insert_upsert_delete_replace_and_ignore_are_events_and_a_rollback_is_none() {
 
 #[test]
 fn a_version_at_the_end_of_the_numbers_does_not_stop_the_application() {
-    for version in [limits::VERSION_FOLLOWED, limits::VERSION, i64::MAX - 1, i64::MAX] {
+    for version in [limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION, i64::MAX - 1, i64::MAX] {
         let file = File::captured("CREATE TABLE orders (id TEXT PRIMARY KEY, state TEXT)", &of("orders"));
         file.run("INSERT INTO orders VALUES ('o1', 'new')");
         // as a file of before may have it, whose guard took every version, and whose counter went along
@@ -58,7 +58,7 @@ fn a_version_at_the_end_of_the_numbers_does_not_stop_the_application() {
              INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
                 schema_version, payload_json) VALUES ('bad', 'orders', 'o1', {version}, 'orders.updated', 1, '{{}}');
              UPDATE outboxd_versions SET version = max({version}, {})",
-            limits::VERSION
+            limits::MAX_VERSION
         ));
         file.run(ddl::GUARD_INSERT.sql);
         file.run("UPDATE orders SET state = 'paid'; UPDATE orders SET state = 'sent'; DELETE FROM orders");
@@ -68,7 +68,7 @@ fn a_version_at_the_end_of_the_numbers_does_not_stop_the_application() {
     }
     // just below, the counter follows, and has room
     let file = File::captured("CREATE TABLE orders (id TEXT PRIMARY KEY)", &of("orders"));
-    let last = limits::VERSION_FOLLOWED - 1;
+    let last = limits::MAX_FOLLOWED_VERSION - 1;
     file.run(&format!(
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
             schema_version, payload_json) VALUES ('high', 'orders', 'o1', {last}, 'orders.updated', 1, '{{}}')"
@@ -177,7 +177,7 @@ fn no_trigger_scans_the_table() {
          WITH RECURSIVE s (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 5000) INSERT INTO t SELECT i, i, i, i FROM s",
     );
     for by_name in [false, true] {
-        file.add(&Definition { by_name: Some(by_name), refresh: true, ..of("t") }).unwrap();
+        file.add(&CaptureOptions { by_name: Some(by_name), refresh: true, ..of("t") }).unwrap();
         for sql in [
             "REPLACE INTO t VALUES ('z', 4999, 0, 0)",
             "UPDATE t SET a = 0 WHERE a = 4999",
@@ -201,10 +201,11 @@ fn a_conflict_on_a_generated_column_is_noticed() {
 #[test]
 fn updates_that_change_no_published_column_can_be_skipped() {
     for (image, by_name) in [(Image::After, false), (Image::Key, false), (Image::Both, true), (Image::Key, true)] {
-        let options = Definition { image: Some(image), by_name: Some(by_name), skip_unchanged: Some(true), ..of("t") };
+        let options =
+            CaptureOptions { image: Some(image), by_name: Some(by_name), skip_unchanged: Some(true), ..of("t") };
         let file = File::captured(
             "CREATE TABLE t (id INTEGER PRIMARY KEY, name COLLATE NOCASE, seen UNIQUE)",
-            &Definition { exclude: names(&["seen"]), ..options },
+            &CaptureOptions { exclude: names(&["seen"]), ..options },
         );
         file.run(
             "INSERT INTO t VALUES (1, 'a', 1), (2, 'b', 2); UPDATE t SET name = name; UPDATE t SET seen = seen + 2",
@@ -223,7 +224,7 @@ fn images_and_left_out_columns_are_chosen() {
         "INSERT INTO u VALUES (1, 'a', 'h'); UPDATE u SET name = 'b'; INSERT OR REPLACE INTO u VALUES (1, 'c', 'i');
         UPDATE u SET id = 2; DELETE FROM u;";
     let exclude = Some(vec!["hash".to_owned()]);
-    let file = File::captured(table, &Definition { image: Some(Image::Both), exclude, ..of("u") });
+    let file = File::captured(table, &CaptureOptions { image: Some(Image::Both), exclude, ..of("u") });
     file.run(changes);
     let row = |id: i64, name: &str| json!({"id": id, "name": name});
     assert_eq!(
@@ -241,7 +242,7 @@ fn images_and_left_out_columns_are_chosen() {
         file.history(),
         ["u.created 1 1", "u.updated 1 2", "u.updated 1 3", "u.deleted 1 4", "u.created 2 1", "u.deleted 2 2"]
     );
-    let file = File::captured(table, &Definition { image: Some(Image::Key), ..of("u") });
+    let file = File::captured(table, &CaptureOptions { image: Some(Image::Key), ..of("u") });
     file.run(changes);
     assert_eq!(file.data(), [1, 1, 1, 1, 2, 2].map(|id| json!({"id": id})));
 }
@@ -276,7 +277,7 @@ fn tables_of_every_shape_are_captured() {
     assert_eq!(file.history(), ["b.created 00ff 1"]);
     let file = File::captured(
         "CREATE TABLE s (n INTEGER, code TEXT UNIQUE) STRICT",
-        &Definition { key: Some(vec!["CODE".into()]), ..of("S") },
+        &CaptureOptions { key: Some(vec!["CODE".into()]), ..of("S") },
     );
     file.run("INSERT INTO s VALUES (1, 'x'), (2, 'y'); UPDATE OR REPLACE s SET code = 'y' WHERE n = 1");
     assert_eq!(file.history(), ["S.created x 1", "S.created y 1", "S.deleted x 2", "S.updated y 2"]);
@@ -378,7 +379,7 @@ fn triggers_of_the_application_that_were_made_later_do_not_leave_readers_with_an
     assert!(shown.state == "drift" && shown.detail.contains("t_limit, t_skip, t_touch"), "{shown:?}");
 
     // the daemon does the same, once the schema is still
-    assert!(capture::holes(&file.conn).unwrap()[0].overtaken);
+    assert!(capture::gaps(&file.conn).unwrap()[0].overtaken);
     let fixed = file.follow();
     assert!(fixed.len() == 1 && !fixed[0].missed, "{fixed:?}");
     assert_eq!(file.list()[0].state, "ok");
@@ -395,7 +396,7 @@ fn triggers_of_the_application_that_were_made_later_do_not_leave_readers_with_an
 #[test]
 fn text_that_json_made_is_a_string_like_any_text() {
     let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, body TEXT, made AS (json(body)))";
-    let file = File::captured(table, &Definition { image: Some(Image::Both), ..of("t") });
+    let file = File::captured(table, &CaptureOptions { image: Some(Image::Both), ..of("t") });
     let statements = ["INSERT INTO t VALUES (1, json('{\"a\": 1}'))", "UPDATE t SET body = json_set(body, '$.a', 2)"];
     file.run(&statements.join(";"));
     python(&file.path, &["DELETE FROM t".into(), statements[0].into(), statements[1].into()]);

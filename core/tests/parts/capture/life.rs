@@ -1,6 +1,6 @@
 //! The life of a capture: versions, drift, refresh, removal.
 
-use outboxd_core::capture::{self, Captured, Definition, Image};
+use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, Image};
 use outboxd_core::outbox::browse;
 use outboxd_core::schema::{check, upkeep};
 use outboxd_core::sqlite::error::StoreError;
@@ -42,7 +42,7 @@ fn a_removal_leaves_the_file_as_it_was() {
     for table in ["outboxd_captures", "outboxd_capture_rows", "outboxd_versions"] {
         assert_eq!(file.number(&format!("SELECT count(*) FROM {table}")), 0, "{table}");
     }
-    let rows = browse::changes(&file.conn, 9).unwrap();
+    let rows = browse::audit_entries(&file.conn, 9).unwrap();
     let verbs: Vec<&str> = rows.iter().rev().map(|r| r.verb.as_str()).collect();
     assert_eq!(verbs, ["capture add", "capture remove"]);
     assert!(rows.iter().all(|r| r.actor == "uid 1" && r.target == "t"), "{rows:?}");
@@ -50,7 +50,7 @@ fn a_removal_leaves_the_file_as_it_was() {
     assert!(matches!(error, StoreError::NotFound(_)), "{error:?}");
 }
 
-fn only(file: &File) -> Captured {
+fn only(file: &File) -> CaptureInfo {
     let mut list = file.list();
     assert_eq!(list.len(), 1);
     list.remove(0)
@@ -60,17 +60,17 @@ fn only(file: &File) -> Captured {
 fn a_table_that_is_made_again_gets_its_triggers_back() {
     let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     file.run("ALTER TABLE t ADD COLUMN note; ALTER TABLE t RENAME TO u; ALTER TABLE u RENAME TO t");
-    assert_eq!(capture::holes(&file.conn).unwrap(), [], "it is still captured");
+    assert_eq!(capture::gaps(&file.conn).unwrap(), [], "it is still captured");
     file.run("CREATE TABLE tmp (id TEXT PRIMARY KEY, n, more); DROP TABLE t");
-    let hole = capture::holes(&file.conn).unwrap().remove(0);
-    assert!(!hole.fixable && hole.what.contains("there is no table t"), "{hole:?}");
+    let hole = capture::gaps(&file.conn).unwrap().remove(0);
+    assert!(!hole.fixable && hole.description.contains("there is no table t"), "{hole:?}");
     assert_eq!(file.follow(), []);
     file.run("ALTER TABLE tmp RENAME TO t");
     let fixed = file.follow();
     assert!(fixed.len() == 1 && fixed[0].missed, "{fixed:?}");
     file.run("INSERT INTO t VALUES ('a', 1, 2)");
     assert_eq!(file.history(), ["t.created a 1"]);
-    assert_eq!(capture::holes(&file.conn).unwrap(), []);
+    assert_eq!(capture::gaps(&file.conn).unwrap(), []);
 }
 
 #[test]
@@ -124,9 +124,9 @@ fn drift_after_alter_table_is_shown_and_fixed() {
         ["t.created 1 1", "t.created 2 1", "t.created 3 1", "t.deleted 2 2", "t.created 4 1", "t.created 5 1"]
     );
     assert_eq!(file.data()[5], json!({"tid": "5", "title": null, "note": null, "price": null}));
-    let other = Definition { exclude: Some(vec!["note".into()]), ..of("things") };
+    let other = CaptureOptions { exclude: Some(vec!["note".into()]), ..of("things") };
     assert!(file.add(&other).unwrap_err().to_string().contains("--refresh"));
-    file.add(&Definition { refresh: true, ..other }).unwrap();
+    file.add(&CaptureOptions { refresh: true, ..other }).unwrap();
     assert_eq!(only(&file).aggregate_type, "t", "what was not given stays");
     file.run("ALTER TABLE things DROP COLUMN note");
     assert_eq!(refresh(&mut file)[0].state, "unchanged", "no event carried it");
@@ -136,7 +136,7 @@ fn drift_after_alter_table_is_shown_and_fixed() {
 #[test]
 fn the_new_name_of_a_column_that_is_left_out_is_noted() {
     let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, secret, total)", &of("t"));
-    file.add(&Definition { exclude: Some(vec!["secret".into()]), refresh: true, ..of("t") }).unwrap();
+    file.add(&CaptureOptions { exclude: Some(vec!["secret".into()]), refresh: true, ..of("t") }).unwrap();
     file.run("ALTER TABLE t RENAME COLUMN secret TO digest");
     assert_eq!(file.add(&of("t")).unwrap().state, "unchanged");
     assert_eq!((only(&file).state, only(&file).exclude), ("ok", vec!["digest".to_owned()]));
@@ -144,7 +144,7 @@ fn the_new_name_of_a_column_that_is_left_out_is_noted() {
 
 #[test]
 fn what_is_left_out_stays_so_and_nothing_else() {
-    let leave_out = |column: &str| Definition { exclude: Some(vec![column.into()]), refresh: true, ..of("t") };
+    let leave_out = |column: &str| CaptureOptions { exclude: Some(vec![column.into()]), refresh: true, ..of("t") };
     let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, note, total, passwordHash)", &of("t"));
     file.add(&leave_out("note")).unwrap();
     file.run("ALTER TABLE t DROP COLUMN note");
@@ -204,7 +204,7 @@ fn a_table_that_a_migration_made_again_is_noticed() {
 fn a_dry_run_shows_the_triggers_and_changes_nothing() {
     let mut file = file("CREATE TABLE t (id INTEGER PRIMARY KEY, n)");
     let done = file.change(|tx| capture::add(tx, "uid 1", &of("t"), true)).unwrap();
-    assert_eq!((done.sql.len(), file.list().len(), browse::changes(&file.conn, 9).unwrap().len()), (7, 0, 0));
+    assert_eq!((done.sql.len(), file.list().len(), browse::audit_entries(&file.conn, 9).unwrap().len()), (7, 0, 0));
     for sql in &done.sql {
         file.run(sql);
     }
@@ -212,7 +212,7 @@ fn a_dry_run_shows_the_triggers_and_changes_nothing() {
     assert_eq!(file.history(), ["t.created 1 1"]);
     // what came with a migration of the application is taken as it is, what is only named so is not
     assert_eq!(file.add(&of("t")).unwrap().state, "captured");
-    let other = Definition { aggregate_type: Some("other".into()), ..of("t") };
+    let other = CaptureOptions { aggregate_type: Some("other".into()), ..of("t") };
     file.change(|tx| capture::remove(tx, "uid 1", "t", false, false)).unwrap();
     for sql in &done.sql {
         file.run(sql);
@@ -237,8 +237,9 @@ fn an_uninstall_takes_the_triggers_along_and_stops_at_those_of_the_application()
 #[test]
 fn triggers_have_nothing_that_sqlite_3_35_cannot_read() {
     let mut file = file(ITEMS);
-    let done =
-        file.change(|tx| capture::add(tx, "", &Definition { image: Some(Image::Both), ..of("items") }, true)).unwrap();
+    let done = file
+        .change(|tx| capture::add(tx, "", &CaptureOptions { image: Some(Image::Both), ..of("items") }, true))
+        .unwrap();
     let script = done.sql.join("\n").to_lowercase().replace("group_concat(", "");
     for newer in [
         "iif(",

@@ -1,6 +1,6 @@
 //! Migrations of a captured table: they succeed, and the capture follows them without publishing a secret.
 
-use outboxd_core::capture::{self, Definition, Image};
+use outboxd_core::capture::{self, CaptureOptions, Image};
 use serde_json::json;
 
 use super::{File, file, names, of, python};
@@ -8,7 +8,7 @@ use super::{File, file, names, of, python};
 const PEOPLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, nick TEXT, salary TEXT, fax TEXT)";
 
 fn excluding_salary() -> File {
-    let file = File::captured(PEOPLE, &Definition { exclude: names(&["salary"]), ..of("t") });
+    let file = File::captured(PEOPLE, &CaptureOptions { exclude: names(&["salary"]), ..of("t") });
     file.run("INSERT INTO t VALUES (1, 'owl', 'HIDDEN', NULL)");
     file
 }
@@ -23,7 +23,7 @@ fn rebuild(columns: &str, values: &str) -> String {
 fn a_column_can_be_dropped_whatever_index_it_had() {
     for index in ["(fax)", "(nick, fax)", "(lower(fax) DESC)", "(nick) WHERE \"t\".\"fax\" IS NOT NULL"] {
         for by_name in [false, true] {
-            let wanted = Definition { image: Some(Image::Both), by_name: Some(by_name), ..of("t") };
+            let wanted = CaptureOptions { image: Some(Image::Both), by_name: Some(by_name), ..of("t") };
             let file = File::captured(&format!("{PEOPLE}; CREATE UNIQUE INDEX u ON t {index}"), &wanted);
             file.run("INSERT INTO t VALUES (1, 'owl', NULL, '5'); REPLACE INTO t VALUES (2, 'owl', NULL, '5')");
             assert_eq!(file.history(), ["t.created 1 1", "t.deleted 1 2", "t.created 2 1"], "{index}");
@@ -58,7 +58,10 @@ fn by_name_a_column_can_be_renamed_and_then_dropped() {
     assert!(file.list()[0].by_name, "the default for PocketBase");
     file.run(&format!("INSERT INTO t (id, fax) VALUES (1, '5'); {CHANGE_TYPE}"));
     assert_eq!(file.data()[1], json!({"id": 1, "nick": null, "salary": null, "fax": 5}));
-    assert_eq!(capture::backfill::ahead(&file.conn, "t", capture::backfill::Kind::Snapshot).unwrap().rows, 1);
+    assert_eq!(
+        capture::backfill::remaining(&file.conn, "t", capture::backfill::BackfillKind::Snapshot).unwrap().rows,
+        1
+    );
     assert_eq!(file.follow(), [], "the triggers still fit");
 
     file.run("ALTER TABLE t RENAME COLUMN fax TO phone; UPDATE t SET phone = 6");
@@ -104,7 +107,7 @@ fn a_rebuilt_table_is_captured_under_its_new_primary_key() {
 
     file.run(&rebuild("pay TEXT PRIMARY KEY, nick", "salary, nick"));
     assert_eq!(file.follow(), [], "the new key may be the excluded column");
-    assert!(!capture::holes(&file.conn).unwrap()[0].fixable);
+    assert!(!capture::gaps(&file.conn).unwrap()[0].fixable);
 }
 
 #[test]
@@ -129,7 +132,7 @@ fn an_excluded_column_stays_out_of_the_events_wherever_a_migration_moves_it() {
     for (migration, withheld) in cases {
         for follow in [true, false] {
             let mut file = excluding_salary();
-            file.add(&Definition { follow: Some(follow), refresh: true, ..of("t") }).unwrap();
+            file.add(&CaptureOptions { follow: Some(follow), refresh: true, ..of("t") }).unwrap();
             file.run(&migration);
             file.follow();
             file.run("UPDATE t SET nick = 'fox'");
@@ -144,7 +147,7 @@ fn an_excluded_column_stays_out_of_the_events_wherever_a_migration_moves_it() {
 
 #[test]
 fn replacing_the_exclusions_names_the_columns_that_it_publishes() {
-    let done = excluding_salary().add(&Definition { exclude: names(&["fax"]), refresh: true, ..of("t") }).unwrap();
+    let done = excluding_salary().add(&CaptureOptions { exclude: names(&["fax"]), refresh: true, ..of("t") }).unwrap();
     assert_eq!(done.detail, "newly published: salary");
 }
 
@@ -152,7 +155,7 @@ fn replacing_the_exclusions_names_the_columns_that_it_publishes() {
 fn an_excluded_column_that_comes_back_is_still_excluded() {
     let mut file = excluding_salary();
     file.run("ALTER TABLE t DROP COLUMN salary");
-    let again = file.add(&Definition { exclude: names(&["salary"]), ..of("t") }).unwrap();
+    let again = file.add(&CaptureOptions { exclude: names(&["salary"]), ..of("t") }).unwrap();
     assert_eq!(again.state, "unchanged", "a deployment can repeat its command");
     file.run("ALTER TABLE t ADD COLUMN Salary; ALTER TABLE t ADD COLUMN town");
     file.follow();
@@ -168,7 +171,7 @@ fn a_new_column_that_looks_like_a_secret_waits_for_a_decision() {
     assert_eq!(file.list()[0].withheld, ["apiKey", "totp_secret"]);
     assert_eq!(file.add(&of("t")).unwrap().state, "unchanged", "repeating the command decides nothing");
     file.run("INSERT INTO t VALUES (1, 'a', 'b', 'c')");
-    file.add(&Definition { include: names(&["APIKEY"]), exclude: names(&["totp_secret"]), ..of("t") }).unwrap();
+    file.add(&CaptureOptions { include: names(&["APIKEY"]), exclude: names(&["totp_secret"]), ..of("t") }).unwrap();
     file.run("DELETE FROM t");
     assert_eq!(file.data(), [json!({"id": 1, "phone": "b"}), json!({"id": 1, "apiKey": "a", "phone": "b"})]);
     assert_eq!(file.list()[0].withheld, [""; 0]);
@@ -176,7 +179,7 @@ fn a_new_column_that_looks_like_a_secret_waits_for_a_decision() {
 
 #[test]
 fn an_allow_list_follows_renames_and_admits_nothing_new() {
-    let mut file = File::captured(PEOPLE, &Definition { columns: names(&["NICK", "fax"]), ..of("t") });
+    let mut file = File::captured(PEOPLE, &CaptureOptions { columns: names(&["NICK", "fax"]), ..of("t") });
     file.run("ALTER TABLE t ADD town; ALTER TABLE t RENAME nick TO name; ALTER TABLE t DROP fax");
     file.follow();
     file.run("INSERT INTO t VALUES (1, 'owl', 'HIDDEN', 'Ulm')");
@@ -188,7 +191,7 @@ fn an_allow_list_follows_renames_and_admits_nothing_new() {
 
 #[test]
 fn without_follow_the_events_keep_their_members_until_a_refresh() {
-    let mut file = File::captured(PEOPLE, &Definition { follow: Some(false), ..of("t") });
+    let mut file = File::captured(PEOPLE, &CaptureOptions { follow: Some(false), ..of("t") });
     file.run("ALTER TABLE t ADD town; ALTER TABLE t RENAME nick TO name; ALTER TABLE t DROP fax; CREATE UNIQUE INDEX u ON t (name)");
     file.follow();
     file.run("INSERT INTO t VALUES (1, 'owl', NULL, 'Ulm'); REPLACE INTO t VALUES (2, 'owl', NULL, 'Ulm')");
@@ -197,7 +200,7 @@ fn without_follow_the_events_keep_their_members_until_a_refresh() {
     assert!(file.list()[0].detail.starts_with("columns added: town; columns renamed: nick to name;"));
 
     file.run("ALTER TABLE t ADD password");
-    file.add(&Definition { follow: Some(true), refresh: true, ..of("t") }).unwrap();
+    file.add(&CaptureOptions { follow: Some(true), refresh: true, ..of("t") }).unwrap();
     file.run("DELETE FROM t");
     assert_eq!(file.data()[3], json!({"id": 2, "name": "owl", "salary": null, "town": "Ulm"}));
     assert_eq!(file.list()[0].withheld, ["password"]);
@@ -206,7 +209,7 @@ fn without_follow_the_events_keep_their_members_until_a_refresh() {
 #[test]
 fn a_dropped_table_stops_no_other_capture_and_keeps_its_record() {
     let mut file = file("CREATE TABLE a (id INTEGER PRIMARY KEY, x); CREATE TABLE b (id INTEGER PRIMARY KEY)");
-    file.add(&Definition { exclude: names(&["x"]), ..of("a") }).unwrap();
+    file.add(&CaptureOptions { exclude: names(&["x"]), ..of("a") }).unwrap();
     file.add(&of("b")).unwrap();
     file.run("DROP TABLE a; ALTER TABLE b ADD x");
     let done = file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();

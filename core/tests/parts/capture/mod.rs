@@ -14,7 +14,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use outboxd_core::capture::{self, Captured, Definition};
+use outboxd_core::capture::{self, CaptureInfo, CaptureOptions};
 use outboxd_core::schema;
 use outboxd_core::sqlite::error::StoreError;
 use rusqlite::{Connection, TransactionBehavior};
@@ -36,8 +36,8 @@ fn file(tables: &str) -> File {
     File { _dir: dir, path, conn }
 }
 
-fn of(table: &str) -> Definition {
-    Definition { table: table.into(), ..Definition::default() }
+fn of(table: &str) -> CaptureOptions {
+    CaptureOptions { table: table.into(), ..CaptureOptions::default() }
 }
 
 fn names(names: &[&str]) -> Option<Vec<String>> {
@@ -46,7 +46,7 @@ fn names(names: &[&str]) -> Option<Vec<String>> {
 
 impl File {
     /// Does what the daemon does after a migration.
-    fn follow(&mut self) -> Vec<capture::Done> {
+    fn follow(&mut self) -> Vec<capture::CaptureResult> {
         let done = self.change(|tx| capture::follow(tx, "outboxd", &capture::outdated(tx)?)).unwrap();
         assert_eq!(capture::outdated(&self.conn).unwrap(), [""; 0], "once is enough");
         done
@@ -62,11 +62,11 @@ impl File {
         Ok(answer)
     }
 
-    fn add(&mut self, definition: &Definition) -> Result<capture::Done, StoreError> {
+    fn add(&mut self, definition: &CaptureOptions) -> Result<capture::CaptureResult, StoreError> {
         self.change(|tx| capture::add(tx, "uid 1", definition, false))
     }
 
-    fn captured(tables: &str, definition: &Definition) -> Self {
+    fn captured(tables: &str, definition: &CaptureOptions) -> Self {
         let mut file = file(tables);
         file.add(definition).unwrap();
         file
@@ -80,7 +80,7 @@ impl File {
         self.conn.execute_batch(sql).expect_err(sql).to_string()
     }
 
-    fn list(&self) -> Vec<Captured> {
+    fn list(&self) -> Vec<CaptureInfo> {
         capture::list(&self.conn).unwrap()
     }
 

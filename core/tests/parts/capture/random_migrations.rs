@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::capture::{Definition, Image};
+use outboxd_core::capture::{CaptureOptions, Image};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rusqlite::Connection;
@@ -221,7 +221,7 @@ proptest! {
         steps in prop::collection::vec(step(), 10..40),
     ) {
         let image = if both { Image::Both } else { Image::After };
-        let wanted = Definition {
+        let wanted = CaptureOptions {
             image: Some(image),
             exclude: names(&["hidden"]),
             by_name: Some(by_name),

@@ -1,6 +1,6 @@
 //! What is refused: at `capture add`, and in the application's own statement.
 
-use outboxd_core::capture::{self, Definition};
+use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::schema;
 
 use super::{File, file, names, of, texts};
@@ -35,17 +35,17 @@ fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
         (of("sqlite_sequence"), "a table of SQLite"),
         (of("copied"), "the trigger back on outbox_events names copied"),
         (of("base"), "something is named outboxd_capture_insert_base already"),
-        (Definition { key: key(&["gone"]), ..of("base") }, "no column gone"),
-        (Definition { key: key(&["id", "ID"]), ..of("base") }, "is in the key twice"),
-        (Definition { key: key(&["x"]), ..of("base") }, "no unique constraint of base is over x"),
-        (Definition { key: key(&["code"]), ..of("base") }, "no unique constraint of base is over code"),
-        (Definition { key: key(&["r"]), ..of("base") }, "real numbers"),
-        (Definition { key: key(&["n"]), ..of("base") }, "has no type"),
-        (Definition { exclude: key(&["id"]), ..of("base") }, "cannot be left out"),
-        (Definition { exclude: key(&["gone"]), ..of("base") }, "no column gone to leave out"),
-        (Definition { columns: key(&["gone"]), ..of("base") }, "no column gone for --columns"),
-        (Definition { columns: key(&["x"]), exclude: key(&["X"]), ..of("base") }, "both excluded and included"),
-        (Definition { aggregate_type: Some(String::new()), ..of("base") }, "an aggregate type has"),
+        (CaptureOptions { key: key(&["gone"]), ..of("base") }, "no column gone"),
+        (CaptureOptions { key: key(&["id", "ID"]), ..of("base") }, "is in the key twice"),
+        (CaptureOptions { key: key(&["x"]), ..of("base") }, "no unique constraint of base is over x"),
+        (CaptureOptions { key: key(&["code"]), ..of("base") }, "no unique constraint of base is over code"),
+        (CaptureOptions { key: key(&["r"]), ..of("base") }, "real numbers"),
+        (CaptureOptions { key: key(&["n"]), ..of("base") }, "has no type"),
+        (CaptureOptions { exclude: key(&["id"]), ..of("base") }, "cannot be left out"),
+        (CaptureOptions { exclude: key(&["gone"]), ..of("base") }, "no column gone to leave out"),
+        (CaptureOptions { columns: key(&["gone"]), ..of("base") }, "no column gone for --columns"),
+        (CaptureOptions { columns: key(&["x"]), exclude: key(&["X"]), ..of("base") }, "both excluded and included"),
+        (CaptureOptions { aggregate_type: Some(String::new()), ..of("base") }, "an aggregate type has"),
     ];
     let before = texts(&file.conn, "SELECT coalesce(sql, name) FROM sqlite_master ORDER BY rowid");
     for (definition, why) in cases {
@@ -56,7 +56,7 @@ fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
     assert_eq!(file.list(), []);
     file.run("DROP TRIGGER back; DROP TRIGGER outboxd_capture_insert_base");
     file.add(&of("base")).unwrap();
-    let error = file.add(&Definition { aggregate_type: Some("base".into()), ..of("other") }).unwrap_err();
+    let error = file.add(&CaptureOptions { aggregate_type: Some("base".into()), ..of("other") }).unwrap_err();
     assert!(error.to_string().contains("is that of the captured table base"), "{error}");
     let example = schema::create_assets(&file.conn).unwrap();
     assert!(example && file.add(&of("assets")).unwrap_err().to_string().contains("the example table"));
@@ -78,14 +78,14 @@ fn likely_secrets_large_values_and_nullable_keys_get_a_warning() {
          INSERT INTO users (mail, photo) VALUES ('a', zeroblob(100 * 1024));
          CREATE TABLE logins (session_key TEXT PRIMARY KEY, at)",
     );
-    let wanted = Definition { key: names(&["mail"]), exclude: names(&["note"]), ..of("users") };
+    let wanted = CaptureOptions { key: names(&["mail"]), exclude: names(&["note"]), ..of("users") };
     let warnings = [file.add(&wanted).unwrap().warnings, file.add(&of("logins")).unwrap().warnings].concat();
     let expected = ["mail allows NULL", "--exclude note,password_hash`", "photo adds 200 KiB", "shows in subjects"];
     assert_eq!((warnings.len(), capture::warnings(&file.conn).unwrap().len()), (4, 4), "{warnings:?}");
     for (warning, part) in warnings.iter().zip(expected) {
         assert!(warning.contains(part), "{warning}");
     }
-    let safe = Definition { key: names(&["id"]), columns: names(&["mail"]), refresh: true, ..of("users") };
+    let safe = CaptureOptions { key: names(&["id"]), columns: names(&["mail"]), refresh: true, ..of("users") };
     assert_eq!(file.add(&safe).unwrap().warnings, [""; 0]);
 }
 

@@ -8,7 +8,7 @@ const POLL: u64 = 200;
 const HOLD: u64 = 600;
 
 struct Writer {
-    policy: Policy,
+    policy: YieldPolicy,
     start: Instant,
     now: u64,
     /// Commits made while another process was reading the latest snapshot.
@@ -19,23 +19,23 @@ struct Writer {
 impl Writer {
     fn new() -> Self {
         let start = Instant::now();
-        Self { policy: Policy::new(start), start, now: 0, conflicts: 0, rollbacks: 0 }
+        Self { policy: YieldPolicy::new(start), start, now: 0, conflicts: 0, rollbacks: 0 }
     }
 
     /// Runs one write after a pause. Returns how long it was delayed.
-    fn write(&mut self, pause: u64, others: impl Fn(u64) -> Locks) -> u64 {
+    fn write(&mut self, pause: u64, others: impl Fn(u64) -> LockState) -> u64 {
         self.now += pause;
         let (asked, start) = (self.now, self.start);
         let at = |now| start + Duration::from_micros(now);
         loop {
-            while self.policy.before_write(others(self.now), at(self.now)) == Decision::Yield
+            while self.policy.before_write(others(self.now), at(self.now)) == YieldDecision::Yield
                 || others(self.now).is_writing
             {
                 self.now += POLL;
             }
             self.now += HOLD;
             let locks = others(self.now);
-            if self.policy.before_commit(locks, at(self.now)) == Decision::Proceed {
+            if self.policy.before_commit(locks, at(self.now)) == YieldDecision::Proceed {
                 self.conflicts += usize::from(locks.current != 0);
                 self.policy.finish(locks.snapshot);
                 return self.now - asked - HOLD;
@@ -45,7 +45,7 @@ impl Writer {
     }
 
     /// Writes every 3 ms for a minute. Returns the percentage of the time by which the writes were delayed.
-    fn drain(&mut self, others: impl Fn(u64) -> Locks) -> u64 {
+    fn drain(&mut self, others: impl Fn(u64) -> LockState) -> u64 {
         let (begun, mut delayed) = (self.now, 0);
         while self.now < begun + 60_000 * MS {
             delayed += self.write(3 * MS, &others);
@@ -55,33 +55,33 @@ impl Writer {
 }
 
 /// Transactions that read for `read`, commit, and are followed by a pause of `gap`.
-fn deferred(read: u64, gap: u64) -> impl Fn(u64) -> Locks {
+fn deferred(read: u64, gap: u64) -> impl Fn(u64) -> LockState {
     move |now| {
         let is_reading = now % (read + gap) < read;
         let snapshot = (now / (read + gap)) as u32 + u32::from(!is_reading);
-        Locks { snapshot, current: u8::from(is_reading), ..Locks::default() }
+        LockState { snapshot, current: u8::from(is_reading), ..LockState::default() }
     }
 }
 
 /// Read-only queries of `length` each, which run `percent` of the time.
-fn pool(length: u64, percent: u64) -> impl Fn(u64) -> Locks {
+fn pool(length: u64, percent: u64) -> impl Fn(u64) -> LockState {
     move |now| {
         let random = (now / length + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let random = (random ^ (random >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 32;
-        Locks { current: u8::from(random % 100 < percent), ..Locks::default() }
+        LockState { current: u8::from(random % 100 < percent), ..LockState::default() }
     }
 }
 
 #[test]
 fn reader_of_an_old_snapshot_is_ignored() {
-    assert_eq!(Writer::new().drain(|_| Locks { stale: 0b10, ..Locks::default() }), 0);
+    assert_eq!(Writer::new().drain(|_| LockState { stale: 0b10, ..LockState::default() }), 0);
 }
 
 #[test]
 fn immediate_transactions_delay_a_write_only_while_they_hold_the_lock() {
     let immediate = |now| {
         let locks = deferred(MS, 4 * MS)(now);
-        Locks { is_writing: locks.current != 0, ..locks }
+        LockState { is_writing: locks.current != 0, ..locks }
     };
     let mut writer = Writer::new();
     writer.now = 2 * MS;
@@ -116,7 +116,7 @@ fn deferred_writer_gets_a_quiet_period_until_forgotten() {
     writer.now = 40 * MS;
     assert_eq!(writer.write(0, &application), 2 * MS);
     assert_eq!(writer.write(0, &application), 0, "our own commit starts no quiet period");
-    assert_eq!(writer.write(300_000 * MS, |_| Locks::default()), 0);
+    assert_eq!(writer.write(300_000 * MS, |_| LockState::default()), 0);
     assert!(!writer.policy.has_deferred_writer());
 }
 
@@ -142,7 +142,7 @@ fn readers_that_never_write_cost_about_a_twentieth_of_the_time() {
 #[test]
 fn unrelated_commits_barely_increase_the_budget() {
     for percent in [50, 90, 100] {
-        let others = |now| Locks { snapshot: (now / (5 * MS)) as u32, ..pool(50, percent)(now) };
+        let others = |now| LockState { snapshot: (now / (5 * MS)) as u32, ..pool(50, percent)(now) };
         let share = Writer::new().drain(others);
         assert!(share <= 12, "{percent} % busy: {share} %");
     }
@@ -152,7 +152,7 @@ fn unrelated_commits_barely_increase_the_budget() {
 fn wait_ends_when_readers_outlive_another_commit() {
     let others = |now| {
         let snapshot = u32::from(now >= 5 * MS);
-        Locks { snapshot, current: 0b10 << snapshot, stale: 0b10 * snapshot as u8, is_writing: false }
+        LockState { snapshot, current: 0b10 << snapshot, stale: 0b10 * snapshot as u8, is_writing: false }
     };
     assert_eq!(Writer::new().write(0, others), 5 * MS);
 }
@@ -163,7 +163,7 @@ fn yielding_stops_for_a_saturated_pool_and_resumes_later() {
     let delays = [0; 6].map(|_| writer.write(10_000 * MS, pool(MS, 100)).div_ceil(MS));
     assert_eq!(delays, [250, 63, 16, 4, 1, 1]);
     for _ in 0..5 {
-        writer.write(2_000 * MS, |_| Locks::default());
+        writer.write(2_000 * MS, |_| LockState::default());
     }
     let (begun, conflicts) = (writer.now, writer.conflicts);
     assert_eq!(writer.write(0, |now| deferred(100 * MS, 100 * MS)(now - begun)), 100 * MS);
@@ -190,11 +190,11 @@ fn schema_change_temporarily_extends_the_wait() {
 #[test]
 fn endless_schema_changes_delay_a_write_for_ten_seconds_at_most() {
     let start = Instant::now();
-    let (mut policy, reading) = (Policy::new(start), Locks { current: 1, ..Locks::default() });
+    let (mut policy, reading) = (YieldPolicy::new(start), LockState { current: 1, ..LockState::default() });
     let proceeds_at = (0..60).find(|second| {
         let now = start + Duration::from_secs(*second);
         policy.schema_changed(now);
-        policy.before_write(reading, now) == Decision::Proceed
+        policy.before_write(reading, now) == YieldDecision::Proceed
     });
     assert_eq!(proceeds_at, Some(10));
 }

@@ -10,16 +10,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use crate::telemetry::attempts::Attempts;
-use crate::telemetry::progress::Loops;
+use crate::telemetry::attempts::AttemptLog;
+use crate::telemetry::progress::LoopMonitor;
 use outboxd_core::event::Millis;
 use outboxd_core::relay::pace;
-use outboxd_core::relay::stream::{Link, Outage};
+use outboxd_core::relay::stream::{ConnectionState, Outage};
 use outboxd_core::time;
 
 /// The state of the daemon, as shown by `status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum State {
+pub enum DaemonState {
     #[default]
     Starting,
     Running,
@@ -30,22 +30,22 @@ pub enum State {
     Maintenance,
 }
 
-impl State {
+impl DaemonState {
     pub fn as_str(self) -> &'static str {
         match self {
-            State::Starting => "starting",
-            State::Running => "running",
-            State::Draining => "draining",
-            State::Paused => "paused",
-            State::Halted => "halted",
-            State::Maintenance => "maintenance",
+            DaemonState::Starting => "starting",
+            DaemonState::Running => "running",
+            DaemonState::Draining => "draining",
+            DaemonState::Paused => "paused",
+            DaemonState::Halted => "halted",
+            DaemonState::Maintenance => "maintenance",
         }
     }
 }
 
 /// An aggregate that is waiting to retry because its subject was rejected or got no reply.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Parked {
+pub struct ParkedAggregate {
     pub aggregate: String,
     pub since: Millis,
     pub reason: String,
@@ -54,7 +54,7 @@ pub struct Parked {
 /// The state of one durable consumer of the inbox.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct InboxFacts {
+pub struct ConsumerStatus {
     #[serde(skip)]
     pub durable: String,
     /// The server has accepted the consumer's pull request.
@@ -72,7 +72,7 @@ pub struct InboxFacts {
 
 /// The state of the relay's NATS connection.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Nats {
+pub struct NatsStatus {
     pub connected: bool,
     /// Why publishing is not possible. Empty if it is.
     pub reason: String,
@@ -84,7 +84,7 @@ pub struct Nats {
 
 /// The running configuration and the result of the last reload.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Config {
+pub struct ConfigStatus {
     /// Starts at 1. It is 0 if no daemon is running.
     pub generation: u64,
     pub digest: String,
@@ -96,7 +96,7 @@ pub struct Config {
 
 /// The state of the HTTP listener or the control socket.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Listener {
+pub struct ListenerStatus {
     /// The address or path. Empty if not listening.
     pub listen: String,
     /// Why listening failed. Empty if it did not.
@@ -106,7 +106,7 @@ pub struct Listener {
 /// Descriptions of problems with the database. An empty string means that there is no such problem.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct DatabaseFacts {
+pub struct DatabaseProblems {
     /// The process that holds the write lock, if known, for example `process 4711 (sqlite3)`.
     pub locked_by: String,
     /// Why the database is not writable.
@@ -123,14 +123,14 @@ pub struct DatabaseFacts {
 
 /// The fields of [`SharedStatus`]. Every status request clones them, so they must stay small.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Facts {
-    pub state: State,
+pub struct LiveStatus {
+    pub state: DaemonState,
     pub started_at: Millis,
-    pub nats: Nats,
+    pub nats: NatsStatus,
     /// The generation of the last working connection.
     pub nats_generation: u64,
     /// The largest message that both the server and the stream accept. `None` before the first connection.
-    pub nats_takes: Option<usize>,
+    pub max_message_bytes: Option<usize>,
     /// "starting", "active", "standby" or "off".
     pub relay_role: String,
     /// The publishing mode, as described by [`outboxd_core::relay::pace::path`].
@@ -138,19 +138,19 @@ pub struct Facts {
     /// A description of `relay.max_rate`. Empty if there is no limit.
     pub relay_limit: String,
     /// The host of another relay that publishes under the same source. Empty if none was detected.
-    pub twin: String,
+    pub duplicate_source_host: String,
     /// Up to 100 parked aggregates per publisher.
-    pub parked: Vec<Vec<Parked>>,
+    pub parked: Vec<Vec<ParkedAggregate>>,
     /// The total number of parked aggregates per publisher.
     pub parked_aggregates: Vec<u64>,
     /// The enabled inboxes, in configuration order.
-    pub inboxes: Vec<InboxFacts>,
-    pub config: Config,
+    pub inboxes: Vec<ConsumerStatus>,
+    pub config: ConfigStatus,
     /// When the last accepted reload took effect, or 0 if there was none.
     pub config_applied_at: Millis,
-    pub http: Listener,
-    pub admin: Listener,
-    pub database: DatabaseFacts,
+    pub http: ListenerStatus,
+    pub admin: ListenerStatus,
+    pub database: DatabaseProblems,
     /// When another process acquired the write lock, or 0 if none holds it.
     pub locked_since: Millis,
     pub unwritable_since: Millis,
@@ -159,7 +159,7 @@ pub struct Facts {
     pub last_error: String,
 }
 
-impl Facts {
+impl LiveStatus {
     /// Returns whether there is at least one inbox and all are connected.
     pub fn inbox_connected(&self) -> bool {
         !self.inboxes.is_empty() && self.inboxes.iter().all(|inbox| inbox.connected)
@@ -178,10 +178,10 @@ impl Facts {
     }
 
     /// Updates the NATS fields from a connection state observed at `now`.
-    pub fn note_link(&mut self, link: &Link, now: Millis) {
+    pub fn record_connection_state(&mut self, link: &ConnectionState, now: Millis) {
         self.nats.connected = link.is_connected();
         let mut is_new = self.nats.since.is_none();
-        if let Link::Up { generation, topology, .. } = link {
+        if let ConnectionState::Up { generation, capabilities: topology, .. } = link {
             let before = std::mem::replace(&mut self.nats_generation, *generation);
             // A reload can replace the connection without an outage.
             if before != *generation {
@@ -189,8 +189,8 @@ impl Facts {
                 self.nats.reconnects += u64::from(before > 0);
             }
             self.nats.server = topology.server_version.clone();
-            self.nats_takes = Some(topology.max_message);
-            self.relay_path = pace::path(topology.atomic, false).into();
+            self.max_message_bytes = Some(topology.max_message_bytes);
+            self.relay_path = pace::publish_mode(topology.atomic_batches, false).into();
         }
         if let Some(Outage { since, reason }) = link.outage() {
             (self.nats.since, self.nats.reason) = (Some(time::rfc3339(since)), reason);
@@ -207,28 +207,28 @@ impl Facts {
 
 /// A handle to the daemon's live status. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Board {
-    facts: Arc<Mutex<Facts>>,
-    loops: Loops,
-    attempts: Attempts,
+pub struct SharedStatus {
+    inner: Arc<Mutex<LiveStatus>>,
+    loops: LoopMonitor,
+    attempts: AttemptLog,
 }
 
-impl Board {
+impl SharedStatus {
     /// Returns a copy of the current status.
-    pub fn read(&self) -> Facts {
-        self.facts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn snapshot(&self) -> LiveStatus {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Updates the status under the lock. `change` must be short and must not block.
-    pub fn write<T>(&self, change: impl FnOnce(&mut Facts) -> T) -> T {
-        change(&mut self.facts.lock().unwrap_or_else(PoisonError::into_inner))
+    pub fn update<T>(&self, change: impl FnOnce(&mut LiveStatus) -> T) -> T {
+        change(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Updates the status of one durable consumer, adding it if necessary.
-    pub fn inbox<T>(&self, durable: &str, change: impl FnOnce(&mut InboxFacts) -> T) -> T {
-        self.write(|status| {
+    pub fn update_inbox<T>(&self, durable: &str, change: impl FnOnce(&mut ConsumerStatus) -> T) -> T {
+        self.update(|status| {
             let index = status.inboxes.iter().position(|inbox| inbox.durable == durable).unwrap_or_else(|| {
-                status.inboxes.push(InboxFacts { durable: durable.to_owned(), ..InboxFacts::default() });
+                status.inboxes.push(ConsumerStatus { durable: durable.to_owned(), ..ConsumerStatus::default() });
                 status.inboxes.len() - 1
             });
             change(&mut status.inboxes[index])
@@ -236,12 +236,12 @@ impl Board {
     }
 
     /// Returns the monitor with which the daemon's loops register their heartbeats.
-    pub fn loops(&self) -> &Loops {
+    pub fn loops(&self) -> &LoopMonitor {
         &self.loops
     }
 
     /// Returns the log of recent failed publish attempts.
-    pub fn attempts(&self) -> &Attempts {
+    pub fn attempts(&self) -> &AttemptLog {
         &self.attempts
     }
 }
@@ -251,29 +251,29 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use outboxd_core::relay::stream::Topology;
+    use outboxd_core::relay::stream::StreamCapabilities;
 
-    fn up(generation: u64, on_trial: Option<Outage>) -> Link {
-        let topology = Topology {
+    fn up(generation: u64, on_trial: Option<Outage>) -> ConnectionState {
+        let topology = StreamCapabilities {
             stream: "EVENTS".into(),
             created: "then".into(),
             last_seq: 0,
-            atomic: false,
+            atomic_batches: false,
             max_batch: 1,
-            max_message: 1 << 20,
+            max_message_bytes: 1 << 20,
             duplicate_window: Duration::ZERO,
             server_version: String::new(),
             replicas: 1,
         };
-        Link::Up { generation, topology: Arc::new(topology), on_trial }
+        ConnectionState::Up { generation, capabilities: Arc::new(topology), unconfirmed_outage: on_trial }
     }
 
     #[test]
     fn since_is_the_start_of_the_outage_or_connection() {
-        let mut status = Facts::default();
+        let mut status = LiveStatus::default();
         let outage = |since, reason: &str| Outage { since, reason: reason.into() };
-        let mut since = |link: Link, now| {
-            status.note_link(&link, now);
+        let mut since = |link: ConnectionState, now| {
+            status.record_connection_state(&link, now);
             (
                 status.nats.connected,
                 status.nats.since.as_deref().and_then(time::parse).unwrap(),
@@ -281,11 +281,17 @@ mod tests {
             )
         };
         let none = String::new();
-        assert_eq!(since(Link::Down { since: 10, reason: "not yet".into() }, 11), (false, 10, "not yet".into()));
+        assert_eq!(
+            since(ConnectionState::Down { since: 10, reason: "not yet".into() }, 11),
+            (false, 10, "not yet".into())
+        );
         assert_eq!(since(up(1, None), 20), (true, 20, none.clone()));
         assert_eq!(since(up(1, None), 30), (true, 20, none.clone()), "the connection is unchanged");
         assert_eq!(since(up(2, None), 40), (true, 40, none.clone()), "a reload switched servers");
-        assert_eq!(since(Link::Unusable { since: 50, reason: "full".into() }, 51), (true, 50, "full".into()));
+        assert_eq!(
+            since(ConnectionState::Unusable { since: 50, reason: "full".into() }, 51),
+            (true, 50, "full".into())
+        );
         assert_eq!(
             since(up(2, Some(outage(50, "full"))), 60),
             (true, 50, "full".into()),
