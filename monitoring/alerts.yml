@@ -2,7 +2,7 @@
 # as needed.
 #
 # Severity "page" means that events are not being published, or that a failure would go unnoticed. Severity "ticket"
-# means that something needs attention today. docs/runbook.md explains each alert. The tests are in alerts_test.yml.
+# means that something needs attention today. docs/troubleshooting.md explains each alert. The tests are in alerts_test.yml.
 groups:
   - name: outboxd
     rules:
@@ -15,7 +15,7 @@ groups:
           description: >-
             Events are kept in the database and published when the daemon is running again. On the host, run
             `systemctl status outboxd` and `journalctl -u outboxd -n 50`.
-          runbook_url: docs/runbook.md#outboxddown
+          runbook_url: docs/troubleshooting.md#outboxddown
 
       - alert: OutboxdLate
         expr: outboxd_oldest_pending_age_seconds > 60 and on (job, instance) outboxd_paused == 0
@@ -27,7 +27,7 @@ groups:
             Publishing is delayed, for example by NATS, the stream, a database lock or a full disk. `outboxd status`
             shows the cause, and `outboxd doctor` checks each component and prints the fix. Events blocked behind a
             failed event do not count; see OutboxdHeldAggregates.
-          runbook_url: docs/runbook.md#outboxdlate
+          runbook_url: docs/troubleshooting.md#outboxdlate
 
       - alert: OutboxdStuck
         # Compare with the other loops instead of time(), because the host's clock may differ from that of Prometheus.
@@ -41,7 +41,7 @@ groups:
           description: >-
             Under systemd the watchdog restarts the daemon; otherwise restart it manually. Then check for a hung disk,
             or a trigger or handler that does not finish, and report the problem with the log.
-          runbook_url: docs/runbook.md#outboxdstuck
+          runbook_url: docs/troubleshooting.md#outboxdstuck
 
       - alert: OutboxdUnreadable
         # The metric is NaN, which never equals itself, if the database could not be read during the scrape.
@@ -52,7 +52,7 @@ groups:
           summary: outboxd on {{ $labels.instance }} cannot read its database
           description: >-
             `outboxd doctor` checks the ownership, permissions, disk and the file itself, and prints the fix.
-          runbook_url: docs/runbook.md#outboxdunreadable
+          runbook_url: docs/troubleshooting.md#outboxdunreadable
 
       - alert: OutboxdUnwritable
         expr: outboxd_db_unwritable == 1
@@ -63,7 +63,7 @@ groups:
           description: >-
             The disk is full, permissions have changed, or the file is corrupt; `outboxd status` shows which. Publishing
             resumes automatically once the database is writable. If the daemon has halted, restore a backup.
-          runbook_url: docs/runbook.md#outboxdunwritable
+          runbook_url: docs/troubleshooting.md#outboxdunwritable
 
       - alert: OutboxdDiskLow
         # The relative threshold keeps the alert from firing permanently on a small partition.
@@ -75,7 +75,7 @@ groups:
           description: >-
             A full disk stops both the application and outboxd. Free some space, and both continue automatically. A
             shorter retention.published keeps the database smaller.
-          runbook_url: docs/runbook.md#outboxddisklow
+          runbook_url: docs/troubleshooting.md#outboxddisklow
 
       - alert: OutboxdDiskFillsUp
         expr: predict_linear(outboxd_disk_free_bytes[6h], 86400) < 0
@@ -86,7 +86,7 @@ groups:
           description: >-
             The backlog grows during a long outage; check it with `outboxd status`. Otherwise use `du` to find what else
             is writing to that disk.
-          runbook_url: docs/runbook.md#outboxddiskfillsup
+          runbook_url: docs/troubleshooting.md#outboxddiskfillsup
 
       - alert: OutboxdDisconnected
         expr: outboxd_nats_connected == 0
@@ -97,7 +97,7 @@ groups:
           description: >-
             Events are kept and published in order after reconnecting. OutboxdLate pages if any are waiting.
             `outboxd status` shows the reason.
-          runbook_url: docs/runbook.md#outboxddisconnected
+          runbook_url: docs/troubleshooting.md#outboxddisconnected
 
       - alert: OutboxdInboxDisconnected
         expr: outboxd_inbox_connected == 0 and on (job, instance) outboxd_inbox_enabled == 1
@@ -108,7 +108,7 @@ groups:
           description: >-
             The stream keeps the messages unless its limits drop them. `outboxd status` shows the reason, which is often
             a missing stream or permission.
-          runbook_url: docs/runbook.md#outboxdinboxdisconnected
+          runbook_url: docs/troubleshooting.md#outboxdinboxdisconnected
 
       - alert: OutboxdFlapping
         expr: increase(outboxd_nats_reconnects_total[15m]) > 10
@@ -117,7 +117,7 @@ groups:
           summary: outboxd on {{ $labels.instance }} keeps losing its NATS connection
           description: >-
             Check the network between them, and check the server's log for slow consumers or stale connections.
-          runbook_url: docs/runbook.md#outboxdflapping
+          runbook_url: docs/troubleshooting.md#outboxdflapping
 
       - alert: OutboxdPausedForLong
         expr: outboxd_paused == 1
@@ -127,7 +127,7 @@ groups:
           summary: publishing on {{ $labels.instance }} has been paused for an hour
           description: >-
             `outboxd audit` shows who paused it and when. Run `outboxd resume` to continue.
-          runbook_url: docs/runbook.md#outboxdpausedforlong
+          runbook_url: docs/troubleshooting.md#outboxdpausedforlong
 
       - alert: OutboxdFailedEvents
         expr: outboxd_events{state="failed"} > 0
@@ -138,7 +138,7 @@ groups:
           description: >-
             `outboxd events list --status failed` shows the reasons. Fix the cause and run `outboxd events retry ID`, or
             run `outboxd events discard ID --reason TEXT`.
-          runbook_url: docs/runbook.md#outboxdfailedevents
+          runbook_url: docs/troubleshooting.md#outboxdfailedevents
 
       - alert: OutboxdHeldAggregates
         expr: outboxd_held_aggregates > 0
@@ -150,7 +150,7 @@ groups:
             Their later events are blocked to preserve order, and no other alert counts them as late. Other aggregates
             are not affected. Find the failed events with `outboxd events list --status failed`, then retry or discard
             them.
-          runbook_url: docs/runbook.md#outboxdheldaggregates
+          runbook_url: docs/troubleshooting.md#outboxdheldaggregates
 
       - alert: OutboxdParkedAggregates
         expr: outboxd_parked_aggregates > 0
@@ -161,7 +161,7 @@ groups:
           description: >-
             `outboxd status` lists some of them with the reason. Check the NATS user's permissions and the stream's
             subjects. The events are retried automatically.
-          runbook_url: docs/runbook.md#outboxdparkedaggregates
+          runbook_url: docs/troubleshooting.md#outboxdparkedaggregates
 
       - alert: OutboxdInboxDead
         # increase() would miss what happened before the first sample after a restart or a network outage.
@@ -174,7 +174,7 @@ groups:
           description: >-
             `outboxd inbox list` shows them with their reasons. Fix the cause and run `outboxd inbox retry ID`, or run
             `outboxd inbox discard ID --reason TEXT`.
-          runbook_url: docs/runbook.md#outboxdinboxdead
+          runbook_url: docs/troubleshooting.md#outboxdinboxdead
 
       - alert: OutboxdInboxStale
         expr: increase(outboxd_inbox_stale_total[15m]) > 0
@@ -184,7 +184,7 @@ groups:
           description: >-
             Usually a later version was already applied, because a producer's version counter went backwards or an event
             had a very large version. Check the highest versions in the receiving table.
-          runbook_url: docs/runbook.md#outboxdinboxstale
+          runbook_url: docs/troubleshooting.md#outboxdinboxstale
 
       - alert: OutboxdInboxVersionJump
         expr: increase(outboxd_inbox_version_jumps_total[15m]) > 0
@@ -194,7 +194,7 @@ groups:
           description: >-
             Consumers that compare versions will ignore all lower versions from now on. The log names the source and the
             aggregate. This is harmless after an import, or if the producer uses timestamps as versions.
-          runbook_url: docs/runbook.md#outboxdinboxversionjump
+          runbook_url: docs/troubleshooting.md#outboxdinboxversionjump
 
       - alert: OutboxdInboxMissed
         # increase() would miss what happened before the first sample after a restart or a network outage.
@@ -207,7 +207,7 @@ groups:
           description: >-
             These messages were never applied. Raise the stream's limits and have the producers resend the events
             (`outboxd events replay` if the producer runs outboxd).
-          runbook_url: docs/runbook.md#outboxdinboxmissed
+          runbook_url: docs/troubleshooting.md#outboxdinboxmissed
 
       - alert: OutboxdInboxWaiting
         expr: outboxd_inbox_waiting > 0
@@ -218,7 +218,7 @@ groups:
           description: >-
             A handler's table is missing, the application that receives the events over HTTP is down, or a dead letter
             is blocking the later events of its aggregate. `outboxd status` shows the reason.
-          runbook_url: docs/runbook.md#outboxdinboxwaiting
+          runbook_url: docs/troubleshooting.md#outboxdinboxwaiting
 
       - alert: OutboxdLeasesExpire
         expr: increase(outboxd_lease_expiries_total[15m]) > 5
@@ -227,7 +227,7 @@ groups:
           summary: leases on {{ $labels.instance }} expire before their results are recorded
           description: >-
             The host is stalling (check its load and disk), or relay.lease is too short for it.
-          runbook_url: docs/runbook.md#outboxdleasesexpire
+          runbook_url: docs/troubleshooting.md#outboxdleasesexpire
 
       - alert: OutboxdActorCrashes
         expr: increase(outboxd_actor_restarts_total[15m]) > 3
@@ -236,7 +236,7 @@ groups:
           summary: the {{ $labels.actor }} actor of outboxd on {{ $labels.instance }} keeps crashing
           description: >-
             No events are lost. This is a bug in outboxd; please report it with the log.
-          runbook_url: docs/runbook.md#outboxdactorcrashes
+          runbook_url: docs/troubleshooting.md#outboxdactorcrashes
 
       - alert: OutboxdReloadRejected
         expr: outboxd_config_last_reload_successful == 0
@@ -246,7 +246,7 @@ groups:
           summary: outboxd on {{ $labels.instance }} rejected the last reload and still uses its previous configuration
           description: >-
             Run `outboxd config check` to see the errors, fix them, then run `outboxd reload --wait`.
-          runbook_url: docs/runbook.md#outboxdreloadrejected
+          runbook_url: docs/troubleshooting.md#outboxdreloadrejected
 
       - alert: OutboxdCaptureIncomplete
         expr: outboxd_capture_incomplete == 1
@@ -256,7 +256,7 @@ groups:
           description: >-
             A migration rebuilt or dropped a captured table. `outboxd status` shows which tables and when. Run
             `outboxd capture backfill --missed` to publish their current rows.
-          runbook_url: docs/runbook.md#outboxdcaptureincomplete
+          runbook_url: docs/troubleshooting.md#outboxdcaptureincomplete
 
       - alert: OutboxdSourceShared
         expr: outboxd_source_shared == 1
@@ -267,7 +267,7 @@ groups:
           description: >-
             A machine or database was copied, and consumers cannot tell the two relays' events apart. `outboxd status`
             shows the other host. Set a different source in the copy's configuration.
-          runbook_url: docs/runbook.md#outboxdsourceshared
+          runbook_url: docs/troubleshooting.md#outboxdsourceshared
 
       - alert: OutboxdWalGrows
         expr: outboxd_db_wal_bytes > 268435456
@@ -278,7 +278,7 @@ groups:
           description: >-
             A process is holding a read transaction open, which prevents checkpoints. Find it by running `fuser` on the
             database file, and end its transaction.
-          runbook_url: docs/runbook.md#outboxdwalgrows
+          runbook_url: docs/troubleshooting.md#outboxdwalgrows
 
       - alert: OutboxdLocked
         expr: >-
@@ -290,4 +290,4 @@ groups:
           description: >-
             Neither the application nor outboxd can write until the lock is released. No events are lost. Find the
             process by running `fuser` on the database file.
-          runbook_url: docs/runbook.md#outboxdlocked
+          runbook_url: docs/troubleshooting.md#outboxdlocked

@@ -117,4 +117,4 @@ tests:
               description: >-
                 A full disk stops both the application and outboxd. Free some space, and both continue automatically. A
                 shorter retention.published keeps the database smaller.
-              runbook_url: docs/runbook.md#outboxddisklow
+              runbook_url: docs/troubleshooting.md#outboxddisklow

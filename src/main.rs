@@ -1,7 +1,7 @@
 //! The `outboxd` executable, a thin wrapper around [`outboxd::cli::main`].
 
 /// Events are read on one thread, published on another and recorded on a third. The system allocator is slow at freeing
-/// memory across threads (docs/adr/0005).
+/// memory across threads (docs/design.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,7 +1,7 @@
 //! The subject, message id and headers of an outgoing message, stored in a single buffer.
 //!
 //! A message has about a dozen headers, and is allocated on one thread and freed on another. A separate allocation for
-//! each part would cost more than all other processing of the message (docs/adr/0005).
+//! each part would cost more than all other processing of the message (docs/design.md).
 //!
 //! Header injection is impossible: [`MessageHead::push`] rejects names and values that could be parsed as anything but
 //! one header, and outboxd's own values are either encoded or known to be valid.

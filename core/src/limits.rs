@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-/// Maximum number of events in flight across all publishers. JetStream's throughput levels off here (docs/adr/0005).
+/// Maximum number of events in flight across all publishers. JetStream's throughput levels off here (docs/design.md).
 pub const PUBLISH_WINDOW: usize = 1_024;
 
 /// Maximum number of messages that a JetStream server accepts in one atomic batch.

@@ -56,10 +56,10 @@ fn invalid_token_characters_are_escaped() {
     }
 }
 
-/// Checks the escaping examples in docs/wire.md, and that it lists every placeholder.
+/// Checks the escaping examples in docs/reference/wire.md, and that it lists every placeholder.
 #[test]
 fn documented_escapes_are_correct() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/wire.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/wire.md")).unwrap();
     let table = page.split_once("| value | token |").unwrap().1.split_once("\n\n").unwrap().0;
     let rows: Vec<Vec<&str>> = table.lines().skip(2).map(|row| row.split('`').collect()).collect();
     assert!(rows.len() >= 8, "{rows:?}");

@@ -140,7 +140,7 @@ pub(super) enum Command {
 /// The `--json` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct JsonFlag {
-    /// Print JSON (see docs/json.md)
+    /// Print JSON (see docs/reference/json.md)
     #[arg(long)]
     pub(super) json: bool,
 }

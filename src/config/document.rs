@@ -25,7 +25,7 @@ const HANDLER_EXAMPLE: &str = "\
 #                         # :event_type, :aggregate_type, :aggregate_id, :aggregate_version, :source, :event (JSON)
 #                         # and :data (JSON).
 # url = \"\"                # For \"http\": the application's endpoint, such as \"http://127.0.0.1:3000/outbox\".
-# secret_file = \"\"        # For \"http\": file with the signing secret. docs/inbox.md shows how to create one.
+# secret_file = \"\"        # For \"http\": file with the signing secret. docs/consuming.md shows how to create one.
 ";
 
 /// Returns the default `config.toml`, which lists every key with its default and description.

@@ -348,7 +348,7 @@ keys! {
             "Maximum size of a batch. A larger event is leased on its own.";
         linger: Duration, DURATION_OR_ZERO, "\"0s\"", Hot,
             "How long new events wait so that they can be published together. At low event rates, \"100ms\" saves \
-             most of the work, which helps on battery power (see docs/sizing.md).";
+             most of the work, which helps on battery power (see docs/performance.md).";
         lease: Duration, POSITIVE_DURATION, "\"30s\"", Reconnect,
             "How long a publisher holds the lease on a batch. A standby replaces a frozen daemon after this time, \
              and a dead one immediately.";

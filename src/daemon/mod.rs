@@ -73,7 +73,7 @@ pub struct RunOptions {
     pub handlers: Handlers,
 }
 
-/// Exit codes of the daemon, as documented in `docs/codes.md`.
+/// Exit codes of the daemon, as documented in `docs/reference/codes.md`.
 mod exit {
     pub(super) const OK: u8 = 0;
     pub(super) const FORCED: u8 = 1;

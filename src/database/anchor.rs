@@ -3,7 +3,7 @@
 //! An application commit that finds 1,000 pages in the WAL runs an automatic checkpoint, which takes three fsyncs
 //! instead of one. While the relay drains a backlog, that would affect about one commit in a hundred. A checkpoint
 //! cannot go past a reader's snapshot, however, and one that has nothing to copy costs nothing. The writer therefore
-//! pins a snapshot, advances it in steps, and checkpoints up to it itself (docs/adr/0004).
+//! pins a snapshot, advances it in steps, and checkpoints up to it itself (docs/design.md).
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};

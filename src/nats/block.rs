@@ -4,7 +4,7 @@
 //!
 //! - `Nats-Msg-Id` must come first. Older servers confuse it with an earlier header such as `Previous-Nats-Msg-Id`
 //!   (fixed by nats-server pull request 7465), which defeats deduplication.
-//! - With a dozen headers, the map costs more than all other work between the row and the socket (docs/adr/0005).
+//! - With a dozen headers, the map costs more than all other work between the row and the socket (docs/design.md).
 //!
 //! All lines are therefore passed as the value of the first header. The client writes `name: value\r\n`, so the result
 //! on the wire is an ordinary header block. This relies on the `Deserialize` impl of `HeaderValue`, which does not

@@ -193,7 +193,7 @@ fn labels(exposition: &str, name: &str) -> String {
 #[test]
 fn metrics_reference_matches_the_exposition() {
     const HEAD: &str = "|---|---|---|---|---|\n";
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/metrics.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/metrics.md")).unwrap();
     let (before, table) = page.split_once(HEAD).unwrap();
     let after = table.split_once("\n\n").map_or("", |(_, after)| after);
     let expected = format!("{before}{HEAD}{}\n{after}", reference_rows());
@@ -201,7 +201,7 @@ fn metrics_reference_matches_the_exposition() {
         let copy = std::env::temp_dir().join("outboxd-metrics.md");
         std::fs::write(&copy, expected).unwrap();
         panic!(
-            "docs/metrics.md differs from the exported metrics; if the code is right, run: cp {} docs/metrics.md",
+            "docs/reference/metrics.md differs from the exported metrics; if the code is right, run: cp {} docs/reference/metrics.md",
             copy.display()
         );
     }

@@ -72,7 +72,8 @@ fn config_toml_is_up_to_date() {
 
 /// Generates the reference page: its existing introduction, followed by one table per TOML table.
 fn reference() -> String {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md")).unwrap();
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/configuration.md")).unwrap();
     let mut text = page.split_once("\n## Top level\n").expect("the first generated heading").0.to_owned();
     for table in tables() {
         match table {
@@ -99,7 +100,7 @@ fn reference() -> String {
 
 #[test]
 fn reference_page_is_up_to_date() {
-    assert_generated("docs/configuration.md", &reference());
+    assert_generated("docs/reference/configuration.md", &reference());
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! CloudEvents submitted over HTTP, in binary or structured content mode, and their mapping to an envelope.
 //!
-//! Every attribute is kept in the envelope's `cloudevent` member, and the data is never altered. `docs/http.md` has the
+//! Every attribute is kept in the envelope's `cloudevent` member, and the data is never altered. `docs/reference/http.md` has the
 //! mapping.
 
 use std::borrow::Cow;

@@ -27,11 +27,11 @@ use crate::relay::stream::{LookupRequest, Messages, PublishRequest, StreamCapabi
 
 /// The maximum number of aggregate batches that a publisher starts at once. A stream accepts 50 concurrent batches.
 const MAX_AGGREGATE_BATCHES: usize = 16;
-/// The number of active aggregates from which pipelining alone keeps the broker busy (docs/adr/0005). Aggregate batches
+/// The number of active aggregates from which pipelining alone keeps the broker busy (docs/design.md). Aggregate batches
 /// are used only below it, since they add three `Nats-Batch-*` headers to every message.
 const PIPELINING_THRESHOLD: usize = 24;
 /// The minimum length of an aggregate batch. A batch has a high fixed cost: about 18 ms for 50 messages and 19 ms for
-/// 200, against 0.11 ms for an individual message (docs/adr/0005).
+/// 200, against 0.11 ms for an individual message (docs/design.md).
 pub(super) const MIN_AGGREGATE_BATCH: usize = 128;
 /// The minimum length of a shared batch. The server creates files for every batch, so shorter ones do not pay off.
 const MIN_SHARED_BATCH: usize = 32;

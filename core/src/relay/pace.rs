@@ -1,7 +1,7 @@
 //! Chooses between pipelined messages and shared atomic batches by measuring throughput.
 //!
 //! A server that syncs every message (`sync_interval: always`) stores a batch many times faster than the same messages
-//! individually. A server that syncs periodically does not, and servers do not report their setting (docs/adr/0005).
+//! individually. A server that syncs periodically does not, and servers do not report their setting (docs/design.md).
 //!
 //! The tuner therefore measures regular traffic. If pipelining is slow despite a backlog, it tries shared batches and
 //! keeps them only if they are clearly faster. It repeats the comparison periodically.

@@ -11,7 +11,7 @@ use crate::subject::{SubjectFields, SubjectTemplate};
 /// How the aggregates are divided among publishers.
 ///
 /// The default is one publisher. With two, every page of the outbox is read and written twice, which costs a third more
-/// CPU per event (docs/adr/0005).
+/// CPU per event (docs/design.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Partitioning {
     /// The number of publishers. Each aggregate belongs to exactly one.

@@ -1,7 +1,7 @@
 //! A map for in-flight requests, keyed by increasing IDs.
 //!
 //! Replies nearly always arrive in the order of the requests, so the map is a queue whose two ends stay in the CPU
-//! cache. A hash map has a cache miss for every request (docs/adr/0005).
+//! cache. A hash map has a cache miss for every request (docs/design.md).
 
 use std::collections::VecDeque;
 

@@ -4,7 +4,7 @@
 //! blob ([`encode_table`]), which the statement queries with `outboxd_place(table, seq)`.
 //!
 //! A join with `json_each` costs about 50% more, because SQLite parses text for each row and materializes the join
-//! before it updates the first row (docs/adr/0005).
+//! before it updates the first row (docs/design.md).
 
 use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;

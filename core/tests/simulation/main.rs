@@ -23,7 +23,7 @@
 //! - `cargo simulate --seed 7` replays one seed and prints its trace.
 //! - `cargo simulate --plants` runs seeds with each injected bug until the bug is detected.
 //!
-//! See docs/simulation.md for how to read the results.
+//! See CONTRIBUTING.md for how to read the results.
 
 mod acts;
 mod chance;

@@ -54,7 +54,7 @@ pub(crate) enum InjectedBug {
     /// Only the publisher, and not the database, knows which future rows belong to an open lease.
     HidesOpenLease,
 
-    // The rest reproduce real bugs of the relay. See docs/simulation.md for the full list.
+    // The rest reproduce real bugs of the relay. See CONTRIBUTING.md for the full list.
     /// While the stream rejects some subjects, nothing else is published.
     StallsOnRejection,
     /// Crashes are not counted against the events that were in flight.
