@@ -75,15 +75,17 @@ pub use library::{Builder, Daemon, Error, Inbound, Status, init};
 pub use outboxd_core::{EnqueueError, Event, Receipt, rusqlite};
 
 #[doc(hidden)]
-pub mod admin;
-#[doc(hidden)]
 pub mod cli;
 #[doc(hidden)]
 pub mod config;
 #[doc(hidden)]
+pub mod control;
+#[doc(hidden)]
 pub mod daemon;
 #[doc(hidden)]
 pub mod database;
+#[doc(hidden)]
+pub mod http;
 #[doc(hidden)]
 pub mod inbox;
 #[doc(hidden)]

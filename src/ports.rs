@@ -10,13 +10,13 @@ use tokio::sync::{mpsc, watch};
 
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::identity::InboundMessage;
-use outboxd_core::inbox::progress::{AckAction, InboxPosition};
+use outboxd_core::inbox::types::{AckAction, InboxPosition};
 use outboxd_core::outbox::lease::Epoch;
 
 /// An encoded message.
-pub use outboxd_core::message::WireMessage as Message;
+pub use outboxd_core::jetstream::message::WireMessage as Message;
 
-pub use outboxd_core::relay::stream::{
+pub use outboxd_core::jetstream::types::{
     ConnectionState, LookupError, LookupRequest, LookupResponse, LookupResult, Outage, PublishCompletion,
     PublishRequest, StreamCapabilities,
 };

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use outboxd::rusqlite::Connection;
 use outboxd::{Daemon, Error, Event};
+use outboxd_lab::nats_client::Client;
 use outboxd_lab::server::NatsServer;
-use outboxd_lab::stream::Client;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
 

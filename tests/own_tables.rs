@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use outboxd_core::schema::migrate::{self, MigrateOptions};
-use outboxd_core::schema::{self, upkeep};
+use outboxd_core::maintenance::cleanup;
+use outboxd_core::maintenance::migrate::{self, MigrateOptions};
+use outboxd_core::schema;
 use rusqlite::Connection;
 
 fn block(language: &str, word: &str) -> String {
@@ -113,7 +114,7 @@ c.executescript({example:?})
             "\"invoice.sent\" \"inv-7\" 3 {\"to\":\"Ann\"}"
         ]
     );
-    let listed = upkeep::uninstall(&path, false, false).unwrap();
+    let listed = cleanup::uninstall(&path, false, false).unwrap();
     assert_eq!(listed.blockers, ["the trigger message_queue_event uses outboxd_emit; drop it first"]);
 }
 

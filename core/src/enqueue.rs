@@ -10,13 +10,13 @@ use rusqlite::Connection;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::envelope::{self, Envelope, NewEvent};
 use crate::event::Millis;
+use crate::event::envelope::{self, Envelope, NewEvent};
+use crate::event::time;
 #[cfg(feature = "rusqlite")]
 use crate::outbox::insert::{self, InsertOptions};
 #[cfg(feature = "rusqlite")]
 use crate::sqlite::error::StoreError;
-use crate::time;
 
 /// Inserts an event with an explicit aggregate version.
 pub(crate) const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
@@ -348,5 +348,4 @@ impl From<StoreError> for EnqueueError {
 }
 
 #[cfg(all(test, feature = "rusqlite"))]
-#[path = "enqueue_tests.rs"]
 mod tests;

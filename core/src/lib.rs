@@ -67,32 +67,29 @@ pub mod backoff;
 #[doc(hidden)]
 pub mod capture;
 #[doc(hidden)]
-pub mod envelope;
-#[doc(hidden)]
 pub mod event;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod example;
-#[doc(hidden)]
-pub mod head;
-#[doc(hidden)]
-pub mod headers;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod inbox;
+#[doc(hidden)]
+pub mod jetstream;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod leader;
 #[doc(hidden)]
 pub mod limits;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod maintenance;
-#[doc(hidden)]
-pub mod message;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod outbox;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
-pub mod relay;
+pub mod publisher;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod schema;
@@ -100,11 +97,7 @@ pub mod schema;
 #[doc(hidden)]
 pub mod sqlite;
 #[doc(hidden)]
-pub mod subject;
-#[doc(hidden)]
 pub mod text;
-#[doc(hidden)]
-pub mod time;
 
 pub use enqueue::{EnqueueError, Event, Receipt, Statement, Value};
 #[cfg(feature = "rusqlite")]

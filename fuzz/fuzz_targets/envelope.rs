@@ -4,11 +4,11 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use outboxd_core::envelope::cloudevent::CloudEvent;
-use outboxd_core::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, NewEvent, SubmittedEvent};
+use outboxd_core::event::envelope::cloudevent::CloudEvent;
+use outboxd_core::event::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, NewEvent, SubmittedEvent};
+use outboxd_core::event::time;
 use outboxd_core::inbox::identity::{InboundMessage, identify};
 use outboxd_core::text::strip_bom;
-use outboxd_core::time;
 use rusqlite::Connection;
 use serde_json::Value;
 

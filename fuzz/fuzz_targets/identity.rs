@@ -7,14 +7,14 @@
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use outboxd_core::inbox::identity::{EventBody, InboundEvent, InboundMessage, MAX_NAME, identify};
-use outboxd_core::inbox::raw;
+use outboxd_core::inbox::raw_headers;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 fuzz_target!(|input: &[u8]| {
     let end = input.windows(4).position(|window| window == b"\r\n\r\n");
     let (block, payload) = input.split_at(end.map_or(0, |end| end + 4));
-    let (headers, unreadable) = raw::parse(block);
+    let (headers, unreadable) = raw_headers::parse(block);
     let message =
         InboundMessage { headers, unreadable, payload: Bytes::copy_from_slice(payload), ..InboundMessage::default() };
     let Ok(event) = identify(&message) else { return };

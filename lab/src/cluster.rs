@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::nats_client::Client;
 use crate::server::{NatsServer, unused_port};
-use crate::stream::Client;
 use crate::{LabError, wait};
 
 /// The cluster size: the smallest that survives the loss of one server.

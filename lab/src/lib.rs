@@ -9,20 +9,20 @@
 
 pub mod application;
 mod background;
+pub mod baseline;
 pub mod bench;
+pub mod checker;
 pub mod cluster;
 pub mod demo;
-pub mod finder;
-pub mod flood;
 pub mod history;
 pub mod http;
-pub mod lock_share;
+pub mod lock_sampler;
+pub mod nats_client;
 pub mod node;
 pub mod process;
 pub mod producer;
-pub mod proof;
 pub mod server;
-pub mod stream;
+pub mod server_binary;
 pub mod wait;
 pub mod workdir;
 

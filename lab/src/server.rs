@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use tokio::net::TcpSocket;
 
 use crate::process::{self, Process, last_line};
-use crate::{LabError, cannot, finder, wait};
+use crate::{LabError, cannot, server_binary, wait};
 
 /// How long the server may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -109,7 +109,7 @@ impl NatsServer {
     pub fn restart(&mut self) -> Result<(), LabError> {
         self.process = None;
         let config = self.write_config()?;
-        let executable = self.options.executable.clone().map_or_else(finder::nats_server, Ok)?;
+        let executable = self.options.executable.clone().map_or_else(server_binary::nats_server, Ok)?;
         let mut command = Command::new(executable);
         let mut process = Process::spawn_logged(command.arg("-c").arg(config), "nats-server", &self.log_path())?;
         let ready = wait::until("nats-server to start", Duration::from_secs(20), || match process.try_wait() {

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::cli::{CliError, Exit, context, render};
 use outboxd_core::example::assets::{self, Asset, AssetWrite};
-use outboxd_core::sqlite::direct;
+use outboxd_core::maintenance::direct;
 
 /// Runs `asset get`.
 pub fn get(path: &Path, id: &str, json: bool) -> Result<Exit, CliError> {

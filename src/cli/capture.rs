@@ -3,23 +3,23 @@
 //! `list` reads the database directly. Changes go through the daemon if one is running.
 
 mod add_all;
+mod args;
 pub mod backfill;
 mod report;
-mod verbs;
 
 use std::path::Path;
 
 use serde_json::json;
 
-use crate::admin::protocol::Request;
+use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
-use crate::cli::verbs::ChangeFlags;
 use crate::cli::{CliError, Exit, control, db, render};
+use crate::control::protocol::Request;
+pub(super) use args::CaptureCommand;
 use backfill::TableSelection;
 use outboxd_core::capture;
-use outboxd_core::sqlite::direct;
+use outboxd_core::maintenance::direct;
 use report::CaptureReport;
-pub(super) use verbs::CaptureCommand;
 
 pub(super) fn dispatch(context: &Context, command: CaptureCommand) -> Result<Exit, CliError> {
     match command {

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{CliError, Exit, render};
 use crate::config::{self, LoadOptions, LoadedConfig};
-use crate::telemetry::words::count;
+use crate::telemetry::humanize::count;
 
 /// Runs `config check`. Prints each problem as `file:line:column: message` and exits with 78 if there are errors.
 pub fn check(options: &LoadOptions) -> Result<Exit, CliError> {

@@ -9,12 +9,12 @@ use rusqlite::Connection;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::admin::client::{self, RequestOutcome};
-use crate::admin::protocol::{Fault, Reply, Request};
-use crate::admin::socket;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render;
 use crate::config::{self, Checkpoint, Config, LoadOptions, Problems};
+use crate::control::client::{self, RequestOutcome};
+use crate::control::protocol::{Fault, Reply, Request};
+use crate::control::socket;
 use outboxd_core::event::Millis;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection;

@@ -8,19 +8,18 @@ use rusqlite::Connection;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::admin::http::{self, Role};
-use crate::admin::protocol::{Reply, Request};
-use crate::admin::{ReloadResult, operate};
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing, cell, escape_control};
 use crate::config::KeyChange;
+use crate::control::protocol::{Reply, Request};
+use crate::control::{ReloadResult, operate};
+use crate::http::{self, Role};
 use crate::limits;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::outbox::pause;
-use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Step, StoreError};
 use outboxd_core::sqlite::writes::yielder::Yielder;
@@ -69,7 +68,7 @@ fn open(context: &Context) -> Result<Connection, StoreError> {
     let settings =
         ConnectionSettings { busy_timeout: context.config().database.busy_timeout, ..ConnectionSettings::default() };
     let mut conn = connection::open(path, Access::Write, &settings)?.conn;
-    schema::upgrade::prepare_to_write(&mut conn, path)?;
+    outboxd_core::maintenance::upgrade::prepare_to_write(&mut conn, path)?;
     Ok(conn)
 }
 

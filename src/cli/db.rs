@@ -7,21 +7,22 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::cli::context::{self, Context};
-use crate::cli::doctor::neighbours;
+use crate::cli::doctor::processes;
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit, findings, verify};
-use crate::daemon::rewound;
-use crate::database::janitor::RetentionPeriods;
+use crate::daemon::restore_gate;
+use crate::database::retention_worker::RetentionPeriods;
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::restore::PreparedRestore;
-use outboxd_core::schema::check::{self, Level};
+use outboxd_core::maintenance::check::{self, Level};
+use outboxd_core::maintenance::classic::ConversionPlan;
+use outboxd_core::maintenance::cleanup::{self, UninstallPlan};
+use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
+use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE};
-use outboxd_core::schema::migrate::{self, MigrateOptions, MigrationReport};
-use outboxd_core::schema::takeover::ConversionPlan;
-use outboxd_core::schema::upkeep::{self, UninstallPlan};
-use outboxd_core::schema::{self as tables, SchemaLayout, ddl, tools};
-use outboxd_core::sqlite::{connection, direct};
+use outboxd_core::schema::{self as tables, SchemaLayout, ddl, migration_tools};
+use outboxd_core::sqlite::connection;
 
 /// Runs `db init`, the only command that creates a missing database. It is idempotent.
 pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> {
@@ -64,7 +65,7 @@ fn application_advice(path: &Path) -> Result<String, CliError> {
 
 /// Lists the migration tools detected in the database, each with the setting that makes it ignore outboxd's tables.
 pub(super) fn migration_tools(path: &Path) -> Result<String, CliError> {
-    let found = tools::find(
+    let found = migration_tools::find(
         &connection::open(path, connection::Access::Read, &connection::ConnectionSettings::default())?.conn,
     )?;
     Ok(found.iter().map(|tool| format!("{tool}\n")).collect())
@@ -214,7 +215,7 @@ pub fn check(path: &Path, json: bool) -> Result<Exit, CliError> {
 /// Runs `db backup`.
 pub fn backup(path: &Path, file: &Path) -> Result<Exit, CliError> {
     let progress = Progress::spinner("backup");
-    let copied = upkeep::backup(path, file)?;
+    let copied = outboxd_core::maintenance::backup::backup(path, file)?;
     drop(progress);
     let (file, size) = (copied.file.display(), render::bytes(copied.bytes));
     let mut lines = vec![format!("{file}: {size} with {} events, verified", copied.events)];
@@ -225,7 +226,7 @@ pub fn backup(path: &Path, file: &Path) -> Result<Exit, CliError> {
 /// Runs `db restore`. The backup is reconciled with the stream before it replaces the database.
 pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     let (path, config) = (context.database(), context.config());
-    let processes = neighbours::list(path, None);
+    let processes = processes::list(path, None);
     if let Some(process) = processes.first() {
         let message = format!("{process} has {} open; nothing was changed", path.display());
         return Err(CliError::failure(message).fix("stop every process that uses the database and try again"));
@@ -237,7 +238,7 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     progress.set_message("comparing with the stream".into());
     let source = direct::read(&candidate.file, |conn| context.source(conn))?;
     let compared =
-        verify::runtime()?.block_on(rewound::compare_file(config, &candidate.file, &source, &context::actor()));
+        verify::runtime()?.block_on(restore_gate::compare_file(config, &candidate.file, &source, &context::actor()));
     let kept = candidate.install(context::now())?;
     drop(progress);
     let mut lines = vec![format!("{}: restored from {} with {events} events", path.display(), copy.display())];
@@ -265,14 +266,14 @@ pub fn prune(path: &Path, keep: RetentionPeriods, json: bool) -> Result<Exit, Cl
             before.push((class, now.saturating_sub(Millis::try_from(kept.as_millis()).unwrap_or(Millis::MAX))));
         }
     }
-    let removed = upkeep::prune(path, &before, &context::actor(), std::thread::sleep)?;
+    let removed = cleanup::prune(path, &before, &context::actor(), std::thread::sleep)?;
     let rows = removed.into_iter().map(|(table, count)| vec![table.into(), count.into()]).collect();
     render::list(&Listing { columns: vec!["table", "removed"], rows }, json)
 }
 
 /// Runs `db uninstall`, which lists outboxd's objects and removes them if `yes` is set.
 pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit, CliError> {
-    let UninstallPlan { removes, keeps, blockers, unpublished, done } = upkeep::uninstall(path, yes, force)?;
+    let UninstallPlan { removes, keeps, blockers, unpublished, done } = cleanup::uninstall(path, yes, force)?;
     if json {
         let removes: Vec<Value> = removes.iter().map(|(kind, name)| json!({"kind": kind, "name": name})).collect();
         return render::json(&json!({

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::admin::protocol;
+use crate::cli::args::ListOptions;
 use crate::cli::render::{self, Listing};
-use crate::cli::verbs::ListOptions;
 use crate::cli::{CliError, Exit};
+use crate::control::protocol;
 use outboxd_core::event::{Millis, Seq};
+use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::statistics::{self, EventFilter, EventSummary};
 use outboxd_core::outbox::audit as audit_log;
-use outboxd_core::outbox::figures::{self, EventFilter, EventSummary};
-use outboxd_core::sqlite::direct;
 
 impl ListOptions {
     /// Converts the options to a database filter.
@@ -79,7 +79,7 @@ pub(super) fn list(path: &Path, options: &ListOptions, now: Millis, json: bool) 
 /// Returns the events that match the options, in the order of `events list`.
 pub(super) fn find(path: &Path, options: &ListOptions, now: Millis) -> Result<Vec<EventSummary>, CliError> {
     let filter = options.filter(now)?;
-    Ok(direct::read(path, |conn| figures::list(conn, &filter, options.limit))?)
+    Ok(direct::read(path, |conn| statistics::list(conn, &filter, options.limit))?)
 }
 
 /// Returns the reason for a discard without `--reason`. A failed event has one already: its error, which the audit keeps.
@@ -90,7 +90,7 @@ pub(super) fn default_reason(path: &Path, ids: &[String], now: Millis) -> Result
     let conn = direct::open(path)?;
     let mut all_failed = !ids.is_empty();
     for id in ids {
-        all_failed &= figures::event_details(&conn, id, now)?.is_some_and(|event| event.line.status == "failed");
+        all_failed &= statistics::event_details(&conn, id, now)?.is_some_and(|event| event.line.status == "failed");
     }
     if !all_failed {
         let message = "a reason is required, except for failed events given by ID";
@@ -113,7 +113,7 @@ fn listing(lines: &[EventSummary]) -> Listing {
 
 /// Runs `events show`, which prints every column of an event, its lease and its crash count.
 pub fn show(path: &Path, event_id: &str, now: Millis, json: bool) -> Result<Exit, CliError> {
-    let Some(event) = direct::read(path, |conn| figures::event_details(conn, event_id, now))? else {
+    let Some(event) = direct::read(path, |conn| statistics::event_details(conn, event_id, now))? else {
         return Err(CliError::failure(format!("event {event_id} not found in {}", path.display()))
             .fix("list the IDs with `outboxd events list`; published events are removed after retention.published"));
     };
@@ -130,10 +130,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs `events tail`, which prints new events until standard output is closed.
 pub fn tail(path: &Path, json: bool) -> Result<Exit, CliError> {
-    let newest = |conn: &_| Ok(figures::list(conn, &EventFilter::default(), 1)?.first().map_or(0, |line| line.seq));
+    let newest = |conn: &_| Ok(statistics::list(conn, &EventFilter::default(), 1)?.first().map_or(0, |line| line.seq));
     let mut after: Seq = direct::read(path, newest)?;
     loop {
-        for line in direct::read(path, |conn| figures::list_after(conn, after, 1_000))? {
+        for line in direct::read(path, |conn| statistics::list_after(conn, after, 1_000))? {
             after = line.seq;
             render::text(&if json { protocol::encode_line(&line) } else { format_line(&line) })?;
         }

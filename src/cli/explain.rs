@@ -86,7 +86,7 @@ fn find(code: &str) -> Option<Section> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::relay::codes::ERROR_CODES;
+    use outboxd_core::jetstream::error_codes::ERROR_CODES;
 
     #[test]
     fn every_exit_code_has_an_explanation() {

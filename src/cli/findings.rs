@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
-use outboxd_core::schema::check::{Finding, Level};
+use outboxd_core::maintenance::check::{Finding, Level};
 
 /// Prints the findings in order, followed by the count of each level.
 pub(super) fn show(findings: &[Finding], json: bool) -> Result<Exit, CliError> {

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::admin::operate;
 use crate::cli::render::{self, Listing, escape_control};
 use crate::cli::{CliError, Exit, control};
-use outboxd_core::inbox::letters::{self, MessageDetails, MessageSummary};
-use outboxd_core::sqlite::direct::open;
+use crate::control::operate;
+use outboxd_core::inbox::messages::{self, MessageDetails, MessageSummary};
+use outboxd_core::maintenance::direct::open;
 
 /// States that can be listed.
 pub const STATES: [&str; 3] = ["dead", "stored", "done"];
@@ -21,7 +21,7 @@ pub fn list(database: &Path, state: &str, limit: usize, as_json: bool) -> Result
     if !STATES.contains(&state) {
         return Err(CliError::usage(format!("unknown state {state:?}; use one of {}", STATES.join(", "))));
     }
-    let rows = letters::list(&open(database)?, state, 0, limit)?;
+    let rows = messages::list(&open(database)?, state, 0, limit)?;
     if as_json { render::json(&json!(rows)) } else { render::list(&listing(&rows), false) }
 }
 
@@ -35,7 +35,7 @@ fn listing(rows: &[MessageSummary]) -> Listing {
 /// # Errors
 /// Fails with exit code 69 if the database does not exist.
 pub fn dead_letter_ids(database: &Path, event_type: Option<&str>) -> Result<Vec<i64>, CliError> {
-    let rows = letters::list(&open(database)?, "dead", 0, usize::MAX)?;
+    let rows = messages::list(&open(database)?, "dead", 0, usize::MAX)?;
     let is_match = |row: &MessageSummary| event_type.is_none_or(|t| row.event_type.as_deref() == Some(t));
     let ids: Vec<i64> = rows.into_iter().filter(is_match).map(|row| row.id).collect();
     if ids.is_empty() {
@@ -54,7 +54,7 @@ pub fn dry_run(database: &Path, ids: &[i64], state: &str, as_json: bool) -> Resu
 /// # Errors
 /// Fails with exit code 1 if the message does not exist.
 pub fn show(database: &Path, id: i64, as_json: bool) -> Result<Exit, CliError> {
-    let message = letters::show(&open(database)?, id)?;
+    let message = messages::show(&open(database)?, id)?;
     if as_json { render::json(&json!(message)) } else { render::text(&text(&message)) }
 }
 

@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use outboxd_lab::{bench, demo};
 
-use crate::cli::verbs::{BenchArgs, Benchmark, ServerProfile};
+use crate::cli::args::{BenchArgs, Benchmark, ServerProfile};
 use crate::cli::{CliError, Exit};
 
 pub(super) fn demo(fast: bool, keep: bool) -> Result<Exit, CliError> {

@@ -3,6 +3,7 @@
 //! `args` defines the subcommands, and each group of them has a module. A subcommand is a function that returns an
 //! [`Exit`] or a [`CliError`]. All output goes through [`render`].
 
+mod args;
 pub mod asset;
 pub mod capture;
 pub mod config;
@@ -28,27 +29,26 @@ pub mod replay;
 pub mod run;
 mod shell;
 pub mod status;
-mod verbs;
+mod time_arg;
 pub mod verify;
-mod when;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, ValueHint};
 
-use context::Context;
-pub use error::{CliError, Exit};
-use verbs::{
+use args::{
     AssetCommand, Command, ConfigCommand, DbCommand, DeadLetterSelector, EventSelector, EventsCommand, InboxCommand,
     ListOptions,
 };
+use context::Context;
+pub use error::{CliError, Exit};
 
-use crate::admin::client::RequestOutcome;
-use crate::admin::protocol::Request;
 use crate::config::LoadOptions;
+use crate::control::client::RequestOutcome;
+use crate::control::protocol::Request;
 use crate::daemon;
-use outboxd_core::schema::migrate::MigrateOptions;
+use outboxd_core::maintenance::migrate::MigrateOptions;
 
 /// The transactional outbox for SQLite, delivered by NATS JetStream.
 #[derive(Debug, Parser)]

@@ -1,6 +1,6 @@
 //! Stubs of `demo` and `bench` for builds without the `lab` feature.
 
-use crate::cli::verbs::Bench;
+use crate::cli::args::Bench;
 use crate::cli::{CliError, Exit};
 
 pub(super) fn demo(_fast: bool, _keep: bool) -> Result<Exit, CliError> {

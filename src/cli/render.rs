@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::error::{CliError, Exit};
+pub use crate::telemetry::humanize::{bytes, duration};
 use crate::telemetry::logging::is_bidi_control;
-pub use crate::telemetry::words::{bytes, duration};
 
 /// The minimum width of the last column, in characters.
 const MIN_LAST_COLUMN_WIDTH: usize = 20;

@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
-use crate::admin::protocol::Request;
+use crate::cli::args::ReplayOptions;
 use crate::cli::context::{self, Context};
 use crate::cli::render;
-use crate::cli::verbs::ReplayOptions;
-use crate::cli::{CliError, Exit, control, verify, when};
-use crate::nats::inspect::Inspector;
+use crate::cli::{CliError, Exit, control, time_arg, verify};
+use crate::control::protocol::Request;
+use crate::nats::inspector::Inspector;
 use outboxd_core::event::Millis;
+use outboxd_core::jetstream::subject;
+use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::replay::{self, OutboxRecord, PageRequest};
-use outboxd_core::sqlite::direct;
-use outboxd_core::subject;
 
 /// The timeout for querying the stream's duplicate window.
 const STREAM_INFO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,8 +28,8 @@ const PAGE: PageRequest = PageRequest { after: 0, rows: 5_000, bytes: usize::MAX
 pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<Exit, CliError> {
     let (dry_run, json) = (options.change.dry_run, options.change.json.json);
     let now = context::now();
-    let from = when::parse_time(&options.from, now)?;
-    let to = options.to.as_deref().map(|text| when::parse_range_end(text, now)).transpose()?;
+    let from = time_arg::parse_time(&options.from, now)?;
+    let to = options.to.as_deref().map(|text| time_arg::parse_range_end(text, now)).transpose()?;
     if to.is_some_and(|to| to < from) {
         return Err(CliError::usage("--to is before --from"));
     }

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::admin::client::RequestOutcome;
-use crate::admin::protocol::Request;
-use crate::admin::status::{BACKFILL_MISSED, CaptureStatus, DurableStatus, Status, WithheldColumns};
-use crate::admin::trouble::{self, ProblemLevel, StatusProblem};
-use crate::admin::{Health, figures};
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render::{self, bytes, duration, escape_control};
+use crate::control::client::RequestOutcome;
+use crate::control::problems::{self, ProblemLevel, StatusProblem};
+use crate::control::protocol::Request;
+use crate::control::status::{BACKFILL_MISSED, CaptureStatus, DurableStatus, Status, WithheldColumns};
+use crate::control::{Health, stats};
+use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::{DaemonState, ListenerStatus};
-use crate::telemetry::words::{abridged, count};
 use outboxd_core::maintenance::lock;
-use outboxd_core::outbox::figures::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
+use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
 
 /// The refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -77,11 +77,11 @@ fn read(context: &Context) -> Result<(Status, Value), CliError> {
         let mut status = Status::stopped(&DatabaseStats::default(), &context.config().http.listen);
         (status.state, status.doing) =
             (DaemonState::Maintenance.as_str().into(), format!("{why}; statistics are unavailable: {request}"));
-        status.troubles = trouble::find(&status);
+        status.troubles = problems::find(&status);
         let raw = serde_json::json!(status);
         return Ok((status, raw));
     }
-    let stats = figures::from_file(context.database(), context::now())?;
+    let stats = stats::from_file(context.database(), context::now())?;
     let mut status = Status::stopped(&stats, &context.config().http.listen);
     (status.state, status.doing) = (state.into(), format!("{why}; statistics are read from the database"));
     let raw = serde_json::json!(status);
@@ -238,9 +238,9 @@ fn count_if_nonzero(number: u64, label: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::status::ParkedStatus;
+    use crate::control::status::ParkedStatus;
     use crate::telemetry::shared_status::{ConfigStatus, DaemonState, LiveStatus, NatsStatus};
-    use outboxd_core::outbox::figures::{DatabaseStats, OutboxCounts};
+    use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts};
 
     #[test]
     fn running_daemon_is_rendered() {
@@ -283,7 +283,7 @@ mod tests {
             ..LiveStatus::default()
         };
         live.nats.reason = "connection refused".into();
-        live.nats.since = Some(outboxd_core::time::rfc3339(1_800_000_000_000));
+        live.nats.since = Some(outboxd_core::event::time::rfc3339(1_800_000_000_000));
         let mut stats = DatabaseStats::default();
         stats.counts.outbox.failed = 1;
         stats.counts.paused_until = Some(1_800_000_060_000);

@@ -9,19 +9,20 @@ use std::time::Instant;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::admin::protocol::Request;
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing};
-use crate::cli::{CliError, Exit, control, when};
-use crate::nats::inspect::{Inspector, StreamReadError};
-use crate::nats::witness::{PublishedEvent, StreamVerifier, VerifyResult};
+use crate::cli::{CliError, Exit, control, time_arg};
+use crate::control::protocol::Request;
+use crate::nats::inspector::{Inspector, StreamReadError};
+use crate::nats::read::verify::{PublishedEvent, StreamVerifier, VerifyResult};
 use outboxd_core::event::Millis;
+use outboxd_core::event::time;
+use outboxd_core::jetstream::message;
+use outboxd_core::jetstream::subject::{SubjectFields, SubjectTemplate};
+use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::replay::{self, MissingEvent, OutboxRecord, PageRequest};
 use outboxd_core::outbox::subjects;
-use outboxd_core::sqlite::direct;
-use outboxd_core::subject::{SubjectFields, SubjectTemplate};
-use outboxd_core::{message, time};
 
 /// The rows compared at a time, limited because their payloads are held in memory.
 const PAGE: PageRequest = PageRequest { after: 0, rows: 2_000, bytes: 16 << 20 };
@@ -62,7 +63,7 @@ struct VerifyReport {
 /// stream cannot be read.
 pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: bool) -> Result<Exit, CliError> {
     let now = context::now();
-    let since = since.map(|text| when::parse_time(&text, now)).transpose()?;
+    let since = since.map(|text| time_arg::parse_time(&text, now)).transpose()?;
     let runtime = runtime()?;
     let conn = direct::open(context.database())?;
     let (total, unproven) = replay::count_published(&conn)?;

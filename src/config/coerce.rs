@@ -9,7 +9,7 @@ use toml::de::DeValue;
 use crate::config::keys::ValueKind;
 use crate::config::problem::did_you_mean;
 use crate::config::value::{Apply, Field, Value, names, parse_duration, parse_size, quoted};
-use crate::config::{check, spelling};
+use crate::config::{normalize, validate};
 
 /// Wraps text that did not come from the TOML parser.
 pub(super) fn string(text: &str) -> Spanned<DeValue<'_>> {
@@ -18,7 +18,7 @@ pub(super) fn string(text: &str) -> Spanned<DeValue<'_>> {
 
 /// Reads an environment variable as a TOML value or, failing that, as bare text.
 pub(super) fn parse_env_value<'a>(kind: &ValueKind, text: &'a str) -> Spanned<DeValue<'a>> {
-    let unquoted = spelling::unquote(text.trim());
+    let unquoted = normalize::unquote(text.trim());
     match kind {
         // For these kinds, bare text is the value even if it looks like a number.
         ValueKind::Text { .. } | ValueKind::Path { .. } | ValueKind::Choice(_) | ValueKind::Duration { .. } => {
@@ -66,8 +66,8 @@ pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, Str
         ValueKind::Path { .. } => value.as_str().map(|text| Value::Text(text.to_owned())).ok_or_else(mismatch),
         ValueKind::Bool => {
             let boolean = match value {
-                DeValue::String(text) => spelling::boolean(text),
-                DeValue::Integer(number) => spelling::boolean(number.as_str()),
+                DeValue::String(text) => normalize::boolean(text),
+                DeValue::Integer(number) => normalize::boolean(number.as_str()),
                 other => other.as_bool(),
             };
             boolean.map(Value::Bool).ok_or_else(mismatch)
@@ -96,7 +96,7 @@ pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, Str
         }
         ValueKind::Choice(names) => {
             let text = value.as_str().ok_or_else(mismatch)?;
-            let (names, name) = (names(), spelling::lowercase(text));
+            let (names, name) = (names(), normalize::lowercase(text));
             if names.contains(&name.as_str()) {
                 return Ok(Value::Text(name));
             }
@@ -121,7 +121,7 @@ fn text(text: &str, normalize: Normalize, check: Check) -> Result<String, String
 
 /// Reads a list that is written as one comma-separated string.
 fn comma_list(list: &str, normalize: Normalize, check: Check) -> Result<Vec<String>, String> {
-    let entries = spelling::split_list(list);
+    let entries = normalize::split_list(list);
     // Check for credentials first. If a password contains a comma, another error could quote part of it.
     for entry in entries.iter().filter(|entry| entry.contains('@')) {
         text(entry, normalize, check)?;
@@ -138,7 +138,7 @@ fn comma_list(list: &str, normalize: Normalize, check: Check) -> Result<Vec<Stri
 pub(super) fn list_item(item: &DeValue<'_>, normalize: Normalize, check: Check) -> Result<Vec<String>, String> {
     let item = item.as_str().ok_or_else(|| format!(", not {}", describe_value(item)))?;
     match text(item, normalize, check) {
-        Err(_) if item.contains(',') && !spelling::split_list(item).is_empty() => comma_list(item, normalize, check),
+        Err(_) if item.contains(',') && !normalize::split_list(item).is_empty() => comma_list(item, normalize, check),
         whole => whole.map(|text| vec![text]),
     }
 }
@@ -158,15 +158,15 @@ pub(super) fn handler_text(name: &str, value: &DeValue<'_>) -> Result<String, St
     let (allowed, checked) = match name {
         "event_type" => {
             let allowed = "an event type, a prefix followed by '*', or \"*\"";
-            (allowed.to_owned(), text(raw, spelling::trim, check::event_pattern))
+            (allowed.to_owned(), text(raw, normalize::trim, validate::event_pattern))
         }
         "url" if !raw.trim().is_empty() => {
             let allowed = "a loopback URL such as \"http://127.0.0.1:3000/outbox\"";
-            (allowed.to_owned(), text(raw, spelling::http_url, check::application_url))
+            (allowed.to_owned(), text(raw, normalize::http_url, validate::application_url))
         }
         "apply" => {
             let kind = ValueKind::Choice(names::<Apply>);
-            (kind.describe(), scalar(&kind, value).map(|_| spelling::lowercase(raw)))
+            (kind.describe(), scalar(&kind, value).map(|_| normalize::lowercase(raw)))
         }
         _ => return Ok(raw.to_owned()),
     };

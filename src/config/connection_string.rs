@@ -2,8 +2,8 @@
 //!
 //! Driver options are ignored. Errors never quote the string, because it can contain a password.
 
-use crate::config::spelling::unquote;
-use outboxd_core::message::percent_decode;
+use crate::config::normalize::unquote;
+use outboxd_core::jetstream::message::percent_decode;
 
 const IN_MEMORY: &str = "it names an in-memory database, which outboxd cannot share with the application";
 

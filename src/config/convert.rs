@@ -5,13 +5,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::config::check;
 use crate::config::keys::{self, Config, Http, Inbox, MaxRate, Relay};
+use crate::config::validate;
 use crate::config::value::{Apply, Handler, OnFailed};
 use outboxd_core::backoff::Backoff;
-use outboxd_core::inbox::progress::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings};
-use outboxd_core::relay::decide::RetryPolicy;
-use outboxd_core::subject::SubjectTemplate;
+use outboxd_core::inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings};
+use outboxd_core::jetstream::subject::SubjectTemplate;
+use outboxd_core::publisher::next_action::RetryPolicy;
 
 impl MaxRate {
     /// Describes the limit for `status`. Returns an empty string if there is none.
@@ -91,13 +91,13 @@ impl Inbox {
 impl Handler {
     /// Returns `host:port` of the application that an HTTP handler posts to, or `None` for other handlers.
     pub fn http_authority(&self) -> Option<String> {
-        (self.apply == Apply::Http).then(|| check::host_and_port(&self.url))
+        (self.apply == Apply::Http).then(|| validate::host_and_port(&self.url))
     }
 }
 
 impl Http {
     /// Returns the TCP address to listen on, or `None` if HTTP is disabled or uses a Unix socket.
     pub fn address(&self) -> Option<SocketAddr> {
-        check::address(&self.listen).expect("the address was checked when the configuration was loaded")
+        validate::address(&self.listen).expect("the address was checked when the configuration was loaded")
     }
 }

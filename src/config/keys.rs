@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::coerce::default_field;
 use crate::config::value::{Checkpoint, Deliver, Field, Handler, LogFormat, Manage, OnFailed, OnGap, Ordering, names};
-use crate::config::{check, spelling};
+use crate::config::{normalize, validate};
 use outboxd_core::backoff::Jitter;
-use outboxd_core::inbox::progress::{OwnEventsPolicy, UnmatchedPolicy};
-use outboxd_core::message::BodyFormat;
+use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
+use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
 
 /// How a reload applies a change to a key.
@@ -204,21 +204,21 @@ const POSITIVE_DURATION: ValueKind = ValueKind::Duration { allow_zero: false };
 const DURATION_OR_ZERO: ValueKind = ValueKind::Duration { allow_zero: true };
 const NAME: ValueKind = Text {
     description: "a JetStream name without spaces, dots, wildcards or slashes",
-    normalize: spelling::trim,
-    check: check::name,
+    normalize: normalize::trim,
+    check: validate::name,
 };
 const DOMAIN: ValueKind =
-    Text { description: "a JetStream domain, or \"\" for none", normalize: spelling::trim, check: check::domain };
+    Text { description: "a JetStream domain, or \"\" for none", normalize: normalize::trim, check: validate::domain };
 const INBOX_NAME: ValueKind = Text {
     description: "an inbox name without spaces, dots, wildcards or slashes, or \"\" to use inbox.durable",
-    normalize: spelling::trim,
-    check: check::inbox_name,
+    normalize: normalize::trim,
+    check: validate::inbox_name,
 };
 const FILTERS: ValueKind = TextList {
     min_len: 1,
     description: "subjects such as \"events.>\"",
-    normalize: spelling::trim,
-    check: check::filter,
+    normalize: normalize::trim,
+    check: validate::filter,
 };
 const ATTEMPTS: ValueKind = Count { min: 1, max: 1_000_000 };
 
@@ -226,7 +226,7 @@ keys! {
     // The root table. In a loaded configuration, every key and every relation between keys is valid.
     [] Config {
         source: String,
-            Text { description: "an identifier of at most 256 bytes", normalize: spelling::trim, check: check::source },
+            Text { description: "an identifier of at most 256 bytes", normalize: normalize::trim, check: validate::source },
             "\"\"", Restart,
             "Identifies this database in ce-source and Nats-Msg-Id. If empty, the ID that `db init` stored in the \
              database is used, so databases that share a configuration file still have distinct sources.";
@@ -267,13 +267,13 @@ keys! {
             TextList {
                 min_len: 1,
                 description: "URLs without credentials, such as \"nats://127.0.0.1:4222\" or \"tls://nats.example:4222\"",
-                normalize: spelling::lowercase,
-                check: check::url,
+                normalize: normalize::lowercase,
+                check: validate::url,
             },
             "[\"nats://127.0.0.1:4222\"]", Reconnect,
             "Servers of one NATS cluster, tried in turn. URLs are logged, so they must not contain credentials.";
         user(secret): String,
-            Text { description: "a user name, or \"\" for none", normalize: spelling::trim, check: |_| Ok(()) },
+            Text { description: "a user name, or \"\" for none", normalize: normalize::trim, check: |_| Ok(()) },
             "\"\"", Reconnect,
             "User name. Requires password_file.";
         password_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Reconnect,
@@ -287,8 +287,8 @@ keys! {
         inbox_prefix: String,
             Text {
                 description: "a subject without wildcards, such as \"_INBOX.plant-a\"",
-                normalize: spelling::trim,
-                check: check::prefix,
+                normalize: normalize::trim,
+                check: validate::prefix,
             },
             "\"_INBOX\"", Reconnect,
             "Prefix of reply subjects. Give each node its own prefix so that other nodes cannot read or forge its \
@@ -358,8 +358,8 @@ keys! {
         subject: String,
             Text {
                 description: "a subject template that starts with a literal token",
-                normalize: spelling::trim,
-                check: check::template,
+                normalize: normalize::trim,
+                check: validate::template,
             },
             "\"events.{aggregate_type}.{aggregate_id}.{event}\"", Reconnect,
             "Subject template. The placeholders are {aggregate_type}, {aggregate_id}, {event_type}, {event} (the \
@@ -477,8 +477,8 @@ keys! {
             Text {
                 description: "an address such as \"127.0.0.1:8787\", \":0\" or \"unix:/run/outboxd/http.sock\", or \"\" to \
                      disable HTTP",
-                normalize: spelling::listen_address,
-                check: |text| check::address(text).map(|_| ()),
+                normalize: normalize::listen_address,
+                check: |text| validate::address(text).map(|_| ()),
             },
             "\"127.0.0.1:8787\"", Hot,
             "Address of the HTTP listener. \"\" disables it, \":0\" picks a free port (shown by `outboxd status`), \
@@ -497,8 +497,8 @@ keys! {
             TextList {
                 min_len: 0,
                 description: "host names without a port, such as \"outboxd\" or \"events.example.com\"",
-                normalize: spelling::lowercase,
-                check: check::host_name,
+                normalize: normalize::lowercase,
+                check: validate::host_name,
             },
             "[]", Hot,
             "Additional names to accept in the Host header, such as a container service name or the name of a proxy. \
@@ -518,8 +518,8 @@ keys! {
         level: String,
             Text {
                 description: "trace, debug, info, warn, error or off, or directives such as \"info,outboxd::relay=debug\"",
-                normalize: spelling::log_filter,
-                check: check::level,
+                normalize: normalize::log_filter,
+                check: validate::level,
             },
             "\"info\"", Hot,
             "Log level or filter directives. \"info\" logs lifecycle events, \"debug\" each batch, and \"trace\" \
@@ -530,8 +530,8 @@ keys! {
         otlp: String,
             Text {
                 description: "a collector URL such as \"http://127.0.0.1:4318\", or \"\" for none",
-                normalize: spelling::http_url,
-                check: check::collector_url,
+                normalize: normalize::http_url,
+                check: validate::collector_url,
             },
             "\"\"", Restart,
             "OpenTelemetry collector that receives the relay's traces over OTLP/HTTP. Requires a build with the \

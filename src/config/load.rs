@@ -7,9 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::config::keys::{Config, Key, ValueKind};
+use crate::config::parser::{ConfigParser, KeyStates, ValueSource};
 use crate::config::paths::{PathOrigin, PathResolver};
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem, Problems};
-use crate::config::read::{ConfigParser, KeyStates, ValueSource};
 use crate::config::relations;
 use crate::config::reload::{KeyEntry, entries};
 use crate::config::value::Value;

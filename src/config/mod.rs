@@ -4,22 +4,22 @@
 //! file derive from it. A [`Config`] returned by [`load()`] is valid: every value and every relation between keys has
 //! been checked.
 
-mod check;
 mod coerce;
 mod connection_string;
 mod convert;
-mod document;
+mod generate;
 pub mod keys;
 mod load;
+mod normalize;
+mod parser;
 mod paths;
 mod problem;
-mod read;
 mod relations;
 mod reload;
-mod spelling;
+mod validate;
 pub mod value;
 
-pub use document::{default_file, schema};
+pub use generate::{default_file, schema};
 pub use keys::{Config, Http, Inbox, Nats, Stream};
 pub use load::{EffectiveValue, LoadOptions, LoadedConfig, MAX_FILE_BYTES, load, load_lenient, parse};
 pub use outboxd_core::sqlite::connection::Synchronous;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::config::connection_string;
 use crate::config::load::exists;
-use crate::config::spelling::unquote;
+use crate::config::normalize::unquote;
 
 /// Where a path was written, which decides what it is relative to.
 #[derive(Clone, Copy)]

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use crate::config::check;
 use crate::config::keys::Config;
+use crate::config::parser::ConfigParser;
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem};
-use crate::config::read::ConfigParser;
+use crate::config::validate;
 use crate::config::value::{Handler, Manage, OnGap, format_duration};
-use outboxd_core::subject::{SubjectTemplate, overlap};
+use outboxd_core::jetstream::subject::{SubjectTemplate, overlap};
 
 /// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.
 type Violation = (&'static [&'static str], String);
@@ -72,7 +72,7 @@ fn errors(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Violat
         );
         violations.push((&["relay.subject", "stream.subjects", "relay.enabled", "source"], message));
     }
-    let is_public = check::address(&http.listen).ok().flatten().is_some_and(|address| !address.ip().is_loopback());
+    let is_public = validate::address(&http.listen).ok().flatten().is_some_and(|address| !address.ip().is_loopback());
     // A Unix socket counts as public, because a proxy forwards remote clients to it.
     if (is_public || http.listen.starts_with("unix:")) && http.token_file.is_none() && http.tokens.is_none() {
         let message = format!(
@@ -114,7 +114,7 @@ fn warnings(config: &Config) -> Vec<Violation> {
     nats_warnings(config, &mut violations);
     retention_warnings(config, &mut violations);
     http_warnings(config, &mut violations);
-    if config.relay.enabled && !check::is_uri_reference(&config.source) {
+    if config.relay.enabled && !validate::is_uri_reference(&config.source) {
         let message = format!(
             "source {:?} is not a URI reference, so strict CloudEvents consumers may reject its events; use letters, \
              digits and - . _ ~ /. Consumers deduplicate by source, so change it only when no event is pending",
@@ -214,7 +214,7 @@ fn nats_warnings(config: &Config, violations: &mut Vec<Violation>) {
         violations.push((keys, message.into()));
     }
     let has_secret = nats.password_file.is_some() || nats.token_file.is_some();
-    let is_unencrypted = |url: &&String| !nats.tls.first && check::is_remote_without_tls(url);
+    let is_unencrypted = |url: &&String| !nats.tls.first && validate::is_remote_without_tls(url);
     if has_secret && let Some(url) = nats.urls.iter().find(is_unencrypted) {
         let message = format!("{url}: the password or token may be sent unencrypted; use tls:// instead of nats://");
         violations.push((&["nats.urls", "nats.password_file", "nats.token_file"], message));
@@ -232,7 +232,7 @@ fn nats_warnings(config: &Config, violations: &mut Vec<Violation>) {
 
 fn http_warnings(config: &Config, violations: &mut Vec<Violation>) {
     let http = &config.http;
-    let is_loopback = check::address(&http.listen).ok().flatten().is_some_and(|address| address.ip().is_loopback());
+    let is_loopback = validate::address(&http.listen).ok().flatten().is_some_and(|address| address.ip().is_loopback());
     if http.produce_without_token && !http.listen.is_empty() && !is_loopback {
         let message = format!(
             "http.produce_without_token has no effect, because http.listen ({}) is not a loopback address; give each \

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outboxd_core::backoff::Jitter;
-use outboxd_core::inbox::progress::{OwnEventsPolicy, UnmatchedPolicy};
-use outboxd_core::message::BodyFormat;
+use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
+use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
 
 /// The value of one key.

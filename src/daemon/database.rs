@@ -9,15 +9,15 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 use crate::config::{Config, ReloadPlan};
-use crate::daemon::captures;
+use crate::daemon::capture_monitor;
 use crate::daemon::inboxes::{self, HandlerProblem, RunningInboxes};
-use crate::daemon::parts::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::pause::follow_pause;
-use crate::daemon::rewound::RestoreGate;
-use crate::daemon::root::{ActorTree, RootArgs, SettingsUpdate};
+use crate::daemon::restore_gate::RestoreGate;
+use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
+use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
 use crate::daemon::{StartError, exit, fail, schema_repair, store_failure};
+use crate::database::commit_watcher::{self as file_watch, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
-use crate::database::watch::{self as file_watch, CommitWatcher, WatchEvent};
 use crate::database::{ActorSlot, DatabaseContext};
 use crate::limits;
 use crate::nats::JetStream;
@@ -26,8 +26,8 @@ use crate::relay::{RelayArgs, RelayMsg, ReloadFn};
 use crate::telemetry::shared_status::{DaemonState, SharedStatus};
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::pause;
-use outboxd_core::relay::owner::LeaderInput;
 
 /// A handle to an open database and everything that runs on it.
 pub(super) struct Database {
@@ -97,7 +97,7 @@ impl Database {
         let mut tasks = JoinSet::new();
         tasks.spawn(gate.clone().run(context.clone(), source.clone(), relays));
         tasks.spawn(track_connection(gate.connection_state(), shared_status.clone(), clock.clone()));
-        tasks.spawn(captures::run(context.clone(), config.capture.restore));
+        tasks.spawn(capture_monitor::run(context.clone(), config.capture.restore));
         tasks.spawn(schema_repair::run(context.clone()));
         shared_status
             .update(|status| status.state = if paused.is_some() { DaemonState::Paused } else { DaemonState::Running });

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::config::{Config, Inbox};
-use crate::daemon::root::{ActorTree, SettingsUpdate};
+use crate::daemon::supervisor::{ActorTree, SettingsUpdate};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
 use crate::inbox::consumer::{ConsumerArgs, ConsumerMsg};
 use crate::nats::consume::{JetStreamSource, PullSettings};
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::progress::HandlerAction;
 use outboxd_core::inbox::sql;
+use outboxd_core::inbox::types::HandlerAction;
 use outboxd_core::sqlite::error::StoreError;
 
 /// The enabled inboxes, which can be reconfigured while they run.

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::ControlMsg;
 use crate::config::{Checkpoint, Config};
+use crate::control::ControlMsg;
 use crate::daemon::database::Database;
 use crate::daemon::shutdown::locked_out;
 use crate::daemon::start::{reload_before_takeover, store_failure};

@@ -13,21 +13,21 @@
 //!
 //! The daemon exits after a graceful shutdown ([`shutdown`]), a forced stop, or an unrecoverable failure.
 
-mod captures;
+mod capture_monitor;
 mod database;
+mod duplicate_source;
+pub mod embedded;
 mod inboxes;
-pub mod inside;
 mod maintenance;
-mod parts;
 mod pause;
+mod privileges;
 mod reload;
-pub mod rewound;
-pub mod root;
+pub mod restore_gate;
 mod schema_repair;
+mod settings;
 mod shutdown;
 mod start;
-mod twin;
-mod user;
+pub mod supervisor;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -39,25 +39,25 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::{ControlMsg, Services};
 use crate::config::{Http, LoadOptions, LoadedConfig};
-use crate::database::current::CurrentStore;
+use crate::control::{ControlMsg, Services};
+use crate::database::current_store::CurrentStore;
 use crate::nats::JetStream;
 use crate::ports::Clock;
 use crate::signals::{Signal, Signals};
+use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::logging::LogHandle;
-use crate::telemetry::notify::Notifier;
-use crate::telemetry::progress::Heartbeat;
+use crate::telemetry::sd_notify::Notifier;
 use crate::telemetry::shared_status::DaemonState;
-use crate::telemetry::{repeats, trace};
+use crate::telemetry::{log_repeats, trace};
 use database::Database;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::sqlite::error::{StoreError, chain};
-pub use parts::{broker_settings, retention_policy};
+use privileges::DaemonUser;
+pub use settings::{broker_settings, retention_policy};
 use start::store_failure;
-use user::DaemonUser;
 
 /// The longest that one iteration of the main loop may take. The slowest is a reload, which waits for NATS.
 const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -122,7 +122,7 @@ pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>
     };
     let code = run_on_runtimes(threads, daemon).unwrap_or_else(|failure: StartError| failure.code);
     trace::stop();
-    repeats::flush(true);
+    log_repeats::flush(true);
     code
 }
 
@@ -131,7 +131,7 @@ pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>
 /// A second thread pays off only with two or more publishers. Otherwise the threads would wake each other for every
 /// single event.
 fn work_threads(loaded: &LoadedConfig) -> usize {
-    parts::publisher_counts(&loaded.config).publishers.min(2)
+    settings::publisher_counts(&loaded.config).publishers.min(2)
 }
 
 /// Runs `daemon` with two runtimes, each with its own threads.

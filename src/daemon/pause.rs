@@ -10,7 +10,7 @@ use futures_util::future::OptionFuture;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::daemon::root::SettingsUpdate;
+use crate::daemon::supervisor::SettingsUpdate;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::shared_status::{DaemonState, SharedStatus};

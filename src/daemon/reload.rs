@@ -7,15 +7,15 @@
 //! Reloads run one at a time. Signals that arrive during a reload are coalesced into one more, and shutdown does not
 //! wait for a reload in progress.
 
-use crate::admin::ReloadResult;
 use crate::config::{self, LoadedConfig, ReloadPlan};
+use crate::control::ReloadResult;
 use crate::daemon::Daemon;
 use crate::daemon::inboxes;
-use crate::daemon::parts::{broker_settings, http_settings};
+use crate::daemon::settings::{broker_settings, http_settings};
+use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
-use crate::telemetry::notify::status_line;
+use crate::telemetry::sd_notify::status_line;
 use crate::telemetry::shared_status::{self, SharedStatus};
-use crate::telemetry::words::count;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::sqlite::error::chain;
@@ -137,7 +137,7 @@ fn report_reload(shared_status: &SharedStatus, now: Millis, reloaded: &ReloadRes
         status.config.digest = digest.clone();
         status.config.last_reload = if rejected { "rejected".into() } else { "ok".into() };
         status.config.last_reload_message = message.clone();
-        status.config.last_reload_at = Some(outboxd_core::time::rfc3339(now));
+        status.config.last_reload_at = Some(outboxd_core::event::time::rfc3339(now));
         if !rejected {
             status.config_applied_at = now;
         }

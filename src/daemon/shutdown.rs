@@ -16,7 +16,7 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use crate::admin::ControlMsg;
+use crate::control::ControlMsg;
 use crate::daemon::{Daemon, exit, reload};
 use crate::database::pool::Store;
 use crate::signals::Signal;

@@ -5,26 +5,29 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::history::{self, History};
-use crate::admin::ingest::Ingest;
-use crate::admin::keys::DashboardKeys;
-use crate::admin::rates::RateMeter;
-use crate::admin::{self, ControlMsg, Services, http};
 use crate::config::{Config, LoadedConfig};
+use crate::control::dashboard_keys::DashboardKeys;
+use crate::control::history::{self, History};
+use crate::control::ingest::Ingest;
+use crate::control::rates::RateMeter;
+use crate::control::{self, ControlMsg, Services};
 use crate::daemon::database::Database;
-use crate::daemon::parts::{broker_settings, http_settings};
-use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, exit, fail, maintenance, twin};
+use crate::daemon::settings::{broker_settings, http_settings};
+use crate::daemon::{
+    Daemon, Environment, RunOptions, StartError, SystemClock, duplicate_source, exit, fail, maintenance,
+};
 use crate::database::DatabaseContext;
-use crate::database::current::CurrentStore;
+use crate::database::current_store::CurrentStore;
 use crate::database::pool::Store;
 use crate::database::writer::Writer;
+use crate::http;
 use crate::limits;
 use crate::nats::JetStream;
 use crate::ports::Clock;
 use crate::relay::ReloadFn;
 use crate::signals::Signals;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::notify::{Notifier, status_line};
+use crate::telemetry::sd_notify::{Notifier, status_line};
 use crate::telemetry::shared_status::{DaemonState, SharedStatus};
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
@@ -75,7 +78,7 @@ impl Daemon {
             keys: DashboardKeys::default(),
             sockets: user.sockets.clone(),
             clock: clock.clone(),
-            stats: admin::figures::reader(current.clone(), source.clone(), clock),
+            stats: control::stats::reader(current.clone(), source.clone(), clock),
             writer: writer.clone(),
             ingest: Ingest::new(current.clone(), writer),
             control: control_sender,
@@ -88,9 +91,9 @@ impl Daemon {
         let stop_listeners = CancellationToken::new();
         let (http_settings, settings_rx) = watch::channel(http_settings(config));
         let http = tokio::spawn(http::run(services.clone(), settings_rx, stop_listeners.clone()));
-        let sockets = admin::socket::candidates(config.admin.socket.as_deref(), store.path());
-        tokio::spawn(admin::server::run(services.clone(), sockets, store.path().to_owned(), stop_listeners.clone()));
-        twin::spawn(broker.clone(), source.clone(), shared_status.clone(), stop_listeners.clone());
+        let sockets = control::socket::candidates(config.admin.socket.as_deref(), store.path());
+        tokio::spawn(control::server::run(services.clone(), sockets, store.path().to_owned(), stop_listeners.clone()));
+        duplicate_source::spawn(broker.clone(), source.clone(), shared_status.clone(), stop_listeners.clone());
 
         notifier.ready(&status_line(&shared_status.snapshot()));
         tokio::spawn(notifier.clone().run_watchdog(shared_status.clone()));

@@ -3,13 +3,13 @@
 //!
 //! Reads go through [`Store`]. Every write transaction goes through [`Writer`].
 
-mod anchor;
-pub mod current;
-mod ear;
-pub mod janitor;
-pub mod keeper;
+pub mod checkpointer;
+pub mod commit_watcher;
+pub mod current_store;
+mod pinned_snapshot;
 pub mod pool;
-pub mod watch;
+pub mod retention_worker;
+mod wal_watcher;
 pub mod writer;
 
 use std::sync::{Arc, Mutex, PoisonError};

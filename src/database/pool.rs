@@ -7,7 +7,7 @@
 //! - The connection of [`PinnedSnapshot`] lives as long as the store, so SQLite never deletes the WAL in between and
 //!   the identity of that file can be compared.
 
-mod growth;
+mod wal_growth;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -18,16 +18,16 @@ use deadpool_sqlite::{Config, InteractError, Manager, Object, Pool, PoolError, R
 use rusqlite::Connection;
 use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 
-use crate::database::anchor::PinnedSnapshot;
-use crate::database::ear::WalWatcher;
-use growth::WalGrowth;
-use outboxd_core::schema::upgrade;
+use crate::database::pinned_snapshot::PinnedSnapshot;
+use crate::database::wal_watcher::WalWatcher;
+use outboxd_core::maintenance::upgrade;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::sqlite::holders::LockInspector;
+use outboxd_core::sqlite::locks::LockInspector;
 use outboxd_core::sqlite::wal::{self, TruncateResult};
 use outboxd_core::sqlite::writes::WriteTracker;
 use outboxd_core::sqlite::writes::yielder::Yielder;
+use wal_growth::WalGrowth;
 
 /// Monitoring connections, opened on first use. With two, one is available while the other runs a search.
 const MONITOR_CONNECTIONS: usize = 2;
@@ -260,7 +260,7 @@ impl Store {
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
             // Waiting for the write lock blocks the application's own checkpoints, so it ends when the WAL grows fast.
-            let (writers, limit) = (store.clone(), store.holders().header().bytes() + growth::STEP_BYTES);
+            let (writers, limit) = (store.clone(), store.holders().header().bytes() + wal_growth::STEP_BYTES);
             let grows_slowly = move |store: &Store| store.holders().header().bytes() < limit;
             let others_write = move || {
                 (writers.holders().is_writing() || writers.writes().is_writing_during_truncation())

@@ -29,29 +29,29 @@ use rusqlite::{Connection, Transaction};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use crate::database::ear::WalWatcher;
+use crate::database::commit_watcher::data_version;
 use crate::database::pool::Store;
-use crate::database::watch::data_version;
+use crate::database::wal_watcher::WalWatcher;
 use crate::database::{ActorResult, ActorSlot};
 use crate::limits;
 use crate::ports::Clock;
+use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::metrics::{Metrics, WriteLockHolder};
-use crate::telemetry::progress::Heartbeat;
 use crate::telemetry::shared_status::SharedStatus;
-use outboxd_core::outbox::mark::highest_seq;
-use outboxd_core::relay::jobs::NextWrite;
+use outboxd_core::outbox::generation::highest_seq;
+use outboxd_core::publisher::jobs::NextWrite;
 use outboxd_core::sqlite::connection::{self, Synchronous};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::statements::CachedStatements;
 use outboxd_core::sqlite::wal;
 use outboxd_core::sqlite::writes::WriteTracker;
 
-mod kind;
-mod trouble;
+mod job_kind;
+mod stall;
 
-use kind::SyncPoint;
-pub use kind::{Durability, JobKind};
-use trouble::StallReporter;
+use job_kind::SyncPoint;
+pub use job_kind::{Durability, JobKind};
+use stall::StallReporter;
 
 /// A type-erased write job.
 trait Job: Send {

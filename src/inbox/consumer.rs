@@ -18,7 +18,7 @@
 //!
 //! All in-memory state can be lost at any time, because a new session starts from the position in the database.
 
-mod posts;
+mod http_delivery;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,18 +34,18 @@ use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext, forward_changes};
 use crate::limits;
 use crate::ports::{Delivery, DeliveryReceipt, DeliverySink, InboxSubscription, MessageSource, STANDING_BY};
-use crate::telemetry::progress::Heartbeat;
+use crate::telemetry::heartbeat::Heartbeat;
+pub use http_delivery::DeliveryAttempt;
+use http_delivery::HttpDeliveries;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, Inbox};
 use outboxd_core::inbox::identity::DeadLetterCause;
 use outboxd_core::inbox::position;
-use outboxd_core::inbox::progress::{Disposition, InboxPosition, RECHECK_INTERVAL};
-use outboxd_core::inbox::versions::VersionTracker;
+use outboxd_core::inbox::types::{Disposition, InboxPosition, RECHECK_INTERVAL};
+use outboxd_core::inbox::version_tracker::VersionTracker;
 use outboxd_core::inbox::waiting::WaitingSummary;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
-pub use posts::DeliveryAttempt;
-use posts::HttpDeliveries;
 
 /// The delay before a failed batch is retried. It doubles up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);

@@ -8,7 +8,7 @@ use rusqlite::Transaction;
 
 use crate::config::{self, LoadOptions};
 use crate::daemon::RunOptions;
-use crate::daemon::inside::{self, EmbeddedDaemon};
+use crate::daemon::embedded::{self, EmbeddedDaemon};
 use crate::library::inbound::{self, Inbound};
 use outboxd_core::inbox::handlers::Handlers;
 
@@ -219,6 +219,6 @@ impl Builder {
         if options.load.has_custom_handlers && !loaded.config.inboxes().any(|inbox| inbox.enabled) {
             return Err(Error::Config("handlers are registered, but inbox.enabled is false".into()));
         }
-        inside::start(loaded, options).map(|inside| Daemon(Some(inside))).map_err(Error::Ended)
+        embedded::start(loaded, options).map(|inside| Daemon(Some(inside))).map_err(Error::Ended)
     }
 }

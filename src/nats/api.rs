@@ -20,10 +20,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::limits;
 use crate::nats::connect::PermissionErrors;
-use crate::nats::denied::PermissionError;
+use crate::nats::permissions::PermissionError;
 use outboxd_core::inbox::identity::InboundMessage;
-use outboxd_core::inbox::raw;
-use outboxd_core::relay::codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
+use outboxd_core::inbox::raw_headers;
+use outboxd_core::jetstream::error_codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
 
 /// Timeout of an API request.
 pub(super) const API_TIMEOUT: Duration = Duration::from_secs(2);
@@ -258,7 +258,7 @@ struct StoredMessage {
 impl StoredMessage {
     /// Decodes the message. Returns `None` if it is not valid base64.
     fn into_inbound(self) -> Option<InboundMessage> {
-        let (headers, unreadable) = raw::parse(&BASE64.decode(&self.hdrs).ok()?);
+        let (headers, unreadable) = raw_headers::parse(&BASE64.decode(&self.hdrs).ok()?);
         Some(InboundMessage {
             stream_seq: self.seq,
             stored_at: unix_nanos(&self.time),

@@ -7,8 +7,8 @@
 //!
 //! Secrets never appear in errors or log messages.
 
-mod files;
 pub(super) mod probe;
+mod secrets;
 
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,8 +23,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::config::Nats;
 use crate::limits;
-use crate::nats::denied::{self, PermissionError};
-pub(super) use files::Secrets;
+use crate::nats::permissions::{self, PermissionError};
+pub(super) use secrets::Secrets;
 
 /// Timeout for one address, covering TCP, TLS, INFO and the reply to CONNECT.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -157,7 +157,9 @@ async fn dial_with_options(
                         ClientEvents { receiver: heard, permission_errors: denials, handshake: started.elapsed() },
                     ));
                 }
-                Err(error) if denied::is_auth_failure(error.kind()) && candidate + 1 < secrets.candidate_count() => {
+                Err(error)
+                    if permissions::is_auth_failure(error.kind()) && candidate + 1 < secrets.candidate_count() =>
+                {
                     candidate += 1
                 }
                 Err(error) => return Err(describe_error(&error, nats)),
@@ -302,7 +304,7 @@ fn describe_error(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
     // Back off after certificate errors too, because TLS handshakes are expensive on a metered link.
     let alert = causes.to_lowercase();
     let is_certificate_error = ["certificate", "unknownca"].iter().any(|word| alert.contains(word));
-    DialError { rejected: is_certificate_error || denied::is_auth_failure(error.kind()), reason }
+    DialError { rejected: is_certificate_error || permissions::is_auth_failure(error.kind()), reason }
 }
 
 #[cfg(test)]

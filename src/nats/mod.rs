@@ -16,30 +16,16 @@
 //! | `read` | reading stored messages for lookups, restores and `verify` |
 //! | `inspector`, `diagnostics` | the read-only connection that CLI commands use |
 
-mod answers;
 mod api;
-mod block;
 pub mod connect;
-mod connection;
 pub mod consume;
-mod consume_batches;
-mod consume_plan;
-mod consume_pull;
-mod consume_session;
-mod denied;
-mod durable;
-pub mod examine;
-pub mod inspect;
-mod link;
-pub mod presence;
-mod publish;
-mod readback;
-mod reader;
-pub mod recall;
-mod session;
-mod standing;
-pub mod topology;
-pub mod witness;
+pub mod diagnostics;
+pub mod inspector;
+mod permissions;
+pub mod publish;
+pub mod read;
+mod reconnect;
+pub mod stream_setup;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -53,11 +39,11 @@ use crate::ports::{
     PublishSender,
 };
 
-use link::{BrokerState, PublishWorker};
-use publish::Submission;
-use reader::ReadContext;
-use session::SessionCommand;
-pub use topology::{Severity, StreamFinding};
+use publish::pipeline::Submission;
+use publish::session::SessionCommand;
+use publish::worker::{BrokerState, PublishWorker};
+use read::ReadContext;
+pub use stream_setup::{Severity, StreamFinding};
 
 /// Returns whether a set of stream subjects covers every subject that the relay may publish to.
 pub type SubjectCoverage = Arc<dyn Fn(&[String]) -> bool + Send + Sync>;

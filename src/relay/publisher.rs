@@ -19,13 +19,13 @@ use crate::database::{ActorResult, forward_changes};
 use crate::ports::{ConnectionState, PublishSender};
 use crate::relay::reporter::TelemetryReporter;
 use crate::relay::{RelayArgs, RelayMsg};
-use crate::telemetry::progress::Heartbeat;
+use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::trace;
 use outboxd_core::event::Millis;
+use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::lease::{Epoch, Fenced};
 use outboxd_core::outbox::rows;
-use outboxd_core::relay::machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
-use outboxd_core::relay::owner::LeaderInput;
+use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_core::sqlite::error::Result;
 
 /// A message to a publisher.

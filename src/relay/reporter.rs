@@ -6,9 +6,9 @@ use crate::telemetry::metrics::{FailReason, Metrics};
 use crate::telemetry::shared_status::{ParkedAggregate, SharedStatus};
 use crate::telemetry::trace::{self, PublishSpan};
 use outboxd_core::event::{AggregateKey, Millis};
-use outboxd_core::relay::decide::{DuplicateStatus, NextAction, PublishResult, RowUpdate, sanitize_reason};
-use outboxd_core::relay::happening::{FailureCause, TelemetryEvent};
-use outboxd_core::relay::lanes::LeasedEvent;
+use outboxd_core::publisher::next_action::{DuplicateStatus, NextAction, PublishResult, RowUpdate, sanitize_reason};
+use outboxd_core::publisher::queues::LeasedEvent;
+use outboxd_core::publisher::telemetry::{FailureCause, TelemetryEvent};
 use outboxd_core::sqlite::error::chain;
 
 /// Reports the telemetry of one publisher.

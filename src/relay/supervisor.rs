@@ -18,9 +18,9 @@ use crate::limits;
 use crate::ports::{Broker, RandomFn};
 use crate::relay::publisher::{LastAck, Publisher, PublisherArgs, PublisherMsg};
 use crate::relay::reporter::TelemetryReporter;
-use outboxd_core::outbox::owner::{self, LeaderLock, LeadershipClaim};
-use outboxd_core::relay::owner::{LeaderEffect, LeaderElection, LeaderInput};
-use outboxd_core::relay::rules::{Partitioning, RelaySettings};
+use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
+use outboxd_core::leader::store::{self, LeaderLock, LeadershipClaim};
+use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::sqlite::error::{Result, chain};
 
 /// A message to the relay supervisor.
@@ -148,7 +148,7 @@ impl SupervisorState {
                 let (store, now) = (store.clone(), clock.now());
                 let lock = self.try_lock();
                 self.spawn_input(async move {
-                    let heartbeats = store.read(move |conn| owner::read_heartbeats(conn, now, max_lease)).await;
+                    let heartbeats = store.read(move |conn| store::read_heartbeats(conn, now, max_lease)).await;
                     LeaderInput::Polled { lock, heartbeats }
                 });
             }
@@ -232,7 +232,7 @@ impl SupervisorState {
             }
             LeaderEffect::RecordDestination(settings) => {
                 if let Err(error) =
-                    writer.write(JobKind::Leadership, move |tx| owner::record_destination(tx, &settings)).await
+                    writer.write(JobKind::Leadership, move |tx| store::record_destination(tx, &settings)).await
                 {
                     tracing::warn!(
                         error = %chain(&error),

@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::limits;
-use crate::telemetry::recent;
+use crate::telemetry::recent_log;
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::relay::decide::{NextAction, RowUpdate};
+use outboxd_core::publisher::next_action::{NextAction, RowUpdate};
 
 /// An attempt that did not publish its event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl AttemptLog {
             | NextAction::SplitBatch => return,
         };
         let mut attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        recent::push_bounded(
+        recent_log::push_bounded(
             &mut attempts,
             FailedAttempt { seq, at, reason: reason.clone(), then },
             limits::RECENT_ATTEMPTS,

@@ -15,8 +15,8 @@ use tracing_subscriber::registry::Registry;
 use tracing_subscriber::{Layer, reload};
 
 use crate::telemetry::journal::{self, JournalLayer};
-use crate::telemetry::recent::RecentLogLayer;
-use crate::telemetry::repeats::RepeatFilter;
+use crate::telemetry::log_repeats::RepeatFilter;
+use crate::telemetry::recent_log::RecentLogLayer;
 
 /// The log output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

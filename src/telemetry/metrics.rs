@@ -24,9 +24,9 @@ use prometheus_client::registry::{Metric, Registry};
 use crate::telemetry::shared_status::SharedStatus;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::identity::DeadLetterCause;
-use outboxd_core::outbox::figures::DatabaseStats;
-use outboxd_core::outbox::retention;
-use outboxd_core::relay::decide::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_core::maintenance::retention;
+use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::publisher::next_action::{DuplicateStatus, ErrorClass, PublishResult};
 
 mod scraped;
 
@@ -453,5 +453,4 @@ const DELIVERY_BUCKETS: [f64; 18] = [
 ];
 
 #[cfg(test)]
-#[path = "metrics_tests.rs"]
 mod tests;

@@ -1,13 +1,13 @@
 //! Observability: the shared status, heartbeats, metrics, logs, traces and service manager notifications.
 
 pub mod attempts;
+pub mod heartbeat;
+pub mod humanize;
 mod journal;
+pub mod log_repeats;
 pub mod logging;
 pub mod metrics;
-pub mod notify;
-pub mod progress;
-pub mod recent;
-pub mod repeats;
+pub mod recent_log;
+pub mod sd_notify;
 pub mod shared_status;
 pub mod trace;
-pub mod words;

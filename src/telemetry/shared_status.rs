@@ -11,11 +11,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::attempts::AttemptLog;
-use crate::telemetry::progress::LoopMonitor;
+use crate::telemetry::heartbeat::LoopMonitor;
 use outboxd_core::event::Millis;
-use outboxd_core::relay::pace;
-use outboxd_core::relay::stream::{ConnectionState, Outage};
-use outboxd_core::time;
+use outboxd_core::event::time;
+use outboxd_core::jetstream::types::{ConnectionState, Outage};
+use outboxd_core::publisher::batch_tuner;
 
 /// The state of the daemon, as shown by `status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -133,7 +133,7 @@ pub struct LiveStatus {
     pub max_message_bytes: Option<usize>,
     /// "starting", "active", "standby" or "off".
     pub relay_role: String,
-    /// The publishing mode, as described by [`outboxd_core::relay::pace::path`].
+    /// The publishing mode, as described by [`outboxd_core::publisher::batch_tuner::path`].
     pub relay_path: String,
     /// A description of `relay.max_rate`. Empty if there is no limit.
     pub relay_limit: String,
@@ -190,7 +190,7 @@ impl LiveStatus {
             }
             self.nats.server = topology.server_version.clone();
             self.max_message_bytes = Some(topology.max_message_bytes);
-            self.relay_path = pace::publish_mode(topology.atomic_batches, false).into();
+            self.relay_path = batch_tuner::publish_mode(topology.atomic_batches, false).into();
         }
         if let Some(Outage { since, reason }) = link.outage() {
             (self.nats.since, self.nats.reason) = (Some(time::rfc3339(since)), reason);
@@ -251,7 +251,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use outboxd_core::relay::stream::StreamCapabilities;
+    use outboxd_core::jetstream::types::StreamCapabilities;
 
     fn up(generation: u64, on_trial: Option<Outage>) -> ConnectionState {
         let topology = StreamCapabilities {

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use outboxd::daemon::root::SettingsUpdate;
+use outboxd::daemon::supervisor::SettingsUpdate;
 use outboxd::database::writer::JobKind;
 use outboxd_core::backoff::{Backoff, Jitter};
-use outboxd_core::relay::decide::{ErrorClass, PublishResult};
+use outboxd_core::jetstream::subject::SubjectTemplate;
+use outboxd_core::publisher::next_action::{ErrorClass, PublishResult};
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::subject::SubjectTemplate;
 
 use super::fake::{Rig, Wish, World, down, rules, up, up_at, up_with_window};
 use super::{all_published, assert_in_order, insert_many};

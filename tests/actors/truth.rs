@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use outboxd::ports::Clock;
 use outboxd::relay::RelayMsg;
-use outboxd_core::outbox::owner::LeaderLock;
-use outboxd_core::outbox::{operate, pause};
-use outboxd_core::relay::decide::PublishResult;
-use outboxd_core::relay::owner::LeaderInput;
+use outboxd_core::leader::election::LeaderInput;
+use outboxd_core::leader::store::LeaderLock;
+use outboxd_core::outbox::{operations, pause};
+use outboxd_core::publisher::next_action::PublishResult;
 use outboxd_core::schema;
 use rusqlite::Connection;
 
@@ -174,7 +174,7 @@ async fn a_pause_is_obeyed_once_nothing_is_in_hand() {
     let is_obeyed = rig.writer.write(outboxd::database::writer::JobKind::Operate, begin).await.unwrap();
     assert!(!is_obeyed, "the relay has events in hand");
     let obeyed = |rig: &Rig| pause::has_taken_effect(&Connection::open(rig.store.path()).unwrap()).unwrap();
-    rig.tree.reconfigure(outboxd::daemon::root::SettingsUpdate::Paused(true));
+    rig.tree.reconfigure(outboxd::daemon::supervisor::SettingsUpdate::Paused(true));
     rig.eventually("obeyed", obeyed).await;
     let sent = rig.world.shipped.load(Ordering::Relaxed);
     tokio::time::sleep(Duration::from_millis(600)).await;
@@ -194,7 +194,7 @@ async fn what_is_discarded_in_an_outage_never_goes_out() {
     rig.world.judge(|_| None);
     rig.eventually("nothing is in hand", |rig| rig.count("outboxd_leases") == 0).await;
     let ids = ["a0-1".to_owned(), "a0-3".to_owned()];
-    let job = move |tx: &rusqlite::Transaction<'_>| operate::discard(tx, "ann", &ids, "why", false);
+    let job = move |tx: &rusqlite::Transaction<'_>| operations::discard(tx, "ann", &ids, "why", false);
     let changed = rig.writer.write(outboxd::database::writer::JobKind::Operate, job).await.unwrap();
     assert_eq!(changed.done, ["a0-3"]);
     assert!(changed.left[0].1.contains("may hold it already"), "{changed:?}");

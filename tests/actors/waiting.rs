@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use outboxd::daemon::root::SettingsUpdate;
+use outboxd::daemon::supervisor::SettingsUpdate;
 use outboxd_core::backoff::{Backoff, Jitter};
-use outboxd_core::relay::decide::{ErrorClass, PublishResult};
+use outboxd_core::publisher::next_action::{ErrorClass, PublishResult};
 
 use super::fake::{Rig, Wish, World, rules, up};
 use super::{all_published, assert_in_order, insert_many, refused};

@@ -36,7 +36,7 @@ impl Source {
         first.strip_suffix(".rs").unwrap_or(&first).to_owned()
     }
 
-    /// Module path below the crate: `src/admin/socket.rs` is `admin::socket`.
+    /// Module path below the crate: `src/control/socket.rs` is `admin::socket`.
     fn module(&self) -> Vec<String> {
         let inside = self.path.strip_prefix("src").unwrap_or(&self.path).with_extension("");
         let mut parts: Vec<String> = inside.iter().map(|part| part.to_string_lossy().into_owned()).collect();

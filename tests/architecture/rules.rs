@@ -24,7 +24,7 @@ pub(crate) const MAY_IMPORT: &[(&str, &[&str])] = &[
 /// Crates that have one home: a folder or a file.
 pub(crate) const HOMES: &[(&str, &[&str])] = &[
     ("async_nats", &["src/nats"]),
-    ("axum", &["src/admin/http"]),
+    ("axum", &["src/http"]),
     ("clap", &["src/cli"]),
     ("deadpool_sqlite", &["src/database/pool.rs"]),
     ("outboxd_lab", &["src/cli/lab.rs"]),
@@ -34,26 +34,26 @@ pub(crate) const HOMES: &[(&str, &[&str])] = &[
 ];
 
 /// Where the relay's rules meet the database: what they ask of it.
-pub(crate) const JOBS: &str = "core/src/relay/jobs.rs";
+pub(crate) const JOBS: &str = "core/src/publisher/jobs.rs";
 
 /// Modules of the rules that decide by values alone: time and chance are arguments.
 pub(crate) const PURE: &[&str] = &[
     "core/src/backoff.rs",
     "core/src/envelope",
-    "core/src/envelope.rs",
-    "core/src/event.rs",
-    "core/src/head.rs",
-    "core/src/headers.rs",
-    "core/src/inbox/application.rs",
+    "core/src/event/envelope.rs",
+    "core/src/event/mod.rs",
+    "core/src/jetstream/head.rs",
+    "core/src/event/headers.rs",
+    "core/src/inbox/endpoint.rs",
     "core/src/inbox/deliveries.rs",
     "core/src/inbox/identity",
     "core/src/inbox/identity.rs",
-    "core/src/inbox/progress.rs",
-    "core/src/inbox/raw.rs",
-    "core/src/message.rs",
+    "core/src/inbox/types.rs",
+    "core/src/inbox/raw_headers.rs",
+    "core/src/jetstream/message.rs",
     "core/src/relay",
-    "core/src/subject.rs",
-    "core/src/time.rs",
+    "core/src/jetstream/subject.rs",
+    "core/src/event/time.rs",
 ];
 
 /// The only SQL in `src/`, below `src/database`: the frame of transactions, the look for commits of others and the size of a
@@ -72,11 +72,11 @@ pub(crate) const FRAME: &[&str] = &[
 /// Where the daemon may touch files, and which: never the database or its -shm.
 pub(crate) const MAY_TOUCH_FILES: &[(&str, &str)] = &[
     ("src/config/load.rs", "the configuration file"),
-    ("src/admin/socket.rs", "the unix socket: it is bound under another name, then renamed"),
-    ("src/admin/http", "the files with tokens"),
-    ("src/admin/server.rs", "the mode of the database, by stat"),
-    ("src/daemon/user.rs", "secrets that only root can read, before it is root no more"),
-    ("src/inbox/client.rs", "the secret that signs what is posted"),
+    ("src/control/socket.rs", "the unix socket: it is bound under another name, then renamed"),
+    ("src/http", "the files with tokens"),
+    ("src/control/server.rs", "the mode of the database, by stat"),
+    ("src/daemon/privileges.rs", "secrets that only root can read, before it is root no more"),
+    ("src/inbox/http_client.rs", "the secret that signs what is posted"),
     ("src/database/pool.rs", "the -wal, which it syncs: SQLite holds no locks on it"),
     ("src/nats", "credentials, keys and certificates"),
     ("src/cli/maintenance/child.rs", "the mask of ignored signals in /proc"),

@@ -1,7 +1,8 @@
 //! Tests the JetStream broker against real nats-servers. This file holds the shared fixtures.
 
 mod auth;
-mod domain;
+mod leaf_nodes;
+mod lookup;
 mod outage;
 #[path = "../support/proxy.rs"]
 #[allow(dead_code, unreachable_pub)]
@@ -24,11 +25,11 @@ use outboxd::ports::{
     Broker, ConnectionState, LookupError, LookupRequest, LookupResult, Message, PublishCompletion, PublishRequest,
     PublishSender, StreamCapabilities,
 };
-use outboxd_core::head::MessageHead;
-use outboxd_core::relay::decide::{DuplicateStatus, ErrorClass, PublishResult};
-use outboxd_core::subject::SubjectTemplate;
+use outboxd_core::jetstream::head::MessageHead;
+use outboxd_core::jetstream::subject::SubjectTemplate;
+use outboxd_core::publisher::next_action::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_lab::nats_client::Client;
 use outboxd_lab::server::{NatsServer, ServerOptions};
-use outboxd_lab::stream::Client;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
 

@@ -1,13 +1,11 @@
 //! Publishing resumes promptly once the cause of an outage is gone, without excessive connection attempts.
 
-mod lookup;
-
 use std::time::{Duration, Instant};
 
 use super::proxy::Proxy;
 use super::{TIMEOUT, TestBroker, TestServer, message, rejection, stored};
 use outboxd::ports::ConnectionState;
-use outboxd_core::relay::decide::{ErrorClass, PublishResult};
+use outboxd_core::publisher::next_action::{ErrorClass, PublishResult};
 use outboxd_lab::server::ServerOptions;
 use outboxd_lab::wait;
 

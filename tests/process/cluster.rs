@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use outboxd_lab::LabError;
 use outboxd_lab::application::{self, Application, EventGenerator, ExpectedEvents};
+use outboxd_lab::checker::DeliveryReport;
 use outboxd_lab::cluster::{self, SERVERS};
+use outboxd_lab::nats_client::Client;
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
-use outboxd_lab::proof::DeliveryReport;
 use outboxd_lab::server::NatsServer;
-use outboxd_lab::stream::Client;
 use outboxd_lab::workdir::Workdir;
 use serde_json::Value;
 

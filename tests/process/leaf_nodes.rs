@@ -6,11 +6,11 @@ mod large;
 use std::time::Duration;
 
 use outboxd_lab::application::{Application, EventGenerator, ExpectedEvents};
+use outboxd_lab::checker::DeliveryReport;
+use outboxd_lab::nats_client::Client;
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
-use outboxd_lab::proof::DeliveryReport;
 use outboxd_lab::server::{NatsServer, ServerOptions, unused_port};
-use outboxd_lab::stream::Client;
 use outboxd_lab::workdir::Workdir;
 
 use super::support::proxy::Proxy;

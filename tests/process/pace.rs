@@ -1,7 +1,7 @@
 //! What an operator sets for a metered line or a battery: how fast events go out, and how long they wait for company.
 
 use outboxd_lab::application::EventGenerator;
-use outboxd_lab::stream::StoredMessage;
+use outboxd_lab::nats_client::StoredMessage;
 
 use super::support::{World, assert_proven, await_published, await_status, s};
 

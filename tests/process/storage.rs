@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::checker::percentile;
 use outboxd_lab::history::{self, History};
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
-use outboxd_lab::proof::percentile;
 use rustix::process::Signal;
 use serde_json::Value;
 

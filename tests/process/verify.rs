@@ -1,8 +1,8 @@
 //! What the stream holds against what the outbox says, and events that go out once more.
 
 use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::nats_client::StoredMessage;
 use outboxd_lab::node::Node;
-use outboxd_lab::stream::StoredMessage;
 use serde_json::Value;
 
 use super::support::raw::publish_block;

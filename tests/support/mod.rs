@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use outboxd_lab::application::{self, Application, ExpectedEvents};
+use outboxd_lab::checker::DeliveryReport;
 use outboxd_lab::http::HttpClient;
+use outboxd_lab::nats_client::Client;
 use outboxd_lab::node::Node;
-use outboxd_lab::proof::DeliveryReport;
 use outboxd_lab::server::{NatsServer, ServerOptions};
-use outboxd_lab::stream::Client;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
 use rustix::process::Signal;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use outboxd_lab::application;
-use outboxd_lab::stream::StoredMessage;
+use outboxd_lab::nats_client::StoredMessage;
 
 /// A file of `examples/`.
 pub fn example(path: &str) -> PathBuf {

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Instant;
 
-use outboxd_lab::finder;
 use outboxd_lab::http::HttpClient;
+use outboxd_lab::nats_client::Client;
 use outboxd_lab::process::write_script;
-use outboxd_lab::stream::Client;
+use outboxd_lab::server_binary;
 
 use super::examples::packages;
 use super::http::said;
@@ -79,7 +79,7 @@ impl Engine {
         fs::write(context.join("rust/etc/ssl/certs/ca-certificates.crt"), "").unwrap();
         write_script(&context.join("rust/usr/bin/cargo"), CARGO).unwrap();
         succeeds(Command::new("strip").arg("-o").arg(context.join("rust/outboxd")).arg(executable()));
-        fs::copy(finder::nats_server().unwrap(), context.join("nats-server")).unwrap();
+        fs::copy(server_binary::nats_server().unwrap(), context.join("nats-server")).unwrap();
         let rust = format!("FROM {}\nCOPY rust /\n", BASES[0]);
         let nats = "FROM scratch\nCOPY nats-server /nats-server\nENTRYPOINT [\"/nats-server\"]\n";
         for (image, steps) in [(RUST, rust.as_str()), (NATS, nats)] {

@@ -5,8 +5,8 @@
 use std::path::PathBuf;
 
 use outboxd_lab::application::EventGenerator;
-use outboxd_lab::finder;
 use outboxd_lab::server::ServerOptions;
+use outboxd_lab::server_binary;
 use outboxd_lab::workdir::Workdir;
 
 use super::support::proxy::Proxy;
@@ -18,7 +18,7 @@ const OLDER: &str = include_str!("../../lab/nats-older.txt");
 fn older(version: &str) -> PathBuf {
     let pin = format!("=={version} ");
     let requirement = OLDER.split("\n\n").find(|block| block.contains(&pin)).expect("it is pinned");
-    finder::fetch_pinned(requirement).expect("a nats-server")
+    server_binary::fetch_pinned(requirement).expect("a nats-server")
 }
 
 /// The relay's whole life with this server; `atomic`: it takes atomic batches.
@@ -61,7 +61,7 @@ fn play(executable: PathBuf, atomic: bool) {
 #[test]
 fn with_the_nats_server_of_debian() {
     let dir = Workdir::new("debian").expect("a folder");
-    let unpacked = finder::unpack_debian_package(dir.path(), "nats-server").expect("a package");
+    let unpacked = server_binary::unpack_debian_package(dir.path(), "nats-server").expect("a package");
     play(unpacked.join("usr/sbin/nats-server"), false);
 }
 

@@ -14,7 +14,6 @@
 //! counters outlive a capture. Changes made by the inbox are not captured by default, so that two nodes do not echo
 //! each other's events.
 
-mod adopt;
 pub mod backfill;
 mod columns;
 mod conflicts;
@@ -25,6 +24,7 @@ mod install;
 mod installed;
 pub(crate) mod reconcile;
 mod record;
+mod recover;
 mod row_json;
 mod secrets;
 mod spec;
@@ -38,9 +38,9 @@ use serde::Serialize;
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
-pub(crate) use adopt::{recover_captures, upgrade_triggers};
 use drift::{Drift, Initiator};
 use record::{find, not_captured, recorded};
+pub(crate) use recover::{recover_captures, upgrade_triggers};
 pub use spec::CaptureOptions;
 use spec::CaptureSpec;
 pub use table::application_tables;

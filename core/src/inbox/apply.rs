@@ -17,23 +17,23 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
+use crate::event::time;
 use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, Handlers, HttpHandler};
 use crate::inbox::identity::{
     DeadLetterCause, HandlerRoutes, InboundEvent, InboundMessage, dedupe_key, identify, needs_escaping,
     unescaped_dedupe_key,
 };
-use crate::inbox::letters::{self, DeadLetterQuota, RetainedContent};
+use crate::inbox::messages::{self, DeadLetterQuota, RetainedContent};
 use crate::inbox::position;
-use crate::inbox::progress::{
+use crate::inbox::types::{
     Disposition, HandlerAction, HttpTarget, InboxSettings, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL,
     UnmatchedPolicy,
 };
 use crate::inbox::waiting::{self, WaitState, WaitingSummary};
 use crate::limits;
-use crate::relay::decide;
+use crate::publisher::next_action;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
-use crate::time;
 
 /// The settings and handlers of one inbox, shared with the writer's jobs.
 pub struct Inbox {
@@ -80,7 +80,7 @@ impl Inbox {
     /// Returns whether the message became an emptied dead letter. Such a message was never applied, however old it is.
     fn was_emptied(&self, conn: &Connection, seq: u64) -> Result<bool> {
         if self.emptied.get().is_none() {
-            let _ = self.emptied.set(letters::emptied_seqs(conn, &self.settings.name)?);
+            let _ = self.emptied.set(messages::emptied_seqs(conn, &self.settings.name)?);
         }
         Ok(self.emptied.get().is_some_and(|emptied| emptied.contains(&sql_seq(seq))))
     }
@@ -467,7 +467,7 @@ impl<'a> ApplyJob<'a> {
         aggregate: Option<&str>,
         wait: WaitState,
     ) -> Result<Disposition> {
-        let wait = WaitState { reason: decide::sanitize_reason(&wait.reason), ..wait };
+        let wait = WaitState { reason: next_action::sanitize_reason(&wait.reason), ..wait };
         waiting::upsert(self.tx, self.inbox.name(), id, aggregate, (&self.stream, message), &wait)?;
         self.has_waiting = true;
         Ok(Disposition::Waiting(wait.reason))
@@ -573,11 +573,10 @@ impl<'a> ApplyJob<'a> {
         if retained == RetainedContent::Nothing && !blocks_aggregate {
             return Ok(None);
         }
-        let reason = decide::sanitize_reason(&cause.to_string());
-        letters::insert(self.tx, &self.context(message), event, Some(&reason), is_emptied).map(Some)
+        let reason = next_action::sanitize_reason(&cause.to_string());
+        messages::insert(self.tx, &self.context(message), event, Some(&reason), is_emptied).map(Some)
     }
 }
 
 #[cfg(test)]
-#[path = "apply_tests.rs"]
 mod tests;

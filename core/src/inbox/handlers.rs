@@ -13,9 +13,9 @@ use rusqlite::Transaction;
 
 use crate::example::assets::AssetData;
 use crate::inbox::identity::{EventBody, InboundEvent, InboundMessage};
-use crate::inbox::letters;
-use crate::inbox::progress::{Disposition, HandlerAction, InboxSettings};
+use crate::inbox::messages;
 use crate::inbox::sql;
+use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
 use crate::limits;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Step, StoreError, chain};
@@ -235,7 +235,7 @@ impl Handler for StoreHandler {
         let trimmed = (payload.len() < context.message.payload.len())
             .then(|| InboundMessage { payload, ..context.message.clone() });
         let context = HandlerContext { message: trimmed.as_ref().unwrap_or(context.message), ..*context };
-        letters::insert(tx, &context, Some(event), None, false)?;
+        messages::insert(tx, &context, Some(event), None, false)?;
         Ok(Disposition::Stored)
     }
 

@@ -17,8 +17,8 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
-use crate::envelope::cloudevent::decode_header;
-use crate::envelope::json;
+use crate::event::envelope::cloudevent::decode_header;
+use crate::event::envelope::json;
 use crate::limits;
 use contents::{Contents, Declared};
 
@@ -369,5 +369,4 @@ impl HandlerRoutes {
 }
 
 #[cfg(test)]
-#[path = "identity_tests.rs"]
 mod tests;

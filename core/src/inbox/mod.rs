@@ -4,15 +4,15 @@
 //! writes the dedupe record and advances the consumer's [`position`]. An event that cannot be applied yet is stored in
 //! the [`waiting`] table, and one that can never be applied becomes a dead letter.
 
-pub mod application;
 pub mod apply;
 pub mod deliveries;
+pub mod endpoint;
 pub mod handlers;
 pub mod identity;
-pub mod letters;
+pub mod messages;
 pub mod position;
-pub mod progress;
-pub mod raw;
+pub mod raw_headers;
 pub mod sql;
-pub mod versions;
+pub mod types;
+pub mod version_tracker;
 pub mod waiting;

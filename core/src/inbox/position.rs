@@ -8,7 +8,7 @@ use rusqlite::{Connection, Transaction};
 use crate::event::Millis;
 use crate::inbox::apply::sql_seq;
 use crate::inbox::identity::InboundMessage;
-use crate::inbox::progress::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
+use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;

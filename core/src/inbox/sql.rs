@@ -11,7 +11,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, is_missing_object_error, with_advice};
 use crate::inbox::identity::{EventBody, InboundEvent};
-use crate::inbox::progress::Disposition;
+use crate::inbox::types::Disposition;
 use crate::sqlite::error::StoreError;
 use crate::sqlite::sql_text::tokens;
 

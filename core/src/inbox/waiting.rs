@@ -12,8 +12,8 @@ use rusqlite::{Connection, Transaction, params};
 use crate::event::Millis;
 use crate::inbox::apply::sql_seq;
 use crate::inbox::identity::{InboundEvent, InboundMessage};
-use crate::inbox::letters::{self, headers_json};
-use crate::inbox::progress::MAX_RETRY_DELAY;
+use crate::inbox::messages::{self, headers_json};
+use crate::inbox::types::MAX_RETRY_DELAY;
 use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -152,7 +152,7 @@ pub(crate) fn get(conn: &Connection, id: i64) -> Result<Option<WaitingEvent>> {
 }
 
 fn read_event(row: &rusqlite::Row<'_>) -> rusqlite::Result<WaitingEvent> {
-    let message = letters::read_message(row)?;
+    let message = messages::read_message(row)?;
     Ok(WaitingEvent {
         id: row.get(4)?,
         failures: row.get(5)?,

@@ -17,7 +17,7 @@ use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
-use crate::outbox::owner;
+use crate::leader::store;
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, StoreError};
 
@@ -39,7 +39,7 @@ pub fn path(database: &Path) -> PathBuf {
 /// # Errors
 /// [`StoreError::Maintenance`].
 pub fn check(database: &Path) -> Result<()> {
-    let Ok(file) = owner::open_lock_file(&path(database), database, false) else { return Ok(()) };
+    let Ok(file) = store::open_lock_file(&path(database), database, false) else { return Ok(()) };
     request(&file).map_or(Ok(()), Err)
 }
 
@@ -52,7 +52,7 @@ fn open(database: &Path) -> Result<File> {
     if !database.exists() {
         return Err(StoreError::missing_or_inaccessible(database));
     }
-    owner::open_lock_file(&path(database), database, true).map_err(|error| unusable(database, &error))
+    store::open_lock_file(&path(database), database, true).map_err(|error| unusable(database, &error))
 }
 
 fn unusable(database: &Path, error: &dyn std::fmt::Display) -> StoreError {
@@ -79,7 +79,7 @@ impl SharedLock {
 
 impl Drop for SharedLock {
     fn drop(&mut self) {
-        owner::unlock(&self.0);
+        store::unlock(&self.0);
     }
 }
 
@@ -110,7 +110,7 @@ impl ExclusiveLock {
                 RELEASE_TIMEOUT.as_secs()
             )));
         }
-        if !wait(OWNER_TIMEOUT, || !owner::is_locked(&super::resolve(database))) {
+        if !wait(OWNER_TIMEOUT, || !store::is_locked(&super::resolve(database))) {
             return Err(StoreError::Refused(format!(
                 "a daemon that does not respond to maintenance relays {shown}, probably of an earlier release; restart or stop \
                  it and try again"

@@ -5,7 +5,20 @@
 //! process therefore means unfinished work, which a daemon or the next run finishes. `finish` can be interrupted at any point
 //! and repeated.
 
+pub mod backup;
+pub mod browse;
+pub mod check;
+pub mod classic;
+pub mod cleanup;
+pub mod diagnostics;
+pub mod direct;
+pub mod dropped_tables;
 pub mod lock;
+pub mod migrate;
+pub mod restore;
+pub mod retention;
+pub mod statistics;
+pub mod upgrade;
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +28,7 @@ use crate::capture::backfill::missed;
 use crate::capture::reconcile::{self, baseline};
 use crate::capture::{self, CaptureResult};
 use crate::outbox::audit;
-use crate::schema::{self, SchemaLayout, restore};
+use crate::schema::{self, SchemaLayout};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 
@@ -123,7 +136,7 @@ impl Maintenance {
 
     /// Restores our missing tables, views, triggers and indexes as `db init` does, except in a file that has no trace of outboxd.
     fn repair_schema(&self, conn: &Connection, observer: &dyn Observer) -> Result<()> {
-        if schema::inspect(conn)? != SchemaLayout::Empty || restore::was_initialized(conn)? {
+        if schema::inspect(conn)? != SchemaLayout::Empty || dropped_tables::was_initialized(conn)? {
             schema::init(&self.database, &self.source, false)?.restored.iter().for_each(|what| observer.warn(what));
         }
         schema::require_current(conn, &self.database)?;

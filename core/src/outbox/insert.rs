@@ -9,7 +9,7 @@
 use rusqlite::{Connection, params};
 
 use crate::enqueue::INSERT;
-use crate::envelope::NewEvent;
+use crate::event::envelope::NewEvent;
 use crate::limits;
 use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -19,7 +19,7 @@ use crate::sqlite::statements::CachedStatements;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InsertOptions {
     pub headers_json: Option<String>,
-    /// A time in one of the forms that [`crate::time`] accepts.
+    /// A time in one of the forms that [`crate::event::time`] accepts.
     pub available_at: Option<String>,
     /// The current maximum message size in bytes, if known. Checked by [`super::submit`].
     pub max_message_size: Option<usize>,
@@ -151,10 +151,11 @@ pub fn with_savepoint<T, E: From<StoreError>>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::envelope::SubmittedEvent;
+    use crate::event::envelope::SubmittedEvent;
+    use crate::jetstream::message;
     use crate::outbox::submit::Submission;
+    use crate::schema;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
-    use crate::{message, schema};
 
     fn fresh() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
@@ -169,7 +170,7 @@ mod tests {
             "{{\"event_id\":\"{id}\",\"event_type\":\"t.x\",\"schema_version\":1,\"aggregate_type\":\"t\",\"aggregate_id\":\"a\",\
              \"aggregate_version\":{version},\"occurred_at\":\"2026-12-01T12:00:00Z\",\"data\":{{}}}}"
         );
-        crate::envelope::parse_event(&payload.into_bytes().into()).unwrap()
+        crate::event::envelope::parse_event(&payload.into_bytes().into()).unwrap()
     }
 
     fn count(conn: &Connection) -> i64 {

@@ -21,16 +21,16 @@ use std::ops::Range;
 
 use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 
+use crate::event::time;
 use crate::event::{Millis, Seq};
 use crate::inbox::apply::sql_seq;
 use crate::outbox::{pause, rows};
-use crate::relay::decide::RowUpdate;
-use crate::relay::lanes::LeaseToken;
+use crate::publisher::next_action::RowUpdate;
+use crate::publisher::queues::LeaseToken;
 use crate::schema::meta_number;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::span;
 use crate::sqlite::statements::CachedStatements;
-use crate::time;
 
 /// Future rows that join a lease when they are inserted.
 ///

@@ -5,19 +5,13 @@
 //! commands, which [`audit`] records, and [`reconcile`] repairs an outbox that was restored from a backup.
 
 pub mod audit;
-pub mod browse;
-pub mod exam;
-pub mod figures;
+pub mod generation;
 pub mod insert;
 pub mod lease;
-pub mod mark;
-pub mod operate;
-pub mod owner;
+pub mod operations;
 pub mod pause;
+pub mod reconcile;
 pub mod replay;
-pub mod restore;
-pub mod retention;
-pub mod rewound;
 pub mod rows;
 pub mod subjects;
 pub mod submit;

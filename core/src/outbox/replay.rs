@@ -13,13 +13,13 @@ use rusqlite::types::{ToSql, ValueRef};
 use rusqlite::{Connection, Row, Transaction};
 use serde::{Deserialize, Serialize};
 
+use crate::event::time;
 use crate::event::{Millis, Seq};
 use crate::inbox::apply::sql_seq;
-use crate::outbox::operate::{self, OperationResult};
+use crate::outbox::operations::{self, OperationResult};
 use crate::outbox::{lease, rows};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-use crate::time;
 
 /// The columns of an event that identify its message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -180,7 +180,7 @@ pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Replay
             None => tx.execute_cached(CLEAR_IN_DOUBT, [id]).map(drop).step(STEP)?,
         }
     }
-    operate::write_audit(tx, actor, "events replay", &changed)?;
+    operations::write_audit(tx, actor, "events replay", &changed)?;
     Ok(changed)
 }
 
@@ -188,7 +188,7 @@ pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Replay
 pub fn would_replay(conn: &Connection, ids: &[String], options: ReplaySettings) -> Result<OperationResult> {
     const SQL: &str = "SELECT seq, status, coalesce(published_at, created_at) FROM outbox_events WHERE event_id = ?1";
     let leased = lease::leased_rows(conn, options.now)?;
-    operate::partition_events(conn, ids, SQL, |row| {
+    operations::partition_events(conn, ids, SQL, |row| {
         let (status, at): (String, String) = (row.get(1)?, row.get(2)?);
         let window_end = time::parse(&at).map_or(Millis::MIN, |at| at.saturating_add(options.window));
         Ok(if status != "published" {
@@ -245,7 +245,7 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
         }
         changed.done.push(id.clone());
     }
-    operate::write_audit(tx, actor, "verify --repair", &changed)?;
+    operations::write_audit(tx, actor, "verify --repair", &changed)?;
     Ok(changed)
 }
 

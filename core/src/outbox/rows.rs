@@ -13,11 +13,11 @@ use rusqlite::functions::FunctionFlags;
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row};
 
+use crate::event::time;
 use crate::event::{self, AggregateKey, InDoubt, Millis, PendingEvent, Seq};
 use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-use crate::time;
 
 /// A publisher's partition of the aggregates, and the limits of one read.
 #[derive(Clone, Copy, Debug)]

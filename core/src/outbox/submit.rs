@@ -6,14 +6,15 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use crate::envelope::cloudevent::CloudEvent;
-use crate::envelope::{NewEvent, SubmittedEvent};
 use crate::event::Millis;
+use crate::event::envelope::cloudevent::CloudEvent;
+use crate::event::envelope::{NewEvent, SubmittedEvent};
+use crate::event::time;
+use crate::jetstream::message;
+use crate::jetstream::subject::{SubjectFields, SubjectTemplate};
 use crate::outbox::insert::{self, InsertOptions, InsertResult};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
-use crate::subject::{SubjectFields, SubjectTemplate};
-use crate::{message, time};
 
 /// How the relay derives subjects: `relay.subject` and the source of this database.
 #[derive(Clone, Debug)]

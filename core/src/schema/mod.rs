@@ -6,19 +6,13 @@
 //! - The schema is created in one transaction.
 //! - Existing rows are never altered here. Only migrations and upgrades do that.
 
-pub mod check;
 pub mod ddl;
 pub mod dependents;
 pub mod frameworks;
-pub mod migrate;
-mod portable;
+pub mod migration_tools;
+pub(crate) mod portable;
 pub mod repair;
-pub mod restore;
-pub mod takeover;
 mod time_triggers;
-pub mod tools;
-pub mod upgrade;
-pub mod upkeep;
 
 use std::path::Path;
 
@@ -73,7 +67,8 @@ pub fn inspect(conn: &Connection) -> Result<SchemaLayout> {
         });
     }
     // An uninstall leaves a classic table. If more of our objects remain, `outboxd_meta` was dropped instead.
-    let is_ours = outbox.iter().any(|c| c == "stream_seq") && restore::was_initialized(conn)?;
+    let is_ours =
+        outbox.iter().any(|c| c == "stream_seq") && crate::maintenance::dropped_tables::was_initialized(conn)?;
     if outbox.is_empty() || is_ours {
         return Ok(SchemaLayout::Empty);
     }
@@ -96,7 +91,7 @@ pub fn require_current(conn: &Connection, path: &Path) -> Result<()> {
     let path = path.to_path_buf();
     match inspect(conn)? {
         SchemaLayout::Ours { version } if version == ddl::VERSION => Ok(()),
-        SchemaLayout::Ours { version: found } if upgrade::is_released(found) => {
+        SchemaLayout::Ours { version: found } if crate::maintenance::upgrade::is_released(found) => {
             Err(StoreError::Older { path, found, known: ddl::VERSION })
         }
         SchemaLayout::Ours { version } if version < ddl::VERSION => Err(StoreError::Unsuitable {
@@ -123,16 +118,16 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<InitReport> {
     let mut opened = connection::open(path, Access::Create, &ConnectionSettings::default())?;
     let tx = connection::begin(&mut opened.conn, path)?;
     let (tables, restored) = match require_current(&tx, path) {
-        Ok(()) => (false, restore::restore_missing(&tx)?),
-        Err(StoreError::NoTables { .. }) if restore::was_initialized(&tx)? => {
-            (false, restore::restore_outbox(&tx, path, source)?)
+        Ok(()) => (false, crate::maintenance::dropped_tables::restore_missing(&tx)?),
+        Err(StoreError::NoTables { .. }) if crate::maintenance::dropped_tables::was_initialized(&tx)? => {
+            (false, crate::maintenance::dropped_tables::restore_outbox(&tx, path, source)?)
         }
         Err(StoreError::NoTables { .. }) => {
             create(&tx, source)?;
             (true, Vec::new())
         }
-        Err(StoreError::Older { found, .. }) if upgrade::has_lost_tables(&tx, found)? => {
-            (false, restore::restore_missing(&tx)?)
+        Err(StoreError::Older { found, .. }) if crate::maintenance::upgrade::has_lost_tables(&tx, found)? => {
+            (false, crate::maintenance::dropped_tables::restore_missing(&tx)?)
         }
         // An application may run this at every start, with a different version than the daemon's. Upgrades are left to
         // the daemon.
@@ -219,7 +214,7 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
 /// missing or different indexes, triggers and views. Returns a message for each change.
 pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "repair the schema";
-    upgrade::add_columns(tx)?;
+    crate::maintenance::upgrade::add_columns(tx)?;
     let mut changes = portable::update_tables(tx)?;
     for object in repair::expected(tx)? {
         match stored_sql(tx, object.name)? {

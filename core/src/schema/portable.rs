@@ -16,7 +16,7 @@ use crate::sqlite::sql_text::{normalize, tokens};
 const SEPARATOR: &str = " /* expr */";
 
 /// Inserts a comment after each `DEFAULT` that is directly followed by nested parentheses.
-pub(super) fn separate_defaults(sql: &str) -> String {
+pub(crate) fn separate_defaults(sql: &str) -> String {
     let mut edited = sql.to_owned();
     // In reverse, so that an insertion does not move the remaining offsets.
     for keyword in tokens(sql).iter().rev().filter(|token| token.text.eq_ignore_ascii_case("default")) {
@@ -31,7 +31,7 @@ pub(super) fn separate_defaults(sql: &str) -> String {
 
 /// Returns the text that should replace a table's `stored` definition, or `None` if it is fine. Columns that the application
 /// has added are kept.
-pub(super) fn definition(object: &ddl::SchemaObject, stored: &str) -> Option<String> {
+pub(crate) fn definition(object: &ddl::SchemaObject, stored: &str) -> Option<String> {
     // `processed_events` may be the application's own table.
     if object.kind != "table" || object.name == ddl::PROCESSED.name {
         return None;
@@ -42,7 +42,7 @@ pub(super) fn definition(object: &ddl::SchemaObject, stored: &str) -> Option<Str
 }
 
 /// Updates outdated table definitions in place. Returns a message for each table.
-pub(super) fn update_tables(tx: &Transaction<'_>) -> Result<Vec<String>> {
+pub(crate) fn update_tables(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "update the table definitions";
     const UPDATE: &str = "UPDATE sqlite_master SET sql = ?2 WHERE type = 'table' AND lower(name) = ?1";
     let mut changes = Vec::new();

@@ -31,7 +31,7 @@ fn has_meta(conn: &Connection) -> Result<bool> {
 }
 
 /// Records that the database has the Debezium view, if it does, so that the view can be restored.
-pub(super) fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
+pub(crate) fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
     let exists = schema::stored_sql(tx, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::is_debezium_view(&sql));
     if exists && has_meta(tx)? && schema::meta_get(tx, DEBEZIUM_KEY)?.is_none() {
         schema::meta_set(tx, DEBEZIUM_KEY, 1)?;
@@ -71,7 +71,7 @@ pub fn run(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     Ok(changes)
 }
 
-pub(super) fn create_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
+pub(crate) fn create_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let mut changes = Vec::new();
     for object in missing(tx)? {
         tx.execute_batch(object.sql).step("restore a view, trigger or index")?;

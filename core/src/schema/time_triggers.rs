@@ -1,10 +1,10 @@
 //! Triggers that validate `created_at` and `available_at` and rewrite them to the stored form.
 //!
 //! Drivers bind times in many forms, but the classic relay compares `available_at` as text with `CURRENT_TIMESTAMP`, and so do
-//! applications' own queries. These triggers implement the grammar of [`crate::time`] in SQL, within the limits stated in
+//! applications' own queries. These triggers implement the grammar of [`crate::event::time`] in SQL, within the limits stated in
 //! [`super::ddl`]. A trigger cannot assign to `NEW`, so they update the row after it was written.
 
-use crate::time::forms;
+use crate::event::time::forms;
 
 /// An SQL condition: the value is a valid time in the stored form, `YYYY-MM-DD hh:mm:ss[.f]`. The modifier makes SQLite
 /// recompute the date, which exposes one that does not exist.

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
-use crate::sqlite::access;
 use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
+use crate::sqlite::permissions;
 
 /// The access mode of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,7 +163,7 @@ pub fn open_without_conversion(path: &Path, access: Access, settings: &Connectio
         }
         None => {
             // If this fails, opening the connection reports the cause.
-            let _ = access::create_database_file(path);
+            let _ = permissions::create_database_file(path);
         }
     }
     let conn = connect(path, access, settings)?;

@@ -4,15 +4,14 @@
 //! drops all POSIX locks that the process holds on it, which would let another program write during an open
 //! transaction.
 
-pub mod access;
 pub mod accounts;
 pub mod connection;
-pub mod direct;
+pub mod disk_forecast;
 pub mod error;
-pub mod holders;
 pub(crate) mod integrity;
+pub mod locks;
 pub mod math;
-pub mod outlook;
+pub mod permissions;
 pub mod span;
 pub mod sql_text;
 pub mod statements;

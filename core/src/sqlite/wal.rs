@@ -18,7 +18,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::sqlite::connection::{TimeoutExemption, set_busy_timeout, set_busy_timeout_with_exemption};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::holders::keep_open;
+use crate::sqlite::locks::keep_open;
 
 /// The WAL size in pages at which a commit triggers a checkpoint. It is half of SQLite's default, so that the
 /// application's commits rarely reach their own threshold.

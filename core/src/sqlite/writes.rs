@@ -6,8 +6,8 @@
 //! - While another process is writing, the relay holds the write lock for shorter periods and leaves longer gaps.
 //! - The watcher sends no further notification until the relay has begun to read after the previous one.
 
+pub mod policy;
 pub mod yielder;
-pub mod yielding;
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

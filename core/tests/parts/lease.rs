@@ -1,9 +1,10 @@
 //! Leases and settlements on a real file: I1 to I4, I7 and I8 of ARCHITECTURE.md.
 
 use outboxd_core::event::{Millis, Seq};
+use outboxd_core::leader::store;
 use outboxd_core::outbox::lease::{self, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, LeasedUpdate, RecordRequest};
-use outboxd_core::outbox::{owner, rewound, rows};
-use outboxd_core::relay::decide::RowUpdate;
+use outboxd_core::outbox::{reconcile, rows};
+use outboxd_core::publisher::next_action::RowUpdate;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::Result;
@@ -270,18 +271,18 @@ fn what_changes_behind_the_position_is_told() {
     assert_eq!(touched.iter().map(|t| t.key.to_string()).collect::<Vec<_>>(), ["asset/a1", "asset/a2"]);
     let last = touched.last().unwrap().id;
     assert_eq!(
-        db.write(|tx| owner::next_modified(tx, epoch - 1, last)),
+        db.write(|tx| store::next_modified(tx, epoch - 1, last)),
         Fenced::Lost,
         "the next owner has not read it"
     );
-    assert_eq!(db.write(|tx| owner::next_modified(tx, epoch, last)), Fenced::Applied(vec![]));
+    assert_eq!(db.write(|tx| store::next_modified(tx, epoch, last)), Fenced::Applied(vec![]));
 }
 
 #[test]
 fn a_copy_has_no_owner() {
     let mut db = Db::with_rows(1);
     let epoch = db.take_over();
-    rewound::mark_as_backup(&db.conn).unwrap();
+    reconcile::mark_as_backup(&db.conn).unwrap();
     assert_eq!(db.lease(epoch, &[1]), Fenced::Lost, "also not the one that it was made under");
 }
 

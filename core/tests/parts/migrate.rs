@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outboxd_core::schema::migrate::{self, MigrateOptions, MigrationReport};
+use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
 use outboxd_core::schema::{self, SchemaLayout};
 use outboxd_core::sqlite::error::StoreError;
 use proptest::prelude::*;
@@ -744,7 +744,7 @@ fn views_of_an_earlier_release_are_replaced() {
         let current = list(&new.conn, SCHEMA);
         new.conn.execute_batch(OUTDATE).unwrap();
         assert_eq!(schema::differences(&new.conn).unwrap().len(), 2);
-        let removes = schema::upkeep::uninstall(&new.path, false, false).unwrap().removes;
+        let removes = outboxd_core::maintenance::cleanup::uninstall(&new.path, false, false).unwrap().removes;
         assert!(removes.contains(&("view".into(), "outbox".into())), "{removes:?}");
         update(&new.path);
         assert_eq!(list(&new.conn, SCHEMA), current);

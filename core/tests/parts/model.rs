@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
-use outboxd_core::outbox::operate;
-use outboxd_core::relay::decide::RowUpdate;
+use outboxd_core::outbox::operations;
+use outboxd_core::publisher::next_action::RowUpdate;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::Result;
@@ -214,7 +214,7 @@ impl World {
 
     fn retry(&mut self, which: usize) {
         let Some((seq, ids)) = self.ids(which) else { return };
-        let changed = self.write(|tx| operate::retry(tx, "test", &ids));
+        let changed = self.write(|tx| operations::retry(tx, "test", &ids));
         let row = self.model.get_mut(&seq).unwrap();
         assert_eq!(changed.done.len(), usize::from(row.status == "failed"));
         if row.status == "failed" {
@@ -224,7 +224,7 @@ impl World {
 
     fn discard(&mut self, which: usize) {
         let Some((seq, ids)) = self.ids(which) else { return };
-        let changed = self.write(|tx| operate::discard(tx, "test", &ids, "test", false));
+        let changed = self.write(|tx| operations::discard(tx, "test", &ids, "test", false));
         if changed.done.len() == 1 {
             let leased = self.leases.iter().any(|(_, seqs)| seqs.contains(&seq));
             let row = self.model.remove(&seq).unwrap();

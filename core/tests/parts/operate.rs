@@ -4,15 +4,18 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outboxd_core::outbox::figures::{self, EventFilter};
-use outboxd_core::outbox::retention::{self, RetentionClass};
-use outboxd_core::outbox::{browse, lease, operate, owner, pause};
-use outboxd_core::schema::check::{self, Level};
-use outboxd_core::schema::upkeep;
-use outboxd_core::schema::{self, migrate};
+use outboxd_core::event::time;
+use outboxd_core::leader::store;
+use outboxd_core::maintenance::browse;
+use outboxd_core::maintenance::check::{self, Level};
+use outboxd_core::maintenance::cleanup;
+use outboxd_core::maintenance::migrate;
+use outboxd_core::maintenance::retention::{self, RetentionClass};
+use outboxd_core::maintenance::statistics::{self, EventFilter};
+use outboxd_core::outbox::{lease, operations, pause};
+use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Result, StoreError};
-use outboxd_core::time;
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 
 /// 2026-10-07 01:20:00 UTC.
@@ -84,8 +87,8 @@ fn ids(ids: &[&str]) -> Vec<String> {
 fn counts_are_those_of_the_rows() {
     let file = fresh();
     assert_eq!(
-        figures::counts(&file.conn, NOW).unwrap(),
-        figures::Counts { source: "test".into(), ..Default::default() }
+        statistics::counts(&file.conn, NOW).unwrap(),
+        statistics::Counts { source: "test".into(), ..Default::default() }
     );
     for (id, aggregate, version, age) in
         [("a1", "a", 1, 90), ("a2", "a", 2, 80), ("b1", "b", 1, 70), ("c1", "c", 1, 60), ("d1", "d", 1, 50)]
@@ -105,21 +108,21 @@ fn counts_are_those_of_the_rows() {
     ));
     file.run("INSERT INTO outboxd_inbox_position (durable, stream, stream_created, settled_seq, processed, duplicates) VALUES ('x', 's', 'c', 1, 5, 2), ('y', 's', 'c', 1, 3, 0);
         INSERT INTO inbox_events (subject, payload, state) VALUES ('s', 'p', 'dead'), ('s', 'p', 'stored'), ('s', 'p', 'done')");
-    let counts = figures::counts(&file.conn, NOW).unwrap();
+    let counts = statistics::counts(&file.conn, NOW).unwrap();
     assert_eq!((counts.outbox.pending, counts.outbox.failed, counts.leased), (2, 2, 2));
     assert_eq!(counts.outbox.held_aggregates, 1, "c has nothing behind its failed event");
     assert_eq!(counts.outbox.oldest_pending_age_seconds, 70.0, "a waits behind its failed event");
     assert_eq!((counts.inbox.processed, counts.inbox.duplicates, counts.inbox.dead, counts.inbox_stored), (8, 2, 1, 1));
-    assert_eq!(figures::count_published(&file.conn).unwrap(), 1);
+    assert_eq!(statistics::count_published(&file.conn).unwrap(), 1);
     file.run("UPDATE outbox_events SET holds = 0");
-    let counts = figures::counts(&file.conn, NOW).unwrap();
+    let counts = statistics::counts(&file.conn, NOW).unwrap();
     assert_eq!((counts.outbox.held_aggregates, counts.outbox.oldest_pending_age_seconds), (0, 80.0));
 }
 
 #[test]
 fn the_oldest_age_is_that_of_an_event_that_is_due() {
     let file = fresh();
-    let age = || figures::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds;
+    let age = || statistics::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds;
     let at = |seconds: i64| time::format_stored(NOW + seconds * 1_000);
     file.event("later", "a", 1, 500);
     file.run(&format!("UPDATE outbox_events SET available_at = '{}'", at(3600)));
@@ -143,7 +146,7 @@ fn the_oldest_age_is_that_of_an_event_that_is_due() {
 #[test]
 fn behind_an_event_that_is_tried_again_nothing_is_late_and_the_next_outage_shows() {
     let file = fresh();
-    let age = || figures::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds;
+    let age = || statistics::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds;
     file.event("poison", "a", 1, 300);
     file.event("behind", "a", 2, 290);
     let tried = |seconds: i64| {
@@ -175,7 +178,7 @@ fn an_event_that_is_tried_again_hides_none_of_another_aggregate_also_where_ids_a
     }
     let next = time::format_stored(NOW + 20_000);
     file.run(&format!("UPDATE outbox_events SET attempt_count = 3, available_at = '{next}' WHERE event_id = 'poison'"));
-    assert_eq!(figures::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds, 40.0);
+    assert_eq!(statistics::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds, 40.0);
 }
 
 #[test]
@@ -189,7 +192,7 @@ fn many_held_events_at_the_head_do_not_hide_the_one_that_is_late() {
             payload_json, created_at, available_at)
         SELECT 'e' || i, 'asset', 'a', i, 'asset.made', 1, '{{}}', '{at}', '{at}' FROM n"));
     file.event("late", "z", 1, 25);
-    assert_eq!(figures::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds, 25.0);
+    assert_eq!(statistics::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds, 25.0);
 }
 
 #[test]
@@ -199,7 +202,7 @@ fn pending_bytes_are_exact_however_sizes_are_mixed_and_of_a_long_backlog_an_esti
         file.run(&format!("WITH RECURSIVE n(i) AS (SELECT {from} UNION ALL SELECT i + 1 FROM n WHERE i < {to})
             INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json)
             SELECT 'e' || i, 'asset', 'a' || i, 1, 'asset.made', 1, json_quote(printf('%.*c', {bytes} - 2, 'x')) FROM n"));
-        figures::counts(&file.conn, NOW).unwrap().outbox.pending_bytes
+        statistics::counts(&file.conn, NOW).unwrap().outbox.pending_bytes
     };
     insert(1, 900, "100");
     assert_eq!(insert(901, 910, "100000"), 1_090_000);
@@ -215,7 +218,7 @@ fn many_scheduled_events_at_the_head_do_not_hide_the_one_that_is_due() {
         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json, available_at)
         SELECT 'e' || i, 'asset', 'a' || i, 1, 'asset.made', 1, '{}', '2099-01-01 00:00:00' FROM n");
     file.event("due", "z", 1, 25);
-    assert_eq!(figures::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds, 25.0);
+    assert_eq!(statistics::counts(&file.conn, NOW).unwrap().outbox.oldest_pending_age_seconds, 25.0);
 }
 
 #[test]
@@ -234,7 +237,7 @@ fn lists_are_narrowed_by_every_filter() {
         UPDATE outbox_events SET status = 'pending' WHERE event_id = 'b1'",
     );
     let list = |filter: EventFilter, limit| -> Vec<String> {
-        figures::list(&file.conn, &filter, limit).unwrap().into_iter().map(|l| l.event_id).collect()
+        statistics::list(&file.conn, &filter, limit).unwrap().into_iter().map(|l| l.event_id).collect()
     };
     let status = |s: &str| EventFilter { status: Some(s.into()), ..EventFilter::default() };
     assert_eq!(list(EventFilter::default(), 9), ["c1", "b1", "a2", "a1"]);
@@ -279,7 +282,7 @@ fn events_of_any_time_are_found_page_by_page() {
             EventFilter { status, created_since: ago(1_005), created_before: ago(955), ..EventFilter::default() };
         let mut pages = Vec::new();
         loop {
-            let page = figures::list(&file.conn, &filter, 2).unwrap();
+            let page = statistics::list(&file.conn, &filter, 2).unwrap();
             let Some(last) = page.last() else { break };
             filter.after = Some(last.seq);
             pages.push(page.into_iter().map(|line| line.event_id).collect::<Vec<_>>());
@@ -341,8 +344,8 @@ fn a_search_that_is_ended_at_every_event_finds_each_one_once_also_after_the_cloc
 fn an_event_is_shown_whole_with_its_lease() {
     let file = fresh();
     file.event("a1", "a", 1, 90);
-    assert_eq!(figures::event_details(&file.conn, "nobody", NOW).unwrap(), None);
-    let event = figures::event_details(&file.conn, "a1", NOW).unwrap().unwrap();
+    assert_eq!(statistics::event_details(&file.conn, "nobody", NOW).unwrap(), None);
+    let event = statistics::event_details(&file.conn, "a1", NOW).unwrap().unwrap();
     assert_eq!(
         (event.payload_json.as_str(), event.payload_is_blob, event.lease, event.crashes),
         ("{\"id\":\"a1\"}", false, None, 0)
@@ -353,7 +356,7 @@ fn an_event_is_shown_whole_with_its_lease() {
         NOW + 1_000
     ));
     file.fail("a1");
-    let event = figures::event_details(&file.conn, "a1", NOW).unwrap().unwrap();
+    let event = statistics::event_details(&file.conn, "a1", NOW).unwrap().unwrap();
     assert_eq!(
         (event.lease, event.lease_expires_at.as_deref(), event.crashes),
         (Some(1), Some("2026-10-07 01:20:01.000"), 2)
@@ -374,9 +377,9 @@ fn an_event_that_comes_long_after_an_open_lease_has_not_joined_it() {
         NOW - 90_000,
         NOW + 1_000
     ));
-    let lease = |id| figures::event_details(&file.conn, id, NOW).unwrap().unwrap().lease;
+    let lease = |id| statistics::event_details(&file.conn, id, NOW).unwrap().unwrap().lease;
     assert_eq!((lease("a1"), lease("b1")), (Some(1), None));
-    assert_eq!(figures::counts(&file.conn, NOW).unwrap().leased, 1);
+    assert_eq!(statistics::counts(&file.conn, NOW).unwrap().leased, 1);
 }
 
 #[test]
@@ -386,10 +389,10 @@ fn a_retry_gives_a_clean_start_and_leaves_a_trace() {
     file.event("a2", "a", 2, 80);
     file.fail("a1");
     file.run("UPDATE outbox_events SET available_at = '2099-01-01 00:00:00', holds = 0 WHERE event_id = 'a1'");
-    let dry = operate::would_retry(&file.conn, &ids(&["a1", "a1"])).unwrap();
+    let dry = operations::would_retry(&file.conn, &ids(&["a1", "a1"])).unwrap();
     assert_eq!((dry.done.len(), file.number("SELECT count(*) FROM outboxd_audit")), (1, 0));
     assert_eq!(file.text("SELECT status FROM outbox_events WHERE event_id = 'a1'"), "failed");
-    let changed = file.write(|tx| operate::retry(tx, "ann", &ids(&["a1", "a2", "a9"]))).unwrap();
+    let changed = file.write(|tx| operations::retry(tx, "ann", &ids(&["a1", "a2", "a9"]))).unwrap();
     assert_eq!(changed.done, ["a1"]);
     assert_eq!(
         changed.left.iter().map(|(id, why)| format!("{id}: {why}")).collect::<Vec<_>>(),
@@ -421,24 +424,24 @@ fn a_discard_keeps_the_payload_and_spares_what_may_be_stored() {
         NOW
     ));
     file.run("INSERT INTO outboxd_suspects (seq, floor) VALUES (5, 7), (6, -1)");
-    assert!(file.write(|tx| operate::discard(tx, "ann", &ids(&["e1"]), " ", false)).is_err(), "without a reason");
+    assert!(file.write(|tx| operations::discard(tx, "ann", &ids(&["e1"]), " ", false)).is_err(), "without a reason");
     let all = ids(&["e1", "e2", "e3", "e4", "e5", "e6", "e9", "e1"]);
-    let why = |changed: &operate::OperationResult| -> Vec<(String, bool)> {
+    let why = |changed: &operations::OperationResult| -> Vec<(String, bool)> {
         changed.left.iter().map(|(id, why)| (id.clone(), why.contains("the relay is publishing it"))).collect()
     };
-    let relay = owner::LeaderLock::try_acquire(&file.path).unwrap();
-    let left = operate::would_discard(&file.conn, &all, true).unwrap();
+    let relay = store::LeaderLock::try_acquire(&file.path).unwrap();
+    let left = operations::would_discard(&file.conn, &all, true).unwrap();
     let named = |ids: &[(&str, bool)]| ids.iter().map(|(id, in_hand)| ((*id).to_owned(), *in_hand)).collect::<Vec<_>>();
     let in_hand = named(&[("e2", true), ("e3", true), ("e9", false)]);
     assert_eq!(why(&left), in_hand, "whenever their lease runs out");
     drop(relay);
-    let dry = operate::would_discard(&file.conn, &all, false).unwrap();
-    let changed = file.write(|tx| operate::discard(tx, "ann", &all, "poison", false)).unwrap();
+    let dry = operations::would_discard(&file.conn, &all, false).unwrap();
+    let changed = file.write(|tx| operations::discard(tx, "ann", &all, "poison", false)).unwrap();
     assert_eq!(dry, changed);
     assert_eq!(changed.done, ["e1", "e6"], "a replay under a new id cannot be there yet");
     assert_eq!(why(&changed), named(&[("e2", false), ("e3", false), ("e4", false), ("e5", false), ("e9", false)]));
     assert!(changed.left[3].1.contains("may hold it already"), "{changed:?}");
-    let anyway = operate::would_discard(&file.conn, &all, true).unwrap();
+    let anyway = operations::would_discard(&file.conn, &all, true).unwrap();
     assert_eq!(anyway.done, ["e2", "e3", "e4", "e5"], "also a published one, whose version may be in the way");
     assert_eq!(file.number("SELECT count(*) FROM outbox_events"), 4);
     let trace = file.text("SELECT detail FROM outboxd_audit WHERE target = 'e1'");
@@ -453,7 +456,7 @@ fn an_event_of_an_import_in_another_encoding_can_be_discarded() {
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
              payload_json) VALUES ('e1', 'asset', 'a', 1, 'asset.made', 1, CAST(x'7b226e223a224dfc6c6c6572227d' AS TEXT))",
     );
-    let changed = file.write(|tx| operate::discard(tx, "ann", &ids(&["e1"]), "Latin-1", false)).unwrap();
+    let changed = file.write(|tx| operations::discard(tx, "ann", &ids(&["e1"]), "Latin-1", false)).unwrap();
     assert_eq!(changed.done, ["e1"]);
     assert!(file.text("SELECT detail FROM outboxd_audit WHERE target = 'e1'").contains("M\u{fffd}ller"));
 }
@@ -461,7 +464,7 @@ fn an_event_of_an_import_in_another_encoding_can_be_discarded() {
 #[test]
 fn a_pause_lasts_until_its_end_or_until_somebody_resumes() {
     let mut file = fresh();
-    let until = |file: &File, now| figures::counts(&file.conn, now).unwrap().paused_until;
+    let until = |file: &File, now| statistics::counts(&file.conn, now).unwrap().paused_until;
     assert_eq!(until(&file, NOW), None);
     let short = file.write(|tx| pause::begin(tx, "ann", NOW, Some(10))).unwrap();
     assert_eq!((until(&file, NOW), until(&file, NOW + 10)), (Some(NOW + 10), None));
@@ -518,7 +521,7 @@ fn retention_takes_only_what_is_old_and_proven() {
     ));
     let before: Vec<(RetentionClass, i64)> = RetentionClass::ALL.into_iter().map(|c| (c, NOW - 5_000)).collect();
     let pauses = Cell::new(0);
-    let removed = upkeep::prune(&file.path, &before, "ann", |_| pauses.set(pauses.get() + 1)).unwrap();
+    let removed = cleanup::prune(&file.path, &before, "ann", |_| pauses.set(pauses.get() + 1)).unwrap();
     assert_eq!(removed, [("outbox_events", 1), ("processed_events", 1), ("inbox_events", 1), ("outboxd_audit", 1)]);
     // one a table; `kept` is looked at in a second transaction where the first one took long
     assert!((4..=5).contains(&pauses.get()), "{pauses:?}");
@@ -528,7 +531,7 @@ fn retention_takes_only_what_is_old_and_proven() {
     );
     assert_eq!(file.text("SELECT group_concat(event_id) FROM processed_events"), "p2,p3");
     assert_eq!(
-        upkeep::prune(&file.path, &before, "ann", |_| ()).unwrap().iter().map(|(_, n)| n).sum::<u64>(),
+        cleanup::prune(&file.path, &before, "ann", |_| ()).unwrap().iter().map(|(_, n)| n).sum::<u64>(),
         0,
         "nothing more the second time"
     );
@@ -562,7 +565,7 @@ fn a_young_dedupe_record_stays_whatever_the_application_has_in_a_column_named_ro
         old = time::format_stored(NOW - 10_000),
         young = time::format_stored(NOW)
     ));
-    let removed = upkeep::prune(&file.path, &[(RetentionClass::Processed, NOW - 5_000)], "ann", |_| ()).unwrap();
+    let removed = cleanup::prune(&file.path, &[(RetentionClass::Processed, NOW - 5_000)], "ann", |_| ()).unwrap();
     assert_eq!(removed, [("processed_events", 1)]);
     assert_eq!(file.text("SELECT event_id FROM processed_events"), "young");
 }
@@ -578,7 +581,7 @@ fn a_reference_that_only_the_commit_checks_keeps_its_event_and_no_other() {
         "CREATE TABLE mails (event TEXT REFERENCES outbox_events (event_id) DEFERRABLE INITIALLY DEFERRED);
          INSERT INTO mails VALUES ('kept')",
     );
-    let removed = upkeep::prune(&file.path, &[(RetentionClass::Published, NOW)], "ann", |_| ()).unwrap();
+    let removed = cleanup::prune(&file.path, &[(RetentionClass::Published, NOW)], "ann", |_| ()).unwrap();
     assert_eq!(removed, [("outbox_events", 2)]);
     assert_eq!(file.text("SELECT group_concat(event_id) FROM outbox_events"), "kept");
 }
@@ -650,14 +653,19 @@ fn a_backup_is_whole_beside_a_writer_and_never_overwrites() {
     // a writer in the middle of its transaction
     let other = Connection::open(&file.path).unwrap();
     other.execute_batch("BEGIN IMMEDIATE; INSERT INTO outboxd_meta VALUES ('x', 'not committed')").unwrap();
-    let made = upkeep::backup(&file.path, &copy).unwrap();
+    let made = outboxd_core::maintenance::backup::backup(&file.path, &copy).unwrap();
     assert_eq!((made.events, made.bytes > 0), (1, true));
     let opened = Connection::open(&copy).unwrap();
     schema::require_current(&opened, &copy).unwrap();
     assert_eq!(schema::meta_get(&opened, "x").unwrap(), None);
-    assert!(upkeep::backup(&file.path, &copy).unwrap_err().to_string().contains("exists already"));
+    assert!(
+        outboxd_core::maintenance::backup::backup(&file.path, &copy)
+            .unwrap_err()
+            .to_string()
+            .contains("exists already")
+    );
     let nowhere = file.dir.path().join("no/such/folder/x.db");
-    assert!(upkeep::backup(&file.path, &nowhere).is_err());
+    assert!(outboxd_core::maintenance::backup::backup(&file.path, &nowhere).is_err());
     let left: Vec<String> = std::fs::read_dir(file.dir.path())
         .unwrap()
         .map(|e| e.unwrap().file_name().into_string().unwrap())
@@ -673,14 +681,14 @@ fn an_uninstall_lists_first_and_then_removes_what_was_made() {
     schema::create_assets(&file.conn).unwrap();
     file.run(schema::ddl::ASSET_VERSIONS.sql);
     file.event("e1", "a", 1, 10);
-    let plan = upkeep::uninstall(&file.path, false, false).unwrap();
+    let plan = cleanup::uninstall(&file.path, false, false).unwrap();
     assert!(!plan.done && plan.unpublished == 1 && plan.removes.iter().any(|(_, n)| n == "assets"), "{plan:?}");
-    let error = upkeep::uninstall(&file.path, true, false).unwrap_err();
+    let error = cleanup::uninstall(&file.path, true, false).unwrap_err();
     assert!(matches!(&error, StoreError::Refused(why) if why.contains("1 events are not published")), "{error}");
     file.run("CREATE TRIGGER made AFTER INSERT ON business BEGIN DELETE FROM outbox_events WHERE 0; END");
-    assert!(upkeep::uninstall(&file.path, true, true).unwrap_err().to_string().contains("made of business"));
+    assert!(cleanup::uninstall(&file.path, true, true).unwrap_err().to_string().contains("made of business"));
     file.run("DROP TRIGGER made");
-    assert!(upkeep::uninstall(&file.path, true, true).unwrap().done);
+    assert!(cleanup::uninstall(&file.path, true, true).unwrap().done);
     assert_eq!(file.text("SELECT group_concat(name) FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'"), "business");
     assert_eq!(schema::inspect(&file.conn).unwrap(), schema::SchemaLayout::Empty);
 }
@@ -688,7 +696,7 @@ fn an_uninstall_lists_first_and_then_removes_what_was_made() {
 #[test]
 fn an_uninstall_tells_our_view_outbox_from_one_of_the_application_and_stops_at_what_uses_it() {
     let file = fresh();
-    let refusal = || upkeep::uninstall(&file.path, true, true).unwrap_err().to_string();
+    let refusal = || cleanup::uninstall(&file.path, true, true).unwrap_err().to_string();
     file.run("CREATE VIEW outbox AS SELECT event_id FROM outbox_events");
     assert!(refusal().contains("the view outbox reads the outbox"), "{}", refusal());
     file.run("DROP VIEW outbox");
@@ -701,7 +709,7 @@ fn an_uninstall_tells_our_view_outbox_from_one_of_the_application_and_stops_at_w
     // somebody has tried the example and dropped its table
     schema::create_assets(&file.conn).unwrap();
     file.run("DROP TABLE assets");
-    assert!(upkeep::uninstall(&file.path, true, true).unwrap().done);
+    assert!(cleanup::uninstall(&file.path, true, true).unwrap().done);
     assert_eq!(file.text("SELECT group_concat(name) FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'"), "business");
 }
 
@@ -719,7 +727,7 @@ fn an_uninstall_after_a_takeover_leaves_the_classic_outbox_working() {
     conn.execute(insert, ["e1"]).unwrap();
     drop(conn);
     migrate::migrate(&path, &migrate::MigrateOptions { debezium: true, ..Default::default() }).unwrap();
-    assert!(upkeep::uninstall(&path, true, true).unwrap().done);
+    assert!(cleanup::uninstall(&path, true, true).unwrap().done);
     let conn = Connection::open(&path).unwrap();
     conn.execute(insert, ["e2"]).unwrap();
     let rest: Vec<String> = conn

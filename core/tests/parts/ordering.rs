@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use outboxd_core::event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq};
-use outboxd_core::relay::lanes::{
+use outboxd_core::publisher::queues::{
     Admission, AggregateQueues, LeasedEvent, LeasedEvents, LookupState, RequestKind, RequestOptions, RequestedRow,
 };
 use proptest::prelude::*;

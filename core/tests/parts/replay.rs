@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use outboxd_core::event::Seq;
-use outboxd_core::outbox::browse;
+use outboxd_core::event::time;
+use outboxd_core::maintenance::browse;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_core::outbox::rows::{self, RowLookup};
-use outboxd_core::relay::decide::RowUpdate;
+use outboxd_core::publisher::next_action::RowUpdate;
+use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
-use outboxd_core::{schema, time};
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 
 /// 2026-10-07 01:20:00 UTC.
@@ -65,7 +66,7 @@ impl File {
         answer
     }
 
-    fn replay(&mut self, names: &[&str], new_id: bool) -> outboxd_core::outbox::operate::OperationResult {
+    fn replay(&mut self, names: &[&str], new_id: bool) -> outboxd_core::outbox::operations::OperationResult {
         let names = ids(names);
         let manner = ReplaySettings { new_id, window: WINDOW, now: NOW };
         self.write(|tx| replay::replay(tx, "ann", &names, manner).unwrap())

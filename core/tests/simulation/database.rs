@@ -8,7 +8,7 @@ use std::os::raw::c_int;
 use std::sync::Once;
 
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::rewound;
+use outboxd_core::outbox::reconcile;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::Result;
@@ -16,7 +16,7 @@ use rusqlite::backup::Backup;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 
-use super::chance::Rng;
+use super::rng::Rng;
 
 thread_local! {
     static NOW: Cell<Millis> = const { Cell::new(0) };
@@ -130,7 +130,7 @@ impl Database {
     pub(crate) fn backup(&self) -> Connection {
         let mut backup = open();
         copy(self.conn(), &mut backup);
-        rewound::mark_as_backup(&backup).expect("the backup is marked");
+        reconcile::mark_as_backup(&backup).expect("the backup is marked");
         backup
     }
 

@@ -25,26 +25,26 @@
 //!
 //! See CONTRIBUTING.md for how to read the results.
 
-mod acts;
-mod chance;
+mod connection;
+mod daemon;
 mod database;
-mod ledger;
-mod link;
+mod faults;
+mod injected_bugs;
+mod oracle;
 mod plan;
-mod plants;
-mod relay;
-mod stream;
-mod words;
-mod world;
+mod rng;
+mod simulator;
+mod stream_model;
+mod trace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use acts::Fault;
-use ledger::Violation;
+use faults::Fault;
+use injected_bugs::InjectedBug;
+use oracle::Violation;
 use plan::{EffectKind, SeedPlan, StepList};
-use plants::InjectedBug;
-use world::Simulator;
+use simulator::Simulator;
 
 /// Runs a plan and returns the final state.
 fn simulate(plan: &SeedPlan, bug: Option<InjectedBug>, traced: bool) -> Simulator {

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use outboxd_core::event::Millis;
-use outboxd_core::relay::rules::MaxRate;
+use outboxd_core::publisher::settings::MaxRate;
 
-use super::acts::Fault;
-use super::chance::Rng;
+use super::faults::Fault;
+use super::rng::Rng;
 
 /// A kind of publisher effect at which a fault can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,11 +8,13 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::application::{self, OutboxProbe, now_ns};
+use crate::baseline::{BaselineTiming, publish_batches, publish_pipelined};
 use crate::bench::latency::verify_delivery;
 use crate::bench::report::{format_rate, format_thousands};
-use crate::bench::{AGGREGATES, BenchContext, BenchFixture, PAYLOAD_BYTES, limit, median_of, micros_per_event, rate};
-use crate::flood::{BaselineTiming, publish_batches, publish_pipelined};
-use crate::stream::{Client, StoredMessage};
+use crate::bench::{
+    AGGREGATES, BenchContext, BenchFixture, PAYLOAD_BYTES, median_of, micros_per_event, rate, sqlite_baseline,
+};
+use crate::nats_client::{Client, StoredMessage};
 use crate::{LabError, ensure};
 
 /// Messages in flight for the raw publisher. JetStream's throughput levels off here.
@@ -209,7 +211,7 @@ fn raw_once(
 fn sqlite_once(ctx: &BenchContext<'_>, events: usize, aggregates: usize) -> Result<f64, LabError> {
     let fixture = ctx.fixture("sqlite")?;
     fixture.fill(events, aggregates)?;
-    Ok(rate(events, limit::lease_and_record(&fixture.node.database(), events)?))
+    Ok(rate(events, sqlite_baseline::lease_and_record(&fixture.node.database(), events)?))
 }
 
 /// Returns the rate when the pipelined raw client and the SQLite baseline run concurrently.
@@ -224,7 +226,7 @@ fn concurrent_baselines(
     let (fixture, events) = (ctx.fixture("both")?, messages.len());
     fixture.fill(events, aggregates)?;
     let database = fixture.node.database();
-    let run_sqlite = || limit::lease_and_record(&database, events);
+    let run_sqlite = || sqlite_baseline::lease_and_record(&database, events);
     std::thread::scope(|scope| {
         let mut rows = None;
         let raw = raw_once(ctx, events, |url| {

@@ -12,9 +12,10 @@ use crate::bench::drain::{DRAIN_TIMEOUT, verified_messages};
 use crate::bench::latency::sleep_interruptibly;
 use crate::bench::report::{format_rate, format_thousands};
 use crate::bench::{
-    AGGREGATES, BenchContext, BenchFixture, History, PAYLOAD_BYTES, limit, median, micros_per_event, millis, rate,
+    AGGREGATES, BenchContext, BenchFixture, History, PAYLOAD_BYTES, median, micros_per_event, millis, rate,
+    sqlite_baseline,
 };
-use crate::stream::Client;
+use crate::nats_client::Client;
 use crate::{LabError, history};
 
 /// The target for performance with a history, relative to performance without.
@@ -122,7 +123,7 @@ impl DaemonUnderTest {
 
     /// Returns the microseconds taken by one poll that finds no new rows.
     fn poll(&self) -> Result<f64, LabError> {
-        let elapsed = limit::poll(&self.fixture.node.database(), self.probe.max_seq()?, POLLS)?;
+        let elapsed = sqlite_baseline::poll(&self.fixture.node.database(), self.probe.max_seq()?, POLLS)?;
         Ok(elapsed.as_secs_f64() * 1e6 / f64::from(POLLS))
     }
 }

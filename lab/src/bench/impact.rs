@@ -12,9 +12,9 @@ use crate::application::OutboxProbe;
 use crate::bench::latency::sleep_interruptibly;
 use crate::bench::report::{format_rate, format_thousands};
 use crate::bench::{AGGREGATES, BenchContext, BenchFixture, PAYLOAD_BYTES, micros_per_event, millis, rate};
-use crate::lock_share::LockSampler;
+use crate::checker::percentile;
+use crate::lock_sampler::LockSampler;
 use crate::producer::Producer;
-use crate::proof::percentile;
 use crate::{LabError, cannot, ensure, wait};
 
 /// The backlog is this many times `--events`, so that it lasts for the whole measurement.

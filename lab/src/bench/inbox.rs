@@ -9,7 +9,7 @@ use crate::bench::drain::{DRAIN_TIMEOUT, drain_backlog, percent};
 use crate::bench::report::{format_rate, format_thousands};
 use crate::bench::{AGGREGATES, BenchContext, BenchFixture, median_of, micros_per_event, rate};
 use crate::node::Node;
-use crate::{LabError, application, cannot, ensure, flood, wait};
+use crate::{LabError, application, baseline, cannot, ensure, wait};
 
 /// Messages per pull request of the raw client. This is the default of `inbox.batch`.
 const BATCH: usize = 256;
@@ -38,7 +38,7 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         fixture.fill(events, AGGREGATES)?;
         drain_backlog(&mut fixture)?;
         let applied = apply(ctx, &fixture, events)?;
-        let raw = flood::pull(&fixture.nats.url(), "EVENTS", events, BATCH)?;
+        let raw = baseline::pull(&fixture.nats.url(), "EVENTS", events, BATCH)?;
         let note = format!("pull + ack only {}", format_thousands(rate(events, raw.elapsed)));
         ctx.row(&format!("round {round}"), &format_rate(applied.steady), &note);
         rounds.push((applied, raw));

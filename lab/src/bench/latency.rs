@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::application::{self, EventGenerator, now_ns};
+use crate::baseline::round_trips;
 use crate::bench::{BenchContext, BenchFixture, PAYLOAD_BYTES, at_rates, micros_per_event, millis};
-use crate::flood::round_trips;
-use crate::proof::{DeliveryReport, percentile};
-use crate::stream::{Client, StoredMessage};
+use crate::checker::{DeliveryReport, percentile};
+use crate::nats_client::{Client, StoredMessage};
 use crate::{LabError, ensure, wait};
 
 /// Transactions per second, with one event each.

@@ -5,28 +5,28 @@
 //! reported. Ratios are more reliable than absolute rates. The daemons are child processes of this executable, and the
 //! benchmark starts its own nats-servers.
 
+mod context;
 mod drain;
 mod flatness;
 mod impact;
 mod inbox;
 mod ingest;
 mod latency;
-mod limit;
 mod memory;
 mod report;
 mod retention;
+mod sqlite_baseline;
 mod trickle;
-mod world;
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::{LabError, finder, wait};
+use crate::{LabError, server_binary, wait};
 
 pub use crate::history::History;
-pub use world::ServerProfile;
-use world::{BenchContext, BenchFixture};
+pub use context::ServerProfile;
+use context::{BenchContext, BenchFixture};
 
 /// Runs a benchmark, prints its results and returns them as JSON.
 type BenchmarkFn = fn(&BenchContext<'_>) -> Result<Value, LabError>;
@@ -108,7 +108,7 @@ pub fn run(options: BenchOptions) -> u8 {
 
 fn run_benchmarks(options: &BenchOptions) -> Result<Value, LabError> {
     wait::install_signal_handlers();
-    let server = finder::nats_server()?;
+    let server = server_binary::nats_server()?;
     let ctx = BenchContext::new(options)?;
     let environment = ctx.environment(&server);
     ctx.print_environment(&environment);

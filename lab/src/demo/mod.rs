@@ -3,18 +3,18 @@
 //! The demo kills processes and stops the broker while events flow, and then verifies the result. It exits with 0 only
 //! if no event was lost, duplicated, reordered or altered.
 
-mod acts;
-mod closing;
-mod stage;
+mod console;
+mod scenarios;
+mod verification;
 
 use std::time::Instant;
 
 use crate::server::NatsServer;
 use crate::workdir::Workdir;
-use crate::{LabError, finder, wait};
+use crate::{LabError, server_binary, wait};
 
-use acts::Demo;
-use stage::Console;
+use console::Console;
+use scenarios::Demo;
 
 /// Options for [`run`].
 #[derive(Clone, Copy, Debug)]
@@ -51,13 +51,13 @@ fn run_scenarios(console: &mut Console, options: DemoOptions) -> Result<bool, La
          \n                                                  └───────▶ plain NATS subscribers\n",
     );
     // Find the server first, so that a failed download is reported before any step starts.
-    let server = finder::nats_server()?;
+    let server = server_binary::nats_server()?;
     let mut dir = Workdir::new("demo")?;
     if options.keep {
         dir.keep();
     }
-    let nats = NatsServer::start_with(&dir.path().join("nats"), acts::INITIAL_PAYLOAD_LIMIT)?;
-    console.line(&format!("  nats-server  {} on port {}", finder::version_string(&server), nats.port()));
+    let nats = NatsServer::start_with(&dir.path().join("nats"), scenarios::INITIAL_PAYLOAD_LIMIT)?;
+    console.line(&format!("  nats-server  {} on port {}", server_binary::version_string(&server), nats.port()));
     console.line(&format!("  files        {}", dir.path().display()));
 
     let mut demo = Demo::new(&crate::current_executable()?, dir.path(), nats, options.fast)?;

@@ -6,14 +6,14 @@ use serde_json::Value;
 
 use super::backfill::MAX_PAUSE;
 use super::report::{CaptureReport, warn};
-use crate::admin::protocol::Request;
 use crate::cli::context::{self, Context};
 use crate::cli::control::Session;
 use crate::cli::progress::Progress;
 use crate::cli::{CliError, Exit, db, render};
-use crate::telemetry::words::count;
+use crate::control::protocol::Request;
+use crate::telemetry::humanize::count;
 use outboxd_core::capture::{self, CaptureOptions};
-use outboxd_core::sqlite::direct;
+use outboxd_core::maintenance::direct;
 
 /// Captures every table of the application with the same options. Skipping a table is not a failure.
 pub(super) fn run(context: &Context, options: &CaptureOptions, dry_run: bool, as_json: bool) -> Result<Exit, CliError> {

@@ -6,16 +6,16 @@ use rusqlite::Connection;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::admin::protocol::Request;
 use crate::cli::context::{self, Context};
 use crate::cli::control::Session;
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
-use crate::telemetry::words::count;
+use crate::control::protocol::Request;
+use crate::telemetry::humanize::count;
 use outboxd_core::capture;
 use outboxd_core::capture::backfill::{self, BackfillKind, BackfillProgress, missed};
-use outboxd_core::sqlite::direct;
+use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::StoreError;
 
 /// Backfills one table.

@@ -48,7 +48,7 @@ pub(super) fn text(reports: &[CaptureReport], dry_run: bool) -> String {
     }
     let mut text: String = reports.iter().map(|report| report.text(dry_run, !report.sql.is_empty())).collect();
     if !dry_run && reports.iter().filter(|report| report.missed).count() > 1 {
-        text.push_str(&format!("`{}` backfills all of these tables\n", crate::admin::status::BACKFILL_MISSED));
+        text.push_str(&format!("`{}` backfills all of these tables\n", crate::control::status::BACKFILL_MISSED));
     }
     text
 }

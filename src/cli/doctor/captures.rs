@@ -4,11 +4,11 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use crate::admin::status::CaptureStatus;
+use crate::control::status::CaptureStatus;
 use outboxd_core::capture;
-use outboxd_core::outbox::figures::CaptureStats;
-use outboxd_core::schema::check::Finding;
-use outboxd_core::sqlite::direct;
+use outboxd_core::maintenance::check::Finding;
+use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::statistics::CaptureStats;
 use outboxd_core::sqlite::error::StoreError;
 
 /// Returns nothing if the database or the captures cannot be read, which other checks report.

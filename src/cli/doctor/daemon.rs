@@ -1,15 +1,15 @@
 //! Checks the daemon's status and looks for events that need an operator.
 
-use crate::admin::protocol::Request;
-use crate::admin::status::Status;
-use crate::admin::trouble::LATE_SECONDS;
 use crate::cli::CliError;
 use crate::cli::context::Context;
 use crate::cli::doctor::nats;
 use crate::cli::render::duration;
 use crate::config::LoadedConfig;
-use outboxd_core::outbox::exam::DatabaseDiagnostics;
-use outboxd_core::schema::check::Finding;
+use crate::control::problems::LATE_SECONDS;
+use crate::control::protocol::Request;
+use crate::control::status::Status;
+use outboxd_core::maintenance::check::Finding;
+use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
 
 /// A write lock held for longer than this many seconds is not an ordinary transaction.
 const LOCK_WARNING_SECONDS: f64 = 5.0;

@@ -6,18 +6,19 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::cli::context::{self, Context};
-use crate::cli::doctor::neighbours::OtherProcess;
+use crate::cli::doctor::processes::OtherProcess;
 use crate::cli::render::{bytes, duration};
 use crate::config::{Apply, Checkpoint, Config};
 use crate::limits::WAL_WARN_BYTES;
+use outboxd_core::event::time;
 use outboxd_core::inbox::sql;
+use outboxd_core::maintenance::check::{self, Finding, Level};
+use outboxd_core::maintenance::diagnostics::{self, DatabaseDiagnostics};
+use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock;
-use outboxd_core::outbox::exam::{self, DatabaseDiagnostics};
-use outboxd_core::schema::check::{self, Finding, Level};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
+use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::{connection, direct};
-use outboxd_core::time;
 
 /// The time limit for each check that scans the database.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,7 +59,7 @@ fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>)
     }];
     findings.extend(check::run_checks(&conn, Some(CHECK_TIMEOUT))?);
     let durables: Vec<&str> = context.config().inboxes().map(|inbox| inbox.durable.as_str()).collect();
-    let exam = match exam::collect(&conn, path, &durables, context::now()) {
+    let exam = match diagnostics::collect(&conn, path, &durables, context::now()) {
         Ok(exam) => Some(exam),
         // The queries need a missing table or index, which has been reported already.
         Err(_) if findings.iter().any(|f| f.level == Level::Fail) => None,
@@ -204,8 +205,8 @@ fn check_clock(exam: &DatabaseDiagnostics) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::outbox::exam::WalUsage;
-    use outboxd_core::outbox::figures::{Counts, FileSizes};
+    use outboxd_core::maintenance::diagnostics::WalUsage;
+    use outboxd_core::maintenance::statistics::{Counts, FileSizes};
     use outboxd_core::outbox::replay::OutboxRecord;
 
     fn exam(free: u64, growth: Option<f64>, log: WalUsage) -> DatabaseDiagnostics {

@@ -6,18 +6,18 @@
 //! The database and its `-wal` and `-shm` files must only be accessed through SQLite or `stat`. Closing any other
 //! descriptor of them would drop SQLite's POSIX locks.
 
-mod access;
 mod application;
 mod captures;
 mod daemon;
 mod database;
 mod nats;
-pub(super) mod neighbours;
+mod permissions;
+pub(crate) mod processes;
 
 use crate::cli::context::Context;
 use crate::cli::{CliError, Exit, findings, render};
 use crate::config::{self, LoadOptions, LoadedConfig, Location, Problem};
-use outboxd_core::schema::check::{Finding, Level};
+use outboxd_core::maintenance::check::{Finding, Level};
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
 pub fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
@@ -36,17 +36,17 @@ fn run_checks(options: &LoadOptions) -> Vec<Finding> {
     let Ok(context) = Context::load_quietly(options) else { return found };
     let daemon = daemon::query_status(&context);
     let pid = daemon::status(&daemon).and_then(|status| status.pid);
-    let writer = access::daemon_credentials(pid, loaded.as_ref().map(|l| l.path.as_path()));
-    let neighbours = neighbours::inspect(context.database(), pid);
+    let writer = permissions::daemon_credentials(pid, loaded.as_ref().map(|l| l.path.as_path()));
+    let neighbours = processes::inspect(context.database(), pid);
     // Check ownership before opening the database. When running as root, SQLite changes the owner of `-wal` and `-shm`
     // to that of the database.
-    found.extend(access::check_database(context.database(), &writer));
-    found.extend(loaded.as_ref().map(|loaded| access::check_secrets(loaded, &writer)));
+    found.extend(permissions::check_database(context.database(), &writer));
+    found.extend(loaded.as_ref().map(|loaded| permissions::check_secrets(loaded, &writer)));
     let (database_findings, exam) = database::check(&context, &neighbours);
     found.extend(database_findings);
     found.extend(captures::check(context.database()));
-    found.push(neighbours::check_sqlite_versions(&neighbours));
-    found.push(neighbours::check_attached(&neighbours, exam.as_ref().is_some_and(|exam| exam.has_only_our_tables)));
+    found.push(processes::check_sqlite_versions(&neighbours));
+    found.push(processes::check_attached(&neighbours, exam.as_ref().is_some_and(|exam| exam.has_only_our_tables)));
     found.extend(nats::check(&context, exam.as_ref(), daemon::status(&daemon)));
     found.extend(application::check(context.config()));
     found.extend(daemon::check(&context, &daemon, loaded.as_ref(), exam.as_ref()));

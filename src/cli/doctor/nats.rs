@@ -4,22 +4,22 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::admin::status::Status;
 use crate::cli::context::{self, Context};
 use crate::cli::render::{bytes, duration};
 use crate::cli::verify;
 use crate::config::{Config, Manage};
+use crate::control::status::Status;
 use crate::nats::consume::PullSettings;
-use crate::nats::examine::{ConsumerDiagnostics, StreamDiagnostics, TraceResult};
-use crate::nats::inspect::Inspector;
-use crate::nats::{Severity, topology};
+use crate::nats::diagnostics::{ConsumerDiagnostics, StreamDiagnostics, TraceResult};
+use crate::nats::inspector::Inspector;
+use crate::nats::{Severity, stream_setup};
 use crate::ports::{NOT_CONNECTED_YET, STANDING_BY};
-use outboxd_core::inbox::progress::InboxPosition;
-use outboxd_core::outbox::exam::{self, DatabaseDiagnostics};
-use outboxd_core::schema::check::{Finding, Level};
-use outboxd_core::sqlite::direct;
+use outboxd_core::inbox::types::InboxPosition;
+use outboxd_core::jetstream::subject::SubjectFields;
+use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_core::maintenance::diagnostics::{self, DatabaseDiagnostics};
+use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::chain;
-use outboxd_core::subject::SubjectFields;
 
 /// The time limit for all NATS checks together.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -248,9 +248,9 @@ fn check_publish(subject: &str, stream: &str, trial: TraceResult) -> Finding {
             Finding::ok(NAME, format!("{subject} goes to {stream}"))
         }
         TraceResult::Stored { copies, .. } => {
-            let others: Vec<String> = copies.iter().map(|domain| topology::describe_domain(domain)).collect();
+            let others: Vec<String> = copies.iter().map(|domain| stream_setup::describe_domain(domain)).collect();
             let detail = format!("{subject} is also stored by the stream {stream} of {}", others.join(" and "));
-            Finding::warn(NAME, detail, topology::LEAF_NODE_ADVICE)
+            Finding::warn(NAME, detail, stream_setup::LEAF_NODE_ADVICE)
         }
         TraceResult::Dropped => Finding::warn(
             NAME,
@@ -279,7 +279,7 @@ fn check_duplicate_source(database: &Path, source: &str, newest: Vec<(u64, Strin
     const NAME: &str = "source";
     let own = |(seq, id): (u64, String)| Some((seq, id.strip_prefix(source)?.strip_prefix(':')?.to_owned()));
     let own: Vec<(u64, String)> = newest.into_iter().filter_map(own).collect();
-    match direct::read(database, |conn| exam::unknown_event_ids(conn, &own)) {
+    match direct::read(database, |conn| diagnostics::unknown_event_ids(conn, &own)) {
         Ok(unknown) if unknown.is_empty() => Finding::ok(NAME, source),
         Ok(unknown) => Finding::warn(
             NAME,

@@ -5,8 +5,8 @@ use std::fmt;
 use std::path::Path;
 
 use outboxd_lab::application::{self, ExpectedEvents};
-use outboxd_lab::proof::DeliveryReport;
-use outboxd_lab::stream::StoredMessage;
+use outboxd_lab::checker::DeliveryReport;
+use outboxd_lab::nats_client::StoredMessage;
 
 /// What the application's own ledger does not know. Instants are nanoseconds since the epoch.
 #[derive(Debug, Default)]

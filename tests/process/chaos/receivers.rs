@@ -5,8 +5,8 @@ use std::collections::{HashMap, HashSet};
 
 use outboxd_lab::application::{self, CommittedEvent};
 use outboxd_lab::cannot;
+use outboxd_lab::nats_client::StoredMessage;
 use outboxd_lab::node::Node;
-use outboxd_lab::stream::StoredMessage;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::Value;

@@ -5,9 +5,9 @@ use std::time::Instant;
 use async_nats::jetstream::consumer::PullConsumer;
 use futures_util::StreamExt;
 use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::nats_client::Client;
 use outboxd_lab::node::Node;
 use outboxd_lab::server::ServerOptions;
-use outboxd_lab::stream::Client;
 use serde_json::{Value, json};
 
 use super::{assert_each_once_and_at_rest, await_effects, consumer, publish};

@@ -3,7 +3,7 @@
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{PersistenceMode, Republish, RetentionPolicy, Source};
 use outboxd_lab::application::{self, EventGenerator};
-use outboxd_lab::stream::Client;
+use outboxd_lab::nats_client::Client;
 
 use crate::support::report::Report;
 use crate::support::{World, await_published, eventually, processed, s};

@@ -1,8 +1,8 @@
 //! Every command that reads the stream back, with an event that `STREAM.MSG.GET` cannot return across a leaf node connection.
 
 use outboxd_lab::application::{self, Application, EventGenerator};
+use outboxd_lab::checker::DeliveryReport;
 use outboxd_lab::node::Node;
-use outboxd_lab::proof::DeliveryReport;
 use outboxd_lab::server::{NatsServer, ServerOptions};
 
 use super::Hub;

@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use outboxd_lab::application::{self, Application, EventGenerator};
+use outboxd_lab::nats_client::Client;
 use outboxd_lab::process::Process;
-use outboxd_lab::stream::Client;
 use rusqlite::types::Value;
 use rustix::process::Signal;
 

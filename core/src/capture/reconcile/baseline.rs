@@ -18,8 +18,9 @@ use super::{borrowed, current_plan};
 use crate::capture::backfill::missed;
 use crate::capture::{Image, recorded};
 use crate::event::Seq;
+use crate::leader::store;
 use crate::maintenance::Observer;
-use crate::outbox::{mark, owner};
+use crate::outbox::generation;
 use crate::schema;
 use crate::sqlite::connection::{parent_dir, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
@@ -61,7 +62,7 @@ pub(crate) fn path(database: &Path) -> PathBuf {
 pub(crate) fn save(conn: &Connection, database: &Path, observer: &dyn Observer) -> Result<()> {
     let path = path(database);
     // Like a lock file, it is accessible to the users who may write the database.
-    owner::open_lock_file(&path, database, true).map_err(|error| unusable(&path, &error))?;
+    store::open_lock_file(&path, database, true).map_err(|error| unusable(&path, &error))?;
     let saved = open(&path).and_then(|baseline| write(conn, &baseline, observer));
     if saved.is_err() {
         let _ = delete(&path);
@@ -102,7 +103,7 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
             Err(error) => return Err(error),
         }
     }
-    let last_seq = mark::highest_seq(conn)?;
+    let last_seq = generation::highest_seq(conn)?;
     let last_event = event_id(conn, last_seq)?;
     let header = BaselineHeader { schema_changes: schema::cookie(conn)?, last_seq, last_event, captures };
     let json = serde_json::to_string(&header).expect("a header has only strings as keys");
@@ -113,7 +114,7 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
 impl BaselineHeader {
     /// Returns true unless the outbox was dropped, emptied or restored since the baseline was saved.
     pub(super) fn is_same_outbox(&self, conn: &Connection) -> Result<bool> {
-        Ok(event_id(conn, self.last_seq)? == self.last_event && mark::highest_seq(conn)? >= self.last_seq)
+        Ok(event_id(conn, self.last_seq)? == self.last_event && generation::highest_seq(conn)? >= self.last_seq)
     }
 }
 
@@ -135,7 +136,7 @@ impl BaselineClaim {
     /// [`StoreError::Maintenance`] if another process has the claim.
     pub(crate) fn acquire(database: &Path) -> Result<Option<Self>> {
         let path = path(database);
-        let file = match owner::open_lock_file(&path, database, false) {
+        let file = match store::open_lock_file(&path, database, false) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             // `open` fails too, and the tables are then recorded as having missed changes.

@@ -23,7 +23,7 @@ use super::triggers::{Image, TriggerPlan, column, literal};
 use super::{recorded, split_rejection, table};
 use crate::event::Seq;
 use crate::maintenance::Observer;
-use crate::outbox::mark;
+use crate::outbox::generation;
 use crate::schema;
 use crate::sqlite::connection::{self, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
@@ -49,7 +49,7 @@ pub(crate) fn run(conn: &Connection, database: &Path, claim: &BaselineClaim, obs
     let snapshot = conn.unchecked_transaction().step(STEP)?;
     let comparison = Comparison {
         is_same_outbox: header.is_same_outbox(&snapshot)?,
-        last_seq: mark::highest_seq(&snapshot)?,
+        last_seq: generation::highest_seq(&snapshot)?,
         schema_changes: schema::cookie(&snapshot)?,
         yielder: Yielder::new(database),
         baseline,

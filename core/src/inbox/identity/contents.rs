@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use serde::de::IgnoredAny;
 
 use super::{EventBody, MAX_DEPTH};
-use crate::envelope::cloudevent::{decode_base64, decode_header, is_base64_encoding};
-use crate::envelope::{MEMBERS, json};
+use crate::event::envelope::cloudevent::{decode_base64, decode_header, is_base64_encoding};
+use crate::event::envelope::{MEMBERS, json};
 
 /// What the headers, or the CloudEvent around the data, say about the event.
 #[derive(Clone, Copy)]

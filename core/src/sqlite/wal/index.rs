@@ -51,7 +51,7 @@ mod tests {
     use rusqlite::Connection;
 
     use super::*;
-    use crate::sqlite::holders::LockInspector;
+    use crate::sqlite::locks::LockInspector;
 
     #[test]
     fn header_agrees_with_sqlite() {

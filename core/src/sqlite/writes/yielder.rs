@@ -9,9 +9,9 @@ use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::holders::LockInspector;
+use crate::sqlite::locks::LockInspector;
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::writes::yielding::{MAX_DELAY, YieldDecision, YieldPolicy};
+use crate::sqlite::writes::policy::{MAX_DELAY, YieldDecision, YieldPolicy};
 
 /// Pause between two checks of the locks.
 const POLL: Duration = Duration::from_micros(200);

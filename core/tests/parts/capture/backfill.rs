@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use outboxd_core::capture::backfill::{self, BackfillKind, BackfillProgress, TIME_BUDGET, missed};
 use outboxd_core::capture::{self, CaptureOptions, Image};
-use outboxd_core::outbox::browse;
+use outboxd_core::maintenance::browse;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::StoreError;
 use proptest::prelude::*;

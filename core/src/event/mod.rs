@@ -1,0 +1,167 @@
+//! Events, from the envelope that a producer submits to the row that the relay publishes.
+//!
+//! This module defines [`PendingEvent`], an outbox row loaded for publishing, and [`AggregateKey`], the unit of
+//! ordering. It builds without `rusqlite`.
+
+pub mod envelope;
+pub mod headers;
+pub mod time;
+
+use std::fmt;
+use std::hash::{BuildHasher, Hash, Hasher};
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use foldhash::fast::RandomState;
+use smol_str::SmolStr;
+
+/// Milliseconds since the Unix epoch. The core crate represents all system clock times this way.
+pub type Millis = i64;
+
+/// The primary key of `outbox_events`, which increases in commit order.
+pub type Seq = i64;
+
+/// Identifies the aggregate that an event belongs to. Events are ordered per aggregate.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AggregateKey {
+    /// The `aggregate_type` column, such as `asset`.
+    pub kind: SmolStr,
+    /// The `aggregate_id` column, such as `asset-042`.
+    pub id: SmolStr,
+    /// Precomputed, because the key is looked up about a dozen times per event.
+    hash: u64,
+}
+
+impl AggregateKey {
+    pub fn new(kind: &str, id: &str) -> Self {
+        // The seed is random per process, so that producers cannot choose colliding ids.
+        static STATE: LazyLock<RandomState> = LazyLock::new(RandomState::default);
+        Self { kind: kind.into(), id: id.into(), hash: STATE.hash_one((kind, id)) }
+    }
+
+    /// Returns the index, in `0..publishers`, of the publisher responsible for this aggregate.
+    ///
+    /// The hash is FNV-1a over `kind`, a zero byte and `id`. It is stable across processes and releases, so all daemons
+    /// agree on the partitioning, also after a restart.
+    pub fn partition(&self, publishers: usize) -> usize {
+        partition(&self.kind, &self.id, publishers)
+    }
+}
+
+/// Like [`AggregateKey::partition`], for callers that only have the two columns.
+pub fn partition(kind: &str, id: &str, publishers: usize) -> usize {
+    let hash = fnv1a(kind.bytes().chain([0]).chain(id.bytes()));
+    // The low bits of FNV-1a are weak for short keys that differ in the last byte, so fold in the high half.
+    (((hash >> 32) ^ hash) % publishers.max(1) as u64) as usize
+}
+
+/// Computes the 64-bit FNV-1a hash, which is stable across processes and releases. It is not collision resistant.
+pub fn fnv1a(bytes: impl IntoIterator<Item = u8>) -> u64 {
+    const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0000_0100_0000_01b3;
+    bytes.into_iter().fold(OFFSET, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))
+}
+
+impl Hash for AggregateKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.hash);
+    }
+}
+
+impl fmt::Debug for AggregateKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.kind, self.id)
+    }
+}
+
+impl fmt::Display for AggregateKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.kind, self.id)
+    }
+}
+
+/// A pending row of `outbox_events`, loaded for publishing.
+#[derive(Clone, Debug)]
+pub struct PendingEvent {
+    pub seq: Seq,
+    pub key: AggregateKey,
+    pub event_id: String,
+    /// Positive, or 0 if the column does not hold an integer. The same applies to `schema_version`.
+    pub aggregate_version: i64,
+    pub event_type: SmolStr,
+    pub schema_version: i64,
+    /// The unmodified bytes of `payload_json`.
+    pub payload: Bytes,
+    /// The payload size in bytes if it is too large for any message. In that case `payload` is left empty.
+    pub oversize: Option<u64>,
+    /// A column other than the payload whose text is not valid UTF-8. Its field here has replacement characters.
+    pub invalid_utf8: Option<&'static str>,
+    /// `headers_json`, a JSON object of string values.
+    pub headers_json: Option<String>,
+    /// `created_at` as stored.
+    pub created_at: SmolStr,
+    /// `created_at` parsed, or `None` if it is not a valid time.
+    pub created: Option<Millis>,
+    /// The earliest time to publish the event. `None` means immediately.
+    pub due_at: Option<Millis>,
+    /// The number of publish attempts that count against this event. Outages and crashes do not count.
+    pub attempt_count: u32,
+    /// The time of the first counted failure in the current series of failures.
+    pub failing_since: Option<Millis>,
+    /// How many times a daemon crashed while this event was in flight.
+    pub crashes: u32,
+    /// Set if the event may already be in the stream. It must then be looked up before it is published again.
+    pub in_doubt: Option<Box<InDoubt>>,
+    /// The replay number, which gives the event a new message id. 0 if the event has not been replayed.
+    pub replay: u64,
+}
+
+/// Where to look for an event whose publish result is unknown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InDoubt {
+    /// If the event is in the stream, its stream sequence is greater than this.
+    pub lower_bound: u64,
+    /// The creation time of the stream that `lower_bound` refers to.
+    pub stream_created: String,
+    /// The subjects under which the event was seen in the stream, separated by spaces. A restored database no longer
+    /// knows the subject template that the event was published with.
+    pub subjects: String,
+}
+
+impl PendingEvent {
+    /// Returns whether the application scheduled the event for later and it has never been attempted. Such an event
+    /// does not block its aggregate.
+    pub fn is_scheduled(&self, now: Millis) -> bool {
+        self.attempt_count == 0 && self.due_at.is_some_and(|due| due > now)
+    }
+
+    /// Returns the approximate size in memory and on the wire, which is what batch limits count.
+    pub fn approx_size(&self) -> usize {
+        self.payload.len() + self.headers_json.as_ref().map_or(0, String::len) + 512
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partition_is_stable_and_in_range() {
+        // Changing the hash would make two releases that run side by side partition aggregates differently.
+        assert_eq!(partition("asset", "asset-042", 1), 0);
+        for n in 1..9 {
+            for i in 0..100 {
+                assert!(partition("asset", &format!("asset-{i}"), n) < n);
+            }
+        }
+    }
+
+    #[test]
+    fn aggregates_are_spread_evenly() {
+        let mut counts = [0usize; 4];
+        for i in 0..4000 {
+            counts[partition("asset", &format!("asset-{i:05}"), 4)] += 1;
+        }
+        assert!(counts.iter().all(|c| (800..1200).contains(c)), "{counts:?}");
+    }
+}

@@ -1,0 +1,228 @@
+//! The inbox's settings, message dispositions, retry policy and stream position.
+//!
+//! Messages are processed in stream order, and each event takes effect once. A handler failure counts against the
+//! message, which becomes a dead letter after `max_deliver` failures. Waiting for a missing table or for an earlier
+//! event of the aggregate does not count. Waiting events are stored in the database, so the acknowledged position
+//! always advances.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::inbox::identity::DeadLetterCause;
+
+/// What the inbox did with a message.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Disposition {
+    /// The handler's changes and the dedupe record were written.
+    Applied,
+    /// The message was stored in `inbox_events` for the application, and the dedupe record was written.
+    Stored,
+    /// The message had already been processed.
+    Duplicate,
+    /// A newer version had already been applied. Only the dedupe record was written.
+    Stale,
+    /// The handler ran but changed no rows.
+    Unchanged,
+    /// The event has this database's own source, or has no handler under `unmatched = "skip"`. Nothing was written.
+    Skipped,
+    /// The message became a dead letter.
+    Dead(DeadLetterCause),
+    /// The message was stored to be processed later, for the given reason.
+    Waiting(String),
+}
+
+impl Disposition {
+    /// Returns how to acknowledge the message after the commit.
+    pub fn ack_action(&self) -> AckAction {
+        match self {
+            Disposition::Applied
+            | Disposition::Stored
+            | Disposition::Duplicate
+            | Disposition::Stale
+            | Disposition::Unchanged
+            | Disposition::Skipped
+            | Disposition::Waiting(_) => AckAction::Ack,
+            Disposition::Dead(cause) => {
+                AckAction::Terminate { reason: crate::publisher::next_action::sanitize_reason(&cause.to_string()) }
+            }
+        }
+    }
+}
+
+/// How a message is acknowledged. There is no NAK, because the database keeps every message that needs a retry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AckAction {
+    Ack,
+    Terminate { reason: String },
+}
+
+/// What to do with events that were published from this database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum OwnEventsPolicy {
+    #[default]
+    Skip,
+    Apply,
+}
+
+/// What to do with events that have no handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum UnmatchedPolicy {
+    #[default]
+    Skip,
+    Store,
+    Dead,
+}
+
+/// What a handler does with an event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HandlerAction {
+    /// Updates the name, material and version of an asset in the example domain.
+    Assets,
+    /// Stores the event in `inbox_events` for the application.
+    Store,
+    /// Runs SQL statements from the configuration.
+    Sql(String),
+    /// Posts the event to the application over HTTP.
+    Http(HttpTarget),
+}
+
+/// The endpoint of an HTTP handler.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HttpTarget {
+    /// A loopback URL.
+    pub url: String,
+    /// The file with the secrets that sign the requests.
+    pub secret_file: PathBuf,
+}
+
+/// The settings of one inbox.
+#[derive(Clone, Debug, PartialEq)]
+pub struct InboxSettings {
+    /// The name of the durable consumer.
+    pub durable: String,
+    /// The name of the inbox, which stays the same when its durable consumer changes.
+    pub name: String,
+    /// Whether dedupe keys are unprefixed. All other inboxes prefix their keys with `name`.
+    pub is_first: bool,
+    /// The source of this database, as it appears in `ce-source`.
+    pub own_source: String,
+    pub own_events: OwnEventsPolicy,
+    pub unmatched: UnmatchedPolicy,
+    /// Whether a dead letter blocks later events of its aggregate until it is retried or discarded.
+    pub block_on_dead: bool,
+    pub retry: HandlerRetryPolicy,
+    /// How long dedupe records are kept. Zero means forever.
+    pub dedupe_retention: Duration,
+    /// The event type pattern and action of each handler, in configuration order.
+    pub handlers: Vec<(String, HandlerAction)>,
+}
+
+/// The position of a durable consumer, as recorded in the database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InboxPosition {
+    pub stream: String,
+    /// The stream's creation time as reported by the server. It changes when the stream is recreated.
+    pub stream_created: String,
+    /// Every message for this consumer up to and including this stream sequence has been processed.
+    pub acked_seq: u64,
+    /// The newest message that the consumer has seen.
+    pub last_seen: MessageMarker,
+}
+
+/// Identifies a message by its sequence and timestamp.
+///
+/// The sequence alone is not enough, because a server that has lost its latest writes reuses their sequences. If the
+/// stream still has the last seen message, it is the same stream that was consumed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MessageMarker {
+    /// 0 if there is no such message.
+    pub stream_seq: u64,
+    /// The server's timestamp, in nanoseconds since the Unix epoch.
+    pub stored_at: i64,
+}
+
+/// Returns the index of the inbox whose dedupe keys are unprefixed, if any.
+///
+/// That is normally the first inbox in the configuration. However, an inbox keeps the key format that it started with
+/// even if the configuration is reordered, because it would otherwise mistake another inbox's events for its own
+/// duplicates. `durables` holds the recorded format of each inbox: `Some(true)` if prefixed, `Some(false)` if
+/// unprefixed, and `None` if the inbox is new.
+pub fn unprefixed_index(durables: &[Option<bool>]) -> Option<usize> {
+    let existing = durables.iter().position(|prefixed| *prefixed == Some(false));
+    existing.or_else(|| matches!(durables.first(), Some(None)).then_some(0))
+}
+
+/// The retry policy for handler failures.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct HandlerRetryPolicy {
+    /// The number of failures after which a message becomes a dead letter. At least 1.
+    pub max_deliver: u32,
+}
+
+impl HandlerRetryPolicy {
+    pub fn new(max_deliver: u32) -> Self {
+        Self { max_deliver: max_deliver.max(1) }
+    }
+
+    /// Returns the delay before the next attempt, or the dead letter cause if no attempts are left.
+    ///
+    /// `previous_failures` does not include the current failure. The delay starts at 500 ms and doubles each time.
+    pub fn after_failure(&self, previous_failures: u32, last: &str) -> Result<Duration, DeadLetterCause> {
+        let failures = previous_failures.saturating_add(1);
+        if failures >= self.max_deliver {
+            return Err(DeadLetterCause::Failed {
+                failures,
+                last: crate::publisher::next_action::sanitize_reason(last),
+            });
+        }
+        Ok(Duration::from_millis(500).saturating_mul(2u32.saturating_pow(previous_failures)).min(MAX_RETRY_DELAY))
+    }
+}
+
+/// How often a message is rechecked while it is blocked by something else, such as a missing table.
+pub const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The maximum delay between two attempts, even if the system clock has been changed.
+pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_back_off_and_end_in_a_dead_letter() {
+        let rules = HandlerRetryPolicy::new(4);
+        let delays: Vec<u128> = (0..3)
+            .map(|previous_failures| rules.after_failure(previous_failures, "no such column").unwrap().as_millis())
+            .collect();
+        assert_eq!(delays, [500, 1_000, 2_000]);
+        let last = rules.after_failure(3, "no such column").unwrap_err();
+        assert_eq!(last, DeadLetterCause::Failed { failures: 4, last: "no such column".into() });
+        assert!(
+            matches!(Disposition::Dead(last).ack_action(), AckAction::Terminate { reason } if reason.contains("no such column"))
+        );
+    }
+
+    #[test]
+    fn failure_count_does_not_overflow() {
+        let given_up = HandlerRetryPolicy::new(10).after_failure(u32::MAX, "x");
+        assert!(matches!(given_up, Err(DeadLetterCause::Failed { failures: u32::MAX, .. })));
+        assert!(HandlerRetryPolicy::new(0).after_failure(0, "x").is_err());
+    }
+
+    #[test]
+    fn inbox_keeps_its_key_format() {
+        let (unprefixed, prefixed, new) = (Some(false), Some(true), None);
+        assert_eq!(unprefixed_index(&[new, new]), Some(0));
+        assert_eq!(unprefixed_index(&[prefixed, unprefixed]), Some(1), "the inboxes were reordered");
+        assert_eq!(unprefixed_index(&[new, unprefixed]), Some(1), "a new inbox was added in front");
+        assert_eq!(unprefixed_index(&[prefixed]), None, "the first inbox was removed");
+        assert_eq!(unprefixed_index(&[prefixed, new]), None);
+        assert_eq!(
+            unprefixed_index(&[unprefixed, unprefixed]),
+            Some(0),
+            "one had replaced the other, and now both are configured"
+        );
+        assert_eq!(unprefixed_index(&[]), None);
+    }
+}

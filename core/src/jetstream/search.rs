@@ -1,0 +1,176 @@
+//! Searches a stream for in-doubt messages.
+//!
+//! A message is identified by its ID and payload, never by its subject. A subject mapping or a stream's subject
+//! transform can store it under any subject, and a client cannot see the server's mappings. A message is therefore
+//! missing only if it is nowhere between its lower bound and the end of the stream.
+//!
+//! The caller reads the stream from [`StreamSearch::next`] on, passes the messages to [`StreamSearch::compare`] and
+//! reports its progress with [`StreamSearch::advance`]. A [`SearchIndex`] lets several searches share one pass over the
+//! stream.
+
+mod index;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::RangeInclusive;
+
+use crate::jetstream::ack::payload_difference;
+use crate::jetstream::types::{LookupRequest, LookupResult};
+
+pub use index::{MessageLocation, SearchIndex};
+
+/// The state of one search.
+#[derive(Debug)]
+pub struct StreamSearch<'a> {
+    requests: &'a [LookupRequest],
+    /// The last sequence of the stream when the search began.
+    last_seq: u64,
+    /// For each request, the sequence after its lower bound.
+    first_seqs: Vec<u64>,
+    /// For each request, the lowest sequence that no earlier search has ruled out.
+    starts: Vec<u64>,
+    /// Positions in `requests` of the messages that are not found yet, by message ID.
+    remaining: HashMap<&'a str, Vec<usize>>,
+    /// Nothing below this sequence remains to be read.
+    cursor: u64,
+    /// Sequences with a requested ID that need not be read again.
+    compared: HashSet<u64>,
+    results: Vec<LookupResult>,
+}
+
+/// What a search with a [`SearchIndex`] needs next.
+#[derive(Debug, PartialEq, Eq)]
+pub enum SearchStep {
+    /// Read these messages, and pass each to [`StreamSearch::compare`] or [`StreamSearch::dismiss`].
+    Fetch(Vec<MessageLocation>),
+    /// Read the start of this range, and record it in the index.
+    Scan(RangeInclusive<u64>),
+    /// The result is complete.
+    Done,
+}
+
+impl<'a> StreamSearch<'a> {
+    /// Starts a search of the stream that was created at `created` and ends at `last_seq`.
+    pub fn new(created: &str, last_seq: u64, requests: &'a [LookupRequest]) -> Self {
+        // A lower bound is invalid if the stream was re-created or has lost its last messages.
+        let start = |request: &LookupRequest| {
+            if request.stream_created == created && request.lower_bound <= last_seq {
+                request.lower_bound + 1
+            } else {
+                1
+            }
+        };
+        let first_seqs: Vec<u64> = requests.iter().map(start).collect();
+        let mut remaining: HashMap<&str, Vec<usize>> = HashMap::new();
+        for (position, request) in requests.iter().enumerate() {
+            remaining.entry(&request.msg_id).or_default().push(position);
+        }
+        let results = vec![LookupResult::Missing; requests.len()];
+        Self {
+            requests,
+            last_seq,
+            starts: first_seqs.clone(),
+            first_seqs,
+            remaining,
+            cursor: 1,
+            compared: HashSet::new(),
+            results,
+        }
+    }
+
+    /// Returns the next sequence to read, or `None` if the result is complete.
+    pub fn next(&self) -> Option<u64> {
+        let lowest = self.remaining_positions().map(|position| self.starts[position]).min()?;
+        Some(lowest.max(self.cursor)).filter(|next| *next <= self.last_seq)
+    }
+
+    /// Records that every message from [`StreamSearch::next`] up to, but not including, `next` was compared.
+    pub fn advance(&mut self, next: u64) {
+        self.cursor = self.cursor.max(next);
+    }
+
+    /// Compares a stored message with the requested ones.
+    ///
+    /// A different payload under a requested ID does not end the search, because the right one may follow after the
+    /// duplicate window.
+    pub fn compare(&mut self, stream_seq: u64, msg_id: &str, body: &[u8]) {
+        let Some(positions) = self.remaining.get_mut(msg_id) else { return };
+        self.compared.insert(stream_seq);
+        positions.retain(|&position| {
+            let result = &mut self.results[position];
+            let Some(detail) = payload_difference(body, &self.requests[position].payload) else {
+                *result = LookupResult::Stored { stream_seq };
+                return false;
+            };
+            if *result == LookupResult::Missing {
+                *result = LookupResult::Collision { stream_seq, detail };
+            }
+            true
+        });
+        if positions.is_empty() {
+            self.remaining.remove(msg_id);
+        }
+    }
+
+    /// Records that a message from [`SearchStep::Fetch`] can be skipped, for instance because it no longer exists.
+    pub fn dismiss(&mut self, stream_seq: u64) {
+        self.compared.insert(stream_seq);
+    }
+
+    /// Returns the subjects that the remaining messages were published to, each with the lowest sequence to read. They
+    /// are a shortcut to a stored message, and prove nothing about a missing one.
+    pub fn subjects(&self) -> BTreeMap<String, u64> {
+        let mut subjects = BTreeMap::new();
+        for position in self.remaining_positions() {
+            for subject in &self.requests[position].subjects {
+                let start = subjects.entry(subject.clone()).or_insert(u64::MAX);
+                *start = self.starts[position].min(*start);
+            }
+        }
+        subjects
+    }
+
+    /// Decides what to read next, skipping what the index covers.
+    pub fn step(&mut self, index: &SearchIndex) -> SearchStep {
+        let mut candidates: Vec<MessageLocation> = self.remaining.keys().flat_map(|id| index.locations(id)).collect();
+        candidates.retain(|location| !self.compared.contains(&location.stream_seq));
+        if !candidates.is_empty() {
+            return SearchStep::Fetch(candidates);
+        }
+        let Some(gap) = self.next().and_then(|next| index.first_gap(next, self.last_seq)) else {
+            return SearchStep::Done;
+        };
+        self.advance(*gap.start());
+        SearchStep::Scan(gap)
+    }
+
+    /// Saves the progress of an unfinished search, so that it survives when the index runs out of room.
+    pub fn suspend(&self, index: &mut SearchIndex) {
+        for position in self.remaining_positions().filter(|position| self.results[*position] == LookupResult::Missing) {
+            index.save_absence(
+                &self.requests[position].msg_id,
+                self.first_seqs[position]..self.starts[position].max(self.cursor),
+            );
+        }
+    }
+
+    /// Continues where earlier searches for the same messages were suspended.
+    pub fn resume(&mut self, index: &mut SearchIndex) {
+        for (id, positions) in &self.remaining {
+            let Some(absent) = index.take_absence(id) else { continue };
+            for &position in positions.iter().filter(|position| absent.contains(&self.first_seqs[**position])) {
+                self.starts[position] = absent.end;
+            }
+        }
+    }
+
+    /// Returns the result of each request, in order.
+    pub fn into_results(self) -> Vec<LookupResult> {
+        self.results
+    }
+
+    fn remaining_positions(&self) -> impl Iterator<Item = usize> {
+        self.remaining.values().flatten().copied()
+    }
+}

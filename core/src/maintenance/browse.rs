@@ -1,0 +1,196 @@
+//! Read-only queries for the dashboard: event lists, an event's details, what blocks it, and its audit history.
+//!
+//! # Invariants
+//!
+//! - Only [`payload`] returns a payload. The copy in the audit entry of a discard is never returned.
+//! - A search stops at its time limit and returns a cursor, so that a viewer cannot tie up a reader connection.
+
+use std::cell::OnceCell;
+use std::time::{Duration, Instant};
+
+use rusqlite::{Connection, Row};
+use serde::Serialize;
+
+use crate::event::Millis;
+use crate::maintenance::statistics::{self, EventDetails, EventFilter, EventSummary, SearchCursor};
+use crate::outbox::audit::{self, AuditEntry};
+use crate::outbox::lease;
+use crate::outbox::rows::{self, StoredText};
+use crate::sqlite::connection::with_time_limit;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+/// How many of the newest audit entries are searched for an event's history.
+const MAX_AUDIT_ROWS: u32 = 5_000;
+
+/// The limit when counting the events blocked by a failed one.
+const MAX_BLOCKED_COUNT: u32 = 1_000;
+
+/// One page of search results.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct EventPage {
+    pub events: Vec<ListedEvent>,
+    /// Where to resume after reaching the time or row limit. `None` if the search is complete.
+    pub next: Option<SearchCursor>,
+}
+
+/// An event in a list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ListedEvent {
+    #[serde(flatten)]
+    pub line: EventSummary,
+    /// For a failed event, the number of later events that it blocks, up to 1,000.
+    pub waiting: u32,
+    /// The earlier event of the same aggregate that this one is waiting for.
+    pub behind: Option<BlockingEvent>,
+    /// Whether the relay holds a lease on the event.
+    #[serde(skip)]
+    pub is_leased: bool,
+}
+
+/// Lists the events that match `filter`, in the order of `events list`, searching for at most `time_limit`.
+pub fn list(
+    conn: &Connection,
+    filter: &EventFilter,
+    limit: u32,
+    time_limit: Duration,
+    now: Millis,
+) -> Result<EventPage> {
+    // The clock starts at the first row, because SQLite may have to sort first.
+    let started = OnceCell::new();
+    let is_expired = || started.get_or_init(Instant::now).elapsed() > time_limit;
+    let (mut lines, mut next) = statistics::search(conn, filter, limit, is_expired)?;
+    // Find what each event blocks or is blocked by, as far as time allows.
+    let mut blocking = Vec::new();
+    let read_blocking = || {
+        for line in &lines {
+            blocking.push(match line.status.as_str() {
+                "failed" => (count_blocked(conn, line)?, None),
+                "pending" => (0, find_blocker(conn, line)?),
+                _ => (0, None),
+            });
+        }
+        Ok(())
+    };
+    with_time_limit(conn, Some(time_limit), read_blocking)?;
+    // Return at least one event, so that every search makes progress. The next search finds the rest again.
+    if blocking.is_empty() {
+        blocking.push((0, None));
+    }
+    if blocking.len() < lines.len() {
+        lines.truncate(blocking.len());
+        next = lines.last().map(|line| SearchCursor { seq: line.seq, created_at: line.created_at.clone() });
+    }
+    let leased = lease::leased_rows(conn, now)?;
+    let shown = lines.into_iter().zip(blocking).map(|(line, (waiting, behind))| {
+        let is_leased = line.status == "pending" && leased.binary_search(&line.seq).is_ok();
+        ListedEvent { line, waiting, behind, is_leased }
+    });
+    Ok(EventPage { events: shown.collect(), next })
+}
+
+fn count_blocked(conn: &Connection, failed: &EventSummary) -> Result<u32> {
+    const SQL: &str = "SELECT count(*) FROM (SELECT 1 FROM outbox_events
+        WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version > ?3 AND status = 'pending'
+          AND (SELECT holds FROM outbox_events WHERE seq = ?4) LIMIT ?5)";
+    const STEP: &str = "count blocked events";
+    let [kind, id] = StoredText::aggregate(conn, &failed.aggregate_type, &failed.aggregate_id).step(STEP)?;
+    conn.fetch_one(SQL, (kind, id, failed.aggregate_version, failed.seq, MAX_BLOCKED_COUNT), |r| r.get(0)).step(STEP)
+}
+
+/// An event without its payload, with its delivery state and history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct EventOverview {
+    #[serde(flatten)]
+    pub line: EventSummary,
+    pub schema_version: i64,
+    pub payload_bytes: i64,
+    /// The time of its first failure, in UTC.
+    pub failing_since: Option<String>,
+    /// When its current lease expires, in UTC.
+    pub lease_expires_at: Option<String>,
+    /// The number of crashes during which it was in flight.
+    pub crashes: i64,
+    /// The earlier event of the same aggregate that this one is waiting for.
+    pub behind: Option<BlockingEvent>,
+    /// The audit entries that mention it, oldest first.
+    #[serde(skip)]
+    pub operated: Vec<AuditEntry>,
+}
+
+/// A pending or failed event that blocks later events of its aggregate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct BlockingEvent {
+    pub event_id: String,
+    pub status: String,
+}
+
+/// Looks up an event by its ID.
+pub fn event(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventOverview>> {
+    let Some(details) = statistics::event_details(conn, event_id, now)? else { return Ok(None) };
+    let EventDetails { line, schema_version, payload_bytes, failing_since, lease_expires_at, crashes, .. } = details;
+    let behind = if line.status == "pending" { find_blocker(conn, &line)? } else { None };
+    let operated = audit_history(conn, event_id)?;
+    Ok(Some(EventOverview {
+        line,
+        schema_version,
+        payload_bytes,
+        failing_since,
+        lease_expires_at,
+        crashes,
+        behind,
+        operated,
+    }))
+}
+
+/// Returns the failed event that blocks this one, or else the preceding event if it is still pending.
+fn find_blocker(conn: &Connection, line: &EventSummary) -> Result<Option<BlockingEvent>> {
+    const FAILED: &str = "SELECT event_id, status FROM outbox_events INDEXED BY outboxd_failed
+        WHERE status = 'failed' AND aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3 AND seq < ?4
+          AND holds ORDER BY seq LIMIT 1";
+    const BEFORE: &str = "SELECT event_id, status FROM (SELECT event_id, status, seq FROM outbox_events
+            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3 AND status <> 'failed'
+            ORDER BY aggregate_version DESC LIMIT 1)
+        WHERE status = 'pending' AND seq < ?4";
+    let read = |r: &Row<'_>| Ok(BlockingEvent { event_id: rows::text(r, 0)?.into_owned(), status: r.get(1)? });
+    const STEP: &str = "find the blocking event";
+    let [kind, id] = StoredText::aggregate(conn, &line.aggregate_type, &line.aggregate_id).step(STEP)?;
+    let query = |sql| conn.fetch_optional(sql, (&kind, &id, line.aggregate_version, line.seq), read).step(STEP);
+    let failed = query(FAILED)?;
+    if failed.is_some() { Ok(failed) } else { query(BEFORE) }
+}
+
+fn audit_history(conn: &Connection, event_id: &str) -> Result<Vec<AuditEntry>> {
+    let sql = format!(
+        "SELECT {AUDIT_COLUMNS} FROM (SELECT * FROM outboxd_audit ORDER BY id DESC LIMIT {MAX_AUDIT_ROWS})
+        WHERE verb LIKE 'events %' AND instr(' ' || target || ' ', ' ' || ?1 || ' ') ORDER BY id"
+    );
+    conn.fetch_all(&sql, [event_id], audit::read_entry).step("read the audit history of an event")
+}
+
+/// An event's payload and headers, as stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct EventPayload {
+    pub payload: String,
+    pub headers: Option<String>,
+}
+
+/// Looks up the payload and headers of an event.
+pub fn payload(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventPayload>> {
+    let found = statistics::event_details(conn, event_id, now)?;
+    Ok(found.map(|event| EventPayload { payload: event.payload_json, headers: event.headers_json }))
+}
+
+/// The columns that [`audit::read_entry`] reads. The detail of a discard is the whole row as JSON, so only its reason
+/// is selected.
+const AUDIT_COLUMNS: &str = "id, at, actor, verb, target, CASE WHEN detail LIKE '{%' AND json_valid(detail)
+    THEN coalesce(json_extract(detail, '$.reason'), detail) ELSE coalesce(detail, '') END";
+
+/// Returns the latest audit entries, newest first, without the payloads of discarded events.
+pub fn audit_entries(conn: &Connection, limit: u32) -> Result<Vec<AuditEntry>> {
+    let sql = format!("SELECT {AUDIT_COLUMNS} FROM outboxd_audit ORDER BY id DESC LIMIT ?1");
+    conn.fetch_all(&sql, [limit], audit::read_entry).step("read the audit log")
+}
+
+#[cfg(test)]
+mod tests;

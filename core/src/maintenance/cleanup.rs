@@ -1,0 +1,200 @@
+//! Removes outboxd from a database (`db uninstall`) and prunes expired rows (`db prune`).
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rusqlite::{Connection, Transaction};
+
+use crate::capture;
+use crate::event::Millis;
+use crate::leader::store;
+use crate::maintenance;
+use crate::maintenance::retention::{self, DeleteResult, RetentionClass};
+use crate::maintenance::upgrade;
+use crate::outbox::audit;
+use crate::schema::dependents::{self, Dependents};
+use crate::schema::{self, ddl};
+use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_text::{mentions, quote};
+
+/// What an uninstall removes and keeps.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UninstallPlan {
+    /// The type and name of each object, in removal order.
+    pub removes: Vec<(String, String)>,
+    /// What is kept, with the reason.
+    pub keeps: Vec<String>,
+    /// The reasons why the uninstall cannot proceed. `--force` does not override these, only the check for unpublished
+    /// events.
+    pub blockers: Vec<String>,
+    pub unpublished: u64,
+    pub done: bool,
+}
+
+/// The object type of a file next to the database.
+const FILE: &str = "file";
+
+/// Lists our schema objects and files. With `execute`, also removes them, dropping the objects in one transaction.
+///
+/// A converted classic outbox remains as a plain table, with its rows and the classic index.
+///
+/// # Errors
+/// Returns [`StoreError::Refused`] with all reasons why the uninstall cannot proceed.
+pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPlan> {
+    const STEP: &str = "remove outboxd's schema objects";
+    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    let tx = connection::begin(&mut conn, path)?;
+    upgrade::outdated(&tx, path)?;
+    let mut plan = plan_uninstall(&tx)?;
+    let files = [store::lock_path(path)].into_iter().chain(maintenance::files(path));
+    let files: Vec<_> = files.filter(|file| file.exists()).collect();
+    plan.removes.extend(files.iter().map(|file| (FILE.into(), file.display().to_string())));
+    if !execute {
+        return Ok(plan);
+    }
+    let unpublished = (plan.unpublished > 0 && !force).then(|| {
+        format!("{} events are not published yet; drain or discard them first, or use --force", plan.unpublished)
+    });
+    let reasons: Vec<String> = plan.blockers.iter().cloned().chain(unpublished).collect();
+    if !reasons.is_empty() {
+        return Err(StoreError::Refused(format!("nothing was removed: {}", reasons.join("; "))));
+    }
+    for (kind, name) in plan.removes.iter().filter(|(kind, _)| kind != FILE) {
+        tx.execute_batch(&format!("DROP {kind} {}", quote(name))).step(STEP)?;
+    }
+    if plan.keeps.iter().any(|k| k.starts_with(ddl::OUTBOX.name)) {
+        tx.execute_batch("CREATE INDEX idx_outbox_delivery ON outbox_events (status, available_at, created_at)")
+            .step(STEP)?;
+    }
+    tx.commit().step(STEP)?;
+    for file in files {
+        // A leftover file is harmless.
+        let _ = std::fs::remove_file(file);
+    }
+    plan.done = true;
+    Ok(plan)
+}
+
+fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
+    let mut plan = UninstallPlan::default();
+    let was_converted = schema::meta_get(conn, "origin")?.as_deref() == Some("migrate");
+    let mut remove = |kind: &str, name: &str| plan.removes.push((kind.to_owned(), name.to_owned()));
+    for trigger in capture::trigger_names(conn)? {
+        remove("trigger", &trigger);
+    }
+    if schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::is_debezium_view(&sql)) {
+        remove("view", ddl::DEBEZIUM_VIEW.name);
+    }
+    for table in ddl::OPTIONAL_TABLES.into_iter().rev() {
+        if schema::stored_sql(conn, table)?.is_some() {
+            remove("table", table);
+        }
+    }
+    for object in ddl::objects().rev() {
+        let classic = [ddl::OUTBOX.name, ddl::PROCESSED.name].contains(&object.name);
+        if schema::stored_sql(conn, object.name)?.is_some() && !(classic && was_converted) {
+            remove(object.kind, object.name);
+        }
+    }
+    if schema::stored_sql(conn, ddl::ASSETS.name)?.is_some() {
+        match schema::meta_get(conn, "assets")? {
+            Some(_) => remove("table", ddl::ASSETS.name),
+            None => plan.keeps.push("assets: it existed before outboxd".into()),
+        }
+    }
+    if was_converted {
+        plan.keeps.push("outbox_events with its rows: it existed before outboxd, and other programs use it".into());
+        plan.keeps.push("processed_events with its rows, for the same reason".into());
+    } else {
+        let Dependents { triggers, outer_triggers, views, references, .. } = dependents::find(conn)?;
+        let own = triggers.iter().map(|(name, _)| format!("the trigger {name} is defined on outbox_events"));
+        let outer = outer_triggers.iter().map(|(name, on)| format!("the trigger {name} on {on} writes to the outbox"));
+        let views = views.iter().map(|view| format!("the view {view} reads the outbox"));
+        let tables = references.iter().map(|r| format!("the table {} refers to the outbox", r.table));
+        plan.blockers = own.chain(outer).chain(views).chain(tables).map(|b| format!("{b}; drop it first")).collect();
+    }
+    plan.blockers.extend(view_dependents(conn, &plan.removes)?);
+    plan.unpublished = conn
+        .query_row("SELECT count(*) FROM outbox_events WHERE status = 'pending'", [], |r| r.get::<_, i64>(0))
+        .map(i64::unsigned_abs)
+        .step("count the events")?;
+    Ok(plan)
+}
+
+/// Describes the application's triggers and views that use one of our views. Dropping the view would break them.
+fn view_dependents(conn: &Connection, removes: &[(String, String)]) -> Result<Vec<String>> {
+    let views = removes.iter().filter(|(kind, _)| kind == "view").map(|(_, name)| name);
+    let mut users = Vec::new();
+    for (kind, name, _, sql) in dependents::application_objects(conn)? {
+        if kind == "trigger" || kind == "view" {
+            let used = views.clone().filter(|view| mentions(&sql, view));
+            users.extend(used.map(|view| format!("the {kind} {name} uses {view}; drop it first")));
+        }
+    }
+    Ok(users)
+}
+
+/// Tests whether writes succeed, by writing about as much as a batch of leases without leaving any data.
+pub fn probe_write(tx: &Transaction<'_>) -> Result<()> {
+    const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value) VALUES ('trial', zeroblob(65536));
+        DELETE FROM outboxd_meta WHERE key = 'trial'";
+    tx.execute_batch(SQL).step("perform a test write")
+}
+
+/// Deletes all expired rows in chunks, for `db prune`. The daemon does the same through its writer.
+///
+/// After each transaction it calls `pause`, which must sleep for as long as the transaction took.
+///
+/// # Errors
+/// Returns [`StoreError::Busy`] if another process keeps the lock. Chunks that were already deleted stay deleted.
+pub fn prune(
+    path: &Path,
+    before: &[(RetentionClass, Millis)],
+    actor: &str,
+    pause: impl Fn(Duration),
+) -> Result<Vec<(&'static str, u64)>> {
+    const CHUNK: usize = 100;
+    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    upgrade::prepare_to_write(&mut conn, path)?;
+    // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.
+    connection::set_synchronous(&conn, Synchronous::Normal)?;
+    let mut removed = Vec::new();
+    for &(class, before) in before {
+        let (mut cursor, mut deleted) = (0, 0u64);
+        loop {
+            let found = retention::find_expired(&conn, class, before, cursor, CHUNK)?;
+            cursor = found.cursor;
+            let (mut ids, mut limit) = (&found.ids[..], usize::MAX);
+            while !ids.is_empty() {
+                let ready = retention::prefetch(&conn, class, ids)?;
+                let tx = connection::begin(&mut conn, path)?;
+                let started = Instant::now();
+                let tried = ready.min(limit);
+                let removed = retention::delete(&tx, class, &ids[..tried])?;
+                let removed = match tx.commit().step("delete expired rows") {
+                    Err(StoreError::Constraint(_)) => DeleteResult::commit_rejected(&mut limit, tried),
+                    committed => {
+                        limit = limit.saturating_mul(2);
+                        committed.map(|()| removed)?
+                    }
+                };
+                ids = &ids[removed.processed..];
+                deleted += removed.deleted as u64;
+                pause(started.elapsed());
+            }
+            if !found.more {
+                break;
+            }
+        }
+        removed.push((class.table(), deleted));
+    }
+    if removed.iter().any(|(_, deleted)| *deleted > 0) {
+        let text: Vec<String> = removed.iter().map(|(table, deleted)| format!("{deleted} of {table}")).collect();
+        connection::set_synchronous(&conn, Synchronous::Full)?;
+        let tx = connection::begin(&mut conn, path)?;
+        audit::write(&tx, actor, "db prune", &path.display().to_string(), &text.join(", "))?;
+        tx.commit().step("write the audit log")?;
+    }
+    Ok(removed)
+}

@@ -1,0 +1,40 @@
+//! Database access for subcommands that run without a daemon. Each call uses a short-lived connection.
+
+use std::path::Path;
+
+use rusqlite::{Connection, Transaction};
+
+use crate::maintenance::upgrade;
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
+use crate::sqlite::error::{Result, Step};
+
+/// Opens an initialized database read-only.
+///
+/// # Errors
+/// See [`connection::open`] and [`upgrade::prepare_to_read`].
+pub fn open(path: &Path) -> Result<Connection> {
+    let conn = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
+    upgrade::prepare_to_read(&conn, path)?;
+    Ok(conn)
+}
+
+/// Runs `job` on a read-only connection to an initialized database.
+///
+/// # Errors
+/// Returns the errors of [`open`] and of `job`.
+pub fn read<T>(path: &Path, job: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
+    job(&open(path)?)
+}
+
+/// Runs `job` in one durable transaction on an initialized database. Rolls back if `job` fails.
+///
+/// # Errors
+/// Returns the errors of [`connection::open`], [`upgrade::prepare_to_write`], `job` and the commit.
+pub fn write<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
+    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    upgrade::prepare_to_write(&mut conn, path)?;
+    let tx = connection::begin(&mut conn, path)?;
+    let output = job(&tx)?;
+    tx.commit().step("commit the transaction")?;
+    Ok(output)
+}

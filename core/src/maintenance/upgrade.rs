@@ -1,0 +1,250 @@
+//! Upgrades a database that an earlier release wrote.
+//!
+//! | schema | release | differences from the current schema |
+//! |---|---|---|
+//! | 5 | 1b53c8f | lacks `outboxd_inbox_waiting` and three columns; older triggers and table definitions |
+//! | 1 | bc4fd0f | older triggers and table definitions |
+//!
+//! The numbering restarted between these releases, so 5 is older than 1. No release wrote 2, 3 or 4.
+//!
+//! An upgrade is one transaction that adds what is missing, replaces triggers and edits the text of table definitions. It drops
+//! or rebuilds no table and deletes no row.
+//! `tests/released/` has a database of each release.
+
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, Transaction};
+
+use crate::capture;
+use crate::event::time;
+use crate::maintenance::backup;
+use crate::outbox::{audit, rows};
+use crate::schema::{self, SchemaLayout, ddl, migration_tools};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
+use crate::sqlite::error::{self, Result, Step, StoreError, chain};
+use crate::sqlite::statements::CachedStatements;
+
+const SCHEMA_1B53C8F: i64 = 5;
+const SCHEMA_BC4FD0F: i64 = 1;
+
+/// The table that schema 5 lacks.
+const WAITING: &str = "outboxd_inbox_waiting";
+
+/// A `NOT NULL` column that schema 5 lacks.
+struct AddedColumn {
+    table: &'static str,
+    name: &'static str,
+    sql_type: &'static str,
+    default: &'static str,
+}
+
+const ADDED_COLUMNS: &[AddedColumn] = &[
+    AddedColumn { table: "outboxd_inbox_position", name: "stale", sql_type: "INTEGER", default: "0" },
+    AddedColumn { table: "outboxd_inbox_position", name: "missed", sql_type: "INTEGER", default: "0" },
+    AddedColumn { table: "outboxd_suspects", name: "subjects", sql_type: "TEXT", default: "''" },
+];
+
+const STEP: &str = "upgrade the schema";
+
+/// Returns true for the schema version of an earlier release.
+pub fn is_released(version: i64) -> bool {
+    [SCHEMA_1B53C8F, SCHEMA_BC4FD0F].contains(&version)
+}
+
+/// Returns the schema version if an earlier release wrote the database, and `None` if it is current.
+///
+/// # Errors
+/// Those of [`schema::require`] if it is neither.
+pub fn outdated(conn: &Connection, path: &Path) -> Result<Option<i64>> {
+    match schema::require_current(conn, path) {
+        Ok(()) => Ok(None),
+        Err(StoreError::Older { found, .. }) => Ok(Some(found)),
+        Err(other) => Err(other),
+    }
+}
+
+/// Upgrades the database if an earlier release wrote it, after saving a backup next to it. Returns messages for the
+/// operator.
+///
+/// # Errors
+/// Those of [`outdated`] and of the transaction. The database is unchanged then.
+pub fn upgrade(conn: &mut Connection, path: &Path) -> Result<Vec<String>> {
+    let Some(version) = outdated(conn, path)? else { return Ok(Vec::new()) };
+    let copy = save_backup(path, version);
+    let mut messages = upgrade_without_backup(conn, path)?;
+    if !messages.is_empty() {
+        messages.push(match copy {
+            Ok(copy) => downgrade_advice(version, &copy),
+            Err(why) => format!("no backup was saved before the upgrade: {}", chain(&why)),
+        });
+    }
+    Ok(messages)
+}
+
+fn downgrade_advice(version: i64, copy: &Path) -> String {
+    let copy = copy.display();
+    let restore = match version {
+        // That release has no `db restore`.
+        SCHEMA_1B53C8F => "replace the database with the backup, and delete the -wal and -shm files".into(),
+        _ => format!("run `outboxd db restore {copy}`"),
+    };
+    format!(
+        "a backup from before the upgrade is saved as {copy}; to downgrade, stop all programs that use the database, \
+         install the previous outboxd and {restore}"
+    )
+}
+
+/// Like [`upgrade`], for a file that is itself a copy of a backup.
+pub(crate) fn upgrade_without_backup(conn: &mut Connection, path: &Path) -> Result<Vec<String>> {
+    let tx = connection::begin(conn, path)?;
+    // Read under the write lock, because two daemons may start at the same time.
+    let Some(version) = outdated(&tx, path)? else { return Ok(Vec::new()) };
+    let mut messages = vec![format!("schema version {version} was upgraded to {}", ddl::VERSION)];
+    let has_lost_tables = has_lost_tables(&tx, version)?;
+    schema::repair_all(&tx)?;
+    if has_lost_tables {
+        messages.extend(capture::recover_captures(&tx, "upgrade")?);
+    }
+    normalize_times(&tx)?;
+    capture::upgrade_triggers(&tx)?;
+    if version == SCHEMA_1B53C8F {
+        keep_asset_versions(&tx)?;
+        let tools = migration_tools::find(&tx)?.into_iter().filter(migration_tools::MigrationTool::lists_tables);
+        messages.extend(tools.map(|tool| format!("the table {WAITING} is new; update the list for {tool}")));
+    }
+    schema::meta_set(&tx, "schema_version", ddl::VERSION)?;
+    audit::write(&tx, "outboxd", "upgrade", "schema", &messages[0])?;
+    tx.commit().step("commit the upgrade")?;
+    Ok(messages)
+}
+
+/// Returns true if a table that belongs to this schema version was dropped.
+pub(crate) fn has_lost_tables(conn: &Connection, version: i64) -> Result<bool> {
+    Ok(crate::maintenance::dropped_tables::missing_tables(conn)?
+        .iter()
+        .any(|table| version != SCHEMA_1B53C8F || *table != WAITING))
+}
+
+/// Adds the columns that the tables of an earlier release lack.
+pub(crate) fn add_columns(tx: &Transaction<'_>) -> Result<()> {
+    for AddedColumn { table, name, sql_type, default } in missing_columns(tx)? {
+        tx.execute_batch(&format!("ALTER TABLE {table} ADD COLUMN {name} {sql_type} NOT NULL DEFAULT {default}"))
+            .step(STEP)?;
+    }
+    Ok(())
+}
+
+fn missing_columns(conn: &Connection) -> Result<Vec<&'static AddedColumn>> {
+    let mut missing = Vec::new();
+    for added in ADDED_COLUMNS {
+        let columns = schema::columns(conn, added.table).step(STEP)?;
+        if !columns.is_empty() && !columns.iter().any(|name| name == added.name) {
+            missing.push(added);
+        }
+    }
+    Ok(missing)
+}
+
+/// Prepares the connection of a command that writes. Only schema 5 is upgraded for it. The tables of schema 1 are the current
+/// ones, so that upgrade is left to the daemon, whose version may differ from the command's.
+///
+/// # Errors
+/// Those of [`upgrade`].
+pub fn prepare_to_write(conn: &mut Connection, path: &Path) -> Result<()> {
+    if outdated(conn, path)? == Some(SCHEMA_1B53C8F) {
+        upgrade(conn, path)?;
+    }
+    Ok(())
+}
+
+/// Prepares a read-only connection. A command that only reads never upgrades a file, so temporary objects substitute for what
+/// schema 5 lacks.
+///
+/// # Errors
+/// Those of [`outdated`].
+pub fn prepare_to_read(conn: &Connection, path: &Path) -> Result<()> {
+    if outdated(conn, path)? != Some(SCHEMA_1B53C8F) {
+        return Ok(());
+    }
+    let mut sql = String::from("PRAGMA query_only = OFF;");
+    for columns in missing_columns(conn)?.chunk_by(|a, b| a.table == b.table) {
+        let defaults: String =
+            columns.iter().map(|column| format!(", {} AS {}", column.default, column.name)).collect();
+        sql += &format!("CREATE TEMP VIEW {0} AS SELECT *{defaults} FROM main.{0};", columns[0].table);
+    }
+    if schema::stored_sql(conn, WAITING)?.is_none() {
+        // The table and its indexes. AUTOINCREMENT would create a temporary `sqlite_sequence` that hides the real one.
+        for object in ddl::objects().filter(|object| object.sql.contains(WAITING)) {
+            sql += &format!(
+                "{};",
+                object.sql.replacen(object.name, &format!("temp.{}", object.name), 1).replace(" AUTOINCREMENT", "")
+            );
+        }
+    }
+    conn.execute_batch(&(sql + "PRAGMA query_only = ON")).step("read a database of schema version 5")
+}
+
+/// Rewrites the times of unpublished events, which earlier releases stored as the application wrote them.
+fn normalize_times(tx: &Transaction<'_>) -> Result<()> {
+    const UPDATE: &str = "UPDATE outbox_events SET created_at = ?2, available_at = ?3 WHERE seq = ?1";
+    // One query per status, so that each uses its partial index instead of scanning the published rows.
+    for status in ["pending", "failed"] {
+        let select = format!("SELECT seq, created_at, available_at FROM outbox_events WHERE status = '{status}'");
+        let mut changes = Vec::new();
+        let mut statement = tx.prepare(&select).step(STEP)?;
+        let mut found = statement.query([]).step(STEP)?;
+        while let Some(row) = found.next().step(STEP)? {
+            let (created, available) = (rows::text(row, 1).step(STEP)?, rows::text(row, 2).step(STEP)?);
+            let new_created = time::normalize(&created).unwrap_or_else(|| created.to_string());
+            // Both releases treat an unreadable `available_at` as due.
+            let new_available = time::normalize(&available).unwrap_or_else(|| new_created.clone());
+            if new_created != created || new_available != available {
+                changes.push((row.get::<_, i64>(0).step(STEP)?, new_created, new_available));
+            }
+        }
+        for change in changes {
+            tx.execute_cached(UPDATE, change).step(STEP)?;
+        }
+    }
+    Ok(())
+}
+
+/// `apply = "assets"` compares an event with the last version from the same source. Schema 5 did not record that: it compared
+/// with the asset's row. Without this entry, which counts for every source, retrying an old dead letter would overwrite a newer
+/// state.
+fn keep_asset_versions(tx: &Transaction<'_>) -> Result<()> {
+    const COPY: &str = "INSERT OR IGNORE INTO outboxd_asset_versions (asset_id, source, version)
+        SELECT asset_id, x'', version FROM assets";
+    let has_consumed = tx.exists("SELECT 1 FROM outboxd_inbox_position", []).step(STEP)?;
+    // An error means that the table `assets` is the application's own.
+    if !has_consumed || !schema::has_assets(tx).unwrap_or(false) {
+        return Ok(());
+    }
+    if schema::stored_sql(tx, ddl::ASSET_VERSIONS.name)?.is_none() {
+        tx.execute_batch(ddl::ASSET_VERSIONS.sql).step(STEP)?;
+    }
+    tx.execute(COPY, []).map(drop).step(STEP)
+}
+
+/// Saves a backup for a downgrade, unless it would take more than half of the free space: the application needs the
+/// disk too, and the upgrade is atomic without a backup.
+fn save_backup(path: &Path, version: i64) -> Result<PathBuf> {
+    let copy = error::upgrade_backup_path(path, version);
+    let size = std::fs::metadata(path).map_or(0, |meta| meta.len());
+    let free = rustix::fs::statvfs(path).map_or(0, |s| s.f_bavail.saturating_mul(s.f_frsize));
+    if free / 2 < size {
+        return Err(StoreError::Refused(format!("it needs {size} bytes, and {free} are free")));
+    }
+    // A backup from an upgrade that was undone lacks what was written since, so it is replaced.
+    let new = connection::sidecar(&copy, ".new");
+    let _ = std::fs::remove_file(&new);
+    backup::backup(path, &new)?;
+    let layout = schema::inspect(&connection::open(&new, Access::Read, &ConnectionSettings::default())?.conn)?;
+    if layout != (SchemaLayout::Ours { version }) {
+        let _ = std::fs::remove_file(&new);
+        return Err(StoreError::Refused("another process upgraded the database first".into()));
+    }
+    std::fs::rename(&new, &copy)
+        .map_err(|e| StoreError::Refused(format!("cannot rename the backup to {}: {e}", copy.display())))?;
+    Ok(copy)
+}

@@ -1,0 +1,312 @@
+//! The send side of [`AggregateQueues`]: builds requests from the rows of one aggregate and applies their results.
+//!
+//! The `send` module may then merge [`RequestKind::Batchable`] requests of several aggregates into one batch.
+
+use crate::publisher::queues::{
+    AggregateKey, AggregateQueue, AggregateQueues, BlockState, InFlightRequest, LeasedEvent, LeasedEvents, LookupState,
+    Millis, QUARANTINE_CRASHES, RequestId, RequestKind, RequestOptions, Seq, pop_due,
+};
+
+impl AggregateQueue {
+    /// Returns whether a row may be part of an atomic batch. In-doubt events are excluded, so that another crash can be
+    /// attributed to a specific event.
+    fn may_batch(&self, row: &LeasedEvent) -> bool {
+        row.event.in_doubt.is_none() && row.event.seq > self.unbatched_until
+    }
+}
+
+impl AggregateQueues {
+    /// Unblocks the queues whose retry delay has expired.
+    pub fn unblock_due(&mut self, now: Millis) {
+        while let Some(key) = pop_due(&mut self.retry_deadlines, now) {
+            self.unblock(&key);
+            self.reschedule(&key);
+        }
+    }
+
+    /// Starts the next request, with at most `room` messages. Its queue sends nothing else until the request finishes.
+    ///
+    /// A row that needs a lookup is not sent. It is looked up together with the in-doubt rows that follow it, since one
+    /// scan of the stream covers them all and a lookup cannot trigger the crash that sending might.
+    pub fn next_request(
+        &mut self,
+        now: Millis,
+        room: usize,
+        options: RequestOptions,
+    ) -> Option<(RequestId, &InFlightRequest)> {
+        if room == 0 || self.exclusive_in_flight {
+            return None;
+        }
+        let key = self.next_sendable()?;
+        self.start_request(key, now, room, options)
+    }
+
+    /// Like [`AggregateQueues::next_request`], but starts only lookups. Used while nothing may be sent.
+    pub fn next_lookup(
+        &mut self,
+        now: Millis,
+        room: usize,
+        options: RequestOptions,
+    ) -> Option<(RequestId, &InFlightRequest)> {
+        if room == 0 || self.exclusive_in_flight {
+            return None;
+        }
+        let in_doubt = |queue: &AggregateQueue| {
+            queue.may_send() && queue.ready.front().is_some_and(|row| options.needs_lookup(row, now))
+        };
+        let position = self.send_order.iter().position(|key| self.queues.get(key).is_some_and(in_doubt))?;
+        let key = self.send_order.remove(position)?;
+        self.queues.get_mut(&key)?.in_send_order = false;
+        self.start_request(key, now, room, options)
+    }
+
+    fn start_request(
+        &mut self,
+        key: AggregateKey,
+        now: Millis,
+        room: usize,
+        options: RequestOptions,
+    ) -> Option<(RequestId, &InFlightRequest)> {
+        let queue = self.queues.get_mut(&key)?;
+        let head = queue.ready.front()?;
+        let kind = if options.needs_lookup(head, now) {
+            RequestKind::Lookup
+        } else if head.event.crashes >= QUARANTINE_CRASHES {
+            RequestKind::Exclusive
+        } else if queue.may_batch(head) {
+            RequestKind::Batchable
+        } else {
+            RequestKind::Unbatched
+        };
+        if kind == RequestKind::Exclusive && self.in_flight > 0 {
+            queue.in_send_order = true;
+            self.send_order.push_front(key);
+            return None;
+        }
+        let (max_rows, max_bytes) = match kind {
+            // One scan covers all rows, so the batch limits do not apply.
+            RequestKind::Lookup => (room, usize::MAX),
+            RequestKind::Batchable => (options.max_messages.min(room), options.max_bytes),
+            RequestKind::Unbatched | RequestKind::Exclusive => (1, options.max_bytes),
+        };
+        let is_lookup = kind == RequestKind::Lookup;
+        let (mut rows, mut bytes) = (LeasedEvents::new(), 0);
+        while let Some(row) = queue.ready.front() {
+            bytes += row.event.approx_size();
+            let has_room = rows.len() < max_rows && bytes <= max_bytes;
+            let may_join = options.needs_lookup(row, now) == is_lookup && (is_lookup || queue.may_batch(row));
+            let is_head = rows.is_empty();
+            if !(is_head || has_room && may_join && queue.allows(row.event.seq)) {
+                break;
+            }
+            rows.extend(queue.ready.pop_front());
+        }
+        queue.has_request_in_flight = true;
+        self.ready_rows -= rows.len();
+        self.in_flight += rows.len();
+        self.exclusive_in_flight = kind == RequestKind::Exclusive;
+        let request_id =
+            self.requests.insert(InFlightRequest { key, rows, sent_at: now, generation: options.generation, kind });
+        Some((request_id, self.requests.get(request_id)?))
+    }
+
+    /// Returns the number of queues that are ready or in flight, which is how many messages can be pipelined.
+    pub fn active_queues(&self) -> usize {
+        self.send_order.len() + self.requests.len()
+    }
+
+    /// Pops the next queue that may send, skipping those that were blocked after they became ready.
+    fn next_sendable(&mut self) -> Option<AggregateKey> {
+        loop {
+            let key = self.send_order.pop_front()?;
+            let Some(queue) = self.queues.get_mut(&key) else { continue };
+            queue.in_send_order = false;
+            if queue.may_send() {
+                return Some(key);
+            }
+        }
+    }
+
+    /// Truncates a request to its first `keep` rows, at least one, and returns the others to their queue.
+    pub fn truncate_request(&mut self, request_id: RequestId, keep: usize) {
+        let Some(request) = self.requests.get_mut(request_id) else { return };
+        let excess = request.rows.drain(keep.max(1).min(request.rows.len())..);
+        self.in_flight -= excess.len();
+        self.ready_rows += excess.len();
+        if let Some(queue) = self.queues.get_mut(&request.key) {
+            for row in excess.rev() {
+                queue.ready.push_front(row);
+            }
+        }
+    }
+
+    /// Returns the in-flight request with this ID.
+    pub fn request(&self, request_id: RequestId) -> Option<&InFlightRequest> {
+        self.requests.get(request_id)
+    }
+
+    /// Removes a request whose result is known. The caller must pass each of its rows, earliest first, to one of the
+    /// methods below.
+    pub fn finish_request(&mut self, request_id: RequestId) -> Option<InFlightRequest> {
+        let request = self.requests.remove(request_id)?;
+        self.in_flight -= request.rows.len();
+        self.bytes -= request.rows.iter().map(|row| row.event.approx_size()).sum::<usize>();
+        if request.kind == RequestKind::Exclusive {
+            self.exclusive_in_flight = false;
+        }
+        if let Some(queue) = self.queues.get_mut(&request.key) {
+            queue.has_request_in_flight = false;
+        }
+        Some(request)
+    }
+
+    /// Records that `rows` rows of a queue are stored and that their updates are about to be written.
+    pub fn mark_published(&mut self, key: &AggregateKey, rows: usize) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.unrecorded += rows;
+            // The queue may still be parked on a later, oversized row.
+            if !matches!(queue.block, BlockState::Until { parked: true, .. }) {
+                self.park_history.remove(key);
+            }
+        }
+        self.reschedule(key);
+    }
+
+    /// Returns rows to the front of their queue, to be resent in this order.
+    pub fn requeue(&mut self, key: &AggregateKey, rows: LeasedEvents) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            for row in rows.into_iter().rev() {
+                self.ready_rows += 1;
+                self.bytes += row.event.approx_size();
+                queue.ready.push_front(row);
+            }
+        }
+        self.reschedule(key);
+    }
+
+    /// Makes a queue send its events individually up to the row `until`.
+    pub fn disable_batching(&mut self, key: &AggregateKey, until: Seq) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.unbatched_until = until;
+        }
+    }
+
+    /// Blocks a queue until `due`, when its head is retried. Returns the rows that the caller must release.
+    pub fn mark_for_retry(&mut self, key: &AggregateKey, head: Seq, due: Millis) -> Vec<LeasedEvent> {
+        let to_release = self.evict_ready_rows(key, &[head]);
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.unrecorded += 1;
+        }
+        self.park_history.remove(key);
+        self.block(key, Seq::MIN, due, false);
+        // `mark_recorded` starts the timer, because the row must be read again with its new attempt count.
+        to_release
+    }
+
+    /// Records that the head of a queue has failed permanently. Returns the rows that the caller must release.
+    pub fn mark_failed(&mut self, key: &AggregateKey, head: Seq, now: Millis) -> Vec<LeasedEvent> {
+        let hold = self.ordered && self.block_on_failure;
+        let to_release = if hold { self.evict_ready_rows(key, &[]) } else { Vec::new() };
+        self.unblock(key);
+        let Some(queue) = self.queues.get_mut(key) else { return to_release };
+        queue.unrecorded += 1;
+        if hold {
+            queue.block = BlockState::BehindFailed;
+            queue.overflow = false;
+            // Scheduled rows that became due late precede the head, so it does not block them.
+            for seq in std::mem::take(&mut queue.deferred).range(..head) {
+                self.schedule(*seq, now);
+            }
+        }
+        self.reschedule(key);
+        to_release
+    }
+
+    /// Parks a queue until `due`, because the subject of `rows` was rejected or not answered.
+    ///
+    /// Returns the rows that the caller must release: `rows` and all other leased rows of the queue. Those in doubt
+    /// count as unrecorded, because they must not be read again until the database has marked them as in doubt.
+    pub fn park(
+        &mut self,
+        key: &AggregateKey,
+        rows: LeasedEvents,
+        due: Millis,
+        now: Millis,
+        reason: &str,
+    ) -> Vec<LeasedEvent> {
+        let seqs: Vec<Seq> = rows.iter().map(|row| row.event.seq).collect();
+        let mut to_release = rows.into_vec();
+        to_release.extend(self.evict_ready_rows(key, &seqs));
+        let in_doubt_rows = to_release.iter().filter(|row| row.in_doubt_since.is_some()).count();
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.unrecorded += in_doubt_rows;
+        }
+        self.record_park(key, now, reason.to_owned());
+        self.block(key, Seq::MIN, due, true);
+        if in_doubt_rows == 0 {
+            self.start_block_timer(key);
+        }
+        self.reschedule(key);
+        to_release
+    }
+
+    /// Unparks up to `limit` queues that are due at or before `until`, earliest first.
+    pub fn unpark(&mut self, until: Millis, limit: usize) {
+        for _ in 0..limit {
+            let Some(key) = pop_due(&mut self.parked, until) else { break };
+            self.unblock(&key);
+            self.reschedule(&key);
+        }
+    }
+
+    /// Unparks all queues.
+    pub fn unpark_all(&mut self) {
+        self.unpark(Millis::MAX, usize::MAX);
+        for queue in self.queues.values_mut() {
+            if let BlockState::Until { parked: true, due, .. } = &mut queue.block {
+                // Its in-doubt rows are still being recorded. Make it due as soon as they are.
+                *due = 0;
+            }
+        }
+    }
+
+    /// Records that the updates of `rows` rows of a queue are committed.
+    pub fn mark_recorded(&mut self, key: &AggregateKey, rows: usize) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.unrecorded = queue.unrecorded.saturating_sub(rows);
+            if queue.unrecorded == 0 {
+                self.start_block_timer(key);
+            }
+        }
+        self.reschedule(key);
+    }
+
+    /// Removes all leased rows that are not in flight, for a drain, a pause or an outage.
+    ///
+    /// Returns the in-doubt rows and the unsent rows. Rows with [`LeasedEvent::in_doubt_since`] count as unrecorded, as
+    /// in [`AggregateQueues::park`].
+    pub fn release_all(&mut self) -> (Vec<LeasedEvent>, Vec<LeasedEvent>) {
+        let (mut in_doubt, mut unsent) = (Vec::new(), Vec::new());
+        let non_empty = self.queues.iter().filter(|(_, queue)| !queue.ready.is_empty());
+        let mut keys: Vec<AggregateKey> = non_empty.map(|(key, _)| key.clone()).collect();
+        // The map's iteration order differs between processes, and the effects must be deterministic.
+        keys.sort_unstable();
+        for key in keys {
+            let rows = self.evict_ready_rows(&key, &[]);
+            let in_doubt_rows = rows.iter().filter(|row| row.in_doubt_since.is_some()).count();
+            if in_doubt_rows > 0 {
+                // Block the queue until its in-doubt rows are recorded.
+                self.block(&key, Seq::MIN, 0, false);
+                if let Some(queue) = self.queues.get_mut(&key) {
+                    queue.unrecorded += in_doubt_rows;
+                }
+            }
+            for row in rows {
+                let is_in_doubt = row.in_doubt_since.is_some() || row.lookup == LookupState::Needed;
+                if is_in_doubt { in_doubt.push(row) } else { unsent.push(row) }
+            }
+            self.reschedule(&key);
+        }
+        (in_doubt, unsent)
+    }
+}

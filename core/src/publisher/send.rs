@@ -1,0 +1,297 @@
+//! Fills the send window with requests from the aggregate queues.
+//!
+//! A request holds the next events of one aggregate, usually just one. Atomic batches are used in two cases:
+//!
+//! - An *aggregate batch* is a single request with many events. It is used when too few aggregates are active for
+//!   pipelining to keep the broker busy.
+//! - A *shared batch* merges the requests of several aggregates. It is used when the [`BatchTuner`] finds that the
+//!   broker stores batches faster than individual messages.
+//!
+//! Both preserve ordering, because a batch is stored completely and in order or not at all. The members of a shared
+//! batch keep their own request IDs, and each receives its part of the batch's result.
+//!
+//! [`BatchTuner`]: crate::publisher::batch_tuner::BatchTuner
+
+use foldhash::HashMap;
+
+use crate::event::Millis;
+use crate::jetstream::message;
+use crate::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCapabilities};
+use crate::limits;
+use crate::outbox::lease::InDoubtRow;
+use crate::publisher::next_action::{ErrorClass, NextAction, PublishResult, RowUpdate, sanitize_reason};
+use crate::publisher::queues::{AggregateQueues, LeasedEvent, RequestId, RequestKind, RequestOptions};
+use crate::publisher::settings::millis;
+use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
+use crate::publisher::telemetry::{FailureCause, TelemetryEvent};
+
+/// The maximum number of aggregate batches that a publisher starts at once. A stream accepts 50 concurrent batches.
+const MAX_AGGREGATE_BATCHES: usize = 16;
+/// The number of active aggregates from which pipelining alone keeps the broker busy (docs/design.md). Aggregate batches
+/// are used only below it, since they add three `Nats-Batch-*` headers to every message.
+const PIPELINING_THRESHOLD: usize = 24;
+/// The minimum length of an aggregate batch. A batch has a high fixed cost: about 18 ms for 50 messages and 19 ms for
+/// 200, against 0.11 ms for an individual message (docs/design.md).
+pub(super) const MIN_AGGREGATE_BATCH: usize = 128;
+/// The minimum length of a shared batch. The server creates files for every batch, so shorter ones do not pay off.
+const MIN_SHARED_BATCH: usize = 32;
+
+/// Returns whether a request has several messages but too few for an aggregate batch. Unless it joins a shared batch,
+/// only its first message is sent.
+fn is_undersized_batch(messages: usize) -> bool {
+    (2..MIN_AGGREGATE_BATCH).contains(&messages)
+}
+
+/// The shared batches in flight.
+#[derive(Debug, Default)]
+pub(super) struct SharedBatches {
+    /// The ID and message count of each member, in order. A batch is sent under the ID of its first member.
+    members: HashMap<RequestId, Vec<(RequestId, usize)>>,
+}
+
+impl SharedBatches {
+    /// Merges batchable requests into batches of at most `max_len` messages. Other requests are returned unchanged.
+    fn merge(
+        &mut self,
+        requests: Vec<PublishRequest>,
+        max_len: usize,
+        queues: &mut AggregateQueues,
+    ) -> Vec<PublishRequest> {
+        let (mut merged, mut current, mut length) = (Vec::new(), Vec::new(), 0);
+        for request in requests {
+            if queues.request(request.request_id).is_none_or(|in_flight| in_flight.kind != RequestKind::Batchable) {
+                merged.push(request);
+                continue;
+            }
+            if length + request.messages.len() > max_len {
+                merged.extend(self.finish_batch(std::mem::take(&mut current), length, queues));
+                length = 0;
+            }
+            length += request.messages.len();
+            current.push(request);
+        }
+        merged.extend(self.finish_batch(current, length, queues));
+        merged
+    }
+
+    /// Turns `requests`, with `length` messages in total, into one batch, or into single messages if there are too few.
+    fn finish_batch(
+        &mut self,
+        mut requests: Vec<PublishRequest>,
+        length: usize,
+        queues: &mut AggregateQueues,
+    ) -> Vec<PublishRequest> {
+        if length < MIN_SHARED_BATCH {
+            for request in requests.iter_mut().filter(|request| is_undersized_batch(request.messages.len())) {
+                queues.truncate_request(request.request_id, 1);
+                request.messages.truncate(1);
+            }
+            return requests;
+        }
+        let members: Vec<_> = requests.iter().map(|request| (request.request_id, request.messages.len())).collect();
+        let Some((request_id, _)) = members.first().copied() else { return requests };
+        self.members.insert(request_id, members);
+        vec![PublishRequest {
+            request_id,
+            messages: requests.into_iter().flat_map(|request| request.messages).collect(),
+        }]
+    }
+
+    /// Removes and returns the members of a shared batch. Returns `None` for an ordinary request.
+    pub(super) fn take_members(&mut self, request_id: RequestId) -> Option<Vec<(RequestId, usize)>> {
+        self.members.remove(&request_id)
+    }
+}
+
+/// Derives the result of each member from the result of its shared batch.
+pub(super) fn split_batch_result(
+    members: &[(RequestId, usize)],
+    result: &PublishResult,
+) -> Vec<(RequestId, PublishResult)> {
+    let mut remaining: usize = members.iter().map(|(_, length)| length).sum();
+    let member_result = |(request_id, length): &(RequestId, usize)| {
+        remaining -= length;
+        let result = match result {
+            PublishResult::Stored { stream_seq, duplicate } => {
+                PublishResult::Stored { stream_seq: stream_seq.saturating_sub(remaining as u64), duplicate: *duplicate }
+            }
+            // The broker does not identify the offending message. Sending them individually will.
+            PublishResult::Collision { .. }
+            | PublishResult::Rejected { class: ErrorClass::Subject | ErrorClass::Event | ErrorClass::Other, .. }
+            | PublishResult::BatchRejected => PublishResult::BatchRejected,
+            PublishResult::NotSent
+            | PublishResult::Unknown { .. }
+            | PublishResult::Rejected { class: ErrorClass::Outage | ErrorClass::Forbidden, .. } => result.clone(),
+        };
+        (*request_id, result)
+    };
+    members.iter().map(member_result).collect()
+}
+
+impl PublisherStateMachine {
+    /// Sends requests and lookups while the window has room.
+    pub(super) fn fill_window(&mut self, capabilities: &StreamCapabilities, cx: &mut StepContext<'_>) {
+        // A stalled publisher sends a single event as a probe, whose ack ends the stall. Lookups are harmless, so they
+        // continue.
+        let stalled = self.health.is_stalled();
+        let window = (limits::PUBLISH_WINDOW / self.partitioning.publishers.max(1)).max(1);
+        let lookup_after = Millis::try_from(capabilities.duplicate_window.as_millis() / 2).unwrap_or(Millis::MAX);
+        let few_aggregates = self.queues.active_queues() < PIPELINING_THRESHOLD;
+        let max_in_flight =
+            if self.batch_tuner.is_unmeasured() && !few_aggregates { window.min(MIN_AGGREGATE_BATCH) } else { window };
+        let rate = self.settings.max_rate;
+        let (burst_events, burst_bytes) = rate.burst(self.partitioning);
+        let share_batches =
+            self.batch_tuner.shares_batches() && capabilities.atomic_batches && !stalled && rate.is_unlimited();
+        let max_batch_len =
+            self.batch_tuner.max_batch_len(millis(self.settings.ack_wait) / 2, cx.now).max(MIN_SHARED_BATCH);
+        // Other requests in flight delay a batch's ack, which would make the tuner shorten the next batch further.
+        let max_in_flight =
+            if share_batches || few_aggregates { max_in_flight.min(max_batch_len) } else { max_in_flight };
+        let (mut requests, mut aggregate_batches) = (Vec::new(), 0);
+        let (mut groups, mut lookups) = (Vec::new(), Vec::new());
+        loop {
+            let room = max_in_flight.saturating_sub(self.queues.in_flight());
+            let batch_aggregate = few_aggregates
+                && capabilities.atomic_batches
+                && aggregate_batches < MAX_AGGREGATE_BATCHES
+                && room.min(max_batch_len) >= MIN_AGGREGATE_BATCH
+                && !stalled;
+            let options = RequestOptions {
+                max_messages: if batch_aggregate || share_batches {
+                    max_batch_len.min(capabilities.max_batch).min(burst_events)
+                } else {
+                    1
+                },
+                max_bytes: self.settings.batch_bytes.min(burst_bytes),
+                lookup_after,
+                generation: self.stream.generation(),
+            };
+            let may_send = (!stalled || requests.is_empty()) && self.rate_limiter.blocked_until(cx.now).is_none();
+            let next = if may_send {
+                self.queues.next_request(cx.now, room, options)
+            } else {
+                self.queues.next_lookup(cx.now, room, options)
+            };
+            let Some((request_id, in_flight)) = next else { break };
+            if in_flight.kind == RequestKind::Lookup {
+                groups.push((request_id, in_flight.rows.len()));
+                self.push_lookups(request_id, &mut lookups);
+                continue;
+            }
+            let is_alone = in_flight.kind == RequestKind::Exclusive;
+            if is_alone && let Some(LeasedEvent { event, .. }) = in_flight.rows.first() {
+                let (seq, event_id, crashes) = (event.seq, event.event_id.clone(), event.crashes);
+                cx.emit(TelemetryEvent::SentAlone { seq, event_id, crashes });
+            }
+            if !share_batches && is_undersized_batch(in_flight.rows.len()) {
+                self.queues.truncate_request(request_id, 1);
+            }
+            if let Some(request) = self.build_request(request_id, cx) {
+                aggregate_batches += usize::from(request.messages.len() > 1);
+                self.rate_limiter.consume(&request.messages, rate, self.partitioning, cx.now);
+                requests.push(request);
+            }
+        }
+        if share_batches {
+            requests = self.batches.merge(requests, capabilities.max_batch, &mut self.queues);
+        }
+        if !requests.is_empty() {
+            cx.push(PublisherEffect::Publish { generation: self.stream.generation(), requests });
+        }
+        if !lookups.is_empty() {
+            cx.push(PublisherEffect::LookUp { groups, lookups });
+        }
+    }
+
+    /// Encodes the messages of a request.
+    ///
+    /// If the first event can never be sent, it fails here. If a later one cannot, the request ends before it.
+    fn build_request(&mut self, request_id: RequestId, cx: &mut StepContext<'_>) -> Option<PublishRequest> {
+        let in_flight = self.queues.request(request_id)?;
+        let mut messages = Messages::with_capacity(in_flight.rows.len());
+        for row in &in_flight.rows {
+            match message::build_message(
+                &row.event,
+                &self.settings.source,
+                &self.settings.template,
+                self.settings.format,
+            ) {
+                Ok(message) => messages.push(message),
+                Err(error) if messages.is_empty() => {
+                    self.queues.truncate_request(request_id, 1);
+                    self.fail_head(request_id, &error.to_string(), cx);
+                    return None;
+                }
+                Err(_) => {
+                    self.queues.truncate_request(request_id, messages.len());
+                    break;
+                }
+            }
+        }
+        Some(PublishRequest { request_id, messages })
+    }
+
+    /// Fails the only event of a request that was never sent.
+    fn fail_head(&mut self, request_id: RequestId, error: &str, cx: &mut StepContext<'_>) {
+        let Some(in_flight) = self.queues.finish_request(request_id) else { return };
+        let Some(row) = in_flight.rows.first() else { return };
+        let (seq, event_id) = (row.event.seq, row.event.event_id.clone());
+        cx.emit(TelemetryEvent::EventFailed {
+            seq,
+            event_id,
+            reason: error.to_owned(),
+            cause: FailureCause::InvalidEvent,
+        });
+        let update = RowUpdate::Failed { reason: sanitize_reason(error) };
+        cx.emit(TelemetryEvent::ActionChosen { seq, action: NextAction::Record(update.clone()) });
+        self.update_head(&in_flight.key, row, update, cx.now);
+        self.flush_results(cx);
+    }
+
+    /// Appends a lookup for each event of a request.
+    fn push_lookups(&self, request_id: RequestId, lookups: &mut Vec<LookupRequest>) {
+        let Some(in_flight) = self.queues.request(request_id) else { return };
+        for row in &in_flight.rows {
+            let InDoubtRow { lower_bound, stream_created, .. } = self.leases.in_doubt_record(row, &self.stream);
+            let (settings, event) = (&self.settings, row.event.payload.clone());
+            let (subjects, msg_id) =
+                (settings.possible_subjects(&row.event), message::msg_id_of(&row.event, &settings.source));
+            lookups.push(LookupRequest { subjects, msg_id, payload: event, lower_bound, stream_created });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::publisher::next_action::DuplicateStatus;
+
+    #[test]
+    fn batch_members_get_their_own_last_sequence() {
+        let stored = |stream_seq| PublishResult::Stored { stream_seq, duplicate: DuplicateStatus::New };
+        let results = split_batch_result(&[(7, 1), (9, 3), (8, 2)], &stored(106));
+        assert_eq!(results, [(7, stored(101)), (9, stored(104)), (8, stored(106))]);
+    }
+
+    #[test]
+    fn error_of_one_message_does_not_affect_other_members() {
+        let rejected = |class| PublishResult::Rejected { class, code: 1, detail: String::new() };
+        for result in [
+            rejected(ErrorClass::Event),
+            rejected(ErrorClass::Other),
+            rejected(ErrorClass::Subject),
+            PublishResult::Collision { stream_seq: 1, detail: String::new() },
+        ] {
+            assert_eq!(
+                split_batch_result(&[(1, 1), (2, 1)], &result)[1],
+                (2, PublishResult::BatchRejected),
+                "{result:?}"
+            );
+        }
+        assert_eq!(
+            split_batch_result(&[(1, 1), (2, 1)], &rejected(ErrorClass::Outage))[0],
+            (1, rejected(ErrorClass::Outage))
+        );
+    }
+}

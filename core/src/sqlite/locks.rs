@@ -1,0 +1,129 @@
+//! Finds the processes that hold SQLite's locks, for example to explain "database is locked" or a WAL that keeps
+//! growing.
+//!
+//! In WAL mode, SQLite's locks are POSIX locks on bytes of the -shm file, so `F_GETLK` reports their holders without
+//! taking a lock.
+
+use std::fs::File;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rustix::process::{Flock, FlockType, fcntl_getlk};
+
+use crate::sqlite::wal::index::{READ_MARKS, WalIndexHeader};
+use crate::sqlite::writes::policy::LockState;
+
+/// Offsets of the locks in the -shm file (sqlite.org/walformat.html, section 2.3.1), stable since SQLite 3.7.0.
+const WRITE_LOCK: u64 = 120;
+const CHECKPOINT_LOCK: u64 = 121;
+/// The locks of read marks 0 to 4, each of which pins a snapshot. Readers of mark 0 ignore the WAL and block
+/// checkpoints.
+const FIRST_READ_LOCK: u64 = 123;
+const READ_LOCKS: u64 = READ_MARKS as u64;
+/// The range of the database file that a WAL-mode connection keeps locked until it closes (sqlite.org/lockingv3.html).
+const SHARED_FIRST: u64 = 0x4000_0002;
+const SHARED_SIZE: u64 = 510;
+
+/// Returns a descriptor that stays open until the file is deleted: closing any descriptor of a file drops all POSIX locks that
+/// the process has on it, including SQLite's.
+pub(super) fn keep_open(path: &Path) -> Option<Arc<File>> {
+    static OPEN: Mutex<Vec<Arc<File>>> = Mutex::new(Vec::new());
+    let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+    open.retain(|file| !file.metadata().is_ok_and(|metadata| metadata.nlink() == 0));
+    let identity = std::fs::metadata(path).map(|identity| (identity.dev(), identity.ino())).ok()?;
+    if let Some(file) =
+        open.iter().find(|file| file.metadata().is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == identity))
+    {
+        return Some(file.clone());
+    }
+    let file = Arc::new(File::open(path).ok()?);
+    open.push(file.clone());
+    Some(file)
+}
+
+/// Returns whether another process has this WAL-mode database open. Takes no lock and is cheap enough to call before
+/// each transaction.
+pub fn is_open_elsewhere(database: &Path) -> bool {
+    LockInspector::new(database).conflicting_lock(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE).is_some()
+}
+
+/// Queries the locks that other processes hold on one file.
+#[derive(Clone, Debug)]
+pub struct LockInspector(Option<Arc<File>>);
+
+impl LockInspector {
+    /// Inspects `file`, which is usually the -shm. That file exists while any connection is open.
+    pub fn new(file: &Path) -> Self {
+        Self(keep_open(file))
+    }
+
+    /// Describes the other process that holds the write lock, such as `process 4711 (sqlite3)`.
+    pub fn writer(&self) -> Option<String> {
+        self.describe_holder(FlockType::ReadLock, WRITE_LOCK, 1)
+    }
+
+    /// Describes one of the other processes that hold a snapshot.
+    pub fn reader(&self) -> Option<String> {
+        self.describe_holder(FlockType::WriteLock, FIRST_READ_LOCK, READ_LOCKS)
+    }
+
+    /// Describes another process that has the database open. The inspected file must be the database, not its -shm.
+    pub fn connected_process(&self) -> Option<String> {
+        self.describe_holder(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE)
+    }
+
+    /// Returns whether another process holds the write lock.
+    pub fn is_writing(&self) -> bool {
+        self.conflicting_lock(FlockType::ReadLock, WRITE_LOCK, 1).is_some()
+    }
+
+    /// Returns whether another process holds the write lock or is running a checkpoint.
+    pub fn is_writing_or_checkpointing(&self) -> bool {
+        self.conflicting_lock(FlockType::ReadLock, WRITE_LOCK, CHECKPOINT_LOCK - WRITE_LOCK + 1).is_some()
+    }
+
+    /// Returns the header of the WAL index, or that of an empty WAL if it cannot be read.
+    pub fn header(&self) -> WalIndexHeader {
+        let mut bytes = [0; WalIndexHeader::SIZE];
+        let is_read = self.0.as_ref().is_some_and(|file| file.read_exact_at(&mut bytes, 0).is_ok());
+        if is_read { WalIndexHeader::parse(&bytes) } else { WalIndexHeader::default() }
+    }
+
+    /// Returns which snapshots other processes are reading, and whether one of them is writing.
+    pub fn locks(&self) -> LockState {
+        let mut held = [false; READ_MARKS];
+        if self.conflicting_lock(FlockType::WriteLock, FIRST_READ_LOCK, READ_LOCKS).is_some() {
+            // An exclusive lock on a mark belongs to a checkpoint, not to a reader.
+            let is_shared = |lock: Flock| lock.typ == FlockType::ReadLock;
+            held = std::array::from_fn(|mark| {
+                self.conflicting_lock(FlockType::WriteLock, FIRST_READ_LOCK + mark as u64, 1).is_some_and(is_shared)
+            });
+        }
+        let header = self.header();
+        let mut locks = LockState { snapshot: header.commits, is_writing: self.is_writing(), ..LockState::default() };
+        for mark in (0..READ_MARKS).filter(|mark| held[*mark]) {
+            *(if header.is_current(mark) { &mut locks.current } else { &mut locks.stale }) |= 1 << mark;
+        }
+        locks
+    }
+
+    fn conflicting_lock(&self, kind: FlockType, start: u64, length: u64) -> Option<Flock> {
+        let mut lock = Flock::from(kind);
+        (lock.start, lock.length) = (start, length);
+        fcntl_getlk(&**self.0.as_ref()?, &lock).ok()?
+    }
+
+    fn describe_holder(&self, kind: FlockType, start: u64, length: u64) -> Option<String> {
+        // The kernel reports no PID for a process in another PID namespace.
+        let Some(pid) = self.conflicting_lock(kind, start, length)?.pid else {
+            return Some("a process in another container".into());
+        };
+        let pid = pid.as_raw_nonzero();
+        // The systemd sandbox hides the names of other users' processes.
+        Some(match std::fs::read_to_string(format!("/proc/{pid}/comm")) {
+            Ok(name) => format!("process {pid} ({})", name.trim()),
+            Err(_) => format!("process {pid}"),
+        })
+    }
+}

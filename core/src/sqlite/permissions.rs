@@ -1,0 +1,167 @@
+//! File ownership and permissions of a database.
+//!
+//! Files that belong to a database are created for the same users as the database itself.
+//!
+//! SQLite reports "attempt to write a readonly database" for many causes: a -wal file left by an administrator's shell,
+//! a directory that is not writable, a read-only mount. [`diagnose_permissions`] names the file, its owner and the
+//! command that fixes it. It uses only stat(2) and access(2), because closing a descriptor would drop SQLite's locks on
+//! the file.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::Path;
+
+use rustix::fs::Access;
+use rustix::io::Errno;
+
+use crate::sqlite::accounts::{Accounts, SystemAccounts};
+use crate::sqlite::connection::{parent_dir, sidecar};
+
+/// Sets the owner, group and mode of an open file. Uses the descriptor because the path may have been replaced.
+///
+/// Only root can change the owner. If the group cannot be set either, the file becomes private, so that another group
+/// does not gain access.
+pub(crate) fn set_ownership(file: &File, (uid, gid): (u32, u32), mode: u32) -> io::Result<()> {
+    let before = file.metadata()?;
+    if (before.uid(), before.gid()) != (uid, gid) && fchown(file, Some(uid), Some(gid)).is_err() && before.gid() != gid
+    {
+        // A member of the group can still change the group alone.
+        let _ = fchown(file, None, Some(gid));
+    }
+    let after = file.metadata()?;
+    let mode = if after.gid() == gid { mode } else { mode & 0o700 };
+    if after.mode() & 0o777 == mode { Ok(()) } else { file.set_permissions(std::fs::Permissions::from_mode(mode)) }
+}
+
+/// Creates an empty file for a backup, with the owner and permissions of `original`. On a file system without
+/// permissions, such as exFAT, the mount options decide instead.
+///
+/// # Errors
+/// Fails if the file exists or cannot be created.
+pub(crate) fn create_like(file: &Path, original: &Path) -> io::Result<()> {
+    let metadata = std::fs::metadata(original)?;
+    // The original may be read-only, but the copy has yet to be written.
+    match set_ownership(&create_private_file(file)?, (metadata.uid(), metadata.gid()), metadata.mode() & 0o777 | 0o600)
+    {
+        Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) => Ok(()),
+        other => other,
+    }
+}
+
+/// Creates an empty file for a new database, accessible to the current user and, if the directory is group-writable, to
+/// its group. If the current user is root, the directory's owner becomes the file's owner.
+///
+/// # Errors
+/// Fails if the file exists or cannot be created.
+pub(crate) fn create_database_file(file: &Path) -> io::Result<()> {
+    let dir = std::fs::metadata(parent_dir(file))?;
+    let created = create_private_file(file)?;
+    let creator = created.metadata()?.uid();
+    let owner = if creator == 0 { dir.uid() } else { creator };
+    match dir.mode() & 0o020 {
+        0 if owner == creator => Ok(()),
+        0 => set_ownership(&created, (owner, dir.gid()), 0o600),
+        _ => set_ownership(&created, (owner, dir.gid()), 0o660),
+    }
+}
+
+fn create_private_file(file: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(0o600).open(file)
+}
+
+/// Checks the database's directory, the database and its sidecar files, and explains the first one that this process
+/// cannot access as SQLite requires. Returns `None` if all are accessible.
+pub fn diagnose_permissions(database: &Path) -> Option<String> {
+    // A relative path would hide an inaccessible ancestor directory.
+    let database = &std::path::absolute(database).unwrap_or_else(|_| database.into());
+    let create_files = Access::WRITE_OK | Access::EXEC_OK;
+    let read_write = Access::READ_OK | Access::WRITE_OK;
+    explain_denial(
+        parent_dir(database),
+        create_files,
+        "write to this directory, where SQLite creates the -wal and -shm files",
+        None,
+    )
+    .or_else(|| explain_denial(database, read_write, "read and write it", None))
+    .or_else(|| {
+        let sidecars = ["-wal", "-shm"].map(|suffix| sidecar(database, suffix));
+        sidecars.iter().find_map(|file| explain_denial(file, read_write, "read and write it", Some(database)))
+    })
+}
+
+fn explain_denial(path: &Path, required: Access, action: &str, reference: Option<&Path>) -> Option<String> {
+    let errno = rustix::fs::access(path, required).err()?;
+    let shown = path.display();
+    match errno {
+        Errno::ROFS => Some(format!(
+            "{shown} is on a read-only file system; move the database to a writable location (in a container, a \
+             volume)"
+        )),
+        Errno::ACCESS | Errno::PERM => {
+            // If stat fails too, an ancestor directory is inaccessible.
+            let Ok(metadata) = std::fs::metadata(path) else {
+                return explain_denial(path.parent()?, Access::EXEC_OK, "enter it", None);
+            };
+            let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+            let user = format!("{} (uid {uid}, gid {gid})", SystemAccounts.user_name(uid));
+            let (owner, group) = (SystemAccounts.user_name(metadata.uid()), SystemAccounts.group_name(metadata.gid()));
+            let mode = metadata.mode() & 0o7777;
+            let ownership = format!("{shown} belongs to {owner}:{group} with mode {mode:04o}");
+            let fix = match reference {
+                Some(reference) => {
+                    let reference = reference.display();
+                    format!(
+                        "fix it with `chown --reference={reference} {shown} && chmod --reference={reference} {shown}`"
+                    )
+                }
+                None if mode == 0 => {
+                    "if systemd hides it, set `ProtectHome=no` and `ReadWritePaths=DIRECTORY` in a drop-in".into()
+                }
+                None if required == Access::EXEC_OK => format!("allow access with `chmod a+x {shown}`"),
+                None => format!(
+                    "make that user its owner, or assign it to one of the user's groups and run `chmod g+rwX \
+                     {shown}`, or run outboxd as its owner (in a container, with `--user`)"
+                ),
+            };
+            Some(format!("{ownership}, and {user} must be able to {action}; {fix}"))
+        }
+        // The file is missing or the cause is unknown, so the caller reports SQLite's own error.
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_databases_and_backups_inherit_permissions() {
+        let dir = tempfile::tempdir().unwrap();
+        let set = |path: &Path, mode| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
+        let mode = |path: &Path| std::fs::metadata(path).unwrap().mode() & 0o777;
+        for (dir_mode, expected) in [(0o700, 0o600), (0o755, 0o600), (0o2770, 0o660)] {
+            let parent = dir.path().join(format!("{dir_mode:o}"));
+            std::fs::create_dir(&parent).unwrap();
+            set(&parent, dir_mode);
+            let path = parent.join("a.db");
+            crate::schema::init(&path, "test", false).unwrap();
+            assert_eq!(mode(&path), expected, "directory mode {dir_mode:o}");
+            for file_mode in [0o600, 0o640, 0o664] {
+                set(&path, file_mode);
+                let copy = parent.join(format!("{file_mode:o}.db"));
+                crate::maintenance::backup::backup(&path, &copy).unwrap();
+                assert_eq!(mode(&copy), file_mode);
+            }
+        }
+    }
+
+    #[test]
+    fn accessible_or_missing_file_has_no_diagnosis() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        assert_eq!(diagnose_permissions(&path), None);
+        std::fs::write(&path, "").unwrap();
+        assert_eq!(diagnose_permissions(&path), None);
+    }
+}

@@ -1,0 +1,627 @@
+//! Tests that step the publisher state machine by hand, with a real database, a manual clock and scripted broker
+//! replies.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outboxd_core::backoff::{Backoff, Jitter};
+use outboxd_core::event::Millis;
+use outboxd_core::jetstream::message::BodyFormat;
+use outboxd_core::jetstream::subject::SubjectTemplate;
+use outboxd_core::jetstream::types::{
+    ConnectionState, LookupResponse, LookupResult, PublishCompletion, PublishRequest, StreamCapabilities,
+};
+use outboxd_core::outbox::generation::OutboxGeneration;
+use outboxd_core::outbox::lease::{self, Epoch};
+use outboxd_core::outbox::rows;
+use outboxd_core::publisher::jobs::NextWrite;
+use outboxd_core::publisher::next_action::{DuplicateStatus, ErrorClass, PublishResult, RetryPolicy};
+use outboxd_core::publisher::queues::RequestId;
+use outboxd_core::publisher::settings::{MaxRate, Partitioning, RelaySettings};
+use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
+use outboxd_core::schema;
+use outboxd_core::sqlite::connection::{self, Access};
+use outboxd_core::sqlite::error::{Result, StoreError};
+use rusqlite::{Connection, Transaction, TransactionBehavior};
+
+const T: Millis = 1_800_000_000_000;
+
+const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
+     schema_version, payload_json, created_at) VALUES (?1, 'asset', ?2, ?3, 'asset.made', 1, '{}', '2027-01-01 00:00:00')";
+
+struct Harness {
+    conn: Connection,
+    machine: PublisherStateMachine,
+    link: ConnectionState,
+    now: Millis,
+    /// How far the system clock has jumped backwards.
+    clock_jump: Millis,
+    last_ack: Millis,
+    /// If set, the application inserts an event of the first aggregate before each read. Holds its latest version.
+    busy: Option<i64>,
+    /// Whether a commit notification arrives during each read.
+    wakes: bool,
+    /// Whether renewals are left without a reply, as with a slow writer.
+    delays_renewals: bool,
+    /// If set, every write fails with this error.
+    write_error: Option<StoreError>,
+    /// Publish requests that have not been answered yet.
+    in_flight: Vec<PublishRequest>,
+    /// Effects that the harness does not perform itself.
+    unhandled: Vec<PublisherEffect>,
+    /// The hint of each write of results so far.
+    next_writes: Vec<NextWrite>,
+    /// All effects so far, as text.
+    trace: String,
+    _dir: tempfile::TempDir,
+}
+
+fn up(generation: u64) -> ConnectionState {
+    let capabilities = StreamCapabilities {
+        stream: "EVENTS".into(),
+        created: "then".into(),
+        last_seq: 0,
+        atomic_batches: false,
+        max_batch: 1,
+        max_message_bytes: 1 << 20,
+        duplicate_window: Duration::from_secs(120),
+        server_version: String::new(),
+        replicas: 1,
+    };
+    ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
+}
+
+fn rules() -> Arc<RelaySettings> {
+    let s = Duration::from_secs;
+    Arc::new(RelaySettings {
+        barrier: true,
+        source: "test".into(),
+        stream: "EVENTS".into(),
+        template: SubjectTemplate::parse("events.{aggregate_id}").unwrap(),
+        previous_templates: Vec::new(),
+        format: BodyFormat::Envelope,
+        ordered: true,
+        block_on_failure: true,
+        batch: 32,
+        batch_bytes: 1 << 20,
+        linger: Duration::ZERO,
+        max_rate: MaxRate::default(),
+        lease: s(30),
+        ack_wait: s(5),
+        retry: RetryPolicy {
+            backoff: Backoff::new(s(1), 2.0, s(60), Jitter::None).unwrap(),
+            max_attempts: 3,
+            min_failing_for: s(300),
+        },
+    })
+}
+
+fn write<T>(
+    conn: &mut Connection,
+    write_error: Option<&StoreError>,
+    job: impl FnOnce(&Transaction<'_>) -> Result<T>,
+) -> Result<T> {
+    if let Some(error) = write_error {
+        return Err(error.clone());
+    }
+    let tx = conn.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
+    let value = job(&tx)?;
+    tx.commit().unwrap();
+    Ok(value)
+}
+
+impl Harness {
+    /// Creates a database with `events` events, each of a different aggregate.
+    fn new(events: usize) -> Self {
+        Self::with_settings(rules(), events)
+    }
+
+    fn with_settings(settings: Arc<RelaySettings>, events: usize) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        schema::init(&path, "test", false).unwrap();
+        let mut conn = connection::open(&path, Access::Write, &connection::ConnectionSettings::default()).unwrap().conn;
+        let epoch: Epoch = write(&mut conn, None, |tx| lease::take_over(tx, false)).unwrap();
+        for event in 1..=events {
+            let id = format!("e{event}");
+            conn.execute(INSERT, (&id, &id, 1)).unwrap();
+        }
+        let machine = PublisherStateMachine::new(
+            0,
+            Partitioning { publishers: 1, batches_per_fetch: 1 },
+            epoch,
+            OutboxGeneration::read(&conn).unwrap(),
+            settings,
+            false,
+        );
+        Self {
+            conn,
+            machine,
+            link: up(1),
+            now: T,
+            clock_jump: 0,
+            last_ack: 0,
+            busy: None,
+            wakes: false,
+            delays_renewals: false,
+            write_error: None,
+            in_flight: Vec::new(),
+            unhandled: Vec::new(),
+            next_writes: Vec::new(),
+            trace: String::new(),
+            _dir: dir,
+        }
+    }
+
+    /// Feeds an input to the state machine and runs database jobs until none is left. Returns the number of writes.
+    fn feed(&mut self, input: PublisherInput) -> usize {
+        let (mut inputs, mut effects, mut reads, mut writes) = (VecDeque::from([input]), Vec::new(), 0, 0);
+        while let Some(input) = inputs.pop_front() {
+            let Self { now, clock_jump, last_ack, .. } = *self;
+            let monotonic = now + clock_jump;
+            let env = PublisherEnv {
+                now,
+                monotonic,
+                connection: &self.link,
+                last_ack,
+                max_rows_per_write: None,
+                tracing_enabled: false,
+            };
+            self.machine.step(input, &env, &mut || 0.5, &mut effects);
+            for effect in effects.drain(..) {
+                self.trace += &format!("{effect:?}\n");
+                let (conn, write_error) = (&mut self.conn, self.write_error.as_ref());
+                if matches!(effect, PublisherEffect::Read(_) | PublisherEffect::ReadAndLease(_)) {
+                    reads += 1;
+                    assert!(reads < 100, "the publisher keeps reading");
+                    inputs.extend(self.wakes.then_some(PublisherInput::Wake));
+                    if let Some(version) = &mut self.busy {
+                        *version += 1;
+                        conn.execute(INSERT, (format!("e1-{version}"), "e1", *version)).unwrap();
+                    }
+                }
+                let reply = match effect {
+                    PublisherEffect::Read(job) => {
+                        inputs.push_back(PublisherInput::RowsRead(job.run(conn)));
+                        continue;
+                    }
+                    PublisherEffect::ReadAndLease(job) => {
+                        PublisherInput::RowsReadAndLeased(write(conn, write_error, |tx| job.run(tx)))
+                    }
+                    PublisherEffect::ReadUnderOpenLease(job) => {
+                        inputs.push_back(PublisherInput::RowsReadAndLeased(job.run(conn)));
+                        continue;
+                    }
+                    PublisherEffect::Lease(job) => PublisherInput::Leased(write(conn, write_error, |tx| job.run(tx))),
+                    PublisherEffect::Renew(_) if self.delays_renewals => continue,
+                    PublisherEffect::Renew(job) => PublisherInput::Renewed(write(conn, write_error, |tx| job.run(tx))),
+                    PublisherEffect::RecordResults(job) => {
+                        self.next_writes.push(job.next_write);
+                        PublisherInput::ResultsRecorded(write(conn, write_error, |tx| job.run(tx)))
+                    }
+                    PublisherEffect::ReadAggregateKey(seq) => {
+                        PublisherInput::AggregateKeyRead(rows::read_key(conn, seq))
+                    }
+                    PublisherEffect::Release(job) => {
+                        PublisherInput::Released(write(conn, write_error, |tx| job.run(tx)))
+                    }
+                    PublisherEffect::Publish { requests, .. } => {
+                        self.in_flight.extend(requests);
+                        continue;
+                    }
+                    PublisherEffect::AdvanceLastAck(at) => {
+                        self.last_ack = self.last_ack.max(at);
+                        continue;
+                    }
+                    PublisherEffect::RewindLastAck(at) => {
+                        self.last_ack = self.last_ack.min(at);
+                        continue;
+                    }
+                    PublisherEffect::WakeAt(_) | PublisherEffect::Telemetry(_) | PublisherEffect::CheckStream => {
+                        continue;
+                    }
+                    other => {
+                        self.unhandled.push(other);
+                        continue;
+                    }
+                };
+                writes += 1;
+                assert!(writes < 100, "the publisher keeps writing: {reply:?}");
+                inputs.push_back(reply);
+            }
+        }
+        writes
+    }
+
+    /// Completes all requests in flight. Returns the number of writes that followed.
+    fn complete_all(&mut self, result: impl Fn(u64) -> PublishResult) -> usize {
+        let completion = |(request, seq): (PublishRequest, u64)| PublishCompletion {
+            request_id: request.request_id,
+            result: result(seq),
+            stream: "EVENTS".into(),
+        };
+        let completions = std::mem::take(&mut self.in_flight).into_iter().zip(1..).map(completion).collect();
+        self.feed(PublisherInput::PublishCompleted(completions))
+    }
+
+    /// Removes the first pending lookup and returns its groups.
+    fn take_lookup(&mut self) -> Option<Vec<(RequestId, usize)>> {
+        let is_lookup = |effect: &PublisherEffect| matches!(effect, PublisherEffect::LookUp { .. });
+        let at = self.unhandled.iter().position(is_lookup)?;
+        if let PublisherEffect::LookUp { groups, .. } = self.unhandled.remove(at) { Some(groups) } else { None }
+    }
+
+    fn count(&self, rows: &str) -> i64 {
+        self.conn.query_row(&format!("SELECT count(*) FROM {rows}"), [], |row| row.get(0)).unwrap()
+    }
+}
+
+fn stored(stream_seq: u64) -> PublishResult {
+    PublishResult::Stored { stream_seq, duplicate: DuplicateStatus::New }
+}
+
+fn no_ack(_: u64) -> PublishResult {
+    PublishResult::Unknown { detail: "no ack".into() }
+}
+
+fn rejected(_: u64) -> PublishResult {
+    PublishResult::Rejected { class: ErrorClass::Subject, code: 503, detail: "no responders".into() }
+}
+
+#[test]
+fn results_are_recorded_in_one_transaction() {
+    let mut harness = Harness::new(20);
+    harness.feed(PublisherInput::Wake);
+    assert_eq!((harness.in_flight.len(), harness.count("outboxd_leases")), (20, 1));
+    assert_eq!(harness.complete_all(stored), 1, "all results share one transaction");
+    assert_eq!(harness.count("outbox_events WHERE status = 'published' AND stream_seq = seq"), 20);
+    assert_eq!(harness.count("outboxd_leases"), 0);
+}
+
+#[test]
+fn fenced_publisher_ignores_further_inputs() {
+    let mut harness = Harness::new(3);
+    harness.feed(PublisherInput::Wake);
+    write(&mut harness.conn, None, |tx| lease::take_over(tx, true)).unwrap();
+    let unanswered = harness.in_flight.pop();
+    assert!(unanswered.is_some() && harness.machine.is_waiting_for_broker());
+    harness.complete_all(stored);
+    assert!(matches!(harness.unhandled.as_slice(), [PublisherEffect::Fenced]), "{:?}", harness.unhandled);
+    let before = harness.trace.len();
+    for input in [
+        PublisherInput::Wake,
+        PublisherInput::Tick,
+        PublisherInput::SetPaused(false),
+        PublisherInput::Reconfigure(rules()),
+    ] {
+        harness.feed(input);
+    }
+    assert_eq!(&harness.trace[before..], "");
+    assert!(!harness.machine.is_waiting_for_broker(), "a fenced publisher waits for no replies");
+    harness.feed(PublisherInput::Drain);
+    assert!(
+        matches!(harness.unhandled.as_slice(), [PublisherEffect::Fenced, PublisherEffect::Drained]),
+        "{:?}",
+        harness.unhandled
+    );
+}
+
+#[test]
+fn restore_is_detected_before_the_first_read() {
+    let mut harness = Harness::new(3);
+    // SQLite treats an in-place restore as a schema change. The backup may contain this publisher's epoch.
+    let version: i64 = harness.conn.query_row("PRAGMA schema_version", [], |row| row.get(0)).unwrap();
+    harness.conn.pragma_update(None, "schema_version", version + 1).unwrap();
+    harness.feed(PublisherInput::Wake);
+    assert!(matches!(harness.unhandled.as_slice(), [PublisherEffect::Fenced]), "{:?}", harness.unhandled);
+    assert_eq!((harness.in_flight.len(), harness.count("outboxd_leases")), (0, 0));
+}
+
+#[test]
+fn drain_waits_for_completions_and_records_in_doubt_rows() {
+    let mut harness = Harness::new(3);
+    harness.feed(PublisherInput::Wake);
+    harness.feed(PublisherInput::Drain);
+    assert!(harness.unhandled.is_empty(), "{:?}", harness.unhandled);
+    harness.complete_all(|seq| if seq == 1 { stored(seq) } else { no_ack(seq) });
+    assert!(matches!(harness.unhandled.as_slice(), [PublisherEffect::Drained]), "{:?}", harness.unhandled);
+    assert_eq!((harness.count("outboxd_leases"), harness.count("outboxd_suspects")), (0, 2));
+}
+
+#[test]
+fn drain_completes_when_the_publisher_is_fenced() {
+    let mut harness = Harness::new(3);
+    harness.feed(PublisherInput::Wake);
+    harness.feed(PublisherInput::Drain);
+    write(&mut harness.conn, None, |tx| lease::take_over(tx, true)).unwrap();
+    harness.complete_all(stored);
+    assert!(
+        matches!(harness.unhandled.as_slice(), [PublisherEffect::Drained, PublisherEffect::Fenced]),
+        "{:?}",
+        harness.unhandled
+    );
+}
+
+#[test]
+fn pause_and_outage_release_all_leases() {
+    for state in [ConnectionState::Down { since: T, reason: "test".into() }, up(1)] {
+        let mut harness = Harness::new(40);
+        harness.feed(PublisherInput::Wake);
+        let is_pause = state == harness.link;
+        harness.link = state;
+        harness.feed(if is_pause { PublisherInput::SetPaused(true) } else { PublisherInput::Wake });
+        harness.complete_all(|_| PublishResult::NotSent);
+        assert_eq!((harness.count("outboxd_leases"), harness.in_flight.len()), (0, 0));
+        harness.link = up(2);
+        harness.feed(PublisherInput::SetPaused(false));
+        harness.feed(PublisherInput::Wake);
+        while !harness.in_flight.is_empty() {
+            harness.complete_all(stored);
+        }
+        assert_eq!(harness.count("outbox_events WHERE status = 'published'"), 40);
+    }
+}
+
+#[test]
+fn effects_are_deterministic() {
+    let run_scenario = || {
+        let mut harness = Harness::new(100);
+        harness.feed(PublisherInput::Wake);
+        harness.complete_all(|seq| if seq % 3 == 0 { rejected(seq) } else { no_ack(seq) });
+        harness.now += 70_000;
+        harness.feed(PublisherInput::Tick);
+        // Many in-doubt rows are in memory when the connection is lost.
+        harness.link = up(2);
+        harness.feed(PublisherInput::Wake);
+        harness.link = ConnectionState::Down { since: T, reason: "test".into() };
+        harness.complete_all(no_ack);
+        harness.trace
+    };
+    let (first, second) = (run_scenario(), run_scenario());
+    let differs = first.lines().zip(second.lines()).find(|(a, b)| a != b);
+    assert!(first.len() == second.len() && differs.is_none(), "{differs:?}");
+}
+
+#[test]
+fn expired_lease_is_detected_despite_a_clock_jump() {
+    let mut harness = Harness::new(1);
+    harness.conn.execute(INSERT, ("behind it", "e1", 2)).unwrap();
+    harness.feed(PublisherInput::Wake);
+    assert_eq!(harness.in_flight.len(), 1);
+    // A minute passes while the system clock jumps back by a minute.
+    harness.clock_jump = 60_000;
+    write(&mut harness.conn, None, |tx| lease::take_over(tx, true)).unwrap();
+    harness.complete_all(stored);
+    assert!(harness.in_flight.is_empty(), "another daemon is the leader: {:?}", harness.in_flight);
+}
+
+#[test]
+fn publisher_frozen_during_a_renewal_waits_for_the_reply() {
+    let mut harness = Harness::new(1);
+    harness.conn.execute(INSERT, ("behind it", "e1", 2)).unwrap();
+    harness.feed(PublisherInput::Wake);
+    harness.delays_renewals = true;
+    harness.now += 16_000;
+    harness.feed(PublisherInput::Tick);
+    harness.now += 60_000;
+    harness.complete_all(stored);
+    assert!(harness.in_flight.is_empty(), "the lease has expired: {:?}", harness.in_flight);
+}
+
+#[test]
+fn failed_renewal_is_retried_after_a_delay() {
+    let mut harness = Harness::new(1);
+    harness.feed(PublisherInput::Wake);
+    harness.write_error = Some(StoreError::Crashed("test".into()));
+    harness.now += 16_000;
+    assert_eq!(harness.feed(PublisherInput::Tick), 1);
+    assert_eq!(harness.feed(PublisherInput::Tick), 0, "the delay has not expired");
+    harness.write_error = None;
+    harness.now += 250;
+    assert_eq!(harness.feed(PublisherInput::Tick), 1);
+    assert_eq!(harness.count(&format!("outboxd_leases WHERE expires_at = {}", harness.now + 30_000)), 1);
+}
+
+#[test]
+fn stalled_publisher_probes_despite_constant_inserts() {
+    let mut harness = Harness::new(3);
+    harness.feed(PublisherInput::Wake);
+    harness.complete_all(no_ack);
+    harness.busy = Some(1);
+    for _ in 0..3 {
+        harness.now += 250;
+        harness.feed(PublisherInput::Wake);
+    }
+    let lookups = harness.unhandled.iter().filter(|effect| matches!(effect, PublisherEffect::LookUp { .. })).count();
+    assert!(lookups > 0, "no probe was started: {:?}", harness.unhandled);
+}
+
+#[test]
+fn requests_for_an_old_connection_are_resent_immediately() {
+    let mut harness = Harness::new(2);
+    harness.feed(PublisherInput::Wake);
+    harness.link = up(2);
+    harness.feed(PublisherInput::Wake);
+    harness.complete_all(|_| PublishResult::NotSent);
+    assert_eq!(harness.in_flight.len(), 2);
+}
+
+#[test]
+fn rejected_row_is_reread_without_ordering_or_new_commits() {
+    let mut harness = Harness::with_settings(Arc::new(RelaySettings { ordered: false, ..(*rules()).clone() }), 1);
+    let trigger =
+        "CREATE TEMP TRIGGER no BEFORE UPDATE OF status ON outbox_events BEGIN SELECT RAISE(ABORT, 'no'); END";
+    harness.conn.execute_batch(trigger).unwrap();
+    harness.feed(PublisherInput::Wake);
+    harness.complete_all(stored);
+    harness.conn.execute_batch("DROP TRIGGER no").unwrap();
+    harness.now += 60_000;
+    harness.feed(PublisherInput::Tick);
+    assert!(harness.take_lookup().is_some(), "{}", harness.trace);
+}
+
+#[test]
+fn missing_event_is_looked_up_again_after_a_reconnect() {
+    let mut harness = Harness::new(1);
+    harness.feed(PublisherInput::Wake);
+    harness.complete_all(no_ack);
+    let found = |groups| {
+        PublisherInput::LookupCompleted(
+            groups,
+            Ok(LookupResponse { stream: "EVENTS".into(), results: vec![LookupResult::Missing] }),
+        )
+    };
+    let mut groups = None;
+    while groups.is_none() {
+        harness.now += 250;
+        harness.feed(PublisherInput::Tick);
+        groups = harness.take_lookup();
+    }
+    harness.link = up(2);
+    harness.feed(found(groups.unwrap()));
+    assert!(harness.in_flight.is_empty(), "the lookup ran on the previous connection");
+    let groups = harness.take_lookup().expect("a second lookup");
+    harness.feed(found(groups));
+    assert_eq!(harness.in_flight.len(), 1);
+    harness.complete_all(|_| PublishResult::Rejected { class: ErrorClass::Other, code: 500, detail: "test".into() });
+    assert_eq!(harness.count("outboxd_suspects"), 1, "the previous stream may have the event");
+}
+
+#[test]
+fn new_events_linger_and_are_sent_together() {
+    let mut harness = Harness::new(1);
+    harness.feed(PublisherInput::Reconfigure(Arc::new(RelaySettings {
+        linger: Duration::from_millis(100),
+        ..(*rules()).clone()
+    })));
+    assert_eq!(harness.in_flight.len(), 1, "existing events do not linger");
+    harness.complete_all(stored);
+    for (event, at) in [("second", T), ("third", T + 99)] {
+        harness.now = at;
+        harness.conn.execute(INSERT, (event, event, 1)).unwrap();
+        harness.feed(PublisherInput::Wake);
+        assert!(harness.in_flight.is_empty(), "{event}: {:?}", harness.in_flight);
+        assert!(harness.trace.ends_with(&format!("WakeAt({})\n", T + 100)), "{event}");
+    }
+    harness.now = T + 100;
+    harness.feed(PublisherInput::Tick);
+    assert_eq!((harness.in_flight.len(), harness.count("outboxd_leases")), (2, 1));
+}
+
+/// Returns a harness in which three events were sent under one open lease and are not recorded yet.
+fn low_traffic() -> Harness {
+    let mut harness = Harness::new(1);
+    harness.feed(PublisherInput::Wake);
+    harness.complete_all(stored);
+    for (event, writes) in [("second", 1), ("third", 0), ("fourth", 0)] {
+        harness.now += 20;
+        harness.conn.execute(INSERT, (event, event, 1)).unwrap();
+        assert_eq!((harness.feed(PublisherInput::Wake), harness.in_flight.len()), (writes, 1), "{event}");
+        assert_eq!(harness.complete_all(stored), 0, "{event} is recorded later");
+    }
+    assert_eq!((harness.count("outbox_events WHERE status = 'pending'"), harness.count("outboxd_leases")), (3, 1));
+    harness
+}
+
+#[test]
+fn open_lease_sends_without_writes_and_records_once() {
+    let mut harness = low_traffic();
+    assert!(harness.trace.ends_with(&format!("WakeAt({})\n", T + 210)), "{}", harness.trace);
+    harness.now = T + 210;
+    assert_eq!(harness.feed(PublisherInput::Tick), 1);
+    assert_eq!((harness.count("outbox_events WHERE status = 'pending'"), harness.count("outboxd_leases")), (0, 0));
+}
+
+#[test]
+fn low_traffic_needs_two_commits_per_second() {
+    let mut harness = low_traffic();
+    let mut writes = 0;
+    for event in 0..100 {
+        harness.now += 20;
+        let id = format!("steady{event}");
+        harness.conn.execute(INSERT, (&id, &id, 1)).unwrap();
+        writes += harness.feed(PublisherInput::Wake);
+        assert_eq!(harness.in_flight.len(), 1, "{id} is sent immediately");
+        writes += harness.complete_all(stored);
+    }
+    assert_eq!(
+        writes, 8,
+        "four pairs of recording and leasing in two seconds, each of which the writer commits together"
+    );
+}
+
+#[test]
+fn open_lease_is_released_by_a_pause_and_in_doubt_after_a_crash() {
+    let mut harness = low_traffic();
+    harness.conn.execute(INSERT, ("fifth", "fifth", 1)).unwrap();
+    let a_minute_later = INSERT.replace("2027-01-01 00:00:00", "2027-01-15 08:01:00");
+    harness.conn.execute(&a_minute_later, ("sixth", "sixth", 1)).unwrap();
+    write(&mut harness.conn, None, |tx| lease::take_over(tx, true)).unwrap();
+    assert_eq!(harness.count("outboxd_suspects WHERE crashes = 1"), 4, "any of these events may have been sent");
+    assert_eq!(harness.count("outboxd_suspects WHERE seq = 6"), 0, "this event was created after the lease closed");
+    harness.feed(PublisherInput::Wake);
+    assert!(harness.in_flight.is_empty() && matches!(harness.unhandled.as_slice(), [PublisherEffect::Fenced]));
+
+    let mut harness = low_traffic();
+    assert_eq!(harness.feed(PublisherInput::SetPaused(true)), 1);
+    assert_eq!((harness.count("outbox_events WHERE status = 'pending'"), harness.count("outboxd_leases")), (0, 0));
+}
+
+#[test]
+fn backlog_does_not_linger_and_a_shorter_linger_applies_immediately() {
+    let mut harness = Harness::new(100);
+    let linger = |linger| PublisherInput::Reconfigure(Arc::new(RelaySettings { linger, ..(*rules()).clone() }));
+    // More commits are announced during each read.
+    harness.wakes = true;
+    harness.feed(linger(Duration::from_secs(3_600)));
+    let mut sent = 0;
+    while !harness.in_flight.is_empty() {
+        sent += harness.in_flight.len();
+        harness.complete_all(stored);
+    }
+    assert_eq!(sent, 100);
+    harness.wakes = false;
+    harness.conn.execute(INSERT, ("new", "new", 1)).unwrap();
+    harness.feed(PublisherInput::Wake);
+    assert!(harness.in_flight.is_empty());
+    harness.feed(linger(Duration::ZERO));
+    assert_eq!(harness.in_flight.len(), 1);
+}
+
+#[test]
+fn rate_limit_bounds_sending_and_leasing() {
+    let mut harness = Harness::new(100);
+    let max_rate = MaxRate { events: 10, bytes: 0 };
+    harness.feed(PublisherInput::Reconfigure(Arc::new(RelaySettings { max_rate, ..(*rules()).clone() })));
+    let mut sent = 0;
+    for _ in 0..500 {
+        sent += harness.in_flight.len();
+        harness.complete_all(stored);
+        harness.now += 10;
+        harness.feed(PublisherInput::Tick);
+    }
+    assert!((50..=52).contains(&sent), "{sent} in five seconds");
+    let leased = "SELECT coalesce(group_concat(seqs), '') FROM outboxd_leases";
+    let leased: String = harness.conn.query_row(leased, [], |row| row.get(0)).unwrap();
+    assert!(lease::parse_ranges(&leased).len() <= 40, "an operator cannot discard these leased rows: {leased}");
+    // Removing the limit takes effect immediately.
+    harness.feed(PublisherInput::Reconfigure(rules()));
+    assert!(harness.in_flight.len() > 2, "{:?}", harness.in_flight);
+}
+
+#[test]
+fn results_do_not_wait_for_a_lease_at_the_end_of_a_backlog() {
+    for (events, expected) in [(1_000, NextWrite::Lease), (50, NextWrite::Nothing)] {
+        let mut harness = Harness::with_settings(Arc::new(RelaySettings { batch: 100, ..(*rules()).clone() }), events);
+        harness.feed(PublisherInput::Wake);
+        // The other requests stay in flight.
+        harness.in_flight.truncate(40);
+        harness.complete_all(stored);
+        assert!(
+            harness.next_writes.contains(&expected),
+            "{events} events: no {expected:?} in {:?}",
+            harness.next_writes
+        );
+    }
+}

@@ -1,0 +1,500 @@
+//! The clap definitions of the subcommands, including their help texts. Their examples are in `examples.rs`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Subcommand, ValueEnum, ValueHint};
+
+use crate::cli::capture::CaptureCommand;
+use crate::cli::render;
+use crate::config::value::{months_warning, parse_any_duration};
+use crate::http::Role;
+
+/// Parses a duration as the configuration does, and warns on standard error if it uses `M`, which means months.
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+    let duration = parse_any_duration(text)?;
+    if let Some(warning) = months_warning(text) {
+        render::stderr(&format!("outboxd: warning: {warning}"));
+    }
+    Ok(duration)
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Run the daemon, which publishes the outbox and consumes into the inbox
+    Run {
+        /// Maximum time for a graceful shutdown after SIGTERM or SIGINT
+        #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
+        grace: Duration,
+    },
+    /// Show the state of the daemon, the NATS connection, the outbox and the inbox
+    Status {
+        #[command(flatten)]
+        json: JsonFlag,
+        /// Refresh every two seconds until interrupted
+        #[arg(long)]
+        watch: bool,
+        /// Print one line for health checks; exit with 69 if the daemon does not respond or is stuck
+        #[arg(long, conflicts_with = "watch")]
+        check: bool,
+    },
+    /// Initialize, migrate, check, back up and restore the database
+    #[command(subcommand)]
+    Db(DbCommand),
+    /// Inspect, retry, replay and discard outbox events
+    #[command(subcommand)]
+    Events(EventsCommand),
+    /// Inspect, retry and discard inbound dead letters
+    #[command(subcommand)]
+    Inbox(InboxCommand),
+    /// Capture changes to a table as events, using triggers
+    #[command(subcommand)]
+    Capture(CaptureCommand),
+    /// Run a migration while daemons have the database closed, then emit events for changed rows
+    Maintenance(crate::cli::maintenance::MaintenanceArgs),
+    /// Manage the example `assets` table, writing each row and its event in one transaction
+    #[command(subcommand)]
+    Asset(AssetCommand),
+    /// Pause publishing; the pause survives restarts
+    Pause {
+        /// Resume automatically after this time, such as 30m
+        #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
+        period: Option<Duration>,
+    },
+    /// Resume publishing
+    Resume,
+    /// Reload the daemon's configuration, like SIGHUP, and print the result
+    Reload {
+        /// Accepted for compatibility; reload always waits for the result
+        #[arg(long)]
+        wait: bool,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Print the dashboard URL, with a key that allows retrying, discarding and pausing
+    Dashboard,
+    /// Create and print a token for the HTTP API
+    Token {
+        /// Name of the client, recorded in the audit log
+        name: String,
+        /// What the token allows
+        #[arg(value_parser = PossibleValuesParser::new(Role::NAMES).try_map(|n| Role::from_name(&n).ok_or("unknown role")))]
+        role: Role,
+    },
+    /// Show the audit log of operator actions, newest first
+    Audit {
+        /// Maximum number of entries to show
+        #[arg(long, default_value_t = 100)]
+        limit: u32,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Check that the stream contains every published event
+    Verify {
+        /// Only check events published since TIME: a date, a UTC timestamp, or an age such as 24h
+        #[arg(long, value_name = "TIME")]
+        since: Option<String>,
+        /// Republish missing events and correct rows with a wrong stream sequence
+        #[arg(long)]
+        repair: bool,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Diagnose the configuration, database, NATS and daemon, and suggest fixes
+    Doctor {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Validate and inspect the configuration
+    #[command(subcommand)]
+    Config(ConfigCommand),
+    /// Run a local demo with crashes and outages, and verify that no event is lost
+    Demo {
+        /// Use fewer events and shorter outages
+        #[arg(long)]
+        fast: bool,
+        /// Keep the directory with the databases, configuration files and logs
+        #[arg(long)]
+        keep: bool,
+    },
+    /// Benchmark throughput and latency on this machine against raw SQLite and NATS
+    Bench(BenchArgs),
+    /// Explain an exit code, a JetStream error code or an alert
+    Explain {
+        /// An exit code such as 78, a JetStream error code such as 10077, an alert name, `compatibility`, or `all`
+        code: String,
+    },
+    /// Print a shell completion script
+    Completions { shell: clap_complete::Shell },
+    /// Write the manual pages to a directory
+    Man {
+        /// Output directory, created if it does not exist
+        #[arg(value_hint = ValueHint::DirPath)]
+        dir: PathBuf,
+    },
+    /// Print the versions of outboxd and SQLite
+    Version,
+}
+
+/// The `--json` flag.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct JsonFlag {
+    /// Print JSON (see docs/reference/json.md)
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct BenchArgs {
+    /// Benchmarks to run [default: all]
+    pub(super) measures: Vec<Benchmark>,
+    /// Durability setting of the NATS servers
+    #[arg(long, value_name = "SETTING", default_value = "default")]
+    pub(super) server: ServerProfile,
+    /// Number of events in the backlog
+    #[arg(long, default_value_t = 50_000)]
+    pub(super) events: usize,
+    /// Number of times to repeat each benchmark
+    #[arg(long, default_value_t = 3)]
+    pub(super) rounds: usize,
+    /// Duration of the latency, trickle, impact and idle benchmarks
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
+    pub(super) duration: Duration,
+    /// Published rows in the history of `flatness`, and rows that `retention` removes
+    #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
+    pub(super) published: usize,
+    /// Failed rows in the history of `flatness`, each in its own aggregate
+    #[arg(long, value_name = "ROWS", default_value_t = 20_000)]
+    pub(super) failed: usize,
+    /// Rows in backoff in the history of `flatness`, each in its own aggregate
+    #[arg(long, value_name = "ROWS", default_value_t = 20_000)]
+    pub(super) backoff: usize,
+    /// Small pending rows for `memory`
+    #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
+    pub(super) pending: usize,
+    #[command(flatten)]
+    pub(super) json: JsonFlag,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum ServerProfile {
+    /// One server that syncs every two minutes
+    Default,
+    /// One server with `sync_interval: always`
+    Always,
+    /// A cluster of three servers with three replicas
+    R3,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum Benchmark {
+    /// Throughput of a backlog with many aggregates
+    Drain,
+    /// Throughput of a backlog with a single aggregate
+    OneAggregate,
+    /// Latency from commit to stream, with one event per transaction
+    Latency,
+    /// CPU time per event at a low rate, compared with the application's own commit
+    Trickle,
+    /// Latency from the due time of a scheduled event to the stream
+    Scheduled,
+    /// Drain and poll performance with a long history, compared with an empty one
+    Flatness,
+    /// Effect of the relay on the application's commits
+    Impact,
+    /// Write lock time and application commits while old rows are removed
+    Retention,
+    /// Memory use with large rows and with many rows
+    Memory,
+    /// CPU and memory use while idle
+    Idle,
+    /// Throughput of inbound messages
+    Inbox,
+    /// Throughput of HTTP ingest, compared with direct inserts
+    Ingest,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum DbCommand {
+    /// Create outboxd's tables, and the database file if it does not exist
+    Init {
+        /// Database file [default: database.path]
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: Option<PathBuf>,
+        /// Also create the example table `assets`
+        #[arg(long)]
+        example: bool,
+    },
+    /// Upgrade outboxd's tables, or take over an existing (classic) outbox table
+    Migrate {
+        /// Show the plan, dependent objects, unusual rows and estimated lock time without changing anything
+        #[arg(long)]
+        dry_run: bool,
+        /// With `hold`, existing failed rows block the later events of their aggregate; by default they do not
+        #[arg(long, value_name = "RULE", value_parser = ["hold"])]
+        failed: Option<String>,
+        /// With `debezium`, add a view `outbox` that accepts inserts in Debezium's layout
+        #[arg(long, value_name = "LAYOUT", value_parser = ["debezium"])]
+        compat: Option<String>,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Print the schema as SQL, for use in your own migrations
+    Schema,
+    /// Check the database's integrity, tables, triggers and indexes; exit with 1 on failure
+    Check {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Back up the database while it is in use
+    Backup {
+        /// Backup file to create; an existing file is never overwritten
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+    },
+    /// Restore the database from a backup, and advance aggregate versions past those in the stream
+    Restore {
+        /// A file from `db backup`, or any other consistent copy of the database
+        #[arg(value_hint = ValueHint::FilePath)]
+        copy: PathBuf,
+    },
+    /// Remove old rows now, according to the [retention] settings
+    Prune {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// List outboxd's objects in the database, and remove them with --yes
+    Uninstall {
+        /// Remove the listed objects
+        #[arg(long)]
+        yes: bool,
+        /// Remove them even if there are unpublished events
+        #[arg(long, requires = "yes")]
+        force: bool,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum EventsCommand {
+    /// List events, newest first (oldest first for pending and failed events)
+    List {
+        #[command(flatten)]
+        options: ListOptions,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Show all details of an event
+    Show {
+        /// Event ID
+        id: String,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Print new events as they are committed, until interrupted
+    Tail {
+        /// Print one JSON object per line
+        #[arg(long)]
+        json: bool,
+    },
+    /// Retry failed events and reset their attempt count
+    Retry {
+        #[command(flatten)]
+        which: EventSelector,
+        #[command(flatten)]
+        change: ChangeFlags,
+    },
+    /// Republish published events; they enter the stream after later events of their aggregate
+    Replay(ReplayOptions),
+    /// Remove failed or pending events, keeping their payloads in the audit log
+    Discard {
+        #[command(flatten)]
+        which: EventSelector,
+        /// Reason for the audit log; optional for failed events given by ID
+        #[arg(long)]
+        reason: Option<String>,
+        /// Also discard events that are or may be in the stream, to free their ID or version
+        #[arg(long)]
+        even_if_stored: bool,
+        #[command(flatten)]
+        change: ChangeFlags,
+    },
+}
+
+/// The filters of `events list`.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct ListOptions {
+    /// Only list events with this status
+    #[arg(long, value_parser = ["pending", "published", "failed"])]
+    pub(super) status: Option<String>,
+    /// Only list events of this aggregate, such as asset/asset-042
+    #[arg(long, value_name = "TYPE/ID")]
+    pub(super) aggregate: Option<String>,
+    /// Only list events of this type
+    #[arg(long = "type", value_name = "TYPE")]
+    pub(super) event_type: Option<String>,
+    /// Only list events older than this, such as 10m
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(super) older_than: Option<Duration>,
+    /// Maximum number of events to show
+    #[arg(long, default_value_t = 100)]
+    pub(super) limit: u32,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct ReplayOptions {
+    /// Replay events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)
+    #[arg(long, value_name = "TIME")]
+    pub(super) from: String,
+    /// Replay events created at or before TIME: as for --from, but a date means the end of the day
+    #[arg(long, value_name = "TIME")]
+    pub(super) to: Option<String>,
+    /// Only replay events whose subject matches, such as 'events.asset.>'
+    #[arg(long, value_name = "PATTERN")]
+    pub(super) subject: Option<String>,
+    /// Use a new Nats-Msg-Id to bypass the stream's duplicate window; ce-id is unchanged
+    #[arg(long)]
+    pub(super) as_new_msg_id: bool,
+    #[command(flatten)]
+    pub(super) change: ChangeFlags,
+}
+
+/// Selects events by ID, or failed events by a filter.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct EventSelector {
+    /// Event IDs
+    #[arg(required_unless_present_any = ["aggregate", "event_type", "older_than", "all"])]
+    pub(super) ids: Vec<String>,
+    /// Select the failed events of this aggregate
+    #[arg(long, value_name = "TYPE/ID", conflicts_with = "ids")]
+    pub(super) aggregate: Option<String>,
+    /// Select the failed events of this type
+    #[arg(long = "type", value_name = "TYPE", conflicts_with = "ids")]
+    pub(super) event_type: Option<String>,
+    /// Select the failed events older than this, such as 1h
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "ids")]
+    pub(super) older_than: Option<Duration>,
+    /// Select all failed events
+    #[arg(long, conflicts_with = "ids")]
+    pub(super) all: bool,
+}
+
+/// The flags shared by commands that modify the database.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct ChangeFlags {
+    /// Show what would be done without changing anything
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    #[command(flatten)]
+    pub(super) json: JsonFlag,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum InboxCommand {
+    /// List the inbound messages stored in the database, oldest first
+    List {
+        /// Only list messages in this state
+        #[arg(long, default_value = "dead", value_parser = crate::cli::inbox::STATES)]
+        state: String,
+        /// Maximum number of messages to show
+        #[arg(long, default_value_t = 1_000)]
+        limit: usize,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Show all details of a message
+    Show {
+        /// Message ID from `inbox list`
+        id: i64,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Run the handlers of dead letters again
+    Retry {
+        #[command(flatten)]
+        which: DeadLetterSelector,
+        #[command(flatten)]
+        change: ChangeFlags,
+    },
+    /// Remove dead letters, keeping them in the audit log
+    Discard {
+        #[command(flatten)]
+        which: DeadLetterSelector,
+        /// Reason for the audit log
+        #[arg(long, default_value = "discarded by an operator")]
+        reason: String,
+        #[command(flatten)]
+        change: ChangeFlags,
+    },
+}
+
+/// Selects dead letters by ID or by a filter.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct DeadLetterSelector {
+    /// Message IDs from `inbox list`
+    #[arg(required_unless_present_any = ["event_type", "all"])]
+    pub(super) ids: Vec<i64>,
+    /// Select the dead letters of this event type
+    #[arg(long = "type", value_name = "TYPE", conflicts_with = "ids")]
+    pub(super) event_type: Option<String>,
+    /// Select all dead letters
+    #[arg(long, conflicts_with = "ids")]
+    pub(super) all: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum AssetCommand {
+    /// Show an asset
+    Get {
+        /// Asset ID
+        id: String,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Create an asset and emit asset.created
+    Create {
+        /// Asset ID
+        id: String,
+        /// Name of the asset
+        #[arg(long)]
+        name: String,
+        /// Material of the asset
+        #[arg(long)]
+        material: String,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Update an asset and emit asset.updated
+    Update {
+        /// Asset ID
+        id: String,
+        /// Fail without writing anything unless the asset is at this version
+        #[arg(long, value_name = "N")]
+        expected_version: i64,
+        /// New name
+        #[arg(long)]
+        name: String,
+        /// New material
+        #[arg(long)]
+        material: String,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ConfigCommand {
+    /// Validate the configuration and print each problem; exit with 78 if it is invalid
+    Check,
+    /// Print the effective values and their origins, with secrets masked
+    Show {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Print the JSON Schema of the configuration file
+    Schema,
+    /// Print a configuration file with every key, its default and its description
+    Default,
+}

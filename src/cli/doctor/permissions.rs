@@ -1,0 +1,336 @@
+//! Checks the ownership and permissions of the database, its sidecar files and directory, the configuration and
+//! secrets.
+//!
+//! Every user who may write the database must also be able to create and write its -wal and -shm files. Otherwise
+//! SQLite fails with "attempt to write a readonly database". The checks use only stat(2) and mode bits.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::config::LoadedConfig;
+use outboxd_core::maintenance::check::Finding;
+use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
+use outboxd_core::sqlite::connection::sidecar;
+
+const NAME: &str = "owner and mode";
+
+/// The user and groups that the daemon runs as, or would run as.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Credentials {
+    uid: u32,
+    groups: Vec<u32>,
+}
+
+/// The owner and mode of a file or directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct FileStat {
+    path: PathBuf,
+    uid: u32,
+    gid: u32,
+    mode: u32,
+    /// The `rwx` bits that access requires. Writing requires `w` for a file and `wx` for a directory.
+    required: u32,
+}
+
+/// Returns the credentials of the running daemon. Falls back to the systemd service if `config` belongs to it, and then
+/// to the current process.
+pub(super) fn daemon_credentials(daemon: Option<u32>, config: Option<&Path>) -> Credentials {
+    let service_credentials =
+        || config.filter(|path| path.starts_with("/etc/outboxd")).and_then(|_| service_credentials());
+    let credentials = daemon
+        .and_then(|pid| process_credentials(&pid.to_string()))
+        .or_else(service_credentials)
+        .or_else(|| process_credentials("self"));
+    credentials.unwrap_or_else(|| Credentials { uid: rustix::process::geteuid().as_raw(), groups: Vec::new() })
+}
+
+/// Reads the effective IDs from `/proc/PID/status`.
+fn process_credentials(pid: &str) -> Option<Credentials> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let numbers = |name: &str| -> Vec<u32> {
+        let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+        line.split_whitespace().filter_map(|n| n.parse().ok()).collect()
+    };
+    // The fields are the real, effective, saved and file system IDs.
+    let (uid, gid) = (*numbers("Uid:").get(1)?, *numbers("Gid:").get(1)?);
+    let mut groups = numbers("Groups:");
+    groups.push(gid);
+    Some(Credentials { uid, groups })
+}
+
+/// Asks systemd for the user and groups of outboxd.service, including its drop-ins.
+fn service_credentials() -> Option<Credentials> {
+    let args = ["show", "outboxd.service", "--property=LoadState,User,Group,SupplementaryGroups"];
+    let output = Command::new("systemctl").args(args).stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
+    parse_service_credentials(&String::from_utf8(output.stdout).ok()?, &SystemAccounts)
+}
+
+/// Parses the output of `systemctl show`.
+fn parse_service_credentials(text: &str, accounts: &impl Accounts) -> Option<Credentials> {
+    let value = |name: &str| text.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
+    if value("LoadState") != "loaded" || value("User").is_empty() {
+        return None;
+    }
+    let uid = accounts.uid(value("User"))?;
+    // Without `Group=`, systemd uses the user's primary group.
+    let primary = if value("Group").is_empty() { accounts.primary_group(uid) } else { accounts.gid(value("Group")) };
+    let mut groups = primary.map_or_else(Vec::new, |primary| accounts.group_list(uid, primary));
+    groups.extend(value("SupplementaryGroups").split_whitespace().filter_map(|group| accounts.gid(group)));
+    Some(Credentials { uid, groups })
+}
+
+fn stat(path: &Path) -> Option<FileStat> {
+    let meta = std::fs::metadata(path).ok()?;
+    let required = if meta.is_dir() { 0o3 } else { 0o2 };
+    Some(FileStat { path: path.into(), uid: meta.uid(), gid: meta.gid(), mode: meta.mode() & 0o7777, required })
+}
+
+impl FileStat {
+    fn permits(&self, who: &Credentials) -> bool {
+        let class = match who {
+            Credentials { uid: 0, .. } => return true,
+            Credentials { uid, .. } if *uid == self.uid => 6,
+            Credentials { groups, .. } if groups.contains(&self.gid) => 3,
+            Credentials { .. } => 0,
+        };
+        self.mode >> class & self.required == self.required
+    }
+
+    /// Returns credentials that match only the owner, and credentials that match only the group.
+    fn classes(&self) -> [Credentials; 2] {
+        [Credentials { uid: self.uid, groups: Vec::new() }, Credentials { uid: u32::MAX, groups: vec![self.gid] }]
+    }
+
+    /// Formats the owner, group and mode, such as `shop:shop 0660`.
+    fn describe(&self, accounts: &impl Accounts) -> String {
+        format!("{}:{} {:04o}", accounts.user_name(self.uid), accounts.group_name(self.gid), self.mode)
+    }
+}
+
+/// Checks the permissions of the database's files. Returns `None` if the database does not exist.
+pub(super) fn check_database(database: &Path, writer: &Credentials) -> Option<Finding> {
+    // SQLite creates its sidecar files next to the target of a symbolic link.
+    let database = std::fs::canonicalize(database).ok()?;
+    let file = stat(&database)?;
+    let dir = stat(database.parent()?)?;
+    let sidecars = ["-wal", "-shm"].iter().filter_map(|suffix| stat(&sidecar(&database, suffix))).collect::<Vec<_>>();
+    Some(evaluate(&file, &dir, &sidecars, writer, &SystemAccounts))
+}
+
+fn evaluate(
+    file: &FileStat,
+    dir: &FileStat,
+    sidecars: &[FileStat],
+    writer: &Credentials,
+    accounts: &impl Accounts,
+) -> Finding {
+    let shown = |entries: &[&FileStat]| {
+        let text = |e: &&FileStat| format!("{} {}", e.path.display(), e.describe(accounts));
+        entries.iter().map(text).collect::<Vec<_>>().join(", ")
+    };
+    let quoted = |entries: &[&FileStat]| entries.iter().map(|e| shell_quote(&e.path)).collect::<Vec<_>>().join(" ");
+    // These are typically left by an administrator who opened the database as another user.
+    let mismatched: Vec<&FileStat> =
+        sidecars.iter().filter(|s| file.classes().iter().any(|who| file.permits(who) && !s.permits(who))).collect();
+    if !mismatched.is_empty() {
+        let (owner, mode) =
+            (format!("{}:{}", accounts.user_name(file.uid), accounts.group_name(file.gid)), file.mode & 0o666);
+        return Finding::fail(
+            NAME,
+            format!("some users who can write {} cannot write {}", shown(&[file]), shown(&mismatched)),
+            format!("chown {owner} {0} && chmod {mode:04o} {0}", quoted(&mismatched)),
+        );
+    }
+    let denied: Vec<&FileStat> = [dir, file].into_iter().chain(sidecars).filter(|e| !e.permits(writer)).collect();
+    if !denied.is_empty() {
+        let who = accounts.user_name(writer.uid);
+        let mut fix = Vec::new();
+        if !writer.groups.contains(&file.gid) && writer.uid != file.uid {
+            fix.push(format!("usermod -aG {} {who}", accounts.group_name(file.gid)));
+        }
+        if dir.gid != file.gid {
+            fix.push(format!("chgrp {} {}", accounts.group_name(file.gid), quoted(&[dir])));
+        }
+        fix.push(format!("chmod 2770 {}", quoted(&[dir])));
+        let files: Vec<&FileStat> = [file].into_iter().chain(sidecars).collect();
+        fix.push(format!("chmod 0660 {}", quoted(&files)));
+        let detail = format!("the daemon's user {who} cannot write {}", shown(&denied));
+        return Finding::fail(NAME, detail, format!("{}, then restart the daemon", fix.join(" && ")));
+    }
+    // The group can write the database, but cannot recreate the sidecar files after the last connection has closed.
+    let [_, group] = file.classes();
+    if file.permits(&group) && !dir.permits(&group) {
+        let group = accounts.group_name(file.gid);
+        return Finding::warn(
+            NAME,
+            format!("the group {group} can write {}, but not its directory {}", shown(&[file]), shown(&[dir])),
+            format!("chgrp {group} {0} && chmod 2770 {0}", quoted(&[dir])),
+        );
+    }
+    Finding::ok(NAME, shown(&[file]))
+}
+
+/// Checks that the daemon can read its configuration and secrets, and that secrets are not world-readable.
+///
+/// `doctor` reads these files as the invoking user, so its NATS check can pass even though the daemon has no access.
+pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Finding {
+    const NAME: &str = "secrets";
+    let (nats, http) = (&loaded.config.nats, &loaded.config.http);
+    let handler_secrets = loaded.config.inboxes().flat_map(|inbox| &inbox.handler).map(|handler| &handler.secret_file);
+    let secret = [&nats.password_file, &nats.token_file, &nats.nkey_seed_file, &nats.credentials_file]
+        .into_iter()
+        .chain([&nats.tls.key_file, &http.token_file]);
+    // systemd credentials are protected by ACLs, which the mode does not show. The kernel's random values, used as a
+    // token that no client has, differ for each reader.
+    let is_exempt =
+        |path: &&PathBuf| ["/run/credentials", "/proc/sys/kernel/random"].iter().any(|dir| path.starts_with(dir));
+    let secret = secret.flatten().chain(handler_secrets.filter(|path| !path.as_os_str().is_empty()));
+    let secret: Vec<&PathBuf> = secret.filter(|path| !is_exempt(path)).collect();
+    let public = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens].into_iter().flatten();
+    let accounts = &SystemAccounts;
+    let who = accounts.user_name(reader.uid);
+    for path in secret.iter().copied().chain(public).chain([&loaded.path]) {
+        let Some(denied) = first_inaccessible(path, reader) else { continue };
+        let (path, blocker) = (path.display(), denied.path.display());
+        let detail = format!("the daemon's user {who} cannot read {path}: {blocker} is {}", denied.describe(accounts));
+        let group = accounts.group_name(accounts.primary_group(reader.uid).unwrap_or(reader.uid));
+        let is_ours = denied.path == Path::new("/etc/outboxd");
+        let fix = if is_ours && denied.gid != 0 && denied.mode & 0o010 > 0 {
+            format!("usermod -aG {} {who}, then restart the daemon", accounts.group_name(denied.gid))
+        } else if is_ours {
+            format!("chgrp {group} /etc/outboxd && chmod 0750 /etc/outboxd, then restart the daemon")
+        } else if denied.required == SEARCH {
+            format!("move it to a directory that {who} can access, such as /etc/outboxd")
+        } else {
+            format!("chgrp {group} {0} && chmod 0640 {0}, then outboxd reload --wait", shell_quote(&denied.path))
+        };
+        return Finding::fail(NAME, detail, fix);
+    }
+    let world_readable: Vec<String> = secret
+        .iter()
+        .filter(|path| stat(path).is_some_and(|e| e.mode & READ > 0))
+        .map(|path| shell_quote(path))
+        .collect();
+    if world_readable.is_empty() {
+        return Finding::ok(NAME, if secret.is_empty() { "none in files" } else { "" });
+    }
+    let list = world_readable.join(" ");
+    Finding::warn(NAME, format!("every user on this machine can read {list}"), format!("chmod o= {list}"))
+}
+
+/// The permission bits for reading a file and for searching a directory.
+const READ: u32 = 0o4;
+const SEARCH: u32 = 0o1;
+
+/// Returns the first directory on the path, or the file itself, that prevents `reader` from reading the file. Missing
+/// files are reported by other checks.
+fn first_inaccessible(path: &Path, reader: &Credentials) -> Option<FileStat> {
+    let path = std::fs::canonicalize(path).ok()?;
+    let mut components: Vec<(&Path, u32)> = path.ancestors().skip(1).map(|dir| (dir, SEARCH)).collect();
+    components.reverse();
+    components.push((&path, READ));
+    components
+        .into_iter()
+        .filter_map(|(path, required)| Some(FileStat { required, ..stat(path)? }))
+        .find(|stat| !stat.permits(reader))
+}
+
+/// Quotes a path for the shell.
+fn shell_quote(path: &Path) -> String {
+    let text = path.display().to_string();
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
+    if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each account has a user and a group with the same name and ID.
+    const ACCOUNTS: [(&str, u32); 4] = [("root", 0), ("outboxd", 990), ("shop", SHOP), ("clerk", CLERK)];
+    const SHOP: u32 = 1001;
+    /// This user is also a member of the group `shop`.
+    const CLERK: u32 = 1002;
+
+    struct FakeAccounts;
+
+    impl Accounts for FakeAccounts {
+        fn user_name(&self, uid: u32) -> String {
+            ACCOUNTS.iter().find(|(_, id)| *id == uid).map_or_else(|| uid.to_string(), |(name, _)| (*name).into())
+        }
+
+        fn group_name(&self, gid: u32) -> String {
+            self.user_name(gid)
+        }
+
+        fn uid(&self, user: &str) -> Option<u32> {
+            ACCOUNTS.iter().find(|(name, _)| *name == user).map(|(_, id)| *id)
+        }
+
+        fn gid(&self, group: &str) -> Option<u32> {
+            self.uid(group)
+        }
+
+        fn primary_group(&self, uid: u32) -> Option<u32> {
+            Some(uid)
+        }
+
+        fn group_list(&self, uid: u32, gid: u32) -> Vec<u32> {
+            if uid == CLERK { vec![gid, SHOP] } else { vec![gid] }
+        }
+    }
+
+    fn at(path: &str, uid: u32, gid: u32, mode: u32) -> FileStat {
+        let required = if path.ends_with("data") { 0o3 } else { 0o2 };
+        FileStat { path: path.into(), uid, gid, mode, required }
+    }
+
+    fn check_modes(dir: u32, file: u32, sidecars: &[FileStat], writer: &Credentials) -> Finding {
+        let (dir, file) = (at("/srv/data", 1001, 1001, dir), at("/srv/data/app.db", 1001, 1001, file));
+        evaluate(&file, &dir, sidecars, writer, &FakeAccounts)
+    }
+
+    #[test]
+    fn sidecar_owned_by_root_is_reported() {
+        let wal = at("/srv/data/app.db-wal", 0, 0, 0o644);
+        let found = check_modes(0o2770, 0o660, &[wal], &Credentials { uid: 0, groups: vec![0] });
+        assert_eq!(found.fix, "chown shop:shop /srv/data/app.db-wal && chmod 0660 /srv/data/app.db-wal", "{found:?}");
+    }
+
+    #[test]
+    fn fix_for_user_outside_the_group_lists_every_step() {
+        let found = check_modes(0o755, 0o644, &[], &Credentials { uid: 990, groups: vec![990] });
+        assert_eq!(
+            found.fix,
+            "usermod -aG shop outboxd && chmod 2770 /srv/data && chmod 0660 /srv/data/app.db, then restart the daemon"
+        );
+        assert!(found.detail.starts_with("the daemon's user outboxd cannot write /srv/data shop:shop 0755"));
+    }
+
+    #[test]
+    fn owner_and_group_member_have_access() {
+        let member = Credentials { uid: 990, groups: vec![990, 1001] };
+        let owner = Credentials { uid: 1001, groups: vec![1001] };
+        use outboxd_core::maintenance::check::Level::{Ok, Warn};
+        assert_eq!(check_modes(0o2770, 0o660, &[], &member).level, Ok);
+        assert_eq!(check_modes(0o755, 0o644, &[], &owner).level, Ok);
+        let half = check_modes(0o2755, 0o660, &[], &owner);
+        assert_eq!((half.level, half.fix.as_str()), (Warn, "chgrp shop /srv/data && chmod 2770 /srv/data"));
+    }
+
+    #[test]
+    fn service_without_group_uses_the_primary_group() {
+        let groups = |shown: &str| {
+            parse_service_credentials(&format!("LoadState=loaded\n{shown}"), &FakeAccounts).map(|who| who.groups)
+        };
+        assert_eq!(groups("User=outboxd\nGroup=\nSupplementaryGroups=shop"), Some(vec![990, 1001]));
+        assert_eq!(groups("User=clerk\nGroup=\nSupplementaryGroups="), Some(vec![CLERK, SHOP]));
+        assert_eq!(groups("User=outboxd\nGroup=shop\nSupplementaryGroups="), Some(vec![1001]));
+    }
+
+    #[test]
+    fn paths_are_quoted_for_a_shell() {
+        assert_eq!(shell_quote(Path::new("/srv/a b/it's.db")), "'/srv/a b/it'\\''s.db'");
+    }
+}

@@ -1,0 +1,188 @@
+//! Samples of the last hour and the last day, so that the dashboard's charts have data as soon as it is opened.
+//!
+//! The history is bounded, kept in memory and lost on restart. Sampling uses at most 0.5% of a core, whatever the size
+//! of the backlog.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::control::Services;
+use crate::database::current_store::CurrentStore;
+use crate::limits;
+use crate::telemetry::metrics::{LatencyCounts, Metrics, Totals};
+use crate::telemetry::recent_log;
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::statistics;
+
+/// The interval between samples is at least this multiple of the time that the last sample took.
+const COST_FACTOR: u32 = 200;
+
+/// The state at one point in time, or the worst of several merged samples.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct Sample {
+    /// Milliseconds since the Unix epoch.
+    pub at: Millis,
+    /// This and the next two fields are `None` if the database could not be read.
+    pub pending: Option<u64>,
+    pub failed: Option<u64>,
+    pub oldest_pending_age_seconds: Option<f64>,
+    pub published_per_second: f64,
+    pub applied_per_second: f64,
+    /// The time from commit to acknowledgement. `None` if nothing was published.
+    pub latency_p50_seconds: Option<f64>,
+    pub latency_p95_seconds: Option<f64>,
+    pub nats_connected: bool,
+}
+
+impl Sample {
+    /// Merges this sample with `before`, which represents `samples` samples. Rates are averaged, and other fields keep
+    /// the worse value.
+    fn merged(self, before: &Self, samples: usize) -> Self {
+        let mean = |before: f64, now: f64| (before * samples as f64 + now) / (samples as f64 + 1.0);
+        let max = |a: Option<f64>, b: Option<f64>| a.into_iter().chain(b).reduce(f64::max);
+        Self {
+            at: self.at,
+            pending: self.pending.max(before.pending),
+            failed: self.failed.max(before.failed),
+            oldest_pending_age_seconds: max(self.oldest_pending_age_seconds, before.oldest_pending_age_seconds),
+            published_per_second: mean(before.published_per_second, self.published_per_second),
+            applied_per_second: mean(before.applied_per_second, self.applied_per_second),
+            latency_p50_seconds: max(self.latency_p50_seconds, before.latency_p50_seconds),
+            latency_p95_seconds: max(self.latency_p95_seconds, before.latency_p95_seconds),
+            nats_connected: self.nats_connected && before.nats_connected,
+        }
+    }
+}
+
+/// The sample history. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct History(Arc<Mutex<Rings>>);
+
+/// The time range of a history request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HistoryRange {
+    #[default]
+    Hour,
+    Day,
+}
+
+/// Ring buffers of samples, oldest first.
+#[derive(Debug, Default)]
+struct Rings {
+    hour: VecDeque<Sample>,
+    day: VecDeque<Sample>,
+    /// The number of samples merged into the last entry of `day`.
+    merged: usize,
+}
+
+impl History {
+    /// Returns the samples taken after `since`, oldest first.
+    pub fn samples(&self, range: HistoryRange, since: Millis) -> Vec<Sample> {
+        let rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = match range {
+            HistoryRange::Hour => &rings.hour,
+            HistoryRange::Day => &rings.day,
+        };
+        ring.iter().filter(|sample| sample.at > since).cloned().collect()
+    }
+
+    fn add(&self, sample: Sample) {
+        let mut rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let rings = &mut *rings;
+        match rings.day.back_mut() {
+            Some(last) if rings.merged < limits::HISTORY_MERGED => {
+                *last = sample.clone().merged(last, rings.merged);
+                rings.merged += 1;
+            }
+            _ => {
+                recent_log::push_bounded(&mut rings.day, sample.clone(), limits::HISTORY_DAY);
+                rings.merged = 1;
+            }
+        }
+        recent_log::push_bounded(&mut rings.hour, sample, limits::HISTORY_HOUR);
+    }
+}
+
+/// The values of the counters at one point in time.
+struct CounterSnapshot {
+    at: Instant,
+    totals: Totals,
+    deliveries: LatencyCounts,
+}
+
+impl CounterSnapshot {
+    fn read(metrics: &Metrics) -> Self {
+        Self { at: Instant::now(), totals: metrics.totals(), deliveries: metrics.latency_counts() }
+    }
+}
+
+/// Takes samples until the future is dropped.
+pub async fn run(services: Services, store: CurrentStore) {
+    let mut last = CounterSnapshot::read(&services.metrics);
+    loop {
+        let (started, at) = (Instant::now(), services.clock.now());
+        let counts = async { store.get()?.read_for_monitoring(move |conn| statistics::counts(conn, at)).await };
+        let outbox = counts.await.ok().map(|counts| counts.outbox);
+        let now = CounterSnapshot::read(&services.metrics);
+        let seconds = now.at.duration_since(last.at).as_secs_f64();
+        // The first sample is taken right after startup, too early to compute a rate.
+        let rate = |now: u64, then: u64| if seconds < 1.0 { 0.0 } else { now.saturating_sub(then) as f64 / seconds };
+        let latency = |quantile| now.deliveries.quantile_since(&last.deliveries, quantile);
+        services.history.add(Sample {
+            at,
+            pending: outbox.map(|outbox| outbox.pending),
+            failed: outbox.map(|outbox| outbox.failed),
+            oldest_pending_age_seconds: outbox.map(|outbox| outbox.oldest_pending_age_seconds),
+            published_per_second: rate(now.totals.published, last.totals.published),
+            applied_per_second: rate(now.totals.applied, last.totals.applied),
+            latency_p50_seconds: latency(0.5),
+            latency_p95_seconds: latency(0.95),
+            nats_connected: services.shared_status.snapshot().nats.connected,
+        });
+        last = now;
+        tokio::time::sleep(limits::HISTORY_INTERVAL.max(started.elapsed() * COST_FACTOR)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample(at: Millis, pending: u64) -> Sample {
+        Sample {
+            at,
+            pending: Some(pending),
+            published_per_second: pending as f64,
+            nats_connected: true,
+            ..Sample::default()
+        }
+    }
+
+    #[test]
+    fn rings_are_bounded_and_the_day_keeps_the_worst_values() {
+        let history = History::default();
+        let all = limits::HISTORY_MERGED * (limits::HISTORY_DAY + 3);
+        for n in 0..all as u64 {
+            history.add(sample(n as Millis, n % 7));
+        }
+        let day = history.samples(HistoryRange::Day, -1);
+        assert_eq!(
+            (history.samples(HistoryRange::Hour, -1).len(), day.len()),
+            (limits::HISTORY_HOUR, limits::HISTORY_DAY)
+        );
+        assert!(day.iter().all(|s| s.pending == Some(6) && (2.5..3.5).contains(&s.published_per_second)));
+        assert_eq!(day.last().map(|s| s.at), Some(all as Millis - 1));
+        assert_eq!(history.samples(HistoryRange::Hour, all as Millis - 3).len(), 2);
+    }
+
+    #[test]
+    fn merging_ignores_missing_values() {
+        let down = Sample { nats_connected: false, ..Sample::default() };
+        let merged = sample(2, 5).merged(&down, 1);
+        assert_eq!((merged.pending, merged.nats_connected, merged.published_per_second), (Some(5), false, 2.5));
+    }
+}

@@ -1,0 +1,207 @@
+//! Admission control between HTTP requests and the database writer.
+//!
+//! The writer's mailbox is unbounded and HTTP clients can send any number of requests, so [`Ingest`] limits them with
+//! semaphores.
+//!
+//! - Every job carries its permits, which bounds both the number and the size of the jobs waiting for the writer.
+//! - A job whose caller has gone away is not run.
+//! - After [`Ingest::close`], new jobs are rejected and accepted jobs still get their reply.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rusqlite::{Connection, Transaction};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::database::current_store::CurrentStore;
+use crate::database::writer::{JobKind, Writer};
+use crate::limits;
+use outboxd_core::jetstream::subject::SubjectTemplate;
+use outboxd_core::outbox::submit::SubjectRule;
+use outboxd_core::sqlite::error::StoreError;
+
+/// A permit that counts the bytes of a request body against [`limits::HTTP_HELD`] until it is dropped.
+pub type BytesPermit = OwnedSemaphorePermit;
+
+/// An error from an [`Ingest`] operation.
+#[derive(Debug, thiserror::Error)]
+pub enum IngestError {
+    /// Too many jobs are waiting for the writer.
+    #[error("too many requests are waiting for the database")]
+    Busy,
+    #[error("the daemon is stopping")]
+    Closed,
+    /// The job did not finish in time. A write may have been committed, or may still be.
+    #[error("not confirmed within {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// What a write does when no permit is available.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WhenBusy {
+    /// Fail immediately, so that the client retries later.
+    Reject,
+    /// Wait for a permit. This applies backpressure to a streaming request.
+    Wait,
+}
+
+/// The handle through which HTTP requests access the database. Cheap to clone.
+#[derive(Clone)]
+pub struct Ingest {
+    store: CurrentStore,
+    writer: Writer,
+    permits: Arc<Semaphore>,
+    bytes: Arc<Semaphore>,
+    closing: CancellationToken,
+    timeout: Duration,
+    subject_rule: watch::Sender<Option<Arc<SubjectRule>>>,
+}
+
+impl Ingest {
+    pub fn new(store: impl Into<CurrentStore>, writer: Writer) -> Self {
+        Self {
+            store: store.into(),
+            writer,
+            permits: Arc::new(Semaphore::new(limits::WRITER_PERMITS)),
+            bytes: Arc::new(Semaphore::new(limits::HTTP_BUFFERED_BYTES)),
+            closing: CancellationToken::new(),
+            timeout: limits::HTTP_COMMIT_TIMEOUT,
+            subject_rule: watch::Sender::new(None),
+        }
+    }
+
+    /// Sets how the relay derives subjects, so that events with an oversized subject can be rejected.
+    pub fn set_subject_rule(&self, template: SubjectTemplate, source: &str) {
+        self.subject_rule.send_replace(Some(Arc::new(SubjectRule { template, source: source.to_owned() })));
+    }
+
+    pub fn subject_rule(&self) -> Option<Arc<SubjectRule>> {
+        self.subject_rule.borrow().clone()
+    }
+
+    /// Returns the source name of this database. Empty before [`set_subject_rule`](Self::set_subject_rule) is called.
+    pub fn source(&self) -> String {
+        self.subject_rule().map(|rule| rule.source.clone()).unwrap_or_default()
+    }
+
+    /// Reserves memory for a request body. Returns `None` if that would exceed the limit.
+    pub fn reserve_bytes(&self, bytes: usize) -> Option<BytesPermit> {
+        self.bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
+    }
+
+    /// Runs `job` on a read connection.
+    ///
+    /// # Errors
+    /// Returns [`IngestError::Timeout`] or the error of the job.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, IngestError> {
+        timeout_after(self.timeout, self.store.get()?.read(job)).await
+    }
+
+    /// Like [`read`](Self::read), but uses the connections reserved for monitoring.
+    ///
+    /// # Errors
+    /// Returns [`IngestError::Timeout`] or the error of the job.
+    pub async fn read_for_monitoring<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, IngestError> {
+        timeout_after(self.timeout, self.store.get()?.read_for_monitoring(job)).await
+    }
+
+    /// Runs `job` in the writer's next transaction and returns once the commit is durable. `reserved` is released with
+    /// the job.
+    ///
+    /// # Errors
+    /// See [`IngestError`]. After [`IngestError::Timeout`], the job may still have been committed.
+    pub async fn write<T: Send + 'static>(
+        &self,
+        kind: JobKind,
+        reserved: Option<BytesPermit>,
+        when_busy: WhenBusy,
+        mut job: impl FnMut(&Transaction<'_>) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, IngestError> {
+        self.check_available()?;
+        let permit = self.acquire_permit(when_busy).await?;
+        // Check again, because `wait_idle` waits only for permits that were acquired before it was called.
+        self.check_available()?;
+        let job = move |tx: &Transaction<'_>| {
+            let _permits = (&permit, &reserved);
+            job(tx)
+        };
+        timeout_after(self.timeout, self.writer.write(kind, job)).await
+    }
+
+    async fn acquire_permit(&self, when_busy: WhenBusy) -> Result<OwnedSemaphorePermit, IngestError> {
+        if !self.is_open() {
+            return Err(IngestError::Closed);
+        }
+        let permits = self.permits.clone();
+        match when_busy {
+            WhenBusy::Reject => permits.try_acquire_owned().map_err(|_| IngestError::Busy),
+            WhenBusy::Wait => {
+                let permit = tokio::time::timeout(self.timeout, permits.acquire_owned()).await;
+                permit.map_err(|_| IngestError::Busy)?.map_err(|_| IngestError::Closed)
+            }
+        }
+    }
+
+    /// Checks that the database is open.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Maintenance`] while it is closed for maintenance.
+    pub fn check_available(&self) -> Result<(), StoreError> {
+        self.store.get().map(drop)
+    }
+
+    /// Waits until all jobs accepted so far have finished.
+    pub async fn wait_idle(&self) {
+        let _ = self.permits.acquire_many(u32::try_from(limits::WRITER_PERMITS).unwrap_or(u32::MAX)).await;
+    }
+
+    pub fn is_open(&self) -> bool {
+        !self.closing.is_cancelled()
+    }
+
+    /// Completes when [`close`](Self::close) has been called.
+    pub async fn closing(&self) {
+        self.closing.cancelled().await;
+    }
+
+    /// Rejects new jobs and waits until the accepted ones have finished.
+    pub async fn close(&self) {
+        self.closing.cancel();
+        let all = u32::try_from(limits::WRITER_PERMITS).unwrap_or(u32::MAX);
+        // An error means that the semaphore is already closed.
+        if let Ok(all) = self.permits.acquire_many(all).await {
+            all.forget();
+            self.permits.close();
+        }
+    }
+}
+
+#[cfg(test)]
+impl Ingest {
+    /// Replaces the default timeout of [`limits::HTTP_COMMIT`].
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Returns the number of jobs that are queued or running.
+    pub fn in_flight(&self) -> usize {
+        limits::WRITER_PERMITS.saturating_sub(self.permits.available_permits())
+    }
+}
+
+async fn timeout_after<T>(
+    timeout: Duration,
+    work: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T, IngestError> {
+    let result = tokio::time::timeout(timeout, work).await.map_err(|_| IngestError::Timeout(timeout))?;
+    result.map_err(IngestError::Store)
+}

@@ -1,0 +1,182 @@
+//! The operator interface of a running daemon: status, operator commands and the control socket.
+//!
+//! The daemon builds one [`Services`] value at startup and shares it between the control socket and HTTP.
+
+pub mod client;
+pub mod dashboard_keys;
+pub mod history;
+pub mod ingest;
+pub mod operate;
+pub mod problems;
+pub mod protocol;
+pub mod rates;
+pub mod server;
+pub mod socket;
+pub mod stats;
+pub mod status;
+pub mod timeline;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use rusqlite::Transaction;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::config::KeyChange;
+use crate::database::writer::{JobKind, Writer};
+use crate::limits;
+use crate::ports::Clock;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::sd_notify::status_line;
+use crate::telemetry::shared_status::SharedStatus;
+use outboxd_core::event::Millis;
+use outboxd_core::inbox::apply::Inboxes;
+use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::outbox::pause;
+use outboxd_core::sqlite::error::{StoreError, chain};
+use protocol::Request;
+use status::Status;
+
+/// An operator's write transaction. Its result becomes the body of the reply.
+type OperatorJob = Box<dyn FnMut(&Transaction<'_>) -> Result<Value, StoreError> + Send>;
+
+/// Reads the database statistics on a read connection.
+pub type StatsReader = Arc<dyn Fn() -> BoxFuture<'static, Result<DatabaseStats, StoreError>> + Send + Sync>;
+
+/// A message to the daemon's main loop.
+///
+/// Changes to outbox events need no message, because the WAL watcher detects them.
+#[derive(Debug)]
+pub enum ControlMsg {
+    /// Reloads the configuration and replies with the result.
+    Reload { reply: oneshot::Sender<ReloadResult> },
+    /// The pause in `outboxd_meta` has changed. The WAL watcher also detects this, but the very next status should show
+    /// it.
+    PauseChanged,
+    /// Dead letters were retried or discarded.
+    InboxChanged,
+}
+
+/// The result of a reload.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReloadResult {
+    /// "ok", "unchanged" or "rejected".
+    pub result: String,
+    /// The generation in effect after the reload.
+    pub generation: u64,
+    pub digest: String,
+    /// A summary of the changes, or the reason for the rejection.
+    pub message: String,
+    pub changed: Vec<KeyChange>,
+}
+
+/// The result of a liveness check.
+///
+/// A failed probe restarts the daemon, so problems that a restart cannot fix, such as those of NATS or the database,
+/// are ignored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Health {
+    pub alive: bool,
+    /// A description of what the daemon is doing or waiting for.
+    pub doing: String,
+    /// Descriptions of the loops that have exceeded their timeout.
+    pub stuck: Vec<String>,
+}
+
+/// The parts of the daemon that request handlers use. Cheap to clone.
+#[derive(Clone)]
+pub struct Services {
+    pub shared_status: SharedStatus,
+    pub metrics: Metrics,
+    pub clock: Arc<dyn Clock>,
+    pub stats: StatsReader,
+    /// Used by commands from the control socket. HTTP writes go through `ingest`, which limits them.
+    pub writer: Writer,
+    pub ingest: ingest::Ingest,
+    pub control: mpsc::Sender<ControlMsg>,
+    pub rates: rates::RateMeter,
+    pub history: history::History,
+    pub keys: dashboard_keys::DashboardKeys,
+    /// Sockets that were bound before the daemon dropped root privileges.
+    pub sockets: socket::PreboundSockets,
+    /// The current inbox handlers, which are needed to retry a dead letter.
+    pub inboxes: watch::Receiver<Inboxes>,
+}
+
+impl Services {
+    /// Returns the current status of the daemon.
+    pub async fn status(&self) -> Result<Status, StoreError> {
+        let stats = match (self.stats)().await {
+            // The statistics of a corrupt database are meaningless, but a halted daemon must still report its state.
+            Err(error) if error.is_corruption() => DatabaseStats::default(),
+            read => read?,
+        };
+        Ok(self.status_with(&stats))
+    }
+
+    /// Returns a status for when the database cannot be read, with the in-memory state and `error` but no statistics.
+    pub fn status_without_stats(&self, error: &StoreError) -> Status {
+        let why = chain(error);
+        let status = self.status_with(&DatabaseStats::default());
+        Status { doing: format!("{}; statistics are unavailable: {why}", status.doing), last_error: why, ..status }
+    }
+
+    /// Returns the liveness reported by `/livez` and `status --check`.
+    pub fn health(&self) -> Health {
+        let stuck = self.stuck_loops();
+        Health { alive: stuck.is_empty(), doing: status_line(&self.shared_status.snapshot()), stuck }
+    }
+
+    fn stuck_loops(&self) -> Vec<String> {
+        self.shared_status.loops().stuck().iter().map(ToString::to_string).collect()
+    }
+
+    fn status_with(&self, stats: &DatabaseStats) -> Status {
+        let mut status = Status::running(&self.shared_status.snapshot(), stats, self.stuck_loops(), self.clock.now());
+        status.rates = self.rates.per_second(tokio::time::Instant::now(), self.metrics.totals());
+        status
+    }
+
+    /// Builds the transaction for one part of a request. It fails without writing if it starts after `expires_at`.
+    pub(crate) fn job(&self, part: &Request, actor: &str, expires_at: Millis) -> OperatorJob {
+        // Fetch the handlers for each job, because a reload may have changed them.
+        let (clock, inboxes) = (self.clock.clone(), self.inboxes.borrow().clone());
+        let (request, actor) = (part.clone(), actor.to_owned());
+        Box::new(move |tx| {
+            let now = clock.now();
+            if now > expires_at {
+                let why = "the request expired while it was queued; nothing was written";
+                return Err(StoreError::Refused(why.into()));
+            }
+            operate::execute(tx, &request, &inboxes, &actor, now)
+        })
+    }
+
+    /// Notifies the main loop of a completed request and, for a pause, waits until it has taken effect.
+    pub(crate) async fn finish_request(&self, request: &Request, result: &mut Value) {
+        // A lost notification is harmless: the change is stored in the database, which the daemon also reads at
+        // startup.
+        if let Some(control) = operate::notification(request)
+            && tokio::time::timeout(Duration::from_secs(1), self.control.send(control)).await.is_err()
+        {
+            tracing::debug!("the daemon is busy; it will see the change at its next check");
+        }
+        if matches!(request, Request::Pause { .. }) {
+            result["obeyed"] = self.wait_for_pause().await.into();
+        }
+    }
+
+    /// Waits until every daemon on the database has paused. Returns `false` if that takes longer than
+    /// [`limits::PAUSE_WAIT`].
+    async fn wait_for_pause(&self) -> bool {
+        let obeyed = async {
+            while !matches!(self.writer.write(JobKind::Operate, |tx| pause::has_taken_effect(tx)).await, Ok(true)) {
+                tokio::time::sleep(pause::POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(limits::PAUSE_WAIT, obeyed).await.is_ok()
+    }
+}

@@ -1,0 +1,96 @@
+//! Reads database statistics for the status, the metrics and the readiness check.
+//!
+//! The cost of counting published rows grows with the history. The daemon therefore caches that count for 100 times as
+//! long as it took to compute, up to one minute.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::control::StatsReader;
+use crate::database::current_store::CurrentStore;
+use crate::ports::Clock;
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::statistics::{self, DatabaseStats};
+use outboxd_core::sqlite::error::Result;
+
+/// The maximum age of the cached count of published rows.
+const MAX_CACHE_AGE: Duration = Duration::from_secs(60);
+
+/// A count is cached for this multiple of its duration, which limits counting to 1% of a core.
+const CACHE_COST_FACTOR: u32 = 100;
+
+/// Returns a reader that uses the daemon's monitoring connections. `source` is the source name in effect.
+pub fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>) -> StatsReader {
+    let cache = Arc::new(CachedCount::default());
+    Arc::new(move || {
+        let (store, cache, source, now) = (store.clone(), cache.clone(), source.clone(), clock.now());
+        Box::pin(async move {
+            let store = store.get()?;
+            let path = store.path().to_path_buf();
+            let read = move |conn: &_| {
+                DatabaseStats::read(conn, &path, now, || cache.get(|| statistics::count_published(conn)))
+            };
+            let mut stats = store.read_for_monitoring(read).await?;
+            stats.counts.source = source;
+            Ok(stats)
+        })
+    })
+}
+
+/// Reads the statistics directly from the database at `path`, for use when no daemon is running.
+pub fn from_file(path: &Path, now: Millis) -> Result<DatabaseStats> {
+    direct::read(path, |conn| DatabaseStats::read(conn, path, now, || statistics::count_published(conn)))
+}
+
+/// An expensive count and its expiry time.
+#[derive(Debug, Default)]
+struct CachedCount(Mutex<Option<(Instant, u64)>>);
+
+impl CachedCount {
+    fn get(&self, count: impl FnOnce() -> Result<u64>) -> Result<u64> {
+        let start = Instant::now();
+        let cached = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, value)) = cached.filter(|(until, _)| start < *until) {
+            return Ok(value);
+        }
+        let value = count()?;
+        let end = Instant::now();
+        let expires_at = end + ((end - start) * CACHE_COST_FACTOR).min(MAX_CACHE_AGE);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((expires_at, value));
+        Ok(value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use outboxd_core::schema;
+
+    #[tokio::test(start_paused = true)]
+    async fn cached_count_is_used_until_it_expires() {
+        let cache = CachedCount::default();
+        // With the clock paused, counting takes no time, so the result expires immediately.
+        assert_eq!(cache.get(|| Ok(1)).unwrap(), 1);
+        assert_eq!(cache.get(|| Ok(2)).unwrap(), 2);
+        *cache.0.lock().unwrap() = Some((Instant::now() + MAX_CACHE_AGE, 4));
+        assert_eq!(cache.get(|| Ok(5)).unwrap(), 4);
+        tokio::time::advance(MAX_CACHE_AGE).await;
+        assert_eq!(cache.get(|| Ok(5)).unwrap(), 5);
+    }
+
+    #[test]
+    fn from_file_reads_statistics_and_names_a_missing_database() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        let missing = from_file(&path, 0).unwrap_err();
+        assert!(missing.to_string().contains("a.db"), "{missing}");
+        schema::init(&path, "plant-a", false).unwrap();
+        let DatabaseStats { counts, published, sizes, .. } = from_file(&path, 0).unwrap();
+        assert_eq!((counts.source.as_str(), counts.outbox.pending, published), ("plant-a", 0, 0));
+        assert!(sizes.bytes > 0);
+    }
+}

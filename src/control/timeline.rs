@@ -1,0 +1,252 @@
+//! The timeline of an event, built from its row, the relay's recent attempts and the audit log.
+//!
+//! The functions in this module perform no I/O.
+
+use serde::Serialize;
+
+use crate::telemetry::attempts::{FailedAttempt, NextStep};
+use crate::telemetry::humanize::count;
+use crate::telemetry::shared_status::{DaemonState, LiveStatus};
+use outboxd_core::event::Millis;
+use outboxd_core::event::time;
+use outboxd_core::maintenance::browse::{BlockingEvent, EventOverview};
+use outboxd_core::maintenance::statistics::EventSummary;
+
+/// One entry in the timeline of an event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct TimelineEntry {
+    /// An RFC 3339 timestamp, or `None` if the time is unknown.
+    pub at: Option<String>,
+    pub what: String,
+    pub detail: String,
+}
+
+/// Returns what has happened to an event, oldest first, followed by what it is waiting for if it is pending.
+pub fn timeline(
+    event: &EventOverview,
+    attempts: &[FailedAttempt],
+    status: &LiveStatus,
+    now: Millis,
+) -> Vec<TimelineEntry> {
+    let mut entries: Vec<(Millis, TimelineEntry)> = Vec::new();
+    let mut add = |at: Option<Millis>, what: String, detail: String| {
+        let entry = TimelineEntry { at: at.map(time::rfc3339), what, detail };
+        entries.push((at.unwrap_or(Millis::MIN), entry));
+    };
+    let line = &event.line;
+    add(time::parse(&line.created_at), "committed".into(), "by the application, in its own transaction".into());
+    for attempt in attempts {
+        let (what, detail) = match attempt.then {
+            NextStep::Failed => ("failed permanently", attempt.reason.clone()),
+            NextStep::Retry { at, counted } => {
+                let what = if counted { "attempt failed" } else { "attempt deferred" };
+                (what, format!("{}; retry scheduled for {}", attempt.reason, time::rfc3339(at)))
+            }
+        };
+        add(Some(attempt.at), what.into(), detail);
+    }
+    let has_logged_failure =
+        attempts.iter().any(|attempt| !matches!(attempt.then, NextStep::Retry { counted: false, .. }));
+    if let (Some(since), false) = (&event.failing_since, has_logged_failure) {
+        let attempts = count(line.attempt_count.unsigned_abs(), "attempt");
+        let last = line.last_error.as_deref().unwrap_or("reason unknown");
+        add(time::parse(since), format!("started failing ({attempts} so far)"), last.into());
+    } else if line.status == "failed" && !has_logged_failure {
+        // The row does not store when the event failed.
+        add(None, "failed permanently".into(), line.last_error.clone().unwrap_or_default());
+    }
+    for change in &event.operated {
+        add(time::parse(&change.at), format!("{} by {}", change.verb, change.actor), change.detail.clone());
+    }
+    if let Some(at) = &line.published_at {
+        let detail = match (&line.stream, line.stream_seq) {
+            (Some(stream), Some(seq)) => format!("stream {stream}, sequence {seq}"),
+            _ => "by another relay; the stream sequence is unknown".into(),
+        };
+        add(time::parse(at), "published".into(), detail);
+    }
+    // Entries without a time come first. The sort is stable, so entries with equal times keep their order.
+    entries.sort_by_key(|(at, _)| *at);
+    let waits = waits_for(line, event.behind.as_ref(), event.lease_expires_at.is_some(), status, now);
+    let next = (!waits.is_empty()).then(|| TimelineEntry { at: None, what: "waiting".into(), detail: waits });
+    entries.into_iter().map(|(_, entry)| entry).chain(next).collect()
+}
+
+/// Describes what a pending event is waiting for, as a phrase that follows "waiting". Empty for other events.
+///
+/// A condition that blocks all events takes precedence over the event's position in the queue, because an operator can
+/// act on it.
+pub fn waits_for(
+    line: &EventSummary,
+    behind: Option<&BlockingEvent>,
+    is_leased: bool,
+    status: &LiveStatus,
+    now: Millis,
+) -> String {
+    if line.status != "pending" {
+        return String::new();
+    }
+    if let Some(failed) = behind.filter(|behind| behind.status == "failed") {
+        return format!("behind {} (failed) of the same aggregate", failed.event_id);
+    }
+    if let Some(due) = time::parse(&line.available_at).filter(|due| *due > now) {
+        let what = if line.attempt_count > 0 { "for the next attempt at" } else { "for its scheduled time," };
+        return format!("{what} {}", time::rfc3339(due));
+    }
+    if let Some(why) = relay_blocked_reason(status) {
+        return why;
+    }
+    let aggregate = format!("{}/{}", line.aggregate_type, line.aggregate_id);
+    if let Some(parked) = status.parked.iter().flatten().find(|parked| parked.aggregate == aggregate) {
+        return format!("because NATS is not accepting the events of its aggregate: {}", parked.reason);
+    }
+    match behind {
+        Some(before) => format!("behind {} ({}) of the same aggregate", before.event_id, before.status),
+        None if is_leased => "for an acknowledgement from JetStream".into(),
+        None => "to be published".into(),
+    }
+}
+
+/// Returns why this daemon is not publishing any events, if that is the case.
+fn relay_blocked_reason(status: &LiveStatus) -> Option<String> {
+    let why = match status.state {
+        DaemonState::Paused => "until publishing is resumed",
+        DaemonState::Maintenance => "until maintenance has finished",
+        DaemonState::Halted => "because the daemon has halted",
+        DaemonState::Starting | DaemonState::Running | DaemonState::Draining => match status.relay_role.as_str() {
+            "standby" => return Some("for another daemon, which is the leader for this database".into()),
+            "" | "off" => "because the relay is disabled in this daemon",
+            _ if !status.database.unwritable.is_empty() => "because the database is not writable",
+            _ if !status.nats.connected => "because NATS is unreachable",
+            _ if !status.nats.reason.is_empty() => {
+                return Some(format!("because publishing to NATS is blocked: {}", status.nats.reason));
+            }
+            _ => return None,
+        },
+    };
+    Some(why.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::shared_status::NatsStatus;
+    use crate::telemetry::shared_status::ParkedAggregate;
+    use outboxd_core::outbox::audit::AuditEntry;
+
+    const NOW: Millis = 1_800_000_000_000;
+
+    fn event(status: &str) -> EventOverview {
+        EventOverview {
+            line: EventSummary {
+                seq: 7,
+                event_id: "evt-7".into(),
+                aggregate_type: "asset".into(),
+                aggregate_id: "a".into(),
+                aggregate_version: 1,
+                event_type: "asset.moved".into(),
+                status: status.into(),
+                attempt_count: 2,
+                created_at: "2026-12-01 12:00:00.000".into(),
+                available_at: "2026-12-01 12:00:00.000".into(),
+                published_at: None,
+                stream: None,
+                stream_seq: None,
+                last_error: Some("too large".into()),
+            },
+            schema_version: 1,
+            payload_bytes: 2,
+            failing_since: None,
+            lease_expires_at: None,
+            crashes: 0,
+            behind: None,
+            operated: vec![],
+        }
+    }
+
+    /// Returns the status of a healthy leader.
+    fn status() -> LiveStatus {
+        LiveStatus {
+            state: DaemonState::Running,
+            relay_role: "active".into(),
+            nats: NatsStatus { connected: true, ..NatsStatus::default() },
+            ..LiveStatus::default()
+        }
+    }
+
+    fn timeline_lines(event: &EventOverview, attempts: &[FailedAttempt]) -> Vec<String> {
+        let line =
+            |m: TimelineEntry| format!("{} {}: {}", m.at.as_deref().map_or("-", |at| &at[11..19]), m.what, m.detail);
+        timeline(event, attempts, &status(), NOW).into_iter().map(line).collect()
+    }
+
+    #[test]
+    fn entries_are_in_chronological_order() {
+        let noon = time::parse("2026-12-01 12:00:00").unwrap();
+        let again = NextStep::Retry { at: noon + 3_000, counted: true };
+        let attempts = [
+            FailedAttempt { seq: 7, at: noon + 1_000, reason: "503".into(), then: again },
+            FailedAttempt { seq: 7, at: noon + 3_000, reason: "too large".into(), then: NextStep::Failed },
+        ];
+        let mut event = event("published");
+        event.operated = vec![AuditEntry {
+            id: 1,
+            at: "2026-12-01 12:05:00.000".into(),
+            actor: "uid 0".into(),
+            verb: "events retry".into(),
+            target: "evt-7".into(),
+            detail: "1 events".into(),
+        }];
+        event.line.published_at = Some("2026-12-01 12:05:01.000".into());
+        (event.line.stream, event.line.stream_seq) = (Some("EVENTS".into()), Some(40));
+        assert_eq!(
+            timeline_lines(&event, &attempts),
+            [
+                "12:00:00 committed: by the application, in its own transaction",
+                "12:00:01 attempt failed: 503; retry scheduled for 2026-12-01T12:00:03.000Z",
+                "12:00:03 failed permanently: too large",
+                "12:05:00 events retry by uid 0: 1 events",
+                "12:05:01 published: stream EVENTS, sequence 40",
+            ]
+        );
+    }
+
+    #[test]
+    fn timeline_falls_back_to_the_row_after_a_restart() {
+        assert!(timeline_lines(&event("failed"), &[]).contains(&"- failed permanently: too large".into()));
+        let failing = EventOverview { failing_since: Some("2026-12-01 12:00:09.000".into()), ..event("pending") };
+        assert_eq!(timeline_lines(&failing, &[])[1], "12:00:09 started failing (2 attempts so far): too large");
+    }
+
+    #[test]
+    fn pending_event_shows_what_it_is_waiting_for() {
+        let waits = |event: &EventOverview, status: &LiveStatus| {
+            waits_for(&event.line, event.behind.as_ref(), event.lease_expires_at.is_some(), status, NOW)
+        };
+        assert_eq!(timeline_lines(&event("pending"), &[]).pop().unwrap(), "- waiting: to be published");
+        assert_eq!(waits(&event("published"), &status()), "");
+        let mut waiting = event("pending");
+        waiting.lease_expires_at = Some("2027-01-15 08:00:10.000".into());
+        assert_eq!(waits(&waiting, &status()), "for an acknowledgement from JetStream");
+        waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: "pending".into() });
+        assert_eq!(waits(&waiting, &status()), "behind evt-6 (pending) of the same aggregate");
+        // Conditions that an operator can act on take precedence over the queue position.
+        let parked = ParkedAggregate { aggregate: "asset/a".into(), since: 0, reason: "no stream".into() };
+        for (status, why) in [
+            (LiveStatus { nats: NatsStatus::default(), ..status() }, "because NATS is unreachable"),
+            (
+                LiveStatus { nats: NatsStatus { reason: "the stream is full".into(), ..status().nats }, ..status() },
+                "publishing to NATS is blocked: the stream is full",
+            ),
+            (LiveStatus { state: DaemonState::Paused, ..status() }, "until publishing is resumed"),
+            (LiveStatus { relay_role: "standby".into(), ..status() }, "for another daemon"),
+            (LiveStatus { parked: vec![vec![parked]], ..status() }, "of its aggregate: no stream"),
+        ] {
+            assert!(waits(&waiting, &status).contains(why), "{}", waits(&waiting, &status));
+        }
+        waiting.line.available_at = "2030-01-01 08:00:00.000".into();
+        assert_eq!(waits(&waiting, &status()), "for the next attempt at 2030-01-01T08:00:00.000Z");
+        waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: "failed".into() });
+        assert_eq!(waits(&waiting, &status()), "behind evt-6 (failed) of the same aggregate");
+    }
+}

@@ -1,0 +1,259 @@
+//! Drops root privileges.
+//!
+//! If root starts the daemon for another user's database, the daemon irreversibly switches to that user before it opens
+//! or creates anything in the database's directory.
+//!
+//! Files that only root can read are opened first and copied into memory, because credentials are needed for every
+//! reconnect. Unix sockets are bound first too, because only root can create files in a directory such as /run.
+//!
+//! The switch must happen while the process has a single thread. On Linux, each thread has its own credentials, which
+//! it inherits from the thread that created it.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Gid, Uid};
+use rustix::thread::{self, CapabilitySet, CapabilitySets};
+
+use crate::config::keys::{KEYS, ValueKind};
+use crate::config::value::Value;
+use crate::config::{Apply, Config};
+use crate::control::server;
+use crate::control::socket::PreboundSockets;
+use crate::http;
+use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
+
+/// What the daemon retains after dropping root privileges. Empty if it did not switch users.
+#[derive(Default)]
+pub(super) struct DaemonUser {
+    /// The new uid and gid.
+    switched_to: Option<(u32, u32)>,
+    /// In-memory copies of the files that only root can read.
+    copies: Vec<(PathBuf, File)>,
+    /// The configured Unix sockets.
+    pub(super) sockets: PreboundSockets,
+}
+
+impl DaemonUser {
+    /// Switches to the owner of the database, if the process is root and the owner is not.
+    ///
+    /// A root process without the capabilities to switch, as in some containers, is left unchanged. It has no power
+    /// over other users' files either.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a step. Some privileges may have been dropped by then.
+    pub(super) fn drop_privileges(config: &Config) -> io::Result<Self> {
+        let needed = CapabilitySet::SETUID | CapabilitySet::SETGID;
+        if !rustix::process::geteuid().is_root() || !thread::capabilities(None)?.effective.contains(needed) {
+            return Ok(Self::default());
+        }
+        // A missing database is reported when it is opened.
+        let owner = std::fs::metadata(&config.database.path).ok().map(|file| (file.uid(), file.gid()));
+        let Some((uid, gid)) = owner.filter(|(uid, _)| *uid != 0) else { return Ok(Self::default()) };
+        let configured = configured_files(config).into_iter().filter(|(_, path)| path.is_file());
+        let opened: Vec<_> = configured.map(|(_, path)| (open_trusted(&path), path)).collect();
+        let control_socket = config.admin.socket.clone().map(|path| (path, server::socket_mode(&config.database.path)));
+        let socket_paths: Vec<_> = control_socket.into_iter().chain(http::unix_socket(&config.http.listen)).collect();
+        // An NSS module may start a thread, so the lookup must precede the check.
+        let groups = supplementary_groups(uid);
+        if std::fs::read_dir("/proc/self/task")?.count() != 1 {
+            return Err(io::Error::other("the process has more than one thread"));
+        }
+        let sockets = PreboundSockets::bind(&socket_paths, (uid, gid));
+        switch_user(uid, gid, &groups)?;
+        let mut copies = Vec::new();
+        for (file, path) in opened.into_iter().filter(|(_, path)| is_denied(path)) {
+            match file {
+                Some(file) => copies.push((path, copy_to_memory(file)?)),
+                None => tracing::warn!(
+                    path = %path.display(),
+                    "skipping a file that only root can read, because its path contains another user's symbolic link"
+                ),
+            }
+        }
+        tracing::info!(
+            uid,
+            gid,
+            database = %config.database.path.display(),
+            "dropped root privileges and switched to the owner of the database"
+        );
+        Ok(Self { switched_to: Some((uid, gid)), copies, sockets })
+    }
+
+    /// Returns the startup configuration, with files that are no longer readable replaced by their in-memory copies.
+    pub(super) fn with_readable_files(&self, config: &Config) -> Config {
+        let mut config = config.clone();
+        visit_files(&mut config, |_, path| {
+            let (_, copy) = self.copies.iter().find(|(original, _)| original == path)?;
+            Some(format!("/proc/self/fd/{}", copy.as_raw_fd()).into())
+        });
+        config
+    }
+
+    /// Checks that the daemon can read every file in `config` as its current user. The error explains why a reload
+    /// would need root.
+    pub(super) fn check_files_readable(&self, config: &Config) -> Result<(), String> {
+        configured_files(config).iter().try_for_each(|(key, path)| self.check_readable(key, path))
+    }
+
+    /// Checks that the daemon can read one file. `key` names the setting in the error message.
+    pub(super) fn check_readable(&self, key: &str, path: &Path) -> Result<(), String> {
+        let Some((uid, gid)) = self.switched_to.filter(|_| is_denied(path)) else { return Ok(()) };
+        let path = path.display();
+        Err(format!(
+            "{key}: the daemon dropped root privileges and cannot read {path} as uid {uid}; grant access (`chgrp \
+             {gid} {path} && chmod g+r {path}`) or restart the daemon"
+        ))
+    }
+}
+
+/// Returns the key and path of each file in the configuration.
+fn configured_files(config: &Config) -> Vec<(&'static str, PathBuf)> {
+    let mut found = Vec::new();
+    visit_files(&mut config.clone(), |key, path| {
+        found.push((key, path.to_path_buf()));
+        None
+    });
+    found
+}
+
+/// Calls `visit` for each file in the configuration except the database. A returned path replaces the configured one.
+fn visit_files(config: &mut Config, mut visit: impl FnMut(&'static str, &Path) -> Option<PathBuf>) {
+    for key in KEYS.iter().filter(|key| matches!(key.kind, ValueKind::Path { required: false })) {
+        let field = (key.field)(config);
+        if let Value::Text(path) = field.value()
+            && !path.is_empty()
+            && let Some(replacement) = visit(key.path, Path::new(&path))
+        {
+            field.set(Value::Text(replacement.display().to_string()));
+        }
+    }
+    let inboxes = std::iter::once(&mut config.inbox).chain(&mut config.more_inboxes);
+    for handler in inboxes.flat_map(|inbox| &mut inbox.handler).filter(|handler| handler.apply == Apply::Http) {
+        if let Some(replacement) = visit("secret_file", &handler.secret_file) {
+            handler.secret_file = replacement;
+        }
+    }
+}
+
+/// Opens a file as root, unless its path contains another user's symbolic link. That user could otherwise have any file
+/// sent over the network as a password.
+fn open_trusted(path: &Path) -> Option<File> {
+    let file = File::open(path).ok()?;
+    // Compare with the file that was actually opened, because a link may have existed only during the open.
+    let opened = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
+    (resolve_root_links(path)? == opened).then_some(file)
+}
+
+/// Resolves a path, following only symbolic links that root owns. Returns `None` for any other link.
+fn resolve_root_links(path: &Path) -> Option<PathBuf> {
+    const MAX_LINKS: usize = 40;
+    let (mut resolved, mut rest, mut links) = (PathBuf::new(), std::path::absolute(path).ok()?, 0);
+    loop {
+        let mut parts = rest.components();
+        let Some(part) = parts.next() else { return Some(resolved) };
+        let remainder = parts.as_path().to_path_buf();
+        if part == Component::ParentDir {
+            resolved.pop();
+        } else {
+            let next = resolved.join(part);
+            let entry = next.symlink_metadata().ok()?;
+            if entry.is_symlink() {
+                links += 1;
+                let target = std::fs::read_link(&next).ok().filter(|_| entry.uid() == 0 && links <= MAX_LINKS)?;
+                rest = target.join(remainder);
+                continue;
+            }
+            resolved = next;
+        }
+        rest = remainder;
+    }
+}
+
+/// Returns whether this user lacks permission to read a file. Other file types, such as `admin.socket`, are not
+/// checked.
+fn is_denied(path: &Path) -> bool {
+    let read = std::fs::metadata(path)
+        .and_then(|metadata| if metadata.is_file() { File::open(path).map(drop) } else { Ok(()) });
+    read.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+}
+
+/// Copies a file into a memfd. Only this process can open it, because the kernel hides the descriptors of a process
+/// that has switched users.
+fn copy_to_memory(mut file: File) -> io::Result<File> {
+    const NAME: &str = "outboxd";
+    // Some systems require `NOEXEC_SEAL`, but kernels before 6.3 reject it.
+    let sealed = memfd_create(NAME, MemfdFlags::CLOEXEC | MemfdFlags::NOEXEC_SEAL);
+    let mut copy = File::from(sealed.or_else(|_| memfd_create(NAME, MemfdFlags::CLOEXEC))?);
+    io::copy(&mut file, &mut copy)?;
+    Ok(copy)
+}
+
+/// Permanently switches to this user. Keeps only `CAP_NET_BIND_SERVICE`, so that a reload can bind a port below 1024.
+fn switch_user(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
+    let kept = thread::capabilities(None)?.permitted & CapabilitySet::NET_BIND_SERVICE;
+    thread::set_keep_capabilities(true)?;
+    thread::set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
+    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+    thread::set_thread_res_gid(gid, gid, gid)?;
+    thread::set_thread_res_uid(uid, uid, uid)?;
+    thread::set_capabilities(
+        None,
+        CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() },
+    )?;
+    // Prevent a setuid program from regaining privileges.
+    thread::set_no_new_privs(true)?;
+    Ok(())
+}
+
+/// Returns the groups that the user has after a login. A uid without an account, as is common in containers, has none.
+fn supplementary_groups(uid: u32) -> Vec<u32> {
+    SystemAccounts.primary_group(uid).map_or_else(Vec::new, |primary| SystemAccounts.group_list(uid, primary))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Handler;
+
+    #[test]
+    fn known_user_gets_its_primary_group_and_unknown_uid_gets_none() {
+        assert_eq!(supplementary_groups(0).first(), Some(&0));
+        assert_eq!(supplementary_groups(4_000_000_001), [0; 0]);
+    }
+
+    #[test]
+    fn symlinks_of_other_users_are_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().canonicalize().unwrap();
+        let [secret, link] = ["secret", "link"].map(|name| dir.join(name));
+        std::fs::write(&secret, "s").unwrap();
+        let indirect = dir.join("..").join(dir.file_name().unwrap()).join("secret");
+        assert!(open_trusted(&secret).is_some() && open_trusted(&indirect).is_some());
+        std::os::unix::fs::symlink("secret", &link).unwrap();
+        // If the test does not run as root, its own link belongs to another user.
+        let is_root = rustix::process::geteuid().is_root();
+        assert_eq!(open_trusted(&link).is_some(), is_root);
+        if is_root {
+            std::os::unix::fs::lchown(&link, Some(65_534), None).unwrap();
+            assert!(open_trusted(&link).is_none());
+        }
+    }
+
+    #[test]
+    fn configured_files_include_keys_tokens_and_handler_secrets() {
+        let mut config = Config::default();
+        config.nats.tls.key_file = Some("/etc/key".into());
+        config.http.tokens = Some("/etc/tokens".into());
+        let (sql, url, secret_file) = (String::new(), "http://127.0.0.1:3000".into(), "/etc/secret".into());
+        let handler = Handler { event_type: "*".into(), apply: Apply::Http, sql, url, secret_file };
+        config.more_inboxes = vec![crate::config::Inbox { handler: vec![handler], ..config.inbox.clone() }];
+        let found: Vec<_> =
+            configured_files(&config).iter().map(|(key, path)| format!("{key} {}", path.display())).collect();
+        assert_eq!(found, ["nats.tls.key_file /etc/key", "http.tokens /etc/tokens", "secret_file /etc/secret"]);
+    }
+}

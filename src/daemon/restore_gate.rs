@@ -1,0 +1,248 @@
+//! Prevents publishing from a restored database until it has been reconciled with the stream.
+//!
+//! [`RestoreGate`] wraps the broker and reports the connection as up only after the database has been compared with the
+//! stream. Normally that takes a single request. A database that is known to be a backup is never published from
+//! without this comparison.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+
+use crate::config::Config;
+use crate::database::DatabaseContext;
+use crate::database::writer::JobKind;
+use crate::limits;
+use crate::nats::JetStream;
+use crate::nats::inspector::Inspector;
+use crate::nats::read::reverse_scan::ReverseScan;
+use crate::ports::{
+    Broker, Clock, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender,
+};
+use outboxd_core::jetstream::stored_event::StoredEventPage;
+use outboxd_core::maintenance::direct;
+use outboxd_core::outbox::lease::Epoch;
+use outboxd_core::outbox::reconcile::{LostEvents, Reconciliation};
+use outboxd_core::sqlite::error::{StoreError, chain};
+
+/// How long to scan the stream for evidence of a restore when nothing else suggests one.
+///
+/// The limit is needed because a stream shared by many sources may have none of this source's events near its end.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the connection is reported as down at startup, so that the takeover happens first. After that, a standby
+/// reports the actual state.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(1);
+
+/// The number of failed comparisons after which the stream that a backup used to publish to is skipped if it is
+/// unreadable.
+const MAX_FAILURES: u32 = 3;
+
+/// The [`Broker`] given to the relay. It hides a working connection until the comparison is complete.
+pub(super) struct RestoreGate {
+    broker: Arc<JetStream>,
+    connection: watch::Sender<ConnectionState>,
+    /// The epoch in which this daemon became the leader, or 0. Every new epoch requires a new comparison.
+    epoch: watch::Sender<Epoch>,
+    clock: Arc<dyn Clock>,
+}
+
+impl RestoreGate {
+    pub(super) fn new(broker: Arc<JetStream>, clock: Arc<dyn Clock>) -> Self {
+        let connection =
+            watch::Sender::new(ConnectionState::Down { since: clock.now(), reason: "not connected yet".into() });
+        Self { broker, connection, epoch: watch::Sender::new(0), clock }
+    }
+
+    /// Forwards the connection state to the relay. An `Up` state is withheld unless `compared` is still the current
+    /// epoch.
+    fn forward_state(&self, state: ConnectionState, compared: Epoch) {
+        self.connection.send_modify(|reported| {
+            if compared == *self.epoch.borrow() || state.capabilities().is_none() {
+                *reported = state;
+            }
+        });
+    }
+
+    /// Reports the connection as unusable, which stops publishing.
+    fn block(&self, reason: &str) {
+        self.connection.send_modify(|reported| {
+            let since = reported.outage().map_or_else(|| self.clock.now(), |outage| outage.since);
+            *reported = ConnectionState::Unusable { since, reason: reason.to_owned() };
+        });
+    }
+
+    /// Forwards the connection state and runs the comparison after every takeover. Returns when the broker is closed.
+    ///
+    /// `relays` is true if this daemon is a candidate for leader.
+    pub(super) async fn run(self: Arc<Self>, context: DatabaseContext, source: String, relays: bool) {
+        let (mut connection, mut epochs) = (self.broker.connection_state(), self.epoch.subscribe());
+        if relays {
+            let _ = tokio::time::timeout(TAKEOVER_WAIT, epochs.wait_for(|epoch| *epoch > 0)).await;
+        }
+        let (mut compared, mut failures) = (0, 0_u32);
+        loop {
+            let (state, epoch) = (connection.borrow_and_update().clone(), *epochs.borrow_and_update());
+            let is_up = state.capabilities().is_some();
+            if compared != epoch && is_up {
+                if self.compare(&context, &source, epoch, &connection, failures).await {
+                    (compared, failures) = (epoch, 0);
+                } else {
+                    failures = failures.saturating_add(1);
+                }
+            }
+            self.forward_state(state, compared);
+            tokio::select! {
+                changed = connection.changed() => if changed.is_err() { return },
+                _ = epochs.changed() => {}
+                () = tokio::time::sleep(limits::PROBE_INTERVAL), if compared != epoch && is_up => {}
+            }
+        }
+    }
+
+    /// Compares the database with the stream and returns whether publishing may start.
+    ///
+    /// If the comparison is required and fails, the reported connection state gives the reason. If `connection` changed in
+    /// the meantime, a failed comparison is retried on the new connection.
+    async fn compare(
+        &self,
+        context: &DatabaseContext,
+        source: &str,
+        epoch: Epoch,
+        connection: &watch::Receiver<ConnectionState>,
+        failures: u32,
+    ) -> bool {
+        let apply_page = |comparison: Reconciliation, page: StoredEventPage| {
+            if comparison.is_needed() {
+                self.block("the database may be older than the stream; comparing them before publishing");
+            }
+            context.writer.write(JobKind::Operate, move |tx| comparison.clone().process_page(tx, &page, "outboxd"))
+        };
+        let compared = async {
+            let comparison = context
+                .store
+                .read(move |conn| Reconciliation::begin(conn, Some(epoch)))
+                .await
+                .map_err(CompareError::from_store)?;
+            let required = comparison.is_needed();
+            let scan =
+                self.broker.reverse_scan().await.map_err(|error| CompareError { required, why: error.to_string() })?;
+            compare(scan, source, failures, comparison, apply_page).await
+        };
+        match compared.await {
+            Ok(None) => true,
+            Ok(Some(lost)) => {
+                tracing::warn!(
+                    "the database is older than the stream, possibly restored from a backup: {lost}; new events \
+                     continue with higher versions"
+                );
+                true
+            }
+            Err(CompareError { required: true, why }) => {
+                self.block(&format!(
+                    "the database may be older than the stream, and the comparison has not succeeded yet: {why}"
+                ));
+                false
+            }
+            Err(CompareError { required: false, .. }) if connection.has_changed().unwrap_or(true) => false,
+            Err(CompareError { required: false, why }) => {
+                tracing::warn!(why, "cannot check whether the database is older than the stream; publishing anyway");
+                true
+            }
+        }
+    }
+}
+
+impl Broker for RestoreGate {
+    fn connection_state(&self) -> watch::Receiver<ConnectionState> {
+        self.connection.subscribe()
+    }
+
+    fn sender(&self, reports: CompletionSink) -> Box<dyn PublishSender> {
+        self.broker.sender(reports)
+    }
+
+    fn look_up(&self, sought: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
+        self.broker.look_up(sought)
+    }
+
+    fn check_stream(&self) {
+        self.broker.check_stream();
+    }
+
+    fn on_takeover(&self, epoch: Epoch) {
+        // Set the epoch first, so that `forward_state` cannot report the connection as up between the two steps.
+        self.epoch.send_replace(epoch);
+        if self.connection.borrow().capabilities().is_some() {
+            self.block("comparing the database with the stream before publishing");
+        }
+    }
+}
+
+/// Reconciles a database that no daemon has open with the stream. Returns `None` if no events were lost.
+///
+/// # Errors
+/// Returns a description of why the comparison failed. The next daemon to publish from the database then performs it.
+pub async fn compare_file(
+    config: &Config,
+    file: &Path,
+    source: &str,
+    actor: &str,
+) -> Result<Option<LostEvents>, String> {
+    let inspector = Inspector::connect(&config.nats).await.map_err(|error| error.to_string())?;
+    let stream = &config.stream;
+    let Some(scan) = inspector.reverse_scan(&stream.name, &stream.domain).await.map_err(|error| error.to_string())?
+    else {
+        return Err(format!("stream {} does not exist", stream.name));
+    };
+    let comparison = direct::read(file, |conn| Reconciliation::begin(conn, None)).map_err(|error| chain(&error))?;
+    let apply_page = |comparison: Reconciliation, page: StoredEventPage| {
+        std::future::ready(direct::write(file, |tx| comparison.process_page(tx, &page, actor)))
+    };
+    compare(scan, source, 0, comparison, apply_page).await.map_err(|error| error.why)
+}
+
+/// A comparison that could not be completed.
+struct CompareError {
+    /// The database was restored or is a backup, so nothing may be published until a comparison succeeds.
+    required: bool,
+    why: String,
+}
+
+impl CompareError {
+    /// A database error leaves it unknown whether there was a restore, so the comparison stays required.
+    fn from_store(error: StoreError) -> Self {
+        Self { required: true, why: chain(&error) }
+    }
+}
+
+/// Scans the stream backwards until it reaches events that the database knows. `apply_page` processes one page in one
+/// transaction.
+async fn compare<F: Future<Output = Result<Reconciliation, StoreError>>>(
+    mut scan: ReverseScan,
+    source: &str,
+    failures: u32,
+    mut comparison: Reconciliation,
+    apply_page: impl Fn(Reconciliation, StoredEventPage) -> F,
+) -> Result<Option<LostEvents>, CompareError> {
+    let started = Instant::now();
+    let mut former = match comparison.former_stream.take() {
+        Some(name) if name != scan.stream() => scan.for_stream(&name).await,
+        Some(_) | None => None,
+    };
+    comparison.former_stream = former.as_ref().map(|former| former.stream().to_owned());
+    while !comparison.is_done() && (comparison.is_needed() || started.elapsed() < SCAN_TIMEOUT) {
+        let required = comparison.is_needed();
+        let stream = former.as_mut().filter(|_| comparison.former_stream.is_some()).unwrap_or(&mut scan);
+        let page = match stream.next_page(source).await {
+            Ok(page) => page,
+            // Skipping the former stream is safe because nothing is published to it any more.
+            Err(_) if failures >= MAX_FAILURES && comparison.former_stream.take().is_some() => continue,
+            Err(error) => return Err(CompareError { required, why: error.to_string() }),
+        };
+        comparison = apply_page(comparison, page).await.map_err(CompareError::from_store)?;
+    }
+    Ok(comparison.into_lost())
+}

@@ -1,0 +1,137 @@
+//! Derives the settings of each component from the configuration, at startup and on every reload.
+//!
+//! A test changes each reloadable key and checks that the settings of at least one component change with it.
+
+use std::sync::Arc;
+
+use crate::config::{Config, Http, OnFailed, Ordering};
+use crate::database::retention_worker::RetentionPeriods;
+use crate::database::writer::Durability;
+use crate::nats::PublishSettings;
+use outboxd_core::maintenance::retention::RetentionClass;
+use outboxd_core::publisher::settings::{MaxRate, Partitioning, RelaySettings};
+
+pub(super) fn durability(config: &Config) -> Durability {
+    Durability { record_results: config.database.synchronous, barrier: config.relay.barrier }
+}
+
+pub(super) fn publisher_counts(config: &Config) -> Partitioning {
+    Partitioning::new(config.relay.publishers)
+}
+
+/// Returns the relay's settings.
+pub(super) fn relay_settings(config: &Config, source: &str) -> RelaySettings {
+    let relay = &config.relay;
+    RelaySettings {
+        barrier: config.relay.barrier,
+        source: source.to_owned(),
+        stream: config.stream.name.clone(),
+        template: relay.template(),
+        previous_templates: Vec::new(),
+        format: relay.format,
+        ordered: relay.ordering == Ordering::Aggregate,
+        block_on_failure: relay.on_failed == OnFailed::Hold,
+        batch: relay.batch,
+        batch_bytes: usize::try_from(relay.batch_bytes).unwrap_or(usize::MAX),
+        linger: relay.linger,
+        max_rate: MaxRate { events: relay.max_rate.events.into(), bytes: relay.max_rate.bytes },
+        lease: relay.lease,
+        ack_wait: relay.ack_wait,
+        retry: relay.retry_rules(),
+    }
+}
+
+/// Returns the retention periods, for the retention worker and `db prune`.
+pub fn retention_policy(config: &Config) -> RetentionPeriods {
+    let retention = &config.retention;
+    [
+        (RetentionClass::Published, retention.published),
+        (RetentionClass::Processed, retention.processed),
+        (RetentionClass::Inbox, retention.inbox),
+        (RetentionClass::Audit, retention.audit),
+    ]
+}
+
+/// Returns the HTTP settings. Host names are lowercased, so that a reload that only changes their case has no effect.
+pub(super) fn http_settings(config: &Config) -> Http {
+    let hosts = config.http.hosts.iter().map(|host| host.to_ascii_lowercase()).collect();
+    Http { hosts, ..config.http.clone() }
+}
+
+/// Returns the settings of the relay's NATS connection. `doctor` connects with the same settings.
+pub fn broker_settings(config: &Config) -> PublishSettings {
+    let (template, source) = (config.relay.template(), config.source.clone());
+    PublishSettings {
+        nats: config.nats.clone(),
+        stream: config.stream.clone(),
+        ack_wait: config.relay.ack_wait,
+        lease: config.relay.lease,
+        subject: config.relay.subject.clone(),
+        covers_subjects: Arc::new(move |subjects| template.covered_by(subjects, &source)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::keys::{KEYS, Key, ReloadClass, ValueKind};
+    use crate::config::value::Value;
+    use crate::config::{Apply, Handler};
+    use crate::daemon::inboxes::pull_settings;
+
+    /// Formats all settings that a reload passes to the components.
+    fn component_settings(config: &Config) -> String {
+        let PublishSettings { nats, stream, ack_wait, lease, subject, covers_subjects: _ } = broker_settings(config);
+        let connection = (nats, stream, ack_wait, lease, subject);
+        let (inbox, subscription) =
+            (config.inbox.rules("plant-a"), pull_settings(config, &config.inbox, "plant-a").normalized());
+        let (rules, durability, keep) =
+            (relay_settings(config, "plant-a"), durability(config), retention_policy(config));
+        format!(
+            "{connection:?} {inbox:?} {subscription:?} {rules:?} {durability:?} {keep:?} {:?} {}",
+            http_settings(config),
+            config.log.level
+        )
+    }
+
+    /// Returns a value that differs from `value`. It need not pass validation.
+    fn different(key: &Key, value: Value) -> Value {
+        match (value, &key.kind) {
+            (Value::Text(old), ValueKind::Choice(names)) => {
+                let different = names().into_iter().find(|name| *name != old);
+                Value::Text(different.expect("a choice has at least two values").into())
+            }
+            (Value::Text(old), _) => Value::Text(format!("x{old}")),
+            (Value::Bool(old), _) => Value::Bool(!old),
+            (Value::Count(old), _) => Value::Count(old + 1),
+            (Value::Bytes(old), _) => Value::Bytes(old + 1),
+            (Value::Float(old), _) => Value::Float(old + 1.0),
+            (Value::Duration(old), _) => Value::Duration(old * 2 + std::time::Duration::from_secs(1)),
+            (Value::List(old), _) => Value::List([old, vec!["x.>".into()]].concat()),
+            (Value::Handlers(_), _) => {
+                let (sql, url, secret_file) = Default::default();
+                let handler = Handler { event_type: "*".into(), apply: Apply::Store, sql, url, secret_file };
+                Value::Handlers(vec![handler])
+            }
+        }
+    }
+
+    #[test]
+    fn every_reloadable_key_reaches_a_component() {
+        let is_ignored = |key: &Key| ["inbox.on_gap", "inbox.gap_wait"].contains(&key.path);
+        for key in KEYS.iter().filter(|key| key.class != ReloadClass::Restart && !is_ignored(key)) {
+            let mut config = Config::default();
+            let before = component_settings(&config);
+            let field = (key.field)(&mut config);
+            let value = different(key, field.value());
+            field.set(value);
+            assert_ne!(
+                component_settings(&config),
+                before,
+                "{} is {}, but no component receives it",
+                key.path,
+                key.class.as_str()
+            );
+        }
+    }
+}

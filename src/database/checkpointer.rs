@@ -1,0 +1,200 @@
+//! The checkpointer actor, which keeps the WAL small and monitors the disk.
+//!
+//! About once a second it truncates a large WAL, forecasts when the disk will be full, and probes a database that could
+//! not be written, so that readiness is accurate even when nothing else writes. A fast-growing WAL cannot wait for the
+//! next tick, so WAL growth also wakes it.
+//!
+//! Each warning is logged once, and again only if the condition has worsened. The tick also flushes the repeat counts
+//! of other components' suppressed log lines.
+
+use std::time::{Duration, Instant};
+
+use ractor::{Actor, ActorRef};
+use tokio::task::JoinSet;
+
+use crate::database::writer::JobKind;
+use crate::database::{ActorResult, DatabaseContext};
+use crate::limits;
+use crate::telemetry::log_repeats;
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::cleanup;
+use outboxd_core::maintenance::statistics;
+use outboxd_core::sqlite::disk_forecast::DiskForecast;
+use outboxd_core::sqlite::error::chain;
+use outboxd_core::sqlite::wal::TruncateResult;
+
+/// Messages handled by the [`Checkpointer`].
+pub enum CheckpointerMsg {
+    /// The periodic check is due.
+    Tick,
+    /// The WAL is large and has grown.
+    WalGrew,
+}
+
+/// The checkpointer actor.
+pub struct Checkpointer;
+
+/// The state of the [`Checkpointer`].
+pub struct CheckpointerState {
+    context: DatabaseContext,
+    next_tick: tokio::time::Instant,
+    /// The task that sends the next message. It is aborted when the actor stops.
+    timer: JoinSet<()>,
+    /// The WAL size in the last warning, or 0 if there is no active warning.
+    logged_wal_bytes: u64,
+    forecast: DiskForecast,
+    disk_sampled_at: Option<Instant>,
+    /// The time until the disk is full, as of the last warning.
+    logged_full_in: Option<Millis>,
+}
+
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the free disk space is sampled.
+const DISK_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a probe write waits for another process's lock. The probe is retried on the next tick.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Actor for Checkpointer {
+    type Msg = CheckpointerMsg;
+    type State = CheckpointerState;
+    type Arguments = DatabaseContext;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<CheckpointerMsg>,
+        context: DatabaseContext,
+    ) -> ActorResult<CheckpointerState> {
+        let (next_look, outlook) = (tokio::time::Instant::now() + TICK_INTERVAL, DiskForecast::default());
+        let mut state = CheckpointerState {
+            context,
+            next_tick: next_look,
+            timer: JoinSet::new(),
+            logged_wal_bytes: 0,
+            forecast: outlook,
+            disk_sampled_at: None,
+            logged_full_in: None,
+        };
+        state.schedule(myself);
+        Ok(state)
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<CheckpointerMsg>,
+        message: CheckpointerMsg,
+        state: &mut CheckpointerState,
+    ) -> ActorResult {
+        let is_in_place = state.context.store.ensure_not_replaced().is_ok();
+        match message {
+            CheckpointerMsg::Tick => {
+                log_repeats::flush(false);
+                if is_in_place {
+                    state.probe_writability().await;
+                    state.truncate_large_wal().await;
+                    state.forecast_disk_usage().await;
+                }
+                state.next_tick = tokio::time::Instant::now() + TICK_INTERVAL;
+            }
+            CheckpointerMsg::WalGrew => {
+                if is_in_place && !state.context.store.pause_for_wal_restart().await {
+                    state.truncate_large_wal().await;
+                }
+                state.context.store.wal_growth().mark_handled();
+            }
+        }
+        state.schedule(myself);
+        Ok(())
+    }
+}
+
+impl CheckpointerState {
+    /// Schedules the next message: a tick, or `WalGrew` if the WAL grows first.
+    fn schedule(&mut self, myself: ActorRef<CheckpointerMsg>) {
+        let (store, next_look) = (self.context.store.clone(), self.next_tick);
+        self.timer = JoinSet::new();
+        self.timer.spawn(async move {
+            let message = tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(next_look) => CheckpointerMsg::Tick,
+                () = store.wal_growth().exceeded(), if store.checkpoints_enabled() => CheckpointerMsg::WalGrew,
+            };
+            let _ = myself.cast(message);
+        });
+    }
+
+    /// Makes a probe write if the database was unwritable or the disk is nearly full.
+    ///
+    /// The application's writes may be failing while the daemon has nothing to write. The writer reports the result of
+    /// the probe, whether it fails or succeeds.
+    async fn probe_writability(&self) {
+        let free = statistics::sizes(self.context.store.path()).disk_free_bytes;
+        if self.context.shared_status.snapshot().unwritable_since > 0
+            || free.is_some_and(|free| free < limits::LOW_DISK_BYTES)
+        {
+            // On a full disk the WAL is the only file we can shrink. Recording results then needs no new space.
+            let _ = self.context.store.truncate_wal().await;
+            let probe = self.context.writer.write(JobKind::Operate, cleanup::probe_write);
+            let _ = tokio::time::timeout(PROBE_TIMEOUT, probe).await;
+        }
+    }
+
+    async fn truncate_large_wal(&mut self) {
+        let bytes = self.context.store.wal_bytes();
+        if bytes <= limits::WAL_TRUNCATE_BYTES && self.logged_wal_bytes == 0 {
+            return;
+        }
+        match self.context.store.truncate_wal().await {
+            Ok(TruncateResult::BlockedByReader) => self.report_blocking_reader(bytes),
+            Ok(TruncateResult::Truncated) => {
+                if std::mem::take(&mut self.logged_wal_bytes) > 0 {
+                    self.context.shared_status.update(|status| status.database.wal_kept.clear());
+                    tracing::info!(bytes, "the WAL was checkpointed and truncated");
+                }
+            }
+            Ok(TruncateResult::Busy | TruncateResult::Disabled) => {}
+            // The writer and the readers hit the same error and report it.
+            Err(error) => tracing::debug!(error = %chain(&error), "cannot checkpoint the WAL"),
+        }
+    }
+
+    fn report_blocking_reader(&mut self, bytes: u64) {
+        if bytes <= limits::WAL_WARN_BYTES {
+            return;
+        }
+        let by = self.context.store.holders().reader().unwrap_or_else(|| "a long-running reader".into());
+        let mib = bytes >> 20;
+        let text = format!("{by} holds an old snapshot, which keeps the WAL from being truncated (now {mib} MiB)");
+        self.context.shared_status.update(|status| status.database.wal_kept = text);
+        if bytes >= self.logged_wal_bytes.saturating_mul(2) {
+            self.logged_wal_bytes = bytes;
+            tracing::warn!(by, bytes, "the WAL keeps growing until a reader releases its old snapshot");
+        }
+    }
+
+    async fn forecast_disk_usage(&mut self) {
+        if self.disk_sampled_at.is_some_and(|at| at.elapsed() < DISK_SAMPLE_INTERVAL) {
+            return;
+        }
+        self.disk_sampled_at = Some(Instant::now());
+        let path = self.context.store.path().to_owned();
+        let Ok(Some(left)) = self.context.store.read(move |conn| statistics::available_bytes(conn, &path)).await else {
+            return;
+        };
+        let now = self.context.clock.now();
+        self.forecast.record(now, left);
+        let full_in = self.forecast.time_until_full();
+        self.context
+            .shared_status
+            .update(|status| status.disk_full_at = full_in.map_or(0, |left| now.saturating_add(left).max(1)));
+        let Some(full_in) = full_in.filter(|_| self.forecast.is_alarming()) else { return };
+        if self.logged_full_in.is_none_or(|logged| full_in <= logged / 2) {
+            self.logged_full_in = Some(full_in);
+            let hours = full_in as f64 / 3_600_000.0;
+            tracing::warn!(
+                bytes_left = left,
+                hours = (hours * 10.0).round() / 10.0,
+                "the database's disk will fill up at the current rate"
+            );
+        }
+    }
+}

@@ -1,0 +1,394 @@
+//! Detects commits by any process within a fraction of a millisecond, at almost no cost when idle.
+//!
+//! [`spawn`] starts a thread with its own read-only connection, which sleeps until [`WalWatcher`] reports a write to
+//! the WAL. That notification arrives before the commit is visible, and no second one follows, because the WAL index is
+//! memory-mapped. The writing process holds the write lock until its commit is visible, though, so the thread polls
+//! that lock: first after most of the typical commit time, then at growing intervals of up to 2 ms. Once the lock is
+//! free, a single read sees everything and the thread goes back to sleep.
+//!
+//! When the daemon is embedded in another program, that program's locks are invisible to it. The thread then polls
+//! until nothing has changed for 30 ms. It waits for the daemon's own transactions to finish, and a slow poll is the
+//! fallback if inotify does not work.
+//!
+//! Only changes that matter to the relay are reported: new or modified rows, an outbox that was emptied or restored,
+//! and a pause. The relay responds to a schema change by starting a new epoch, which is a write and could make the next
+//! step of a migration fail. While there is nothing to publish, that report is therefore postponed until the schema has
+//! stopped changing.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use rusqlite::Connection;
+
+use crate::database::pool::Store;
+use crate::database::wal_watcher::WalWatcher;
+use crate::limits;
+use outboxd_core::event::Seq;
+use outboxd_core::outbox::generation::{self, OutboxGeneration};
+use outboxd_core::outbox::pause::{self, Pause};
+use outboxd_core::outbox::rows;
+use outboxd_core::schema;
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
+use outboxd_core::sqlite::error::{Result, Step, StoreError};
+use outboxd_core::sqlite::statements::CachedStatements;
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const QUIET_PERIOD: Duration = Duration::from_millis(30);
+/// How long to wait for a busy relay to read after it was notified. Until it does, further notifications are redundant.
+const UNREAD_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long to wait for one of our own transactions before polling anyway, because another process may have committed
+/// before it.
+const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(50);
+/// A migration is considered finished this long after its last schema change.
+const MIGRATION_QUIET_PERIOD: Duration = Duration::from_secs(30);
+
+/// A notification from the commit watcher.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WatchEvent {
+    /// Rows were inserted since the last report or, if `touched`, modified behind the read position.
+    Work { touched: bool },
+    /// The database was restored or migrated. The marker identifies the current end of its outbox.
+    SchemaChanged(OutboxGeneration),
+    /// Publishing was paused or resumed.
+    PauseChanged,
+    /// The thread is alive and about to poll. Sent at least every [`limits::SAFETY_POLL`].
+    Heartbeat,
+}
+
+/// A handle to the watcher thread. Dropping it stops and joins the thread.
+#[derive(Debug)]
+pub struct CommitWatcher {
+    stop: Arc<AtomicBool>,
+    wal_watcher: Arc<WalWatcher>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// The values whose changes are reported to the relay.
+#[derive(Clone, Copy, Debug, Default)]
+struct OutboxMarkers {
+    end: OutboxGeneration,
+    /// The sequence number and the schema version of `end`.
+    seq: Seq,
+    schema: i64,
+    last_modified: i64,
+    pause: Option<Pause>,
+}
+
+/// Starts the watcher thread.
+///
+/// `is_embedded` means that other connections in this process may write. `report` is called on the thread and must not
+/// block.
+pub fn spawn(store: &Store, is_embedded: bool, report: impl Fn(WatchEvent) + Send + 'static) -> Result<CommitWatcher> {
+    let mut watch = WatcherThread::new(store.clone(), is_embedded)?;
+    let (stop, ear) = (watch.stop.clone(), watch.wal_watcher.clone());
+    let thread = std::thread::Builder::new()
+        .name("outboxd-watch".into())
+        .spawn(move || watch.run(&report))
+        .map_err(|e| StoreError::Crashed(format!("cannot start the commit watcher thread: {e}")))?;
+    Ok(CommitWatcher { stop, wal_watcher: ear, thread: Some(thread) })
+}
+
+impl Drop for CommitWatcher {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        self.wal_watcher.wake();
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+struct WatcherThread {
+    store: Store,
+    conn: Connection,
+    is_embedded: bool,
+    stop: Arc<AtomicBool>,
+    wal_watcher: Arc<WalWatcher>,
+    identity: Option<FileIdentity>,
+    data_version: i64,
+    last: OutboxMarkers,
+    /// When the postponed schema change is to be reported.
+    postponed_until: Option<Instant>,
+    /// The number of our own transactions seen so far, and whether they have all finished.
+    own_writes: (u64, bool),
+    /// The shortest recent time from another process's first write to the end of its commit.
+    commit_time: Duration,
+}
+
+impl WatcherThread {
+    fn new(store: Store, is_guest: bool) -> Result<Self> {
+        let conn = connection::open(store.path(), Access::Read, &ConnectionSettings::default())?.conn;
+        let ear = Arc::new(WalWatcher::new(store.path())?);
+        if !is_guest {
+            store.set_wal_watcher(ear.clone());
+        }
+        if !ear.uses_inotify() {
+            tracing::warn!(
+                path = %store.path().display(),
+                poll_ms = limits::SAFETY_POLL.as_millis() as u64,
+                "cannot watch the database directory with inotify; falling back to polling"
+            );
+        }
+        let (identity, data_version) = (FileIdentity::from_path(store.path()), data_version(&conn)?);
+        // The first poll reports all existing work. The pause is read now so that its end is reported too.
+        let last = OutboxMarkers {
+            pause: pause::read(&conn)?,
+            seq: generation::highest_seq(&conn)?,
+            schema: schema::cookie(&conn)?,
+            ..OutboxMarkers::default()
+        };
+        let (stop, commit) = (Arc::default(), Duration::ZERO);
+        Ok(Self {
+            store,
+            conn,
+            is_embedded: is_guest,
+            stop,
+            wal_watcher: ear,
+            identity,
+            data_version,
+            last,
+            postponed_until: None,
+            own_writes: (0, true),
+            commit_time: commit,
+        })
+    }
+
+    fn run(&mut self, report: &impl Fn(WatchEvent)) {
+        while !self.stop.load(Ordering::Relaxed) {
+            let is_woken = self.wal_watcher.wait(limits::SAFETY_POLL);
+            let identity = FileIdentity::from_path(self.store.path());
+            if std::mem::replace(&mut self.identity, identity) != identity {
+                self.store.record_if_fatal(&StoreError::Replaced { path: self.store.path().to_owned() });
+            }
+            if is_woken {
+                self.wait_for_commit(report);
+            } else {
+                self.poll(report);
+            }
+        }
+    }
+
+    /// Polls after a write to the WAL until the writer has committed.
+    fn wait_for_commit(&mut self, report: &impl Fn(WatchEvent)) {
+        let (started, mut changed_at) = (Instant::now(), Instant::now());
+        let mut first_delay = Some((self.commit_time * 3 / 4).min(MAX_POLL_INTERVAL));
+        let mut interval = MIN_POLL_INTERVAL.max(self.commit_time / 6).min(MAX_POLL_INTERVAL);
+        loop {
+            let own @ (_, own_writes_finished) = self.store.writes().wait_for_watched_writes(OWN_WRITE_TIMEOUT);
+            let is_ours = std::mem::replace(&mut self.own_writes, own) != own;
+            // Every write reported so far is either visible or its writer still holds the lock.
+            self.wal_watcher.drain_events();
+            let lock_is_free = !self.is_embedded && !self.store.holders().is_writing();
+            let schema = self.last.schema;
+            // Poll at the longest interval even if the lock is taken. A process may hold it for a long time without
+            // writing, after another has committed.
+            let has_changed = (lock_is_free || self.is_embedded || interval == MAX_POLL_INTERVAL) && self.poll(report);
+            // None of our transactions is in progress, and none has started in the meantime.
+            let no_own_write =
+                own_writes_finished && self.store.writes().wait_for_watched_writes(Duration::ZERO) == own;
+            if has_changed {
+                changed_at = Instant::now();
+                if !is_ours && self.last.schema != schema {
+                    self.store.yielder().schema_changed();
+                }
+                if !is_ours && no_own_write {
+                    self.store.writes().record_external_commit();
+                    self.commit_time = started.elapsed().min(self.commit_time * 5 / 4 + MIN_POLL_INTERVAL);
+                }
+            }
+            let is_quiet = self.is_embedded && changed_at.elapsed() > QUIET_PERIOD;
+            let is_done = no_own_write && (lock_is_free || is_quiet || started.elapsed() > limits::SAFETY_POLL);
+            if is_done || self.stop.load(Ordering::Relaxed) {
+                return;
+            }
+            if !no_own_write {
+                // Our own process's locks are invisible to us, and the end of the fsync raises no inotify event.
+                continue;
+            }
+            if let Some(delay) = first_delay.take().filter(|delay| *delay > interval) {
+                std::thread::sleep(delay);
+                continue;
+            }
+            std::thread::sleep(interval);
+            interval = (interval * 3 / 2).min(MAX_POLL_INTERVAL);
+        }
+    }
+
+    /// Reports any changes, and returns whether another connection has committed since the last poll.
+    fn poll(&mut self, report: &impl Fn(WatchEvent)) -> bool {
+        self.store.writes().wait_for_read(UNREAD_TIMEOUT);
+        report(WatchEvent::Heartbeat);
+        // All values are read from one snapshot.
+        let Ok(snapshot) = self.conn.unchecked_transaction() else { return false };
+        let Ok(version) = data_version(&snapshot) else { return false };
+        let has_changed = std::mem::replace(&mut self.data_version, version) != version;
+        let is_due = self.postponed_until.take_if(|due| *due <= Instant::now()).is_some();
+        if !has_changed && !is_due {
+            return false;
+        }
+        let markers = read_markers(&snapshot).map(|now| {
+            let due = if now.schema == self.last.schema {
+                self.postponed_until
+            } else {
+                Some(Instant::now() + MIGRATION_QUIET_PERIOD)
+            };
+            let is_idle =
+                || now.seq == self.last.seq && generation::has_pending(&snapshot).is_ok_and(|pending| !pending);
+            self.postponed_until = due.filter(|_| is_idle());
+            if self.postponed_until.is_some() { OutboxMarkers { end: self.last.end, ..now } } else { now }
+        });
+        drop(snapshot);
+        match markers {
+            Ok(now) => {
+                let before = std::mem::replace(&mut self.last, now);
+                let touched = now.last_modified > before.last_modified;
+                if before.end.is_outdated_by(now.end) {
+                    report(WatchEvent::SchemaChanged(now.end));
+                }
+                if now.end != before.end || touched {
+                    self.store.writes().mark_unread();
+                    report(WatchEvent::Work { touched });
+                }
+                if now.pause != before.pause {
+                    report(WatchEvent::PauseChanged);
+                }
+            }
+            // The relay diagnoses the error when it reads.
+            Err(_) => report(WatchEvent::Work { touched: true }),
+        }
+        self.store.wal_growth().check();
+        has_changed
+    }
+}
+
+/// Returns `PRAGMA data_version`, which changes with every commit by another connection.
+pub(super) fn data_version(conn: &Connection) -> Result<i64> {
+    conn.fetch_one("PRAGMA data_version", [], |row| row.get(0)).step("check for commits")
+}
+
+fn read_markers(conn: &Connection) -> Result<OutboxMarkers> {
+    let (seq, schema) = (generation::highest_seq(conn)?, schema::cookie(conn)?);
+    Ok(OutboxMarkers {
+        end: OutboxGeneration::read(conn)?,
+        seq,
+        schema,
+        last_modified: rows::last_modification_id(conn)?,
+        pause: pause::read(conn)?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use rusqlite::Transaction;
+
+    use super::*;
+    use crate::database::pool::StoreOptions;
+
+    const EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
+        event_type, schema_version, payload_json) VALUES ('e' || ?1, 'asset', 'a' || ?1, 1, 'asset.made', 1, '{}')";
+
+    async fn open_store() -> (tempfile::TempDir, Store) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        schema::init(&path, "test", false).unwrap();
+        let store = Store::open(&StoreOptions::new(path)).await.unwrap();
+        (dir, store)
+    }
+
+    /// Commits on a connection other than the watcher's.
+    fn commit(store: &Store, job: impl FnOnce(&Transaction<'_>)) {
+        let mut conn = Connection::open(store.path()).unwrap();
+        let tx = conn.transaction().unwrap();
+        job(&tx);
+        tx.commit().unwrap();
+    }
+
+    #[tokio::test]
+    async fn own_commit_is_reported_after_a_slow_fsync() {
+        let (_dir, store) = open_store().await;
+        for is_embedded in [false, true] {
+            let mut watch = WatcherThread::new(store.clone(), is_embedded).unwrap();
+            let own = store.writes().begin(true);
+            let is_reported = std::thread::scope(|scope| {
+                let waiter = scope.spawn(|| {
+                    let is_reported = Cell::new(false);
+                    watch.wait_for_commit(&|event| {
+                        is_reported.set(is_reported.get() || matches!(event, WatchEvent::Work { .. }))
+                    });
+                    is_reported.get()
+                });
+                std::thread::sleep(OWN_WRITE_TIMEOUT * 3);
+                commit(&store, |tx| assert_eq!(tx.execute(EVENT, [is_embedded]).unwrap(), 1));
+                drop(own);
+                waiter.join().unwrap()
+            });
+            assert!(is_reported, "{is_embedded}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_restore_is_reported_as_a_schema_change() {
+        let (dir, store) = open_store().await;
+        let mut watch = WatcherThread::new(store.clone(), false).unwrap();
+        let mut is_reported = || {
+            let is_reported = Cell::new(false);
+            assert!(
+                watch
+                    .poll(&|event| is_reported.set(is_reported.get() || matches!(event, WatchEvent::SchemaChanged(_))))
+            );
+            is_reported.get()
+        };
+        commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
+        commit(&store, |tx| assert!(pause::begin(tx, "ann", 0, None).is_ok()));
+        // The first poll reports everything.
+        is_reported();
+        commit(&store, |tx| assert!(pause::resume(tx, "ann").unwrap()));
+        assert!(!is_reported());
+        let (mut conn, copy) = (Connection::open(store.path()).unwrap(), dir.path().join("copy.db"));
+        conn.backup("main", &copy, None).unwrap();
+        conn.restore("main", &copy, Some(|_| ())).unwrap();
+        assert!(is_reported());
+    }
+
+    #[tokio::test]
+    async fn migration_is_reported_when_finished_or_at_the_next_event() {
+        let (_dir, store) = open_store().await;
+        let mut watch = WatcherThread::new(store.clone(), false).unwrap();
+        let poll = |watch: &mut WatcherThread| {
+            let events = std::cell::RefCell::new(Vec::new());
+            watch.poll(&|event| events.borrow_mut().push(event));
+            store.writes().begin_read();
+            events.into_inner()
+        };
+        let is_reported = |events: Vec<WatchEvent>| {
+            matches!(events[..], [WatchEvent::Heartbeat, WatchEvent::SchemaChanged(_), WatchEvent::Work { .. }])
+        };
+        for table in ["a", "b"] {
+            commit(&store, |tx| tx.execute_batch(&format!("CREATE TABLE {table} (x)")).unwrap());
+            assert_eq!(poll(&mut watch), [WatchEvent::Heartbeat]);
+        }
+        watch.postponed_until = Some(Instant::now());
+        assert!(is_reported(poll(&mut watch)));
+
+        commit(&store, |tx| tx.execute_batch("CREATE TABLE c (x)").unwrap());
+        assert_eq!(poll(&mut watch), [WatchEvent::Heartbeat]);
+        commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
+        assert!(is_reported(poll(&mut watch)));
+    }
+
+    #[tokio::test]
+    async fn end_of_a_preexisting_pause_is_reported() {
+        let (_dir, store) = open_store().await;
+        commit(&store, |tx| assert!(pause::begin(tx, "ann", 0, None).is_ok()));
+        let mut watch = WatcherThread::new(store.clone(), false).unwrap();
+        commit(&store, |tx| assert!(pause::resume(tx, "ann").unwrap()));
+        let is_reported = Cell::new(false);
+        watch.poll(&|event| is_reported.set(is_reported.get() || event == WatchEvent::PauseChanged));
+        assert!(is_reported.get());
+    }
+}

@@ -1,0 +1,252 @@
+//! The retention worker, an actor that deletes expired rows without holding the write lock for long.
+//!
+//! Each step scans one chunk of one table and deletes its expired rows through the writer. After every scan and every
+//! transaction the worker pauses for as long as that took, within limits, and it waits [`ROUND_INTERVAL`] between
+//! rounds. It does not delay shutdown: a drain stops it after the current step.
+//!
+//! Rows deleted while the system clock is wrongly set ahead cannot be recovered, so expiry uses [`RetentionClock`].
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ractor::{Actor, ActorRef};
+
+use crate::database::writer::JobKind;
+use crate::database::{ActorResult, DatabaseContext};
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::retention::{self, DeleteResult, RetentionClass};
+use outboxd_core::sqlite::error::{StoreError, chain};
+
+/// The retention period of each class of rows, in the order in which they are scanned. Zero keeps rows forever.
+pub type RetentionPeriods = [(RetentionClass, Duration); 4];
+
+/// Messages handled by the [`RetentionWorker`].
+#[derive(Debug)]
+pub enum RetentionMsg {
+    /// Runs the next step.
+    Sweep,
+    /// Replaces the retention periods.
+    Reconfigure(RetentionPeriods),
+}
+
+/// How often the trusted time is saved in the database for the next start.
+const SAVE_TIME_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The state of the [`RetentionWorker`], including its position in the current round.
+pub struct RetentionWorkerState {
+    context: DatabaseContext,
+    periods: RetentionPeriods,
+    /// `None` until the first scan.
+    clock: Option<RetentionClock>,
+    /// When the trusted time was last saved.
+    time_saved_at: Instant,
+    /// The table being scanned, as an index into [`RetentionPeriods`].
+    class_index: usize,
+    cursor: i64,
+    error_logged: bool,
+}
+
+/// The retention worker actor.
+pub struct RetentionWorker;
+
+/// The pause between rounds.
+const ROUND_INTERVAL: Duration = Duration::from_secs(60);
+const INITIAL_DELAY: Duration = Duration::from_secs(5);
+/// Rows scanned in one step.
+const SCAN_ROWS: usize = 1_000;
+/// The bounds of the pause after a scan or transaction. One that took longer than the upper bound was waiting for
+/// another process's lock.
+const MIN_PAUSE: Duration = Duration::from_millis(5);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a forward jump of the system clock must persist before it makes rows expire.
+const TRUST_PERIOD: Duration = Duration::from_secs(24 * 3_600);
+
+/// The clock that decides whether a row has expired.
+///
+/// It follows the monotonic clock, plus the smallest offset of the system clock seen in the last one to two days. A
+/// forward jump therefore deletes nothing before an operator has had time to correct it. A backward jump takes effect
+/// immediately.
+#[derive(Debug)]
+struct RetentionClock {
+    started_at: Instant,
+    /// The smallest offset of the system clock from the monotonic clock, in the current period and the previous one.
+    min_offsets: [Millis; 2],
+    period_start: Instant,
+}
+
+impl RetentionClock {
+    /// Creates a clock. `earlier` is the time returned by [`retention::note_start`]; the system clock may have been set
+    /// forward since then.
+    fn new(wall: Millis, earlier: Millis, now: Instant) -> Self {
+        Self { started_at: now, min_offsets: [wall, earlier], period_start: now }
+    }
+
+    fn now(&mut self, wall: Millis, now: Instant) -> Millis {
+        let elapsed = Millis::try_from(now.duration_since(self.started_at).as_millis()).unwrap_or(Millis::MAX / 2);
+        let offset = wall - elapsed;
+        if now.duration_since(self.period_start) >= TRUST_PERIOD {
+            (self.min_offsets, self.period_start) = ([offset, self.min_offsets[0]], now);
+        }
+        self.min_offsets[0] = self.min_offsets[0].min(offset);
+        self.min_offsets[0].min(self.min_offsets[1]) + elapsed
+    }
+}
+
+impl Actor for RetentionWorker {
+    type Msg = RetentionMsg;
+    type State = RetentionWorkerState;
+    type Arguments = (DatabaseContext, RetentionPeriods);
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<RetentionMsg>,
+        (context, keep): (DatabaseContext, RetentionPeriods),
+    ) -> ActorResult<RetentionWorkerState> {
+        myself.send_after(INITIAL_DELAY, || RetentionMsg::Sweep);
+        Ok(RetentionWorkerState {
+            context,
+            periods: keep,
+            clock: None,
+            time_saved_at: Instant::now(),
+            class_index: 0,
+            cursor: 0,
+            error_logged: false,
+        })
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<RetentionMsg>,
+        message: RetentionMsg,
+        state: &mut RetentionWorkerState,
+    ) -> ActorResult {
+        match message {
+            RetentionMsg::Sweep => {
+                let pause = state.step().await;
+                myself.send_after(pause, || RetentionMsg::Sweep);
+            }
+            RetentionMsg::Reconfigure(keep) => state.periods = keep,
+        }
+        Ok(())
+    }
+}
+
+impl RetentionWorkerState {
+    /// Processes one chunk, and returns the delay before the next step.
+    async fn step(&mut self) -> Duration {
+        let Some((class, period)) = self.periods.get(self.class_index).copied() else {
+            (self.class_index, self.cursor) = (0, 0);
+            return ROUND_INTERVAL;
+        };
+        if period.is_zero() {
+            self.next_class();
+            return Duration::ZERO;
+        }
+        let period_ms = Millis::try_from(period.as_millis()).unwrap_or(Millis::MAX / 2);
+        match self.prune(class, period_ms).await {
+            Ok(more) => {
+                self.error_logged = false;
+                if !more {
+                    self.next_class();
+                }
+                MIN_PAUSE
+            }
+            // The writer is stopping, or has crashed and that is already logged. The next round continues.
+            Err(StoreError::Crashed(_)) => ROUND_INTERVAL,
+            Err(error) => {
+                if !std::mem::replace(&mut self.error_logged, true) {
+                    tracing::error!(table = class.table(), error = %chain(&error), "cannot delete expired rows; retrying");
+                }
+                ROUND_INTERVAL
+            }
+        }
+    }
+
+    /// Returns the time of the [`RetentionClock`], and saves it periodically.
+    async fn trusted_now(&mut self) -> Result<Millis, StoreError> {
+        let DatabaseContext { writer, clock, .. } = &self.context;
+        let (wall, now) = (clock.now(), Instant::now());
+        let trusted = self.clock.as_mut().map(|calendar| calendar.now(wall, now));
+        if let Some(trusted) = trusted
+            && now.duration_since(self.time_saved_at) < SAVE_TIME_INTERVAL
+        {
+            return Ok(trusted);
+        }
+        let earlier = writer.write(JobKind::Prune, move |tx| retention::record_start(tx, wall, trusted)).await?;
+        self.time_saved_at = now;
+        Ok(trusted.unwrap_or_else(|| self.clock.insert(RetentionClock::new(wall, earlier, now)).now(wall, now)))
+    }
+
+    /// Deletes the rows older than `period_ms` from the next chunk of the table. Returns whether more chunks remain.
+    async fn prune(&mut self, class: RetentionClass, period_ms: Millis) -> Result<bool, StoreError> {
+        let (before, after) = (self.trusted_now().await? - period_ms, self.cursor);
+        let started = Instant::now();
+        let DatabaseContext { store, writer, metrics, .. } = &self.context;
+        let expired = store
+            .read_for_monitoring(move |conn| retention::find_expired(conn, class, before, after, SCAN_ROWS))
+            .await?;
+        tokio::time::sleep(started.elapsed().clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        let ids = Arc::new(expired.ids);
+        let (mut done, mut ready, mut limit) = (0, 0, usize::MAX);
+        while done < ids.len() {
+            if ready == done {
+                let job_ids = ids.clone();
+                let read = move |conn: &rusqlite::Connection| retention::prefetch(conn, class, &job_ids[done..]);
+                ready += store.read_for_monitoring(read).await?;
+            }
+            let (job_ids, started) = (ids.clone(), Instant::now());
+            let end = done + limit.min(ready - done);
+            let job = move |tx: &rusqlite::Transaction<'_>| retention::delete(tx, class, &job_ids[done..end]);
+            let removed = match writer.write(JobKind::Prune, job).await {
+                Err(StoreError::Constraint(_)) => DeleteResult::commit_rejected(&mut limit, end - done),
+                removed => {
+                    limit = limit.saturating_mul(2);
+                    removed?
+                }
+            };
+            done += removed.processed;
+            metrics.pruned(class.table(), removed.deleted as u64);
+            // Pause for as long as the transaction took, so that the application is not starved of the lock.
+            tokio::time::sleep(started.elapsed().clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        }
+        self.cursor = expired.cursor;
+        Ok(expired.more)
+    }
+
+    fn next_class(&mut self) {
+        self.class_index += 1;
+        self.cursor = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forward_clock_jump_is_trusted_only_after_a_day() {
+        const HOUR: Millis = 3_600_000;
+        let (start, wall) = (Instant::now(), 1_800_000_000_000);
+        let mut clock = RetentionClock::new(wall, wall, start);
+        let mut at = |hours: Millis, jump: Millis| {
+            let now = start + Duration::from_secs(hours.unsigned_abs() * 3_600);
+            (clock.now(wall + (hours + jump) * HOUR, now) - wall) / HOUR
+        };
+        assert_eq!((at(1, 0), at(2, 1_000), at(3, 1_000), at(25, 1_000)), (1, 2, 3, 25));
+        assert_eq!(at(26, 0), 26, "the clock was corrected");
+        assert_eq!((at(27, 1_000), at(50, 1_000)), (27, 50));
+        assert_eq!(at(75, 1_000), 1_075, "a jump that persists is trusted");
+        assert_eq!(at(76, -5), 71, "a backward jump takes effect immediately");
+    }
+
+    #[test]
+    fn clock_that_is_ahead_at_startup_expires_nothing_early() {
+        const HOUR: Millis = 3_600_000;
+        let (start, wall, ahead) = (Instant::now(), 1_800_000_000_000, 9_000 * HOUR);
+        let mut clock = RetentionClock::new(wall + ahead, wall, start);
+        let later = |hours: u64| start + Duration::from_secs(hours * 3_600);
+        assert_eq!(clock.now(wall + ahead + HOUR, later(1)), wall + HOUR);
+        assert_eq!(clock.now(wall + 2 * HOUR, later(2)), wall + 2 * HOUR, "the clock was corrected");
+    }
+}

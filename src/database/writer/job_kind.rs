@@ -1,0 +1,128 @@
+//! The kinds of write jobs, with the urgency and durability of each.
+
+use std::time::Duration;
+
+use crate::telemetry::metrics::WriteLockHolder;
+use outboxd_core::publisher::jobs::NextWrite;
+use outboxd_core::sqlite::connection::Synchronous;
+
+/// The kind of a write job, which determines its urgency, its durability and its label in the metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobKind {
+    Lease,
+    Record(NextWrite),
+    Release,
+    /// Leader election, and recovery of the leases of a previous leader or publisher.
+    Leadership,
+    Apply,
+    /// A few inbound events, with no backlog behind them.
+    ApplyFew,
+    Asset,
+    Enqueue,
+    Prune,
+    Operate,
+}
+
+/// How long a job that nothing waits for is delayed so that it can share a transaction.
+///
+/// Results that are recorded together with the next lease need no commit of their own, and pages that hold rows of
+/// several publishers are written only once.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+
+impl JobKind {
+    /// Returns whether the job's changes matter only to the relay itself.
+    pub(super) fn is_relay_internal(self) -> bool {
+        match self {
+            JobKind::Lease | JobKind::Record(_) | JobKind::Release => true,
+            JobKind::Leadership
+            | JobKind::Apply
+            | JobKind::ApplyFew
+            | JobKind::Asset
+            | JobKind::Enqueue
+            | JobKind::Prune
+            | JobKind::Operate => false,
+        }
+    }
+
+    /// Returns the metrics label for the time that this job holds the write lock.
+    pub(super) fn holder(self) -> WriteLockHolder {
+        match self {
+            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Leadership => WriteLockHolder::relay,
+            JobKind::Apply | JobKind::ApplyFew => WriteLockHolder::inbox,
+            JobKind::Asset | JobKind::Enqueue => WriteLockHolder::ingest,
+            JobKind::Prune => WriteLockHolder::retention,
+            JobKind::Operate => WriteLockHolder::operator,
+        }
+    }
+
+    /// Returns how long the job may be delayed for batching.
+    ///
+    /// Zero means that a caller is waiting. Such a job may also skip the gaps left for other writers, up to a limit.
+    pub(super) fn batch_delay(self) -> Duration {
+        match self {
+            JobKind::Record(_) | JobKind::Release | JobKind::Prune => BATCH_DELAY,
+            JobKind::Lease
+            | JobKind::Leadership
+            | JobKind::Apply
+            | JobKind::ApplyFew
+            | JobKind::Asset
+            | JobKind::Enqueue
+            | JobKind::Operate => Duration::ZERO,
+        }
+    }
+
+    /// Returns the minimum time since our last commit, for applications that use deferred write transactions.
+    ///
+    /// Each of our commits can fail a deferred transaction that begins during it, especially if it fsyncs under the
+    /// lock, so fewer and larger commits are safer. `sync_hold` is the typical lock hold time of such a commit.
+    pub(super) fn spacing(self, sync_hold: Duration) -> Duration {
+        match self {
+            JobKind::ApplyFew => (sync_hold * 400).clamp(Duration::from_millis(100), Duration::from_secs(1)),
+            JobKind::Prune => Duration::from_millis(50),
+            _ => Duration::ZERO,
+        }
+    }
+}
+
+/// The settings that let some commits be acknowledged before they are on disk. All other commits are synced first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Durability {
+    /// The sync level for recording publish results (`database.synchronous`).
+    pub record_results: Synchronous,
+    /// Whether a lease is synced before its events are published (`relay.barrier`).
+    pub barrier: bool,
+}
+
+/// When a commit has to be on disk, from weakest to strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SyncPoint {
+    /// With the next fsync, whenever that happens.
+    Deferred,
+    /// Before the caller gets its reply. Only the relay acts on such a commit, so the lock is released before the
+    /// fsync.
+    BeforeReply,
+    /// Before the commit becomes visible.
+    AtCommit,
+}
+
+impl Durability {
+    /// Returns when a job of this kind has to be on disk.
+    ///
+    /// Losing a recorded result in a power failure only repeats a publish, which the stream's deduplication or the
+    /// lookup before resending makes harmless. The commit of a lease is the barrier against phantom events: once it is
+    /// on disk, so is everything that was read before it. Without the barrier, events are published without waiting for
+    /// the disk.
+    pub(super) fn sync_point(self, kind: JobKind) -> SyncPoint {
+        match kind {
+            JobKind::Record(_) if self.record_results == Synchronous::Normal => SyncPoint::Deferred,
+            JobKind::Lease if !self.barrier => SyncPoint::Deferred,
+            // Rows that reappear after a power failure are deleted again.
+            JobKind::Prune => SyncPoint::Deferred,
+            JobKind::Record(NextWrite::Chunk) => SyncPoint::Deferred,
+            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Leadership => SyncPoint::BeforeReply,
+            JobKind::Apply | JobKind::ApplyFew | JobKind::Asset | JobKind::Enqueue | JobKind::Operate => {
+                SyncPoint::AtCommit
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The HTTP server: health checks, metrics, status, the dashboard, and ingest for applications that cannot open the
+//! database.
+//!
+//! [`run`] serves until shutdown and follows configuration changes. The daemon never depends on it, and a listener that
+//! cannot be bound is retried indefinitely.
+//!
+//! # Invariants
+//!
+//! - `/livez` checks only the heartbeats, never NATS or the database.
+//! - Unknown `Host` headers are rejected to prevent DNS rebinding.
+//! - Every route passes through `auth::authorize` with the access level from the route table.
+//! - The number of connections, their idle time and the size of bodies are limited.
+//! - A write is acknowledged only after its commit is on disk.
+//! - Errors are `application/problem+json` (RFC 9457).
+
+mod assets;
+mod auth;
+mod body;
+mod connection;
+mod dashboard;
+mod events;
+mod health;
+mod listener;
+mod ndjson;
+mod operate;
+mod problem;
+mod queries;
+mod routes;
+mod token;
+mod trace_context;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde_json::Value;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::Http;
+use crate::control::Services;
+use listener::Listener;
+use problem::Problem;
+use token::Tokens;
+
+pub(super) use listener::UNIX_PREFIX;
+pub use listener::unix_socket;
+pub use routes::Role;
+pub use token::issue;
+
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state shared by all handlers. Cheap to clone.
+#[derive(Clone)]
+struct AppState {
+    services: Services,
+    tokens: Tokens,
+    /// Additional accepted host names (`http.hosts`), in lower case.
+    hosts: Arc<[String]>,
+    /// Whether the listener is bound to a loopback address.
+    is_local: bool,
+    /// `http.produce_without_token`.
+    produce_without_token: bool,
+    invalid_tokens: Arc<auth::InvalidTokenLog>,
+    /// Limits event searches to one at a time.
+    search_permit: Arc<Semaphore>,
+    /// Whether `/readyz` fails while publishing is impossible.
+    needs_nats: bool,
+}
+
+/// Serves HTTP until `stop` is cancelled, and restarts the listener whenever the configuration changes.
+///
+/// The configured `hosts` must be in lower case. A failure to bind is shown in the status and retried every second.
+pub async fn run(services: Services, mut config: watch::Receiver<Http>, stop: CancellationToken) {
+    while !stop.is_cancelled() {
+        let current = config.borrow_and_update().clone();
+        let end = stop.child_token();
+        let changed = async {
+            // If the sender is gone, the configuration is final and the server runs until `stop`.
+            if config.wait_for(|new| *new != current).await.is_ok() {
+                end.cancel();
+            }
+        };
+        // Join rather than select, so that requests in progress can finish when the configuration changes.
+        tokio::join!(serve_with_config(&services, &current, &end), end.run_until_cancelled(changed));
+    }
+    services.shared_status.update(|f| f.http.listen.clear());
+}
+
+async fn serve_with_config(services: &Services, config: &Http, stop: &CancellationToken) {
+    let shared_status = &services.shared_status;
+    if config.listen.is_empty() {
+        shared_status.update(|f| (f.http.listen, f.http.problem) = (String::new(), String::new()));
+        return stop.cancelled().await;
+    }
+    let mut logged = String::new();
+    while !stop.is_cancelled() {
+        let opened = Listener::bind(&config.listen, &services.sockets).await;
+        match opened.and_then(|listener| listener.local_address().map(|address| (listener, address))) {
+            Ok((listener, address)) => {
+                shared_status.update(|f| (f.http.listen, f.http.problem) = (address.clone(), String::new()));
+                tracing::info!(listen = address, "HTTP server is listening");
+                logged.clear();
+                let is_local = listener.is_local();
+                connection::serve(listener, router(services.clone(), config, is_local), stop).await;
+                shared_status.update(|f| f.http.listen.clear());
+            }
+            Err(error) => {
+                let problem = format!("cannot listen on {}: {error}", config.listen);
+                shared_status.update(|f| (f.http.listen, f.http.problem) = (String::new(), problem.clone()));
+                if problem != logged {
+                    tracing::warn!(problem, "cannot start the HTTP server; retrying every second");
+                    logged = problem;
+                }
+                let _ = tokio::time::timeout(BIND_RETRY_INTERVAL, stop.cancelled()).await;
+            }
+        }
+    }
+}
+
+fn router(services: Services, config: &Http, is_local: bool) -> Router {
+    routes::router(AppState {
+        services,
+        tokens: Tokens::new(config.token_file.clone(), config.tokens.clone()),
+        hosts: config.hosts.clone().into(),
+        is_local,
+        produce_without_token: config.produce_without_token,
+        invalid_tokens: Arc::default(),
+        search_permit: Arc::new(Semaphore::new(1)),
+        needs_nats: !config.ready_without_nats,
+    })
+}
+
+/// The result of a route's handler.
+type RouteResult = Result<Response, Problem>;
+
+fn json_response(status: StatusCode, body: &Value) -> Response {
+    (status, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
+}
+
+/// Returns the response to a write that arrives during shutdown.
+fn shutting_down() -> Problem {
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the daemon is stopping; nothing was written").retry_after(5)
+}
+
+#[cfg(test)]
+mod tests;

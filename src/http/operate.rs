@@ -1,0 +1,160 @@
+//! `POST /v1/operate`, which runs operator commands for the dashboard.
+//!
+//! A request runs in one transaction together with its audit row. The exception is retrying dead letters, where each
+//! one gets its own transaction.
+
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::control::ingest::{BytesPermit, IngestError, WhenBusy};
+use crate::control::operate;
+use crate::control::protocol::Request;
+use crate::database::writer::JobKind;
+use crate::http::body::{self, MediaType};
+use crate::http::events::ingest_problem;
+use crate::http::problem::{Problem, bad_request};
+use crate::http::{AppState, RouteResult, json_response};
+use crate::limits;
+use outboxd_core::event::Millis;
+use outboxd_core::sqlite::error::StoreError;
+
+/// The caller's name for the audit log. The authorization middleware adds it to the request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct AuditActor(pub(super) String);
+
+/// The maximum size of a request, enough for the longest allowed list of IDs.
+const MAX_BODY_BYTES: usize = 1_024 * 1_024;
+
+/// The commands available over HTTP. A pause without `minutes` lasts until `resume`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
+enum OperateCommand {
+    EventsRetry { ids: Vec<String> },
+    EventsDiscard { ids: Vec<String>, reason: String },
+    EventsReplay { ids: Vec<String> },
+    InboxRetry { ids: Vec<i64> },
+    InboxDiscard { ids: Vec<i64>, reason: String },
+    Pause { minutes: Option<u32> },
+    Resume {},
+}
+
+impl OperateCommand {
+    fn parse(bytes: &[u8]) -> Result<Request, Problem> {
+        let document: Value = serde_json::from_str(body::json_text(bytes)?)
+            .map_err(|error| bad_request(format!("invalid JSON: {error}")))?;
+        let command = serde_json::from_value::<Self>(document).map_err(|error| unprocessable(error.to_string()))?;
+        command.into_request()
+    }
+
+    fn into_request(self) -> Result<Request, Problem> {
+        Ok(match self {
+            Self::EventsRetry { ids } => Request::EventsRetry { ids: validate_ids(ids)?, dry_run: false },
+            Self::EventsDiscard { ids, reason } => Request::EventsDiscard {
+                ids: validate_ids(ids)?,
+                reason: validate_reason(reason)?,
+                even_if_stored: false,
+                dry_run: false,
+            },
+            // Use new message IDs, because the stream would drop the old ones within its duplicate window.
+            Self::EventsReplay { ids } => {
+                Request::EventsReplay { ids: validate_ids(ids)?, new_id: true, window_ms: 0, dry_run: false }
+            }
+            Self::InboxRetry { ids } => Request::InboxRetry { ids: validate_ids(ids)? },
+            Self::InboxDiscard { ids, reason } => {
+                Request::InboxDiscard { ids: validate_ids(ids)?, reason: validate_reason(reason)? }
+            }
+            Self::Pause { minutes: Some(0) } => return Err(unprocessable("minutes must be at least 1".into())),
+            Self::Pause { minutes } => Request::Pause { for_ms: minutes.map(|m| u64::from(m) * 60_000) },
+            Self::Resume {} => Request::Resume,
+        })
+    }
+}
+
+fn validate_ids<T>(ids: Vec<T>) -> Result<Vec<T>, Problem> {
+    if ids.is_empty() || ids.len() > limits::EVENT_ARRAY {
+        return Err(unprocessable(format!(
+            "ids must have between 1 and {} entries, not {}",
+            limits::EVENT_ARRAY,
+            ids.len()
+        )));
+    }
+    Ok(ids)
+}
+
+fn validate_reason(reason: String) -> Result<String, Problem> {
+    if reason.trim().is_empty() {
+        return Err(unprocessable("a discard needs a reason for the audit log".into()));
+    }
+    Ok(reason)
+}
+
+fn unprocessable(detail: String) -> Problem {
+    Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
+}
+
+pub(super) async fn post(
+    State(app): State<AppState>,
+    Extension(actor): Extension<AuditActor>,
+    headers: HeaderMap,
+    body: Body,
+) -> RouteResult {
+    if let Err(problem) = MediaType::from_headers(&headers, &[MediaType::Json]) {
+        return Err(body::linger(body.into_data_stream(), problem).await);
+    }
+    let (bytes, reservation) = body::read(&app.services.ingest, body, MAX_BODY_BYTES).await?;
+    let result = execute(&app, &bytes, reservation, actor).await?;
+    Ok(json_response(StatusCode::OK, &result))
+}
+
+async fn execute(app: &AppState, bytes: &[u8], reservation: BytesPermit, actor: AuditActor) -> Result<Value, Problem> {
+    let services = &app.services;
+    let request = OperateCommand::parse(bytes)?;
+    let mut result = Value::Null;
+    for part in operate::split_request(&request) {
+        let job = services.job(&part, &actor.0, Millis::MAX);
+        let part_result = match services.ingest.write(JobKind::Operate, None, WhenBusy::Reject, job).await {
+            Err(IngestError::Store(error)) => Err(error),
+            // Earlier parts are already committed, so the response must still report them.
+            Err(error) if result.is_array() => Err(StoreError::Refused(error.to_string())),
+            part_result => Ok(part_result.map_err(|error| ingest_problem(app, &error))?),
+        };
+        operate::merge_result(&mut result, &part, part_result).map_err(|error| Problem::from_store_error(&error))?;
+    }
+    drop(reservation);
+    services.finish_request(&request, &mut result).await;
+    Ok(result)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_requires_exactly_its_arguments() {
+        let read = |text: &str| OperateCommand::parse(text.as_bytes()).map_err(|problem| problem.status.as_u16());
+        let retry = Request::EventsRetry { ids: vec!["a".into()], dry_run: false };
+        assert_eq!(read(r#"{"verb": "events_retry", "ids": ["a"]}"#), Ok(retry));
+        let replay = Request::EventsReplay { ids: vec!["a".into()], new_id: true, window_ms: 0, dry_run: false };
+        assert_eq!(read(r#"{"verb": "events_replay", "ids": ["a"]}"#), Ok(replay));
+        assert_eq!(read(r#"{"verb": "pause"}"#), Ok(Request::Pause { for_ms: None }));
+        assert_eq!(read(r#"{"verb": "pause", "minutes": 2}"#), Ok(Request::Pause { for_ms: Some(120_000) }));
+        assert_eq!(read(r#"{"verb": "resume"}"#), Ok(Request::Resume));
+        for bad in [
+            r#"{"verb": "resume", "ids": []}"#,
+            r#"{"verb": "reload"}"#,
+            r#"{"verb": "pause", "minutes": 0}"#,
+            r#"{"verb": "events_retry", "ids": []}"#,
+            r#"{"verb": "events_discard", "ids": ["a"]}"#,
+            r#"{"verb": "events_discard", "ids": ["a"], "reason": " "}"#,
+            r#"{"verb": "inbox_retry", "ids": ["a"]}"#,
+            "[]",
+        ] {
+            assert_eq!(read(bad), Err(422), "{bad}");
+        }
+        assert_eq!(read("{"), Err(400));
+    }
+}

@@ -1,0 +1,220 @@
+//! Read-only routes for the dashboard: events, dead letters, the audit log, metrics history and recent log lines.
+
+use axum::extract::rejection::{PathRejection, QueryRejection};
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::control::history::HistoryRange;
+use crate::control::timeline::{timeline, waits_for};
+use crate::http::events::ingest_problem;
+use crate::http::problem::{Problem, bad_request};
+use crate::http::{AppState, RouteResult, json_response};
+use crate::limits;
+use crate::telemetry::recent_log;
+use outboxd_core::event::time;
+use outboxd_core::event::{Millis, Seq};
+use outboxd_core::inbox::messages;
+use outboxd_core::maintenance::browse;
+use outboxd_core::maintenance::statistics::EventFilter;
+use outboxd_core::sqlite::error::StoreError;
+
+/// The number of rows in a list if the request has no `limit`.
+const DEFAULT_LIMIT: u32 = 100;
+
+/// The query parameters of `GET /v1/events`. An event must match all of them.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct EventsQuery {
+    status: Option<StatusFilter>,
+    /// The aggregate as `type/id`.
+    aggregate: Option<String>,
+    #[serde(rename = "type")]
+    event_type: Option<String>,
+    /// The inclusive lower bound of the creation time.
+    from: Option<String>,
+    /// The exclusive upper bound of the creation time. A date without a time includes that day.
+    to: Option<String>,
+    /// The cursor: `next.seq` of the previous response.
+    after: Option<Seq>,
+    limit: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum StatusFilter {
+    Pending,
+    Published,
+    Failed,
+}
+
+/// Pagination parameters.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PageQuery {
+    /// The cursor: the `id` of the last row of the previous page.
+    after: Option<i64>,
+    limit: Option<u32>,
+}
+
+/// The query parameters of a list without pagination.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LimitQuery {
+    limit: Option<u32>,
+}
+
+/// The query parameters of `GET /v1/history`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct HistoryQuery {
+    span: Option<HistoryRange>,
+    /// Returns only samples taken after this time.
+    since: Option<String>,
+}
+
+pub(super) async fn events(
+    State(app): State<AppState>,
+    params: Result<Query<EventsQuery>, QueryRejection>,
+) -> RouteResult {
+    let EventsQuery { status, aggregate, event_type, from, to, after, limit } = query_params(params)?;
+    let limit = row_limit(limit)?;
+    let aggregate = match aggregate.as_deref().map(|text| text.split_once('/')) {
+        None => None,
+        Some(Some((kind, id))) => Some((kind.to_owned(), id.to_owned())),
+        Some(None) => {
+            return Err(bad_request("aggregate must have the form TYPE/ID, such as asset/asset-042"));
+        }
+    };
+    let status = status.map(|status| match status {
+        StatusFilter::Pending => "pending".to_owned(),
+        StatusFilter::Published => "published".to_owned(),
+        StatusFilter::Failed => "failed".to_owned(),
+    });
+    let created_since = from.map(|text| parse_time("from", &text)).transpose()?;
+    let created_before = to.map(|text| parse_upper_bound("to", &text)).transpose()?;
+    let filter = EventFilter { status, aggregate, event_type, created_since, created_before, after };
+    let now = app.services.clock.now();
+    // Run one search at a time, so that metrics and status always have a connection. The semaphore is never closed.
+    let _permit = app.search_permit.acquire().await;
+    let search = move |conn: &_| browse::list(conn, &filter, limit, limits::HTTP_SEARCH_TIMEOUT, now);
+    let found = app.services.ingest.read_for_monitoring(search).await.map_err(|error| ingest_problem(&app, &error))?;
+    let status = app.services.shared_status.snapshot();
+    let row = |event: &browse::ListedEvent| {
+        let mut row = json!(event);
+        // This is not stored in the database. Only the running daemon knows it.
+        row["waits_for"] = waits_for(&event.line, event.behind.as_ref(), event.is_leased, &status, now).into();
+        row
+    };
+    let rows: Vec<Value> = found.events.iter().map(row).collect();
+    // Deprecated in favor of `next`: false if the search timed out before it reached the limit or the last event.
+    let complete = found.next.is_none() || rows.len() >= limit as usize;
+    Ok(json_response(StatusCode::OK, &json!({"events": rows, "next": found.next, "complete": complete})))
+}
+
+pub(super) async fn event(State(app): State<AppState>, id: Result<Path<String>, PathRejection>) -> RouteResult {
+    let (id, now) = (path_param(id)?, app.services.clock.now());
+    let find = move |conn: &_| browse::event(conn, &id, now)?.ok_or_else(|| event_not_found(&id));
+    let event = app.services.ingest.read_for_monitoring(find).await.map_err(|error| ingest_problem(&app, &error))?;
+    let shared_status = &app.services.shared_status;
+    let entries = timeline(&event, &shared_status.attempts().for_event(event.line.seq), &shared_status.snapshot(), now);
+    Ok(json_response(StatusCode::OK, &json!({"event": event, "timeline": entries})))
+}
+
+pub(super) async fn event_payload(State(app): State<AppState>, id: Result<Path<String>, PathRejection>) -> RouteResult {
+    let (id, now) = (path_param(id)?, app.services.clock.now());
+    read_json(&app, move |conn| browse::payload(conn, &id, now)?.ok_or_else(|| event_not_found(&id))).await
+}
+
+/// Lists the inbox's dead letters.
+pub(super) async fn dead_letters(
+    State(app): State<AppState>,
+    page: Result<Query<PageQuery>, QueryRejection>,
+) -> RouteResult {
+    let PageQuery { after, limit } = query_params(page)?;
+    let limit = row_limit(limit)?;
+    read_json(&app, move |conn| messages::list(conn, "dead", after.unwrap_or(0), limit as usize)).await
+}
+
+pub(super) async fn inbox_payload(State(app): State<AppState>, id: Result<Path<i64>, PathRejection>) -> RouteResult {
+    let id = path_param(id)?;
+    read_json(&app, move |conn| {
+        let message = messages::show(conn, id)?;
+        Ok(browse::EventPayload { payload: message.payload, headers: message.headers_json })
+    })
+    .await
+}
+
+pub(super) async fn audit(
+    State(app): State<AppState>,
+    limit: Result<Query<LimitQuery>, QueryRejection>,
+) -> RouteResult {
+    let limit = row_limit(query_params(limit)?.limit)?;
+    read_json(&app, move |conn| browse::audit_entries(conn, limit)).await
+}
+
+pub(super) async fn history(
+    State(app): State<AppState>,
+    params: Result<Query<HistoryQuery>, QueryRejection>,
+) -> RouteResult {
+    let HistoryQuery { span, since } = query_params(params)?;
+    let since = since.map(|text| parse_time("since", &text)).transpose()?;
+    let samples = app.services.history.samples(span.unwrap_or_default(), since.unwrap_or(0));
+    Ok(json_response(StatusCode::OK, &json!(samples)))
+}
+
+/// Lists the most recent warnings and errors.
+pub(super) async fn log() -> Response {
+    let to_json = |line: recent_log::LogLine| {
+        json!({
+            "at": time::rfc3339(line.at),
+            "level": if line.is_error { "error" } else { "warning" },
+            "message": line.message,
+            "detail": line.detail,
+            "count": line.count,
+        })
+    };
+    let lines: Vec<Value> = recent_log::lines().into_iter().map(to_json).collect();
+    json_response(StatusCode::OK, &Value::Array(lines))
+}
+
+async fn read_json<T: Serialize + Send + 'static>(
+    app: &AppState,
+    job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Send + 'static,
+) -> RouteResult {
+    let found = app.services.ingest.read_for_monitoring(job).await.map_err(|error| ingest_problem(app, &error))?;
+    Ok(json_response(StatusCode::OK, &json!(found)))
+}
+
+fn row_limit(limit: Option<u32>) -> Result<u32, Problem> {
+    match limit.unwrap_or(DEFAULT_LIMIT) {
+        limit @ 1..=limits::HTTP_LIST_ROWS => Ok(limit),
+        other => Err(bad_request(format!("limit must be between 1 and {}, not {other}", limits::HTTP_LIST_ROWS))),
+    }
+}
+
+/// Parses a query parameter as a time. An integer that is none of the [`time::FORMS`] is milliseconds since 1970.
+fn parse_time(name: &str, text: &str) -> Result<Millis, Problem> {
+    let invalid = || bad_request(format!("{name} must be {} (write + as %2B)", time::FORMS));
+    time::parse(text).or_else(|| text.parse().ok()).ok_or_else(invalid)
+}
+
+/// Parses an exclusive upper bound. A date without a time includes that day.
+fn parse_upper_bound(name: &str, text: &str) -> Result<Millis, Problem> {
+    let start = parse_time(name, text)?;
+    Ok(time::parse_end(text).filter(|end| *end > start).map_or(start, |end| end + 1))
+}
+
+fn query_params<T>(extracted: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {
+    extracted.map(|Query(value)| value).map_err(|rejection| bad_request(rejection.body_text()))
+}
+
+fn path_param<T>(extracted: Result<Path<T>, PathRejection>) -> Result<T, Problem> {
+    extracted.map(|Path(value)| value).map_err(|rejection| bad_request(rejection.body_text()))
+}
+
+fn event_not_found(id: &str) -> StoreError {
+    StoreError::NotFound(format!("there is no event {id}; retention may have removed it"))
+}

@@ -1,0 +1,257 @@
+//! The route table and the access policy.
+//!
+//! Every route declares its [`Access`] level, and [`Access::allows`] decides who may use it. [`router`] adds the check
+//! to each route, so it cannot be forgotten.
+
+use axum::Router;
+use axum::extract::Request;
+use axum::handler::Handler;
+use axum::http::StatusCode;
+use axum::middleware::{self, Next};
+use axum::routing::{MethodFilter, MethodRouter, on};
+
+use crate::http::problem::Problem;
+use crate::http::{AppState, assets, auth, dashboard, events, health, operate, queries};
+
+/// An entry of the route table.
+struct Endpoint {
+    /// The path, with `{name}` for a variable segment.
+    path: &'static str,
+    /// The method in upper case. Every `GET` route also serves `HEAD`.
+    method: &'static str,
+    access: Access,
+    handler: MethodRouter<AppState>,
+}
+
+/// The access level of a route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    /// Health checks, and static files that contain no data.
+    Open,
+    /// Metrics, status, and reads of the example domain.
+    Monitor,
+    /// Lists that identify events and users.
+    Read,
+    /// Writing events.
+    Produce,
+    /// Operator commands, and reading payloads.
+    Operate,
+}
+
+/// The role of a named token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    Produce,
+    Read,
+    /// Includes `Read`.
+    Operate,
+}
+
+/// The authenticated identity of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Caller {
+    /// Has no known token. On a loopback address this can be any local user.
+    Anonymous,
+    /// Has a named token with this role.
+    Token(Role),
+    /// Has the token of `http.token_file` or a key from `outboxd dashboard`, and may do everything.
+    Trusted,
+}
+
+/// The properties of the listener that affect access.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ListenerPolicy {
+    /// Whether the listener is bound to a loopback address.
+    pub(super) is_local: bool,
+    pub(super) has_tokens: bool,
+    /// `http.produce_without_token`.
+    pub(super) produce_without_token: bool,
+}
+
+impl Access {
+    /// Returns whether `caller` may use a route with this access level.
+    pub(super) fn allows(self, caller: Caller, policy: ListenerPolicy) -> bool {
+        match (self, caller) {
+            (Access::Open, _) | (_, Caller::Trusted) => true,
+            (Access::Monitor, Caller::Anonymous) => policy.is_local,
+            (Access::Monitor, Caller::Token(_)) => true,
+            (Access::Read, Caller::Anonymous) => policy.is_local && !policy.has_tokens,
+            (Access::Read, Caller::Token(role)) => role != Role::Produce,
+            (Access::Produce, _) if policy.is_local && policy.produce_without_token => true,
+            (Access::Produce, caller) => caller == Caller::Token(Role::Produce),
+            (Access::Operate, caller) => caller == Caller::Token(Role::Operate),
+        }
+    }
+
+    /// Returns the least privileged role that is always allowed.
+    pub(super) fn required_role(self) -> Role {
+        match self {
+            Access::Open | Access::Monitor | Access::Read => Role::Read,
+            Access::Produce => Role::Produce,
+            Access::Operate => Role::Operate,
+        }
+    }
+}
+
+impl Role {
+    pub const NAMES: [&str; 3] = ["produce", "read", "operate"];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Role::Produce => "produce",
+            Role::Read => "read",
+            Role::Operate => "operate",
+        }
+    }
+
+    /// Parses a role name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        [Role::Produce, Role::Read, Role::Operate].into_iter().find(|role| role.name() == name)
+    }
+}
+
+fn endpoints() -> Vec<Endpoint> {
+    use Access::{Monitor, Open, Operate, Produce, Read};
+    vec![
+        get(Open, "/", dashboard::index),
+        get(Open, "/page/{file}", dashboard::file),
+        get(Open, "/livez", health::livez),
+        get(Open, "/readyz", health::readyz),
+        get(Monitor, "/metrics", health::scrape),
+        get(Monitor, "/v1/status", health::status),
+        get(Monitor, "/v1/history", queries::history),
+        get(Open, "/v1/openapi.json", health::openapi),
+        get(Monitor, "/v1/assets/{id}", assets::get),
+        put(Produce, "/v1/assets/{id}", assets::put),
+        get(Read, "/v1/events", queries::events),
+        post(Produce, "/v1/events", events::post),
+        get(Read, "/v1/events/{id}", queries::event),
+        get(Operate, "/v1/events/{id}/payload", queries::event_payload),
+        get(Read, "/v1/inbox", queries::dead_letters),
+        get(Operate, "/v1/inbox/{id}/payload", queries::inbox_payload),
+        get(Read, "/v1/audit", queries::audit),
+        get(Read, "/v1/log", queries::log),
+        post(Operate, "/v1/operate", operate::post),
+    ]
+}
+
+fn get<H: Handler<T, AppState>, T: 'static>(access: Access, path: &'static str, handler: H) -> Endpoint {
+    Endpoint { path, method: "GET", access, handler: on(MethodFilter::GET, handler) }
+}
+
+fn put<H: Handler<T, AppState>, T: 'static>(access: Access, path: &'static str, handler: H) -> Endpoint {
+    Endpoint { path, method: "PUT", access, handler: on(MethodFilter::PUT, handler) }
+}
+
+fn post<H: Handler<T, AppState>, T: 'static>(access: Access, path: &'static str, handler: H) -> Endpoint {
+    Endpoint { path, method: "POST", access, handler: on(MethodFilter::POST, handler) }
+}
+
+pub(super) fn router(app: AppState) -> Router {
+    let hosts = app.hosts.clone();
+    let routes =
+        endpoints().into_iter().fold(Router::new(), |router, Endpoint { path, method, access, handler: serve }| {
+            let app = app.clone();
+            let checked = move |request: Request, next: Next| {
+                auth::authorize(app.clone(), access, method != "GET", request, next)
+            };
+            router.route(path, serve.route_layer(middleware::from_fn(checked)))
+        });
+    routes
+        .fallback(|| async { Problem::new(StatusCode::NOT_FOUND, "no such route; see /v1/openapi.json") })
+        .method_not_allowed_fallback(|| async {
+            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "this method is not allowed for this path")
+        })
+        .layer(middleware::from_fn(move |request: Request, next: Next| auth::check_host(hosts.clone(), request, next)))
+        .with_state(app)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use serde_json::Value;
+
+    use super::*;
+
+    fn document() -> Value {
+        serde_json::from_str(health::OPENAPI).unwrap()
+    }
+
+    #[test]
+    fn openapi_document_matches_the_route_table() {
+        let document = document();
+        let mut described = BTreeSet::new();
+        for (path, item) in document["paths"].as_object().unwrap() {
+            for (method, operation) in item.as_object().unwrap().iter().filter(|(name, _)| *name != "parameters") {
+                // An empty requirement (`{}`) means that the token is optional under some conditions.
+                let security = operation.get("security").map(Value::to_string);
+                let access = match security.as_deref() {
+                    None => Access::Open,
+                    Some(r#"[{},{"token":[]}]"#) => Access::Monitor,
+                    Some(r#"[{},{"token":["read"]}]"#) => Access::Read,
+                    Some(r#"[{},{"token":["produce"]}]"#) => Access::Produce,
+                    Some(r#"[{"token":["operate"]}]"#) => Access::Operate,
+                    Some(other) => panic!("{path}: {other}"),
+                };
+                described.insert((path.clone(), method.to_uppercase(), access));
+            }
+        }
+        let served: BTreeSet<_> =
+            endpoints().into_iter().map(|e| (e.path.to_owned(), e.method.to_owned(), e.access)).collect();
+        assert_eq!(described, served);
+        assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
+    }
+
+    #[test]
+    fn each_role_has_its_intended_access() {
+        let callers =
+            [Caller::Anonymous, Caller::Token(Role::Produce), Caller::Token(Role::Read), Caller::Token(Role::Operate)];
+        let allowed = |access: Access, is_local, has_tokens| {
+            let policy = ListenerPolicy { is_local, has_tokens, produce_without_token: false };
+            assert!(access.allows(Caller::Trusted, policy));
+            for caller in callers {
+                let expected = access.allows(caller, policy) || (access == Access::Produce && is_local);
+                let actual = access.allows(caller, ListenerPolicy { produce_without_token: true, ..policy });
+                assert_eq!(actual, expected, "produce_without_token affects only producing on loopback: {access:?}");
+            }
+            callers.map(|caller| u8::from(access.allows(caller, policy)))
+        };
+        // The columns are: anonymous, produce, read, operate.
+        for (access, local, local_with_tokens, remote) in [
+            (Access::Open, [1, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1, 1]),
+            (Access::Monitor, [1, 1, 1, 1], [1, 1, 1, 1], [0, 1, 1, 1]),
+            (Access::Read, [1, 0, 1, 1], [0, 0, 1, 1], [0, 0, 1, 1]),
+            (Access::Produce, [0, 1, 0, 0], [0, 1, 0, 0], [0, 1, 0, 0]),
+            (Access::Operate, [0, 0, 0, 1], [0, 0, 0, 1], [0, 0, 0, 1]),
+        ] {
+            let actual = (allowed(access, true, false), allowed(access, true, true), allowed(access, false, true));
+            assert_eq!(actual, (local, local_with_tokens, remote), "{access:?}");
+        }
+        assert_eq!(Role::NAMES.map(|name| Role::from_name(name).unwrap().name()), Role::NAMES);
+    }
+
+    /// Collects every `$ref` in `value`.
+    fn references(value: &Value, found: &mut BTreeSet<String>) {
+        match value {
+            Value::Object(members) => {
+                found.extend(members.get("$ref").and_then(Value::as_str).map(str::to_owned));
+                members.values().for_each(|member| references(member, found));
+            }
+            Value::Array(items) => items.iter().for_each(|item| references(item, found)),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+        }
+    }
+
+    #[test]
+    fn every_openapi_reference_resolves() {
+        let document = document();
+        let mut found = BTreeSet::new();
+        references(&document, &mut found);
+        assert!(found.len() > 20);
+        for reference in found {
+            let pointer = reference.strip_prefix('#').unwrap();
+            assert!(document.pointer(pointer).is_some(), "{reference}");
+        }
+    }
+}

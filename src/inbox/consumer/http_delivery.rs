@@ -1,0 +1,229 @@
+//! The consumer's HTTP deliveries: starts them and buffers their results for the writer.
+//!
+//! Only the oldest waiting event of an aggregate is eligible for delivery, so events of different aggregates can be
+//! delivered concurrently without reordering. An event's row stays in the database until its result is committed, so it
+//! is delivered again after a crash. No transaction is open during a request.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::{ConsumerMsg, ConsumerState};
+use crate::database::pool::Store;
+use crate::inbox::http_client::DeliveryClient;
+use outboxd_core::event::Millis;
+use outboxd_core::event::time;
+use outboxd_core::inbox::apply::{self, CompletedDelivery, Inbox};
+use outboxd_core::inbox::endpoint::{DeliveryResult, EndpointState};
+use outboxd_core::inbox::identity::identify;
+use outboxd_core::sqlite::error::{Result, chain};
+
+/// How many row ids are prefetched.
+const PREFETCH: usize = 1_024;
+
+/// How many results may wait for the writer before new deliveries are suspended.
+const MAX_UNRECORDED: usize = 64;
+
+/// The outcome of trying to deliver one row.
+#[derive(Debug)]
+pub enum DeliveryAttempt {
+    Sent(DeliveryResult),
+    /// The event no longer has an HTTP handler.
+    NoHttpHandler,
+    /// The row is gone, or is no longer eligible for delivery.
+    NotPending,
+}
+
+/// The HTTP delivery state of one consumer.
+#[derive(Debug, Default)]
+pub(super) struct HttpDeliveries {
+    client: DeliveryClient,
+    endpoint: EndpointState,
+    outage_since: Millis,
+    /// Ids of rows that have been read but not yet sent.
+    prefetched: VecDeque<i64>,
+    /// The last id that was prefetched. The scan continues after it, and restarts from 0 at the end.
+    cursor: i64,
+    /// Whether the database may have more eligible rows.
+    has_more: bool,
+    is_reading: bool,
+    /// Dropping the consumer aborts these requests.
+    tasks: JoinSet<()>,
+    /// Results that are not committed yet. Some of them may already be with the writer.
+    pub(super) completed: Vec<CompletedDelivery>,
+    /// When the timer that ends the current backoff fires.
+    wake_at: Option<Instant>,
+    /// Set during shutdown, when no new delivery starts. Notified once all results are committed.
+    drained: Option<Arc<Notify>>,
+}
+
+impl HttpDeliveries {
+    /// Notes that the database has events to deliver.
+    pub(super) fn expect_more(&mut self) {
+        self.has_more = true;
+    }
+
+    /// Aborts all deliveries and discards their results, after this daemon has lost leadership.
+    pub(super) fn reset(&mut self) {
+        (self.tasks, self.endpoint) = Default::default();
+        self.prefetched.clear();
+        self.completed.clear();
+        (self.cursor, self.has_more) = (0, true);
+    }
+
+    /// Stops starting deliveries. The returned `Notify` fires when the last result is committed.
+    pub(super) fn start_draining(&mut self) -> Arc<Notify> {
+        self.drained.get_or_insert_default().clone()
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.drained.is_some()
+    }
+
+    pub(super) fn notify_if_drained(&self) {
+        if let Some(ending) = &self.drained
+            && self.endpoint.is_idle()
+            && self.completed.is_empty()
+        {
+            ending.notify_one();
+        }
+    }
+
+    /// Describes the application's current outage, if there is one.
+    pub(super) fn problem(&self) -> Option<String> {
+        let reason = self.endpoint.outage_reason()?;
+        Some(format!("the application has not accepted events since {}: {reason}", time::rfc3339(self.outage_since)))
+    }
+}
+
+impl ConsumerState {
+    /// Starts as many deliveries as the limits allow.
+    pub(super) fn start_deliveries(&mut self) {
+        let posts = &mut self.http;
+        if self.subscription.is_none() || posts.is_draining() {
+            return;
+        }
+        while posts.tasks.try_join_next().is_some() {}
+        let now = Instant::now();
+        let std_now = now.into_std();
+        while let Some(id) = self.http.prefetched.front().copied()
+            && self.http.completed.len() < MAX_UNRECORDED
+            && self.http.endpoint.try_start(id, std_now)
+        {
+            self.http.prefetched.pop_front();
+            self.spawn_delivery(id);
+        }
+        let posts = &self.http;
+        if posts.prefetched.is_empty() && posts.has_more && !posts.is_reading {
+            self.prefetch();
+        }
+        let next = self.http.endpoint.next_probe_at().map(Instant::from_std).filter(|next| *next > now);
+        if let Some(next) = next
+            && self.http.wake_at != Some(next)
+        {
+            self.http.wake_at = Some(next);
+            self.myself.send_after(next - now, || ConsumerMsg::Wake);
+        }
+    }
+
+    fn prefetch(&mut self) {
+        let after = self.http.cursor;
+        (self.http.is_reading, self.http.has_more) = (true, false);
+        let (store, inbox, myself) =
+            (self.args.context.store.clone(), Arc::clone(&self.args.inbox), self.myself.clone());
+        tokio::spawn(async move {
+            let result = store.read(move |conn| apply::awaiting_delivery(conn, &inbox, after, PREFETCH)).await;
+            // The consumer may have stopped.
+            let _ = myself.cast(ConsumerMsg::Prefetched(result));
+        });
+    }
+
+    /// Queues the prefetched rows that are neither in flight nor completed.
+    pub(super) fn on_prefetched(&mut self, result: Result<Vec<i64>>) {
+        let posts = &mut self.http;
+        posts.is_reading = false;
+        match result {
+            Ok(ids) => {
+                let is_end = ids.is_empty() && posts.cursor > 0;
+                posts.has_more |= ids.len() == PREFETCH || is_end;
+                posts.cursor = ids.last().copied().unwrap_or(0);
+                let is_known = |id: &i64| {
+                    posts.endpoint.is_in_flight(*id) || posts.completed.iter().any(|posted| posted.id == *id)
+                };
+                posts.prefetched.extend(ids.into_iter().filter(|id| !is_known(id)));
+            }
+            // The next retry of waiting events sets `has_more` again.
+            Err(error) => tracing::warn!(error = chain(&error), "inbox: cannot read the events awaiting HTTP delivery"),
+        }
+    }
+
+    fn spawn_delivery(&mut self, id: i64) {
+        let (store, client) = (self.args.context.store.clone(), self.http.client.clone());
+        let (inbox, now, myself) = (Arc::clone(&self.args.inbox), self.args.context.clock.now(), self.myself.clone());
+        self.http.tasks.spawn(async move {
+            let attempt = deliver(&store, &inbox, &client, id, now).await;
+            let _ = myself.cast(ConsumerMsg::DeliveryFinished(id, attempt));
+        });
+    }
+
+    /// Handles the outcome of a delivery.
+    pub(super) fn on_delivery_finished(&mut self, id: i64, attempt: DeliveryAttempt) {
+        if !self.http.endpoint.is_in_flight(id) {
+            // The delivery started before this daemon lost leadership.
+            return;
+        }
+        let outcome = match attempt {
+            DeliveryAttempt::NotPending => return self.http.endpoint.cancel(id),
+            DeliveryAttempt::NoHttpHandler => {
+                self.http.endpoint.cancel(id);
+                None
+            }
+            DeliveryAttempt::Sent(response) => {
+                let was_unavailable = self.http.endpoint.outage_reason().is_some();
+                let outcome = self.http.endpoint.record_result(id, response, Instant::now().into_std());
+                self.report_endpoint_state(was_unavailable);
+                if outcome.is_none() {
+                    // The event is tried again after all the others.
+                    self.http.has_more = true;
+                    return;
+                }
+                outcome
+            }
+        };
+        self.http.completed.push(CompletedDelivery { id, result: outcome });
+    }
+
+    fn report_endpoint_state(&mut self, was_unavailable: bool) {
+        let durable = &self.args.inbox.settings.durable;
+        match self.http.endpoint.outage_reason() {
+            Some(reason) if !was_unavailable => {
+                tracing::warn!(
+                    durable,
+                    reason,
+                    "inbox: the application is unavailable; events wait without using up attempts"
+                );
+                self.http.outage_since = self.args.context.clock.now();
+            }
+            None if was_unavailable => tracing::info!(durable, "inbox: the application accepts events again"),
+            Some(_) | None => {}
+        }
+        self.update_status();
+    }
+}
+
+/// Reads a waiting event and posts it to the application.
+async fn deliver(store: &Store, inbox: &Inbox, client: &DeliveryClient, id: i64, now: Millis) -> DeliveryAttempt {
+    let message = match store.read(move |conn| apply::message_to_deliver(conn, id)).await {
+        Ok(Some(message)) => message,
+        Ok(None) => return DeliveryAttempt::NotPending,
+        Err(error) => return DeliveryAttempt::Sent(DeliveryResult::Unavailable { reason: chain(&error), pause: None }),
+    };
+    let Ok(event) = identify(&message) else { return DeliveryAttempt::NoHttpHandler };
+    match inbox.http_target(&event.event_type) {
+        Some(target) => DeliveryAttempt::Sent(client.post(target, &message, &event, now).await),
+        None => DeliveryAttempt::NoHttpHandler,
+    }
+}

@@ -1,0 +1,494 @@
+//! The pull loop: requests messages, passes them to the inbox in batches, and acks them.
+//!
+//! The inbox holds at most two batches, and at most three more are collected or requested. Progress acks prevent the
+//! redelivery of slow batches. After two missed heartbeats, the session checks that the consumer still exists.
+//!
+//! An idle session polls the consumer's state every few seconds, because the server does not notify clients of a pause.
+//! After a rejected request it reads the consumer's limits again, and ends if they do not explain the rejection.
+
+mod requests;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::{Event, HeaderMap, Message, Subject, Subscriber};
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::limits;
+use crate::nats::connect::ClientEvents;
+use crate::nats::consume::ConsumeContext;
+use crate::nats::consume::batches::BatchBuffer;
+use crate::nats::consume::durable::DurableConsumer;
+use crate::nats::consume::plan::{ConsumerInfo, resume_advice};
+use crate::nats::consume::session::{LOST_BATCH, SessionHistory, SessionStart};
+use crate::nats::permissions::PermissionError;
+use crate::nats::reconnect::SessionEnd;
+use crate::ports::Delivery;
+use outboxd_core::inbox::deliveries;
+use outboxd_core::inbox::identity::{InboundHeaders, InboundMessage};
+use outboxd_core::inbox::types::AckAction;
+use requests::PullRequests;
+
+/// Interval at which the consumer's state is read while no messages arrive.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The consumer is checked if nothing arrives for this long.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(11);
+/// The consumer is checked if an ack is not confirmed within this time.
+const ACK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for space in the client's send queue.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// This many consecutive failed checks end the session, which takes at most twice the silence timeout.
+const MAX_FAILED_CHECKS: u32 = 2;
+/// Bounds of the timer interval.
+const MAX_TICK: Duration = Duration::from_secs(1);
+const MIN_TICK: Duration = Duration::from_millis(50);
+
+/// Tracks whether the server is still responding.
+struct Liveness {
+    last_received: Instant,
+    /// Failed checks since `last_received`.
+    failed_checks: u32,
+    /// The server's last error, formatted as a suffix for our own message.
+    last_error: String,
+}
+
+/// The state of the pull loop on one connection.
+pub(super) struct PullSession<'a> {
+    context: &'a ConsumeContext,
+    durable: DurableConsumer,
+    ready: SessionStart,
+    events: ClientEvents,
+    inbox: String,
+    messages: Subscriber,
+    requests: PullRequests,
+    liveness: Liveness,
+    batches: BatchBuffer,
+    /// The batch ID and deadline of each ack that the server has not confirmed yet.
+    confirmations: VecDeque<(u64, Instant)>,
+    /// Whether the status shows the inbox as connected.
+    flows: bool,
+    paused: bool,
+    next_poll: Instant,
+    /// The server's reason for rejecting a request that was within the known limits.
+    rejection: Option<String>,
+}
+
+type StepResult = Result<(), SessionEnd>;
+
+fn lost(reason: impl Into<String>) -> SessionEnd {
+    SessionEnd::Lost { reason: reason.into() }
+}
+
+/// Ends the session because a pull request was rejected. The next session starts after a backoff.
+fn rejected(description: &str) -> SessionEnd {
+    SessionEnd::Failed { rejected: true, reason: format!("the server rejects pull requests: {description}") }
+}
+
+/// Ends the session because the client's task has exited.
+fn disconnected(history: &SessionHistory) -> SessionEnd {
+    lost(format!("the connection was lost{}", history.direct_read_error))
+}
+
+impl<'a> PullSession<'a> {
+    pub(super) async fn start(
+        context: &'a ConsumeContext,
+        durable: DurableConsumer,
+        ready: SessionStart,
+        events: ClientEvents,
+    ) -> Result<Self, SessionEnd> {
+        let client = &durable.api.client;
+        let inbox = client.new_inbox();
+        let messages = client.subscribe(format!("{inbox}.>")).await.map_err(|e| lost(e.to_string()))?;
+        let now = Instant::now();
+        let max_bytes = limits::INBOX_BATCH_BYTES.max(client.max_payload().saturating_mul(2));
+        let requests = PullRequests::new(ready.limits, max_bytes, now);
+        Ok(Self {
+            context,
+            durable,
+            ready,
+            events,
+            inbox,
+            messages,
+            requests,
+            liveness: Liveness { last_received: now, failed_checks: 0, last_error: String::new() },
+            batches: BatchBuffer::new(),
+            confirmations: VecDeque::new(),
+            flows: false,
+            paused: false,
+            next_poll: now + POLL_INTERVAL,
+            rejection: None,
+        })
+    }
+
+    /// Pulls until the session ends. Returns `Ok` if it was asked to stop.
+    pub(super) async fn run(&mut self, history: &mut SessionHistory) -> StepResult {
+        let mut tick = tokio::time::interval(self.tick_interval());
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        self.pull().await?;
+        // The inbox counts as connected once the server has accepted a request, as shown by a message, a heartbeat or
+        // `num_waiting`. Ignore `num_waiting` if an unparsable message may be breaking every connection.
+        if let Ok(Some(consumer)) = self.durable.info().await {
+            self.observe(&consumer);
+            if history.direct_read_error.is_empty() && consumer.num_waiting > 0 {
+                self.flows();
+            }
+        }
+        loop {
+            self.handle_rejection().await?;
+            self.deliver_batches().await?;
+            // Read this before pulling, so that a delay that ends in between still wakes the loop.
+            let not_before = self.requests.not_before();
+            let is_delayed = not_before > Instant::now();
+            self.pull().await?;
+            tokio::select! {
+                biased;
+                () = self.context.stop.cancelled() => return self.drain(history).await,
+                () = self.context.changed() => {
+                    self.drain(history).await?;
+                    return Err(SessionEnd::Reconnect);
+                }
+                (batch_id, dispositions) = self.batches.next_result() => self.on_batch_result(batch_id, dispositions, history).await?,
+                message = self.messages.next() => {
+                    let Some(message) = message else { return Err(disconnected(history)) };
+                    self.on_message(message)?;
+                    self.drain_messages()?;
+                }
+                event = self.events.receiver.recv() => self.on_event(event, history)?,
+                _ = tick.tick() => self.on_tick().await?,
+                () = tokio::time::sleep_until(not_before), if is_delayed => {}
+            }
+        }
+    }
+
+    fn flows(&mut self) {
+        if !self.paused && !std::mem::replace(&mut self.flows, true) {
+            self.context.report_state(true, "");
+        }
+    }
+
+    /// Applies the consumer's current limits and pause. Returns whether the limits have changed.
+    fn observe(&mut self, consumer: &ConsumerInfo) -> bool {
+        let inbox = &self.context.settings.inbox;
+        let was_paused = std::mem::replace(&mut self.paused, consumer.paused);
+        if let Some(until) = consumer.paused_until() {
+            self.flows = false;
+            self.context
+                .report_state(false, &format!("the consumer is paused until {until}; {}", resume_advice(inbox)));
+        } else if was_paused {
+            self.flows();
+        }
+        let changed = self.requests.set_limits(consumer.config.pull_limits);
+        if changed {
+            let limits = consumer.config.limits().join(", ");
+            tracing::info!(durable = inbox.durable, limits, "inbox: the consumer's limits have changed");
+        }
+        changed
+    }
+
+    /// After a rejected request, continues under the consumer's new limits or ends the session.
+    async fn handle_rejection(&mut self) -> StepResult {
+        let Some(description) = self.rejection.take() else { return Ok(()) };
+        match self.durable.info().await {
+            Ok(Some(consumer)) if self.observe(&consumer) => Ok(()),
+            Ok(Some(_)) => Err(rejected(&description)),
+            Ok(None) => Err(lost("the consumer was deleted")),
+            Err(error) => Err(lost(error.to_string())),
+        }
+    }
+
+    /// Returns the timer interval. A short `ack_wait` needs frequent progress acks.
+    fn tick_interval(&self) -> Duration {
+        MAX_TICK.min(self.context.settings.inbox.ack_wait / 6).max(MIN_TICK)
+    }
+
+    /// Handles the messages that have already arrived, up to a full batch.
+    fn drain_messages(&mut self) -> StepResult {
+        while self.batches.collected() < self.context.settings.inbox.batch
+            && let Some(Some(message)) = self.messages.next().now_or_never()
+        {
+            self.on_message(message)?;
+        }
+        Ok(())
+    }
+
+    fn on_message(&mut self, mut message: Message) -> StepResult {
+        let now = Instant::now();
+        (self.liveness.last_received, self.liveness.failed_checks) = (now, 0);
+        // Identify deliveries by their reply subject, because a publisher can put any status into a message.
+        let reply = message.reply.take();
+        let metadata = reply.as_ref().and_then(|reply| deliveries::parse(reply));
+        let (Some(metadata), Some(reply)) = (metadata, reply) else { return self.on_status(&message) };
+        (self.paused, self.next_poll) = (false, now + POLL_INTERVAL);
+        self.flows();
+        self.requests.on_delivered(message.length);
+        if !self.ready.deliveries.advance(metadata) {
+            return Err(lost("a delivery was lost or went to another client; resuming at the recorded position"));
+        }
+        let inbound = InboundMessage {
+            stream_seq: metadata.stream_seq,
+            stored_at: metadata.stored_at,
+            subject: message.subject.to_string(),
+            headers: convert_headers(message.headers.as_ref()),
+            payload: message.payload,
+            unreadable: None,
+        };
+        self.batches.push(inbound, reply, now);
+        Ok(())
+    }
+
+    /// Handles the server's replies to pull requests and acks.
+    fn on_status(&mut self, message: &Message) -> StepResult {
+        let description = message.description.as_deref().unwrap_or_default();
+        // An ended request reports its remaining messages and bytes in headers.
+        let remaining = |name: &str| message.headers.as_ref()?.get(name)?.as_str().parse::<usize>().ok();
+        let subject = message.subject.strip_prefix(self.inbox.as_str()).unwrap_or_default();
+        match message.status.map(|status| status.as_u16()) {
+            // The confirmation of an ack.
+            None => {
+                if let Some(number) = subject.strip_prefix(".a.").and_then(|number| number.parse::<u64>().ok()) {
+                    self.confirmations.retain(|(waiting, _)| *waiting > number);
+                }
+            }
+            // A heartbeat, or a request that was filled.
+            Some(100) => self.flows(),
+            Some(409) if description.contains("Batch Completed") => {}
+            Some(503) => {
+                return Err(lost(
+                    "no responders for acks and pull requests: the consumer was deleted or JetStream is disabled",
+                ));
+            }
+            Some(409) if description.contains("Consumer Deleted") => return Err(lost("the consumer was deleted")),
+            // The request has expired.
+            Some(408) => {
+                self.requests.on_ended(remaining("Nats-Pending-Messages"));
+                self.flows();
+            }
+            Some(409) if description.contains("Exceeds MaxBytes") => {
+                self.requests.on_out_of_bytes(remaining("Nats-Pending-Messages"), remaining("Nats-Pending-Bytes"));
+            }
+            Some(409) if description.contains("Leadership Change") || description.contains("Server Shutdown") => {
+                tracing::debug!(description, "inbox: the server ended a pull request");
+                self.requests.on_ended(remaining("Nats-Pending-Messages"));
+            }
+            // One of MaxRequestBatch, MaxRequestMaxBytes, MaxRequestExpires and MaxWaiting.
+            Some(409) if description.starts_with("Exceeded") => {
+                if self.requests.on_rejected(subject.strip_prefix(".p.").unwrap_or_default()) {
+                    self.rejection = Some(description.to_owned());
+                }
+            }
+            Some(code) => return Err(rejected(&format!("{description} (status {code})"))),
+        }
+        Ok(())
+    }
+
+    fn on_event(&mut self, event: Option<Event>, history: &mut SessionHistory) -> StepResult {
+        match event {
+            Some(Event::Disconnected | Event::Closed) | None => Err(disconnected(history)),
+            Some(Event::ServerError(error)) => {
+                tracing::warn!(%error, "inbox: the server reported an error");
+                let text = error.to_string();
+                if let Some(denied) = PermissionError::parse(&text) {
+                    return Err(SessionEnd::Failed { rejected: true, reason: denied.to_string() });
+                }
+                self.liveness.last_error = format!(" (server error: {text})");
+                Ok(())
+            }
+            Some(
+                Event::Connected
+                | Event::LameDuckMode
+                | Event::Draining
+                | Event::SlowConsumer(_)
+                | Event::ClientError(_),
+            ) => Ok(()),
+        }
+    }
+
+    /// If sequences were skipped, checks that the consumer has not been re-created since the session started.
+    async fn verify_consumer_identity(&mut self) -> StepResult {
+        let ready = &mut self.ready;
+        if !std::mem::take(&mut ready.deliveries.skipped) {
+            return Ok(());
+        }
+        match self.durable.info().await {
+            Ok(Some(consumer)) if consumer.created == ready.consumer_created => Ok(()),
+            Ok(_) => Err(lost("another client has re-created the consumer; resuming at the recorded position")),
+            Err(error) => Err(lost(error.to_string())),
+        }
+    }
+
+    /// Passes the batches that are ready to the inbox.
+    async fn deliver_batches(&mut self) -> StepResult {
+        let batch = self.context.settings.inbox.batch;
+        while self.batches.has_batch_ready(batch) {
+            // Check once per batch rather than once per message.
+            self.verify_consumer_identity().await?;
+            let (messages, receipt) = self.batches.take_batch(batch);
+            let ready = &mut self.ready;
+            let last = messages.iter().map(|message| message.stream_seq).fold(ready.after, u64::max);
+            self.context.inlet.deliver(Delivery {
+                stream: Arc::clone(&ready.stream),
+                stream_created: Arc::clone(&ready.stream_created),
+                previous_seq: std::mem::replace(&mut ready.after, last),
+                unfiltered: ready.covers_stream,
+                messages,
+                receipt,
+            });
+        }
+        Ok(())
+    }
+
+    /// Sends a pull request if one is due.
+    async fn pull(&mut self) -> StepResult {
+        let (batch, now) = (self.context.settings.inbox.batch, Instant::now());
+        if self.batches.is_at_byte_limit() {
+            return Ok(());
+        }
+        let was_open = self.requests.is_open();
+        let Some(request) = self.requests.next(batch, self.batches.collected(), now) else { return Ok(()) };
+        if !was_open {
+            // No request was open, so the silence so far was expected.
+            self.liveness.last_received = now;
+        }
+        let send = self.durable.api.client.publish_with_reply(
+            self.durable.subject("CONSUMER.MSG.NEXT"),
+            format!("{}.p.{}", self.inbox, request.tag),
+            request.body.to_string().into(),
+        );
+        send_with_timeout(send).await
+    }
+
+    /// Acks or terminates the messages of a batch according to the inbox's result.
+    async fn on_batch_result(
+        &mut self,
+        batch_id: u64,
+        dispositions: Option<Vec<AckAction>>,
+        history: &mut SessionHistory,
+    ) -> StepResult {
+        let Some(replies) = self.batches.close(batch_id) else { return Ok(()) };
+        let Some(dispositions) = dispositions else { return Err(lost(LOST_BATCH)) };
+        history.progressed = true;
+        let last = replies.len().saturating_sub(1);
+        let confirm = format!("{}.a.{batch_id}", self.inbox);
+        let client = &self.durable.api.client;
+        let send = async {
+            for (index, (reply, disposition)) in replies.into_iter().zip(&dispositions).enumerate() {
+                if index == last {
+                    // The server processes acks in order, so the reply to the last one confirms them all.
+                    client.publish_with_reply(reply, confirm.clone(), ack_payload(disposition)).await?;
+                } else {
+                    client.publish(reply, ack_payload(disposition)).await?;
+                }
+            }
+            Ok::<(), async_nats::PublishError>(())
+        };
+        send_with_timeout(send).await?;
+        self.confirmations.push_back((batch_id, Instant::now() + ACK_CONFIRM_TIMEOUT));
+        Ok(())
+    }
+
+    async fn on_tick(&mut self) -> StepResult {
+        let now = Instant::now();
+        self.send_progress_acks(now).await?;
+        let unconfirmed = self.confirmations.front().is_some_and(|(_, until)| now > *until);
+        let silent = self.requests.is_open() && now.duration_since(self.liveness.last_received) > SILENCE_TIMEOUT;
+        if unconfirmed || silent {
+            self.check_consumer(silent).await?;
+        } else if now >= self.next_poll {
+            self.next_poll = now + POLL_INTERVAL;
+            // A persistent failure is also detected as silence.
+            if let Ok(Some(consumer)) = self.durable.info().await {
+                self.observe(&consumer);
+            }
+        }
+        self.confirmations.retain(|(_, until)| now <= *until);
+        Ok(())
+    }
+
+    /// Sends progress acks for the messages that have been pending for a third of `ack_wait`.
+    async fn send_progress_acks(&mut self, now: Instant) -> StepResult {
+        let replies = self.batches.take_progress_due(now, self.context.settings.inbox.ack_wait / 3);
+        self.send_acks("+WPI", replies).await
+    }
+
+    /// Sends the same ack payload to each subject.
+    async fn send_acks(&self, payload: &'static str, replies: Vec<Subject>) -> StepResult {
+        send_with_timeout(async {
+            for reply in replies {
+                self.durable.api.client.publish(reply, payload.into()).await?;
+            }
+            Ok::<(), async_nats::PublishError>(())
+        })
+        .await
+    }
+
+    /// Checks that the consumer still exists and that the server responds.
+    async fn check_consumer(&mut self, silent: bool) -> StepResult {
+        let reason = match self.durable.info().await {
+            Ok(Some(consumer)) if silent => {
+                self.requests.on_ended(None);
+                match consumer.config.pull_limits.waiting().filter(|max| consumer.num_waiting >= *max as u64) {
+                    Some(max) => {
+                        format!("the server drops pull requests: the consumer's max_waiting of {max} is reached")
+                    }
+                    None => format!("the server sends neither messages nor heartbeats{}", self.liveness.last_error),
+                }
+            }
+            Ok(Some(_)) => return Ok(()),
+            Ok(None) => return Err(lost("the consumer was deleted")),
+            Err(error) => error.to_string(),
+        };
+        self.liveness.failed_checks += 1;
+        if self.liveness.failed_checks >= MAX_FAILED_CHECKS { Err(lost(reason)) } else { Ok(()) }
+    }
+
+    /// Stops pulling, acks the batches that the inbox still holds, and naks the remaining messages.
+    async fn drain(&mut self, history: &mut SessionHistory) -> StepResult {
+        let interval = self.tick_interval();
+        while !self.batches.is_idle() {
+            tokio::select! {
+                (batch_id, dispositions) = self.batches.next_result() => self.on_batch_result(batch_id, dispositions, history).await?,
+                event = self.events.receiver.recv() => self.on_event(event, history)?,
+                () = tokio::time::sleep(interval) => self.send_progress_acks(Instant::now()).await?,
+            }
+        }
+        let replies = self.batches.discard_collected();
+        self.send_acks("-NAK", replies).await?;
+        // A failed flush only loses acks. Those messages are redelivered and deduplicated.
+        let _ = tokio::time::timeout(SEND_TIMEOUT, self.durable.api.client.flush()).await;
+        Ok(())
+    }
+
+    /// Waits for the results of all open batches without acking them.
+    pub(super) async fn await_results(&mut self, history: &mut SessionHistory) {
+        while !self.batches.is_idle() {
+            let (batch_id, dispositions) = self.batches.next_result().await;
+            history.progressed |= dispositions.is_some();
+            self.batches.close(batch_id);
+        }
+    }
+}
+
+/// Returns the ack payload as specified in NATS ADR-13. `+TERM` accepts a reason since nats-server 2.10.4.
+fn ack_payload(disposition: &AckAction) -> Bytes {
+    match disposition {
+        AckAction::Ack => Bytes::from_static(b"+ACK"),
+        AckAction::Terminate { reason } => format!("+TERM {reason}").into(),
+    }
+}
+
+fn convert_headers(map: Option<&HeaderMap>) -> InboundHeaders {
+    let fields = map.into_iter().flat_map(HeaderMap::iter);
+    fields.flat_map(|(name, values)| values.iter().map(move |value| (name, value))).collect()
+}
+
+/// Runs a send with a timeout, because it would hang if the connection is lost while the client's queue is full.
+async fn send_with_timeout<E: std::fmt::Display>(send: impl Future<Output = Result<(), E>>) -> StepResult {
+    match tokio::time::timeout(SEND_TIMEOUT, send).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(error)) => Err(lost(format!("cannot send: {error}"))),
+        Err(_) => Err(lost(format!("cannot send within {SEND_TIMEOUT:?}"))),
+    }
+}

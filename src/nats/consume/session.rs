@@ -1,0 +1,381 @@
+//! One session of a durable consumer: finds the start position, reads past unparsable messages, then pulls.
+//!
+//! Invariants:
+//!
+//! - A message is acked only after the inbox has committed it.
+//! - Every ack is either confirmed by the server or followed by a check of the consumer.
+//! - Messages that a session loses are redelivered, because the next session starts at the database's position.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::{Client, Event};
+use tokio::sync::mpsc;
+
+use crate::limits;
+use crate::nats::api::{RequestError, StreamInfo};
+use crate::nats::connect::ClientEvents;
+use crate::nats::consume::durable::DurableConsumer;
+use crate::nats::consume::plan::{self, ConsumerConfig, ConsumerInfo, PullLimits, StartPlan};
+use crate::nats::consume::pull::PullSession;
+use crate::nats::consume::{ConsumeContext, PullSettings};
+use crate::nats::read::{ReadContext, StreamReader};
+use crate::nats::reconnect::{SessionEnd, failed};
+use crate::ports::{Delivery, DeliveryReceipt, STANDING_BY};
+use outboxd_core::inbox::deliveries::DeliveryTracker;
+use outboxd_core::inbox::identity::InboundMessage;
+use outboxd_core::inbox::types::{InboxPosition, MessageMarker};
+
+/// How long to wait for the results of open batches after the connection was lost.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// State that carries over from one session to the next.
+#[derive(Debug, Default)]
+pub(super) struct SessionHistory {
+    /// The previous session lost its connection, possibly because of an unparsable message.
+    pub(super) connection_lost: bool,
+    /// The inbox has processed messages since this flag was last reset.
+    pub(super) progressed: bool,
+    /// Why the stream could not be read directly. Appended to the error if the connection breaks again.
+    pub(super) direct_read_error: String,
+    /// The configuration of a consumer that was deleted for re-creation, kept until its replacement exists.
+    replaced: Option<ConsumerConfig>,
+}
+
+/// Runs one session to its end.
+pub(super) async fn run(
+    context: &ConsumeContext,
+    history: &mut SessionHistory,
+    client: Client,
+    mut events: ClientEvents,
+) -> SessionEnd {
+    let durable = DurableConsumer::new(client, events.permission_errors.clone(), &context.settings);
+    let read_context = ReadContext::new(durable.api.clone(), context.settings.nats.clone());
+    let mut setup = SessionSetup { context, settings: &context.settings, durable, read_context, history };
+    let ready = match setup.prepare().await {
+        Ok(ready) => ready,
+        Err(end) => return with_server_errors(end, &mut events),
+    };
+    // Discard server errors from the setup, which has already worked around them.
+    while let Ok(event) = events.receiver.try_recv() {
+        if matches!(event, Event::Disconnected | Event::Closed) {
+            return SessionEnd::Lost { reason: "the connection was lost".into() };
+        }
+    }
+    let mut session = match PullSession::start(context, setup.durable, ready, events).await {
+        Ok(session) => session,
+        Err(end) => return end,
+    };
+    let end = session.run(history).await.err().unwrap_or(SessionEnd::Stopped);
+    if matches!(end, SessionEnd::Lost { .. } | SessionEnd::Failed { .. }) {
+        // The batches that the inbox still holds determine where the next session starts.
+        let _ = tokio::time::timeout(RESULT_TIMEOUT, session.await_results(history)).await;
+    }
+    end
+}
+
+/// The state from which the pull loop starts.
+pub(super) struct SessionStart {
+    pub(super) stream: Arc<str>,
+    pub(super) stream_created: Arc<str>,
+    /// The sequence of the last message passed to the inbox.
+    pub(super) after: u64,
+    /// See [`StreamInfo::is_covered_by`].
+    pub(super) covers_stream: bool,
+    pub(super) deliveries: DeliveryTracker,
+    /// The consumer's creation time.
+    pub(super) consumer_created: String,
+    pub(super) limits: PullLimits,
+}
+
+/// Appends the server's protocol errors to the reason, since they may explain why a request got no response.
+fn with_server_errors(mut end: SessionEnd, events: &mut ClientEvents) -> SessionEnd {
+    if let SessionEnd::Failed { rejected: false, reason } = &mut end {
+        while let Ok(event) = events.receiver.try_recv() {
+            if let Event::ServerError(error) = event {
+                *reason = format!("{reason} (server error: {error})");
+            }
+        }
+    }
+    end
+}
+
+impl From<RequestError> for SessionEnd {
+    fn from(fault: RequestError) -> Self {
+        SessionEnd::Failed { rejected: matches!(fault, RequestError::Denied { .. }), reason: fault.to_string() }
+    }
+}
+
+/// Converts an error from creating or updating the consumer. A configuration that the server rejects, for example
+/// because of `max_consumers`, is retried with backoff.
+fn configuration_error(fault: RequestError) -> SessionEnd {
+    match fault {
+        RequestError::Rejected { ref error, .. } if error.code == 400 => {
+            SessionEnd::Failed { rejected: true, reason: fault.to_string() }
+        }
+        fault => fault.into(),
+    }
+}
+
+fn position_error(reason: String) -> SessionEnd {
+    failed(format!("cannot read or record the inbox position in the database: {reason}"))
+}
+
+struct SessionSetup<'a> {
+    context: &'a ConsumeContext,
+    settings: &'a PullSettings,
+    durable: DurableConsumer,
+    read_context: Arc<ReadContext>,
+    history: &'a mut SessionHistory,
+}
+
+impl SessionSetup<'_> {
+    /// Brings the database position and the consumer into agreement before the first pull.
+    async fn prepare(&mut self) -> Result<SessionStart, SessionEnd> {
+        if self.history.connection_lost {
+            // Reading the stream directly would bypass a pause.
+            if !matches!(self.durable.info().await, Ok(Some(consumer)) if consumer.paused) {
+                self.read_past_unparsable().await?;
+            }
+            self.ack_processed().await?;
+            self.history.connection_lost = false;
+        }
+        let (stream, mut consumer, plan) = self.wait_for_plan().await?;
+        if let Some(note) = &plan.warning {
+            tracing::warn!(durable = self.settings.inbox.durable, "inbox: {note}");
+        }
+        if let Some(position) = plan.new_position {
+            self.context.inlet.set_position(position).await.map_err(position_error)?;
+        }
+        let whole = stream.is_covered_by(&self.settings.inbox.filter_subjects);
+        if plan.recreate {
+            self.history.replaced = consumer.as_ref().map(|consumer| consumer.config.clone());
+            match self.durable.delete().await {
+                Ok(()) => consumer = None,
+                // This user may not delete the consumer, so keep it and nak its unacked messages.
+                Err(fault @ (RequestError::Rejected { .. } | RequestError::Denied { .. })) => {
+                    tracing::warn!(%fault, "inbox: cannot re-create the consumer, using the existing one");
+                }
+                Err(fault) => return Err(fault.into()),
+            }
+        }
+        let next = if let Some(consumer) = &consumer {
+            if !plan.fields_to_update.is_empty() {
+                self.durable.update(&stream, consumer).await.map_err(configuration_error)?;
+                tracing::info!(fields = plan.fields_to_update.join(", "), "inbox: changed the consumer's settings");
+            }
+            self.durable.nak_unacked(consumer).await?;
+            consumer.delivered.consumer_seq + 1
+        } else {
+            self.durable
+                .create(&stream, plan.start_after, self.history.replaced.as_ref())
+                .await
+                .map_err(configuration_error)?;
+            1
+        };
+        self.history.replaced = None;
+        let consumer = self.durable.info().await?.unwrap_or_default();
+        let limits = consumer.config.limits().join(", ");
+        if !limits.is_empty() {
+            tracing::info!(durable = self.settings.inbox.durable, limits, "inbox: the consumer has limits");
+        }
+        Ok(SessionStart {
+            stream: self.settings.inbox.stream.as_str().into(),
+            stream_created: stream.created.into(),
+            after: plan.start_after,
+            covers_stream: whole,
+            deliveries: DeliveryTracker { next, newest: plan.start_after, skipped: false },
+            consumer_created: consumer.created,
+            limits: consumer.config.pull_limits,
+        })
+    }
+
+    /// Returns the stream, the consumer and the start plan. Unless this daemon is the leader, first waits until no
+    /// other client pulls from the consumer.
+    async fn wait_for_plan(&self) -> Result<(StreamInfo, Option<ConsumerInfo>, StartPlan), SessionEnd> {
+        loop {
+            let stream = self.stream_info().await?;
+            let recorded = self.context.inlet.position().await.map_err(position_error)?;
+            let position = match recorded.clone() {
+                Some(position) => Some(self.validate_position(&stream, position).await?),
+                None => None,
+            };
+            let consumer = self.durable.info().await?;
+            let PullSettings { inbox, source, is_leader: owns, .. } = self.settings;
+            let mut plan = plan::plan_start(inbox, source, &stream, position.as_ref(), consumer.as_ref())
+                .map_err(|reason| SessionEnd::Failed { rejected: true, reason })?;
+            if *owns || consumer.as_ref().is_none_or(|consumer| consumer.num_waiting == 0) {
+                // A position that was moved back must be recorded too.
+                plan.new_position =
+                    plan.new_position.or(position.filter(|position| recorded.as_ref() != Some(position)));
+                return Ok((stream, consumer, plan));
+            }
+            self.context
+                .report_state(false, &format!("another daemon is pulling from the durable consumer; {STANDING_BY}"));
+            tokio::select! {
+                () = self.context.stop.cancelled() => return Err(SessionEnd::Stopped),
+                () = self.context.changed() => return Err(SessionEnd::Reconnect),
+                () = tokio::time::sleep(limits::PROBE_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn stream_info(&self) -> Result<StreamInfo, SessionEnd> {
+        let found = self.durable.api.find_stream().await?;
+        found.ok_or_else(|| failed(format!("stream {} does not exist", self.settings.inbox.stream)))
+    }
+
+    /// Returns the position, moved back if the stream has lost processed messages and reused their sequences. This
+    /// happens when a server that syncs lazily loses power, or when it is restored from a backup.
+    async fn validate_position(
+        &self,
+        stream: &StreamInfo,
+        mut position: InboxPosition,
+    ) -> Result<InboxPosition, SessionEnd> {
+        let MessageMarker { stream_seq: seen, stored_at } = position.last_seen;
+        if seen == 0 || position.stream != self.settings.inbox.stream || position.stream_created != stream.created {
+            return Ok(position);
+        }
+        let reader = StreamReader::new(self.read_context.clone(), stream.clone());
+        match reader.first(seen, ">").await.map(|found| found.map(|entry| entry.message)) {
+            // Either this is the same message, or that one has expired and this is a later one.
+            Ok(Some(next)) if next.stream_seq != seen || next.stored_at == stored_at => return Ok(position),
+            Ok(None) if stream.state.last_seq >= seen => return Ok(position),
+            Ok(Some(_) | None) => {}
+            Err(fault @ RequestError::Disconnected { .. }) => return Err(fault.into()),
+            Err(fault) => {
+                tracing::debug!(%fault, "inbox: cannot check whether the stream has lost messages");
+                return Ok(position);
+            }
+        }
+        // Binary search for the first message that is newer than the newest one seen.
+        let (mut low, mut high) = (stream.state.first_seq.max(1), stream.state.last_seq.saturating_add(1));
+        while low < high {
+            let middle = low + (high - low) / 2;
+            match reader.first(middle, ">").await?.map(|entry| entry.message) {
+                Some(next) if next.stored_at <= stored_at => low = next.stream_seq.saturating_add(1),
+                Some(_) | None => high = middle,
+            }
+        }
+        let last_old = low.saturating_sub(1);
+        if last_old < position.acked_seq {
+            tracing::warn!(
+                stream = self.settings.inbox.stream,
+                settled = position.acked_seq,
+                going_on_after = last_old,
+                "inbox: the stream has lost messages and reused their sequence numbers"
+            );
+            position.acked_seq = last_old;
+        }
+        position.last_seen = MessageMarker::default();
+        Ok(position)
+    }
+
+    /// After a lost connection, reads batches directly from the stream until one contains no unparsable message.
+    async fn read_past_unparsable(&mut self) -> Result<(), SessionEnd> {
+        let stream = self.stream_info().await?;
+        while let Some(after) = self.acked_position(&stream).await? {
+            let batch = match self.read_batch(after).await {
+                Ok(batch) => batch,
+                Err(fault @ RequestError::Disconnected { .. }) => return Err(fault.into()),
+                Err(fault) => {
+                    // This user may be unable to read the stream. Mention that only if the connection breaks again.
+                    self.history.direct_read_error = format!(
+                        ", possibly because of an unparsable message; reading the stream directly failed: {fault}"
+                    );
+                    return Ok(());
+                }
+            };
+            self.history.direct_read_error.clear();
+            let unparsable = batch.iter().rev().find(|message| is_unparsable(message)).map(|m| m.stream_seq);
+            if !batch.is_empty() {
+                self.deliver_batch(&stream, after, batch).await?;
+            }
+            let Some(seq) = unparsable else { return Ok(()) };
+            let stream = &self.settings.inbox.stream;
+            tracing::warn!(stream, seq, "inbox: read a message directly because the client cannot parse it");
+            if self.context.stop.is_cancelled() {
+                return Err(SessionEnd::Stopped);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the sequence up to which this stream is processed. Returns `None` if the database has no position for
+    /// it, which the start plan handles.
+    async fn acked_position(&self, stream: &StreamInfo) -> Result<Option<u64>, SessionEnd> {
+        let position = self.context.inlet.position().await.map_err(position_error)?;
+        let is_same_stream =
+            |p: &InboxPosition| p.stream == self.settings.inbox.stream && p.stream_created == stream.created;
+        Ok(position.filter(is_same_stream).map(|position| position.acked_seq))
+    }
+
+    /// Acks pending messages that the database has already processed. A stream that retains messages until they are
+    /// acked would otherwise redeliver an unparsable one forever.
+    async fn ack_processed(&self) -> Result<(), SessionEnd> {
+        let stream = self.stream_info().await?;
+        let Some(acked) = self.acked_position(&stream).await?.filter(|_| stream.retains_until_acked()) else {
+            return Ok(());
+        };
+        let consumer = self.durable.info().await?;
+        let Some(unacked) = consumer.as_ref().and_then(ConsumerInfo::unacked) else { return Ok(()) };
+        let (first, last) = unacked.into_inner();
+        if let Err(fault) = self.durable.ack(first..=last.min(acked)).await {
+            tracing::debug!(%fault, "inbox: processed messages may be redelivered");
+        }
+        Ok(())
+    }
+
+    /// Reads up to one batch of messages with sequences above `after`.
+    async fn read_batch(&self, after: u64) -> Result<Vec<InboundMessage>, RequestError> {
+        let inbox = &self.settings.inbox;
+        let reader = StreamReader::open(self.read_context.clone()).await?;
+        let mut batch = Vec::new();
+        let mut next = after.saturating_add(1);
+        let mut bytes = 0;
+        while batch.len() < inbox.batch && bytes < limits::INBOX_BATCH_BYTES {
+            let mut first: Option<InboundMessage> = None;
+            for filter in &inbox.filter_subjects {
+                if let Some(found) = reader.first_with_payload(next, filter).await?
+                    && first.as_ref().is_none_or(|first| found.stream_seq < first.stream_seq)
+                {
+                    first = Some(found);
+                }
+            }
+            let Some(message) = first else { break };
+            next = message.stream_seq.saturating_add(1);
+            bytes += message.approx_size();
+            batch.push(message);
+        }
+        Ok(batch)
+    }
+
+    async fn deliver_batch(
+        &mut self,
+        stream: &StreamInfo,
+        after: u64,
+        messages: Vec<InboundMessage>,
+    ) -> Result<(), SessionEnd> {
+        let (sender, mut results) = mpsc::unbounded_channel();
+        self.context.inlet.deliver(Delivery {
+            stream: self.settings.inbox.stream.as_str().into(),
+            stream_created: stream.created.as_str().into(),
+            previous_seq: after,
+            unfiltered: stream.is_covered_by(&self.settings.inbox.filter_subjects),
+            messages,
+            receipt: DeliveryReceipt::new(0, sender),
+        });
+        let Some((_, Some(_))) = results.recv().await else { return Err(failed(LOST_BATCH.into())) };
+        self.history.progressed = true;
+        Ok(())
+    }
+}
+
+/// Returns whether the client would fail to parse the message. It splits the control line at any Unicode whitespace.
+fn is_unparsable(message: &InboundMessage) -> bool {
+    let is_illegal = |c: char| c.is_whitespace() || c == char::REPLACEMENT_CHARACTER;
+    message.unreadable.is_some() || message.subject.contains(is_illegal)
+}
+
+/// The reason given when the consumer actor exits while holding a batch, or the database rejects the whole batch.
+pub(super) const LOST_BATCH: &str = "the inbox could not process a batch; it will be redelivered";

@@ -1,0 +1,365 @@
+//! NATS diagnostics for `doctor`: the stream, the permission to publish, and the inbox's durable consumer.
+//!
+//! Nothing is changed, stored or delivered. The test message uses the trace-only mode of NATS ADR-41, which requires
+//! nats-server 2.11.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::HeaderMap;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::nats::PublishSettings;
+use crate::nats::api::{Api, StreamInfo};
+use crate::nats::consume::PullSettings;
+use crate::nats::consume::durable::DurableConsumer;
+use crate::nats::consume::plan::{self, ConsumerInfo};
+use crate::nats::inspector::{Inspector, StreamReadError};
+use crate::nats::permissions::PermissionError;
+use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
+use crate::nats::stream_setup::{self, StreamView};
+use outboxd_core::event::Millis;
+use outboxd_core::event::time;
+use outboxd_core::inbox::types::InboxPosition;
+use outboxd_core::jetstream::ack_validation::is_foreign_domain;
+
+/// How long to wait for the trace events of a test message, including those from behind a leaf node.
+const TRACE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state of the stream that the relay publishes to.
+#[derive(Clone, Debug)]
+pub struct StreamDiagnostics {
+    /// The result of the relay's own stream check.
+    pub view: StreamView,
+    /// The used fraction of the tightest limit, from 0 to 1. `None` if the stream never rejects messages for being
+    /// full.
+    pub usage: Option<f64>,
+    /// The server's time of the response.
+    pub server_time: Option<Millis>,
+    /// The consumers' filters, if retention is by interest and they do not cover all subjects of the relay.
+    pub partial_interest: Option<Vec<String>>,
+    /// Streams that listen on the destination of this stream's `republish`. They reject the relay's events.
+    pub republished_to: Vec<String>,
+}
+
+/// What would have happened to a trace-only message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TraceResult {
+    /// Whether our stream would have stored it, and the other domains in which a stream of the same name would have.
+    Stored { here: bool, copies: Vec<String> },
+    /// Our stream would have acked and dropped it, because retention is by interest and no consumer matches the
+    /// subject.
+    Dropped,
+    /// It crosses into this account, where the trace ends unless the export has `allow_trace`.
+    Imported { account: String },
+    /// Publishing is allowed, but the route could not be traced.
+    Allowed,
+    /// This user may not publish to the subject.
+    Forbidden,
+    /// The test could not be run, for the given reason.
+    Skipped(String),
+}
+
+/// The state of the inbox's durable consumer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConsumerDiagnostics {
+    NoStream,
+    /// The consumer conflicts with the settings. The message names the field and both values.
+    Incompatible(String),
+    /// The consumer does not exist, and the daemon will create it.
+    Missing,
+    /// The consumer does not exist, and the stream has reached `max_consumers`.
+    LimitReached {
+        max_consumers: usize,
+    },
+    Paused {
+        until: String,
+        advice: String,
+    },
+    Usable {
+        /// Settings that the daemon changes when it connects.
+        update: Vec<&'static str>,
+        /// Stream messages after the last processed one, including those on other subjects.
+        behind: u64,
+        /// Delivered and not acked.
+        unacked: u64,
+        /// A warning for the operator.
+        note: Option<String>,
+        /// Name and value of each limit that the inbox adapts to.
+        limits: Vec<String>,
+        /// The consumer's `inactive_threshold`, if the stream drops the consumer's messages when it is deleted.
+        loses_messages_after: Option<Duration>,
+    },
+}
+
+impl Inspector {
+    /// Checks the stream that the relay publishes to. Returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// Fails if JetStream is unavailable, a permission is missing, or the stream has no leader.
+    pub async fn diagnose_stream(
+        &self,
+        settings: &PublishSettings,
+    ) -> Result<Option<StreamDiagnostics>, StreamReadError> {
+        let api = self.api(settings);
+        let found =
+            api.find_stream().await.map_err(|error| StreamReadError(stream_setup::describe_error(&error, settings)))?;
+        let Some(info) = found else { return Ok(None) };
+        Ok(Some(StreamDiagnostics {
+            view: stream_setup::evaluate(&info, settings, &self.server_info(), false),
+            usage: usage(&info),
+            server_time: time::parse(&info.ts),
+            partial_interest: partial_interest(&api, &info, settings).await,
+            republished_to: republished_to(&api, &info).await.unwrap_or_default(),
+        }))
+    }
+
+    fn api(&self, settings: &PublishSettings) -> Api {
+        Api::new(self.client.clone(), self.permission_errors.clone(), &settings.stream.domain, &settings.stream.name)
+    }
+
+    /// Publishes a message to `subject` that the server traces but neither stores nor delivers.
+    pub async fn trace_publish(&self, settings: &PublishSettings, subject: &str) -> TraceResult {
+        let version = self.server_info().version;
+        if !stream_setup::version_at_least(&version, [2, 11, 0]) {
+            return TraceResult::Skipped(format!(
+                "nats-server {version} does not support message tracing, which requires 2.11"
+            ));
+        }
+        let (api, denied) = (self.api(settings), self.permission_errors.watch(subject));
+        tokio::select! {
+            biased;
+            denied = denied => match denied {
+                PermissionError::Publish(_) => TraceResult::Forbidden,
+                PermissionError::Inbox(_) => TraceResult::Skipped(denied.to_string()),
+            },
+            result = self.trace(&api, subject) => result.unwrap_or_else(TraceResult::Skipped),
+        }
+    }
+
+    /// Sends the test message and collects the trace events of the servers on its route.
+    async fn trace(&self, api: &Api, subject: &str) -> Result<TraceResult, String> {
+        let (inbox, mut collector) = (self.client.new_inbox(), TraceCollector::new(api));
+        let inbox_denied = self.permission_errors.watch(&inbox);
+        let listening = async {
+            let mut traces = self.client.subscribe(inbox.clone()).await.map_err(|e| e.to_string())?;
+            self.send_trace_message(subject, inbox.clone()).await?;
+            while !collector.is_complete() {
+                let trace = traces.next().await.ok_or("the connection was lost")?;
+                collector.add(&serde_json::from_slice(&trace.payload).map_err(|e| e.to_string())?);
+            }
+            Ok::<_, String>(())
+        };
+        tokio::select! {
+            result = tokio::time::timeout(TRACE_TIMEOUT, listening) => match result {
+                Ok(Err(reason)) => Err(reason),
+                // A server on the route did not report.
+                Err(_) if !collector.here => Ok(TraceResult::Allowed),
+                Ok(Ok(())) | Err(_) => Ok(collector.result()),
+            },
+            // This user may only publish to its event subjects and the API. Direct the trace to an allowed subject,
+            // which at least tests the permission.
+            _ = inbox_denied => {
+                self.send_trace_message(subject, api.subject("STREAM.INFO")).await?;
+                // The server replies in order, so a permission error for the test message arrives before this response.
+                api.stream_info().await.map_err(|error| error.to_string())?;
+                Ok(TraceResult::Allowed)
+            }
+        }
+    }
+
+    async fn send_trace_message(&self, subject: &str, destination: String) -> Result<(), String> {
+        let mut headers = HeaderMap::new();
+        headers.insert("Nats-Trace-Dest", destination.as_str());
+        headers.insert("Nats-Trace-Only", "true");
+        let sent = self.client.publish_with_headers(subject.to_owned(), headers, Bytes::from_static(b"{}")).await;
+        sent.map_err(|e| e.to_string())?;
+        self.client.flush().await.map_err(|e| e.to_string())
+    }
+
+    /// Checks the inbox's durable consumer as the daemon would at startup. `position` is the one recorded in the
+    /// database.
+    ///
+    /// # Errors
+    /// Fails if the stream or the consumer cannot be read.
+    pub async fn diagnose_consumer(
+        &self,
+        settings: PullSettings,
+        position: Option<&InboxPosition>,
+    ) -> Result<ConsumerDiagnostics, StreamReadError> {
+        let settings = Arc::new(settings);
+        let durable = DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings);
+        let Some(stream) = durable.api.find_stream().await? else { return Ok(ConsumerDiagnostics::NoStream) };
+        let consumer = durable.info().await?;
+        let plan = match plan::plan_start(&settings.inbox, &settings.source, &stream, position, consumer.as_ref()) {
+            Ok(plan) => plan,
+            Err(reason) => return Ok(ConsumerDiagnostics::Incompatible(reason)),
+        };
+        let Some(consumer) = consumer else {
+            return Ok(match usize::try_from(stream.config.max_consumers) {
+                Ok(max) if max > 0 && stream.state.consumer_count >= max => {
+                    ConsumerDiagnostics::LimitReached { max_consumers: max }
+                }
+                _ => ConsumerDiagnostics::Missing,
+            });
+        };
+        if let Some(until) = consumer.paused_until() {
+            return Ok(ConsumerDiagnostics::Paused {
+                until: until.into(),
+                advice: plan::resume_advice(&settings.inbox),
+            });
+        }
+        Ok(ConsumerDiagnostics::Usable {
+            update: plan.fields_to_update,
+            behind: stream.state.last_seq.saturating_sub(plan.start_after),
+            unacked: consumer.num_ack_pending,
+            note: plan.warning,
+            limits: consumer.config.limits(),
+            loses_messages_after: consumer.config.inactive_threshold().filter(|_| stream.has_interest_retention()),
+        })
+    }
+
+    /// Returns the sequence and message ID of up to `count` of the newest messages.
+    ///
+    /// # Errors
+    /// Fails if the stream cannot be read.
+    pub async fn newest_ids(
+        &self,
+        settings: &PublishSettings,
+        last_seq: u64,
+        count: u64,
+    ) -> Result<Vec<(u64, String)>, StreamReadError> {
+        let from = last_seq.saturating_sub(count).saturating_add(1).max(1);
+        let reader = StreamReader::open(ReadContext::new(self.api(settings), self.nats.clone())).await?;
+        let mut newest = Vec::new();
+        let on_entry =
+            |StreamEntry { message, .. }| newest.extend(msg_id(&message).map(|id| (message.stream_seq, id.to_owned())));
+        reader.scan(from..=last_seq, on_entry).await?;
+        newest.sort_unstable();
+        Ok(newest)
+    }
+}
+
+/// Computes [`StreamDiagnostics::partial_interest`]. Also returns `None` if this user may not list the consumers.
+async fn partial_interest(api: &Api, info: &StreamInfo, settings: &PublishSettings) -> Option<Vec<String>> {
+    #[derive(Deserialize)]
+    struct Page {
+        total: usize,
+        consumers: Vec<ConsumerInfo>,
+    }
+    // Filters apply to transformed subjects, which the relay's template does not describe.
+    if !info.has_interest_retention() || info.state.consumer_count == 0 || info.config.subject_transform.is_some() {
+        return None;
+    }
+    let (mut filters, mut offset) = (BTreeSet::new(), 0);
+    loop {
+        let page: Page =
+            api.stream_request("CONSUMER.LIST", json!({ "offset": offset }).to_string().into()).await.ok()?;
+        for consumer in &page.consumers {
+            match consumer.config.filters() {
+                all_subjects if all_subjects.is_empty() => return None,
+                some => filters.extend(some),
+            }
+        }
+        offset += page.consumers.len();
+        if page.consumers.is_empty() || offset >= page.total {
+            let filters: Vec<String> = filters.into_iter().collect();
+            return (!(settings.covers_subjects)(&filters)).then_some(filters);
+        }
+    }
+}
+
+/// Computes [`StreamDiagnostics::republished_to`]. Returns `None` if there are none or this user may not list the
+/// streams.
+async fn republished_to(api: &Api, info: &StreamInfo) -> Option<Vec<String>> {
+    #[derive(Deserialize)]
+    struct Names {
+        streams: Option<Vec<String>>,
+    }
+    const WHAT: &str = "STREAM.NAMES";
+    let destination = info.config.republish.as_ref()?["dest"].as_str()?;
+    // `$1` and `{{wildcard(1)}}` are replaced with tokens of the original subject.
+    let is_variable =
+        |token: &str| token.contains("{{") || token.strip_prefix('$').is_some_and(|n| n.parse::<u8>().is_ok());
+    let tokens: Vec<&str> = destination.split('.').map(|token| if is_variable(token) { "*" } else { token }).collect();
+    let body = json!({ "subject": tokens.join(".") }).to_string();
+    let names: Names = api.request(WHAT, format!("{}.{WHAT}", api.prefix), body.into()).await.ok()?;
+    names.streams
+}
+
+/// Returns the used fraction of the tightest limit at which the stream rejects messages.
+fn usage(info: &StreamInfo) -> Option<f64> {
+    let (config, state) = (&info.config, &info.state);
+    let fraction = |used: u64, max: i64| (max > 0).then(|| used as f64 / max as f64);
+    let fractions = [fraction(state.messages, config.max_msgs), fraction(state.bytes, config.max_bytes)];
+    if config.discard == "new" { fractions.into_iter().flatten().reduce(f64::max) } else { None }
+}
+
+/// Reconstructs the route of a test message from the trace events of its servers, which arrive in any order.
+struct TraceCollector<'a> {
+    api: &'a Api,
+    /// The hop IDs, such as `1.2`, of the servers that the message was forwarded to. The first server's ID is empty.
+    expected_hops: BTreeSet<String>,
+    reported_hops: BTreeSet<String>,
+    here: bool,
+    /// Our stream has interest retention and no consumer for the subject.
+    dropped: bool,
+    copies: BTreeSet<String>,
+    /// The last account that it crossed into.
+    account: Option<String>,
+}
+
+impl<'a> TraceCollector<'a> {
+    fn new(api: &'a Api) -> Self {
+        let sent_to = BTreeSet::from([String::new()]);
+        Self {
+            api,
+            expected_hops: sent_to,
+            reported_hops: BTreeSet::new(),
+            here: false,
+            dropped: false,
+            copies: BTreeSet::new(),
+            account: None,
+        }
+    }
+
+    /// Adds one server's trace. An event has `hop` if the message was forwarded, and `stream` if JetStream would have
+    /// stored it.
+    fn add(&mut self, trace: &Value) {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        self.reported_hops.insert(text(&trace["request"]["header"]["Nats-Trace-Hop"][0]));
+        for event in trace["events"].as_array().into_iter().flatten() {
+            self.expected_hops.extend(event["hop"].as_str().map(str::to_owned));
+            // A service import or a stream export.
+            if event["type"] == "si" || event["type"] == "se" {
+                self.account = Some(text(&event["acc"]));
+            }
+            // Other streams reject our events because of their `Nats-Expected-Stream` header.
+            if event["stream"] == self.api.stream {
+                let domain = text(&trace["server"]["domain"]);
+                if is_foreign_domain(&self.api.domain, &domain) {
+                    self.copies.insert(domain);
+                } else {
+                    self.here = true;
+                    self.dropped |= event["nointerest"] == true;
+                }
+            }
+        }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.expected_hops.is_subset(&self.reported_hops)
+    }
+
+    fn result(&self) -> TraceResult {
+        match &self.account {
+            Some(account) if !self.here => TraceResult::Imported { account: account.clone() },
+            _ if self.dropped => TraceResult::Dropped,
+            _ => TraceResult::Stored { here: self.here, copies: self.copies.iter().cloned().collect() },
+        }
+    }
+}

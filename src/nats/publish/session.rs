@@ -1,0 +1,465 @@
+//! The event loop of one publishing connection, which decides whether publishing is possible.
+//!
+//! A session is a task on its own runtime. Each turn of the loop handles a bounded number of ready inputs, expires
+//! overdue requests, passes some queued messages to the client, and delivers the turn's completions grouped by sender.
+//!
+//! Invariants:
+//!
+//! - Nothing is published before `STREAM.INFO` has been read on this connection.
+//! - An ack is accepted only if its stream, domain and sequence are plausible.
+//! - However a session ends, it completes every open request.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use async_nats::{Client, Event, ServerError, Subscriber};
+use foldhash::HashMap;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, Sink, StreamExt};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::coop::unconstrained;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::limits;
+use crate::nats::PublishSettings;
+use crate::nats::api::{Api, RequestError};
+use crate::nats::connect::ClientEvents;
+use crate::nats::connect::probe::{self, CurrentLimits};
+use crate::nats::permissions::PermissionError;
+use crate::nats::publish::acks::UnconfirmedAck;
+use crate::nats::publish::pipeline::{Pipeline, SendProgress, Submission};
+use crate::nats::publish::session_state::{CheckSchedule, PublishHealth, SessionState};
+use crate::nats::publish::worker::{self, StateReporter};
+use crate::nats::read::ReadContext;
+use crate::nats::read::lookup;
+use crate::nats::reconnect::SessionEnd;
+use crate::nats::stream_setup::{self, StreamView};
+use crate::ports::{LookupError, LookupRequest, LookupResponse};
+use outboxd_core::jetstream::ack::MessageComparison;
+use outboxd_core::jetstream::ack_validation::AckValidator;
+use outboxd_core::jetstream::protocol_limits::{ProtocolLimits, SizeLimit};
+use outboxd_core::publisher::next_action::DuplicateStatus;
+
+/// A command from a publisher or the daemon.
+pub(in crate::nats) enum SessionCommand {
+    Publish {
+        generation: u64,
+        submission: Submission,
+    },
+    LookUp(Vec<LookupRequest>, oneshot::Sender<Result<LookupResponse, LookupError>>),
+    CheckStream,
+    /// Requests the context for reading the stream over this connection.
+    ReadContext(oneshot::Sender<Arc<ReadContext>>),
+}
+
+/// How many acks, and how many commands, are handled in one turn.
+const MAX_INPUTS_PER_TURN: usize = 256;
+
+/// How often an idle session checks its connection, because the client may drop the disconnect event under load.
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The limit on concurrent reads for comparing duplicates.
+const MAX_COMPARISONS: usize = 64;
+
+/// A connection whose reply inbox is denied is replaced after this many stream checks, at four per second.
+const MAX_CHECKS_WITHOUT_INBOX: u64 = 40;
+
+/// The result of one of the session's background tasks.
+pub(super) enum TaskResult {
+    StreamChecked(Box<StreamCheck>),
+    Compared { id: u64, seq: u64, duplicate: DuplicateStatus, result: Result<MessageComparison, RequestError> },
+    Limits(CurrentLimits),
+}
+
+/// A finished stream check.
+pub(super) struct StreamCheck {
+    /// Checks are numbered from 1 in the order in which they start.
+    number: u64,
+    /// The number of completed messages when the check started.
+    completed: u64,
+    /// The highest known stream sequence when the check started.
+    known_seq: u64,
+    result: Result<StreamView, String>,
+}
+
+/// The state of one publishing connection.
+pub(super) struct PublishSession {
+    pub(super) reporter: StateReporter,
+    pub(super) settings: Arc<PublishSettings>,
+    client: Client,
+    api: Arc<Api>,
+    pub(super) read_context: Arc<ReadContext>,
+    pub(super) pipeline: Pipeline,
+    state: SessionState,
+    pub(super) checks: CheckSchedule,
+    pub(super) health: PublishHealth,
+    pub(super) validator: AckValidator,
+    /// Another domain in which a stream of this name stores our events too.
+    pub(super) copy_domain: Option<String>,
+    checking_limits: bool,
+    /// The stream's message size limit in bytes, including headers, as of the latest check.
+    pub(super) max_message: usize,
+    /// Maps requests that got a "no responders" status to the latest check at that time. A later check determines the
+    /// cause.
+    pub(super) no_responders: HashMap<u64, u64>,
+    pub(super) unconfirmed_acks: Vec<UnconfirmedAck>,
+    pub(super) comparison_permits: Arc<Semaphore>,
+    /// Background tasks, which are cancelled when the session ends.
+    pub(super) tasks: FuturesUnordered<BoxFuture<'static, TaskResult>>,
+    send_progress: SendProgress,
+    last_error: Option<String>,
+    /// Set while draining. The session ends when nothing is in flight, or at this deadline.
+    drain_deadline: Option<Instant>,
+}
+
+/// The inputs that wake a session.
+pub(super) struct SessionInputs {
+    pub(super) commands: mpsc::UnboundedReceiver<SessionCommand>,
+    pub(super) events: ClientEvents,
+    /// Cancelled to finish the in-flight requests and stop.
+    pub(super) drain: CancellationToken,
+}
+
+impl PublishSession {
+    /// Runs until the connection ends, and completes every request before returning. Updates `limits` with what was
+    /// learned on this connection.
+    pub(super) async fn run(
+        client: Client,
+        owner: StateReporter,
+        settings: Arc<PublishSettings>,
+        mut inputs: SessionInputs,
+        limits: &mut ProtocolLimits,
+    ) -> SessionEnd {
+        let inbox = format!("{}.", client.new_inbox());
+        let subscribed = client.subscribe(format!("{inbox}*")).await;
+        let denials = inputs.events.permission_errors.clone();
+        let api = Api::new(client.clone(), denials, &settings.stream.domain, &settings.stream.name);
+        let mut session = Self::new(api, owner, settings, inbox, std::mem::take(limits));
+        let end = match subscribed {
+            Ok(mut acks) => session.event_loop(&mut inputs, &mut acks).await,
+            Err(error) => SessionEnd::Lost { reason: error.to_string() },
+        };
+        if let SessionEnd::Lost { reason } = &end {
+            session.pipeline.record_connection_loss(SizeLimit::from_server_error(reason));
+        }
+        session.close(&mut inputs.commands, &end).await;
+        *limits = std::mem::take(&mut session.pipeline.limits);
+        end
+    }
+
+    fn new(
+        api: Api,
+        owner: StateReporter,
+        settings: Arc<PublishSettings>,
+        inbox: String,
+        limits: ProtocolLimits,
+    ) -> Self {
+        let read_context = ReadContext::new(api.clone(), settings.nats.clone());
+        let (client, api) = (api.client.clone(), Arc::new(api));
+        let now = Instant::now();
+        Self {
+            pipeline: Pipeline::new(inbox, &api.stream, settings.ack_wait, limits),
+            reporter: owner,
+            settings,
+            client,
+            state: SessionState::New,
+            checks: CheckSchedule::default(),
+            health: PublishHealth::new(now),
+            validator: AckValidator::new(api.domain.clone(), now.into_std()),
+            api,
+            read_context,
+            copy_domain: None,
+            checking_limits: false,
+            max_message: 0,
+            no_responders: HashMap::default(),
+            unconfirmed_acks: Vec::new(),
+            comparison_permits: Arc::new(Semaphore::new(MAX_COMPARISONS)),
+            tasks: FuturesUnordered::new(),
+            send_progress: SendProgress::Idle,
+            last_error: None,
+            drain_deadline: None,
+        }
+    }
+
+    async fn event_loop(&mut self, inputs: &mut SessionInputs, acks: &mut Subscriber) -> SessionEnd {
+        let timer = sleep(Duration::ZERO);
+        tokio::pin!(timer);
+        loop {
+            let SessionInputs { commands, events, drain: retire } = &mut *inputs;
+            tokio::select! {
+                biased;
+                Some(event) = events.receiver.recv() => self.on_event(event),
+                Some(result) = self.tasks.next() => self.on_task_result(result),
+                ack = acks.next() => match ack {
+                    Some(ack) => self.on_ack(&ack, Instant::now()),
+                    None => return self.lost(),
+                },
+                Some(command) = commands.recv() => self.on_command(command),
+                () = retire.cancelled(), if self.drain_deadline.is_none() => {
+                    self.drain_deadline = Some(Instant::now() + self.settings.ack_wait);
+                }
+                () = timer.as_mut() => {}
+                _ = poll_fn(|cx| Pin::new(&mut self.client).poll_ready(cx)), if self.send_progress == SendProgress::Full => {}
+                () = tokio::task::yield_now(), if self.send_progress == SendProgress::More => {}
+            }
+            self.drain_inputs(inputs, acks);
+            if let Some(end) = self.finish_turn(inputs).await {
+                return end;
+            }
+            let wake = self.next_wake();
+            if timer.is_elapsed() || wake < timer.deadline() {
+                timer.as_mut().reset(wake);
+            }
+        }
+    }
+
+    /// Handles other inputs that are ready, so that one wake-up serves many.
+    fn drain_inputs(&mut self, inputs: &mut SessionInputs, acks: &mut Subscriber) {
+        let now = Instant::now();
+        for _ in 0..MAX_INPUTS_PER_TURN {
+            let Some(Some(ack)) = acks.next().now_or_never() else { break };
+            self.on_ack(&ack, now);
+        }
+        while let Some(Some(result)) = self.tasks.next().now_or_never() {
+            self.on_task_result(result);
+        }
+        for _ in 0..MAX_INPUTS_PER_TURN {
+            let Ok(command) = inputs.commands.try_recv() else { break };
+            self.on_command(command);
+        }
+    }
+
+    /// Performs the work that follows every wake-up. Returns `Some` if the session ends.
+    async fn finish_turn(&mut self, inputs: &mut SessionInputs) -> Option<SessionEnd> {
+        let now = Instant::now();
+        if matches!(self.client.connection_state(), async_nats::connection::State::Disconnected) {
+            return Some(self.lost());
+        }
+        // Expire before sending, because this process may have been suspended until after its lease ran out.
+        let expired = self.pipeline.expire(now, self.health.last_ack());
+        if expired > 0 {
+            self.on_ack_timeouts(expired, now);
+        }
+        if self.health.expire_probation(now) {
+            self.reporter.confirm_recovery();
+        }
+        // Bypass Tokio's cooperative budget, so that `Pending` really means that the client's queue is full.
+        self.send_progress =
+            unconstrained(poll_fn(|cx| Poll::Ready(self.pipeline.send_queued(&mut self.client, cx, now)))).await;
+        self.check_stream_if_due(now);
+        self.recheck_limits(now);
+        self.pipeline.flush();
+        let deadline = self.drain_deadline?;
+        let is_done = self.pipeline.is_empty() && inputs.commands.is_empty();
+        let end = if inputs.drain.is_cancelled() { SessionEnd::Stopped } else { SessionEnd::Reconnect };
+        (is_done || deadline <= now).then_some(end)
+    }
+
+    fn lost(&self) -> SessionEnd {
+        let reason = self.last_error.clone().unwrap_or_else(|| "the server closed the connection".into());
+        SessionEnd::Lost { reason }
+    }
+
+    fn next_wake(&self) -> Instant {
+        let now = Instant::now();
+        let due = [self.pipeline.next_expiry(self.health.last_ack()), self.next_check(now), self.drain_deadline];
+        due.into_iter().flatten().fold(now + CONNECTION_CHECK_INTERVAL, Instant::min)
+    }
+
+    fn on_command(&mut self, command: SessionCommand) {
+        match command {
+            SessionCommand::Publish { generation: over, submission: consignment }
+                if self.state == SessionState::Up && self.reporter.generation == over =>
+            {
+                self.pipeline.enqueue(consignment, Instant::now());
+            }
+            // Dropping the submission reports its requests as not sent.
+            SessionCommand::Publish { .. } => {}
+            SessionCommand::LookUp(requests, reply) => {
+                let lookup = lookup::look_up(self.read_context.clone(), requests);
+                tokio::spawn(async move {
+                    // The caller may have stopped waiting.
+                    let _ = reply.send(lookup.await);
+                });
+            }
+            SessionCommand::CheckStream => self.checks.request(),
+            // The caller may have stopped waiting.
+            SessionCommand::ReadContext(reply) => drop(reply.send(self.read_context.clone())),
+        }
+    }
+
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::ServerError(ServerError::Other(text)) => match PermissionError::parse(&text) {
+                Some(PermissionError::Publish(subject)) => self.pipeline.complete_forbidden(&subject),
+                Some(denied @ PermissionError::Inbox(_)) => self.set_unusable(denied.to_string()),
+                None => self.last_error = Some(text),
+            },
+            Event::ServerError(error) => self.last_error = Some(error.to_string()),
+            Event::LameDuckMode => self.start_draining("the server is shutting down (lame duck mode)"),
+            Event::ClientError(error) => self.last_error = Some(error.to_string()),
+            // The connection state is polled in every turn.
+            Event::Connected | Event::Disconnected | Event::Draining | Event::Closed | Event::SlowConsumer(_) => {}
+        }
+    }
+
+    fn on_task_result(&mut self, result: TaskResult) {
+        match result {
+            TaskResult::StreamChecked(check) => self.on_stream_check(*check),
+            TaskResult::Compared { id, seq, duplicate: as_, result } => self.on_compared(id, seq, as_, result),
+            TaskResult::Limits(current) => self.on_limits(current),
+        }
+    }
+
+    /// Confirms the known size limits on a new connection before failing oversized events, since the limits may have
+    /// been raised. Events that arrive close together share one check.
+    fn recheck_limits(&mut self, now: Instant) {
+        if self.checking_limits || !self.pipeline.has_oversized() {
+            return;
+        }
+        let Some(probes) = self.pipeline.limits.recheck(now.into_std()) else {
+            return self.pipeline.resolve_oversized(true);
+        };
+        self.checking_limits = true;
+        // The time limit ensures that the requests complete even if no server responds.
+        let current = probe::current_limits(self.settings.nats.clone(), probes, self.settings.ack_wait);
+        self.tasks.push(Box::pin(async move {
+            sleep(limits::PROBE_INTERVAL).await;
+            TaskResult::Limits(current.await)
+        }));
+    }
+
+    fn on_limits(&mut self, CurrentLimits { max_payload, probed }: CurrentLimits) {
+        self.checking_limits = false;
+        let mut changed = max_payload.is_some_and(|limit| limit != self.client.max_payload());
+        for (probe, result) in probed {
+            changed |= self.pipeline.limits.record(probe, result);
+        }
+        self.pipeline.resolve_oversized(!changed);
+        if changed {
+            self.start_draining("the server's size limits have changed; reconnecting");
+        }
+    }
+
+    /// Stops accepting requests, so that the session ends once those in flight have completed.
+    fn start_draining(&mut self, reason: &str) {
+        self.state = SessionState::Draining;
+        self.pipeline.cancel_unsent();
+        self.drain_deadline.get_or_insert(Instant::now() + self.settings.ack_wait);
+        self.reporter.report_down(reason.to_owned());
+    }
+
+    fn next_check(&self, now: Instant) -> Option<Instant> {
+        self.checks.due(self.state, !self.unconfirmed_acks.is_empty(), now)
+    }
+
+    fn check_stream_if_due(&mut self, now: Instant) {
+        if self.next_check(now).is_none_or(|due| due > now) {
+            return;
+        }
+        let (number, settled, known) =
+            (self.checks.begin(self.state, now), self.pipeline.settled(), self.validator.highest_known_seq());
+        let (api, settings) = (self.api.clone(), self.settings.clone());
+        self.tasks.push(Box::pin(async move {
+            let result = stream_setup::check_stream(&api, &settings).await;
+            TaskResult::StreamChecked(Box::new(StreamCheck { number, completed: settled, known_seq: known, result }))
+        }));
+    }
+
+    fn on_stream_check(&mut self, StreamCheck { number, completed: settled, known_seq: known, result }: StreamCheck) {
+        if !self.checks.end(number, result.is_ok()) {
+            return;
+        }
+        match result {
+            Ok(view) if self.validator.is_truncated(&view.capabilities.created, view.capabilities.last_seq, known) => {
+                // A new connection generation makes the publishers discard the sequences that they rely on.
+                self.start_draining(&format!(
+                    "stream {} has lost its last messages; reconnecting",
+                    view.capabilities.stream
+                ));
+            }
+            Ok(view) => self.on_stream_view(view, number, settled),
+            // Acks are still arriving, so the API may just be slow.
+            Err(_) if self.state == SessionState::Up && self.health.has_reply_since_check(&self.checks) => {
+                self.checks.request()
+            }
+            Err(reason) => {
+                let reason = match &self.last_error {
+                    Some(error) => format!("{reason}; server error: {error}"),
+                    None => reason,
+                };
+                self.set_unusable(reason);
+                // The server does not restore a denied subscription when the permission is granted, so only a new
+                // connection can recover.
+                if number >= MAX_CHECKS_WITHOUT_INBOX && self.api.denials.inbox_denied.get().is_some() {
+                    self.drain_deadline = Some(Instant::now());
+                }
+            }
+        }
+        self.resolve_no_responders(number, self.state == SessionState::Up);
+    }
+
+    fn on_stream_view(&mut self, mut view: StreamView, number: u64, settled: u64) {
+        let now = Instant::now();
+        view.findings.extend(
+            self.copy_domain.as_deref().map(|other| stream_setup::remote_copy_finding(&self.api.domain, other)),
+        );
+        let last_seq = view.capabilities.last_seq;
+        self.validator.observe_stream(&view.capabilities.created, last_seq, settled, now.into_std());
+        self.validator.observe_domain(view.domain.take());
+        self.max_message = view.capabilities.max_message_bytes;
+        self.health.set_size(view.size);
+        self.resolve_unconfirmed_acks(number, last_seq);
+        if self.state == SessionState::Draining {
+            return;
+        }
+        if let Some(reason) = view.blocking_reason() {
+            self.reporter.set_findings(view.findings);
+            self.set_unusable(reason);
+        } else if self.health.try_resume(now, self.settings.ack_wait) {
+            (self.last_error, self.state) = (None, SessionState::Up);
+            self.reporter.report_up(view, self.health.is_on_probation());
+        }
+    }
+
+    /// Handles ack timeouts, which may affect only some subjects or all of JetStream.
+    fn on_ack_timeouts(&mut self, expired: usize, now: Instant) {
+        self.checks.request();
+        self.reporter.count_ack_timeouts(expired);
+        let wait = self.settings.ack_wait;
+        if self.state == SessionState::Up && self.health.on_ack_timeout(now, wait) {
+            self.set_unusable(format!("nothing was acknowledged for {}", humantime::format_duration(wait)));
+        }
+    }
+
+    pub(super) fn set_unusable(&mut self, reason: String) {
+        if self.state == SessionState::Draining {
+            return;
+        }
+        self.state = SessionState::Unusable;
+        self.health.cancel_probation();
+        self.pipeline.cancel_unsent();
+        self.reporter.report_unusable(reason);
+    }
+
+    /// Completes all remaining requests and stops accepting commands.
+    async fn close(&mut self, commands: &mut mpsc::UnboundedReceiver<SessionCommand>, end: &SessionEnd) {
+        let reason = match end {
+            SessionEnd::Lost { reason } | SessionEnd::Failed { reason, .. } => reason.clone(),
+            SessionEnd::Reconnect => "reconnecting".into(),
+            SessionEnd::Stopped => worker::STOPPED.into(),
+        };
+        // A session that reconnects has already reported its reason when it started draining.
+        if !matches!(end, SessionEnd::Reconnect) {
+            self.reporter.report_down(reason.clone());
+        }
+        commands.close();
+        // Dropping the remaining commands reports publish requests as not sent and lookups as failed.
+        while commands.recv().await.is_some() {}
+        self.pipeline.abandon(&reason);
+    }
+}

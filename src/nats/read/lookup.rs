@@ -1,0 +1,199 @@
+//! Resolves uncertain publish results by reading the stream.
+//!
+//! [`compare_stored`] checks which message a duplicate ack refers to. [`look_up`] finds out whether a message whose ack
+//! was lost is stored. The `Search` state machine in `outboxd_core` decides what a lookup reads.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+
+use crate::nats::api::RequestError;
+use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
+use crate::ports::{LookupError, LookupRequest, LookupResponse, LookupResult};
+use outboxd_core::inbox::identity::InboundMessage;
+use outboxd_core::jetstream::ack::MessageComparison;
+use outboxd_core::jetstream::head::MessageHead;
+use outboxd_core::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
+
+/// Time limit of one lookup, because a publisher waits for it. The next lookup continues where this one stopped.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// An index that was not used for this long is discarded.
+const INDEX_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// If more messages than this remain to be read, the expected subjects are tried first.
+const LONG_SCAN: u64 = 20_000;
+
+/// How many messages are read on each expected subject.
+const PER_SUBJECT: usize = 16;
+
+/// Upper bound of the headers that publishing adds to those of an event.
+const ADDED_HEADERS: usize = 512;
+
+/// State shared by the lookups in one stream on one connection.
+#[derive(Debug, Default)]
+pub(in crate::nats) struct LookupState {
+    /// The cached index and the time of its last use.
+    index: Mutex<Option<(Arc<Mutex<SearchIndex>>, Instant)>>,
+    /// Held while a page is read into the index, so that concurrent lookups do not read it twice.
+    scan_lock: tokio::sync::Mutex<()>,
+}
+
+impl LookupState {
+    /// Returns the highest sequence that a lookup has read.
+    fn highest(&self) -> u64 {
+        lock(&self.index).as_ref().map_or(0, |(index, _)| lock(index).highest())
+    }
+
+    /// Returns the cached index if it is still valid for these requests, or else a new one.
+    fn index(&self, created: &str, was_truncated: bool, requests: &[LookupRequest]) -> Arc<Mutex<SearchIndex>> {
+        let mut slot = lock(&self.index);
+        let current = slot.take().filter(|(index, used)| {
+            !was_truncated && used.elapsed() < INDEX_IDLE_TIMEOUT && lock(index).applies_to(created, requests)
+        });
+        let index =
+            current.map_or_else(|| Arc::new(Mutex::new(SearchIndex::new(created, requests))), |(index, _)| index);
+        slot.insert((index, Instant::now())).0.clone()
+    }
+}
+
+/// Compares the message at the sequence of an ack, if there is one, with what was sent.
+pub(in crate::nats) async fn compare_stored(
+    context: Arc<ReadContext>,
+    seq: u64,
+    head: &MessageHead,
+    event: &[u8],
+) -> Result<MessageComparison, RequestError> {
+    // An upper bound: a structured CloudEvent repeats its headers in the body.
+    let size = event.len() + 2 * head.byte_len() + ADDED_HEADERS;
+    let stored = StreamReader::open_cached(context).await?.get(seq, size).await?;
+    Ok(MessageComparison::new(stored.as_ref().map(|stored| (msg_id(stored), &*stored.payload)), head.msg_id(), event))
+}
+
+/// Looks up messages in the stream, within the time that a publisher can wait.
+///
+/// Messages stored after the lookup started are ignored. Any connection that could still deliver one is either closed
+/// by then or is this one, whose commands the server processes in order. The duplicate window covers the remaining
+/// cases.
+pub(in crate::nats) async fn look_up(
+    context: Arc<ReadContext>,
+    requests: Vec<LookupRequest>,
+) -> Result<LookupResponse, LookupError> {
+    let stream = context.api.stream.as_str().into();
+    let places =
+        search(context, &requests, Some(LOOKUP_TIMEOUT)).await.map_err(|error| LookupError(error.to_string()))?;
+    Ok(LookupResponse { stream, results: places })
+}
+
+/// Returns the lookup result for each request, in order.
+pub(super) async fn search(
+    context: Arc<ReadContext>,
+    requests: &[LookupRequest],
+    limit: Option<Duration>,
+) -> Result<Vec<LookupResult>, RequestError> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    // Taken before STREAM.INFO, because a concurrent lookup may read beyond the end that it reports.
+    let highest = context.lookups.highest();
+    let reader = StreamReader::open(context).await?;
+    let (created, last) = (&reader.info.created, reader.info.state.last_seq);
+    let index = reader.context.lookups.index(created, last < highest, requests);
+    let mut search = StreamSearch::new(created, last, requests);
+    search.resume(&mut lock(&index));
+    let result = tokio::time::timeout(limit.unwrap_or(Duration::MAX), run(&reader, &mut search, &index)).await;
+    let error = match result {
+        Ok(Ok(())) => return Ok(search.into_results()),
+        Ok(Err(error)) => error,
+        Err(_) => {
+            let next = search.next().unwrap_or(last);
+            RequestError::Incomplete {
+                why: format!("the lookup has reached sequence {next} of {last}, and will continue there"),
+            }
+        }
+    };
+    search.suspend(&mut lock(&index));
+    Err(error)
+}
+
+async fn run(
+    reader: &StreamReader,
+    search: &mut StreamSearch<'_>,
+    index: &Mutex<SearchIndex>,
+) -> Result<(), RequestError> {
+    // Across a leaf node connection each subject would need a consumer of its own.
+    let mut may_try_subjects = !reader.is_limited();
+    loop {
+        let guard = reader.context.lookups.scan_lock.lock().await;
+        let step = search.step(&lock(index));
+        match step {
+            SearchStep::Done => return Ok(()),
+            SearchStep::Fetch(locations) => {
+                drop(guard);
+                fetch(reader, search, locations).await?;
+            }
+            SearchStep::Scan(gap) if may_try_subjects && gap.end() - gap.start() > LONG_SCAN => {
+                drop(guard);
+                may_try_subjects = false;
+                // Only a shortcut: it must leave time for the scan, which also finds whatever this misses.
+                let _ = tokio::time::timeout(LOOKUP_TIMEOUT / 4, try_subjects(reader, search)).await;
+            }
+            SearchStep::Scan(gap) => {
+                lock(index).clear_if_full();
+                let on_entry = |StreamEntry { message, size, has_payload }| {
+                    let Some(id) = msg_id(&message) else { return };
+                    lock(index).record(id, MessageLocation { stream_seq: message.stream_seq, size });
+                    if has_payload {
+                        compare(search, &message);
+                    }
+                };
+                let next = reader.page(gap.clone(), on_entry).await?;
+                lock(index).cover(*gap.start()..next);
+            }
+        }
+    }
+}
+
+async fn fetch(
+    reader: &StreamReader,
+    search: &mut StreamSearch<'_>,
+    locations: Vec<MessageLocation>,
+) -> Result<(), RequestError> {
+    let read = |MessageLocation { stream_seq, size }| async move {
+        reader.fetch(stream_seq, size).await.map(|message| (stream_seq, message))
+    };
+    let mut fetched = stream::iter(locations).map(read).buffer_unordered(reader.concurrency());
+    while let Some((stream_seq, message)) = fetched.try_next().await? {
+        if let Some(message) = message {
+            compare(search, &message);
+        }
+        search.dismiss(stream_seq);
+    }
+    Ok(())
+}
+
+/// Reads the first few messages on each subject that a requested message was published to.
+async fn try_subjects(reader: &StreamReader, search: &mut StreamSearch<'_>) -> Result<(), RequestError> {
+    let subjects = search.subjects();
+    let search = &Mutex::new(search);
+    let follow = |(subject, mut from): (String, u64)| async move {
+        for _ in 0..PER_SUBJECT {
+            let Some(StreamEntry { message, .. }) = reader.first(from, &subject).await? else { break };
+            from = message.stream_seq.saturating_add(1);
+            compare(&mut lock(search), &message);
+        }
+        Ok(())
+    };
+    stream::iter(subjects).map(follow).buffer_unordered(reader.concurrency()).try_collect().await
+}
+
+fn compare(search: &mut StreamSearch<'_>, message: &InboundMessage) {
+    if let Some(id) = msg_id(message) {
+        search.compare(message.stream_seq, id, &message.payload);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
