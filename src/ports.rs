@@ -9,8 +9,8 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::identity::InboundMessage;
 use outboxd_core::inbox::types::{AckAction, InboxPosition};
+use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;
 
 /// An encoded message.

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use outboxd_core::maintenance::cleanup;
+use outboxd_core::maintenance;
 use outboxd_core::maintenance::migrate::{self, MigrateOptions};
-use outboxd_core::schema;
+use outboxd_core::maintenance::uninstall;
 use rusqlite::Connection;
 
 fn block(language: &str, word: &str) -> String {
@@ -32,7 +32,7 @@ const EVENTS: &str =
 fn an_application_of_debeziums_layout_inserts_through_the_view_and_deletes_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    schema::init(&path, "test", false).unwrap();
+    maintenance::init(&path, "test", false).unwrap();
     migrate::migrate(&path, &MigrateOptions { debezium: true, ..MigrateOptions::default() }).unwrap();
     python(
         &path,
@@ -75,7 +75,7 @@ for bad in (('d', '4711', '[1]'), ('e', None), ('f', '1', 'no json'), ('g', '1',
 fn an_outbox_table_of_another_shape_feeds_ours_by_a_trigger() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    schema::init(&path, "test", false).unwrap();
+    maintenance::init(&path, "test", false).unwrap();
     let example = block("sql", "message_queue");
     python(
         &path,
@@ -114,7 +114,7 @@ c.executescript({example:?})
             "\"invoice.sent\" \"inv-7\" 3 {\"to\":\"Ann\"}"
         ]
     );
-    let listed = cleanup::uninstall(&path, false, false).unwrap();
+    let listed = uninstall::uninstall(&path, false, false).unwrap();
     assert_eq!(listed.blockers, ["the trigger message_queue_event uses outboxd_emit; drop it first"]);
 }
 
@@ -123,7 +123,7 @@ fn the_hook_for_alembic_looks_past_every_table_of_ours() {
     let hook = block("python", "include_name");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    schema::init(&path, "test", false).unwrap();
+    maintenance::init(&path, "test", false).unwrap();
     python(
         &path,
         &format!(

@@ -119,6 +119,6 @@ pub struct InitError(String);
 /// Returns an error if the file cannot be used, or if it has tables with the same names that must be migrated first.
 #[cfg(feature = "rusqlite")]
 pub fn init(database: impl AsRef<std::path::Path>) -> Result<(), InitError> {
-    let result = schema::init(database.as_ref(), "", false);
+    let result = maintenance::init(database.as_ref(), "", false);
     result.map(drop).map_err(|error| InitError(sqlite::error::chain(&error)))
 }

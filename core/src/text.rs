@@ -1,4 +1,4 @@
-//! Decodes text as editors and shells save it.
+//! Decodes text as editors and shells save it, and sanitizes error text for storage.
 //!
 //! Windows editors prefix UTF-8 with a byte order mark, and Windows PowerShell redirects output as UTF-16. Everything that
 //! reads a text file of the user goes through [`decode`], or through [`decode_trimmed`] if the file holds a single value.
@@ -59,6 +59,14 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Decode
     let (pairs, []) = bytes.as_chunks::<2>() else { return Err(DecodeError::NotUtf16) };
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
     text.ok().filter(|text| !text.contains('\0')).ok_or(DecodeError::NotUtf16)
+}
+
+/// The maximum length of `last_error`.
+pub const MAX_REASON_CHARS: usize = 500;
+
+/// Truncates a reason to [`MAX_REASON_CHARS`] and replaces control characters with spaces.
+pub fn sanitize_reason(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_REASON_CHARS).collect()
 }
 
 #[cfg(test)]

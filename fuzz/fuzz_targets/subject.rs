@@ -5,7 +5,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use outboxd_core::jetstream::message::percent_decode;
+use outboxd_core::event::headers::percent_decode;
 use outboxd_core::jetstream::subject::{SubjectFields, SubjectTemplate, check_filter, encode_token, matches, overlap};
 use outboxd_core::limits;
 

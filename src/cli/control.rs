@@ -19,6 +19,7 @@ use crate::http::{self, Role};
 use crate::limits;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::maintenance::upgrade;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Step, StoreError};
@@ -68,7 +69,7 @@ fn open(context: &Context) -> Result<Connection, StoreError> {
     let settings =
         ConnectionSettings { busy_timeout: context.config().database.busy_timeout, ..ConnectionSettings::default() };
     let mut conn = connection::open(path, Access::Write, &settings)?.conn;
-    outboxd_core::maintenance::upgrade::prepare_to_write(&mut conn, path)?;
+    upgrade::prepare_to_write(&mut conn, path)?;
     Ok(conn)
 }
 

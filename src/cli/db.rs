@@ -14,12 +14,15 @@ use crate::cli::{CliError, Exit, findings, verify};
 use crate::daemon::restore_gate;
 use crate::database::retention_worker::RetentionPeriods;
 use outboxd_core::event::Millis;
+use outboxd_core::maintenance;
+use outboxd_core::maintenance::backup;
 use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::classic::ConversionPlan;
-use outboxd_core::maintenance::cleanup::{self, UninstallPlan};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
 use outboxd_core::maintenance::restore::PreparedRestore;
+use outboxd_core::maintenance::retention;
+use outboxd_core::maintenance::uninstall::{self, UninstallPlan};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE};
 use outboxd_core::schema::{self as tables, SchemaLayout, ddl, migration_tools};
 use outboxd_core::sqlite::connection;
@@ -28,7 +31,7 @@ use outboxd_core::sqlite::connection;
 pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> {
     let is_announced = announce_wal_switch(path)?;
     let is_new = !path.exists();
-    let result = tables::init(path, source, example)?;
+    let result = maintenance::init(path, source, example)?;
     let mut lines = Vec::new();
     if is_new {
         lines.push(format!("{}: created a new database", path.display()));
@@ -215,7 +218,7 @@ pub fn check(path: &Path, json: bool) -> Result<Exit, CliError> {
 /// Runs `db backup`.
 pub fn backup(path: &Path, file: &Path) -> Result<Exit, CliError> {
     let progress = Progress::spinner("backup");
-    let copied = outboxd_core::maintenance::backup::backup(path, file)?;
+    let copied = backup::backup(path, file)?;
     drop(progress);
     let (file, size) = (copied.file.display(), render::bytes(copied.bytes));
     let mut lines = vec![format!("{file}: {size} with {} events, verified", copied.events)];
@@ -266,14 +269,14 @@ pub fn prune(path: &Path, keep: RetentionPeriods, json: bool) -> Result<Exit, Cl
             before.push((class, now.saturating_sub(Millis::try_from(kept.as_millis()).unwrap_or(Millis::MAX))));
         }
     }
-    let removed = cleanup::prune(path, &before, &context::actor(), std::thread::sleep)?;
+    let removed = retention::prune(path, &before, &context::actor(), std::thread::sleep)?;
     let rows = removed.into_iter().map(|(table, count)| vec![table.into(), count.into()]).collect();
     render::list(&Listing { columns: vec!["table", "removed"], rows }, json)
 }
 
 /// Runs `db uninstall`, which lists outboxd's objects and removes them if `yes` is set.
 pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit, CliError> {
-    let UninstallPlan { removes, keeps, blockers, unpublished, done } = cleanup::uninstall(path, yes, force)?;
+    let UninstallPlan { removes, keeps, blockers, unpublished, done } = uninstall::uninstall(path, yes, force)?;
     if json {
         let removes: Vec<Value> = removes.iter().map(|(kind, name)| json!({"kind": kind, "name": name})).collect();
         return render::json(&json!({

@@ -74,7 +74,7 @@ fn text(message: &MessageDetails) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::schema;
+    use outboxd_core::maintenance;
 
     fn row() -> MessageSummary {
         MessageSummary {
@@ -119,7 +119,7 @@ mod tests {
         let database = dir.path().join("none.db");
         assert_eq!(list(&database, "lost", 10, true).unwrap_err().exit, Exit::Usage);
         assert_eq!(list(&database, "dead", 10, true).unwrap_err().exit, Exit::Unavailable);
-        schema::init(&database, "hub", false).unwrap();
+        maintenance::init(&database, "hub", false).unwrap();
         assert_eq!(show(&database, 1, true).unwrap_err().exit, Exit::Failure);
     }
 }

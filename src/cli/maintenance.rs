@@ -13,7 +13,8 @@ use clap::ValueHint;
 use crate::cli::context::{self, Context};
 use crate::cli::{CliError, Exit, render};
 use outboxd_core::maintenance::lock::{self, ExclusiveLock};
-use outboxd_core::maintenance::{Maintenance, Observer};
+use outboxd_core::maintenance::session::Maintenance;
+use outboxd_core::maintenance::session::Observer;
 use outboxd_core::sqlite::connection::ConnectionSettings;
 use outboxd_core::sqlite::error::{StoreError, chain};
 

@@ -23,6 +23,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
+use crate::control::client;
 use crate::control::protocol::{self, Fault, Greeting, MAX_LINE_BYTES, Reply, RequestEnvelope};
 use crate::limits::SOCKET_PATH;
 use outboxd_core::event::fnv1a;
@@ -226,7 +227,7 @@ fn ensure_replaceable(path: &Path) -> io::Result<()> {
         let why = "the path exists and is not a socket; remove the file, or set another path in the configuration";
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
     }
-    match crate::control::client::connect(path, Duration::from_millis(500)) {
+    match client::connect(path, Duration::from_millis(500)) {
         Ok(_) => Err(io::Error::new(
             io::ErrorKind::AddrInUse,
             "another daemon is listening on it; set a separate path in this daemon's configuration",

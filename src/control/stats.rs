@@ -68,7 +68,7 @@ impl CachedCount {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::schema;
+    use outboxd_core::maintenance;
 
     #[tokio::test(start_paused = true)]
     async fn cached_count_is_used_until_it_expires() {
@@ -88,7 +88,7 @@ mod tests {
         let path = dir.path().join("a.db");
         let missing = from_file(&path, 0).unwrap_err();
         assert!(missing.to_string().contains("a.db"), "{missing}");
-        schema::init(&path, "plant-a", false).unwrap();
+        maintenance::init(&path, "plant-a", false).unwrap();
         let DatabaseStats { counts, published, sizes, .. } = from_file(&path, 0).unwrap();
         assert_eq!((counts.source.as_str(), counts.outbox.pending, published), ("plant-a", 0, 0));
         assert!(sizes.bytes > 0);

@@ -8,6 +8,7 @@ mod capture;
 use serde::{Deserialize, Serialize};
 
 use crate::control::problems::{self, StatusProblem};
+use crate::telemetry::sd_notify;
 use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerStatus, DatabaseProblems, ListenerStatus, LiveStatus, NatsStatus,
 };
@@ -141,7 +142,7 @@ impl Status {
         });
         let mut status = Self {
             state: live.state.as_str().into(),
-            doing: crate::telemetry::sd_notify::status_line(live),
+            doing: sd_notify::status_line(live),
             last_error: live.last_error.clone(),
             pid: Some(std::process::id()),
             started_at: timestamp(live.started_at),

@@ -266,6 +266,7 @@ fn describe_drift(drifted: &BTreeMap<String, String>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outboxd_core::maintenance;
     use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 
     #[test]
@@ -287,7 +288,7 @@ mod tests {
     fn nothing_is_updated_if_the_schema_has_changed_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("app.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let mut conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         let tx = conn.transaction().unwrap();
         tx.execute_batch("CREATE TABLE t (id INTEGER PRIMARY KEY)").unwrap();

@@ -22,8 +22,10 @@ use crate::database::pool::{Store, StoreOptions};
 use crate::limits;
 use crate::signals::Signal;
 use crate::telemetry::shared_status::{DaemonState, SharedStatus};
+use outboxd_core::maintenance;
 use outboxd_core::maintenance::lock::{self, SharedLock};
-use outboxd_core::maintenance::{self, Maintenance, Observer};
+use outboxd_core::maintenance::session::Maintenance;
+use outboxd_core::maintenance::session::Observer;
 use outboxd_core::sqlite::connection::ConnectionSettings;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -52,7 +54,7 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
         Err(error @ StoreError::Maintenance { .. }) => return Err(error),
         other => other,
     };
-    if maintenance::is_unfinished(path) {
+    if maintenance::session::is_unfinished(path) {
         let settings = ConnectionSettings {
             busy_timeout: options.busy_timeout,
             autocheckpoint: options.truncate_timeout.is_some(),

@@ -90,7 +90,8 @@ mod tests {
     use crate::ports::Clock;
     use crate::telemetry::metrics::Metrics;
     use outboxd_core::event::Millis;
-    use outboxd_core::schema;
+    use outboxd_core::maintenance;
+
     use outboxd_core::sqlite::connection::Synchronous;
 
     struct FrozenClock(Millis);
@@ -106,7 +107,7 @@ mod tests {
         const PAUSED_AT: Millis = 1_800_000_000_000;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
         let (shared_status, writer, clock) =
             (SharedStatus::default(), Writer::default(), Arc::new(FrozenClock(PAUSED_AT - 3_600_000)));

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
+use outboxd_core::maintenance::dropped_tables;
 use outboxd_core::schema::{self, ddl::SchemaObject, repair};
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -128,7 +129,7 @@ async fn check(context: &DatabaseContext, checked: &mut Option<i64>, reported: &
     let requested = Instant::now();
     let restore = writer.write(JobKind::Operate, move |tx| {
         let is_safe = requested.elapsed() < MAX_LOCK_WAIT && schema::cookie(tx)? == version;
-        if is_safe { repair::run(tx, "outboxd") } else { Ok(Vec::new()) }
+        if is_safe { dropped_tables::restore_objects(tx, "outboxd") } else { Ok(Vec::new()) }
     });
     if !restore.await?.is_empty() {
         tracing::info!(objects = std::mem::take(reported), "restored outboxd's schema objects");

@@ -17,7 +17,6 @@ use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
 use crate::telemetry::log_repeats;
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::cleanup;
 use outboxd_core::maintenance::statistics;
 use outboxd_core::sqlite::disk_forecast::DiskForecast;
 use outboxd_core::sqlite::error::chain;
@@ -133,7 +132,7 @@ impl CheckpointerState {
         {
             // On a full disk the WAL is the only file we can shrink. Recording results then needs no new space.
             let _ = self.context.store.truncate_wal().await;
-            let probe = self.context.writer.write(JobKind::Operate, cleanup::probe_write);
+            let probe = self.context.writer.write(JobKind::Operate, outboxd_core::schema::probe_write);
             let _ = tokio::time::timeout(PROBE_TIMEOUT, probe).await;
         }
     }

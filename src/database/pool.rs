@@ -472,12 +472,12 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use outboxd_core::schema;
+    use outboxd_core::maintenance;
 
     async fn open_store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let options = StoreOptions { busy_timeout: Duration::from_millis(100), ..StoreOptions::new(path) };
         let store = Store::open(&options).await.unwrap();
         (dir, store)

@@ -567,12 +567,12 @@ mod tests {
     use super::*;
     use crate::daemon::SystemClock;
     use crate::database::pool::StoreOptions;
-    use outboxd_core::schema;
+    use outboxd_core::maintenance;
 
     async fn store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         (dir, Store::open(&StoreOptions::new(path)).await.unwrap())
     }
 

@@ -12,6 +12,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use tokio::time::Instant;
 
+use crate::http;
 use crate::http::AppState;
 use crate::http::body::discard_and_reject;
 use crate::http::connection::{ConnectionHandle, RequestGuard};
@@ -84,7 +85,7 @@ fn check(
     let actor =
         identify_actor(app, access, headers, peer_uid).map_err(|problem| (RejectReason::unauthorised, problem))?;
     if is_write && !app.services.ingest.is_open() {
-        return Err((RejectReason::stopping, crate::http::shutting_down()));
+        return Err((RejectReason::stopping, http::shutting_down()));
     }
     let overloaded =
         || (RejectReason::busy, Problem::new(StatusCode::SERVICE_UNAVAILABLE, "too many requests").retry_after(1));

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::control::ingest::{BytesPermit, IngestError, WhenBusy};
 use crate::database::writer::JobKind;
+use crate::http;
 use crate::http::body::{self, MediaType};
 use crate::http::problem::{Problem, bad_request};
 use crate::http::{AppState, RouteResult, json_response, ndjson, trace_context};
@@ -205,7 +206,7 @@ pub(super) fn ingest_problem(app: &AppState, error: &IngestError) -> Problem {
         }
         IngestError::Closed => {
             metrics.http_rejected(RejectReason::stopping);
-            crate::http::shutting_down()
+            http::shutting_down()
         }
         IngestError::Timeout(_) => {
             metrics.http_rejected(RejectReason::late);

@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 
 use crate::control::ingest::{BytesPermit, WhenBusy};
 use crate::database::writer::JobKind;
+use crate::http;
 use crate::http::AppState;
 use crate::http::body::{buffers_full, discard};
 use crate::http::events::{ingest_problem, insert_status, record_metrics, submission};
@@ -105,7 +106,7 @@ impl StreamIngest {
                         return;
                     }
                 }
-                () = ingest.closing(), if abort_reason.is_none() => abort_reason = Some(crate::http::shutting_down()),
+                () = ingest.closing(), if abort_reason.is_none() => abort_reason = Some(http::shutting_down()),
                 () = tokio::time::sleep_until(due), if gathering => {}
                 () = tokio::time::sleep_until(deadline), if abort_reason.is_none() => abort_reason = Some(stream_too_long()),
                 chunk = body.next(), if reading => match chunk {

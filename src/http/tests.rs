@@ -20,8 +20,8 @@ use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs};
 use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{DaemonState as Condition, SharedStatus};
+use outboxd_core::maintenance;
 use outboxd_core::maintenance::statistics::DatabaseStats;
-use outboxd_core::schema;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::sqlite::error::StoreError;
 
@@ -63,7 +63,7 @@ async fn start_server(listen: &str) -> TestServer {
 async fn start_server_with(rules: Http) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    schema::init(&path, "test", false).unwrap();
+    maintenance::init(&path, "test", false).unwrap();
     let store = Store::open(&StoreOptions::new(&path)).await.unwrap();
     let (shared_status, writer) = (SharedStatus::default(), Writer::default());
     let args = WriterArgs {

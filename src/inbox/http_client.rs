@@ -22,8 +22,9 @@ use ring::hmac;
 use crate::limits;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::endpoint::DeliveryResult;
-use outboxd_core::inbox::identity::{InboundEvent, InboundMessage};
+use outboxd_core::inbox::identity::InboundEvent;
 use outboxd_core::inbox::types::HttpTarget;
+use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::text;
 
 /// Shorter than the idle timeouts of common servers, such as 2 s in gunicorn and 5 s in Node.js.

@@ -86,7 +86,8 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::inbox::identity::{InboundMessage as Message, identify};
+    use outboxd_core::inbox::identity::identify;
+    use outboxd_core::jetstream::inbound::InboundMessage as Message;
 
     #[derive(Debug, thiserror::Error)]
     #[error("cannot book the sale")]

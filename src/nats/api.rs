@@ -21,9 +21,9 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::limits;
 use crate::nats::connect::PermissionErrors;
 use crate::nats::permissions::PermissionError;
-use outboxd_core::inbox::identity::InboundMessage;
 use outboxd_core::inbox::raw_headers;
 use outboxd_core::jetstream::error_codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
+use outboxd_core::jetstream::inbound::InboundMessage;
 
 /// Timeout of an API request.
 pub(super) const API_TIMEOUT: Duration = Duration::from_secs(2);

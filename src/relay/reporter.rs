@@ -6,10 +6,13 @@ use crate::telemetry::metrics::{FailReason, Metrics};
 use crate::telemetry::shared_status::{ParkedAggregate, SharedStatus};
 use crate::telemetry::trace::{self, PublishSpan};
 use outboxd_core::event::{AggregateKey, Millis};
-use outboxd_core::publisher::next_action::{DuplicateStatus, NextAction, PublishResult, RowUpdate, sanitize_reason};
+use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
+use outboxd_core::outbox::lease::RowUpdate;
+use outboxd_core::publisher::next_action::NextAction;
 use outboxd_core::publisher::queues::LeasedEvent;
 use outboxd_core::publisher::telemetry::{FailureCause, TelemetryEvent};
 use outboxd_core::sqlite::error::chain;
+use outboxd_core::text::sanitize_reason;
 
 /// Reports the telemetry of one publisher.
 pub struct TelemetryReporter {

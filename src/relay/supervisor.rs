@@ -19,9 +19,10 @@ use crate::ports::{Broker, RandomFn};
 use crate::relay::publisher::{LastAck, Publisher, PublisherArgs, PublisherMsg};
 use crate::relay::reporter::TelemetryReporter;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
-use outboxd_core::leader::store::{self, LeaderLock, LeadershipClaim};
+use outboxd_core::leader::store::{self, LeadershipClaim};
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::sqlite::error::{Result, chain};
+use outboxd_core::sqlite::lock_file::LeaderLock;
 
 /// A message to the relay supervisor.
 #[derive(Debug)]

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crate::limits;
 use crate::telemetry::recent_log;
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::publisher::next_action::{NextAction, RowUpdate};
+use outboxd_core::outbox::lease::RowUpdate;
+use outboxd_core::publisher::next_action::NextAction;
 
 /// An attempt that did not publish its event.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,8 @@
 //! Export requires the cargo feature `otel` and the `log.otlp` key. Without them, these functions do nothing.
 
 use outboxd_core::event::Millis;
-use outboxd_core::publisher::next_action::PublishResult;
+use outboxd_core::event::headers;
+use outboxd_core::jetstream::types::PublishResult;
 
 #[cfg(feature = "otel")]
 mod otlp;
@@ -62,7 +63,7 @@ impl PublishSpan {
         self.events += 1;
         // Avoid parsing in the common case, where there is no trace header.
         let Some(json) = headers_json.filter(|json| json.to_ascii_lowercase().contains("traceparent")) else { return };
-        let Ok(headers) = outboxd_core::event::headers::parse(json) else { return };
+        let Ok(headers) = headers::parse(json) else { return };
         let value = |header: &str| {
             let found = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(header));
             found.map(|(_, value)| value.clone()).unwrap_or_default()

@@ -21,11 +21,12 @@ use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::jetstream::subject::SubjectTemplate;
+use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_core::leader::election::LeaderInput;
+use outboxd_core::maintenance;
 use outboxd_core::maintenance::retention::RetentionClass;
-use outboxd_core::publisher::next_action::{DuplicateStatus, PublishResult, RetryPolicy};
+use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{MaxRate, Partitioning, RelaySettings};
-use outboxd_core::schema;
 use outboxd_core::sqlite::connection::Synchronous;
 use tokio::sync::watch;
 
@@ -256,7 +257,7 @@ impl Rig {
     pub(crate) async fn start(world: Arc<World>, wish: Wish) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         Self { _dir: Some(dir), ..Self::on(&path, world, wish).await }
     }
 

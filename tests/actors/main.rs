@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fake::{Rig, Wish, World, by_aggregate, down, up};
+use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::publisher::next_action::{ErrorClass, PublishResult};
 
 fn refused(class: ErrorClass) -> Option<PublishResult> {
     Some(PublishResult::Rejected { class, code: 10_077, detail: "test".into() })

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::fake::{Rig, Wish, World, by_aggregate, up};
 use super::{all_published, insert_many, refused};
-use outboxd_core::publisher::next_action::ErrorClass;
+use outboxd_core::jetstream::types::ErrorClass;
 
 async fn named(rig: &Rig, text: &str) {
     rig.eventually("the row is named", |rig| rig.shared_status.snapshot().last_error.contains(text)).await;

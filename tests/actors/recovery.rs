@@ -8,7 +8,7 @@ use outboxd::daemon::supervisor::SettingsUpdate;
 use outboxd::database::writer::JobKind;
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::jetstream::subject::SubjectTemplate;
-use outboxd_core::publisher::next_action::{ErrorClass, PublishResult};
+use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_core::sqlite::error::StoreError;
 
 use super::fake::{Rig, Wish, World, down, rules, up, up_at, up_with_window};

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use outboxd::ports::Clock;
 use outboxd::relay::RelayMsg;
+use outboxd_core::jetstream::types::PublishResult;
 use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::leader::store::LeaderLock;
+use outboxd_core::maintenance;
 use outboxd_core::outbox::{operations, pause};
-use outboxd_core::publisher::next_action::PublishResult;
-use outboxd_core::schema;
+use outboxd_core::sqlite::lock_file::LeaderLock;
 use rusqlite::Connection;
 
 use super::fake::{Rig, Wish, World, by_aggregate, down, up};
@@ -130,7 +130,7 @@ async fn a_program_that_changes_the_schema_all_the_time_keeps_no_event_back() {
 async fn a_frozen_owner_is_relieved_after_its_last_lease_and_not_before() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.db");
-    schema::init(&path, "test", false).unwrap();
+    maintenance::init(&path, "test", false).unwrap();
     let _frozen = LeaderLock::try_acquire(&path).unwrap().expect("nobody else");
     let rig = Rig::on(&path, World::new(up(1, false)), Wish { lease: Duration::from_secs(1), ..Wish::default() }).await;
     // its last sign of life is older than its last lease

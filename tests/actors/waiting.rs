@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outboxd::daemon::supervisor::SettingsUpdate;
 use outboxd_core::backoff::{Backoff, Jitter};
-use outboxd_core::publisher::next_action::{ErrorClass, PublishResult};
+use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 
 use super::fake::{Rig, Wish, World, rules, up};
 use super::{all_published, assert_in_order, insert_many, refused};

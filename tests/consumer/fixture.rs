@@ -27,7 +27,7 @@ use outboxd::ports::MessageSource;
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedStatus;
 use outboxd_core::inbox::apply::Inbox;
-use outboxd_core::schema;
+use outboxd_core::maintenance;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_lab::server::NatsServer;
 
@@ -86,7 +86,7 @@ impl TestDatabase {
     pub fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("hub.db");
-        schema::init(&path, "hub", false).unwrap();
+        maintenance::init(&path, "hub", false).unwrap();
         let conn = Connection::open(&path).unwrap();
         conn.execute_batch(
             "CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT, aggregate_id TEXT, version INTEGER)",

@@ -27,7 +27,7 @@ use outboxd::ports::{
 };
 use outboxd_core::jetstream::head::MessageHead;
 use outboxd_core::jetstream::subject::SubjectTemplate;
-use outboxd_core::publisher::next_action::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_lab::nats_client::Client;
 use outboxd_lab::server::{NatsServer, ServerOptions};
 use outboxd_lab::wait;

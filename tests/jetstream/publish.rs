@@ -7,7 +7,7 @@ use async_nats::jetstream::consumer::pull;
 use futures_util::{FutureExt, StreamExt};
 use outboxd::ports::{ConnectionState, LookupRequest, LookupResult, PublishRequest};
 use outboxd_core::jetstream::head::MessageHead;
-use outboxd_core::publisher::next_action::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 
 #[test]
 fn missing_stream_is_created_from_the_configuration() {

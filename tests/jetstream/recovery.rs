@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::proxy::Proxy;
 use super::{TIMEOUT, TestBroker, TestServer, message, rejection, stored};
 use outboxd::ports::ConnectionState;
-use outboxd_core::publisher::next_action::{ErrorClass, PublishResult};
+use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_lab::server::ServerOptions;
 use outboxd_lab::wait;
 

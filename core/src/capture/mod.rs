@@ -410,9 +410,3 @@ pub fn suppressed<T>(tx: &Transaction<'_>, work: impl FnOnce() -> Result<T>) -> 
     }
     Ok(result)
 }
-
-/// Returns the names of all triggers with the capture prefix, whether or not their capture is recorded.
-pub(crate) fn trigger_names(conn: &Connection) -> Result<Vec<String>> {
-    const SQL: &str = "SELECT name FROM sqlite_master WHERE type = 'trigger' AND name GLOB ?1 ORDER BY name";
-    conn.fetch_all(SQL, [format!("{}*", triggers::PREFIX)], |r| r.get(0)).step("read what is captured")
-}

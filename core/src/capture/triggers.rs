@@ -72,8 +72,7 @@ pub(crate) const KINDS: [&str; 6] = ["preinsert", "insert", "preupdate", "update
 /// the list tells what became of each column. Its body has a copy of the record, in case a tool drops `outboxd_captures`.
 pub(crate) const TRACKER: &str = "columns";
 
-/// The prefix of the names of all capture triggers.
-pub(crate) const PREFIX: &str = "outboxd_capture_";
+pub(crate) const PREFIX: &str = crate::schema::CAPTURE_TRIGGER_PREFIX;
 
 /// The row of `outboxd_meta` that exists, uncommitted, while the inbox applies events.
 pub(crate) const INBOX_APPLIES: &str = "inbox_applies";

@@ -1,5 +1,6 @@
 //! Parsing and validation of `headers_json`, the custom headers of an event.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use serde::Deserialize;
@@ -7,6 +8,7 @@ use serde::de::{MapAccess, Visitor};
 use serde_json::Value;
 
 use crate::limits;
+use percent_encoding::percent_decode_str;
 
 /// The reason `headers_json` is invalid. The message is shown after the prefix `headers_json: `.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -83,6 +85,18 @@ impl<'de> Visitor<'de> for OrderedObject {
         }
         Ok(self)
     }
+}
+
+/// Decodes a percent-encoded value. Returns `None` if the result is not UTF-8.
+///
+/// Decoding is lenient, as the bindings require of receivers. Hex digits may have either case, any character may be
+/// escaped, and a `%` that is not followed by two hex digits is kept.
+pub fn percent_decode(text: &str) -> Option<Cow<'_, str>> {
+    // Most values have no escapes, and then need no UTF-8 validation either.
+    if !text.contains('%') {
+        return Some(Cow::Borrowed(text));
+    }
+    percent_decode_str(text).decode_utf8().ok()
 }
 
 #[cfg(test)]

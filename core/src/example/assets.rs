@@ -186,6 +186,7 @@ fn write_event(tx: &Transaction<'_>, id: &str, event_type: &str, now: Millis) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::maintenance;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
     use rusqlite::TransactionBehavior;
 
@@ -194,7 +195,7 @@ mod tests {
     fn new_database() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         (dir, conn)
     }

@@ -55,13 +55,14 @@ pub fn store(tx: &Transaction<'_>, key: &str, stored: &StoredResponse, now: Mill
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::maintenance;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
 
     #[test]
     fn response_expires_and_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let mut conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         assert_eq!(find(&conn, "k", 0).unwrap(), None, "no table yet");
         let stored = |n: i64| StoredResponse { request: format!("request {n}"), response: format!("answer {n}") };

@@ -20,8 +20,7 @@ use crate::event::Millis;
 use crate::event::time;
 use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, Handlers, HttpHandler};
 use crate::inbox::identity::{
-    DeadLetterCause, HandlerRoutes, InboundEvent, InboundMessage, dedupe_key, identify, needs_escaping,
-    unescaped_dedupe_key,
+    DeadLetterCause, HandlerRoutes, InboundEvent, dedupe_key, identify, needs_escaping, unescaped_dedupe_key,
 };
 use crate::inbox::messages::{self, DeadLetterQuota, RetainedContent};
 use crate::inbox::position;
@@ -30,10 +29,12 @@ use crate::inbox::types::{
     UnmatchedPolicy,
 };
 use crate::inbox::waiting::{self, WaitState, WaitingSummary};
+use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
-use crate::publisher::next_action;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::sql_seq;
+use crate::text;
 
 /// The settings and handlers of one inbox, shared with the writer's jobs.
 pub struct Inbox {
@@ -293,11 +294,6 @@ fn is_delete_marker(message: &InboundMessage) -> bool {
     message.payload.is_empty() && message.headers.iter().any(|(name, _)| name == "Nats-Marker-Reason")
 }
 
-/// Converts a stream sequence to an SQLite integer.
-pub(crate) fn sql_seq(seq: u64) -> i64 {
-    i64::try_from(seq).unwrap_or(i64::MAX)
-}
-
 /// The work of one transaction for one inbox.
 pub(crate) struct ApplyJob<'a> {
     tx: &'a Transaction<'a>,
@@ -467,7 +463,7 @@ impl<'a> ApplyJob<'a> {
         aggregate: Option<&str>,
         wait: WaitState,
     ) -> Result<Disposition> {
-        let wait = WaitState { reason: next_action::sanitize_reason(&wait.reason), ..wait };
+        let wait = WaitState { reason: text::sanitize_reason(&wait.reason), ..wait };
         waiting::upsert(self.tx, self.inbox.name(), id, aggregate, (&self.stream, message), &wait)?;
         self.has_waiting = true;
         Ok(Disposition::Waiting(wait.reason))
@@ -573,7 +569,7 @@ impl<'a> ApplyJob<'a> {
         if retained == RetainedContent::Nothing && !blocks_aggregate {
             return Ok(None);
         }
-        let reason = next_action::sanitize_reason(&cause.to_string());
+        let reason = text::sanitize_reason(&cause.to_string());
         messages::insert(self.tx, &self.context(message), event, Some(&reason), is_emptied).map(Some)
     }
 }

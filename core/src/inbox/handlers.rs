@@ -12,10 +12,11 @@ use std::sync::Arc;
 use rusqlite::Transaction;
 
 use crate::example::assets::AssetData;
-use crate::inbox::identity::{EventBody, InboundEvent, InboundMessage};
+use crate::inbox::identity::{EventBody, InboundEvent};
 use crate::inbox::messages;
 use crate::inbox::sql;
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
+use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Step, StoreError, chain};

@@ -14,16 +14,18 @@ use serde::Serialize;
 
 use crate::event::Millis;
 use crate::event::time;
-use crate::inbox::apply::{ApplyJob, Inbox, Inboxes, sql_seq};
+use crate::inbox::apply::{ApplyJob, Inbox, Inboxes};
 use crate::inbox::handlers::{HandlerContext, HandlerError};
-use crate::inbox::identity::{InboundEvent, InboundHeaders, InboundMessage, identify};
+use crate::inbox::identity::{InboundEvent, identify};
 use crate::inbox::position;
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::{self, WaitState};
+use crate::jetstream::inbound::{InboundHeaders, InboundMessage};
 use crate::limits;
-use crate::publisher::next_action;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::sql_seq;
+use crate::text;
 
 /// The `headers_json` that marks an emptied dead letter, whose content was dropped because of the quota. A message that
 /// never had headers has NULL instead.
@@ -322,7 +324,7 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
             Ok(DeadLetterRetry { id, state: "done", detail })
         }
         Err(reason) => {
-            let reason = next_action::sanitize_reason(&reason);
+            let reason = text::sanitize_reason(&reason);
             const DEAD: &str = "UPDATE inbox_events SET reason = ?2 WHERE id = ?1";
             tx.execute(DEAD, (id, &reason)).step("update a dead letter")?;
             Ok(DeadLetterRetry { id, state: "dead", detail: reason })

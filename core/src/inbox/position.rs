@@ -6,12 +6,12 @@
 use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
-use crate::inbox::apply::sql_seq;
-use crate::inbox::identity::InboundMessage;
 use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
+use crate::jetstream::inbound::InboundMessage;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::sql_seq;
 
 /// Returns the recorded position of a durable consumer, or `None` if it is new.
 pub fn read(conn: &Connection, durable: &str) -> Result<Option<InboxPosition>> {

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::inbox::identity::DeadLetterCause;
+use crate::text;
 
 /// What the inbox did with a message.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,9 +43,7 @@ impl Disposition {
             | Disposition::Unchanged
             | Disposition::Skipped
             | Disposition::Waiting(_) => AckAction::Ack,
-            Disposition::Dead(cause) => {
-                AckAction::Terminate { reason: crate::publisher::next_action::sanitize_reason(&cause.to_string()) }
-            }
+            Disposition::Dead(cause) => AckAction::Terminate { reason: text::sanitize_reason(&cause.to_string()) },
         }
     }
 }
@@ -170,10 +169,7 @@ impl HandlerRetryPolicy {
     pub fn after_failure(&self, previous_failures: u32, last: &str) -> Result<Duration, DeadLetterCause> {
         let failures = previous_failures.saturating_add(1);
         if failures >= self.max_deliver {
-            return Err(DeadLetterCause::Failed {
-                failures,
-                last: crate::publisher::next_action::sanitize_reason(last),
-            });
+            return Err(DeadLetterCause::Failed { failures, last: text::sanitize_reason(last) });
         }
         Ok(Duration::from_millis(500).saturating_mul(2u32.saturating_pow(previous_failures)).min(MAX_RETRY_DELAY))
     }

@@ -10,13 +10,14 @@
 use rusqlite::{Connection, Transaction, params};
 
 use crate::event::Millis;
-use crate::inbox::apply::sql_seq;
-use crate::inbox::identity::{InboundEvent, InboundMessage};
+use crate::inbox::identity::InboundEvent;
 use crate::inbox::messages::{self, headers_json};
 use crate::inbox::types::MAX_RETRY_DELAY;
+use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::sql_seq;
 
 const STEP: &str = "store a waiting inbound event";
 

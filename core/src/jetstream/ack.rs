@@ -15,7 +15,7 @@ use serde::Deserialize;
 use crate::jetstream::ack_validation::AckValidator;
 use crate::jetstream::error_codes::{self, ApiError, PublishErrorKind};
 use crate::jetstream::message;
-use crate::publisher::next_action::{DuplicateStatus, PublishResult};
+use crate::jetstream::types::{DuplicateStatus, PublishResult};
 
 /// The body of JetStream's reply to a publish.
 #[derive(Debug, Default, Deserialize)]
@@ -169,7 +169,7 @@ pub fn payload_difference(body: &[u8], event: &[u8]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::publisher::next_action::ErrorClass;
+    use crate::jetstream::types::ErrorClass;
 
     fn read(body: &str, count: usize) -> AckStatus {
         let now = Instant::now();

@@ -7,7 +7,7 @@
 
 use std::time::Instant;
 
-use crate::publisher::next_action::DuplicateStatus;
+use crate::jetstream::types::DuplicateStatus;
 
 /// Headroom factor on the observed rate of other publishers. A larger burst costs an extra read but never causes a
 /// wrong ack to be accepted.

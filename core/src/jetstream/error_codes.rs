@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use serde::Deserialize;
 
-use crate::publisher::next_action::{ErrorClass, PublishResult};
+use crate::jetstream::types::{ErrorClass, PublishResult};
 
 /// The error object in a JetStream reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]

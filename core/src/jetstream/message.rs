@@ -10,7 +10,6 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use percent_encoding::percent_decode_str;
 use serde_json::value::RawValue;
 
 use crate::event::PendingEvent;
@@ -233,18 +232,6 @@ fn structured_body(
 /// sign and everything outside U+0021 to U+007E.
 pub(crate) fn percent_encode_into(text: &str, out: &mut String) {
     escape(text, |byte| byte.is_ascii_graphic() && byte != b'"' && byte != b'%', out);
-}
-
-/// Decodes a percent-encoded value. Returns `None` if the result is not UTF-8.
-///
-/// Decoding is lenient, as the bindings require of receivers. Hex digits may have either case, any character may be
-/// escaped, and a `%` that is not followed by two hex digits is kept.
-pub fn percent_decode(text: &str) -> Option<Cow<'_, str>> {
-    // Most values have no escapes, and then need no UTF-8 validation either.
-    if !text.contains('%') {
-        return Some(Cow::Borrowed(text));
-    }
-    percent_decode_str(text).decode_utf8().ok()
 }
 
 #[cfg(test)]

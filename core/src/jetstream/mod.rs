@@ -2,6 +2,7 @@
 //!
 //! The NATS client in the `outboxd` crate sends and receives messages, and uses this module to interpret them.
 //!
+//! - [`message`] builds the message for an event, with [`subject`] and [`head`]. [`inbound`] is a received message.
 //! - [`types`] defines the requests, results and connection state that publishers and the client exchange.
 //! - [`ack`] classifies the reply to a publish, and [`ack_validation`] checks that its sequence is plausible.
 //! - [`error_codes`] determines what each JetStream error means for an event.
@@ -15,6 +16,7 @@ pub mod ack_validation;
 pub mod error_codes;
 pub mod head;
 pub mod in_flight;
+pub mod inbound;
 pub mod message;
 pub mod protocol_limits;
 pub mod search;

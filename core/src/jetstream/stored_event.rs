@@ -1,9 +1,9 @@
 //! Events read back from the stream, for comparison with the outbox that published them.
 
+use crate::event::headers::percent_decode;
 use crate::event::{AggregateKey, Millis, Seq};
-use crate::inbox::identity::InboundMessage;
 use crate::jetstream::head::has_control;
-use crate::jetstream::message::percent_decode;
+use crate::jetstream::inbound::InboundMessage;
 
 /// An event in the stream that this outbox published.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,8 +9,6 @@ use bytes::Bytes;
 
 use crate::event::Millis;
 use crate::jetstream::message::WireMessage;
-use crate::publisher::next_action::PublishResult;
-use crate::publisher::queues::RequestId;
 
 /// A single message, or an atomic batch that is stored completely and in order or not at all.
 ///
@@ -132,3 +130,60 @@ pub struct LookupResponse {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot read the stream: {0}")]
 pub struct LookupError(pub String);
+
+/// The scope of a publish error. The `error_codes` module assigns one to every JetStream error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ErrorClass {
+    /// The broker as a whole: no connection, JetStream disabled, storage or account limits, or a stream that is
+    /// missing, full or sealed.
+    Outage,
+    /// Possibly only this subject.
+    Subject,
+    /// A permission error for this subject. It does not identify the message, so this one may have been stored.
+    Forbidden,
+    /// The event itself: it is too large or has an invalid header or subject.
+    Event,
+    /// Any other rejection. It counts as an attempt.
+    Other,
+}
+
+/// Whether a stored message was a duplicate, as verified by reading the message at the ack's sequence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DuplicateStatus {
+    /// This publish stored the message.
+    New,
+    /// The stream already had the message, and it is the same event.
+    Verified,
+    /// The ack reported a duplicate, but the original is no longer in the stream.
+    Gone,
+}
+
+impl DuplicateStatus {
+    /// Returns the note to store in `last_error` for an ack with this sequence, if any.
+    pub(crate) fn note(self, stream_seq: u64) -> Option<String> {
+        let gone = self == DuplicateStatus::Gone;
+        gone.then(|| format!("note: acked as a duplicate of sequence {stream_seq}, which is no longer in the stream"))
+    }
+}
+
+/// The result of one publish request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PublishResult {
+    /// The request was stored. For a batch, `stream_seq` belongs to the last message, and the others directly precede
+    /// it.
+    Stored { stream_seq: u64, duplicate: DuplicateStatus },
+    /// The stream has a different message with the same ID.
+    Collision { stream_seq: u64, detail: String },
+    /// No part of the request was queued for sending, so it is safe to resend.
+    NotSent,
+    /// The request may or may not be stored: `ack_wait` expired or the connection was lost.
+    Unknown { detail: String },
+    /// An atomic batch was rejected because of one of its messages, such as a duplicate ID, or because too many batches
+    /// are in flight. This attempt stored nothing.
+    BatchRejected,
+    /// The request was rejected, and nothing was stored.
+    Rejected { class: ErrorClass, code: u32, detail: String },
+}
+
+/// Identifies a publish request or lookup. Unique within a publisher.
+pub type RequestId = u64;

@@ -24,12 +24,12 @@ use std::time::{Duration, Instant};
 
 use crate::event::Millis;
 use crate::jetstream::subject::SubjectTemplate;
+use crate::leader::jobs::LeaderJob;
 use crate::leader::store::{Heartbeats, Leadership, LeadershipClaim};
 use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::Epoch;
 use crate::outbox::rows::ModifiedAggregate;
-use crate::publisher::jobs::LeaderJob;
 use crate::publisher::settings::{Partitioning, RelaySettings};
 use crate::publisher::state_machine::{PublisherInput, PublisherStateMachine};
 use crate::sqlite::error::{Result, StoreError};
@@ -433,6 +433,7 @@ impl LeaderElection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::outbox::generation::tests;
     use crate::publisher::settings::tests::rules;
 
     const LEASE: Duration = Duration::from_secs(30);
@@ -586,7 +587,7 @@ mod tests {
 
     #[test]
     fn restore_stops_publishers_immediately() {
-        let [older, taken, newer] = crate::outbox::generation::tests::of_three_schemas();
+        let [older, taken, newer] = tests::of_three_schemas();
         let mut harness = Harness::new(Some(false));
         let Role::Leader(active) = &mut harness.owner.role else { panic!("expected to be the leader") };
         (active.outbox_generation, harness.epoch) = (taken, Some(2));

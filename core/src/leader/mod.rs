@@ -3,8 +3,9 @@
 //! Only the leader publishes the outbox and consumes the inboxes. The other daemons stand by and take over if it exits
 //! or freezes. Every takeover starts a new epoch, which fences the writes of earlier leaders.
 //!
-//! [`election`] is the state machine, which performs no I/O. [`store`] has the lock file, the heartbeats and the
-//! takeover transaction.
+//! [`election`] is the state machine, which performs no I/O. [`jobs`] are the transactions that it asks for, and
+//! [`store`] has their SQL. The lock file is in [`sqlite::lock_file`](crate::sqlite::lock_file).
 
 pub mod election;
+pub mod jobs;
 pub mod store;

@@ -15,10 +15,11 @@ use crate::event::Millis;
 use crate::maintenance::statistics::{self, EventDetails, EventFilter, EventSummary, SearchCursor};
 use crate::outbox::audit::{self, AuditEntry};
 use crate::outbox::lease;
-use crate::outbox::rows::{self, StoredText};
+use crate::outbox::rows::StoredText;
 use crate::sqlite::connection::with_time_limit;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values;
 
 /// How many of the newest audit entries are searched for an event's history.
 const MAX_AUDIT_ROWS: u32 = 5_000;
@@ -152,7 +153,7 @@ fn find_blocker(conn: &Connection, line: &EventSummary) -> Result<Option<Blockin
             WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3 AND status <> 'failed'
             ORDER BY aggregate_version DESC LIMIT 1)
         WHERE status = 'pending' AND seq < ?4";
-    let read = |r: &Row<'_>| Ok(BlockingEvent { event_id: rows::text(r, 0)?.into_owned(), status: r.get(1)? });
+    let read = |r: &Row<'_>| Ok(BlockingEvent { event_id: values::text(r, 0)?.into_owned(), status: r.get(1)? });
     const STEP: &str = "find the blocking event";
     let [kind, id] = StoredText::aggregate(conn, &line.aggregate_type, &line.aggregate_id).step(STEP)?;
     let query = |sql| conn.fetch_optional(sql, (&kind, &id, line.aggregate_version, line.seq), read).step(STEP);

@@ -16,12 +16,12 @@ use rusqlite::{Connection, Row, Transaction};
 
 use crate::event::time;
 use crate::maintenance::migrate::MigrateOptions;
-use crate::outbox::rows;
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, portable};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values;
 
 /// The number of anomalous rows that a plan lists. The rest are only counted.
 const MAX_ANOMALIES: usize = 100;
@@ -270,7 +270,7 @@ fn find_anomalies(conn: &Connection, plan: &mut ConversionPlan) -> Result<()> {
         if row.get(4)? {
             problems.push("its payload is not JSON and is kept unchanged".into());
         }
-        Ok((rows::text(row, 0)?.into_owned(), problems.join(", ")))
+        Ok((values::text(row, 0)?.into_owned(), problems.join(", ")))
     };
     plan.anomalies = conn.fetch_all(&sql, [], describe).step(STEP)?;
     Ok(())

@@ -10,10 +10,10 @@ use crate::inbox::position;
 use crate::inbox::types::InboxPosition;
 use crate::maintenance::statistics::{self, Counts, FileSizes};
 use crate::outbox::replay::{self, OutboxRecord};
-use crate::outbox::rows::text;
 use crate::schema::dependents;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::text;
 
 /// The diagnostics of one database.
 #[derive(Clone, Debug)]

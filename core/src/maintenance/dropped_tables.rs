@@ -9,17 +9,11 @@ use std::path::Path;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture;
-use crate::leader::store;
 use crate::outbox::{audit, reconcile};
 use crate::schema::{self, ddl, portable, repair};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
-
-/// Returns whether any object remains that only outboxd creates.
-pub(crate) fn was_initialized(conn: &Connection) -> Result<bool> {
-    let exists = |name| schema::stored_sql(conn, name).map(|found| found.is_some());
-    Ok(!capture::trigger_names(conn)?.is_empty() || exists(ddl::EMIT_VIEW.name)? || exists("outboxd_meta")?)
-}
 
 /// Returns the names of our missing tables, in creation order.
 pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
@@ -59,7 +53,7 @@ fn drop_earlier_views(tx: &Transaction<'_>) -> Result<()> {
 /// result is treated like a restored backup of an empty outbox: see [`reconcile::mark_as_backup`].
 pub(crate) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) -> Result<Vec<String>> {
     schema::has_processed_table(tx)?;
-    let known = store::last_source(path).unwrap_or_default();
+    let known = lock_file::last_source(path).unwrap_or_default();
     let source = if source.is_empty() { &known } else { source };
     let is_dropped = schema::stored_sql(tx, ddl::OUTBOX.name)?.is_none();
     let mut changes = schema::repair_all(tx)?;
@@ -86,19 +80,29 @@ pub(crate) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) ->
     Ok(changes)
 }
 
+/// Recreates the views, triggers and indexes that are [`repair::missing`] and writes an audit row. Returns a message for each object.
+pub fn restore_objects(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
+    let changes = repair::create_missing(tx)?;
+    if !changes.is_empty() {
+        audit::write(tx, actor, "restore", "schema", &changes.join("; "))?;
+    }
+    Ok(changes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::capture::CaptureOptions;
-    use crate::leader::store::LeaderLock;
+    use crate::maintenance;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
+    use crate::sqlite::lock_file::LeaderLock;
 
     const ORDER: &str = "INSERT INTO orders (state) VALUES ('placed')";
 
     /// Creates a database with a captured `orders` table.
     fn shop(dir: &tempfile::TempDir) -> (std::path::PathBuf, Connection) {
         let path = dir.path().join("shop.db");
-        schema::init(&path, "", false).unwrap();
+        maintenance::init(&path, "", false).unwrap();
         let mut conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         conn.execute_batch("CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT, secret TEXT)").unwrap();
         let tx = conn.transaction().unwrap();
@@ -133,12 +137,12 @@ mod tests {
             conn.execute_batch(&format!("DROP TABLE {}", object.name)).unwrap();
         }
         assert!(conn.execute_batch(ORDER).is_err(), "writes to the captured table fail");
-        let report = schema::init(&path, "", false).unwrap();
+        let report = maintenance::init(&path, "", false).unwrap();
         assert_eq!((report.created_tables, &report.source), (false, &source));
         assert!(report.restored.iter().any(|what| what == "orders is captured as before"), "{report:?}");
         assert_healthy(&conn);
         assert!(reconcile::Reconciliation::begin(&conn, None).unwrap().is_needed(), "versions restarted at 1");
-        assert_eq!(schema::init(&path, "", false).unwrap().restored, [""; 0]);
+        assert_eq!(maintenance::init(&path, "", false).unwrap().restored, [""; 0]);
     }
 
     #[test]
@@ -156,15 +160,15 @@ mod tests {
         };
         let (path, copied) = copy("test.db", &dump);
         assert!(matches!(schema::require_current(&copied, &path), Err(StoreError::NoTables { .. })));
-        let report = schema::init(&path, "", false).unwrap();
+        let report = maintenance::init(&path, "", false).unwrap();
         assert!(report.restored.iter().any(|what| what.contains("after a schema-only dump")), "{report:?}");
         assert!(!report.restored.iter().any(|what| what.contains("are lost")), "{report:?}");
         assert_ne!(report.source, schema::meta_get(&conn, "source").unwrap().unwrap(), "two databases, two sources");
         assert_healthy(&copied);
-        assert_eq!(schema::init(&path, "", false).unwrap().restored, [""; 0]);
+        assert_eq!(maintenance::init(&path, "", false).unwrap().restored, [""; 0]);
 
         let (path, _) = copy("older.db", &dump.replace("    failing_since     INTEGER,\n", ""));
-        assert!(schema::init(&path, "", false).unwrap_err().to_string().contains("lacks failing_since"));
+        assert!(maintenance::init(&path, "", false).unwrap_err().to_string().contains("lacks failing_since"));
     }
 
     #[test]
@@ -174,7 +178,7 @@ mod tests {
             let (path, conn) = shop(&dir);
             conn.execute_batch(&format!("DROP TABLE {}", object.name)).unwrap();
             assert_eq!(missing_tables(&conn).unwrap(), [object.name]);
-            let report = schema::init(&path, "", false).unwrap();
+            let report = maintenance::init(&path, "", false).unwrap();
             assert!(!report.restored.is_empty(), "{}", object.name);
             assert_healthy(&conn);
         }

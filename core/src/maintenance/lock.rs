@@ -17,9 +17,10 @@ use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
-use crate::leader::store;
+use crate::maintenance::session;
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::lock_file;
 
 /// How long daemons may take to close the database.
 pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,7 +30,7 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the path of the lock file. It is the same for every symbolic link to the database.
 pub fn path(database: &Path) -> PathBuf {
-    sidecar(&super::resolve(database), ".outboxd.maintenance")
+    sidecar(&session::resolve(database), ".outboxd.maintenance")
 }
 
 /// Checks that no other process has requested maintenance. A user who cannot open the lock file sees no request.
@@ -39,7 +40,7 @@ pub fn path(database: &Path) -> PathBuf {
 /// # Errors
 /// [`StoreError::Maintenance`].
 pub fn check(database: &Path) -> Result<()> {
-    let Ok(file) = store::open_lock_file(&path(database), database, false) else { return Ok(()) };
+    let Ok(file) = lock_file::open_lock_file(&path(database), database, false) else { return Ok(()) };
     request(&file).map_or(Ok(()), Err)
 }
 
@@ -52,7 +53,7 @@ fn open(database: &Path) -> Result<File> {
     if !database.exists() {
         return Err(StoreError::missing_or_inaccessible(database));
     }
-    store::open_lock_file(&path(database), database, true).map_err(|error| unusable(database, &error))
+    lock_file::open_lock_file(&path(database), database, true).map_err(|error| unusable(database, &error))
 }
 
 fn unusable(database: &Path, error: &dyn std::fmt::Display) -> StoreError {
@@ -79,7 +80,7 @@ impl SharedLock {
 
 impl Drop for SharedLock {
     fn drop(&mut self) {
-        store::unlock(&self.0);
+        lock_file::unlock(&self.0);
     }
 }
 
@@ -110,7 +111,7 @@ impl ExclusiveLock {
                 RELEASE_TIMEOUT.as_secs()
             )));
         }
-        if !wait(OWNER_TIMEOUT, || !store::is_locked(&super::resolve(database))) {
+        if !wait(OWNER_TIMEOUT, || !lock_file::is_locked(&session::resolve(database))) {
             return Err(StoreError::Refused(format!(
                 "a daemon that does not respond to maintenance relays {shown}, probably of an earlier release; restart or stop \
                  it and try again"

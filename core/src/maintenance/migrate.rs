@@ -14,6 +14,7 @@ use rusqlite::Connection;
 use crate::maintenance::classic::{self, ConversionPlan};
 use crate::maintenance::upgrade;
 use crate::outbox::audit;
+use crate::schema::versions;
 use crate::schema::{self, SchemaLayout, ddl, repair};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -84,7 +85,7 @@ pub fn migrate_with_progress(
     // Convert to WAL mode only at the end, so that a rejected migration leaves the file unchanged.
     let mut conn = connection::open_without_conversion(path, Access::Write, &settings)?;
     let mut upgraded = Vec::new();
-    if matches!(schema::inspect(&conn)?, SchemaLayout::Ours { version } if upgrade::is_released(version)) {
+    if matches!(schema::inspect(&conn)?, SchemaLayout::Ours { version } if versions::is_released(version)) {
         progress("backing up and upgrading the database".into());
         upgraded = upgrade::upgrade(&mut conn, path)?;
     }
@@ -144,7 +145,7 @@ pub fn dry_run(path: &Path, options: &MigrateOptions) -> Result<MigrationReport>
         SchemaLayout::Ours { version: ddl::VERSION } => {
             migration.repairs = schema::differences(&tx)?.iter().map(|what| format!("needs repair: {what}")).collect();
         }
-        SchemaLayout::Ours { version } if upgrade::is_released(version) => {}
+        SchemaLayout::Ours { version } if versions::is_released(version) => {}
         SchemaLayout::Ours { .. } | SchemaLayout::Empty | SchemaLayout::Foreign { .. } => {
             schema::require_current(&tx, path)?
         }

@@ -1,176 +1,29 @@
-//! The database work of `outboxd maintenance`, before and after the user's command.
+//! Operations that span the outbox, the inboxes and the captures.
 //!
-//! [`Maintenance::prepare`] saves a baseline of the captured tables beside the database. [`Maintenance::finish`] repairs the schema,
-//! restores the captures, writes events for the rows that differ from the baseline, and deletes it. A baseline that outlives its
-//! process therefore means unfinished work, which a daemon or the next run finishes. `finish` can be interrupted at any point
-//! and repeated.
+//! | purpose | modules |
+//! |---|---|
+//! | creating, upgrading and removing our tables | [`init()`], [`migrate`], [`upgrade`], [`classic`], [`dropped_tables`], [`uninstall`] |
+//! | backups | [`backup`], [`restore`] |
+//! | deleting old rows | [`retention`] |
+//! | inspection | [`statistics`], [`browse`], [`check`], [`diagnostics`] |
+//! | access without a daemon | [`direct`] |
+//! | the `outboxd maintenance` command | [`session`], [`lock`] |
 
 pub mod backup;
 pub mod browse;
 pub mod check;
 pub mod classic;
-pub mod cleanup;
 pub mod diagnostics;
 pub mod direct;
 pub mod dropped_tables;
+mod init;
 pub mod lock;
 pub mod migrate;
 pub mod restore;
 pub mod retention;
+pub mod session;
 pub mod statistics;
+pub mod uninstall;
 pub mod upgrade;
 
-use std::path::{Path, PathBuf};
-
-use rusqlite::{Connection, Transaction};
-
-use crate::capture::backfill::missed;
-use crate::capture::reconcile::{self, baseline};
-use crate::capture::{self, CaptureResult};
-use crate::outbox::audit;
-use crate::schema::{self, SchemaLayout};
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::error::{Result, Step, StoreError, chain};
-
-/// Receives the messages for the operator, and decides when to stop.
-pub trait Observer {
-    fn info(&self, message: &str);
-
-    fn warn(&self, message: &str);
-
-    /// Called regularly during long work. An error stops the work and leaves it unfinished.
-    fn check(&self) -> Result<()>;
-}
-
-/// Maintenance of one database. The caller holds one of the locks of [`lock`].
-#[derive(Clone, Debug)]
-pub struct Maintenance {
-    pub database: PathBuf,
-    pub settings: ConnectionSettings,
-    /// The configured source; may be empty.
-    pub source: String,
-    /// The name in the audit log.
-    pub actor: String,
-}
-
-/// Returns the paths of the files that maintenance may create beside a database.
-pub fn files(database: &Path) -> [PathBuf; 2] {
-    [lock::path(database), baseline::path(&resolve(database))]
-}
-
-/// Returns true if [`Maintenance::finish`] has not completed since the last [`Maintenance::prepare`].
-pub fn is_unfinished(database: &Path) -> bool {
-    baseline::path(&resolve(database)).exists()
-}
-
-fn resolve(database: &Path) -> PathBuf {
-    database.canonicalize().unwrap_or_else(|_| database.to_owned())
-}
-
-impl Maintenance {
-    /// Saves the baseline, and optionally drops the capture triggers. `program` is for the audit log. No connection stays open.
-    ///
-    /// # Errors
-    /// Those of the database and of the baseline file.
-    pub fn prepare(&self, program: &str, drop_triggers: bool, observer: &dyn Observer) -> Result<()> {
-        if is_unfinished(&self.database) {
-            observer.info("finishing an interrupted maintenance first");
-            self.finish(observer)?;
-        }
-        let mut conn = self.open(observer)?;
-        schema::require_current(&conn, &self.database)?;
-        // Changes that were missed earlier are recorded here, so that they are not taken for the command's.
-        for done in self.update_captures(&mut conn, observer)? {
-            if capture::has_unsent_values(&conn, &done)? {
-                self.change(&mut conn, |tx| missed::mark(tx, &done.table, None))?;
-            }
-        }
-        baseline::save(&conn, &resolve(&self.database), observer)?;
-        self.change(&mut conn, |tx| {
-            audit::write(tx, &self.actor, "maintenance", program, "started")?;
-            if drop_triggers { capture::drop_triggers(tx, &self.actor) } else { Ok(()) }
-        })
-    }
-
-    /// Brings the schema, the captures and their readers up to date. A table that cannot be compared is recorded as having
-    /// missed changes. Does nothing without a baseline.
-    ///
-    /// # Errors
-    /// [`StoreError::Maintenance`] if another process is doing the same, the observer's, and those of the database. The work
-    /// stays unfinished.
-    pub fn finish(&self, observer: &dyn Observer) -> Result<()> {
-        let Some(claim) = baseline::BaselineClaim::acquire(&resolve(&self.database))? else { return Ok(()) };
-        let mut conn = self.open(observer)?;
-        self.repair_schema(&conn, observer)?;
-        self.update_captures(&mut conn, observer)?;
-        if let Err(error) = reconcile::run(&conn, &resolve(&self.database), &claim, observer) {
-            observer.check()?;
-            if matches!(error, StoreError::Busy(_)) {
-                return Err(error);
-            }
-            observer.warn(&format!("the captured tables cannot be compared: {}", chain(&error)));
-            let mark =
-                |tx: &Transaction<'_>| capture::list(tx)?.iter().try_for_each(|c| missed::mark(tx, &c.table, None));
-            self.change(&mut conn, mark)?;
-        }
-        // This commit syncs the events before the baseline is deleted.
-        self.change(&mut conn, |tx| audit::write(tx, &self.actor, "maintenance", "database", "finished"))?;
-        claim.delete()?;
-        report_gaps(&conn, observer)
-    }
-
-    /// Opens the database, and converts it back to WAL mode if necessary.
-    fn open(&self, observer: &dyn Observer) -> Result<Connection> {
-        let opened = connection::open(&self.database, Access::Write, &self.settings)?;
-        opened.notes.iter().for_each(|note| observer.info(note));
-        Ok(opened.conn)
-    }
-
-    fn change<T>(&self, conn: &mut Connection, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-        connection::set_busy_timeout(self.settings.busy_timeout);
-        let tx = connection::begin(conn, &self.database)?;
-        let result = job(&tx)?;
-        tx.commit().step("commit a step of the maintenance")?;
-        Ok(result)
-    }
-
-    /// Restores our missing tables, views, triggers and indexes as `db init` does, except in a file that has no trace of outboxd.
-    fn repair_schema(&self, conn: &Connection, observer: &dyn Observer) -> Result<()> {
-        if schema::inspect(conn)? != SchemaLayout::Empty || dropped_tables::was_initialized(conn)? {
-            schema::init(&self.database, &self.source, false)?.restored.iter().for_each(|what| observer.warn(what));
-        }
-        schema::require_current(conn, &self.database)?;
-        for difference in schema::differences(conn)? {
-            observer.warn(&format!("{difference}; run `outboxd db migrate`"));
-        }
-        Ok(())
-    }
-
-    fn update_captures(&self, conn: &mut Connection, observer: &dyn Observer) -> Result<Vec<CaptureResult>> {
-        let updated = self.change(conn, |tx| {
-            let updated = capture::follow(tx, &self.actor, &capture::outdated(tx)?)?;
-            updated.iter().filter(|done| done.missed).try_for_each(|done| missed::mark(tx, &done.table, None))?;
-            Ok(updated)
-        })?;
-        for CaptureResult { table, detail, warnings, .. } in &updated {
-            // Whether a backfill is needed is known only after the comparison.
-            let facts: Vec<&str> = detail.split("; ").filter(|part| !part.contains("capture backfill")).collect();
-            observer.info(&format!("{table}: {}", facts.join("; ")));
-            warnings.iter().for_each(|warning| observer.warn(&format!("{table}: {warning}")));
-        }
-        Ok(updated)
-    }
-}
-
-fn report_gaps(conn: &Connection, observer: &dyn Observer) -> Result<()> {
-    for hole in capture::gaps(conn)? {
-        observer.warn(&format!("{} is not being captured: {}", hole.table, hole.description));
-    }
-    for missed::MissedChanges { table, .. } in missed::list(conn)? {
-        observer.warn(&format!("{table} has missed changes; run `outboxd capture backfill {table}`"));
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests;
+pub use init::{InitReport, init};

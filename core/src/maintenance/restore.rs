@@ -18,12 +18,12 @@ use rustix::fs::OFlags;
 
 use crate::event::Millis;
 use crate::event::time;
-use crate::leader::store::LeaderLock;
 use crate::maintenance::direct;
 use crate::maintenance::{backup, upgrade};
 use crate::outbox::pause::{self, Pause};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::lock_file::LeaderLock;
 use crate::sqlite::locks::LockInspector;
 
 /// A temporary copy of a backup, next to the database and ready to replace it. It is deleted if dropped without being
@@ -211,14 +211,16 @@ mod tests {
     use rusqlite::config::DbConfig;
 
     use super::*;
-    use crate::leader::store;
+    use crate::maintenance;
+    use crate::sqlite::lock_file;
+
     use crate::schema;
 
     /// Creates a database whose last commit is only in the WAL, as after a crash, and a backup from before that commit.
     fn crashed() -> (tempfile::TempDir, PathBuf, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let (database, copy) = (dir.path().join("app.db"), dir.path().join("copy.db"));
-        schema::init(&database, "test", false).unwrap();
+        maintenance::init(&database, "test", false).unwrap();
         backup::backup(&database, &copy).unwrap();
         let conn = connection::open(&database, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).unwrap();
@@ -264,7 +266,7 @@ mod tests {
         std::fs::remove_file(&database).unwrap();
         std::fs::set_permissions(&copy, std::fs::Permissions::from_mode(0o660)).unwrap();
         restore(&database, &copy);
-        for file in [database.clone(), store::lock_path(&database)] {
+        for file in [database.clone(), lock_file::lock_path(&database)] {
             assert_eq!(std::fs::metadata(&file).unwrap().mode() & 0o777, 0o660, "{}", file.display());
         }
     }

@@ -8,13 +8,17 @@
 //! - An event is deleted only if it is published and its stream sequence is known.
 //! - A row that another table references is kept.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, ErrorCode, Transaction};
 
 use crate::event::Millis;
+use crate::maintenance::upgrade;
+use crate::outbox::audit;
 use crate::outbox::rows::timestamp;
 use crate::schema::{meta_get, meta_set};
+use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 
 /// How long one transaction spends deleting. With the commit and an occasional sync at a WAL restart, the lock is held
@@ -216,6 +220,63 @@ pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Resul
             Err(rusqlite::Error::SqliteFailure(error, _)) if error.code == ErrorCode::ConstraintViolation => {}
             Err(error) => return Err(StoreError::classify("delete expired rows", error)),
         }
+    }
+    Ok(removed)
+}
+
+/// Deletes all expired rows in chunks, for `db prune`. The daemon does the same through its writer.
+///
+/// After each transaction it calls `pause`, which must sleep for as long as the transaction took.
+///
+/// # Errors
+/// Returns [`StoreError::Busy`] if another process keeps the lock. Chunks that were already deleted stay deleted.
+pub fn prune(
+    path: &Path,
+    before: &[(RetentionClass, Millis)],
+    actor: &str,
+    pause: impl Fn(Duration),
+) -> Result<Vec<(&'static str, u64)>> {
+    const CHUNK: usize = 100;
+    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    upgrade::prepare_to_write(&mut conn, path)?;
+    // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.
+    connection::set_synchronous(&conn, Synchronous::Normal)?;
+    let mut removed = Vec::new();
+    for &(class, before) in before {
+        let (mut cursor, mut deleted) = (0, 0u64);
+        loop {
+            let found = find_expired(&conn, class, before, cursor, CHUNK)?;
+            cursor = found.cursor;
+            let (mut ids, mut limit) = (&found.ids[..], usize::MAX);
+            while !ids.is_empty() {
+                let ready = prefetch(&conn, class, ids)?;
+                let tx = connection::begin(&mut conn, path)?;
+                let started = Instant::now();
+                let tried = ready.min(limit);
+                let removed = delete(&tx, class, &ids[..tried])?;
+                let removed = match tx.commit().step("delete expired rows") {
+                    Err(StoreError::Constraint(_)) => DeleteResult::commit_rejected(&mut limit, tried),
+                    committed => {
+                        limit = limit.saturating_mul(2);
+                        committed.map(|()| removed)?
+                    }
+                };
+                ids = &ids[removed.processed..];
+                deleted += removed.deleted as u64;
+                pause(started.elapsed());
+            }
+            if !found.more {
+                break;
+            }
+        }
+        removed.push((class.table(), deleted));
+    }
+    if removed.iter().any(|(_, deleted)| *deleted > 0) {
+        let text: Vec<String> = removed.iter().map(|(table, deleted)| format!("{deleted} of {table}")).collect();
+        connection::set_synchronous(&conn, Synchronous::Full)?;
+        let tx = connection::begin(&mut conn, path)?;
+        audit::write(&tx, actor, "db prune", &path.display().to_string(), &text.join(", "))?;
+        tx.commit().step("write the audit log")?;
     }
     Ok(removed)
 }

@@ -15,13 +15,14 @@ use serde::{Deserialize, Serialize};
 use crate::event::time;
 use crate::event::{Millis, Seq};
 use crate::inbox::messages;
-use crate::outbox::rows::{StoredText, integer, key, optional_text, text, timestamp};
+use crate::outbox::rows::{StoredText, integer, key, timestamp};
 use crate::outbox::{lease, pause};
 use crate::schema;
 use crate::schema::repair;
 use crate::sqlite::connection;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::{optional_text, text};
 pub use captures::{CaptureStats, WithheldTable};
 
 /// Statistics of the database and its files. Status, metrics and the library expose these fields under the same names.

@@ -1,11 +1,6 @@
 //! Upgrades a database that an earlier release wrote.
 //!
-//! | schema | release | differences from the current schema |
-//! |---|---|---|
-//! | 5 | 1b53c8f | lacks `outboxd_inbox_waiting` and three columns; older triggers and table definitions |
-//! | 1 | bc4fd0f | older triggers and table definitions |
-//!
-//! The numbering restarted between these releases, so 5 is older than 1. No release wrote 2, 3 or 4.
+//! [`schema::versions`] lists the differences between the versions.
 //!
 //! An upgrade is one transaction that adds what is missing, replaces triggers and edits the text of table definitions. It drops
 //! or rebuilds no table and deletes no row.
@@ -18,38 +13,19 @@ use rusqlite::{Connection, Transaction};
 use crate::capture;
 use crate::event::time;
 use crate::maintenance::backup;
-use crate::outbox::{audit, rows};
+use crate::maintenance::dropped_tables;
+use crate::outbox::audit;
+use crate::schema::versions::{SCHEMA_1B53C8F, missing_columns};
 use crate::schema::{self, SchemaLayout, ddl, migration_tools};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{self, Result, Step, StoreError, chain};
 use crate::sqlite::statements::CachedStatements;
-
-const SCHEMA_1B53C8F: i64 = 5;
-const SCHEMA_BC4FD0F: i64 = 1;
+use crate::sqlite::values;
 
 /// The table that schema 5 lacks.
 const WAITING: &str = "outboxd_inbox_waiting";
 
-/// A `NOT NULL` column that schema 5 lacks.
-struct AddedColumn {
-    table: &'static str,
-    name: &'static str,
-    sql_type: &'static str,
-    default: &'static str,
-}
-
-const ADDED_COLUMNS: &[AddedColumn] = &[
-    AddedColumn { table: "outboxd_inbox_position", name: "stale", sql_type: "INTEGER", default: "0" },
-    AddedColumn { table: "outboxd_inbox_position", name: "missed", sql_type: "INTEGER", default: "0" },
-    AddedColumn { table: "outboxd_suspects", name: "subjects", sql_type: "TEXT", default: "''" },
-];
-
 const STEP: &str = "upgrade the schema";
-
-/// Returns true for the schema version of an earlier release.
-pub fn is_released(version: i64) -> bool {
-    [SCHEMA_1B53C8F, SCHEMA_BC4FD0F].contains(&version)
-}
 
 /// Returns the schema version if an earlier release wrote the database, and `None` if it is current.
 ///
@@ -120,29 +96,7 @@ pub(crate) fn upgrade_without_backup(conn: &mut Connection, path: &Path) -> Resu
 
 /// Returns true if a table that belongs to this schema version was dropped.
 pub(crate) fn has_lost_tables(conn: &Connection, version: i64) -> Result<bool> {
-    Ok(crate::maintenance::dropped_tables::missing_tables(conn)?
-        .iter()
-        .any(|table| version != SCHEMA_1B53C8F || *table != WAITING))
-}
-
-/// Adds the columns that the tables of an earlier release lack.
-pub(crate) fn add_columns(tx: &Transaction<'_>) -> Result<()> {
-    for AddedColumn { table, name, sql_type, default } in missing_columns(tx)? {
-        tx.execute_batch(&format!("ALTER TABLE {table} ADD COLUMN {name} {sql_type} NOT NULL DEFAULT {default}"))
-            .step(STEP)?;
-    }
-    Ok(())
-}
-
-fn missing_columns(conn: &Connection) -> Result<Vec<&'static AddedColumn>> {
-    let mut missing = Vec::new();
-    for added in ADDED_COLUMNS {
-        let columns = schema::columns(conn, added.table).step(STEP)?;
-        if !columns.is_empty() && !columns.iter().any(|name| name == added.name) {
-            missing.push(added);
-        }
-    }
-    Ok(missing)
+    Ok(dropped_tables::missing_tables(conn)?.iter().any(|table| version != SCHEMA_1B53C8F || *table != WAITING))
 }
 
 /// Prepares the connection of a command that writes. Only schema 5 is upgraded for it. The tables of schema 1 are the current
@@ -194,7 +148,7 @@ fn normalize_times(tx: &Transaction<'_>) -> Result<()> {
         let mut statement = tx.prepare(&select).step(STEP)?;
         let mut found = statement.query([]).step(STEP)?;
         while let Some(row) = found.next().step(STEP)? {
-            let (created, available) = (rows::text(row, 1).step(STEP)?, rows::text(row, 2).step(STEP)?);
+            let (created, available) = (values::text(row, 1).step(STEP)?, values::text(row, 2).step(STEP)?);
             let new_created = time::normalize(&created).unwrap_or_else(|| created.to_string());
             // Both releases treat an unreadable `available_at` as due.
             let new_available = time::normalize(&available).unwrap_or_else(|| new_created.clone());

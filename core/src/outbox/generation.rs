@@ -15,10 +15,10 @@ use rusqlite::{Connection, Row};
 
 use crate::event::Seq;
 use crate::outbox::lease::Fenced;
-use crate::outbox::rows::text;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::text;
 
 /// Identifies a generation of the outbox by the highest `seq` assigned, the event that has it, and the schema version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,6 +98,7 @@ fn fingerprint(conn: &Connection, seq: Seq) -> Result<Option<u64>> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::maintenance;
     use crate::sqlite::connection;
 
     const EMPTY: &str = "DELETE FROM outbox_events; DELETE FROM sqlite_sequence WHERE name = 'outbox_events';";
@@ -123,7 +124,7 @@ pub(crate) mod tests {
     fn reset_changes_the_generation_but_inserts_and_deletes_do_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let conn = connection::open(&path, connection::Access::Write, &connection::ConnectionSettings::default())
             .unwrap()
             .conn;

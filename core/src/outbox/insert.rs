@@ -11,9 +11,9 @@ use rusqlite::{Connection, params};
 use crate::enqueue::INSERT;
 use crate::event::envelope::NewEvent;
 use crate::limits;
-use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values;
 
 /// Options that accompany an event's envelope.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -90,7 +90,7 @@ fn id_conflict(tx: &Connection, event: &NewEvent) -> Result<InsertResult> {
     const SQL: &str = "SELECT aggregate_type || '/' || aggregate_id || ' version ' || aggregate_version
         FROM outbox_events WHERE event_id = ?1";
     let known = tx
-        .fetch_optional(SQL, [&event.event_id], |r| Ok(rows::text(r, 0)?.into_owned()))
+        .fetch_optional(SQL, [&event.event_id], |r| Ok(values::text(r, 0)?.into_owned()))
         .step("read the conflicting event")?;
     let details = known.map(|known| format!(" ({known})")).unwrap_or_default();
     Ok(InsertResult::IdConflict { what: format!("a different event has the id {}{details}", event.event_id) })
@@ -103,7 +103,7 @@ fn version_conflict(tx: &Connection, event: &NewEvent) -> Result<InsertResult> {
     let NewEvent { aggregate_type, aggregate_id, aggregate_version, .. } = event;
     let version = (aggregate_type, aggregate_id, aggregate_version);
     let known: Option<(String, i64)> = tx
-        .fetch_optional(SQL, version, |r| Ok((rows::text(r, 0)?.into_owned(), r.get(1)?)))
+        .fetch_optional(SQL, version, |r| Ok((values::text(r, 0)?.into_owned(), r.get(1)?)))
         .step("read the conflicting event")?;
     let details = known.map(|(id, latest)| format!(": event {id}; the latest is version {latest}")).unwrap_or_default();
     let what = format!("a different event has version {aggregate_version} of {aggregate_type}/{aggregate_id}{details}");
@@ -151,16 +151,18 @@ pub fn with_savepoint<T, E: From<StoreError>>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::event::envelope;
     use crate::event::envelope::SubmittedEvent;
     use crate::jetstream::message;
+    use crate::maintenance;
     use crate::outbox::submit::Submission;
-    use crate::schema;
+
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
 
     fn fresh() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         (dir, conn)
     }
@@ -170,7 +172,7 @@ mod tests {
             "{{\"event_id\":\"{id}\",\"event_type\":\"t.x\",\"schema_version\":1,\"aggregate_type\":\"t\",\"aggregate_id\":\"a\",\
              \"aggregate_version\":{version},\"occurred_at\":\"2026-12-01T12:00:00Z\",\"data\":{{}}}}"
         );
-        crate::event::envelope::parse_event(&payload.into_bytes().into()).unwrap()
+        envelope::parse_event(&payload.into_bytes().into()).unwrap()
     }
 
     fn count(conn: &Connection) -> i64 {

@@ -23,14 +23,13 @@ use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 
 use crate::event::time;
 use crate::event::{Millis, Seq};
-use crate::inbox::apply::sql_seq;
 use crate::outbox::{pause, rows};
-use crate::publisher::next_action::RowUpdate;
-use crate::publisher::queues::LeaseToken;
 use crate::schema::meta_number;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::span;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values;
+use crate::sqlite::values::sql_seq;
 
 /// Future rows that join a lease when they are inserted.
 ///
@@ -470,7 +469,7 @@ pub fn rows_in_lease(conn: &Connection, seqs: &str, leased_at: Millis) -> Result
     const SQL: &str = "SELECT seq, created_at FROM outbox_events WHERE seq >= ?1 AND seq < ?2";
     let mut leased = parse_ranges(seqs);
     if let Some(open_range) = OpenRange::parse(seqs, leased_at) {
-        let read = |row: &Row<'_>| Ok((row.get(0)?, time::parse(&rows::text(row, 1)?)));
+        let read = |row: &Row<'_>| Ok((row.get(0)?, time::parse(&values::text(row, 1)?)));
         let range = [open_range.seqs.start, open_range.seqs.end];
         let found: Vec<(Seq, Option<Millis>)> = conn.fetch_all(SQL, range, read).step("read the rows of a lease")?;
         leased.extend(found.iter().filter(|(seq, created)| open_range.contains(*seq, *created)).map(|(seq, _)| seq));
@@ -503,6 +502,21 @@ pub(crate) fn close_open_leases(conn: &Connection) -> Result<()> {
         conn.execute("UPDATE outboxd_leases SET seqs = ?2 WHERE token = ?1", (token, seqs)).step(STEP)?;
     }
     Ok(())
+}
+
+/// Identifies a lease (`outboxd_leases.token`).
+pub type LeaseToken = i64;
+
+/// The new state of an outbox row. The write that records it is fenced by the lease token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RowUpdate {
+    /// The event is stored at this sequence. `note` goes to `last_error`, for a duplicate whose original is gone.
+    Published { stream_seq: u64, note: Option<String> },
+    /// The event was rejected with [`ErrorClass::Other`] and is retried no earlier than `available_at`. Counts as an
+    /// attempt.
+    RetryAt { available_at: Millis, reason: String },
+    /// The event becomes a dead letter. Counts as an attempt.
+    Failed { reason: String },
 }
 
 #[cfg(test)]

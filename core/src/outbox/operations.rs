@@ -13,11 +13,12 @@ use rusqlite::{Connection, Row, Transaction};
 use serde::Serialize;
 
 use crate::event::{Millis, Seq};
-use crate::leader::store;
 use crate::outbox::rows::StoredText;
-use crate::outbox::{audit, lease, reconcile, rows};
+use crate::outbox::{audit, lease, reconcile};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values;
 
 /// The result of an operation on several rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -112,7 +113,7 @@ pub fn would_discard(conn: &Connection, ids: &[String], even_if_stored: bool) ->
         "its publish result is unknown, so it may already be in the stream; use --even-if-stored to discard it anyway";
     // Include expired leases, because the relay may still have their rows in memory.
     let leased = lease::leased_rows(conn, Millis::MIN)?;
-    let (has_leader, is_backup) = (store::has_leader(conn), reconcile::is_unreconciled_backup(conn)?);
+    let (has_leader, is_backup) = (lock_file::has_leader(conn), reconcile::is_unreconciled_backup(conn)?);
     partition_events(conn, ids, SQL, |row| {
         let (status, is_in_doubt): (String, bool) = (row.get(1)?, row.get(2)?);
         let is_leased = status == "pending" && leased.binary_search(&row.get(0)?).is_ok();
@@ -158,7 +159,7 @@ fn row_as_json(tx: &Transaction<'_>, id: &str, reason: &str) -> rusqlite::Result
     const WITH_HEX: &str = "SELECT json_set(?2, '$.payload_hex',
             CASE WHEN octet_length(payload_json) <= 67108864 THEN lower(hex(payload_json)) END)
         FROM outbox_events WHERE seq = ?1";
-    let read = |r: &Row<'_>| Ok((r.get(0)?, rows::text(r, 1)?.into_owned(), r.get_ref(1)?.as_str().is_ok()));
+    let read = |r: &Row<'_>| Ok((r.get(0)?, values::text(r, 1)?.into_owned(), r.get_ref(1)?.as_str().is_ok()));
     let (seq, detail, is_utf8) = tx.fetch_one(SQL, (StoredText::event_id(tx, id)?, reason), read)?;
     Ok((seq, if is_utf8 { detail } else { tx.fetch_one(WITH_HEX, (seq, detail), |r| r.get(0))? }))
 }

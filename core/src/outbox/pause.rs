@@ -11,10 +11,10 @@ use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
 use crate::event::time;
-use crate::leader::store;
 use crate::outbox::audit;
 use crate::schema::{meta_number, meta_set};
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 
 /// Keys in `outboxd_meta`.
@@ -108,7 +108,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub fn has_taken_effect(conn: &Connection) -> Result<bool> {
     let is_leased = conn.exists("SELECT 1 FROM outboxd_leases", []).step("read the leases")?;
     // There is nothing to wait for if the pause has ended meanwhile.
-    Ok(!is_leased || !is_paused(conn)? || !store::has_leader(conn))
+    Ok(!is_leased || !is_paused(conn)? || !lock_file::has_leader(conn))
 }
 
 #[cfg(test)]

@@ -20,7 +20,6 @@ use rusqlite::{Connection, Transaction};
 
 use crate::event::time;
 use crate::event::{AggregateKey, Millis, Seq};
-use crate::inbox::apply::sql_seq;
 use crate::jetstream::stored_event::{StoredEvent, StoredEventPage};
 use crate::limits;
 use crate::outbox::lease::{self, Epoch};
@@ -28,6 +27,7 @@ use crate::outbox::{audit, generation};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::sql_seq;
 
 /// The key in `outboxd_meta` that marks a backup. Its value is the last `seq` at the time of the backup, and the
 /// stream.
@@ -379,6 +379,7 @@ mod tests {
 
     use super::*;
     use crate::leader::store::{self, LeadershipClaim};
+    use crate::maintenance;
     use crate::outbox::operations;
     use crate::publisher::settings::RelaySettings;
     use crate::publisher::settings::tests::rules;
@@ -393,7 +394,7 @@ mod tests {
     fn file() -> TestDb {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         let file = TestDb { _dir: dir, conn };
         file.emit("known", "a");

@@ -15,11 +15,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::time;
 use crate::event::{Millis, Seq};
-use crate::inbox::apply::sql_seq;
 use crate::outbox::operations::{self, OperationResult};
 use crate::outbox::{lease, rows};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values;
+use crate::sqlite::values::sql_seq;
 
 /// The columns of an event that identify its message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -114,7 +115,7 @@ pub(crate) fn newest(conn: &Connection) -> Result<Option<OutboxRecord>> {
 
 /// Reads [`COLUMNS`].
 fn read_record(row: &Row<'_>) -> rusqlite::Result<OutboxRecord> {
-    let text = |column| -> rusqlite::Result<String> { Ok(rows::text(row, column)?.into_owned()) };
+    let text = |column| -> rusqlite::Result<String> { Ok(values::text(row, column)?.into_owned()) };
     Ok(OutboxRecord {
         seq: row.get(0)?,
         event_id: text(1)?,
@@ -133,7 +134,7 @@ fn read_record(row: &Row<'_>) -> rusqlite::Result<OutboxRecord> {
 fn payload(row: &Row<'_>) -> rusqlite::Result<Bytes> {
     Ok(match row.get_ref(10)? {
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => Bytes::copy_from_slice(bytes),
-        _ => Bytes::from(rows::text(row, 10)?.into_owned()),
+        _ => Bytes::from(values::text(row, 10)?.into_owned()),
     })
 }
 

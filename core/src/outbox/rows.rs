@@ -9,15 +9,15 @@
 use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
-use rusqlite::functions::FunctionFlags;
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use crate::event::time;
-use crate::event::{self, AggregateKey, InDoubt, Millis, PendingEvent, Seq};
+use crate::event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq};
 use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::{as_text, lossy, text};
 
 /// A publisher's partition of the aggregates, and the limits of one read.
 #[derive(Clone, Copy, Debug)]
@@ -110,19 +110,6 @@ fn needs_state_columns(conn: &Connection) -> rusqlite::Result<bool> {
         UNION ALL SELECT 1 FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'";
     // Outside a transaction, the next statement sees a different snapshot.
     Ok(conn.is_autocommit() || conn.exists(SQL, [])?)
-}
-
-/// Registers this module's SQL functions: `outboxd_owner` returns an aggregate's partition, and `outboxd_text` converts
-/// a value to the text used in an [`AggregateKey`].
-pub fn register(conn: &Connection) -> Result<()> {
-    const STEP: &str = "register an SQL function";
-    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_DIRECTONLY;
-    conn.create_scalar_function("outboxd_owner", 3, flags, |ctx| {
-        let publishers = usize::try_from(ctx.get::<i64>(2)?).unwrap_or(1);
-        Ok(event::partition(&as_text(ctx.get_raw(0)), &as_text(ctx.get_raw(1)), publishers) as i64)
-    })
-    .step(STEP)?;
-    conn.create_scalar_function("outboxd_text", 1, flags, |ctx| Ok(as_text(ctx.get_raw(0)).into_owned())).step(STEP)
 }
 
 /// Reads the partition's pending rows after `after`, in commit order.
@@ -243,16 +230,6 @@ pub(crate) fn key(row: &Row<'_>, column: usize) -> rusqlite::Result<AggregateKey
     Ok(AggregateKey::new(&text(row, column)?, &text(row, column + 1)?))
 }
 
-/// Reads a value of any type as text.
-pub(crate) fn text<'a>(row: &'a Row<'_>, column: usize) -> rusqlite::Result<Cow<'a, str>> {
-    row.get_ref(column).map(as_text)
-}
-
-/// Like [`text`], but returns `None` for NULL.
-pub(crate) fn optional_text(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<String>> {
-    row.get_ref(column).map(|value| (value != ValueRef::Null).then(|| as_text(value).into_owned()))
-}
-
 /// Parses a text column as a time. Returns `None` for any other value.
 pub(crate) fn timestamp(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<Millis>> {
     row.get_ref(column).map(|value| value.as_str().ok().and_then(time::parse))
@@ -261,20 +238,6 @@ pub(crate) fn timestamp(row: &Row<'_>, column: usize) -> rusqlite::Result<Option
 /// Reads an integer column. Returns `None` for any other type.
 pub(crate) fn integer(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<i64>> {
     row.get_ref(column).map(|value| value.as_i64().ok())
-}
-
-fn as_text(value: ValueRef<'_>) -> Cow<'_, str> {
-    match value {
-        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => lossy(bytes),
-        ValueRef::Integer(n) => n.to_string().into(),
-        ValueRef::Real(x) => x.to_string().into(),
-        ValueRef::Null => "".into(),
-    }
-}
-
-/// Like [`String::from_utf8_lossy`], but several times faster for valid UTF-8.
-fn lossy(bytes: &[u8]) -> Cow<'_, str> {
-    std::str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
 }
 
 /// Text as a column holds it, to bind as a parameter. Invalid UTF-8 is shown with replacement characters, so the text that an
@@ -435,6 +398,7 @@ fn read_in_doubt_state(conn: &Connection, event: &mut PendingEvent) -> rusqlite:
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::maintenance;
     use crate::schema;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
 
@@ -443,7 +407,7 @@ mod tests {
     fn fresh() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         (dir, conn)
     }

@@ -6,14 +6,15 @@
 use std::time::Duration;
 
 use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
+use crate::jetstream::types::RequestId;
 use crate::jetstream::types::{ConnectionState, LookupError, LookupResponse, LookupResult, PublishCompletion};
+use crate::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
+use crate::outbox::lease::RowUpdate;
 use crate::outbox::lease::{InDoubtRow, LeasedUpdate};
 use crate::publisher::batch_tuner;
 use crate::publisher::broker_health::UnparkPolicy;
-use crate::publisher::next_action::{
-    self, AttemptHistory, DuplicateStatus, ErrorClass, NextAction, PublishResult, RowUpdate,
-};
-use crate::publisher::queues::{InFlightRequest, LeasedEvent, LeasedEvents, LookupState, RequestId, RequestKind};
+use crate::publisher::next_action::{self, AttemptHistory, NextAction};
+use crate::publisher::queues::{InFlightRequest, LeasedEvent, LeasedEvents, LookupState, RequestKind};
 use crate::publisher::send::{MIN_AGGREGATE_BATCH, split_batch_result};
 use crate::publisher::settings::millis;
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};

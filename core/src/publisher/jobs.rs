@@ -1,27 +1,22 @@
-//! The database transactions of the state machines, as values.
+//! The database transactions of a publisher, as values.
 //!
-//! A state machine returns a job in an effect. The caller runs it in one transaction, on the writer, on a reader or in
+//! The state machine returns a job in an effect. The caller runs it in one transaction, on the writer, on a reader or in
 //! a simulation, and passes the result back as an input.
 //!
-//! Publisher jobs are fenced: they check that the outbox generation is unchanged, that the epoch is current, or both.
+//! Jobs are fenced: they check that the outbox generation is unchanged, that the epoch is current, or both.
 //! If a check fails, the job writes nothing and returns [`Fenced::Lost`].
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use rusqlite::{Connection, Transaction};
 
 use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
-use crate::leader::election::LeaderInput;
-use crate::leader::store::{self, LeadershipClaim};
 use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
+use crate::outbox::lease::LeaseToken;
 use crate::outbox::lease::{self, Epoch, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, OpenRange, RecordRequest};
 use crate::outbox::pause;
 use crate::outbox::rows::{self, ReadAhead, ReadScope, ReloadedAggregate, RowLookup};
-use crate::publisher::queues::LeaseToken;
-use crate::publisher::settings::RelaySettings;
-use crate::schema::meta_set;
 use crate::sqlite::error::Result;
 
 /// Reads rows without leasing them. Runs on a read-only connection.
@@ -218,47 +213,5 @@ pub struct ReleaseJob {
 impl ReleaseJob {
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Fenced<()>> {
         lease::release(tx, self.epoch, &self.tokens, &self.in_doubt)
-    }
-}
-
-/// A write transaction of the leader election.
-#[derive(Clone, Debug)]
-pub enum LeaderJob {
-    /// Writes the standby's heartbeat.
-    StandbyHeartbeat,
-    /// Writes the leader's heartbeat.
-    LeaderHeartbeat,
-    /// Starts a new epoch, if the claim is still valid.
-    TakeOver(LeadershipClaim, Arc<RelaySettings>),
-    /// Recovers the leases of the crashed publisher with this index.
-    RecoverLeases(Epoch, usize),
-    /// Reads the next modified aggregates. The publishers have been notified of all entries up to this ID.
-    ReadModified(Epoch, i64),
-}
-
-impl LeaderJob {
-    /// Runs the job and returns the election's next input.
-    ///
-    /// `now` and `system_time` are the time of the transaction on the monotonic and the system clock. `random` must be
-    /// drawn anew for each job.
-    pub fn run(&self, tx: &Transaction<'_>, now: Instant, system_time: Millis, random: u32) -> Result<LeaderInput> {
-        Ok(match *self {
-            LeaderJob::StandbyHeartbeat => meta_set(tx, store::STANDBY_HEARTBEAT_KEY, system_time)
-                .map(|()| LeaderInput::StandbyHeartbeatWritten)?,
-            LeaderJob::LeaderHeartbeat => {
-                meta_set(tx, store::LEADER_HEARTBEAT_KEY, system_time).map(|()| LeaderInput::LeaderHeartbeatWritten)?
-            }
-            LeaderJob::TakeOver(claim, ref settings) => {
-                LeaderInput::TakeoverFinished(store::take_over(tx, claim, settings, now, system_time, random)?)
-            }
-            LeaderJob::RecoverLeases(epoch, publisher) => match lease::rescue_publisher(tx, epoch, publisher)? {
-                Fenced::Applied(rows) => LeaderInput::LeasesRecovered { epoch, publisher, rows },
-                Fenced::Lost => LeaderInput::Fenced(epoch),
-            },
-            LeaderJob::ReadModified(epoch, notified_up_to) => match store::next_modified(tx, epoch, notified_up_to)? {
-                Fenced::Applied(modified) => LeaderInput::ModifiedRead { epoch, modified },
-                Fenced::Lost => LeaderInput::Fenced(epoch),
-            },
-        })
     }
 }

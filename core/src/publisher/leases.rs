@@ -14,9 +14,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::event::{Millis, Seq};
+use crate::outbox::lease::LeaseToken;
 use crate::outbox::lease::{Fenced, InDoubtRow, OpenRange};
 use crate::publisher::jobs::RenewJob;
-use crate::publisher::queues::{LeaseToken, LeasedEvent};
+use crate::publisher::queues::LeasedEvent;
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::stream_position::StreamPosition;
 use crate::sqlite::error::Result;

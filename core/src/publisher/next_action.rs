@@ -11,73 +11,10 @@ use std::time::Duration;
 
 use crate::backoff::Backoff;
 use crate::event::Millis;
+use crate::jetstream::types::{ErrorClass, PublishResult};
+use crate::outbox::lease::RowUpdate;
 use crate::publisher::settings::millis;
-
-/// The scope of a publish error. The `error_codes` module assigns one to every JetStream error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum ErrorClass {
-    /// The broker as a whole: no connection, JetStream disabled, storage or account limits, or a stream that is
-    /// missing, full or sealed.
-    Outage,
-    /// Possibly only this subject.
-    Subject,
-    /// A permission error for this subject. It does not identify the message, so this one may have been stored.
-    Forbidden,
-    /// The event itself: it is too large or has an invalid header or subject.
-    Event,
-    /// Any other rejection. It counts as an attempt.
-    Other,
-}
-
-/// Whether a stored message was a duplicate, as verified by reading the message at the ack's sequence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DuplicateStatus {
-    /// This publish stored the message.
-    New,
-    /// The stream already had the message, and it is the same event.
-    Verified,
-    /// The ack reported a duplicate, but the original is no longer in the stream.
-    Gone,
-}
-
-impl DuplicateStatus {
-    /// Returns the note to store in `last_error` for an ack with this sequence, if any.
-    pub(super) fn note(self, stream_seq: u64) -> Option<String> {
-        let gone = self == DuplicateStatus::Gone;
-        gone.then(|| format!("note: acked as a duplicate of sequence {stream_seq}, which is no longer in the stream"))
-    }
-}
-
-/// The result of one publish request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PublishResult {
-    /// The request was stored. For a batch, `stream_seq` belongs to the last message, and the others directly precede
-    /// it.
-    Stored { stream_seq: u64, duplicate: DuplicateStatus },
-    /// The stream has a different message with the same ID.
-    Collision { stream_seq: u64, detail: String },
-    /// No part of the request was queued for sending, so it is safe to resend.
-    NotSent,
-    /// The request may or may not be stored: `ack_wait` expired or the connection was lost.
-    Unknown { detail: String },
-    /// An atomic batch was rejected because of one of its messages, such as a duplicate ID, or because too many batches
-    /// are in flight. This attempt stored nothing.
-    BatchRejected,
-    /// The request was rejected, and nothing was stored.
-    Rejected { class: ErrorClass, code: u32, detail: String },
-}
-
-/// The new state of an outbox row. The write that records it is fenced by the lease token.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RowUpdate {
-    /// The event is stored at this sequence. `note` goes to `last_error`, for a duplicate whose original is gone.
-    Published { stream_seq: u64, note: Option<String> },
-    /// The event was rejected with [`ErrorClass::Other`] and is retried no earlier than `available_at`. Counts as an
-    /// attempt.
-    RetryAt { available_at: Millis, reason: String },
-    /// The event becomes a dead letter. Counts as an attempt.
-    Failed { reason: String },
-}
+use crate::text::sanitize_reason;
 
 /// What the publisher does next with a row and its aggregate. Only `Record` can count as an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,14 +57,6 @@ pub struct AttemptHistory {
     pub failing_since: Option<Millis>,
     /// How often the aggregate was parked since its last ack or counted retry.
     pub times_parked: u32,
-}
-
-/// The maximum length of `last_error`.
-pub const MAX_REASON_CHARS: usize = 500;
-
-/// Truncates a reason to [`MAX_REASON_CHARS`] and replaces control characters with spaces.
-pub fn sanitize_reason(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_REASON_CHARS).collect()
 }
 
 /// Returns the next action for a row with this publish result. `random` is uniform in `[0, 1)`.
@@ -182,6 +111,8 @@ fn retry_or_fail(text: &str, history: AttemptHistory, policy: &RetryPolicy, now:
 mod tests {
     use super::*;
     use crate::backoff::Jitter;
+    use crate::jetstream::types::DuplicateStatus;
+    use crate::text::MAX_REASON_CHARS;
 
     const NOW: Millis = 1_800_000_000_000;
 

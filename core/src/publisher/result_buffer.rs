@@ -22,10 +22,11 @@ use std::sync::Arc;
 
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::generation::OutboxGeneration;
+use crate::outbox::lease::LeaseToken;
+use crate::outbox::lease::RowUpdate;
 use crate::outbox::lease::{Epoch, Fenced, InDoubtRow, LeasedUpdate, RecordRequest};
 use crate::publisher::jobs::{NextWrite, RecordResultsJob};
-use crate::publisher::next_action::RowUpdate;
-use crate::publisher::queues::{AggregateQueues, LeaseToken};
+use crate::publisher::queues::AggregateQueues;
 use crate::publisher::settings::millis;
 use crate::publisher::state_machine::{DATABASE_RETRY_DELAY, PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::telemetry::TelemetryEvent;

@@ -16,14 +16,18 @@ use foldhash::HashMap;
 
 use crate::event::Millis;
 use crate::jetstream::message;
+use crate::jetstream::types::RequestId;
+use crate::jetstream::types::{ErrorClass, PublishResult};
 use crate::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCapabilities};
 use crate::limits;
 use crate::outbox::lease::InDoubtRow;
-use crate::publisher::next_action::{ErrorClass, NextAction, PublishResult, RowUpdate, sanitize_reason};
-use crate::publisher::queues::{AggregateQueues, LeasedEvent, RequestId, RequestKind, RequestOptions};
+use crate::outbox::lease::RowUpdate;
+use crate::publisher::next_action::NextAction;
+use crate::publisher::queues::{AggregateQueues, LeasedEvent, RequestKind, RequestOptions};
 use crate::publisher::settings::millis;
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::telemetry::{FailureCause, TelemetryEvent};
+use crate::text::sanitize_reason;
 
 /// The maximum number of aggregate batches that a publisher starts at once. A stream accepts 50 concurrent batches.
 const MAX_AGGREGATE_BATCHES: usize = 16;
@@ -265,7 +269,7 @@ impl PublisherStateMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::publisher::next_action::DuplicateStatus;
+    use crate::jetstream::types::DuplicateStatus;
 
     #[test]
     fn batch_members_get_their_own_last_sequence() {

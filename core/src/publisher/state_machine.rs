@@ -13,6 +13,7 @@
 use std::sync::Arc;
 
 use crate::event::{AggregateKey, Millis, Seq};
+use crate::jetstream::types::RequestId;
 use crate::jetstream::types::{
     ConnectionState, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest, StreamCapabilities,
 };
@@ -26,7 +27,7 @@ use crate::publisher::jobs::{
     ReleaseJob, RenewJob,
 };
 use crate::publisher::leases::Leases;
-use crate::publisher::queues::{AggregateQueues, RequestId};
+use crate::publisher::queues::AggregateQueues;
 use crate::publisher::rate_limiter::RateLimiter;
 use crate::publisher::result_buffer::ResultBuffer;
 use crate::publisher::send::SharedBatches;

@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use crate::event::{AggregateKey, Millis, Seq};
-use crate::publisher::next_action::{NextAction, PublishResult};
+use crate::jetstream::types::PublishResult;
+use crate::publisher::next_action::NextAction;
 use crate::publisher::queues::LeasedEvents;
 use crate::sqlite::error::StoreError;
 

@@ -2,7 +2,6 @@
 //!
 //! # Invariants
 //!
-//! - Only [`init`] creates a database file.
 //! - The schema is created in one transaction.
 //! - Existing rows are never altered here. Only migrations and upgrades do that.
 
@@ -13,15 +12,18 @@ pub mod migration_tools;
 pub(crate) mod portable;
 pub mod repair;
 mod time_triggers;
+pub mod versions;
 
 use std::path::Path;
 
 use rusqlite::{Connection, ToSql, Transaction};
 
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
+
+/// The prefix of the names of all capture triggers.
+pub(crate) const CAPTURE_TRIGGER_PREFIX: &str = "outboxd_capture_";
 
 /// The kind of outbox schema in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,21 +36,6 @@ pub enum SchemaLayout {
     Ours { version: i64 },
     /// A table has one of our names, but neither layout.
     Foreign { table: String, why: String },
-}
-
-/// What [`init`] did.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitReport {
-    /// Whether our tables were created. False if the database already had them.
-    pub created_tables: bool,
-    /// A description of each missing object that was recreated.
-    pub restored: Vec<String>,
-    /// Whether the `assets` table was created.
-    pub created_example: bool,
-    /// The source that identifies this outbox.
-    pub source: String,
-    /// Notices for the operator, such as the conversion to WAL mode.
-    pub notes: Vec<String>,
 }
 
 /// Determines which outbox schema the database has.
@@ -67,8 +54,7 @@ pub fn inspect(conn: &Connection) -> Result<SchemaLayout> {
         });
     }
     // An uninstall leaves a classic table. If more of our objects remain, `outboxd_meta` was dropped instead.
-    let is_ours =
-        outbox.iter().any(|c| c == "stream_seq") && crate::maintenance::dropped_tables::was_initialized(conn)?;
+    let is_ours = outbox.iter().any(|c| c == "stream_seq") && was_initialized(conn)?;
     if outbox.is_empty() || is_ours {
         return Ok(SchemaLayout::Empty);
     }
@@ -91,7 +77,7 @@ pub fn require_current(conn: &Connection, path: &Path) -> Result<()> {
     let path = path.to_path_buf();
     match inspect(conn)? {
         SchemaLayout::Ours { version } if version == ddl::VERSION => Ok(()),
-        SchemaLayout::Ours { version: found } if crate::maintenance::upgrade::is_released(found) => {
+        SchemaLayout::Ours { version: found } if versions::is_released(found) => {
             Err(StoreError::Older { path, found, known: ddl::VERSION })
         }
         SchemaLayout::Ours { version } if version < ddl::VERSION => Err(StoreError::Unsuitable {
@@ -106,38 +92,6 @@ pub fn require_current(conn: &Connection, path: &Path) -> Result<()> {
         SchemaLayout::Classic => Err(StoreError::Classic { path }),
         SchemaLayout::Foreign { table, why } => Err(StoreError::Foreign { path, table, why }),
     }
-}
-
-/// Creates the database and our tables if they do not exist, and recreates any that were dropped. It is idempotent.
-///
-/// `source` identifies this outbox. If it is empty, the previous source is kept or a new one is generated.
-///
-/// # Errors
-/// Returns [`StoreError::Classic`], [`StoreError::Foreign`], or an error from [`connection::open`].
-pub fn init(path: &Path, source: &str, example: bool) -> Result<InitReport> {
-    let mut opened = connection::open(path, Access::Create, &ConnectionSettings::default())?;
-    let tx = connection::begin(&mut opened.conn, path)?;
-    let (tables, restored) = match require_current(&tx, path) {
-        Ok(()) => (false, crate::maintenance::dropped_tables::restore_missing(&tx)?),
-        Err(StoreError::NoTables { .. }) if crate::maintenance::dropped_tables::was_initialized(&tx)? => {
-            (false, crate::maintenance::dropped_tables::restore_outbox(&tx, path, source)?)
-        }
-        Err(StoreError::NoTables { .. }) => {
-            create(&tx, source)?;
-            (true, Vec::new())
-        }
-        Err(StoreError::Older { found, .. }) if crate::maintenance::upgrade::has_lost_tables(&tx, found)? => {
-            (false, crate::maintenance::dropped_tables::restore_missing(&tx)?)
-        }
-        // An application may run this at every start, with a different version than the daemon's. Upgrades are left to
-        // the daemon.
-        Err(StoreError::Older { .. } | StoreError::Newer { .. } | StoreError::Unsuitable { .. }) => (false, Vec::new()),
-        Err(other) => return Err(other),
-    };
-    let example = example && create_assets(&tx)?;
-    let source = meta_get(&tx, "source")?.unwrap_or_default();
-    tx.commit().step("commit the new tables")?;
-    Ok(InitReport { created_tables: tables, restored, created_example: example, source, notes: opened.notes })
 }
 
 /// Creates our tables, indexes and triggers. An existing classic `processed_events` is kept.
@@ -214,7 +168,7 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
 /// missing or different indexes, triggers and views. Returns a message for each change.
 pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "repair the schema";
-    crate::maintenance::upgrade::add_columns(tx)?;
+    versions::add_columns(tx)?;
     let mut changes = portable::update_tables(tx)?;
     for object in repair::expected(tx)? {
         match stored_sql(tx, object.name)? {
@@ -321,4 +275,23 @@ pub(crate) fn stored_sql(conn: &Connection, name: &str) -> Result<Option<(String
     const SQL: &str = "SELECT type, coalesce(sql, '') FROM sqlite_master
         WHERE lower(name) = lower(?1) AND type IN ('table', 'view', 'index', 'trigger')";
     conn.fetch_optional(SQL, [name], |r| r.try_into()).step("read the schema")
+}
+
+/// Returns the names of all triggers with the capture prefix, whether or not their capture is recorded.
+pub(crate) fn trigger_names(conn: &Connection) -> Result<Vec<String>> {
+    const SQL: &str = "SELECT name FROM sqlite_master WHERE type = 'trigger' AND name GLOB ?1 ORDER BY name";
+    conn.fetch_all(SQL, [format!("{}*", CAPTURE_TRIGGER_PREFIX)], |r| r.get(0)).step("read what is captured")
+}
+
+/// Returns whether any object remains that only outboxd creates.
+pub(crate) fn was_initialized(conn: &Connection) -> Result<bool> {
+    let exists = |name| stored_sql(conn, name).map(|found| found.is_some());
+    Ok(!trigger_names(conn)?.is_empty() || exists(ddl::EMIT_VIEW.name)? || exists("outboxd_meta")?)
+}
+
+/// Tests whether writes succeed, by writing about as much as a batch of leases without leaving any data.
+pub fn probe_write(tx: &Transaction<'_>) -> Result<()> {
+    const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value) VALUES ('trial', zeroblob(65536));
+        DELETE FROM outboxd_meta WHERE key = 'trial'";
+    tx.execute_batch(SQL).step("perform a test write")
 }

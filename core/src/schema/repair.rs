@@ -8,7 +8,6 @@ use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::outbox::audit;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -60,15 +59,6 @@ pub fn missing(conn: &Connection) -> Result<Vec<&'static ddl::SchemaObject>> {
 /// Lists objects for a message: `view outboxd_emit, trigger outboxd_emit_id`.
 pub fn describe(objects: &[&ddl::SchemaObject]) -> String {
     objects.iter().map(|object| format!("{} {}", object.kind, object.name)).collect::<Vec<_>>().join(", ")
-}
-
-/// Recreates what is [`missing`] and writes an audit row. Returns a message for each object.
-pub fn run(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
-    let changes = create_missing(tx)?;
-    if !changes.is_empty() {
-        audit::write(tx, actor, "restore", "schema", &changes.join("; "))?;
-    }
-    Ok(changes)
 }
 
 pub(crate) fn create_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {

@@ -21,6 +21,8 @@ use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
 use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
 use crate::sqlite::permissions;
+use crate::sqlite::values;
+use crate::sqlite::wal;
 
 /// The access mode of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -238,9 +240,9 @@ pub fn configure(conn: &Connection, access: Access, settings: &ConnectionSetting
         if access == Access::Read { "ON" } else { "OFF" }
     ))
     .step(STEP)?;
-    crate::sqlite::wal::install_commit_hook(conn, settings.autocheckpoint);
+    wal::install_commit_hook(conn, settings.autocheckpoint);
     set_synchronous(conn, Synchronous::Full)?;
-    crate::outbox::rows::register(conn)?;
+    values::register(conn)?;
     crate::sqlite::span::register(conn)?;
     // This read detects a file that is not a database.
     conn.query_row("PRAGMA schema_version", [], |_| Ok(())).step("read the database")

@@ -4,6 +4,7 @@
 //! is not repeated. Errors are cheap to clone, because a failed group commit returns the same error to each of its
 //! jobs.
 
+use crate::sqlite::permissions;
 use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -145,7 +146,7 @@ impl StoreError {
     /// Returns the error for a path that cannot be found: the file is missing, or this user has no access to it.
     pub fn missing_or_inaccessible(path: &Path) -> Self {
         let is_missing = matches!(std::fs::metadata(path), Err(e) if e.kind() == std::io::ErrorKind::NotFound);
-        match crate::sqlite::permissions::diagnose_permissions(path).filter(|_| !is_missing) {
+        match permissions::diagnose_permissions(path).filter(|_| !is_missing) {
             Some(why) => Self::NoAccess { why },
             None => Self::NoFile { path: path.into() },
         }
@@ -157,7 +158,7 @@ impl StoreError {
             Self::Corrupt(fault) if fault.cause.sqlite_error_code() == Some(ErrorCode::NotADatabase) => {
                 Self::NotADatabase { path: path.into() }
             }
-            Self::Denied(_) | Self::ReadOnly(_) => match crate::sqlite::permissions::diagnose_permissions(path) {
+            Self::Denied(_) | Self::ReadOnly(_) => match permissions::diagnose_permissions(path) {
                 // If the file is missing, this explains why it cannot be created.
                 Some(why) => Self::NoAccess { why },
                 None if matches!(std::fs::metadata(path), Err(e) if e.kind() == std::io::ErrorKind::NotFound) => {

@@ -134,6 +134,8 @@ fn explain_denial(path: &Path, required: Access, action: &str, reference: Option
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::maintenance;
+    use crate::maintenance::backup;
 
     #[test]
     fn new_databases_and_backups_inherit_permissions() {
@@ -145,12 +147,12 @@ mod tests {
             std::fs::create_dir(&parent).unwrap();
             set(&parent, dir_mode);
             let path = parent.join("a.db");
-            crate::schema::init(&path, "test", false).unwrap();
+            maintenance::init(&path, "test", false).unwrap();
             assert_eq!(mode(&path), expected, "directory mode {dir_mode:o}");
             for file_mode in [0o600, 0o640, 0o664] {
                 set(&path, file_mode);
                 let copy = parent.join(format!("{file_mode:o}.db"));
-                crate::maintenance::backup::backup(&path, &copy).unwrap();
+                backup::backup(&path, &copy).unwrap();
                 assert_eq!(mode(&copy), file_mode);
             }
         }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use outboxd_core::limits;
+use outboxd_core::maintenance;
 use outboxd_core::schema::{self, ddl};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
@@ -14,7 +15,7 @@ mod times;
 fn fresh() -> (tempfile::TempDir, Connection) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    schema::init(&path, "test", false).unwrap();
+    maintenance::init(&path, "test", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     (dir, conn)
 }

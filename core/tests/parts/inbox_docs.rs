@@ -4,9 +4,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outboxd_core::inbox::identity::{EventBody, InboundMessage, identify};
+use outboxd_core::inbox::identity::{EventBody, identify};
 use outboxd_core::inbox::sql;
-use outboxd_core::schema;
+use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_core::maintenance;
 use rusqlite::Connection;
 
 fn blocks(language: &str) -> Vec<String> {
@@ -41,7 +42,7 @@ fn the_messages_of_foreign_producers_are_understood() {
 fn the_handler_and_the_statements_for_the_application_work() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("a.db");
-    schema::init(&path, "hub", false).unwrap();
+    maintenance::init(&path, "hub", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     conn.execute_batch("CREATE TABLE order_totals (order_id TEXT PRIMARY KEY, total REAL)").unwrap();
     let statements = blocks("sql");
@@ -83,7 +84,7 @@ impl Drop for Worker {
 fn the_worker_of_the_page_learns_of_an_event_within_milliseconds_and_a_crash_costs_none() {
     let folder = tempfile::tempdir().unwrap();
     let (path, program) = (folder.path().join("a.db"), folder.path().join("worker.py"));
-    schema::init(&path, "hub", false).unwrap();
+    maintenance::init(&path, "hub", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     conn.busy_timeout(Duration::from_secs(30)).unwrap();
     let code = blocks("python").into_iter().find(|code| code.starts_with("# worker.py")).unwrap();

@@ -2,10 +2,10 @@
 
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::leader::store;
+use outboxd_core::maintenance;
+use outboxd_core::outbox::lease::RowUpdate;
 use outboxd_core::outbox::lease::{self, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_core::outbox::{reconcile, rows};
-use outboxd_core::publisher::next_action::RowUpdate;
-use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::Result;
 use rusqlite::{Connection, Transaction, TransactionBehavior};
@@ -21,7 +21,7 @@ impl Db {
     fn with_rows(rows: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let conn = connection::open(&path, Access::Write, &connection::ConnectionSettings::default()).unwrap().conn;
         for i in 1..=rows {
             insert(&conn, &format!("e{i}"), &format!("a{}", i % 3), i as i64);

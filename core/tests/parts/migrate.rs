@@ -4,7 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use outboxd_core::maintenance;
+use outboxd_core::maintenance::dropped_tables;
 use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
+use outboxd_core::maintenance::uninstall;
 use outboxd_core::schema::{self, SchemaLayout};
 use outboxd_core::sqlite::error::StoreError;
 use proptest::prelude::*;
@@ -531,7 +534,7 @@ fn another_table_of_that_name_and_a_newer_file_are_told_apart() {
     conn.execute_batch("DROP TABLE outbox_events").unwrap();
     assert!(matches!(migrate::migrate(&path, &MigrateOptions::default()), Err(StoreError::NoTables { .. })));
     drop(conn);
-    schema::init(&path, "s", false).unwrap();
+    maintenance::init(&path, "s", false).unwrap();
     Connection::open(&path)
         .unwrap()
         .execute_batch("UPDATE outboxd_meta SET value = 99 WHERE key = 'schema_version'")
@@ -545,7 +548,7 @@ fn another_table_of_that_name_and_a_newer_file_are_told_apart() {
 fn debezium_applications_write_through_the_view() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    schema::init(&path, "s", false).unwrap();
+    maintenance::init(&path, "s", false).unwrap();
     let options = MigrateOptions { debezium: true, ..MigrateOptions::default() };
     assert_eq!(migrate::migrate(&path, &options).unwrap().changes.len(), 1);
     assert_eq!(migrate::migrate(&path, &options).unwrap().changes.len(), 0, "again is fine");
@@ -567,7 +570,7 @@ fn debezium_applications_write_through_the_view() {
     assert_eq!(rows(), ["4a3"]);
 
     let other = dir.path().join("other.db");
-    schema::init(&other, "s", false).unwrap();
+    maintenance::init(&other, "s", false).unwrap();
     Connection::open(&other).unwrap().execute_batch("CREATE TABLE outbox (id)").unwrap();
     let error = migrate::migrate(&other, &options).unwrap_err();
     assert!(error.to_string().contains("a table named outbox already"), "{error}");
@@ -658,7 +661,7 @@ fn outdated_definitions_are_updated_in_place_beside_an_open_connection() {
         PRAGMA writable_schema = RESET";
     const SCHEMA: &str = "SELECT rootpage || ' ' || coalesce(sql, name) FROM sqlite_master ORDER BY name";
     const META_TYPE: &str = "SELECT type FROM pragma_table_info('outboxd_meta') WHERE name = 'value'";
-    let init = |path: &Path| schema::init(path, "", false).unwrap().restored;
+    let init = |path: &Path| maintenance::init(path, "", false).unwrap().restored;
     let migrate = |path: &Path| migrate::migrate(path, &MigrateOptions::default()).unwrap().changes;
     for update in [init, migrate] {
         let old = old("ALTER TABLE outbox_events ADD COLUMN tenant TEXT DEFAULT 'main'");
@@ -693,7 +696,7 @@ fn every_dropped_view_trigger_and_index_is_reported_and_restored() {
             schema::differences(&new.conn).unwrap()[0],
             format!("the {} {} is missing", object.kind, object.name)
         );
-        schema::init(&new.path, "", false).unwrap();
+        maintenance::init(&new.path, "", false).unwrap();
         assert_eq!(list(&new.conn, SCHEMA), complete, "{}", object.name);
     }
 }
@@ -709,7 +712,11 @@ fn a_repair_leaves_other_objects_and_other_schema_versions_alone() {
     ] {
         let (mut new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
         new.conn.execute_batch(change).unwrap();
-        assert_eq!(schema::repair::run(&new.conn.transaction().unwrap(), "test").unwrap(), [""; 0], "{change}");
+        assert_eq!(
+            dropped_tables::restore_objects(&new.conn.transaction().unwrap(), "test").unwrap(),
+            [""; 0],
+            "{change}"
+        );
     }
 }
 
@@ -721,7 +728,7 @@ fn a_connection_that_saw_a_view_without_triggers_notices_the_repair() {
     ] {
         let (new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
         new.conn.execute_batch(&format!("DROP VIEW {}; {}", view.name, view.sql)).unwrap();
-        schema::init(&new.path, "", false).unwrap();
+        maintenance::init(&new.path, "", false).unwrap();
         new.conn.execute_batch(&format!("INSERT INTO {} {insert}", view.name)).unwrap();
         assert_eq!(number(&new.conn, &format!("SELECT count(*) FROM {}", view.name)), 1);
         new.conn
@@ -737,14 +744,14 @@ fn views_of_an_earlier_release_are_replaced() {
         PRAGMA writable_schema = RESET;
         DELETE FROM outboxd_meta WHERE key = 'debezium_view'";
     const SCHEMA: &str = "SELECT coalesce(sql, name) FROM sqlite_master ORDER BY name";
-    let init = |path: &Path| drop(schema::init(path, "", false).unwrap());
+    let init = |path: &Path| drop(maintenance::init(path, "", false).unwrap());
     let migrate = |path: &Path| drop(migrate::migrate(path, &MigrateOptions::default()).unwrap());
     for update in [init, migrate] {
         let (new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
         let current = list(&new.conn, SCHEMA);
         new.conn.execute_batch(OUTDATE).unwrap();
         assert_eq!(schema::differences(&new.conn).unwrap().len(), 2);
-        let removes = outboxd_core::maintenance::cleanup::uninstall(&new.path, false, false).unwrap().removes;
+        let removes = uninstall::uninstall(&new.path, false, false).unwrap().removes;
         assert!(removes.contains(&("view".into(), "outbox".into())), "{removes:?}");
         update(&new.path);
         assert_eq!(list(&new.conn, SCHEMA), current);

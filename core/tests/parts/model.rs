@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outboxd_core::event::{Millis, Seq};
+use outboxd_core::maintenance;
+use outboxd_core::outbox::lease::RowUpdate;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_core::outbox::operations;
-use outboxd_core::publisher::next_action::RowUpdate;
-use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::Result;
 use proptest::prelude::*;
@@ -71,7 +71,7 @@ impl World {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let mut world = Self {
             path,
             conn: None,

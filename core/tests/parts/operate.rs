@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outboxd_core::event::time;
-use outboxd_core::leader::store;
+use outboxd_core::maintenance;
+use outboxd_core::maintenance::backup;
 use outboxd_core::maintenance::browse;
 use outboxd_core::maintenance::check::{self, Level};
-use outboxd_core::maintenance::cleanup;
 use outboxd_core::maintenance::migrate;
 use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_core::maintenance::statistics::{self, EventFilter};
+use outboxd_core::maintenance::uninstall;
 use outboxd_core::outbox::{lease, operations, pause};
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
@@ -30,7 +31,7 @@ struct File {
 fn fresh() -> File {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    schema::init(&path, "test", false).unwrap();
+    maintenance::init(&path, "test", false).unwrap();
     let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
     File { dir, path, conn }
 }
@@ -429,7 +430,7 @@ fn a_discard_keeps_the_payload_and_spares_what_may_be_stored() {
     let why = |changed: &operations::OperationResult| -> Vec<(String, bool)> {
         changed.left.iter().map(|(id, why)| (id.clone(), why.contains("the relay is publishing it"))).collect()
     };
-    let relay = store::LeaderLock::try_acquire(&file.path).unwrap();
+    let relay = outboxd_core::sqlite::lock_file::LeaderLock::try_acquire(&file.path).unwrap();
     let left = operations::would_discard(&file.conn, &all, true).unwrap();
     let named = |ids: &[(&str, bool)]| ids.iter().map(|(id, in_hand)| ((*id).to_owned(), *in_hand)).collect::<Vec<_>>();
     let in_hand = named(&[("e2", true), ("e3", true), ("e9", false)]);
@@ -521,7 +522,7 @@ fn retention_takes_only_what_is_old_and_proven() {
     ));
     let before: Vec<(RetentionClass, i64)> = RetentionClass::ALL.into_iter().map(|c| (c, NOW - 5_000)).collect();
     let pauses = Cell::new(0);
-    let removed = cleanup::prune(&file.path, &before, "ann", |_| pauses.set(pauses.get() + 1)).unwrap();
+    let removed = retention::prune(&file.path, &before, "ann", |_| pauses.set(pauses.get() + 1)).unwrap();
     assert_eq!(removed, [("outbox_events", 1), ("processed_events", 1), ("inbox_events", 1), ("outboxd_audit", 1)]);
     // one a table; `kept` is looked at in a second transaction where the first one took long
     assert!((4..=5).contains(&pauses.get()), "{pauses:?}");
@@ -531,7 +532,7 @@ fn retention_takes_only_what_is_old_and_proven() {
     );
     assert_eq!(file.text("SELECT group_concat(event_id) FROM processed_events"), "p2,p3");
     assert_eq!(
-        cleanup::prune(&file.path, &before, "ann", |_| ()).unwrap().iter().map(|(_, n)| n).sum::<u64>(),
+        retention::prune(&file.path, &before, "ann", |_| ()).unwrap().iter().map(|(_, n)| n).sum::<u64>(),
         0,
         "nothing more the second time"
     );
@@ -565,7 +566,7 @@ fn a_young_dedupe_record_stays_whatever_the_application_has_in_a_column_named_ro
         old = time::format_stored(NOW - 10_000),
         young = time::format_stored(NOW)
     ));
-    let removed = cleanup::prune(&file.path, &[(RetentionClass::Processed, NOW - 5_000)], "ann", |_| ()).unwrap();
+    let removed = retention::prune(&file.path, &[(RetentionClass::Processed, NOW - 5_000)], "ann", |_| ()).unwrap();
     assert_eq!(removed, [("processed_events", 1)]);
     assert_eq!(file.text("SELECT event_id FROM processed_events"), "young");
 }
@@ -581,7 +582,7 @@ fn a_reference_that_only_the_commit_checks_keeps_its_event_and_no_other() {
         "CREATE TABLE mails (event TEXT REFERENCES outbox_events (event_id) DEFERRABLE INITIALLY DEFERRED);
          INSERT INTO mails VALUES ('kept')",
     );
-    let removed = cleanup::prune(&file.path, &[(RetentionClass::Published, NOW)], "ann", |_| ()).unwrap();
+    let removed = retention::prune(&file.path, &[(RetentionClass::Published, NOW)], "ann", |_| ()).unwrap();
     assert_eq!(removed, [("outbox_events", 2)]);
     assert_eq!(file.text("SELECT group_concat(event_id) FROM outbox_events"), "kept");
 }
@@ -653,19 +654,14 @@ fn a_backup_is_whole_beside_a_writer_and_never_overwrites() {
     // a writer in the middle of its transaction
     let other = Connection::open(&file.path).unwrap();
     other.execute_batch("BEGIN IMMEDIATE; INSERT INTO outboxd_meta VALUES ('x', 'not committed')").unwrap();
-    let made = outboxd_core::maintenance::backup::backup(&file.path, &copy).unwrap();
+    let made = backup::backup(&file.path, &copy).unwrap();
     assert_eq!((made.events, made.bytes > 0), (1, true));
     let opened = Connection::open(&copy).unwrap();
     schema::require_current(&opened, &copy).unwrap();
     assert_eq!(schema::meta_get(&opened, "x").unwrap(), None);
-    assert!(
-        outboxd_core::maintenance::backup::backup(&file.path, &copy)
-            .unwrap_err()
-            .to_string()
-            .contains("exists already")
-    );
+    assert!(backup::backup(&file.path, &copy).unwrap_err().to_string().contains("exists already"));
     let nowhere = file.dir.path().join("no/such/folder/x.db");
-    assert!(outboxd_core::maintenance::backup::backup(&file.path, &nowhere).is_err());
+    assert!(backup::backup(&file.path, &nowhere).is_err());
     let left: Vec<String> = std::fs::read_dir(file.dir.path())
         .unwrap()
         .map(|e| e.unwrap().file_name().into_string().unwrap())
@@ -681,14 +677,14 @@ fn an_uninstall_lists_first_and_then_removes_what_was_made() {
     schema::create_assets(&file.conn).unwrap();
     file.run(schema::ddl::ASSET_VERSIONS.sql);
     file.event("e1", "a", 1, 10);
-    let plan = cleanup::uninstall(&file.path, false, false).unwrap();
+    let plan = uninstall::uninstall(&file.path, false, false).unwrap();
     assert!(!plan.done && plan.unpublished == 1 && plan.removes.iter().any(|(_, n)| n == "assets"), "{plan:?}");
-    let error = cleanup::uninstall(&file.path, true, false).unwrap_err();
+    let error = uninstall::uninstall(&file.path, true, false).unwrap_err();
     assert!(matches!(&error, StoreError::Refused(why) if why.contains("1 events are not published")), "{error}");
     file.run("CREATE TRIGGER made AFTER INSERT ON business BEGIN DELETE FROM outbox_events WHERE 0; END");
-    assert!(cleanup::uninstall(&file.path, true, true).unwrap_err().to_string().contains("made of business"));
+    assert!(uninstall::uninstall(&file.path, true, true).unwrap_err().to_string().contains("made of business"));
     file.run("DROP TRIGGER made");
-    assert!(cleanup::uninstall(&file.path, true, true).unwrap().done);
+    assert!(uninstall::uninstall(&file.path, true, true).unwrap().done);
     assert_eq!(file.text("SELECT group_concat(name) FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'"), "business");
     assert_eq!(schema::inspect(&file.conn).unwrap(), schema::SchemaLayout::Empty);
 }
@@ -696,7 +692,7 @@ fn an_uninstall_lists_first_and_then_removes_what_was_made() {
 #[test]
 fn an_uninstall_tells_our_view_outbox_from_one_of_the_application_and_stops_at_what_uses_it() {
     let file = fresh();
-    let refusal = || cleanup::uninstall(&file.path, true, true).unwrap_err().to_string();
+    let refusal = || uninstall::uninstall(&file.path, true, true).unwrap_err().to_string();
     file.run("CREATE VIEW outbox AS SELECT event_id FROM outbox_events");
     assert!(refusal().contains("the view outbox reads the outbox"), "{}", refusal());
     file.run("DROP VIEW outbox");
@@ -709,7 +705,7 @@ fn an_uninstall_tells_our_view_outbox_from_one_of_the_application_and_stops_at_w
     // somebody has tried the example and dropped its table
     schema::create_assets(&file.conn).unwrap();
     file.run("DROP TABLE assets");
-    assert!(cleanup::uninstall(&file.path, true, true).unwrap().done);
+    assert!(uninstall::uninstall(&file.path, true, true).unwrap().done);
     assert_eq!(file.text("SELECT group_concat(name) FROM sqlite_master WHERE name NOT LIKE 'sqlite_%'"), "business");
 }
 
@@ -727,7 +723,7 @@ fn an_uninstall_after_a_takeover_leaves_the_classic_outbox_working() {
     conn.execute(insert, ["e1"]).unwrap();
     drop(conn);
     migrate::migrate(&path, &migrate::MigrateOptions { debezium: true, ..Default::default() }).unwrap();
-    assert!(cleanup::uninstall(&path, true, true).unwrap().done);
+    assert!(uninstall::uninstall(&path, true, true).unwrap().done);
     let conn = Connection::open(&path).unwrap();
     conn.execute(insert, ["e2"]).unwrap();
     let rest: Vec<String> = conn

@@ -9,18 +9,19 @@ use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::jetstream::subject::SubjectTemplate;
+use outboxd_core::jetstream::types::RequestId;
 use outboxd_core::jetstream::types::{
     ConnectionState, LookupResponse, LookupResult, PublishCompletion, PublishRequest, StreamCapabilities,
 };
+use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_core::maintenance;
 use outboxd_core::outbox::generation::OutboxGeneration;
 use outboxd_core::outbox::lease::{self, Epoch};
 use outboxd_core::outbox::rows;
 use outboxd_core::publisher::jobs::NextWrite;
-use outboxd_core::publisher::next_action::{DuplicateStatus, ErrorClass, PublishResult, RetryPolicy};
-use outboxd_core::publisher::queues::RequestId;
+use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{MaxRate, Partitioning, RelaySettings};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
-use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use rusqlite::{Connection, Transaction, TransactionBehavior};
@@ -120,7 +121,7 @@ impl Harness {
     fn with_settings(settings: Arc<RelaySettings>, events: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let mut conn = connection::open(&path, Access::Write, &connection::ConnectionSettings::default()).unwrap().conn;
         let epoch: Epoch = write(&mut conn, None, |tx| lease::take_over(tx, false)).unwrap();
         for event in 1..=events {

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use outboxd_core::event::Seq;
 use outboxd_core::event::time;
+use outboxd_core::maintenance;
 use outboxd_core::maintenance::browse;
+use outboxd_core::outbox::lease::RowUpdate;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_core::outbox::rows::{self, RowLookup};
-use outboxd_core::publisher::next_action::RowUpdate;
-use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 
@@ -29,7 +29,7 @@ impl File {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path: PathBuf = dir.path().join("app.db");
-        schema::init(&path, "test", false).unwrap();
+        maintenance::init(&path, "test", false).unwrap();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         let file = Self { _dir: dir, conn };
         for n in 1..=4 {

@@ -13,14 +13,14 @@ use outboxd_core::jetstream::ack_validation::AckValidator;
 use outboxd_core::jetstream::error_codes;
 use outboxd_core::jetstream::message::WireMessage;
 use outboxd_core::jetstream::search::StreamSearch;
+use outboxd_core::jetstream::types::RequestId;
 use outboxd_core::jetstream::types::{
     ConnectionState, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest, StreamCapabilities,
 };
+use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_core::limits;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::reconcile::Reconciliation;
-use outboxd_core::publisher::next_action::{DuplicateStatus, ErrorClass, PublishResult};
-use outboxd_core::publisher::queues::RequestId;
 use outboxd_core::publisher::state_machine::PublisherInput;
 
 use super::daemon::Daemon;

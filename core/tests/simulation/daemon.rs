@@ -11,13 +11,14 @@ use outboxd_core::event::Millis;
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
+use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store::{self, LeadershipClaim};
 use outboxd_core::outbox::generation::OutboxGeneration;
 use outboxd_core::outbox::lease::{Epoch, Fenced};
 use outboxd_core::outbox::{pause, rows};
 use outboxd_core::publisher::jobs::{
-    LeaderJob, LeaseJob, ReadAndLeaseJob, ReadAndLeaseOutput, ReadJob, ReadUnderOpenLeaseJob, RecordResultsJob,
-    ReleaseJob, RenewJob,
+    LeaseJob, ReadAndLeaseJob, ReadAndLeaseOutput, ReadJob, ReadUnderOpenLeaseJob, RecordResultsJob, ReleaseJob,
+    RenewJob,
 };
 use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use outboxd_core::event::Seq;
 use outboxd_core::jetstream::message::WireMessage;
+use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_core::jetstream::types::{LookupRequest, LookupResult};
+use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store::LeadershipClaim;
 use outboxd_core::outbox::generation::OutboxGeneration;
 use outboxd_core::outbox::lease::{Fenced, RecordRequest};
-use outboxd_core::publisher::jobs::LeaderJob;
-use outboxd_core::publisher::next_action::{DuplicateStatus, PublishResult};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_core::sqlite::error::Result;
 use rusqlite::Transaction;

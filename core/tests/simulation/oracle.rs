@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use bytes::Bytes;
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::jetstream::message::contains_payload;
+use outboxd_core::outbox::lease::LeaseToken;
 use outboxd_core::outbox::lease::{self, Epoch, LeaseGrant, RecordRequest};
 use outboxd_core::outbox::pause;
-use outboxd_core::publisher::queues::LeaseToken;
 use rusqlite::{Connection, OptionalExtension};
 
 use super::stream_model::StreamModel;

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use outboxd_core::event::Millis;
+use outboxd_core::outbox::lease;
 use outboxd_core::publisher::settings::MaxRate;
 
 use super::faults::Fault;
@@ -258,7 +259,7 @@ pub(crate) struct StepList<'a>(pub &'a BTreeSet<usize>);
 impl fmt::Display for StepList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let numbers: Vec<i64> = self.0.iter().map(|step| *step as i64).collect();
-        f.write_str(&outboxd_core::outbox::lease::format_ranges(&numbers))
+        f.write_str(&lease::format_ranges(&numbers))
     }
 }
 

@@ -11,10 +11,10 @@ use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::jetstream::message::WireMessage;
 use outboxd_core::jetstream::types::LookupRequest;
+use outboxd_core::jetstream::types::RequestId;
 use outboxd_core::leader::election::LeaderInput;
+use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::outbox::{insert, operations, pause};
-use outboxd_core::publisher::jobs::LeaderJob;
-use outboxd_core::publisher::queues::RequestId;
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_core::sqlite::error::{Step, StoreError};
 
@@ -122,7 +122,7 @@ pub(crate) enum SimEvent {
         connection: u64,
         id: u64,
         seq: u64,
-        duplicate: outboxd_core::publisher::next_action::DuplicateStatus,
+        duplicate: outboxd_core::jetstream::types::DuplicateStatus,
     },
     Search {
         daemon: usize,

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::identity::InboundMessage;
 use outboxd_core::jetstream::head::MessageHead;
+use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::jetstream::message::WireMessage;
 use outboxd_core::jetstream::stored_event::{StoredEvent, StoredEventPage};
 use outboxd_core::jetstream::subject::matches;

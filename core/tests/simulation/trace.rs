@@ -2,9 +2,9 @@
 
 use outboxd_core::event::Seq;
 use outboxd_core::jetstream::types::{LookupRequest, PublishCompletion, PublishRequest};
+use outboxd_core::outbox::lease::RowUpdate;
 use outboxd_core::outbox::lease::{Fenced, LeaseGrant, RecordRequest, format_ranges};
 use outboxd_core::outbox::rows::{PendingRow, RowLookup};
-use outboxd_core::publisher::next_action::RowUpdate;
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_core::sqlite::error::Result;
 

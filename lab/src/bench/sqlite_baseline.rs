@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use crate::{LabError, ensure};
 use outboxd_core::event::Seq;
+use outboxd_core::outbox::lease::RowUpdate;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_core::outbox::rows::{self, ReadScope};
-use outboxd_core::publisher::next_action::RowUpdate;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
 use outboxd_core::sqlite::error::{Result, Step};
 use outboxd_core::sqlite::wal;
@@ -104,13 +104,13 @@ mod tests {
     use crate::application::{self, Application, EventGenerator, ExpectedEvents};
     use crate::bench::{AGGREGATES, PAYLOAD_BYTES};
     use crate::workdir::Workdir;
-    use outboxd_core::schema;
+    use outboxd_core::maintenance;
 
     #[test]
     fn every_row_is_leased_and_recorded_once() {
         let dir = Workdir::new("limit").expect("a temporary directory");
         let database = dir.path().join("app.db");
-        schema::init(&database, "plant-a", false).expect("tables");
+        maintenance::init(&database, "plant-a", false).expect("tables");
         let id_log = dir.path().join("record");
         let mut application =
             Application::open(&database, &id_log, &ExpectedEvents::default()).expect("an application");

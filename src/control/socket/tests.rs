@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use serde_json::json;
 
 use super::*;
+use crate::control::client;
 use crate::control::client::{RequestOutcome, send_request};
 use crate::control::protocol::{Request, VERSION};
 
@@ -134,7 +135,7 @@ async fn malformed_requests_get_an_error_and_are_disconnected() {
     let talk = |bytes: Vec<u8>| {
         let path = server.path.clone();
         tokio::task::spawn_blocking(move || {
-            let mut stream = crate::control::client::connect(&path, Duration::from_secs(5)).unwrap();
+            let mut stream = client::connect(&path, Duration::from_secs(5)).unwrap();
             stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
             let _ = io::Write::write_all(&mut stream, &bytes);
             let mut received = String::new();
@@ -158,7 +159,7 @@ async fn malformed_requests_get_an_error_and_are_disconnected() {
 #[tokio::test]
 async fn connection_limit_rejects_further_connections_without_blocking() {
     let server = start_server();
-    let connect = || crate::control::client::connect(&server.path, Duration::from_secs(5)).unwrap();
+    let connect = || client::connect(&server.path, Duration::from_secs(5)).unwrap();
     let greeting = async |stream: std::os::unix::net::UnixStream| {
         stream.set_nonblocking(true).unwrap();
         let mut line = String::new();

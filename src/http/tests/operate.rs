@@ -4,6 +4,7 @@ use axum::http::Method;
 
 use super::*;
 use crate::http::tests::write::TestResponse;
+use outboxd_core::event::time;
 
 const RETRY: &str = "{\"verb\":\"events_retry\",\"ids\":[\"evt-1\"]}";
 const JSON: &str = "Content-Type: application/json\r\n";
@@ -100,7 +101,7 @@ async fn event_list_filters_by_time_paginates_and_explains_waits() {
                 ('evt-3', 'asset', 'b', 1, 'asset.moved', 1, '{}', '2026-12-01 13:00:00.000')",
         )
         .unwrap();
-    let noon = outboxd_core::event::time::parse("2026-12-01 12:00").unwrap();
+    let noon = time::parse("2026-12-01 12:00").unwrap();
     let get = async |query: &str| server.send(Method::GET, &format!("/v1/events?{query}"), "", "").await.json();
     let list = async |query: String| {
         let found = get(&query).await;

@@ -28,8 +28,8 @@ use crate::nats::permissions::PermissionError;
 use crate::nats::reconnect::SessionEnd;
 use crate::ports::Delivery;
 use outboxd_core::inbox::deliveries;
-use outboxd_core::inbox::identity::{InboundHeaders, InboundMessage};
 use outboxd_core::inbox::types::AckAction;
+use outboxd_core::jetstream::inbound::{InboundHeaders, InboundMessage};
 use requests::PullRequests;
 
 /// Interval at which the consumer's state is read while no messages arrive.

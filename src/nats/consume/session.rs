@@ -23,8 +23,8 @@ use crate::nats::read::{ReadContext, StreamReader};
 use crate::nats::reconnect::{SessionEnd, failed};
 use crate::ports::{Delivery, DeliveryReceipt, STANDING_BY};
 use outboxd_core::inbox::deliveries::DeliveryTracker;
-use outboxd_core::inbox::identity::InboundMessage;
 use outboxd_core::inbox::types::{InboxPosition, MessageMarker};
+use outboxd_core::jetstream::inbound::InboundMessage;
 
 /// How long to wait for the results of open batches after the connection was lost.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);

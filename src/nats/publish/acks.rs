@@ -12,7 +12,7 @@ use crate::nats::publish::session::{PublishSession, TaskResult};
 use crate::nats::read::lookup;
 use outboxd_core::jetstream::ack::{AckStatus, AckVerification, MessageComparison, PubAck};
 use outboxd_core::jetstream::error_codes::{self, ApiError};
-use outboxd_core::publisher::next_action::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 
 /// An ack that cannot be validated until the stream's last sequence is known.
 pub(super) struct UnconfirmedAck {

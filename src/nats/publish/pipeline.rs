@@ -30,7 +30,7 @@ use outboxd_core::jetstream::head::{MessageHead, all_bytes};
 use outboxd_core::jetstream::in_flight::InFlightMap;
 use outboxd_core::jetstream::protocol_limits::{ProtocolLimits, SizeLimit, WireSize};
 use outboxd_core::jetstream::types::Messages;
-use outboxd_core::publisher::next_action::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 
 /// The limit on atomic batches in flight. The server allows 50 per stream, which other daemons may share.
 const MAX_ATOMIC_BATCHES: usize = 24;

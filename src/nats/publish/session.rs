@@ -42,7 +42,7 @@ use crate::ports::{LookupError, LookupRequest, LookupResponse};
 use outboxd_core::jetstream::ack::MessageComparison;
 use outboxd_core::jetstream::ack_validation::AckValidator;
 use outboxd_core::jetstream::protocol_limits::{ProtocolLimits, SizeLimit};
-use outboxd_core::publisher::next_action::DuplicateStatus;
+use outboxd_core::jetstream::types::DuplicateStatus;
 
 /// A command from a publisher or the daemon.
 pub(in crate::nats) enum SessionCommand {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::page::{PageRead, StreamEntry, stored_headers};
 use crate::limits;
 use crate::nats::api::{Api, RequestError, unix_nanos};
-use outboxd_core::inbox::identity::InboundMessage;
+use outboxd_core::jetstream::inbound::InboundMessage;
 
 const DIRECT_GET: &str = "DIRECT.GET";
 

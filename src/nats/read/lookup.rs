@@ -11,9 +11,9 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use crate::nats::api::RequestError;
 use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
 use crate::ports::{LookupError, LookupRequest, LookupResponse, LookupResult};
-use outboxd_core::inbox::identity::InboundMessage;
 use outboxd_core::jetstream::ack::MessageComparison;
 use outboxd_core::jetstream::head::MessageHead;
+use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
 
 /// Time limit of one lookup, because a publisher waits for it. The next lookup continues where this one stopped.

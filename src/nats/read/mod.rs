@@ -36,7 +36,7 @@ use crate::nats::read::lookup::LookupState;
 use connection::{ReadConnection, SharedConnection, while_open};
 use consumer::{Content, TemporaryConsumer};
 use history::ReadHistory;
-use outboxd_core::inbox::identity::InboundMessage;
+use outboxd_core::jetstream::inbound::InboundMessage;
 use page::{ALL_SUBJECTS, PageRead};
 pub(super) use page::{StreamEntry, msg_id};
 use route::ReadRoute;

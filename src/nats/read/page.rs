@@ -2,7 +2,7 @@
 
 use async_nats::HeaderMap;
 
-use outboxd_core::inbox::identity::{InboundHeaders, InboundMessage};
+use outboxd_core::jetstream::inbound::{InboundHeaders, InboundMessage};
 
 /// The filter that matches every subject.
 pub(super) const ALL_SUBJECTS: &str = ">";

@@ -16,7 +16,7 @@ use crate::nats::stream_setup;
 use crate::ports::{LookupRequest, LookupResult};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
-use outboxd_core::inbox::identity::InboundMessage;
+use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::jetstream::message;
 
 /// Gaps of up to this many sequences between two events are read through rather than skipped with another request.

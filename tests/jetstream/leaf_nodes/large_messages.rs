@@ -6,7 +6,7 @@ use super::domain;
 use crate::{TIMEOUT, TestBroker, TestServer, lookup_request, message, stored};
 use outboxd::nats::PublishSettings;
 use outboxd::ports::{LookupResult, Message};
-use outboxd_core::publisher::next_action::{DuplicateStatus, PublishResult};
+use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 

@@ -16,14 +16,14 @@ use serde::{Deserialize, Serialize};
 use super::rows::{self, Members};
 use super::{borrowed, current_plan};
 use crate::capture::backfill::missed;
+use crate::capture::reconcile::Observer;
 use crate::capture::{Image, recorded};
 use crate::event::Seq;
-use crate::leader::store;
-use crate::maintenance::Observer;
 use crate::outbox::generation;
 use crate::schema;
 use crate::sqlite::connection::{parent_dir, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
+use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 
 pub(super) const STEP: &str = "use the baseline of the captured tables";
@@ -62,7 +62,7 @@ pub(crate) fn path(database: &Path) -> PathBuf {
 pub(crate) fn save(conn: &Connection, database: &Path, observer: &dyn Observer) -> Result<()> {
     let path = path(database);
     // Like a lock file, it is accessible to the users who may write the database.
-    store::open_lock_file(&path, database, true).map_err(|error| unusable(&path, &error))?;
+    lock_file::open_lock_file(&path, database, true).map_err(|error| unusable(&path, &error))?;
     let saved = open(&path).and_then(|baseline| write(conn, &baseline, observer));
     if saved.is_err() {
         let _ = delete(&path);
@@ -136,7 +136,7 @@ impl BaselineClaim {
     /// [`StoreError::Maintenance`] if another process has the claim.
     pub(crate) fn acquire(database: &Path) -> Result<Option<Self>> {
         let path = path(database);
-        let file = match store::open_lock_file(&path, database, false) {
+        let file = match lock_file::open_lock_file(&path, database, false) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             // `open` fails too, and the tables are then recorded as having missed changes.

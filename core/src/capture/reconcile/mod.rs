@@ -22,7 +22,6 @@ use super::installed::InstalledTriggers;
 use super::triggers::{Image, TriggerPlan, column, literal};
 use super::{recorded, split_rejection, table};
 use crate::event::Seq;
-use crate::maintenance::Observer;
 use crate::outbox::generation;
 use crate::schema;
 use crate::sqlite::connection::{self, Synchronous};
@@ -275,4 +274,14 @@ impl Comparison<'_> {
         self.yielder.finish();
         Ok(())
     }
+}
+
+/// Receives the messages for the operator, and decides when to stop.
+pub trait Observer {
+    fn info(&self, message: &str);
+
+    fn warn(&self, message: &str);
+
+    /// Called regularly during long work. An error stops the work and leaves it unfinished.
+    fn check(&self) -> Result<()>;
 }

@@ -9,8 +9,8 @@ use rusqlite::{Connection, Row};
 use serde_json::value::RawValue;
 
 use crate::capture::Image;
+use crate::capture::reconcile::Observer;
 use crate::capture::triggers::{TriggerPlan, column};
-use crate::maintenance::Observer;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
 

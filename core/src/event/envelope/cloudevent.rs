@@ -14,7 +14,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{EnvelopeError, NewEvent, SubmittedEvent, json};
-use crate::jetstream::message::percent_decode;
+use crate::event::headers::percent_decode;
 use crate::limits;
 
 /// The aggregate type of an event without the `aggregatetype` extension. It is not derived from `type`, because the

@@ -9,8 +9,8 @@ use super::*;
 use crate::example::assets;
 use crate::inbox::types::{HandlerRetryPolicy, InboxPosition, MAX_RETRY_DELAY};
 use crate::inbox::{handlers, messages, position};
+use crate::maintenance;
 use crate::maintenance::statistics;
-use crate::schema;
 
 const NOW: Millis = 1_790_000_000_000;
 
@@ -48,7 +48,7 @@ impl Fixture {
     fn with(inbox: Inbox) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        schema::init(&path, "hub", false).unwrap();
+        maintenance::init(&path, "hub", false).unwrap();
         let mut conn = Connection::open(&path).unwrap();
         let tx = conn.transaction().unwrap();
         let position = InboxPosition {

@@ -5,7 +5,9 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::event::AggregateKey;
-use crate::inbox::identity::{InboundMessage, identify};
+use crate::event::headers::percent_decode;
+use crate::inbox::identity::identify;
+use crate::jetstream::inbound::InboundMessage;
 
 fn event() -> PendingEvent {
     PendingEvent {

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::jetstream::message::percent_decode;
+use crate::event::headers::percent_decode;
 
 const DEFAULT: &str = "events.{aggregate_type}.{aggregate_id}.{event}";
 

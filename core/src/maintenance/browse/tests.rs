@@ -1,8 +1,8 @@
 //! Tests the dashboard's queries against a database file.
 
 use super::*;
+use crate::maintenance;
 use crate::outbox::operations;
-use crate::schema;
 
 const NOW: Millis = 1_800_000_000_000;
 const LONG_LIMIT: Duration = Duration::from_secs(10);
@@ -11,7 +11,7 @@ const LONG_LIMIT: Duration = Duration::from_secs(10);
 fn outbox() -> (tempfile::TempDir, Connection) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a.db");
-    schema::init(&path, "test", false).unwrap();
+    maintenance::init(&path, "test", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     for (id, aggregate, version) in [("a1", "a", 1), ("a2", "a", 2), ("a3", "a", 3), ("b1", "b", 1)] {
         conn.execute(

@@ -29,11 +29,7 @@ use foldhash::HashMap;
 use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
 use crate::jetstream::in_flight::InFlightMap;
 use crate::limits;
-
-/// Identifies a publish request or lookup. Unique within a publisher.
-pub type RequestId = u64;
-/// Identifies a lease (`outboxd_leases.token`).
-pub type LeaseToken = i64;
+use crate::outbox::lease::LeaseToken;
 
 /// An event that is held in memory under a lease.
 #[derive(Clone, Debug)]

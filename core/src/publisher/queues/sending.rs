@@ -2,9 +2,10 @@
 //!
 //! The `send` module may then merge [`RequestKind::Batchable`] requests of several aggregates into one batch.
 
+use crate::jetstream::types::RequestId;
 use crate::publisher::queues::{
     AggregateKey, AggregateQueue, AggregateQueues, BlockState, InFlightRequest, LeasedEvent, LeasedEvents, LookupState,
-    Millis, QUARANTINE_CRASHES, RequestId, RequestKind, RequestOptions, Seq, pop_due,
+    Millis, QUARANTINE_CRASHES, RequestKind, RequestOptions, Seq, pop_due,
 };
 
 impl AggregateQueue {

@@ -2,7 +2,7 @@
 
 use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, Image};
 use outboxd_core::maintenance::browse;
-use outboxd_core::maintenance::{check, cleanup};
+use outboxd_core::maintenance::{check, uninstall};
 use outboxd_core::sqlite::error::StoreError;
 use serde_json::json;
 
@@ -226,10 +226,10 @@ fn an_uninstall_takes_the_triggers_along_and_stops_at_those_of_the_application()
     file.run("CREATE TABLE other (id INTEGER PRIMARY KEY);
         CREATE TRIGGER other_event AFTER INSERT ON other BEGIN INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
         VALUES ('other', NEW.id, 'other.made', '{}'); END;");
-    let error = cleanup::uninstall(&file.path, true, true).unwrap_err().to_string();
+    let error = uninstall::uninstall(&file.path, true, true).unwrap_err().to_string();
     assert!(error.contains("the trigger other_event uses outboxd_emit"), "{error}");
     file.run("DROP TRIGGER other_event");
-    assert!(cleanup::uninstall(&file.path, true, true).unwrap().done);
+    assert!(uninstall::uninstall(&file.path, true, true).unwrap().done);
     assert_eq!(texts(&file.conn, "SELECT name FROM sqlite_master WHERE name LIKE 'outbox%'"), [] as [&str; 0]);
     file.run("INSERT INTO t VALUES (1)");
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use outboxd_core::capture::{self, CaptureInfo, CaptureOptions};
-use outboxd_core::schema;
+use outboxd_core::maintenance;
 use outboxd_core::sqlite::error::StoreError;
 use rusqlite::{Connection, TransactionBehavior};
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ struct File {
 fn file(tables: &str) -> File {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    schema::init(&path, "test", false).unwrap();
+    maintenance::init(&path, "test", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     conn.execute_batch("PRAGMA synchronous = OFF").unwrap();
     conn.execute_batch(tables).unwrap();

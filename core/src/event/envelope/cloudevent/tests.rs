@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::event::envelope;
 use crate::event::envelope::{AcceptedFormats, EventDocument};
 
 const OWN_SOURCE: &str = "plant-a";
@@ -108,7 +109,7 @@ fn data_is_an_envelope_only_under_its_own_id() {
         })
     };
     let text = envelope("t1").to_string();
-    let expected = Ok(SubmittedEvent::Envelope(crate::event::envelope::parse_event(&text.clone().into()).unwrap()));
+    let expected = Ok(SubmittedEvent::Envelope(envelope::parse_event(&text.clone().into()).unwrap()));
     assert_eq!(parse_structured(json!({"data": envelope("t1")})), expected);
     assert_eq!(parse_binary(&[], text.as_bytes()), expected);
     assert_eq!(payload(parse_structured(json!({"data": envelope("other")})))["data"], envelope("other"));
@@ -152,9 +153,8 @@ fn an_invalid_event_is_rejected_with_the_attribute() {
 #[test]
 fn a_structured_event_is_recognized_without_its_media_type() {
     let event = r#"{"specversion":"1.0","id":"t1","source":"s","type":"t"}"#;
-    let read = |text: &str, accept| {
-        crate::event::envelope::parse_document(&Bytes::copy_from_slice(text.as_bytes()), accept, OWN_SOURCE)
-    };
+    let read =
+        |text: &str, accept| envelope::parse_document(&Bytes::copy_from_slice(text.as_bytes()), accept, OWN_SOURCE);
     assert!(matches!(read(event, AcceptedFormats::Any), Ok(EventDocument::One(SubmittedEvent::CloudEvent(_)))));
     let with_event_id = event.replacen('{', r#"{"event_id":"e","#, 1);
     assert_eq!(read(&with_event_id, AcceptedFormats::Any).unwrap_err().1.to_string(), "event_type is missing");

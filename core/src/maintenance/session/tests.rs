@@ -3,6 +3,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 use crate::capture::{CaptureOptions, Image};
+use crate::maintenance;
 use crate::sqlite::statements::CachedStatements;
 
 /// Keeps the messages, and runs a hook at each check.
@@ -46,7 +47,7 @@ impl Shop {
     fn with(options: CaptureOptions) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let database = dir.path().join("shop.db");
-        schema::init(&database, "shop", false).unwrap();
+        maintenance::init(&database, "shop", false).unwrap();
         let maintenance = Maintenance {
             database,
             settings: ConnectionSettings::default(),
@@ -339,7 +340,7 @@ fn a_database_that_was_reset_is_not_initialized() {
     std::fs::write(&shop.maintenance.database, "").unwrap();
     let error = shop.maintenance.finish(&Recorder::new(&|| Ok(()))).unwrap_err();
     assert!(matches!(error, StoreError::NoTables { .. }), "{error:?}");
-    schema::init(&shop.maintenance.database, "", false).unwrap();
+    maintenance::init(&shop.maintenance.database, "", false).unwrap();
     assert!(shop.finish().contains("orders cannot be compared"));
 }
 

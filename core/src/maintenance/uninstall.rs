@@ -1,21 +1,16 @@
-//! Removes outboxd from a database (`db uninstall`) and prunes expired rows (`db prune`).
+//! Removes outboxd's tables, triggers and files from a database (`db uninstall`).
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use rusqlite::{Connection, Transaction};
+use rusqlite::Connection;
 
-use crate::capture;
-use crate::event::Millis;
-use crate::leader::store;
 use crate::maintenance;
-use crate::maintenance::retention::{self, DeleteResult, RetentionClass};
 use crate::maintenance::upgrade;
-use crate::outbox::audit;
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl};
-use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
 
 /// What an uninstall removes and keeps.
@@ -47,7 +42,7 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     let tx = connection::begin(&mut conn, path)?;
     upgrade::outdated(&tx, path)?;
     let mut plan = plan_uninstall(&tx)?;
-    let files = [store::lock_path(path)].into_iter().chain(maintenance::files(path));
+    let files = [lock_file::lock_path(path)].into_iter().chain(maintenance::session::files(path));
     let files: Vec<_> = files.filter(|file| file.exists()).collect();
     plan.removes.extend(files.iter().map(|file| (FILE.into(), file.display().to_string())));
     if !execute {
@@ -80,7 +75,7 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
     let mut plan = UninstallPlan::default();
     let was_converted = schema::meta_get(conn, "origin")?.as_deref() == Some("migrate");
     let mut remove = |kind: &str, name: &str| plan.removes.push((kind.to_owned(), name.to_owned()));
-    for trigger in capture::trigger_names(conn)? {
+    for trigger in schema::trigger_names(conn)? {
         remove("trigger", &trigger);
     }
     if schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::is_debezium_view(&sql)) {
@@ -133,68 +128,4 @@ fn view_dependents(conn: &Connection, removes: &[(String, String)]) -> Result<Ve
         }
     }
     Ok(users)
-}
-
-/// Tests whether writes succeed, by writing about as much as a batch of leases without leaving any data.
-pub fn probe_write(tx: &Transaction<'_>) -> Result<()> {
-    const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value) VALUES ('trial', zeroblob(65536));
-        DELETE FROM outboxd_meta WHERE key = 'trial'";
-    tx.execute_batch(SQL).step("perform a test write")
-}
-
-/// Deletes all expired rows in chunks, for `db prune`. The daemon does the same through its writer.
-///
-/// After each transaction it calls `pause`, which must sleep for as long as the transaction took.
-///
-/// # Errors
-/// Returns [`StoreError::Busy`] if another process keeps the lock. Chunks that were already deleted stay deleted.
-pub fn prune(
-    path: &Path,
-    before: &[(RetentionClass, Millis)],
-    actor: &str,
-    pause: impl Fn(Duration),
-) -> Result<Vec<(&'static str, u64)>> {
-    const CHUNK: usize = 100;
-    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
-    upgrade::prepare_to_write(&mut conn, path)?;
-    // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.
-    connection::set_synchronous(&conn, Synchronous::Normal)?;
-    let mut removed = Vec::new();
-    for &(class, before) in before {
-        let (mut cursor, mut deleted) = (0, 0u64);
-        loop {
-            let found = retention::find_expired(&conn, class, before, cursor, CHUNK)?;
-            cursor = found.cursor;
-            let (mut ids, mut limit) = (&found.ids[..], usize::MAX);
-            while !ids.is_empty() {
-                let ready = retention::prefetch(&conn, class, ids)?;
-                let tx = connection::begin(&mut conn, path)?;
-                let started = Instant::now();
-                let tried = ready.min(limit);
-                let removed = retention::delete(&tx, class, &ids[..tried])?;
-                let removed = match tx.commit().step("delete expired rows") {
-                    Err(StoreError::Constraint(_)) => DeleteResult::commit_rejected(&mut limit, tried),
-                    committed => {
-                        limit = limit.saturating_mul(2);
-                        committed.map(|()| removed)?
-                    }
-                };
-                ids = &ids[removed.processed..];
-                deleted += removed.deleted as u64;
-                pause(started.elapsed());
-            }
-            if !found.more {
-                break;
-            }
-        }
-        removed.push((class.table(), deleted));
-    }
-    if removed.iter().any(|(_, deleted)| *deleted > 0) {
-        let text: Vec<String> = removed.iter().map(|(table, deleted)| format!("{deleted} of {table}")).collect();
-        connection::set_synchronous(&conn, Synchronous::Full)?;
-        let tx = connection::begin(&mut conn, path)?;
-        audit::write(&tx, actor, "db prune", &path.display().to_string(), &text.join(", "))?;
-        tx.commit().step("write the audit log")?;
-    }
-    Ok(removed)
 }

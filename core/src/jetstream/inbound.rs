@@ -1,0 +1,78 @@
+//! A message received from a stream, before anything is known about its contents.
+
+use bytes::Bytes;
+
+use crate::limits;
+
+/// The headers of an inbound message in their original order, stored in a single buffer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InboundHeaders {
+    text: String,
+    /// The end offsets in `text` of each header's name and value.
+    ends: Vec<(usize, usize)>,
+    /// Whether headers were dropped because of the size limit.
+    pub(crate) is_truncated: bool,
+}
+
+impl InboundHeaders {
+    /// Appends a header. One that would exceed [`limits::INBOX_HEADERS`] is dropped, and the inbox then rejects the
+    /// message.
+    pub fn push(&mut self, name: &str, value: &str) {
+        let name_end = self.text.len() + name.len();
+        let end = name_end + value.len();
+        if end > limits::INBOX_HEADERS {
+            self.is_truncated = true;
+            return;
+        }
+        self.text.push_str(name);
+        self.text.push_str(value);
+        self.ends.push((name_end, end));
+    }
+
+    /// Iterates over the names and values.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        let mut start = 0;
+        self.ends.iter().map(move |&(name_end, end)| {
+            let field = (&self.text[start..name_end], &self.text[name_end..end]);
+            start = end;
+            field
+        })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    /// Returns the total length of all names and values.
+    pub fn byte_len(&self) -> usize {
+        self.text.len()
+    }
+}
+
+impl<N: AsRef<str>, V: AsRef<str>> FromIterator<(N, V)> for InboundHeaders {
+    fn from_iter<T: IntoIterator<Item = (N, V)>>(fields: T) -> Self {
+        let mut headers = Self::default();
+        fields.into_iter().for_each(|(name, value)| headers.push(name.as_ref(), value.as_ref()));
+        headers
+    }
+}
+
+/// A message as stored in the stream.
+#[derive(Clone, Debug, Default)]
+pub struct InboundMessage {
+    pub stream_seq: u64,
+    /// The server's timestamp, in nanoseconds since the Unix epoch.
+    pub stored_at: i64,
+    pub subject: String,
+    pub headers: InboundHeaders,
+    pub payload: Bytes,
+    /// Why the header block violates the NATS protocol, if it does. `headers` then holds the part that could be parsed.
+    pub unreadable: Option<String>,
+}
+
+impl InboundMessage {
+    /// Returns the approximate size in memory.
+    pub fn approx_size(&self) -> usize {
+        self.subject.len() + self.headers.byte_len() + self.payload.len()
+    }
+}

@@ -1,0 +1,58 @@
+//! The schema versions of earlier releases.
+//!
+//! | schema | release | differences from the current schema |
+//! |---|---|---|
+//! | 5 | 1b53c8f | lacks `outboxd_inbox_waiting` and three columns; older triggers and table definitions |
+//! | 1 | bc4fd0f | older triggers and table definitions |
+//!
+//! The numbering restarted between these releases, so 5 is older than 1. No release wrote 2, 3 or 4.
+
+use rusqlite::{Connection, Transaction};
+
+use crate::schema;
+use crate::sqlite::error::{Result, Step};
+
+const STEP: &str = "upgrade the schema";
+
+pub(crate) const SCHEMA_1B53C8F: i64 = 5;
+
+pub(crate) const SCHEMA_BC4FD0F: i64 = 1;
+
+/// A `NOT NULL` column that schema 5 lacks.
+pub(crate) struct AddedColumn {
+    pub(crate) table: &'static str,
+    pub(crate) name: &'static str,
+    pub(crate) sql_type: &'static str,
+    pub(crate) default: &'static str,
+}
+
+const ADDED_COLUMNS: &[AddedColumn] = &[
+    AddedColumn { table: "outboxd_inbox_position", name: "stale", sql_type: "INTEGER", default: "0" },
+    AddedColumn { table: "outboxd_inbox_position", name: "missed", sql_type: "INTEGER", default: "0" },
+    AddedColumn { table: "outboxd_suspects", name: "subjects", sql_type: "TEXT", default: "''" },
+];
+
+/// Returns true for the schema version of an earlier release.
+pub fn is_released(version: i64) -> bool {
+    [SCHEMA_1B53C8F, SCHEMA_BC4FD0F].contains(&version)
+}
+
+/// Adds the columns that the tables of an earlier release lack.
+pub(crate) fn add_columns(tx: &Transaction<'_>) -> Result<()> {
+    for AddedColumn { table, name, sql_type, default } in missing_columns(tx)? {
+        tx.execute_batch(&format!("ALTER TABLE {table} ADD COLUMN {name} {sql_type} NOT NULL DEFAULT {default}"))
+            .step(STEP)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn missing_columns(conn: &Connection) -> Result<Vec<&'static AddedColumn>> {
+    let mut missing = Vec::new();
+    for added in ADDED_COLUMNS {
+        let columns = schema::columns(conn, added.table).step(STEP)?;
+        if !columns.is_empty() && !columns.iter().any(|name| name == added.name) {
+            missing.push(added);
+        }
+    }
+    Ok(missing)
+}
