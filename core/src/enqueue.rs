@@ -10,6 +10,7 @@ use rusqlite::Connection;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
+use crate::event::INSERT;
 use crate::event::Millis;
 use crate::event::envelope::{self, Envelope, NewEvent};
 use crate::event::time;
@@ -17,11 +18,6 @@ use crate::event::time;
 use crate::outbox::insert::{self, InsertOptions};
 #[cfg(feature = "rusqlite")]
 use crate::sqlite::error::StoreError;
-
-/// Inserts an event with an explicit aggregate version.
-pub(crate) const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
-    event_type, schema_version, payload_json, headers_json, available_at)
-    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, coalesce(?9, strftime('%Y-%m-%d %H:%M:%f', 'now')))";
 
 /// Inserts an event and lets the database assign the aggregate version.
 const INSERT_UNVERSIONED: &str = "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data,

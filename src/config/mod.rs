@@ -26,3 +26,6 @@ pub use outboxd_core::sqlite::connection::Synchronous;
 pub use problem::{Location, MAX_PROBLEMS, Problem, Problems};
 pub use reload::{KeyChange, ReloadPlan, diff, plan};
 pub use value::{Apply, Checkpoint, Deliver, Handler, LogFormat, Manage, OnFailed, Ordering};
+
+/// The prefix of an `http.listen` value that names a Unix socket.
+pub const UNIX_PREFIX: &str = "unix:";

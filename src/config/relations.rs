@@ -74,7 +74,8 @@ fn errors(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Violat
     }
     let is_public = validate::address(&http.listen).ok().flatten().is_some_and(|address| !address.ip().is_loopback());
     // A Unix socket counts as public, because a proxy forwards remote clients to it.
-    if (is_public || http.listen.starts_with("unix:")) && http.token_file.is_none() && http.tokens.is_none() {
+    if (is_public || http.listen.starts_with(super::UNIX_PREFIX)) && http.token_file.is_none() && http.tokens.is_none()
+    {
         let message = format!(
             "http.listen ({}) is not a loopback address, so authentication is required; set http.tokens (written by \
              `outboxd token`) or http.token_file",

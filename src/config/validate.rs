@@ -149,7 +149,7 @@ fn split_host_port(rest: &str) -> (&str, Option<&str>) {
 
 /// Parses `http.listen`. Returns `None` if HTTP is disabled or uses a Unix socket. An empty host means loopback.
 pub(super) fn address(text: &str) -> Result<Option<SocketAddr>, String> {
-    if let Some(path) = text.strip_prefix("unix:") {
+    if let Some(path) = text.strip_prefix(super::UNIX_PREFIX) {
         if !path.starts_with('/') || path.len() > SOCKET_PATH {
             return Err(format!("a Unix socket path must be absolute and at most {SOCKET_PATH} bytes long"));
         }

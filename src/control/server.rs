@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use crate::config::UNIX_PREFIX;
 use crate::control::operate;
 use crate::control::protocol::{Fault, Reply, Request, RequestEnvelope};
 use crate::control::socket::{self, RequestHandler, SocketListener};
 use crate::control::{ControlMsg, Services};
 use crate::database::writer::JobKind;
-use crate::http;
 use outboxd_core::event::Millis;
 
 /// The delay between attempts to bind. The socket may belong to another daemon on the same database, which may exit.
@@ -76,7 +76,7 @@ pub fn socket_mode(database: &std::path::Path) -> u32 {
 /// A wildcard address maps to loopback. A Unix socket gets a placeholder, because only the operator knows the name of
 /// the reverse proxy.
 fn dashboard_url(listen: &str) -> String {
-    if listen.starts_with(http::UNIX_PREFIX) {
+    if listen.starts_with(UNIX_PREFIX) {
         return "https://YOUR-PROXY/".into();
     }
     let address = match listen.parse::<SocketAddr>() {

@@ -8,10 +8,8 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio_util::either::Either;
 
+use crate::config::UNIX_PREFIX;
 use crate::control::socket::{PreboundSockets, SocketListener};
-
-/// The prefix of an `http.listen` value that names a Unix socket.
-pub(crate) const UNIX_PREFIX: &str = "unix:";
 
 /// As with a TCP port, anyone who can reach the socket may connect. The directory's permissions control who can reach
 /// it, and tokens control what they may do.

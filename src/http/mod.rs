@@ -45,7 +45,6 @@ use listener::Listener;
 use problem::Problem;
 use token::Tokens;
 
-pub(super) use listener::UNIX_PREFIX;
 pub use listener::unix_socket;
 pub use routes::Role;
 pub use token::issue;

@@ -14,6 +14,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;
 
 use super::*;
+use crate::config::UNIX_PREFIX;
 use crate::control::ingest::Ingest;
 use crate::database::pool::{Store, StoreOptions};
 use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs};

@@ -1,6 +1,6 @@
 //! The public API of the crate, re-exported by `lib.rs` and covered by semantic versioning.
 //!
-//! It must not expose types from other modules. `tests/architecture/surface.rs` lists the public items.
+//! It must not expose types from other modules. `tests/architecture/public_api.rs` lists the public items.
 
 mod daemon;
 mod inbound;

@@ -141,6 +141,11 @@ impl PendingEvent {
     }
 }
 
+/// Inserts an event with an explicit aggregate version.
+pub(crate) const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
+    event_type, schema_version, payload_json, headers_json, available_at)
+    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, coalesce(?9, strftime('%Y-%m-%d %H:%M:%f', 'now')))";
+
 #[cfg(test)]
 mod tests {
     use super::*;

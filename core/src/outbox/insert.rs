@@ -8,7 +8,7 @@
 
 use rusqlite::{Connection, params};
 
-use crate::enqueue::INSERT;
+use crate::event::INSERT;
 use crate::event::envelope::NewEvent;
 use crate::limits;
 use crate::sqlite::error::{Result, Step, StoreError};

@@ -274,11 +274,11 @@ impl PublisherStateMachine {
     pub fn step(
         &mut self,
         input: PublisherInput,
-        env: &PublisherEnv<'_>,
+        environment: &PublisherEnv<'_>,
         rng: RandomSource<'_>,
         effects: &mut Vec<PublisherEffect>,
     ) {
-        let PublisherEnv { now, monotonic, connection, last_ack, max_rows_per_write, tracing_enabled } = *env;
+        let PublisherEnv { now, monotonic, connection, last_ack, max_rows_per_write, tracing_enabled } = *environment;
         let cx = &mut StepContext {
             now,
             monotonic,
