@@ -1,8 +1,8 @@
-//! The list of what the crates show to other programs.
+//! Pins the public Rust API.
 
-use std::path::Path;
+use crate::source::read;
 
-/// What semantic versioning covers. Whoever changes a line here changes the interface of the crate.
+/// The items that semantic versioning covers. Changing a line here changes the public API.
 const SURFACE: &str = "
 src/lib.rs
   pub use library::{Builder, Daemon, Error, Inbound, Status, init};
@@ -37,12 +37,12 @@ core/src/enqueue.rs
     pub fn id(mut self, id: impl Into<String>) -> Self {
     pub fn schema_version(mut self, version: i64) -> Self {
     pub fn occurred_at(mut self, at: SystemTime) -> Self {
-    pub fn not_before(mut self, at: SystemTime) -> Self {
+    pub fn not_previous(mut self, at: SystemTime) -> Self {
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
     pub fn enqueue(&self, transaction: &Connection) -> Result<Receipt, EnqueueError> {
     pub fn statement(&self) -> Result<Statement, EnqueueError> {
 src/library/daemon.rs
-  pub struct Daemon(Option<Inside>);
+  pub struct Daemon(Option<EmbeddedDaemon>);
   pub struct Builder {
   pub enum Error {
     Config(String),
@@ -78,7 +78,7 @@ src/library/mod.rs
   pub fn init(database: impl AsRef<Path>) -> Result<(), Error> {
 ";
 
-/// The public lines of a file: items, fields, and the variants of public enums.
+/// Returns the lines of a file that declare something public: items, fields, and the variants of public enums.
 fn public_lines(text: &str) -> Vec<&str> {
     let mut inside_enum = false;
     let mut found = Vec::new();
@@ -93,25 +93,23 @@ fn public_lines(text: &str) -> Vec<&str> {
     found
 }
 
-/// What a `lib.rs` shows itself; its modules are hidden.
+/// Returns the public items of a `lib.rs`, and asserts that its modules are hidden from the documentation.
 fn root_lines(text: &str) -> Vec<&str> {
-    let mut before = "";
+    let mut previous = "";
     let mut found = Vec::new();
     for line in text.lines().filter(|line| !line.starts_with("#[cfg(")) {
         if line.starts_with("pub mod ") {
-            assert_eq!(before, "#[doc(hidden)]", "{line} is no part of the interface");
+            assert_eq!(previous, "#[doc(hidden)]", "{line} must not be part of the API");
         } else if line.starts_with("pub ") {
             found.push(line);
         }
-        before = line;
+        previous = line;
     }
     found
 }
 
 #[test]
-fn the_public_surface_is_the_one_that_is_listed() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let read = |name: &str| std::fs::read_to_string(root.join(name)).expect(name);
+fn public_api_is_unchanged() {
     let mut surface = String::from("\n");
     for name in ["src/lib.rs", "core/src/lib.rs"] {
         surface += &format!("{name}\n");
@@ -123,5 +121,5 @@ fn the_public_surface_is_the_one_that_is_listed() {
             surface += &format!("{}{}\n", if line.starts_with(' ') { "    " } else { "  " }, line.trim_start());
         }
     }
-    assert_eq!(surface, SURFACE, "now it is:{surface}");
+    assert_eq!(surface, SURFACE, "the current API is:{surface}");
 }

@@ -1,0 +1,177 @@
+//! Where clocks, SQL and file access are allowed.
+
+use syn::visit::Visit;
+
+use crate::assert_none;
+use crate::source::{Source, all_sources, root, sources};
+
+/// Modules that perform no I/O and take time and randomness as arguments.
+const PURE: &[&str] = &[
+    "core/src/backoff.rs",
+    "core/src/event",
+    "core/src/inbox/endpoint.rs",
+    "core/src/inbox/deliveries.rs",
+    "core/src/inbox/identity",
+    "core/src/inbox/identity.rs",
+    "core/src/inbox/types.rs",
+    "core/src/inbox/raw_headers.rs",
+    "core/src/jetstream",
+    "core/src/leader",
+    "core/src/publisher",
+];
+
+/// The files in [`PURE`] directories that carry out the effects of a state machine.
+const PURE_EXCEPTIONS: &[&str] = &["core/src/leader/jobs.rs", "core/src/leader/store.rs", "core/src/publisher/jobs.rs"];
+
+const IMPURE: &[&str] =
+    &["SystemTime::now", "Instant::now", "rusqlite", "async", "await", "thread", "fs", "net", "env"];
+
+#[test]
+fn decision_logic_is_pure() {
+    let is_pure =
+        |source: &Source| source.is_in(PURE.iter().copied()) && !source.is_in(PURE_EXCEPTIONS.iter().copied());
+    assert_none(sources("core/src").into_iter().filter(is_pure).flat_map(|source| source.mentions(IMPURE)));
+    assert_eq!(Source::new("core/src/x.rs", "fn f() { std::time::Instant::now(); }").mentions(IMPURE).len(), 1);
+}
+
+/// How SQL statements start. Messages for users do not start with these upper-case words.
+const SQL_KEYWORDS: &[&str] = &[
+    "SELECT ",
+    "INSERT ",
+    "UPDATE ",
+    "DELETE ",
+    "CREATE ",
+    "DROP ",
+    "ALTER ",
+    "PRAGMA ",
+    "BEGIN IMMEDIATE",
+    "COMMIT",
+    "ROLLBACK",
+    "SAVEPOINT ",
+    "VACUUM",
+    "WITH RECURSIVE ",
+];
+
+/// The only SQL allowed outside the core crate, and only in `src/database`. None of it names a table.
+const TRANSACTION_CONTROL: &[&str] = &[
+    "BEGIN",
+    "BEGIN IMMEDIATE; ROLLBACK",
+    "PRAGMA data_version",
+    "PRAGMA page_size",
+    "RELEASE job",
+    "ROLLBACK",
+    "ROLLBACK TO job",
+    "SAVEPOINT job",
+];
+
+fn sql_statements(source: &Source) -> Vec<String> {
+    let is_sql = |text: &str| SQL_KEYWORDS.iter().any(|keyword| text.trim_start().starts_with(keyword));
+    let is_allowed = |text: &str| source.is_in(["src/database"]) && TRANSACTION_CONTROL.contains(&text);
+    let statements = source.strings.iter().filter(|(text, _)| is_sql(text) && !is_allowed(text));
+    statements.map(|(text, line)| source.violation(*line, format!("{text:?}"))).collect()
+}
+
+#[test]
+fn only_core_contains_sql() {
+    assert_none(sources("src").iter().flat_map(sql_statements));
+    let count = |path: &str, text: &str| sql_statements(&Source::new(path, text)).len();
+    assert_eq!(count("src/cli/x.rs", "const Q: &str = \"\\\n  SELECT 1\";"), 1);
+    assert_eq!(count("src/cli/x.rs", "const Q: &str = \"\n  SELECT 1\";"), 1);
+    assert_eq!(count("src/database/x.rs", "fn f() { g(\"SAVEPOINT job\"); g(\"DELETE FROM t\") }"), 1);
+}
+
+const OPEN_DATABASE: &[&str] =
+    &["Connection::open", "Connection::open_with_flags", "Connection::open_with_flags_and_vfs", "Manager::new"];
+
+#[test]
+fn only_core_opens_a_database() {
+    assert_none(sources("src").iter().flat_map(|source| source.mentions(OPEN_DATABASE)));
+    let source = Source::new("src/cli/x.rs", "fn f() { rusqlite::Connection::open(p) }");
+    assert_eq!(source.mentions(OPEN_DATABASE).len(), 1);
+}
+
+/// Closing any descriptor of the database or its -shm file drops all POSIX locks that SQLite holds in this process.
+/// Another process could then write into an open transaction, so each use of these functions needs a review.
+const FILE_ACCESS: &[&str] = &[
+    "File::open",
+    "File::create",
+    "File::options",
+    "OpenOptions::new",
+    "fs::read",
+    "fs::read_to_string",
+    "fs::write",
+    "fs::copy",
+    "fs::hard_link",
+    "fs::rename",
+    "fs::remove_file",
+    "fs::open",
+];
+
+/// The reviewed uses of [`FILE_ACCESS`], with the files that each one accesses.
+const MAY_ACCESS_FILES: &[(&str, &str)] = &[
+    ("src/cli/doctor", "file metadata and credentials"),
+    ("src/cli/maintenance/child.rs", "the mask of ignored signals in /proc"),
+    ("src/cli/shell.rs", "the manual pages that it writes"),
+    ("src/config/load.rs", "the configuration file"),
+    ("src/control/server.rs", "the metadata of the database"),
+    ("src/control/socket.rs", "the Unix socket, which is bound under a temporary name and then renamed"),
+    ("src/daemon/privileges.rs", "secrets that only root can read, before privileges are dropped"),
+    ("src/database/pool.rs", "the -wal file, to sync it; SQLite holds no locks on it"),
+    ("src/http", "token files"),
+    ("src/inbox/http_client.rs", "the signing secret"),
+    ("src/nats", "credentials, keys and certificates"),
+    ("src/telemetry", "the cgroup and /proc files of this process"),
+];
+
+#[test]
+fn only_reviewed_modules_access_files() {
+    let unreviewed =
+        sources("src").into_iter().filter(|source| !source.is_in(MAY_ACCESS_FILES.iter().map(|row| row.0)));
+    assert_none(unreviewed.flat_map(|source| source.mentions(FILE_ACCESS)));
+    let text = "fn f() { let a = std::fs::read(p); OpenOptions::new().open(p); fs::read_dir(p) }";
+    assert_eq!(Source::new("src/cli/x.rs", text).mentions(FILE_ACCESS).len(), 2);
+}
+
+#[test]
+fn listed_paths_exist() {
+    let paths = PURE.iter().chain(PURE_EXCEPTIONS).chain(MAY_ACCESS_FILES.iter().map(|(path, _)| path));
+    assert_none(paths.filter(|path| !root().join(path).exists()).map(|path| format!("{path} does not exist")));
+}
+
+/// Finds async functions that take a `Transaction`, and so could hold it across an await.
+#[derive(Default)]
+struct AsyncTransactions {
+    in_async_parameters: bool,
+    lines: Vec<usize>,
+}
+
+impl Visit<'_> for AsyncTransactions {
+    fn visit_signature(&mut self, signature: &syn::Signature) {
+        self.in_async_parameters = signature.asyncness.is_some();
+        signature.inputs.iter().for_each(|input| self.visit_fn_arg(input));
+        self.in_async_parameters = false;
+    }
+
+    // A closure parameter such as `impl FnOnce(&Transaction)` runs synchronously.
+    fn visit_parenthesized_generic_arguments(&mut self, _: &syn::ParenthesizedGenericArguments) {}
+
+    fn visit_ident(&mut self, name: &syn::Ident) {
+        if self.in_async_parameters && name == "Transaction" {
+            self.lines.push(name.span().start().line);
+        }
+    }
+}
+
+fn async_transactions(source: &Source) -> Vec<String> {
+    let mut visitor = AsyncTransactions::default();
+    source.items.iter().for_each(|item| visitor.visit_item(item));
+    visitor.lines.into_iter().map(|line| source.violation(line, "async fn takes a Transaction")).collect()
+}
+
+#[test]
+fn a_transaction_never_spans_an_await() {
+    assert_none(all_sources().iter().flat_map(async_transactions));
+    let count = |text: &str| async_transactions(&Source::new("src/x.rs", text)).len();
+    assert_eq!(count("async fn f(tx: &Transaction<'_>) {}"), 1);
+    assert_eq!(count("async fn f(job: impl FnOnce(&Transaction<'_>) -> u8) {} fn g(tx: &Transaction) {}"), 0);
+}

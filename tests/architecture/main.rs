@@ -1,0 +1,16 @@
+//! Checks the architectural rules that the compiler cannot enforce. ARCHITECTURE.md explains them.
+//!
+//! The rules apply to production code. Inline `#[cfg(test)]` modules and `tests.rs` files are exempt.
+
+mod boundaries;
+mod conventions;
+mod documentation;
+mod imports;
+mod public_api;
+mod source;
+
+#[track_caller]
+fn assert_none(violations: impl IntoIterator<Item = String>) {
+    let violations: Vec<String> = violations.into_iter().collect();
+    assert!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
+}
