@@ -37,7 +37,7 @@ core/src/enqueue.rs
     pub fn id(mut self, id: impl Into<String>) -> Self {
     pub fn schema_version(mut self, version: i64) -> Self {
     pub fn occurred_at(mut self, at: SystemTime) -> Self {
-    pub fn not_previous(mut self, at: SystemTime) -> Self {
+    pub fn not_before(mut self, at: SystemTime) -> Self {
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
     pub fn enqueue(&self, transaction: &Connection) -> Result<Receipt, EnqueueError> {
     pub fn statement(&self) -> Result<Statement, EnqueueError> {
