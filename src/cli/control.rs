@@ -14,7 +14,7 @@ use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing, cell, escape_control};
 use crate::config::KeyChange;
 use crate::control::protocol::{Reply, Request};
-use crate::control::{ReloadResult, operate};
+use crate::control::{ReloadOutcome, ReloadResult, operate};
 use crate::http::{self, Role};
 use crate::limits;
 use outboxd_core::inbox::apply::Inboxes;
@@ -265,8 +265,8 @@ fn signal_main_process() {
 
 fn format_reload(reloaded: &ReloadResult) -> String {
     let ReloadResult { result, generation, digest, message, changed } = reloaded;
-    let mut text = match result.as_str() {
-        "rejected" => format!("reload rejected, generation {generation} remains active\n"),
+    let mut text = match result {
+        ReloadOutcome::Rejected => format!("reload rejected, generation {generation} remains active\n"),
         other => format!("reload {other}: generation {generation}, digest {digest}\n"),
     };
     for line in message.lines() {
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn rejected_reload_shows_the_active_generation_and_all_problems() {
         let reloaded = ReloadResult {
-            result: "rejected".into(),
+            result: ReloadOutcome::Rejected,
             generation: 3,
             message: "config.toml:4:1: unknown key \"batchh\"\nconfig.toml:9:1: lease is 0s".into(),
             ..ReloadResult::default()
@@ -307,7 +307,7 @@ mod tests {
         let changed =
             KeyChange { key: "relay.batch".into(), old: "512".into(), new: "64".into(), class: ReloadClass::Hot };
         let reloaded = ReloadResult {
-            result: "ok".into(),
+            result: ReloadOutcome::Ok,
             generation: 2,
             digest: "ab".into(),
             changed: vec![changed],

@@ -68,22 +68,22 @@ fn read(context: &Context) -> Result<(Status, Value), CliError> {
                 .map_err(|e| CliError::internal(format!("cannot parse the daemon's status: {e}")))?;
             return Ok((status, raw));
         }
-        RequestOutcome::NoDaemon => ("stopped", "no daemon is running".to_owned()),
-        RequestOutcome::Forbidden(fault) => ("running", fault.what),
-        RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => ("halted", fault.what),
+        RequestOutcome::NoDaemon => (DaemonState::Stopped, "no daemon is running".to_owned()),
+        RequestOutcome::Forbidden(fault) => (DaemonState::Running, fault.what),
+        RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => (DaemonState::Halted, fault.what),
     };
     if let Err(request) = lock::check(context.database()) {
         // Opening the database could get in the way of the migration.
         let mut status = Status::stopped(&DatabaseStats::default(), &context.config().http.listen);
         (status.state, status.doing) =
-            (DaemonState::Maintenance.as_str().into(), format!("{why}; statistics are unavailable: {request}"));
+            (DaemonState::Maintenance, format!("{why}; statistics are unavailable: {request}"));
         status.troubles = problems::find(&status);
         let raw = serde_json::json!(status);
         return Ok((status, raw));
     }
     let stats = stats::from_file(context.database(), context::now())?;
     let mut status = Status::stopped(&stats, &context.config().http.listen);
-    (status.state, status.doing) = (state.into(), format!("{why}; statistics are read from the database"));
+    (status.state, status.doing) = (state, format!("{why}; statistics are read from the database"));
     let raw = serde_json::json!(status);
     Ok((status, raw))
 }
@@ -109,7 +109,7 @@ pub fn text(status: &Status) -> String {
     }
     let leased = format!("{} leased", relay.leased);
     let rate = format!("{:.1} events/s", status.rates.published_per_second);
-    line("relay", &join(&[&relay.role, &leased, &rate, &relay.path]));
+    line("relay", &join(&[&relay.role.to_string(), &leased, &rate, &relay.path]));
     if !relay.twin.is_empty() {
         let twin = &relay.twin;
         line("", &format!("a relay on {twin} publishes under the same source; give the copy its own `source`"));
@@ -125,19 +125,19 @@ pub fn text(status: &Status) -> String {
     let stale = count_if_nonzero(stale, "stale");
     let missed = count_if_nonzero(missed, "removed from the stream before they were received");
     line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed]));
-    for DurableStatus { counts, facts } in &inbox.durables {
-        if inbox.durables.len() > 1 || !facts.trouble.is_empty() || facts.to_post > 0 {
+    for DurableStatus { counts, consumer } in &inbox.durables {
+        if inbox.durables.len() > 1 || !consumer.trouble.is_empty() || consumer.to_post > 0 {
             let DurableCounts { durable, settled_seq, inbox: InboxCounts { processed, dead, .. }, .. } = counts;
             let summary = format!("{durable}: {processed} processed, {dead} dead, acknowledged up to {settled_seq}");
             let (waiting, to_post) = (
-                count_if_nonzero(facts.waiting, "waiting"),
-                count_if_nonzero(facts.to_post, "queued for HTTP delivery"),
+                count_if_nonzero(consumer.waiting, "waiting"),
+                count_if_nonzero(consumer.to_post, "queued for HTTP delivery"),
             );
-            line("", &join(&[&summary, &waiting, &to_post, &facts.trouble]));
+            line("", &join(&[&summary, &waiting, &to_post, &consumer.trouble]));
         }
     }
     if let Some(until) = &status.paused_until {
-        line("paused", &format!("until {}", until.strip_prefix("until ").unwrap_or(until)));
+        line("paused", &format!("until {until}"));
     }
     let generation = format!("generation {}", config.generation);
     let last_reload = format!("last reload {}", config.last_reload);
@@ -149,18 +149,20 @@ pub fn text(status: &Status) -> String {
     let free = database.sizes.disk_free_bytes.map_or(String::new(), |free| format!("{} free on disk", bytes(free)));
     line("database", &join(&[&database.path, &size, &wal, &free]));
     if database.locked_seconds > 0.0 {
-        let by = if database.facts.locked_by.is_empty() { "another process" } else { &database.facts.locked_by };
+        let by = if database.problems.locked_by.is_empty() { "another process" } else { &database.problems.locked_by };
         line("locked", &format!("by {by} for {}", duration(database.locked_seconds)));
     }
-    for problem in [&database.facts.unwritable, &database.facts.wal_kept].into_iter().filter(|text| !text.is_empty()) {
+    for problem in
+        [&database.problems.unwritable, &database.problems.wal_kept].into_iter().filter(|text| !text.is_empty())
+    {
         line("disk", problem);
     }
     if let Some(left) = database.disk_full_in_seconds {
         line("disk", &format!("full in {} at the current rate of growth", duration(left)));
     }
     let CaptureStatus { missed, withheld } = &status.capture;
-    // A recent gap is already listed among the problems.
-    if !missed.is_empty() && !database.facts.uncaptured.contains(BACKFILL_MISSED) {
+    // Do not suggest the command twice. The problem that describes a recent gap already names it.
+    if !missed.is_empty() && !database.problems.uncaptured.contains(BACKFILL_MISSED) {
         line("missed", &format!("changes to {} may have no event; run `{BACKFILL_MISSED}`", abridged(missed)));
     }
     for WithheldColumns { table, columns, include_command, exclude_command } in withheld.iter().take(WITHHELD_SHOWN) {
@@ -187,12 +189,15 @@ fn headline(status: &Status) -> String {
     if let (Some(pid), Some(since)) = (status.pid, &status.started_at) {
         let uptime = duration(status.uptime_seconds);
         // "paused for 3h" would be read as the length of the pause.
-        let uptime =
-            if status.state == "running" { format!(" for {uptime}") } else { format!(", started {uptime} ago") };
+        let uptime = if status.state == DaemonState::Running {
+            format!(" for {uptime}")
+        } else {
+            format!(", started {uptime} ago")
+        };
         line.push_str(&format!("{uptime} (since {since}, pid {pid})"));
     }
     // A description from the daemon starts with the state, which the headline already shows.
-    let doing = status.doing.strip_prefix(&status.state).unwrap_or(&status.doing).trim_start_matches("; ");
+    let doing = status.doing.strip_prefix(&status.state.to_string()).unwrap_or(&status.doing).trim_start_matches("; ");
     if !doing.is_empty() && (status.troubles.is_empty() || status.pid.is_none()) {
         line.push_str(&format!("\n  {}", escape_control(doing)));
     }
@@ -239,21 +244,18 @@ fn count_if_nonzero(number: u64, label: &str) -> String {
 mod tests {
     use super::*;
     use crate::control::status::ParkedStatus;
-    use crate::telemetry::shared_status::{ConfigStatus, DaemonState, LiveStatus, NatsStatus};
+    use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus};
     use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts};
+    use outboxd_core::publisher::batch_tuner::PublishMode;
 
     #[test]
     fn running_daemon_is_rendered() {
-        let live = LiveStatus {
-            state: DaemonState::Running,
-            started_at: 1_800_000_000_000,
-            nats: NatsStatus { connected: true, server: "nats-server 2.15.1".into(), ..NatsStatus::default() },
-            relay_role: "active".into(),
-            relay_path: "pipelined".into(),
-            config: ConfigStatus { generation: 2, last_reload: "ok".into(), ..ConfigStatus::default() },
-            http: ListenerStatus { listen: "127.0.0.1:8787".into(), problem: String::new() },
-            ..LiveStatus::default()
-        };
+        let mut live = LiveStatus::healthy_leader();
+        live.process.started_at = 1_800_000_000_000;
+        live.process.nats.server = "nats-server 2.15.1".into();
+        (live.process.config.generation, live.process.config.last_reload) = (2, LastReload::Ok);
+        live.process.http.listen = "127.0.0.1:8787".into();
+        live.database.publish_mode = Some(PublishMode::Pipelined);
         let mut stats = DatabaseStats { path: "/srv/app.db".into(), published: 5_000, ..DatabaseStats::default() };
         stats.counts.outbox = OutboxCounts { pending: 12, oldest_pending_age_seconds: 0.25, ..Default::default() };
         stats.counts.leased = 24;
@@ -276,14 +278,12 @@ mod tests {
 
     #[test]
     fn problems_come_first_and_uptime_is_not_shown_as_pause_length() {
-        let mut live = LiveStatus {
-            state: DaemonState::Paused,
-            started_at: 1_000,
-            relay_role: "active".into(),
-            ..LiveStatus::default()
-        };
-        live.nats.reason = "connection refused".into();
-        live.nats.since = Some(outboxd_core::event::time::rfc3339(1_800_000_000_000));
+        let mut live = LiveStatus::healthy_leader();
+        live.database.phase = DatabasePhase::Paused;
+        live.process.started_at = 1_000;
+        live.process.nats.connected = false;
+        live.process.nats.reason = "connection refused".into();
+        live.process.nats.since = Some(outboxd_core::event::time::rfc3339(1_800_000_000_000));
         let mut stats = DatabaseStats::default();
         stats.counts.outbox.failed = 1;
         stats.counts.paused_until = Some(1_800_000_060_000);

@@ -132,7 +132,7 @@ pub async fn run(services: Services, store: CurrentStore) {
         // The first sample is taken right after startup, too early to compute a rate.
         let rate = |now: u64, then: u64| if seconds < 1.0 { 0.0 } else { now.saturating_sub(then) as f64 / seconds };
         let latency = |quantile| now.deliveries.quantile_since(&last.deliveries, quantile);
-        services.history.add(Sample {
+        services.database.history.add(Sample {
             at,
             pending: outbox.map(|outbox| outbox.pending),
             failed: outbox.map(|outbox| outbox.failed),
@@ -141,7 +141,7 @@ pub async fn run(services: Services, store: CurrentStore) {
             applied_per_second: rate(now.totals.applied, last.totals.applied),
             latency_p50_seconds: latency(0.5),
             latency_p95_seconds: latency(0.95),
-            nats_connected: services.shared_status.snapshot().nats.connected,
+            nats_connected: services.shared_status().snapshot().nats().connected,
         });
         last = now;
         tokio::time::sleep(limits::HISTORY_INTERVAL.max(started.elapsed() * COST_FACTOR)).await;

@@ -16,6 +16,7 @@ pub mod stats;
 pub mod status;
 pub mod timeline;
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,8 +31,7 @@ use crate::database::writer::{JobKind, Writer};
 use crate::limits;
 use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::sd_notify::status_line;
-use crate::telemetry::shared_status::SharedStatus;
+use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus, SharedStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::maintenance::statistics::DatabaseStats;
@@ -63,14 +63,35 @@ pub enum ControlMsg {
 /// The result of a reload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReloadResult {
-    /// "ok", "unchanged" or "rejected".
-    pub result: String,
+    pub result: ReloadOutcome,
     /// The generation in effect after the reload.
     pub generation: u64,
     pub digest: String,
     /// A summary of the changes, or the reason for the rejection.
     pub message: String,
     pub changed: Vec<KeyChange>,
+}
+
+/// Whether a reload was applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReloadOutcome {
+    /// The new configuration is in effect.
+    Ok,
+    /// The configuration is valid and equal to the running one.
+    #[default]
+    Unchanged,
+    /// The running configuration remains in effect.
+    Rejected,
+    /// A value from a newer daemon that this version does not know.
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for ReloadOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The result of a liveness check.
@@ -89,27 +110,40 @@ pub struct Health {
 /// The parts of the daemon that request handlers use. Cheap to clone.
 #[derive(Clone)]
 pub struct Services {
-    pub shared_status: SharedStatus,
+    pub process_status: SharedProcessStatus,
     pub metrics: Metrics,
     pub clock: Arc<dyn Clock>,
+    pub control: mpsc::Sender<ControlMsg>,
+    pub keys: dashboard_keys::DashboardKeys,
+    /// Sockets that were bound before the daemon dropped root privileges.
+    pub sockets: socket::PreboundSockets,
+    pub database: DatabaseServices,
+}
+
+/// The part of [`Services`] that belongs to one database. It stays valid when maintenance closes and reopens the
+/// database. Cheap to clone.
+#[derive(Clone)]
+pub struct DatabaseServices {
+    pub status: SharedDatabaseStatus,
     pub stats: StatsReader,
     /// Used by commands from the control socket. HTTP writes go through `ingest`, which limits them.
     pub writer: Writer,
     pub ingest: ingest::Ingest,
-    pub control: mpsc::Sender<ControlMsg>,
     pub rates: rates::RateMeter,
     pub history: history::History,
-    pub keys: dashboard_keys::DashboardKeys,
-    /// Sockets that were bound before the daemon dropped root privileges.
-    pub sockets: socket::PreboundSockets,
     /// The current inbox handlers, which are needed to retry a dead letter.
     pub inboxes: watch::Receiver<Inboxes>,
 }
 
 impl Services {
+    /// Returns the handles to the live status of the process and the database.
+    pub fn shared_status(&self) -> SharedStatus {
+        SharedStatus { process: self.process_status.clone(), database: self.database.status.clone() }
+    }
+
     /// Returns the current status of the daemon.
     pub async fn status(&self) -> Result<Status, StoreError> {
-        let stats = match (self.stats)().await {
+        let stats = match (self.database.stats)().await {
             // The statistics of a corrupt database are meaningless, but a halted daemon must still report its state.
             Err(error) if error.is_corruption() => DatabaseStats::default(),
             read => read?,
@@ -127,23 +161,23 @@ impl Services {
     /// Returns the liveness reported by `/livez` and `status --check`.
     pub fn health(&self) -> Health {
         let stuck = self.stuck_loops();
-        Health { alive: stuck.is_empty(), doing: status_line(&self.shared_status.snapshot()), stuck }
+        Health { alive: stuck.is_empty(), doing: self.shared_status().snapshot().summary(), stuck }
     }
 
     fn stuck_loops(&self) -> Vec<String> {
-        self.shared_status.loops().stuck().iter().map(ToString::to_string).collect()
+        self.shared_status().stuck_loops().iter().map(ToString::to_string).collect()
     }
 
     fn status_with(&self, stats: &DatabaseStats) -> Status {
-        let mut status = Status::running(&self.shared_status.snapshot(), stats, self.stuck_loops(), self.clock.now());
-        status.rates = self.rates.per_second(tokio::time::Instant::now(), self.metrics.totals());
+        let mut status = Status::running(&self.shared_status().snapshot(), stats, self.stuck_loops(), self.clock.now());
+        status.rates = self.database.rates.per_second(tokio::time::Instant::now(), self.metrics.totals());
         status
     }
 
     /// Builds the transaction for one part of a request. It fails without writing if it starts after `expires_at`.
     pub(crate) fn job(&self, part: &Request, actor: &str, expires_at: Millis) -> OperatorJob {
         // Fetch the handlers for each job, because a reload may have changed them.
-        let (clock, inboxes) = (self.clock.clone(), self.inboxes.borrow().clone());
+        let (clock, inboxes) = (self.clock.clone(), self.database.inboxes.borrow().clone());
         let (request, actor) = (part.clone(), actor.to_owned());
         Box::new(move |tx| {
             let now = clock.now();
@@ -172,11 +206,14 @@ impl Services {
     /// Waits until every daemon on the database has paused. Returns `false` if that takes longer than
     /// [`limits::PAUSE_WAIT`].
     async fn wait_for_pause(&self) -> bool {
-        let obeyed = async {
-            while !matches!(self.writer.write(JobKind::Operate, |tx| pause::has_taken_effect(tx)).await, Ok(true)) {
+        let paused = async {
+            while !matches!(
+                self.database.writer.write(JobKind::Operate, |tx| pause::has_taken_effect(tx)).await,
+                Ok(true)
+            ) {
                 tokio::time::sleep(pause::POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(limits::PAUSE_WAIT, obeyed).await.is_ok()
+        tokio::time::timeout(limits::PAUSE_WAIT, paused).await.is_ok()
     }
 }

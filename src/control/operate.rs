@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::control::ControlMsg;
 use crate::control::protocol::{Fault, Reply, Request};
-use crate::control::status::paused_until;
+use crate::control::status::PauseEnd;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
@@ -73,7 +73,7 @@ pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
         }
         Request::Pause { for_ms } => {
             let length = for_ms.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
-            Ok(json!({"paused_until": paused_until(pause::begin(tx, actor, now, length)?.until)}))
+            Ok(json!({"paused_until": PauseEnd::new(pause::begin(tx, actor, now, length)?.until)}))
         }
         Request::Resume => Ok(json!({"was_paused": pause::resume(tx, actor)?})),
         Request::EventsRetry { ids, dry_run } => {

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::status::Status;
+use crate::control::status::{PauseEnd, Status};
 use crate::telemetry::humanize::{bytes, count, duration};
-use crate::telemetry::shared_status::DaemonState;
+use crate::telemetry::shared_status::{DaemonState, LastReload, RelayRole};
 
 /// An event is late if it has been due for longer than this while nothing prevents publishing.
 pub const LATE_SECONDS: f64 = 60.0;
@@ -21,15 +21,53 @@ const DISK_WARNING_SECONDS: f64 = 3.0 * 86_400.0;
 pub enum ProblemLevel {
     /// An operator must act, or nothing is published until the problem ends.
     Fail,
+    /// Every other problem. The CLI also reads a level that it does not know as a warning.
     #[default]
+    #[serde(other)]
     Warn,
+}
+
+/// What a problem is about.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ProblemTopic {
+    /// A loop has missed its heartbeat.
+    Stuck,
+    /// outboxd's tables were dropped.
+    Dropped,
+    /// Views, triggers or indexes are missing.
+    Schema,
+    Halted,
+    Unwritable,
+    Locked,
+    Nats,
+    Disk,
+    /// Events have been due for too long.
+    Late,
+    /// Events have failed permanently.
+    Failed,
+    Maintenance,
+    Paused,
+    #[serde(rename = "log")]
+    Wal,
+    Capture,
+    #[serde(rename = "twin")]
+    DuplicateSource,
+    Inbox,
+    Parked,
+    #[serde(rename = "dead")]
+    DeadLetters,
+    Reload,
+    /// A value from a newer daemon that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
 }
 
 /// A problem that an operator should know about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusProblem {
-    /// A machine-readable topic, such as `nats`, `failed` or `disk`.
-    pub about: String,
+    pub about: ProblemTopic,
     pub level: ProblemLevel,
     pub text: String,
     /// The cause, the consequence or the remedy. May be empty.
@@ -38,72 +76,76 @@ pub struct StatusProblem {
 
 /// Returns all problems, most severe first. Within a severity, problems that stop everything come before partial ones.
 pub fn find(status: &Status) -> Vec<StatusProblem> {
+    use ProblemLevel::{Fail, Warn};
+
     let mut problems = Vec::new();
-    let mut add = |about: &str, level, text: String, detail: String| {
-        problems.push(StatusProblem { about: about.into(), level, text, detail });
+    let mut add = |about, level, text: String, detail: String| {
+        problems.push(StatusProblem { about, level, text, detail });
     };
     let Status { outbox, relay, inbox, database, nats, .. } = status;
-    let (halted, relays) = (status.state == DaemonState::Halted.as_str(), relay.role != "off");
+    let (is_halted, has_relay) = (status.state == DaemonState::Halted, relay.role != RelayRole::Off);
     for stuck in &status.stuck {
-        add("stuck", ProblemLevel::Fail, "A task of the daemon is stuck".into(), stuck.clone());
+        add(ProblemTopic::Stuck, Fail, "A task of the daemon is stuck".into(), stuck.clone());
     }
-    if !database.facts.dropped.is_empty() {
-        add("dropped", ProblemLevel::Fail, "outboxd's tables were dropped".into(), database.facts.dropped.clone());
+    if !database.problems.dropped.is_empty() {
+        add(ProblemTopic::Dropped, Fail, "outboxd's tables were dropped".into(), database.problems.dropped.clone());
     }
     if !database.missing.is_empty() {
         let detail = format!(
             "{}. The daemon will restore them shortly; run `outboxd db init` to restore them now.",
             database.missing
         );
-        add("schema", ProblemLevel::Fail, "Some of outboxd's views, triggers or indexes are missing".into(), detail);
+        add(ProblemTopic::Schema, Fail, "Some of outboxd's views, triggers or indexes are missing".into(), detail);
     }
-    if halted {
-        add("halted", ProblemLevel::Fail, "The daemon has halted".into(), status.last_error.clone());
-    } else if !database.facts.unwritable.is_empty() {
-        let detail = format!("{}. Publishing resumes automatically once it is writable.", database.facts.unwritable);
-        add("unwritable", ProblemLevel::Fail, "The database is not writable".into(), detail);
+    if is_halted {
+        add(ProblemTopic::Halted, Fail, "The daemon has halted".into(), status.last_error.clone());
+    } else if !database.problems.unwritable.is_empty() {
+        let detail = format!("{}. Publishing resumes automatically once it is writable.", database.problems.unwritable);
+        add(ProblemTopic::Unwritable, Fail, "The database is not writable".into(), detail);
     }
     let locked = database.locked_seconds;
     if locked > 1.0 {
-        let by = if database.facts.locked_by.is_empty() { "Another program" } else { &database.facts.locked_by };
+        let by = if database.problems.locked_by.is_empty() { "Another program" } else { &database.problems.locked_by };
         let text = format!("{by} has held the write lock for {}", duration(locked));
-        let level = if locked > LOCKED_SECONDS { ProblemLevel::Fail } else { ProblemLevel::Warn };
-        add("locked", level, text, "All other writes are blocked until it is released. No events are lost.".into());
+        let level = if locked > LOCKED_SECONDS { Fail } else { Warn };
+        add(
+            ProblemTopic::Locked,
+            level,
+            text,
+            "All other writes are blocked until it is released. No events are lost.".into(),
+        );
     }
     let can_publish = nats.connected && nats.reason.is_empty();
-    if relays && !halted && !can_publish {
+    if has_relay && !is_halted && !can_publish {
         let text = if nats.connected { "NATS is connected, but publishing is blocked" } else { "NATS is unreachable" };
         let since = nats.since.as_ref().map_or(String::new(), |since| format!("Since {since}. "));
         let reason = if nats.reason.is_empty() { String::new() } else { format!(" ({})", nats.reason) };
         let detail = format!("{since}Events are kept and will be published in order.{reason}");
-        add("nats", ProblemLevel::Fail, text.into(), detail);
+        add(ProblemTopic::Nats, Fail, text.into(), detail);
     }
     if let Some(free) = database.sizes.disk_free_bytes.filter(|_| database.sizes.is_disk_low()) {
         let detail = format!("Only {} is free. A full disk also stops the application.", bytes(free));
-        add("disk", ProblemLevel::Fail, "The disk is nearly full".into(), detail);
+        add(ProblemTopic::Disk, Fail, "The disk is nearly full".into(), detail);
     }
     let age = outbox.counts.oldest_pending_age_seconds;
-    if !relays && status.state == DaemonState::Running.as_str() && age > LATE_SECONDS {
+    if !has_relay && status.state == DaemonState::Running && age > LATE_SECONDS {
         let text = format!("Events have been pending for {}, and this daemon does not publish", duration(age));
-        add("late", ProblemLevel::Fail, text, "relay.enabled is false in its configuration.".into());
+        add(ProblemTopic::Late, Fail, text, "relay.enabled is false in its configuration.".into());
     }
-    let is_publishing = can_publish && relay.role == "active" && status.state == DaemonState::Running.as_str();
+    let is_publishing = can_publish && relay.role == RelayRole::Active && status.state == DaemonState::Running;
     // Parked events are also late, but they are reported separately below.
     if is_publishing
         && locked <= 1.0
-        && database.facts.unwritable.is_empty()
+        && database.problems.unwritable.is_empty()
         && outbox.parked_aggregates == 0
         && age > LATE_SECONDS
     {
         let text = format!("Publishing is behind: the oldest event has been due for {}", duration(age));
-        let limit = relay.path.split(", ").find(|part| part.starts_with("at most "));
-        let rate_limited = |limit| format!("relay.max_rate allows {limit}.");
-        add(
-            "late",
-            ProblemLevel::Fail,
-            text,
-            limit.map_or("Events are arriving faster than they are published.".into(), rate_limited),
-        );
+        let detail = match &relay.rate_limit {
+            Some(limit) => format!("relay.max_rate allows {limit}."),
+            None => "Events are arriving faster than they are published.".into(),
+        };
+        add(ProblemTopic::Late, Fail, text, detail);
     }
     if outbox.counts.failed > 0 {
         let detail = match outbox.counts.held_aggregates {
@@ -113,53 +155,53 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
                 count(blocked, "aggregate")
             ),
         };
-        add("failed", ProblemLevel::Fail, format!("{} failed", count(outbox.counts.failed, "event")), detail);
+        add(ProblemTopic::Failed, Fail, format!("{} failed", count(outbox.counts.failed, "event")), detail);
     }
-    if status.state == DaemonState::Maintenance.as_str() {
+    if status.state == DaemonState::Maintenance {
         let detail = "Events are kept and will be published when `outboxd maintenance` has finished.".into();
-        add("maintenance", ProblemLevel::Warn, "The database is closed for maintenance".into(), detail);
+        add(ProblemTopic::Maintenance, Warn, "The database is closed for maintenance".into(), detail);
     }
-    if status.state == DaemonState::Paused.as_str() {
-        let detail = match status.paused_until.as_deref() {
-            None | Some("until resume") => "Until it is resumed.".into(),
-            Some(until) => format!("Until {until}."),
+    if status.state == DaemonState::Paused {
+        let detail = match &status.paused_until {
+            None | Some(PauseEnd::OnResume) => "Until it is resumed.".into(),
+            Some(PauseEnd::At(until)) => format!("Until {until}."),
         };
-        add("paused", ProblemLevel::Warn, "Publishing is paused".into(), detail);
+        add(ProblemTopic::Paused, Warn, "Publishing is paused".into(), detail);
     }
     if let Some(left) = database.disk_full_in_seconds.filter(|left| *left < DISK_WARNING_SECONDS) {
         let text = format!("The disk will be full in {}", duration(left));
-        add("disk", ProblemLevel::Warn, text, "This estimate assumes the current rate of growth.".into());
+        add(ProblemTopic::Disk, Warn, text, "This estimate assumes the current rate of growth.".into());
     }
     for (about, text, detail) in [
-        ("log", "The write-ahead log cannot be truncated", &database.facts.wal_kept),
-        ("capture", "Changes to a captured table have no event", &database.facts.uncaptured),
-        ("capture", "A capture is out of date", &database.facts.capture_drift),
+        (ProblemTopic::Wal, "The write-ahead log cannot be truncated", &database.problems.wal_kept),
+        (ProblemTopic::Capture, "Changes to a captured table have no event", &database.problems.uncaptured),
+        (ProblemTopic::Capture, "A capture is out of date", &database.problems.capture_drift),
     ] {
         if !detail.is_empty() {
-            add(about, ProblemLevel::Warn, text.into(), detail.clone());
+            add(about, Warn, text.into(), detail.clone());
         }
     }
     if !relay.twin.is_empty() {
         let detail =
             format!("It runs on {}. One of the two databases is a copy and needs its own `source`.", relay.twin);
-        add("twin", ProblemLevel::Warn, "Another relay publishes under the same source".into(), detail);
+        add(ProblemTopic::DuplicateSource, Warn, "Another relay publishes under the same source".into(), detail);
     }
     // Do not report a NATS outage a second time for the inbox.
-    if !inbox.reason.is_empty() && (nats.connected || !relays) {
-        add("inbox", ProblemLevel::Warn, "The inbox is not receiving messages".into(), inbox.reason.clone());
+    if !inbox.reason.is_empty() && (nats.connected || !has_relay) {
+        add(ProblemTopic::Inbox, Warn, "The inbox is not receiving messages".into(), inbox.reason.clone());
     }
-    for durable in inbox.durables.iter().filter(|durable| !durable.facts.trouble.is_empty()) {
-        let text = match durable.facts.waiting {
+    for durable in inbox.durables.iter().filter(|durable| !durable.consumer.trouble.is_empty()) {
+        let text = match durable.consumer.waiting {
             0 => "The inbox is blocked".into(),
             1 => "1 inbound message is waiting".into(),
             waiting => format!("{waiting} inbound messages are waiting"),
         };
-        add("inbox", ProblemLevel::Warn, text, format!("{}: {}", durable.counts.durable, durable.facts.trouble));
+        add(ProblemTopic::Inbox, Warn, text, format!("{}: {}", durable.counts.durable, durable.consumer.trouble));
     }
     if outbox.parked_aggregates > 0 {
         let text = format!("NATS is not accepting the events of {}", count(outbox.parked_aggregates, "aggregate"));
         let named = outbox.parked.iter().take(3).map(|parked| format!("{}: {}", parked.aggregate, parked.reason));
-        add("parked", ProblemLevel::Warn, text, named.collect::<Vec<_>>().join("; "));
+        add(ProblemTopic::Parked, Warn, text, named.collect::<Vec<_>>().join("; "));
     }
     if inbox.counts.dead > 0 {
         let text = count(inbox.counts.dead, "inbound dead letter");
@@ -169,13 +211,13 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
                 format!("There are too many, so {emptied} of them keep only their subject, sequence and reason.")
             }
         };
-        add("dead", ProblemLevel::Warn, text, detail);
+        add(ProblemTopic::DeadLetters, Warn, text, detail);
     }
-    if status.config.last_reload == "rejected" {
+    if status.config.last_reload == LastReload::Rejected {
         let config = &status.config;
         let detail =
             format!("Configuration generation {} remains in effect. {}", config.generation, config.last_reload_message);
-        add("reload", ProblemLevel::Warn, "The last reload was rejected".into(), detail);
+        add(ProblemTopic::Reload, Warn, "The last reload was rejected".into(), detail);
     }
     problems.sort_by_key(|problem| problem.level);
     problems
@@ -184,19 +226,14 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::shared_status::{LiveStatus, NatsStatus};
+    use crate::telemetry::shared_status::{DatabasePhase, LiveStatus};
     use outboxd_core::maintenance::statistics::{DatabaseStats, FileSizes};
 
     const GIB: u64 = 1 << 30;
 
     /// Returns a healthy leader with one failed event that blocks its aggregate.
     fn fixture() -> (LiveStatus, DatabaseStats) {
-        let live = LiveStatus {
-            state: DaemonState::Running,
-            nats: NatsStatus { connected: true, ..NatsStatus::default() },
-            relay_role: "active".into(),
-            ..LiveStatus::default()
-        };
+        let live = LiveStatus::healthy_leader();
         let mut stats = DatabaseStats::default();
         (stats.counts.outbox.failed, stats.counts.outbox.held_aggregates) = (1, 1);
         (live, stats)
@@ -216,21 +253,21 @@ mod tests {
             problem_texts(&fixture),
             ["Publishing is behind: the oldest event has been due for 1m 30s", "1 event failed"]
         );
-        (fixture.0.nats.connected, fixture.0.nats.reason) = (false, "connection refused".into());
+        (fixture.0.process.nats.connected, fixture.0.process.nats.reason) = (false, "connection refused".into());
         assert_eq!(problem_texts(&fixture), ["NATS is unreachable", "1 event failed"], "the outage explains the delay");
-        fixture.0.database.unwritable = "the disk is full".into();
+        fixture.0.database.problems.unwritable = "the disk is full".into();
         assert_eq!(problem_texts(&fixture)[..2], ["The database is not writable", "NATS is unreachable"]);
-        fixture.0.relay_role = "off".into();
+        fixture.0.database.relay_role = RelayRole::Off;
         assert_eq!(problem_texts(&fixture)[1], "Events have been pending for 1m 30s, and this daemon does not publish");
-        fixture.0.state = DaemonState::Halted;
+        fixture.0.database.phase = DatabasePhase::Halted;
         assert_eq!(problem_texts(&fixture), ["The daemon has halted", "1 event failed"]);
     }
 
     #[test]
     fn warnings_come_after_failures() {
         let mut fixture = fixture();
-        fixture.0.state = DaemonState::Paused;
-        fixture.0.config.last_reload = "rejected".into();
+        fixture.0.database.phase = DatabasePhase::Paused;
+        fixture.0.process.config.last_reload = LastReload::Rejected;
         assert_eq!(problem_texts(&fixture), ["1 event failed", "Publishing is paused", "The last reload was rejected"]);
     }
 
@@ -238,14 +275,14 @@ mod tests {
     fn a_small_partition_is_low_only_when_it_is_nearly_full() {
         let mut fixture = fixture();
         fixture.1.counts.outbox.failed = 0;
-        let mut problem_texts = |free, all| {
+        let mut problem_count = |free, all| {
             fixture.1.sizes = FileSizes { disk_free_bytes: Some(free), disk_bytes: Some(all), ..FileSizes::default() };
             problem_texts(&fixture).len()
         };
         assert_eq!(
-            [problem_texts(GIB / 2, GIB), problem_texts(GIB / 20, GIB), problem_texts(GIB / 2, 500 * GIB)],
+            [problem_count(GIB / 2, GIB), problem_count(GIB / 20, GIB), problem_count(GIB / 2, 500 * GIB)],
             [0, 1, 1]
         );
-        assert_eq!(problem_texts(2 * GIB, 500 * GIB), 0);
+        assert_eq!(problem_count(2 * GIB, 500 * GIB), 0);
     }
 }

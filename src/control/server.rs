@@ -16,7 +16,7 @@ use crate::config::UNIX_PREFIX;
 use crate::control::operate;
 use crate::control::protocol::{Fault, Reply, Request, RequestEnvelope};
 use crate::control::socket::{self, RequestHandler, SocketListener};
-use crate::control::{ControlMsg, Services};
+use crate::control::{ControlMsg, ReloadOutcome, Services};
 use crate::database::writer::JobKind;
 use outboxd_core::event::Millis;
 
@@ -34,8 +34,9 @@ pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf
     while !stop.is_cancelled() {
         match SocketListener::bind(&path, socket_mode(&database), &services.sockets) {
             Ok(listener) => {
-                services.shared_status.update(|f| {
-                    (f.admin.listen, f.admin.problem) = (listener.path().display().to_string(), String::new());
+                services.process_status.update(|status| {
+                    (status.admin.listen, status.admin.problem) =
+                        (listener.path().display().to_string(), String::new());
                 });
                 tokio::select! {
                     result = socket::serve(&listener, handler.clone()) => {
@@ -48,12 +49,13 @@ pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf
                     }
                     () = stop.cancelled() => {}
                 }
-                services.shared_status.update(|f| f.admin.listen.clear());
+                services.process_status.update(|status| status.admin.listen.clear());
             }
             Err(error) => {
                 let problem = format!("cannot listen on {}: {error}", path.display());
-                let previous =
-                    services.shared_status.update(|f| std::mem::replace(&mut f.admin.problem, problem.clone()));
+                let previous = services
+                    .process_status
+                    .update(|status| std::mem::replace(&mut status.admin.problem, problem.clone()));
                 if problem != previous {
                     tracing::warn!(problem, "the control socket is unavailable; retrying every second");
                 }
@@ -123,7 +125,7 @@ impl ControlHandler {
         }
         match tokio::time::timeout(RELOAD_TIMEOUT, reloaded_rx).await {
             Ok(Ok(reloaded)) => {
-                let exit = if reloaded.result == "rejected" { 78 } else { 0 };
+                let exit = if reloaded.result == ReloadOutcome::Rejected { 78 } else { 0 };
                 Reply::with_exit(exit, json!(reloaded))
             }
             Ok(Err(_)) => Reply::failed(busy()),
@@ -136,7 +138,7 @@ impl ControlHandler {
 
     /// Replies with the dashboard URL and a new access key.
     fn dashboard(&self, actor: &str) -> Reply {
-        let status = self.services.shared_status.snapshot();
+        let status = self.services.process_status.snapshot();
         if status.http.listen.is_empty() {
             let (what, fix) = match status.http.problem.as_str() {
                 "" => {
@@ -162,8 +164,8 @@ impl ControlHandler {
         let mut result = Value::Null;
         for part in operate::split_request(request) {
             let job = self.services.job(&part, actor, expires_at);
-            let part_result = match self.services.ingest.check_available() {
-                Ok(()) => self.services.writer.write(JobKind::Operate, job).await,
+            let part_result = match self.services.database.ingest.check_available() {
+                Ok(()) => self.services.database.writer.write(JobKind::Operate, job).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = operate::merge_result(&mut result, &part, part_result) {

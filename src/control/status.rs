@@ -5,23 +5,24 @@
 
 mod capture;
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::control::problems::{self, StatusProblem};
-use crate::telemetry::sd_notify;
 use crate::telemetry::shared_status::{
-    ConfigStatus, ConsumerStatus, DatabaseProblems, ListenerStatus, LiveStatus, NatsStatus,
+    ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveStatus, NatsStatus, RelayRole,
 };
 pub use capture::{BACKFILL_MISSED, CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts};
+use outboxd_core::publisher::batch_tuner::PublishMode;
 
 /// The status of a daemon and its database.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// "stopped", "starting", "running", "draining", "paused", "maintenance" or "halted".
-    pub state: String,
+    pub state: DaemonState,
     /// A description of what the daemon is doing or waiting for.
     pub doing: String,
     pub last_error: String,
@@ -34,8 +35,8 @@ pub struct Status {
     pub started_at: Option<String>,
     pub uptime_seconds: f64,
     pub source: String,
-    /// An RFC 3339 timestamp, "until resume", or `None` if publishing is not paused.
-    pub paused_until: Option<String>,
+    /// `None` if publishing is not paused.
+    pub paused_until: Option<PauseEnd>,
     pub nats: NatsStatus,
     pub outbox: OutboxStatus,
     pub relay: RelayStatus,
@@ -53,6 +54,34 @@ pub struct Status {
     /// Problems that need an operator's attention, most severe first.
     #[serde(default)]
     pub troubles: Vec<StatusProblem>,
+}
+
+/// When a pause ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PauseEnd {
+    /// The pause lasts until `outboxd resume`.
+    #[serde(rename = "until resume")]
+    OnResume,
+    /// An RFC 3339 timestamp.
+    #[serde(untagged)]
+    At(String),
+}
+
+impl PauseEnd {
+    /// Converts the stored end of a pause, which is `Millis::MAX` if it has no time limit.
+    pub fn new(end: Millis) -> Self {
+        if end == Millis::MAX { Self::OnResume } else { Self::At(time::rfc3339(end)) }
+    }
+}
+
+impl fmt::Display for PauseEnd {
+    /// Formats the end as a phrase that follows "until".
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::OnResume => "resume",
+            Self::At(timestamp) => timestamp,
+        })
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -75,10 +104,13 @@ pub struct ParkedStatus {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RelayStatus {
-    /// "starting", "active", "standby" or "off".
-    pub role: String,
+    pub role: RelayRole,
     pub leased: u64,
+    /// A description of the publish mode and the rate limit.
     pub path: String,
+    /// The rate limit alone. Known only inside the daemon.
+    #[serde(skip)]
+    pub rate_limit: Option<String>,
     /// The host of another relay that publishes under the same source, which indicates a copied database. Empty if none
     /// was detected.
     #[serde(default)]
@@ -102,7 +134,7 @@ pub struct DurableStatus {
     #[serde(flatten)]
     pub counts: DurableCounts,
     #[serde(flatten)]
-    pub facts: ConsumerStatus,
+    pub consumer: ConsumerStatus,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -124,7 +156,7 @@ pub struct DatabaseStatus {
     /// How long another process has held the write lock, or 0 if none holds it.
     pub locked_seconds: f64,
     #[serde(flatten)]
-    pub facts: DatabaseProblems,
+    pub problems: DatabaseProblems,
     /// The views, triggers and indexes of outboxd that are missing; empty if there are none.
     pub missing: String,
     /// The estimated time until the disk is full, or `None` if it is not filling up.
@@ -134,51 +166,52 @@ pub struct DatabaseStatus {
 impl Status {
     /// Builds the status of a running daemon.
     pub fn running(live: &LiveStatus, stats: &DatabaseStats, stuck: Vec<String>, now: Millis) -> Self {
-        let age = |since: Millis| if since > 0 { (now - since).max(0) as f64 / 1000.0 } else { 0.0 };
-        let parked = live.parked.iter().flatten().take(100).map(|p| ParkedStatus {
-            aggregate: p.aggregate.clone(),
-            since: timestamp(p.since),
-            reason: p.reason.clone(),
+        let LiveStatus { process, database } = live;
+        let age = |since: Millis| (now - since).max(0) as f64 / 1000.0;
+        let parked = database.parked.iter().flatten().take(100).map(|parked| ParkedStatus {
+            aggregate: parked.aggregate.clone(),
+            since: Some(time::rfc3339(parked.since)),
+            reason: parked.reason.clone(),
         });
         let mut status = Self {
-            state: live.state.as_str().into(),
-            doing: sd_notify::status_line(live),
-            last_error: live.last_error.clone(),
+            state: live.state(),
+            doing: live.summary(),
+            last_error: database.last_error.clone().unwrap_or_default(),
             pid: Some(std::process::id()),
-            started_at: timestamp(live.started_at),
-            uptime_seconds: age(live.started_at),
-            nats: live.nats.clone(),
-            config: ConfigStatus { last_reload: non_empty_or(&live.config.last_reload, "none"), ..live.config.clone() },
-            http: live.http.clone(),
-            admin: live.admin.clone(),
+            started_at: Some(time::rfc3339(process.started_at)),
+            uptime_seconds: age(process.started_at),
+            nats: live.nats(),
+            config: process.config.clone(),
+            http: process.http.clone(),
+            admin: process.admin.clone(),
             stuck,
             ..Self::from_stats(stats)
         };
         status.outbox.parked = parked.collect();
-        status.outbox.parked_aggregates = live.parked_aggregates.iter().sum();
-        status.inbox.connected = live.inbox_connected();
-        status.inbox.reason = live.inbox_reason();
-        for inbox in &live.inboxes {
+        status.outbox.parked_aggregates = database.parked_aggregates.iter().sum();
+        status.inbox.connected = database.inbox_connected();
+        status.inbox.reason = database.inbox_reason();
+        for inbox in &database.inboxes {
             let durables = &mut status.inbox.durables;
             let index = durables.iter().position(|d| d.counts.durable == inbox.durable).unwrap_or_else(|| {
                 let counts = DurableCounts { durable: inbox.durable.clone(), ..DurableCounts::default() };
                 durables.push(DurableStatus { counts, ..DurableStatus::default() });
                 durables.len() - 1
             });
-            durables[index].facts.clone_from(inbox);
+            durables[index].consumer.clone_from(inbox);
         }
-        let mut path = vec![&*live.relay_path, &*live.relay_limit];
-        path.retain(|part| !part.is_empty());
+        let path = [database.publish_mode.map(PublishMode::as_str), database.rate_limit.as_deref()];
         status.relay = RelayStatus {
-            role: non_empty_or(&live.relay_role, "off"),
+            role: database.relay_role,
             leased: stats.counts.leased,
-            path: path.join(", "),
-            twin: live.duplicate_source_host.clone(),
+            path: path.into_iter().flatten().collect::<Vec<_>>().join(", "),
+            rate_limit: database.rate_limit.clone(),
+            twin: database.duplicate_source_host.clone().unwrap_or_default(),
         };
         status.database = DatabaseStatus {
-            locked_seconds: age(live.locked_since),
-            facts: live.database.clone(),
-            disk_full_in_seconds: live.disk_full_in(now),
+            locked_seconds: database.locked_since.map_or(0.0, age),
+            problems: database.problems.clone(),
+            disk_full_in_seconds: database.disk_full_in(now),
             ..status.database
         };
         status.troubles = problems::find(&status);
@@ -188,7 +221,7 @@ impl Status {
     /// Builds the status of a database that has no running daemon.
     pub fn stopped(stats: &DatabaseStats, http_listen: &str) -> Self {
         let mut status = Self {
-            state: "stopped".into(),
+            state: DaemonState::Stopped,
             doing: "no daemon is running; statistics are read from the database".into(),
             http: ListenerStatus { listen: http_listen.into(), problem: String::new() },
             ..Self::from_stats(stats)
@@ -204,15 +237,14 @@ impl Status {
             version: env!("CARGO_PKG_VERSION").into(),
             host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             source: counts.source.clone(),
-            paused_until: counts.paused_until.map(paused_until),
+            paused_until: counts.paused_until.map(PauseEnd::new),
             outbox: OutboxStatus { counts: counts.outbox, published: *published, ..OutboxStatus::default() },
-            relay: RelayStatus { role: "off".into(), leased: counts.leased, ..RelayStatus::default() },
+            relay: RelayStatus { leased: counts.leased, ..RelayStatus::default() },
             inbox: InboxStatus {
                 counts: counts.inbox,
                 durables: counts.durables.iter().map(durable).collect(),
                 ..InboxStatus::default()
             },
-            config: ConfigStatus { last_reload: "none".into(), ..ConfigStatus::default() },
             database: DatabaseStatus {
                 path: path.clone(),
                 sizes: *sizes,
@@ -225,23 +257,10 @@ impl Status {
     }
 }
 
-fn non_empty_or(value: &str, default: &str) -> String {
-    if value.is_empty() { default.into() } else { value.into() }
-}
-
-fn timestamp(at: Millis) -> Option<String> {
-    (at > 0).then(|| time::rfc3339(at))
-}
-
-/// Formats the end of a pause.
-pub(super) fn paused_until(end: Millis) -> String {
-    if end == Millis::MAX { "until resume".into() } else { time::rfc3339(end) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::shared_status::{self, DaemonState};
+    use crate::telemetry::shared_status::{DatabasePhase, LastReload, ParkedAggregate};
     use outboxd_core::maintenance::statistics::Counts;
     use serde_json::Value;
 
@@ -291,14 +310,11 @@ mod tests {
 
     #[test]
     fn parked_aggregates_are_summed_over_publishers_and_named() {
-        let parked =
-            |n: i64| shared_status::ParkedAggregate { aggregate: format!("asset/{n}"), since: n, reason: "503".into() };
-        let live = LiveStatus {
-            state: DaemonState::Running,
-            parked: vec![vec![parked(1_000)], vec![], vec![parked(2_000)]],
-            parked_aggregates: vec![150, 0, 1],
-            ..LiveStatus::default()
-        };
+        let parked = |n: i64| ParkedAggregate { aggregate: format!("asset/{n}"), since: n, reason: "503".into() };
+        let mut live = LiveStatus::default();
+        live.database.phase = DatabasePhase::Running;
+        live.database.parked = vec![vec![parked(1_000)], vec![], vec![parked(2_000)]];
+        live.database.parked_aggregates = vec![150, 0, 1];
         let status = Status::running(&live, &DatabaseStats::default(), vec![], 5_000);
         assert_eq!(status.outbox.parked_aggregates, 151);
         assert_eq!(status.outbox.parked.len(), 2);
@@ -307,7 +323,8 @@ mod tests {
 
     #[test]
     fn ages_are_seconds_and_never_negative() {
-        let live = LiveStatus { started_at: 10_000, locked_since: 14_500, ..LiveStatus::default() };
+        let mut live = LiveStatus::default();
+        (live.process.started_at, live.database.locked_since) = (10_000, Some(14_500));
         let status = Status::running(&live, &DatabaseStats::default(), vec![], 15_000);
         assert_eq!((status.uptime_seconds, status.database.locked_seconds), (5.0, 0.5));
         let early = Status::running(&live, &DatabaseStats::default(), vec![], 1);
@@ -318,10 +335,28 @@ mod tests {
     fn indefinite_pause_is_shown_as_until_resume() {
         let until = |at| {
             let counts = Counts { paused_until: at, ..Counts::default() };
-            Status::stopped(&DatabaseStats { counts, ..DatabaseStats::default() }, "").paused_until
+            let status = Status::stopped(&DatabaseStats { counts, ..DatabaseStats::default() }, "");
+            let json = serde_json::to_value(&status).unwrap();
+            assert_eq!(Status::deserialize(&json).unwrap().paused_until, status.paused_until);
+            json["paused_until"].clone()
         };
-        assert_eq!(until(None), None);
-        assert_eq!(until(Some(Millis::MAX)).as_deref(), Some("until resume"));
-        assert_eq!(until(Some(86_400_000)).as_deref(), Some("1970-01-02T00:00:00.000Z"));
+        assert_eq!(until(None), Value::Null);
+        assert_eq!(until(Some(Millis::MAX)), "until resume");
+        assert_eq!(until(Some(86_400_000)), "1970-01-02T00:00:00.000Z");
+    }
+
+    #[test]
+    fn unknown_values_of_a_newer_daemon_are_accepted() {
+        let mut json = serde_json::to_value(Status::stopped(&DatabaseStats::default(), "")).unwrap();
+        json["state"] = "new".into();
+        json["relay"]["role"] = "new".into();
+        json["config"]["last_reload"] = "new".into();
+        json["troubles"] = serde_json::json!([{"about": "new", "level": "new", "text": "", "detail": ""}]);
+        let status = Status::deserialize(&json).unwrap();
+        assert_eq!(status.state, DaemonState::Unknown);
+        assert_eq!(status.relay.role, RelayRole::Unknown);
+        assert_eq!(status.config.last_reload, LastReload::Unknown);
+        assert_eq!(status.troubles[0].about, problems::ProblemTopic::Unknown);
+        assert_eq!(status.troubles[0].level, problems::ProblemLevel::Warn);
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::telemetry::attempts::{FailedAttempt, NextStep};
 use crate::telemetry::humanize::count;
-use crate::telemetry::shared_status::{DaemonState, LiveStatus};
+use crate::telemetry::shared_status::{DaemonState, LiveStatus, RelayRole};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::maintenance::browse::{BlockingEvent, EventOverview};
@@ -97,7 +97,7 @@ pub fn waits_for(
         return why;
     }
     let aggregate = format!("{}/{}", line.aggregate_type, line.aggregate_id);
-    if let Some(parked) = status.parked.iter().flatten().find(|parked| parked.aggregate == aggregate) {
+    if let Some(parked) = status.database.parked.iter().flatten().find(|parked| parked.aggregate == aggregate) {
         return format!("because NATS is not accepting the events of its aggregate: {}", parked.reason);
     }
     match behind {
@@ -109,17 +109,18 @@ pub fn waits_for(
 
 /// Returns why this daemon is not publishing any events, if that is the case.
 fn relay_blocked_reason(status: &LiveStatus) -> Option<String> {
-    let why = match status.state {
+    let (database, nats) = (&status.database, status.nats());
+    let why = match status.state() {
         DaemonState::Paused => "until publishing is resumed",
         DaemonState::Maintenance => "until maintenance has finished",
         DaemonState::Halted => "because the daemon has halted",
-        DaemonState::Starting | DaemonState::Running | DaemonState::Draining => match status.relay_role.as_str() {
-            "standby" => return Some("for another daemon, which is the leader for this database".into()),
-            "" | "off" => "because the relay is disabled in this daemon",
-            _ if !status.database.unwritable.is_empty() => "because the database is not writable",
-            _ if !status.nats.connected => "because NATS is unreachable",
-            _ if !status.nats.reason.is_empty() => {
-                return Some(format!("because publishing to NATS is blocked: {}", status.nats.reason));
+        _ => match database.relay_role {
+            RelayRole::Standby => "for another daemon, which is the leader for this database",
+            RelayRole::Off => "because the relay is disabled in this daemon",
+            _ if !database.problems.unwritable.is_empty() => "because the database is not writable",
+            _ if !nats.connected => "because NATS is unreachable",
+            _ if !nats.reason.is_empty() => {
+                return Some(format!("because publishing to NATS is blocked: {}", nats.reason));
             }
             _ => return None,
         },
@@ -130,8 +131,8 @@ fn relay_blocked_reason(status: &LiveStatus) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::shared_status::NatsStatus;
-    use crate::telemetry::shared_status::ParkedAggregate;
+    use crate::telemetry::shared_status::{DatabasePhase, ParkedAggregate};
+
     use outboxd_core::outbox::audit::AuditEntry;
 
     const NOW: Millis = 1_800_000_000_000;
@@ -164,20 +165,17 @@ mod tests {
         }
     }
 
-    /// Returns the status of a healthy leader.
-    fn status() -> LiveStatus {
-        LiveStatus {
-            state: DaemonState::Running,
-            relay_role: "active".into(),
-            nats: NatsStatus { connected: true, ..NatsStatus::default() },
-            ..LiveStatus::default()
-        }
+    /// Returns the status of a healthy leader after `change`.
+    fn status_with(change: impl FnOnce(&mut LiveStatus)) -> LiveStatus {
+        let mut status = LiveStatus::healthy_leader();
+        change(&mut status);
+        status
     }
 
     fn timeline_lines(event: &EventOverview, attempts: &[FailedAttempt]) -> Vec<String> {
         let line =
             |m: TimelineEntry| format!("{} {}: {}", m.at.as_deref().map_or("-", |at| &at[11..19]), m.what, m.detail);
-        timeline(event, attempts, &status(), NOW).into_iter().map(line).collect()
+        timeline(event, attempts, &LiveStatus::healthy_leader(), NOW).into_iter().map(line).collect()
     }
 
     #[test]
@@ -224,29 +222,29 @@ mod tests {
             waits_for(&event.line, event.behind.as_ref(), event.lease_expires_at.is_some(), status, NOW)
         };
         assert_eq!(timeline_lines(&event("pending"), &[]).pop().unwrap(), "- waiting: to be published");
-        assert_eq!(waits(&event("published"), &status()), "");
+        assert_eq!(waits(&event("published"), &LiveStatus::healthy_leader()), "");
         let mut waiting = event("pending");
         waiting.lease_expires_at = Some("2027-01-15 08:00:10.000".into());
-        assert_eq!(waits(&waiting, &status()), "for an acknowledgement from JetStream");
+        assert_eq!(waits(&waiting, &LiveStatus::healthy_leader()), "for an acknowledgement from JetStream");
         waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: "pending".into() });
-        assert_eq!(waits(&waiting, &status()), "behind evt-6 (pending) of the same aggregate");
+        assert_eq!(waits(&waiting, &LiveStatus::healthy_leader()), "behind evt-6 (pending) of the same aggregate");
         // Conditions that an operator can act on take precedence over the queue position.
         let parked = ParkedAggregate { aggregate: "asset/a".into(), since: 0, reason: "no stream".into() };
         for (status, why) in [
-            (LiveStatus { nats: NatsStatus::default(), ..status() }, "because NATS is unreachable"),
+            (status_with(|live| live.process.nats.connected = false), "because NATS is unreachable"),
             (
-                LiveStatus { nats: NatsStatus { reason: "the stream is full".into(), ..status().nats }, ..status() },
+                status_with(|live| live.process.nats.reason = "the stream is full".into()),
                 "publishing to NATS is blocked: the stream is full",
             ),
-            (LiveStatus { state: DaemonState::Paused, ..status() }, "until publishing is resumed"),
-            (LiveStatus { relay_role: "standby".into(), ..status() }, "for another daemon"),
-            (LiveStatus { parked: vec![vec![parked]], ..status() }, "of its aggregate: no stream"),
+            (status_with(|live| live.database.phase = DatabasePhase::Paused), "until publishing is resumed"),
+            (status_with(|live| live.database.relay_role = RelayRole::Standby), "for another daemon"),
+            (status_with(|live| live.database.parked = vec![vec![parked]]), "of its aggregate: no stream"),
         ] {
             assert!(waits(&waiting, &status).contains(why), "{}", waits(&waiting, &status));
         }
         waiting.line.available_at = "2030-01-01 08:00:00.000".into();
-        assert_eq!(waits(&waiting, &status()), "for the next attempt at 2030-01-01T08:00:00.000Z");
+        assert_eq!(waits(&waiting, &LiveStatus::healthy_leader()), "for the next attempt at 2030-01-01T08:00:00.000Z");
         waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: "failed".into() });
-        assert_eq!(waits(&waiting, &status()), "behind evt-6 (failed) of the same aggregate");
+        assert_eq!(waits(&waiting, &LiveStatus::healthy_leader()), "behind evt-6 (failed) of the same aggregate");
     }
 }

@@ -108,7 +108,7 @@ pub(super) async fn run(context: DatabaseContext, restores: bool) {
             missed.retain(|missed| now - missed.to < ALERT_MILLIS);
             let (uncaptured, drift) = (describe_gaps(&state.broken, &missed), describe_drift(&state.drifted));
             shared_status
-                .update(|status| (status.database.uncaptured, status.database.capture_drift) = (uncaptured, drift));
+                .update(|status| (status.problems.uncaptured, status.problems.capture_drift) = (uncaptured, drift));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -123,7 +123,7 @@ async fn report_dropped_tables(context: &DatabaseContext) {
     } else {
         format!("{names} were dropped, possibly by a migration; run `outboxd db init` to recreate them")
     };
-    let before = shared_status.update(|status| std::mem::replace(&mut status.database.dropped, dropped.clone()));
+    let before = shared_status.update(|status| std::mem::replace(&mut status.problems.dropped, dropped.clone()));
     if !dropped.is_empty() && dropped != before {
         tracing::error!(
             tables = names,

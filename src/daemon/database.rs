@@ -1,6 +1,6 @@
 //! An open database with its actors and background tasks: the WAL watcher, pause tracking, captures and inboxes.
 //!
-//! Process-wide resources (the NATS connection, the shared status and the clock) are passed in. This module does not
+//! Process-wide resources (the NATS connection, the metrics and the clock) are passed in. This module does not
 //! depend on signals, the service manager or HTTP.
 
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use crate::daemon::restore_gate::RestoreGate;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
 use crate::daemon::{StartError, exit, fail, schema_repair, store_failure};
-use crate::database::commit_watcher::{self as file_watch, CommitWatcher, WatchEvent};
+use crate::database::commit_watcher::{self, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
 use crate::limits;
 use crate::nats::JetStream;
-use crate::ports::{Broker, Clock, ConnectionState};
+use crate::ports::{Broker, ConnectionState};
 use crate::relay::{RelayArgs, RelayMsg, ReloadFn};
-use crate::telemetry::shared_status::{DaemonState, SharedStatus};
+use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::leader::election::LeaderInput;
@@ -34,6 +34,7 @@ pub(super) struct Database {
     pub(super) store: Store,
     /// The source name that identifies this database's events.
     pub(super) source: String,
+    pub(super) status: SharedDatabaseStatus,
     pub(super) actors: ActorTree,
     pub(super) inboxes: RunningInboxes,
     /// Notified when the pause stored in the database may have changed.
@@ -46,46 +47,46 @@ pub(super) struct Database {
 impl Database {
     /// Starts the actors and background tasks without waiting for NATS.
     ///
-    /// `refresh` asks the daemon to reload its configuration. `is_embedded` means that the application may have the
+    /// `reload` asks the daemon to reload its configuration. `is_embedded` means that the application may have the
     /// database open in this same process.
     pub(super) async fn start(
         context: DatabaseContext,
         config: Config,
         handlers: Handlers,
         broker: Arc<JetStream>,
-        refresh: ReloadFn,
+        reload: ReloadFn,
         is_embedded: bool,
     ) -> Result<Self, StartError> {
         let DatabaseContext { store, clock, shared_status, .. } = &context;
         let source = resolve_source(&config, store).await?;
         let paused = store.read(pause::read).await.map_err(store_failure)?;
         let (inboxes, problems) = inboxes::load(&config, &source, &handlers, store).await.map_err(store_failure)?;
-        for HandlerProblem { text, is_transient: may_pass } in problems {
-            if !may_pass {
+        for HandlerProblem { text, is_transient } in problems {
+            if !is_transient {
                 return Err(fail(exit::CONFIGURATION, "invalid inbox handler", &text));
             }
             // Not fatal: a running daemon also tolerates this while a migration changes the schema.
             tracing::error!(reason = text, "an inbox handler does not match the schema; its events wait until it does");
         }
         let relay = ActorSlot::default();
-        let relays = config.relay.enabled;
+        let has_relay = config.relay.enabled;
         // Without a relay there is no leader election, so the consumers need not wait for one.
-        let owns = watch::Sender::new(!relays);
-        let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &owns);
+        let is_leader = watch::Sender::new(!has_relay);
+        let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &is_leader);
         let gate = Arc::new(RestoreGate::new(broker, clock.clone()));
         let args = RootArgs {
             context: context.clone(),
             durability: durability(&config),
             retention: retention_policy(&config),
-            relay: relays.then(|| RelayArgs {
+            relay: has_relay.then(|| RelayArgs {
                 context: context.clone(),
                 broker: gate.clone(),
                 rng: rand::random,
                 settings: Arc::new(relay_settings(&config, &source)),
                 partitioning: publisher_counts(&config),
                 paused: paused.is_some(),
-                reload: refresh,
-                is_leader: owns,
+                reload,
+                is_leader,
             }),
             relay_slot: relay.clone(),
             consumers,
@@ -95,14 +96,25 @@ impl Database {
         let pause_changed = Arc::new(Notify::new());
         let watcher = start_watcher(&context, is_embedded, relay, pause_changed.clone())?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(gate.clone().run(context.clone(), source.clone(), relays));
-        tasks.spawn(track_connection(gate.connection_state(), shared_status.clone(), clock.clone()));
+        tasks.spawn(gate.clone().run(context.clone(), source.clone(), has_relay));
+        tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
         tasks.spawn(capture_monitor::run(context.clone(), config.capture.restore));
         tasks.spawn(schema_repair::run(context.clone()));
-        shared_status
-            .update(|status| status.state = if paused.is_some() { DaemonState::Paused } else { DaemonState::Running });
+        shared_status.update(|status| {
+            status.phase = if paused.is_some() { DatabasePhase::Paused } else { DatabasePhase::Running };
+            status.rate_limit = describe_rate_limit(&config);
+        });
         tasks.spawn(follow_pause(context.clone(), paused, pause_changed.clone(), actors.reconfigure_fn()));
-        Ok(Self { store: store.clone(), source, actors, inboxes, pause_changed, watcher: Some(watcher), tasks })
+        Ok(Self {
+            store: store.clone(),
+            source,
+            status: shared_status.clone(),
+            actors,
+            inboxes,
+            pause_changed,
+            watcher: Some(watcher),
+            tasks,
+        })
     }
 
     /// Stops all actors and tasks and closes all connections. See [`ActorTree::stop`] for `in_flight`.
@@ -124,7 +136,12 @@ impl Database {
         self.inboxes.reconfigure(config, &self.source, inboxes, &self.actors, plan.affects("nats."));
         self.actors.reconfigure(SettingsUpdate::Retention(retention_policy(config)));
         self.actors.flush().await;
+        self.status.update(|status| status.rate_limit = describe_rate_limit(config));
     }
+}
+
+fn describe_rate_limit(config: &Config) -> Option<String> {
+    Some(config.relay.max_rate.describe()).filter(|limit| !limit.is_empty())
 }
 
 /// Returns the configured source, or else the one that `db init` stored.
@@ -151,27 +168,20 @@ fn start_watcher(
     let heartbeat = context.shared_status.loops().register("watch", limits::STALL);
     let report = move |event| match event {
         WatchEvent::Work { touched } => relay.cast(RelayMsg::Input(LeaderInput::Wake { modified: touched })),
-        WatchEvent::SchemaChanged(end) => relay.cast(RelayMsg::Input(LeaderInput::GenerationObserved(end))),
+        WatchEvent::SchemaChanged(generation) => {
+            relay.cast(RelayMsg::Input(LeaderInput::GenerationObserved(generation)))
+        }
         WatchEvent::PauseChanged => pause_changed.notify_one(),
         WatchEvent::Heartbeat => heartbeat.beat(),
     };
-    file_watch::spawn(&context.store, is_embedded, report).map_err(store_failure)
+    commit_watcher::spawn(&context.store, is_embedded, report).map_err(store_failure)
 }
 
-/// Copies every change of the NATS connection state to the shared status.
-async fn track_connection(
-    mut connection: watch::Receiver<ConnectionState>,
-    shared_status: SharedStatus,
-    clock: Arc<dyn Clock>,
-) {
+/// Copies every change of the connection state that the relay sees to the database status.
+async fn track_relay_connection(mut connection: watch::Receiver<ConnectionState>, shared_status: SharedDatabaseStatus) {
     connection.mark_changed();
     while connection.changed().await.is_ok() {
         let state = connection.borrow_and_update().clone();
-        // Shutdown closes the connection deliberately, which is not an outage.
-        shared_status.update(|status| {
-            if status.state != DaemonState::Draining {
-                status.record_connection_state(&state, clock.now());
-            }
-        });
+        shared_status.update(|status| status.record_connection_state(state));
     }
 }

@@ -6,19 +6,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::nats::JetStream;
 use crate::nats::publish::duplicate_source::{self, Announcement};
-use crate::telemetry::shared_status::SharedStatus;
+use crate::telemetry::shared_status::{RelayRole, SharedDatabaseStatus};
 
 /// Spawns a task that records the other relay's host in the shared status until `stop` is cancelled.
-pub(super) fn spawn(broker: Arc<JetStream>, source: String, shared_status: SharedStatus, stop: CancellationToken) {
+pub(super) fn spawn(
+    broker: Arc<JetStream>,
+    source: String,
+    shared_status: SharedDatabaseStatus,
+    stop: CancellationToken,
+) {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let identity = Announcement { instance: uuid::Uuid::now_v7().to_string(), host };
     tokio::spawn(async move {
-        let is_active = || shared_status.snapshot().relay_role == "active";
+        let is_active = || shared_status.snapshot().relay_role == RelayRole::Active;
         let report = |other_host: Option<String>| {
-            let other_host = other_host.unwrap_or_default();
-            let before =
+            let previous =
                 shared_status.update(|status| std::mem::replace(&mut status.duplicate_source_host, other_host.clone()));
-            if !other_host.is_empty() && before.is_empty() {
+            if let (None, Some(other_host)) = (previous, other_host) {
                 tracing::warn!(
                     source,
                     host = other_host,

@@ -27,13 +27,13 @@ pub(super) struct RunningInboxes {
 impl RunningInboxes {
     /// Prepares the enabled inboxes and returns the arguments with which the supervisor starts their consumers.
     ///
-    /// `owns` reports whether this daemon is the leader.
+    /// `is_leader` reports whether this daemon is the leader.
     pub(super) fn new(
         config: &Config,
         source: &str,
         inboxes: Inboxes,
         context: &DatabaseContext,
-        owns: &watch::Sender<bool>,
+        is_leader: &watch::Sender<bool>,
     ) -> (Self, Vec<(ConsumerArgs, ActorSlot<ConsumerMsg>)>) {
         let (mut sources, mut consumers) = (Vec::new(), Vec::new());
         for inbox in config.inboxes().filter(|inbox| inbox.enabled) {
@@ -42,8 +42,8 @@ impl RunningInboxes {
             let message_source =
                 Arc::new(JetStreamSource::new(pull_settings(config, inbox, source), context.shared_status.clone()));
             if let Some(inbox) = inboxes.get(&inbox.durable).cloned() {
-                let (context, source, owns) = (context.clone(), message_source.clone(), owns.subscribe());
-                consumers.push((ConsumerArgs { context, source, inbox, is_leader: owns }, ActorSlot::default()));
+                let (context, source, is_leader) = (context.clone(), message_source.clone(), is_leader.subscribe());
+                consumers.push((ConsumerArgs { context, source, inbox, is_leader }, ActorSlot::default()));
             }
             sources.push((inbox.durable.clone(), message_source));
         }
@@ -89,8 +89,8 @@ impl RunningInboxes {
 }
 
 pub(super) fn pull_settings(config: &Config, inbox: &Inbox, source: &str) -> PullSettings {
-    let owns = config.relay.enabled;
-    PullSettings { nats: config.nats.clone(), inbox: inbox.clone(), source: source.to_owned(), is_leader: owns }
+    let is_leader = config.relay.enabled;
+    PullSettings { nats: config.nats.clone(), inbox: inbox.clone(), source: source.to_owned(), is_leader }
 }
 
 /// A problem with a statement of an `sql` handler.
@@ -107,11 +107,12 @@ pub(super) async fn load(
     handlers: &Handlers,
     store: &Store,
 ) -> Result<(Inboxes, Vec<HandlerProblem>), StoreError> {
-    let (rules, handlers, has_several) = (config.inbox_rules(source), handlers.clone(), config.inboxes().count() > 1);
+    let (settings, handlers, has_several) =
+        (config.inbox_rules(source), handlers.clone(), config.inboxes().count() > 1);
     store
         .read(move |conn| {
             let mut problems = Vec::new();
-            for inbox in &rules {
+            for inbox in &settings {
                 let suffix = if has_several { format!(" of {}", inbox.durable) } else { String::new() };
                 for (event_type, action) in &inbox.handlers {
                     let HandlerAction::Sql(statements) = action else { continue };
@@ -121,7 +122,7 @@ pub(super) async fn load(
                     }));
                 }
             }
-            Ok((Inboxes::new(conn, rules, &handlers)?, problems))
+            Ok((Inboxes::new(conn, settings, &handlers)?, problems))
         })
         .await
 }

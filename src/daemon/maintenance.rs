@@ -16,12 +16,12 @@ use crate::control::ControlMsg;
 use crate::daemon::database::Database;
 use crate::daemon::shutdown::locked_out;
 use crate::daemon::start::{reload_before_takeover, store_failure};
-use crate::daemon::{Daemon, MAIN_LOOP_TIMEOUT, StartError, exit, fail, reload};
+use crate::daemon::{Daemon, StartError, exit, fail, reload};
 use crate::database::DatabaseContext;
 use crate::database::pool::{Store, StoreOptions};
 use crate::limits;
 use crate::signals::Signal;
-use crate::telemetry::shared_status::{DaemonState, SharedStatus};
+use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::maintenance;
 use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::maintenance::session::Maintenance;
@@ -109,28 +109,30 @@ impl Observer for RecoveryObserver {
     }
 }
 
-/// Waits for the end of the maintenance and opens the store. A database that may still become usable is waited for too: the
-/// command of a killed `maintenance` can be running, or the operator can run `db init`.
+/// Waits for maintenance to finish and opens the store.
+///
+/// Errors other than corruption are retried, because the database may still become usable: the command started by a
+/// killed `outboxd maintenance` may still be running, or the operator may run `db init`.
 async fn reopen(
     path: &Path,
     config: &Config,
-    shared_status: &SharedStatus,
+    shared_status: &SharedDatabaseStatus,
 ) -> Result<(Store, Option<SharedLock>), StartError> {
     loop {
-        let pause = match open(path, config).await {
+        let delay = match open(path, config).await {
             Ok(opened) => return Ok(opened),
             Err(StoreError::Maintenance { .. }) => limits::PROBE_INTERVAL,
             Err(error) if error.is_corruption() => return Err(store_failure(error)),
             Err(error) => {
                 let why = chain(&error);
-                if shared_status.update(|status| std::mem::replace(&mut status.database.unwritable, why.clone())) != why
+                if shared_status.update(|status| std::mem::replace(&mut status.problems.unwritable, why.clone())) != why
                 {
                     tracing::error!(error = why, "cannot open the database after maintenance; retrying");
                 }
                 RETRY_INTERVAL
             }
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -139,12 +141,12 @@ impl Daemon {
     /// exit.
     pub(super) async fn yield_to_maintenance(&mut self, pid: Option<i32>) -> ControlFlow<u8> {
         tracing::info!(requested_by = pid, "closing the database for maintenance");
-        self.services.shared_status.update(|status| status.state = DaemonState::Maintenance);
+        self.database.status.update(|status| status.phase = DatabasePhase::Maintenance);
         self.store.set(None);
         let Some(is_drained) = self.drain().await else { return ControlFlow::Continue(()) };
         self.close(is_drained).await;
 
-        let shared_status = self.services.shared_status.clone();
+        let shared_status = self.database.status.clone();
         let path = self.database.store.path().to_owned();
         // The copies of root-only files were made for the initial configuration and do not apply after a reload.
         let config = if self.generation == 1 {
@@ -161,9 +163,9 @@ impl Daemon {
                     Signal::Reload => wants_reload = true,
                     Signal::Stop | Signal::StopNow => return ControlFlow::Break(self.stop_closed().await),
                 },
-                Some(control) = self.handle_control.recv() => if let ControlMsg::Reload { reply } = control {
+                Some(control) = self.control.recv() => if let ControlMsg::Reload { reply } = control {
                     let why = "maintenance is in progress; reload when it has finished";
-                    let _ = reply.send(reload::rejected(&shared_status, why));
+                    let _ = reply.send(reload::rejected(&self.services.process_status, why));
                 },
                 opened = &mut reopening => break opened,
             }
@@ -188,7 +190,7 @@ impl Daemon {
     async fn drain(&mut self) -> Option<bool> {
         let Database { store, actors, .. } = &self.database;
         let drain = async {
-            self.services.ingest.wait_idle().await;
+            self.services.database.ingest.wait_idle().await;
             actors.drain().await;
         };
         tokio::select! {
@@ -209,38 +211,27 @@ impl Daemon {
         }
         self.database.close(!is_drained).await;
         self.maintenance_lock = None;
-        let shared_status = &self.services.shared_status;
-        shared_status.loops().clear();
-        self.heartbeat = shared_status.loops().register("main", MAIN_LOOP_TIMEOUT);
+        self.database.status.reset(DatabasePhase::Maintenance);
         self.heartbeat.set_idle();
-        shared_status.update(|status| {
-            status.state = DaemonState::Maintenance;
-            status.relay_role = "off".into();
-            status.database = Default::default();
-            (status.locked_since, status.unwritable_since) = (0, 0);
-            status.parked.iter_mut().for_each(Vec::clear);
-            status.parked_aggregates.fill(0);
-        });
         tracing::info!("the database is closed");
     }
 
     async fn resume(&mut self, store: Store, lock: Option<SharedLock>, config: Config) -> Result<(), StartError> {
         let services = &self.services;
-        services.shared_status.update(|status| status.database.unwritable.clear());
+        services.database.status.update(|status| status.problems.unwritable.clear());
         self.maintenance_lock = lock;
         self.store.set(Some(store.clone()));
-        let (writer, clock) = (services.writer.clone(), services.clock.clone());
+        let (writer, clock) = (services.database.writer.clone(), services.clock.clone());
         let context = DatabaseContext {
             store,
             writer,
             clock,
-            shared_status: services.shared_status.clone(),
+            shared_status: services.database.status.clone(),
             metrics: services.metrics.clone(),
         };
         let (handlers, broker) = (self.options.handlers.clone(), self.broker.clone());
-        let (refresh, is_embedded) =
-            (reload_before_takeover(services.control.clone()), !self.signals.is_from_process());
-        let started = self.work.spawn(Database::start(context, config, handlers, broker, refresh, is_embedded)).await;
+        let (reload, is_embedded) = (reload_before_takeover(services.control.clone()), !self.signals.is_from_process());
+        let started = self.work.spawn(Database::start(context, config, handlers, broker, reload, is_embedded)).await;
         let mut database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         if database.source != self.database.source {
             database.close(true).await;

@@ -48,7 +48,7 @@ use crate::signals::{Signal, Signals};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::logging::LogHandle;
 use crate::telemetry::sd_notify::Notifier;
-use crate::telemetry::shared_status::DaemonState;
+use crate::telemetry::shared_status::DatabasePhase;
 use crate::telemetry::{log_repeats, trace};
 use database::Database;
 use outboxd_core::event::Millis;
@@ -191,7 +191,7 @@ struct Daemon {
     /// The runtime of the actors.
     work: Handle,
     signals: Signals,
-    handle_control: mpsc::Receiver<ControlMsg>,
+    control: mpsc::Receiver<ControlMsg>,
     services: Services,
     http: JoinHandle<()>,
     http_settings: watch::Sender<Http>,
@@ -225,7 +225,7 @@ impl Daemon {
                     tracing::error!("actors crashed too often; exiting so that the service manager can restart the daemon");
                     return exit::INTERNAL;
                 }
-                Some(control) = self.handle_control.recv() => {
+                Some(control) = self.control.recv() => {
                     self.heartbeat.beat();
                     self.handle_control(control).await;
                 }
@@ -270,11 +270,12 @@ impl Daemon {
         const LOG_INTERVAL: Duration = Duration::from_secs(600);
         self.database.actors.stop(true).await;
         self.broker.close();
-        self.services.shared_status.loops().clear();
-        self.services.shared_status.update(|status| {
-            status.state = DaemonState::Halted;
-            status.last_error = chain(error);
-            status.database.unwritable = chain(error);
+        self.heartbeat.deregister();
+        self.database.status.loops().clear();
+        self.database.status.update(|status| {
+            status.phase = DatabasePhase::Halted;
+            status.last_error = Some(chain(error));
+            status.problems.unwritable = chain(error);
         });
         let reason = "the daemon has halted because the database is damaged; restore a backup, then restart it";
         let mut reminder = tokio::time::interval(LOG_INTERVAL);
@@ -292,9 +293,9 @@ impl Daemon {
                         return exit::FORCED;
                     }
                 },
-                Some(control) = self.handle_control.recv() => if let ControlMsg::Reload { reply } = control {
+                Some(control) = self.control.recv() => if let ControlMsg::Reload { reply } = control {
                     // The client may have disconnected.
-                    let _ = reply.send(reload::rejected(&self.services.shared_status, reason));
+                    let _ = reply.send(reload::rejected(&self.services.process_status, reason));
                 },
             }
         }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::daemon::supervisor::SettingsUpdate;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
-use crate::telemetry::shared_status::{DaemonState, SharedStatus};
+use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::outbox::pause::{self, Pause};
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -65,11 +65,11 @@ pub(super) async fn follow_pause(
     }
 }
 
-fn report_pause(shared_status: &SharedStatus, paused: bool) {
+fn report_pause(shared_status: &SharedDatabaseStatus, paused: bool) {
     tracing::info!(paused, "publishing was {}", if paused { "paused" } else { "resumed" });
     shared_status.update(|status| {
-        if matches!(status.state, DaemonState::Running | DaemonState::Paused) {
-            status.state = if paused { DaemonState::Paused } else { DaemonState::Running };
+        if matches!(status.phase, DatabasePhase::Running | DatabasePhase::Paused) {
+            status.phase = if paused { DatabasePhase::Paused } else { DatabasePhase::Running };
         }
     });
 }
@@ -110,7 +110,7 @@ mod tests {
         maintenance::init(&path, "test", false).unwrap();
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
         let (shared_status, writer, clock) =
-            (SharedStatus::default(), Writer::default(), Arc::new(FrozenClock(PAUSED_AT - 3_600_000)));
+            (SharedDatabaseStatus::default(), Writer::default(), Arc::new(FrozenClock(PAUSED_AT - 3_600_000)));
         let durability = Durability { record_results: Synchronous::Full, barrier: true };
         let args = WriterArgs {
             store: store.clone(),
@@ -120,10 +120,10 @@ mod tests {
             durability,
         };
         writer.set(WriterActor::spawn(None, WriterActor, args).await.unwrap().0);
-        shared_status.update(|status| status.state = DaemonState::Running);
+        shared_status.update(|status| status.phase = DatabasePhase::Running);
         let changed = Arc::new(Notify::new());
         let (updates_tx, mut updates) = tokio::sync::mpsc::unbounded_channel();
-        let adopt = move |change| {
+        let reconfigure = move |change| {
             let SettingsUpdate::Paused(paused) = change else { panic!("{change:?}") };
             updates_tx.send(paused).unwrap();
         };
@@ -134,7 +134,7 @@ mod tests {
             shared_status,
             metrics: Metrics::new(),
         };
-        tokio::spawn(follow_pause(context, None, changed.clone(), adopt));
+        tokio::spawn(follow_pause(context, None, changed.clone(), reconfigure));
 
         writer.write(JobKind::Operate, |tx| pause::begin(tx, "ann", PAUSED_AT, Some(300))).await.unwrap();
         changed.notify_one();

@@ -8,14 +8,13 @@
 //! wait for a reload in progress.
 
 use crate::config::{self, LoadedConfig, ReloadPlan};
-use crate::control::ReloadResult;
+use crate::control::{ReloadOutcome, ReloadResult};
 use crate::daemon::Daemon;
 use crate::daemon::inboxes;
 use crate::daemon::settings::{broker_settings, http_settings};
 use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
-use crate::telemetry::sd_notify::status_line;
-use crate::telemetry::shared_status::{self, SharedStatus};
+use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::sqlite::error::chain;
@@ -32,20 +31,20 @@ impl Daemon {
         self.notifier.reloading();
         let mut plan = ReloadPlan::default();
         let (result, message) = match self.try_reload(&mut plan).await {
-            Ok(()) if plan.is_empty() => ("unchanged", "nothing changed".into()),
-            Ok(()) => ("ok", format!("{} changed", count(plan.changed.len() as u64, "key"))),
-            Err(why) => ("rejected", why),
+            Ok(()) if plan.is_empty() => (ReloadOutcome::Unchanged, "nothing changed".into()),
+            Ok(()) => (ReloadOutcome::Ok, format!("{} changed", count(plan.changed.len() as u64, "key"))),
+            Err(why) => (ReloadOutcome::Rejected, why),
         };
         let reloaded = ReloadResult {
-            result: result.into(),
+            result,
             generation: self.generation,
             digest: self.loaded.digest.clone(),
             message,
             changed: plan.changed,
         };
-        report_reload(&self.services.shared_status, self.services.clock.now(), &reloaded);
+        report_reload(&self.services.process_status, self.services.clock.now(), &reloaded);
         // Send the full status line: the next periodic update may be a second away, and another reload may come first.
-        self.notifier.ready(&status_line(&self.services.shared_status.snapshot()));
+        self.notifier.ready(&self.services.shared_status().snapshot().summary());
         reloaded
     }
 
@@ -101,8 +100,7 @@ impl Daemon {
             tracing::error!(%error, "cannot change the log level");
         }
         self.database.reconfigure(config, inboxes, plan).await;
-        self.services.ingest.set_subject_rule(config.relay.template(), &self.database.source);
-        self.services.shared_status.update(|status| status.relay_limit = config.relay.max_rate.describe());
+        self.services.database.ingest.set_subject_rule(config.relay.template(), &self.database.source);
         // The send fails only if the HTTP server has exited.
         let _ = self.http_settings.send(http_settings(config));
         self.loaded = new;
@@ -110,22 +108,22 @@ impl Daemon {
 }
 
 /// Rejects a reload because the daemon is stopping, and reports the rejection.
-pub(super) fn reject_while_stopping(shared_status: &SharedStatus, now: Millis) -> ReloadResult {
+pub(super) fn reject_while_stopping(shared_status: &SharedProcessStatus, now: Millis) -> ReloadResult {
     let reloaded = rejected(shared_status, STOPPING);
     report_reload(shared_status, now, &reloaded);
     reloaded
 }
 
 /// Builds the result of a rejected reload.
-pub(super) fn rejected(shared_status: &SharedStatus, why: &str) -> ReloadResult {
-    let shared_status::ConfigStatus { generation, digest, .. } = shared_status.snapshot().config;
-    ReloadResult { result: "rejected".into(), generation, digest, message: why.into(), changed: Vec::new() }
+pub(super) fn rejected(shared_status: &SharedProcessStatus, why: &str) -> ReloadResult {
+    let ConfigStatus { generation, digest, .. } = shared_status.snapshot().config;
+    ReloadResult { result: ReloadOutcome::Rejected, generation, digest, message: why.into(), changed: Vec::new() }
 }
 
 /// Logs the result and stores it in the shared status, where `status`, the metrics and the service manager read it.
-fn report_reload(shared_status: &SharedStatus, now: Millis, reloaded: &ReloadResult) {
+fn report_reload(shared_status: &SharedProcessStatus, now: Millis, reloaded: &ReloadResult) {
     let ReloadResult { result, generation, digest, message, changed } = reloaded;
-    let rejected = result == "rejected";
+    let rejected = *result == ReloadOutcome::Rejected;
     if rejected {
         tracing::error!(generation, why = %message, "reload rejected; the running configuration remains in effect");
     } else {
@@ -135,11 +133,11 @@ fn report_reload(shared_status: &SharedStatus, now: Millis, reloaded: &ReloadRes
     shared_status.update(|status| {
         status.config.generation = *generation;
         status.config.digest = digest.clone();
-        status.config.last_reload = if rejected { "rejected".into() } else { "ok".into() };
+        status.config.last_reload = if rejected { LastReload::Rejected } else { LastReload::Ok };
         status.config.last_reload_message = message.clone();
         status.config.last_reload_at = Some(outboxd_core::event::time::rfc3339(now));
         if !rejected {
-            status.config_applied_at = now;
+            status.config_applied_at = Some(now);
         }
     });
 }

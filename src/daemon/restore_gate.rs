@@ -76,10 +76,10 @@ impl RestoreGate {
 
     /// Forwards the connection state and runs the comparison after every takeover. Returns when the broker is closed.
     ///
-    /// `relays` is true if this daemon is a candidate for leader.
-    pub(super) async fn run(self: Arc<Self>, context: DatabaseContext, source: String, relays: bool) {
+    /// `has_relay` is true if this daemon is a candidate for leader.
+    pub(super) async fn run(self: Arc<Self>, context: DatabaseContext, source: String, has_relay: bool) {
         let (mut connection, mut epochs) = (self.broker.connection_state(), self.epoch.subscribe());
-        if relays {
+        if has_relay {
             let _ = tokio::time::timeout(TAKEOVER_WAIT, epochs.wait_for(|epoch| *epoch > 0)).await;
         }
         let (mut compared, mut failures) = (0, 0_u32);
@@ -160,12 +160,12 @@ impl Broker for RestoreGate {
         self.connection.subscribe()
     }
 
-    fn sender(&self, reports: CompletionSink) -> Box<dyn PublishSender> {
-        self.broker.sender(reports)
+    fn sender(&self, completions: CompletionSink) -> Box<dyn PublishSender> {
+        self.broker.sender(completions)
     }
 
-    fn look_up(&self, sought: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
-        self.broker.look_up(sought)
+    fn look_up(&self, requests: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
+        self.broker.look_up(requests)
     }
 
     fn check_stream(&self) {

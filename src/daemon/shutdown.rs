@@ -20,7 +20,7 @@ use crate::control::ControlMsg;
 use crate::daemon::{Daemon, exit, reload};
 use crate::database::pool::Store;
 use crate::signals::Signal;
-use crate::telemetry::shared_status::DaemonState;
+
 use outboxd_core::sqlite::error::chain;
 
 /// The time limit for sending the last HTTP responses.
@@ -36,13 +36,13 @@ impl Daemon {
     /// Shuts down gracefully and returns the exit code.
     pub(super) async fn stop(mut self) -> u8 {
         let grace = self.options.grace;
-        self.services.shared_status.update(|status| status.state = DaemonState::Draining);
+        self.services.process_status.update(|status| status.is_draining = true);
         self.notifier.stopping("draining");
         self.notifier.extend_timeout(grace.saturating_add(Duration::from_secs(5)));
         tracing::info!(grace_s = grace.as_secs(), "stopping: waiting for events in flight");
         self.broker.drain();
         let mut drain = pin!(async {
-            self.services.ingest.close().await;
+            self.services.database.ingest.close().await;
             self.database.actors.drain().await;
         });
         let mut deadline = pin!(tokio::time::sleep(grace));
@@ -54,10 +54,10 @@ impl Daemon {
                     tracing::warn!("the grace period ended with events in flight; their leases will be taken over later");
                     break exit::FORCED;
                 }
-                Some(control) = self.handle_control.recv() => {
+                Some(control) = self.control.recv() => {
                     // The other messages announce changes in the database, which the next start reads anyway.
                     if let ControlMsg::Reload { reply } = control {
-                        let _ = reply.send(reload::reject_while_stopping(&self.services.shared_status, self.services.clock.now()));
+                        let _ = reply.send(reload::reject_while_stopping(&self.services.process_status, self.services.clock.now()));
                     }
                 }
                 by = &mut locked => {
@@ -70,7 +70,7 @@ impl Daemon {
                     break exit::FORCED;
                 }
                 signal = self.signals.next() => match signal {
-                    Signal::Reload => drop(reload::reject_while_stopping(&self.services.shared_status, self.services.clock.now())),
+                    Signal::Reload => drop(reload::reject_while_stopping(&self.services.process_status, self.services.clock.now())),
                     Signal::Stop | Signal::StopNow => {
                         tracing::warn!("received another stop request; stopping immediately");
                         break exit::FORCED;

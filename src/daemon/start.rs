@@ -10,7 +10,7 @@ use crate::control::dashboard_keys::DashboardKeys;
 use crate::control::history::{self, History};
 use crate::control::ingest::Ingest;
 use crate::control::rates::RateMeter;
-use crate::control::{self, ControlMsg, Services};
+use crate::control::{self, ControlMsg, DatabaseServices, Services};
 use crate::daemon::database::Database;
 use crate::daemon::settings::{broker_settings, http_settings};
 use crate::daemon::{
@@ -23,12 +23,12 @@ use crate::database::writer::Writer;
 use crate::http;
 use crate::limits;
 use crate::nats::JetStream;
-use crate::ports::Clock;
+use crate::ports::{Broker, Clock, ConnectionState};
 use crate::relay::ReloadFn;
 use crate::signals::Signals;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::sd_notify::{Notifier, status_line};
-use crate::telemetry::shared_status::{DaemonState, SharedStatus};
+use crate::telemetry::sd_notify::Notifier;
+use crate::telemetry::shared_status::{SharedProcessStatus, SharedStatus};
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -41,14 +41,10 @@ impl Daemon {
         let Environment { mut signals, notifier, logging, user, work } = environment;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let (shared_status, metrics) = (SharedStatus::default(), Metrics::new());
-        shared_status.update(|status| {
-            status.state = DaemonState::Starting;
+        shared_status.process.update(|status| {
             status.started_at = clock.now();
             status.config.generation = 1;
             status.config.digest = loaded.digest.clone();
-            status.config.last_reload = "none".into();
-            status.relay_role = "off".into();
-            status.relay_limit = loaded.config.relay.max_rate.describe();
         });
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
@@ -59,43 +55,53 @@ impl Daemon {
         let broker = JetStream::start(broker_settings(config), clock.clone())
             .map_err(|error| fail(exit::INTERNAL, "cannot start the connection to NATS", &error))?;
         let broker = Arc::new(broker);
+        tokio::spawn(track_connection(broker.connection_state(), shared_status.process.clone(), clock.clone()));
         let (control_sender, control) = mpsc::channel(16);
-        let context = DatabaseContext { store, writer: Writer::default(), clock, shared_status, metrics };
+        let context = DatabaseContext {
+            store,
+            writer: Writer::default(),
+            clock,
+            shared_status: shared_status.database.clone(),
+            metrics,
+        };
         let (owned_config, handlers) = (config.clone(), options.handlers.clone());
         let (refresh, is_embedded) = (reload_before_takeover(control_sender.clone()), !signals.is_from_process());
         let start = Database::start(context.clone(), owned_config, handlers, broker.clone(), refresh, is_embedded);
         let started = work.spawn(start).await;
         let database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
-        let DatabaseContext { store, writer, clock, shared_status, metrics } = context;
+        let DatabaseContext { store, writer, clock, metrics, .. } = context;
         let source = &database.source;
         let current = CurrentStore::from(store.clone());
 
         let services = Services {
-            shared_status: shared_status.clone(),
+            process_status: shared_status.process.clone(),
             metrics,
-            rates: RateMeter::default(),
-            history: History::default(),
+            clock: clock.clone(),
+            control: control_sender,
             keys: DashboardKeys::default(),
             sockets: user.sockets.clone(),
-            clock: clock.clone(),
-            stats: control::stats::reader(current.clone(), source.clone(), clock),
-            writer: writer.clone(),
-            ingest: Ingest::new(current.clone(), writer),
-            control: control_sender,
-            inboxes: database.inboxes.current(),
+            database: DatabaseServices {
+                status: shared_status.database.clone(),
+                stats: control::stats::reader(current.clone(), source.clone(), clock),
+                writer: writer.clone(),
+                ingest: Ingest::new(current.clone(), writer),
+                rates: RateMeter::default(),
+                history: History::default(),
+                inboxes: database.inboxes.current(),
+            },
         };
-        services.ingest.set_subject_rule(config.relay.template(), source);
+        services.database.ingest.set_subject_rule(config.relay.template(), source);
         let sampled = services.clone();
-        tokio::spawn(async move { sampled.rates.run(&sampled.metrics).await });
+        tokio::spawn(async move { sampled.database.rates.run(&sampled.metrics).await });
         tokio::spawn(history::run(services.clone(), current.clone()));
         let stop_listeners = CancellationToken::new();
         let (http_settings, settings_rx) = watch::channel(http_settings(config));
         let http = tokio::spawn(http::run(services.clone(), settings_rx, stop_listeners.clone()));
         let sockets = control::socket::candidates(config.admin.socket.as_deref(), store.path());
         tokio::spawn(control::server::run(services.clone(), sockets, store.path().to_owned(), stop_listeners.clone()));
-        duplicate_source::spawn(broker.clone(), source.clone(), shared_status.clone(), stop_listeners.clone());
+        duplicate_source::spawn(broker.clone(), source.clone(), shared_status.database.clone(), stop_listeners.clone());
 
-        notifier.ready(&status_line(&shared_status.snapshot()));
+        notifier.ready(&shared_status.snapshot().summary());
         tokio::spawn(notifier.clone().run_watchdog(shared_status.clone()));
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
@@ -104,7 +110,7 @@ impl Daemon {
             config = loaded.display_path(),
             "outboxd started"
         );
-        let heartbeat = shared_status.loops().register("main", crate::daemon::MAIN_LOOP_TIMEOUT);
+        let heartbeat = shared_status.process.loops().register("main", crate::daemon::MAIN_LOOP_TIMEOUT);
         Ok(Self {
             loaded,
             options,
@@ -117,7 +123,7 @@ impl Daemon {
             maintenance_lock,
             work,
             signals,
-            handle_control: control,
+            control,
             services,
             http,
             http_settings,
@@ -128,11 +134,30 @@ impl Daemon {
     }
 }
 
+/// Copies every change of the NATS connection state to the process status.
+async fn track_connection(
+    mut connection: watch::Receiver<ConnectionState>,
+    shared_status: SharedProcessStatus,
+    clock: Arc<dyn Clock>,
+) {
+    connection.mark_changed();
+    while connection.changed().await.is_ok() {
+        let state = connection.borrow_and_update().clone();
+        shared_status.update(|status| {
+            // Shutdown closes the connection deliberately, which is not an outage.
+            if !status.is_draining {
+                status.record_connection_state(&state, clock.now());
+            }
+        });
+    }
+}
+
+/// Logs a database error that prevents startup and chooses the exit code.
 pub(super) fn store_failure(error: StoreError) -> StartError {
     let code = match &error {
         StoreError::Classic { .. } | StoreError::Newer { .. } | StoreError::Foreign { .. } => exit::CONFIGURATION,
         // Restarting would not repair a corrupt database.
-        damage if damage.is_corruption() => exit::CONFIGURATION,
+        error if error.is_corruption() => exit::CONFIGURATION,
         StoreError::Crashed(_) => exit::INTERNAL,
         _ => exit::UNAVAILABLE,
     };

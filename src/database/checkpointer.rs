@@ -127,7 +127,7 @@ impl CheckpointerState {
     /// the probe, whether it fails or succeeds.
     async fn probe_writability(&self) {
         let free = statistics::sizes(self.context.store.path()).disk_free_bytes;
-        if self.context.shared_status.snapshot().unwritable_since > 0
+        if !self.context.shared_status.snapshot().problems.unwritable.is_empty()
             || free.is_some_and(|free| free < limits::LOW_DISK_BYTES)
         {
             // On a full disk the WAL is the only file we can shrink. Recording results then needs no new space.
@@ -146,7 +146,7 @@ impl CheckpointerState {
             Ok(TruncateResult::BlockedByReader) => self.report_blocking_reader(bytes),
             Ok(TruncateResult::Truncated) => {
                 if std::mem::take(&mut self.logged_wal_bytes) > 0 {
-                    self.context.shared_status.update(|status| status.database.wal_kept.clear());
+                    self.context.shared_status.update(|status| status.problems.wal_kept.clear());
                     tracing::info!(bytes, "the WAL was checkpointed and truncated");
                 }
             }
@@ -163,7 +163,7 @@ impl CheckpointerState {
         let by = self.context.store.holders().reader().unwrap_or_else(|| "a long-running reader".into());
         let mib = bytes >> 20;
         let text = format!("{by} holds an old snapshot, which keeps the WAL from being truncated (now {mib} MiB)");
-        self.context.shared_status.update(|status| status.database.wal_kept = text);
+        self.context.shared_status.update(|status| status.problems.wal_kept = text);
         if bytes >= self.logged_wal_bytes.saturating_mul(2) {
             self.logged_wal_bytes = bytes;
             tracing::warn!(by, bytes, "the WAL keeps growing until a reader releases its old snapshot");
@@ -182,9 +182,7 @@ impl CheckpointerState {
         let now = self.context.clock.now();
         self.forecast.record(now, left);
         let full_in = self.forecast.time_until_full();
-        self.context
-            .shared_status
-            .update(|status| status.disk_full_at = full_in.map_or(0, |left| now.saturating_add(left).max(1)));
+        self.context.shared_status.update(|status| status.disk_full_at = full_in.map(|left| now.saturating_add(left)));
         let Some(full_in) = full_in.filter(|_| self.forecast.is_alarming()) else { return };
         if self.logged_full_in.is_none_or(|logged| full_in <= logged / 2) {
             self.logged_full_in = Some(full_in);

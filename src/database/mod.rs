@@ -20,7 +20,7 @@ use tokio::sync::watch::Receiver;
 
 use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::shared_status::SharedStatus;
+use crate::telemetry::shared_status::SharedDatabaseStatus;
 use pool::Store;
 use writer::Writer;
 
@@ -33,7 +33,7 @@ pub struct DatabaseContext {
     pub store: Store,
     pub writer: Writer,
     pub clock: Arc<dyn Clock>,
-    pub shared_status: SharedStatus,
+    pub shared_status: SharedDatabaseStatus,
     pub metrics: Metrics,
 }
 

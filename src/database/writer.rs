@@ -37,7 +37,7 @@ use crate::limits;
 use crate::ports::Clock;
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::metrics::{Metrics, WriteLockHolder};
-use crate::telemetry::shared_status::SharedStatus;
+use crate::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::outbox::generation::highest_seq;
 use outboxd_core::publisher::jobs::NextWrite;
 use outboxd_core::sqlite::connection::{self, Synchronous};
@@ -145,7 +145,7 @@ impl Writer {
 #[derive(Clone)]
 pub struct WriterArgs {
     pub store: Store,
-    pub shared_status: SharedStatus,
+    pub shared_status: SharedDatabaseStatus,
     pub metrics: Metrics,
     pub clock: Arc<dyn Clock>,
     pub durability: Durability,
@@ -349,13 +349,13 @@ impl WriterState {
 
     /// Reports the result of a transaction, extends the gap for other processes, and returns the remaining jobs.
     async fn after_transaction(&mut self, result: TransactionResult) -> Vec<QueuedJob> {
-        let WriterArgs { store, shared_status, metrics, clock, .. } = &self.args;
+        let WriterArgs { store, shared_status, metrics, .. } = &self.args;
         if let Some(holder) = result.holder {
             metrics.lock_held(holder, result.hold_time);
         }
         match &result.fault {
             Some(fault) if fault.is_fatal() => store.record_if_fatal(fault),
-            Some(fault) => self.stall.report_unwritable(fault, store, shared_status, clock.now()),
+            Some(fault) => self.stall.report_unwritable(fault, store, shared_status),
             None => self.stall.report_recovered(shared_status, result.wrote),
         }
         let before = std::mem::replace(&mut self.data_version, result.data_version);
@@ -392,7 +392,7 @@ impl WriterState {
         // `data_version` is per connection, and the next connection may be a different one.
         self.data_version = None;
         if error.is_outage() {
-            self.stall.report_unwritable(&error, store, shared_status, clock.now());
+            self.stall.report_unwritable(&error, store, shared_status);
         }
         finish_jobs(batch, &Err(error));
         Vec::new()
@@ -604,7 +604,7 @@ mod tests {
         let ((reply, size), job_store) = (oneshot::channel(), store.clone());
         let batch =
             Mutex::new(vec![QueuedJob { kind, job: Box::new(FillWalJob(store.clone(), reply)), run_alone: false }]);
-        let heart = SharedStatus::default().loops().register("writer", limits::STALL);
+        let heart = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
         let result =
             store.with_writer(move |conn| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heart)).await;
         (result.unwrap(), size.await.unwrap())
@@ -660,7 +660,7 @@ mod tests {
         let (_dir, store) = store().await;
         let args = WriterArgs {
             store,
-            shared_status: SharedStatus::default(),
+            shared_status: SharedDatabaseStatus::default(),
             metrics: Metrics::new(),
             clock: Arc::new(SystemClock),
             durability: Durability { record_results: Synchronous::Full, barrier: true },

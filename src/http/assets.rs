@@ -32,7 +32,7 @@ type AssetPath = Result<Path<String>, PathRejection>;
 pub(super) async fn get(State(app): State<AppState>, path: AssetPath) -> RouteResult {
     let id = parse_id(path)?;
     let asset_id = id.clone();
-    let found = app.services.ingest.read(move |conn| {
+    let found = app.services.database.ingest.read(move |conn| {
         let Some(asset) = assets::get(conn, &asset_id)? else { return Ok(None) };
         let event = assets::find_event_id(conn, &asset_id, asset.version)?;
         Ok(Some((asset, event)))
@@ -48,14 +48,14 @@ pub(super) async fn put(State(app): State<AppState>, path: AssetPath, headers: H
         Ok(head) => head,
         Err(problem) => return Err(body::linger(body.into_data_stream(), problem).await),
     };
-    let (bytes, reservation) = body::read(&app.services.ingest, body, limits::EVENT_BYTES).await?;
+    let (bytes, reservation) = body::read(&app.services.database.ingest, body, limits::EVENT_BYTES).await?;
     let (name, material) = parse_body(&bytes)?;
     let (put, clock) =
         (PutRequest { id, precondition: seen, idempotency_key: key, name, material }, app.services.clock.clone());
     let rejection = rejection_reason(&put, &submission(&app, InsertOptions::default()));
     let job = move |tx: &rusqlite::Transaction<'_>| apply_put(tx, &put, rejection.as_deref(), clock.now());
     let started = Instant::now();
-    let written = app.services.ingest.write(JobKind::Asset, Some(reservation), WhenBusy::Reject, job).await;
+    let written = app.services.database.ingest.write(JobKind::Asset, Some(reservation), WhenBusy::Reject, job).await;
     app.services.metrics.ingest_committed(started.elapsed());
     let response = written.map_err(|error| ingest_problem(&app, &error))??;
     Ok(to_response(&response))

@@ -84,7 +84,7 @@ fn check(
     }
     let actor =
         identify_actor(app, access, headers, peer_uid).map_err(|problem| (RejectReason::unauthorised, problem))?;
-    if is_write && !app.services.ingest.is_open() {
+    if is_write && !app.services.database.ingest.is_open() {
         return Err((RejectReason::stopping, http::shutting_down()));
     }
     let overloaded =

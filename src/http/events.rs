@@ -46,8 +46,8 @@ pub(super) async fn post(State(app): State<AppState>, headers: HeaderMap, body: 
     if mode == ContentMode::Ndjson {
         return Ok(ndjson::serve(&app, extras, body));
     }
-    let (bytes, reservation) = body::read(&app.services.ingest, body, limits::HTTP_BODY).await?;
-    match parse(mode, &headers, &bytes, &app.services.ingest.source()) {
+    let (bytes, reservation) = body::read(&app.services.database.ingest, body, limits::HTTP_BODY).await?;
+    match parse(mode, &headers, &bytes, &app.services.database.ingest.source()) {
         Ok(EventDocument::One(event)) => insert_one(&app, event, extras, reservation).await,
         Ok(EventDocument::Many(events)) => insert_many(&app, events, extras, reservation).await,
         Err((index, fault)) => {
@@ -98,8 +98,8 @@ fn parse(
 
 /// Combines the request's headers with the limits that are currently in force.
 pub(super) fn submission(app: &AppState, extras: InsertOptions) -> Submission {
-    let largest = app.services.shared_status.update(|status| status.max_message_bytes);
-    let subjects = app.services.ingest.subject_rule();
+    let largest = app.services.process_status.update(|status| status.max_message_bytes);
+    let subjects = app.services.database.ingest.subject_rule();
     Submission {
         extras: InsertOptions { max_message_size: largest, ..extras },
         subjects,
@@ -116,7 +116,7 @@ async fn insert_one(
     let (started, event, submission) = (Instant::now(), Arc::new(event), submission(app, extras));
     let shared = Arc::clone(&event);
     let job = move |tx: &rusqlite::Transaction<'_>| submission.insert(tx, &shared);
-    let result = app.services.ingest.write(JobKind::Enqueue, Some(reservation), WhenBusy::Reject, job).await;
+    let result = app.services.database.ingest.write(JobKind::Enqueue, Some(reservation), WhenBusy::Reject, job).await;
     let result = result.map_err(|error| ingest_problem(app, &error))?;
     record_metrics(app, std::slice::from_ref(&result), started);
     let (code, label) = insert_status(&event, &result, "")?;
@@ -132,7 +132,7 @@ async fn insert_many(
     let (started, events, submission) = (Instant::now(), Arc::new(events), submission(app, extras));
     let shared = Arc::clone(&events);
     let job = move |tx: &rusqlite::Transaction<'_>| submission.insert_all(tx, &shared);
-    let result = app.services.ingest.write(JobKind::Enqueue, Some(reservation), WhenBusy::Reject, job).await;
+    let result = app.services.database.ingest.write(JobKind::Enqueue, Some(reservation), WhenBusy::Reject, job).await;
     match result.map_err(|error| ingest_problem(app, &error))? {
         Ok(inserted) => {
             record_metrics(app, &inserted, started);

@@ -11,7 +11,7 @@ use crate::control::Health;
 use crate::http::problem::Problem;
 use crate::http::{AppState, RouteResult, json_response};
 use crate::telemetry::metrics;
-use crate::telemetry::shared_status::DaemonState as Condition;
+use crate::telemetry::shared_status::DaemonState;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// How long a request waits for the database before reporting it as unavailable.
@@ -38,34 +38,35 @@ pub(super) async fn livez(State(AppState { services, .. }): State<AppState>) -> 
 /// false.
 pub(super) async fn readyz(State(app): State<AppState>) -> Response {
     let services = &app.services;
-    let status = services.shared_status.snapshot();
-    let read = with_timeout((services.stats)()).await;
-    let serving = matches!(status.state, Condition::Running | Condition::Paused);
+    let status = services.shared_status().snapshot();
+    let (state, connection) = (status.state(), status.nats());
+    let read = with_timeout((services.database.stats)()).await;
+    let serving = matches!(state, DaemonState::Running | DaemonState::Paused);
     let Health { stuck, .. } = services.health();
-    let publishing = status.nats.connected && status.nats.reason.is_empty();
-    let nats = match (status.nats.connected, status.nats.reason.is_empty()) {
+    let publishing = connection.connected && connection.reason.is_empty();
+    let nats = match (connection.connected, connection.reason.is_empty()) {
         (true, true) => "connected",
         (true, false) => "connected, but publishing cannot work now",
         (false, _) => "buffering",
     };
     let database = match &read {
         Err(error) => error.as_str(),
-        Ok(_) if !status.database.unwritable.is_empty() => &status.database.unwritable,
+        Ok(_) if !status.database.problems.unwritable.is_empty() => &status.database.problems.unwritable,
         Ok(_) => "ok",
     };
     let ready = serving && database == "ok" && stuck.is_empty() && (publishing || !app.needs_nats);
     let body = json!({
         "ready": ready,
-        "state": status.state.as_str(),
-        "paused": status.state == Condition::Paused,
+        "state": state,
+        "paused": state == DaemonState::Paused,
         "nats": nats,
-        "nats_reason": status.nats.reason,
-        "inbox": match (status.inboxes.is_empty(), status.inbox_connected()) {
+        "nats_reason": connection.reason,
+        "inbox": match (status.database.inboxes.is_empty(), status.database.inbox_connected()) {
             (true, _) => "off",
             (false, true) => "pulling",
             (false, false) => "not pulling",
         },
-        "inbox_reason": status.inbox_reason(),
+        "inbox_reason": status.database.inbox_reason(),
         "database": database,
         "stuck": stuck,
     });
@@ -73,8 +74,8 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
 }
 
 pub(super) async fn scrape(State(AppState { services, .. }): State<AppState>) -> Response {
-    let statistics = with_timeout((services.stats)()).await.ok();
-    let text = services.metrics.render(&services.shared_status, statistics.as_ref(), services.clock.now());
+    let statistics = with_timeout((services.database.stats)()).await.ok();
+    let text = services.metrics.render(&services.shared_status(), statistics.as_ref(), services.clock.now());
     ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 

@@ -85,13 +85,13 @@ pub async fn run(services: Services, mut config: watch::Receiver<Http>, stop: Ca
         // Join rather than select, so that requests in progress can finish when the configuration changes.
         tokio::join!(serve_with_config(&services, &current, &end), end.run_until_cancelled(changed));
     }
-    services.shared_status.update(|f| f.http.listen.clear());
+    services.process_status.update(|status| status.http.listen.clear());
 }
 
 async fn serve_with_config(services: &Services, config: &Http, stop: &CancellationToken) {
-    let shared_status = &services.shared_status;
+    let shared_status = &services.process_status;
     if config.listen.is_empty() {
-        shared_status.update(|f| (f.http.listen, f.http.problem) = (String::new(), String::new()));
+        shared_status.update(|status| (status.http.listen, status.http.problem) = (String::new(), String::new()));
         return stop.cancelled().await;
     }
     let mut logged = String::new();
@@ -99,16 +99,18 @@ async fn serve_with_config(services: &Services, config: &Http, stop: &Cancellati
         let opened = Listener::bind(&config.listen, &services.sockets).await;
         match opened.and_then(|listener| listener.local_address().map(|address| (listener, address))) {
             Ok((listener, address)) => {
-                shared_status.update(|f| (f.http.listen, f.http.problem) = (address.clone(), String::new()));
+                shared_status
+                    .update(|status| (status.http.listen, status.http.problem) = (address.clone(), String::new()));
                 tracing::info!(listen = address, "HTTP server is listening");
                 logged.clear();
                 let is_local = listener.is_local();
                 connection::serve(listener, router(services.clone(), config, is_local), stop).await;
-                shared_status.update(|f| f.http.listen.clear());
+                shared_status.update(|status| status.http.listen.clear());
             }
             Err(error) => {
                 let problem = format!("cannot listen on {}: {error}", config.listen);
-                shared_status.update(|f| (f.http.listen, f.http.problem) = (String::new(), problem.clone()));
+                shared_status
+                    .update(|status| (status.http.listen, status.http.problem) = (String::new(), problem.clone()));
                 if problem != logged {
                     tracing::warn!(problem, "cannot start the HTTP server; retrying every second");
                     logged = problem;

@@ -33,7 +33,7 @@ use outboxd_core::outbox::insert::{InsertOptions, InsertResult};
 
 /// Starts ingesting `body` in a task, and returns a response that streams the results.
 pub(super) fn serve(app: &AppState, extras: InsertOptions, body: Body) -> Response {
-    let Some(held) = app.services.ingest.reserve_bytes(0) else { return buffers_full().into_response() };
+    let Some(held) = app.services.database.ingest.reserve_bytes(0) else { return buffers_full().into_response() };
     let (results, mut receiver) = mpsc::channel(limits::HTTP_UNREAD_GROUPS);
     let ingest = StreamIngest {
         app: app.clone(),
@@ -70,7 +70,7 @@ struct StreamIngest {
 
 impl StreamIngest {
     async fn run(mut self, mut body: BodyDataStream) {
-        let ingest = self.app.services.ingest.clone();
+        let ingest = self.app.services.database.ingest.clone();
         let deadline = tokio::time::Instant::now() + limits::HTTP_STREAM_TIMEOUT;
         let mut in_flight: Option<BoxFuture<'static, GroupResult>> = None;
         let mut abort_reason: Option<Problem> = None;
@@ -137,7 +137,7 @@ impl StreamIngest {
 
     /// Moves buffered lines into the group. Returns whether that started a new group.
     fn fill_group(&mut self) -> bool {
-        let (was_empty, source) = (self.group.is_empty(), self.app.services.ingest.source());
+        let (was_empty, source) = (self.group.is_empty(), self.app.services.database.ingest.source());
         while !self.is_full() && self.lines.number < limits::HTTP_STREAM_LINES {
             let Some((number, line)) = self.lines.next() else { break };
             let read = line.and_then(|line| {
@@ -173,7 +173,8 @@ impl StreamIngest {
                     };
                     lines.iter().map(enqueue).collect::<Result<Vec<_>, _>>()
                 };
-                let results = app.services.ingest.write(JobKind::Enqueue, reservation, WhenBusy::Wait, job).await;
+                let results =
+                    app.services.database.ingest.write(JobKind::Enqueue, reservation, WhenBusy::Wait, job).await;
                 let results = results.map_err(|error| (first, ingest_problem(&app, &error)))?;
                 record_metrics(&app, &results, started);
                 results

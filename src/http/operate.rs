@@ -105,7 +105,7 @@ pub(super) async fn post(
     if let Err(problem) = MediaType::from_headers(&headers, &[MediaType::Json]) {
         return Err(body::linger(body.into_data_stream(), problem).await);
     }
-    let (bytes, reservation) = body::read(&app.services.ingest, body, MAX_BODY_BYTES).await?;
+    let (bytes, reservation) = body::read(&app.services.database.ingest, body, MAX_BODY_BYTES).await?;
     let result = execute(&app, &bytes, reservation, actor).await?;
     Ok(json_response(StatusCode::OK, &result))
 }
@@ -116,7 +116,7 @@ async fn execute(app: &AppState, bytes: &[u8], reservation: BytesPermit, actor: 
     let mut result = Value::Null;
     for part in operate::split_request(&request) {
         let job = services.job(&part, &actor.0, Millis::MAX);
-        let part_result = match services.ingest.write(JobKind::Operate, None, WhenBusy::Reject, job).await {
+        let part_result = match services.database.ingest.write(JobKind::Operate, None, WhenBusy::Reject, job).await {
             Err(IngestError::Store(error)) => Err(error),
             // Earlier parts are already committed, so the response must still report them.
             Err(error) if result.is_array() => Err(StoreError::Refused(error.to_string())),

@@ -100,8 +100,9 @@ pub(super) async fn events(
     // Run one search at a time, so that metrics and status always have a connection. The semaphore is never closed.
     let _permit = app.search_permit.acquire().await;
     let search = move |conn: &_| browse::list(conn, &filter, limit, limits::HTTP_SEARCH_TIMEOUT, now);
-    let found = app.services.ingest.read_for_monitoring(search).await.map_err(|error| ingest_problem(&app, &error))?;
-    let status = app.services.shared_status.snapshot();
+    let found =
+        app.services.database.ingest.read_for_monitoring(search).await.map_err(|error| ingest_problem(&app, &error))?;
+    let status = app.services.shared_status().snapshot();
     let row = |event: &browse::ListedEvent| {
         let mut row = json!(event);
         // This is not stored in the database. Only the running daemon knows it.
@@ -117,9 +118,11 @@ pub(super) async fn events(
 pub(super) async fn event(State(app): State<AppState>, id: Result<Path<String>, PathRejection>) -> RouteResult {
     let (id, now) = (path_param(id)?, app.services.clock.now());
     let find = move |conn: &_| browse::event(conn, &id, now)?.ok_or_else(|| event_not_found(&id));
-    let event = app.services.ingest.read_for_monitoring(find).await.map_err(|error| ingest_problem(&app, &error))?;
-    let shared_status = &app.services.shared_status;
-    let entries = timeline(&event, &shared_status.attempts().for_event(event.line.seq), &shared_status.snapshot(), now);
+    let event =
+        app.services.database.ingest.read_for_monitoring(find).await.map_err(|error| ingest_problem(&app, &error))?;
+    let shared_status = app.services.shared_status();
+    let entries =
+        timeline(&event, &shared_status.database.attempts().for_event(event.line.seq), &shared_status.snapshot(), now);
     Ok(json_response(StatusCode::OK, &json!({"event": event, "timeline": entries})))
 }
 
@@ -161,7 +164,7 @@ pub(super) async fn history(
 ) -> RouteResult {
     let HistoryQuery { span, since } = query_params(params)?;
     let since = since.map(|text| parse_time("since", &text)).transpose()?;
-    let samples = app.services.history.samples(span.unwrap_or_default(), since.unwrap_or(0));
+    let samples = app.services.database.history.samples(span.unwrap_or_default(), since.unwrap_or(0));
     Ok(json_response(StatusCode::OK, &json!(samples)))
 }
 
@@ -184,7 +187,8 @@ async fn read_json<T: Serialize + Send + 'static>(
     app: &AppState,
     job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Send + 'static,
 ) -> RouteResult {
-    let found = app.services.ingest.read_for_monitoring(job).await.map_err(|error| ingest_problem(app, &error))?;
+    let found =
+        app.services.database.ingest.read_for_monitoring(job).await.map_err(|error| ingest_problem(app, &error))?;
     Ok(json_response(StatusCode::OK, &json!(found)))
 }
 

@@ -20,7 +20,7 @@ use crate::database::pool::{Store, StoreOptions};
 use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs};
 use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::shared_status::{DaemonState as Condition, SharedStatus};
+use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus, SharedProcessStatus};
 use outboxd_core::maintenance;
 use outboxd_core::maintenance::statistics::DatabaseStats;
 use outboxd_core::sqlite::connection::Synchronous;
@@ -66,7 +66,7 @@ async fn start_server_with(rules: Http) -> TestServer {
     let path = dir.path().join("app.db");
     maintenance::init(&path, "test", false).unwrap();
     let store = Store::open(&StoreOptions::new(&path)).await.unwrap();
-    let (shared_status, writer) = (SharedStatus::default(), Writer::default());
+    let (shared_status, writer) = (SharedDatabaseStatus::default(), Writer::default());
     let args = WriterArgs {
         store: store.clone(),
         shared_status: shared_status.clone(),
@@ -85,18 +85,21 @@ async fn start_server_with(rules: Http) -> TestServer {
         Box::pin(std::future::ready(result))
     });
     let services = Services {
-        shared_status,
+        process_status: SharedProcessStatus::default(),
         metrics: Metrics::new(),
         clock: Arc::new(FixedClock),
-        stats: read,
-        writer: writer.clone(),
-        ingest: Ingest::new(store, writer).with_timeout(COMMIT_TIMEOUT),
         control: tokio::sync::mpsc::channel(1).0,
-        rates: crate::control::rates::RateMeter::default(),
-        history: crate::control::history::History::default(),
         keys: crate::control::dashboard_keys::DashboardKeys::default(),
         sockets: crate::control::socket::PreboundSockets::default(),
-        inboxes: tokio::sync::watch::channel(Default::default()).1,
+        database: crate::control::DatabaseServices {
+            status: shared_status,
+            stats: read,
+            writer: writer.clone(),
+            ingest: Ingest::new(store, writer).with_timeout(COMMIT_TIMEOUT),
+            rates: crate::control::rates::RateMeter::default(),
+            history: crate::control::history::History::default(),
+            inboxes: tokio::sync::watch::channel(Default::default()).1,
+        },
     };
     let (rules, receiver) = watch::channel(rules);
     let stop = CancellationToken::new();
@@ -120,7 +123,7 @@ async fn wait_until<T>(what: &str, mut check: impl FnMut() -> Result<T, String>)
 impl TestServer {
     async fn address(&self) -> String {
         wait_until("the server is listening", || {
-            let status = self.services.shared_status.snapshot();
+            let status = self.services.process_status.snapshot();
             if status.http.listen.is_empty() { Err(status.http.problem) } else { Ok(status.http.listen) }
         })
         .await
@@ -146,7 +149,7 @@ impl TestServer {
     }
 
     fn set_running(&self) {
-        self.services.shared_status.update(|f| f.state = Condition::Running);
+        self.services.database.status.update(|status| status.phase = DatabasePhase::Running);
     }
 }
 
@@ -155,9 +158,9 @@ async fn livez_depends_only_on_heartbeats() {
     let server = start_server("127.0.0.1:0").await;
     *server.statistics.lock().unwrap() = None;
     assert_eq!(server.get("/livez").await.0, 200, "neither the database nor NATS matters");
-    drop(server.services.shared_status.loops().register("writer", Duration::ZERO));
+    drop(server.services.database.status.loops().register("writer", Duration::ZERO));
     wait_until("the loop is reported as stuck", || {
-        let stuck = server.services.shared_status.loops().stuck();
+        let stuck = server.services.database.status.loops().stuck();
         if stuck.is_empty() { Err("alive".into()) } else { Ok(()) }
     })
     .await;
@@ -174,7 +177,7 @@ async fn readyz_requires_the_database_but_only_reports_nats() {
     let (status, body) = server.get("/readyz").await;
     assert_eq!(status, 200, "{body}");
     assert!(body.contains("\"nats\":\"buffering\""), "{body}");
-    server.services.shared_status.update(|f| f.state = Condition::Paused);
+    server.services.database.status.update(|status| status.phase = DatabasePhase::Paused);
     let (status, body) = server.get("/readyz").await;
     assert!(status == 200 && body.contains("\"paused\":true"), "{body}");
     *server.statistics.lock().unwrap() = None;
@@ -188,9 +191,9 @@ async fn readyz_can_be_configured_to_require_nats() {
         start_server_with(Http { listen: "127.0.0.1:0".into(), ready_without_nats: false, ..Http::default() }).await;
     server.set_running();
     assert_eq!(server.get("/readyz").await.0, 503);
-    server.services.shared_status.update(|f| f.nats.connected = true);
+    server.services.process_status.update(|f| f.nats.connected = true);
     assert_eq!(server.get("/readyz").await.0, 200);
-    server.services.shared_status.update(|f| f.nats.reason = "stream EVENTS is missing".into());
+    server.services.process_status.update(|f| f.nats.reason = "stream EVENTS is missing".into());
     let (status, body) = server.get("/readyz").await;
     assert!(status == 503 && body.contains("publishing cannot work"), "{body}");
     assert_eq!(server.get("/livez").await.0, 200, "liveness never depends on NATS");
@@ -255,13 +258,13 @@ async fn port_in_use_is_reported_and_retried() {
     let address = occupier.local_addr().unwrap().to_string();
     let server = start_server(&address).await;
     wait_until("the bind error is reported", || {
-        let status = server.services.shared_status.snapshot();
+        let status = server.services.process_status.snapshot();
         if status.http.problem.contains(&address) { Ok(()) } else { Err(status.http.problem) }
     })
     .await;
     drop(occupier);
     assert_eq!(server.get("/livez").await.0, 200);
-    assert_eq!(server.services.shared_status.snapshot().http.problem, "");
+    assert_eq!(server.services.process_status.snapshot().http.problem, "");
 }
 
 #[tokio::test]
@@ -270,7 +273,7 @@ async fn listener_can_be_moved_and_disabled() {
     let first = server.address().await;
     server.config.send_replace(Http { listen: ":0".into(), ..Http::default() });
     wait_until("another port", || {
-        let listen = server.services.shared_status.snapshot().http.listen;
+        let listen = server.services.process_status.snapshot().http.listen;
         if listen.is_empty() || listen == first { Err(listen) } else { Ok(()) }
     })
     .await;
@@ -282,7 +285,7 @@ async fn listener_can_be_moved_and_disabled() {
     .await;
     server.config.send_replace(Http { listen: String::new(), ..Http::default() });
     wait_until("off", || {
-        let listen = server.services.shared_status.snapshot().http.listen;
+        let listen = server.services.process_status.snapshot().http.listen;
         if listen.is_empty() { Ok(()) } else { Err(listen) }
     })
     .await;

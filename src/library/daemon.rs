@@ -108,7 +108,7 @@ impl Daemon {
         let status = self.0.as_ref().map_or(Ok(None), EmbeddedDaemon::status).map_err(Error::Database)?;
         let status = status.ok_or_else(|| Error::Ended("the daemon has stopped; see its log for the reason".into()))?;
         Ok(Status {
-            state: status.state.clone(),
+            state: status.state.to_string(),
             is_connected: status.nats.connected,
             pending: status.outbox.counts.pending,
             failed: status.outbox.counts.failed,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::telemetry::metrics::{FailReason, Metrics};
-use crate::telemetry::shared_status::{ParkedAggregate, SharedStatus};
+use crate::telemetry::shared_status::{ParkedAggregate, SharedDatabaseStatus};
 use crate::telemetry::trace::{self, PublishSpan};
 use outboxd_core::event::{AggregateKey, Millis};
 use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
@@ -17,7 +17,7 @@ use outboxd_core::text::sanitize_reason;
 /// Reports the telemetry of one publisher.
 pub struct TelemetryReporter {
     publisher: usize,
-    status: SharedStatus,
+    status: SharedDatabaseStatus,
     metrics: Metrics,
     /// One span for all events stored in the current step.
     stored_span: PublishSpan,
@@ -26,7 +26,7 @@ pub struct TelemetryReporter {
 }
 
 impl TelemetryReporter {
-    pub fn new(publisher: usize, status: SharedStatus, metrics: Metrics) -> Self {
+    pub fn new(publisher: usize, status: SharedDatabaseStatus, metrics: Metrics) -> Self {
         Self { publisher, status, metrics, stored_span: PublishSpan::default(), error_spans: Vec::new() }
     }
 
@@ -67,7 +67,7 @@ impl TelemetryReporter {
             }
             TelemetryEvent::AcksResumed => tracing::info!(publisher, "publishes are being acknowledged again"),
             TelemetryEvent::PublishModeChanged { mode } => {
-                self.status.update(|status| mode.clone_into(&mut status.relay_path))
+                self.status.update(|status| status.publish_mode = Some(mode))
             }
             TelemetryEvent::ParkedChanged { count, sample } => self.report_parked(count, sample),
             TelemetryEvent::LookupFailed { reason } => {
@@ -79,7 +79,7 @@ impl TelemetryReporter {
             TelemetryEvent::DatabaseError { message, error } => {
                 let text = chain(&error);
                 tracing::error!(publisher, error = text, "{message}");
-                self.status.update(|status| status.last_error = text);
+                self.status.update(|status| status.last_error = Some(text));
             }
             TelemetryEvent::RowUpdateRejected { seq, aggregate, error, retry_in: delay } => {
                 let error = chain(&error);
@@ -87,7 +87,7 @@ impl TelemetryReporter {
                 let text = format!("the database rejected the status update of row {seq} of {aggregate}: {error}");
                 let action = NextAction::Park { delay, reason: sanitize_reason(&text), in_doubt: false };
                 self.status.attempts().record(seq, now, &action);
-                self.status.update(|status| status.last_error = text);
+                self.status.update(|status| status.last_error = Some(text));
             }
             TelemetryEvent::ReleaseFailed { error } => {
                 tracing::warn!(error = chain(&error), "cannot release leases; the next leader will recover them");

@@ -18,6 +18,7 @@ use crate::limits;
 use crate::ports::{Broker, RandomFn};
 use crate::relay::publisher::{LastAck, Publisher, PublisherArgs, PublisherMsg};
 use crate::relay::reporter::TelemetryReporter;
+use crate::telemetry::shared_status::RelayRole;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
 use outboxd_core::leader::store::{self, LeadershipClaim};
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
@@ -74,7 +75,7 @@ impl Actor for RelaySupervisor {
     type Arguments = RelayArgs;
 
     async fn pre_start(&self, myself: ActorRef<RelayMsg>, args: RelayArgs) -> ActorResult<SupervisorState> {
-        args.context.shared_status.update(|status| status.relay_role = "starting".into());
+        args.context.shared_status.update(|status| status.relay_role = RelayRole::Starting);
         myself.cast(RelayMsg::Input(LeaderInput::Tick))?;
         let owner = LeaderElection::new(args.partitioning, args.settings.clone(), args.paused);
         Ok(SupervisorState {
@@ -176,14 +177,14 @@ impl SupervisorState {
             }
             LeaderEffect::BecomeStandby { lost_epoch } => {
                 self.lock = None;
-                status.update(|status| status.relay_role = "standby".into());
+                status.update(|status| status.relay_role = RelayRole::Standby);
                 match lost_epoch {
                     None => tracing::info!("another daemon is the leader for this database; standing by"),
                     Some(epoch) => tracing::warn!(%epoch, "another daemon has taken over as leader; standing by"),
                 }
             }
             LeaderEffect::BecomeLeader { epoch, claim } => {
-                status.update(|status| status.relay_role = "active".into());
+                status.update(|status| status.relay_role = RelayRole::Active);
                 tracing::info!(%epoch, publishers = self.args.partitioning.publishers, "this daemon is the leader");
                 match claim {
                     LeadershipClaim::Lock { .. } => {}
@@ -245,7 +246,7 @@ impl SupervisorState {
             LeaderEffect::ReportError(message, error) => {
                 let text = chain(&error);
                 tracing::error!(error = text, "{message}");
-                status.update(|status| status.last_error = text);
+                status.update(|status| status.last_error = Some(text));
             }
             LeaderEffect::GiveUp(reason) => return Err(reason.into()),
         }

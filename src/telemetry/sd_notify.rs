@@ -10,7 +10,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::telemetry::shared_status::{DaemonState, LiveStatus, SharedStatus};
+use crate::telemetry::shared_status::SharedStatus;
 
 /// The maximum length of `STATUS=`. `systemctl status` shows it on one line.
 const MAX_STATUS_BYTES: usize = 400;
@@ -116,8 +116,8 @@ impl Notifier {
         let interval = self.watchdog().map_or(STATUS_INTERVAL, |limit| STATUS_INTERVAL.min(limit / 2));
         let (mut last_line, mut warned) = (String::new(), false);
         loop {
-            let stuck = shared_status.loops().stuck();
-            let line = stuck.first().map_or_else(|| status_line(&shared_status.snapshot()), ToString::to_string);
+            let stuck = shared_status.stuck_loops();
+            let line = stuck.first().map_or_else(|| shared_status.snapshot().summary(), ToString::to_string);
             if self.watchdog().is_some() && stuck.is_empty() {
                 self.send("WATCHDOG=1");
             }
@@ -157,34 +157,6 @@ fn one_line(text: &str) -> String {
     let mut line: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     line.truncate(line.floor_char_boundary(MAX_STATUS_BYTES));
     line
-}
-
-/// Summarizes the daemon's state in one line for `systemctl status`.
-pub fn status_line(status: &LiveStatus) -> String {
-    let mut parts =
-        vec![status.state.as_str().to_owned(), status.database.dropped.clone(), status.database.unwritable.clone()];
-    if matches!(status.state, DaemonState::Running | DaemonState::Paused) {
-        if !status.nats.reason.is_empty() {
-            parts.push(format!("waiting for NATS: {}", status.nats.reason));
-        } else if status.nats.connected {
-            parts.push("connected to NATS".into());
-        }
-        if !status.duplicate_source_host.is_empty() {
-            parts.push(format!("a relay on {} publishes under the same source", status.duplicate_source_host));
-        }
-        if status.relay_role == "standby" {
-            parts.push("standing by while another daemon publishes from this database".into());
-        }
-    }
-    if status.locked_since > 0 {
-        parts.push(format!("{} holds the database write lock", status.database.locked_by));
-    }
-    parts.extend([status.database.wal_kept.clone(), status.database.uncaptured.clone()]);
-    if status.config.last_reload == "rejected" {
-        parts.push("the last reload was rejected, so the previous configuration is still in effect".into());
-    }
-    parts.retain(|text| !text.is_empty());
-    parts.join("; ")
 }
 
 #[cfg(test)]
@@ -308,8 +280,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn watchdog_is_pinged_twice_per_period_while_loops_make_progress() {
         let (manager, shared_status) = (FakeManager::new(), SharedStatus::default());
-        shared_status.loops().register("writer", Duration::from_secs(60)).set_idle();
-        let _heartbeat = shared_status.loops().register("relay", Duration::from_secs(60));
+        shared_status.database.loops().register("writer", Duration::from_secs(60)).set_idle();
+        let _heartbeat = shared_status.process.loops().register("main", Duration::from_secs(60));
         let task = spawn_watchdog(&manager, &shared_status);
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert_eq!([manager.next(), manager.next()], ["WATCHDOG=1", "STATUS=starting"]);
@@ -322,9 +294,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stuck_loop_stops_pings_and_appears_in_the_status() {
         let (manager, shared_status) = (FakeManager::new(), SharedStatus::default());
-        drop(shared_status.loops().register("writer", Duration::ZERO));
+        drop(shared_status.database.loops().register("writer", Duration::ZERO));
         // The monitor uses the real clock, so spin until a millisecond has passed.
-        while shared_status.loops().stuck().is_empty() {
+        while shared_status.stuck_loops().is_empty() {
             std::thread::yield_now();
         }
         let task = spawn_watchdog(&manager, &shared_status);
@@ -334,16 +306,5 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert!(manager.is_silent());
         task.abort();
-    }
-
-    #[test]
-    fn status_line_names_what_the_daemon_waits_for() {
-        let mut status = LiveStatus { state: DaemonState::Running, ..LiveStatus::default() };
-        status.nats.reason = "connection refused".into();
-        assert_eq!(status_line(&status), "running; waiting for NATS: connection refused");
-        status.nats.reason.clear();
-        status.nats.connected = true;
-        status.config.last_reload = "rejected".into();
-        assert!(status_line(&status).starts_with("running; connected to NATS; the last reload was rejected"));
     }
 }

@@ -1,304 +1,180 @@
 //! The live status of a running daemon.
 //!
-//! Components write to [`SharedStatus`], and `status`, the metrics and the health checks read from it. It holds current
-//! values only, behind one mutex that is held just long enough to copy or update them. Counters are in
-//! [`metrics`](super::metrics).
+//! The status has two parts, each with its own lock and heartbeats. [`SharedProcessStatus`] covers the NATS connection,
+//! the configuration and the listeners. [`SharedDatabaseStatus`] covers one database, and is the only part that its
+//! actors can reach. `status`, the metrics and the health checks read both through [`SharedStatus`].
 //!
-//! The serializable types are embedded directly in the JSON status, so their field names are a public interface.
+//! The status holds current values only. Counters are in [`metrics`](super::metrics).
+//!
+//! The serializable types are embedded directly in the JSON status, so their field names and values are a public
+//! interface. In these types an empty string means that a value is absent.
 
-use std::sync::{Arc, Mutex, PoisonError};
+mod database;
+mod process;
+
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::telemetry::attempts::AttemptLog;
-use crate::telemetry::heartbeat::LoopMonitor;
-use outboxd_core::event::Millis;
+use crate::telemetry::heartbeat::LoopStatus;
+pub use database::{
+    ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, RelayRole,
+    SharedDatabaseStatus,
+};
 use outboxd_core::event::time;
-use outboxd_core::jetstream::types::{ConnectionState, Outage};
-use outboxd_core::publisher::batch_tuner;
+use outboxd_core::jetstream::types::Outage;
+pub use process::{ConfigStatus, LastReload, ListenerStatus, LiveProcessStatus, NatsStatus, SharedProcessStatus};
 
 /// The state of the daemon, as shown by `status`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum DaemonState {
+    /// No daemon is running.
+    Stopped,
     #[default]
     Starting,
     Running,
+    /// The daemon is finishing the work in flight before it exits.
     Draining,
+    /// An operator has paused publishing.
     Paused,
+    /// Nothing is published or written because the database is corrupt.
     Halted,
     /// The database is closed for `outboxd maintenance`.
     Maintenance,
+    /// A value from a newer daemon that this version does not know.
+    #[serde(other)]
+    Unknown,
 }
 
-impl DaemonState {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            DaemonState::Starting => "starting",
-            DaemonState::Running => "running",
-            DaemonState::Draining => "draining",
-            DaemonState::Paused => "paused",
-            DaemonState::Halted => "halted",
-            DaemonState::Maintenance => "maintenance",
-        }
+impl fmt::Display for DaemonState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
     }
 }
 
-/// An aggregate that is waiting to retry because its subject was rejected or got no reply.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ParkedAggregate {
-    pub aggregate: String,
-    pub since: Millis,
-    pub reason: String,
-}
-
-/// The state of one durable consumer of the inbox.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ConsumerStatus {
-    #[serde(skip)]
-    pub durable: String,
-    /// The server has accepted the consumer's pull request.
-    pub connected: bool,
-    /// Why the consumer is not pulling. Empty if it is.
-    pub reason: String,
-    /// Events queued in the database until a retry is due, a table exists, or an earlier event of their aggregate is
-    /// done.
-    pub waiting: u64,
-    /// Events queued for HTTP delivery to the application, with no error so far.
-    pub to_post: u64,
-    /// Why the most recent waiting event is delayed, or why the database is not writable. Empty if there is no problem.
-    pub trouble: String,
-}
-
-/// The state of the relay's NATS connection.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct NatsStatus {
-    pub connected: bool,
-    /// Why publishing is not possible. Empty if it is.
-    pub reason: String,
-    /// When the current outage began or, if publishing works, when the connection was established (RFC 3339).
-    pub since: Option<String>,
-    pub server: String,
-    pub reconnects: u64,
-}
-
-/// The running configuration and the result of the last reload.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ConfigStatus {
-    /// Starts at 1. It is 0 if no daemon is running.
-    pub generation: u64,
-    pub digest: String,
-    /// "ok", "rejected" or "none".
-    pub last_reload: String,
-    pub last_reload_message: String,
-    pub last_reload_at: Option<String>,
-}
-
-/// The state of the HTTP listener or the control socket.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ListenerStatus {
-    /// The address or path. Empty if not listening.
-    pub listen: String,
-    /// Why listening failed. Empty if it did not.
-    pub problem: String,
-}
-
-/// Descriptions of problems with the database. An empty string means that there is no such problem.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DatabaseProblems {
-    /// The process that holds the write lock, if known, for example `process 4711 (sqlite3)`.
-    pub locked_by: String,
-    /// Why the database is not writable.
-    pub unwritable: String,
-    /// Which of outboxd's tables were dropped, and how to recreate them.
-    pub dropped: String,
-    /// Why the WAL is large and cannot be truncated.
-    pub wal_kept: String,
-    /// Changes to captured tables that have no event.
-    pub uncaptured: String,
-    /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).
-    pub capture_drift: String,
-}
-
-/// The fields of [`SharedStatus`]. Every status request clones them, so they must stay small.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct LiveStatus {
-    pub state: DaemonState,
-    pub started_at: Millis,
-    pub nats: NatsStatus,
-    /// The generation of the last working connection.
-    pub nats_generation: u64,
-    /// The largest message that both the server and the stream accept. `None` before the first connection.
-    pub max_message_bytes: Option<usize>,
-    /// "starting", "active", "standby" or "off".
-    pub relay_role: String,
-    /// The publishing mode, as described by [`outboxd_core::publisher::batch_tuner::path`].
-    pub relay_path: String,
-    /// A description of `relay.max_rate`. Empty if there is no limit.
-    pub relay_limit: String,
-    /// The host of another relay that publishes under the same source. Empty if none was detected.
-    pub duplicate_source_host: String,
-    /// Up to 100 parked aggregates per publisher.
-    pub parked: Vec<Vec<ParkedAggregate>>,
-    /// The total number of parked aggregates per publisher.
-    pub parked_aggregates: Vec<u64>,
-    /// The enabled inboxes, in configuration order.
-    pub inboxes: Vec<ConsumerStatus>,
-    pub config: ConfigStatus,
-    /// When the last accepted reload took effect, or 0 if there was none.
-    pub config_applied_at: Millis,
-    pub http: ListenerStatus,
-    pub admin: ListenerStatus,
-    pub database: DatabaseProblems,
-    /// When another process acquired the write lock, or 0 if none holds it.
-    pub locked_since: Millis,
-    pub unwritable_since: Millis,
-    /// When the disk will be full at the growth rate of the last hour, or 0 if it is not filling up.
-    pub disk_full_at: Millis,
-    pub last_error: String,
-}
-
-impl LiveStatus {
-    /// Returns whether there is at least one inbox and all are connected.
-    pub fn inbox_connected(&self) -> bool {
-        !self.inboxes.is_empty() && self.inboxes.iter().all(|inbox| inbox.connected)
-    }
-
-    /// Returns why inboxes are disconnected, naming each consumer if there are several. Empty if all are connected.
-    pub fn inbox_reason(&self) -> String {
-        let disconnected = self.inboxes.iter().filter(|inbox| !inbox.reason.is_empty());
-        let reasons: Vec<String> = disconnected
-            .map(|inbox| match self.inboxes.len() {
-                1 => inbox.reason.clone(),
-                _ => format!("{}: {}", inbox.durable, inbox.reason),
-            })
-            .collect();
-        reasons.join("; ")
-    }
-
-    /// Updates the NATS fields from a connection state observed at `now`.
-    pub fn record_connection_state(&mut self, link: &ConnectionState, now: Millis) {
-        self.nats.connected = link.is_connected();
-        let mut is_new = self.nats.since.is_none();
-        if let ConnectionState::Up { generation, capabilities: topology, .. } = link {
-            let before = std::mem::replace(&mut self.nats_generation, *generation);
-            // A reload can replace the connection without an outage.
-            if before != *generation {
-                is_new = true;
-                self.nats.reconnects += u64::from(before > 0);
-            }
-            self.nats.server = topology.server_version.clone();
-            self.max_message_bytes = Some(topology.max_message_bytes);
-            self.relay_path = batch_tuner::publish_mode(topology.atomic_batches, false).into();
-        }
-        if let Some(Outage { since, reason }) = link.outage() {
-            (self.nats.since, self.nats.reason) = (Some(time::rfc3339(since)), reason);
-        } else if is_new || !self.nats.reason.is_empty() {
-            (self.nats.since, self.nats.reason) = (Some(time::rfc3339(now)), String::new());
-        }
-    }
-
-    /// Returns the estimated seconds until the disk is full, or `None` if it is not filling up.
-    pub fn disk_full_in(&self, now: Millis) -> Option<f64> {
-        (self.disk_full_at > 0).then(|| (self.disk_full_at - now).max(0) as f64 / 1000.0)
-    }
-}
-
-/// A handle to the daemon's live status. Cheap to clone.
+/// Handles to the status of the process and of its database. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct SharedStatus {
-    inner: Arc<Mutex<LiveStatus>>,
-    loops: LoopMonitor,
-    attempts: AttemptLog,
+    pub process: SharedProcessStatus,
+    pub database: SharedDatabaseStatus,
 }
 
 impl SharedStatus {
     /// Returns a copy of the current status.
     pub fn snapshot(&self) -> LiveStatus {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        LiveStatus { process: self.process.snapshot(), database: self.database.snapshot() }
     }
 
-    /// Updates the status under the lock. `change` must be short and must not block.
-    pub fn update<T>(&self, change: impl FnOnce(&mut LiveStatus) -> T) -> T {
-        change(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Returns the state of every loop.
+    pub fn loop_statuses(&self) -> Vec<LoopStatus> {
+        [self.database.loops().statuses(), self.process.loops().statuses()].concat()
     }
 
-    /// Updates the status of one durable consumer, adding it if necessary.
-    pub fn update_inbox<T>(&self, durable: &str, change: impl FnOnce(&mut ConsumerStatus) -> T) -> T {
-        self.update(|status| {
-            let index = status.inboxes.iter().position(|inbox| inbox.durable == durable).unwrap_or_else(|| {
-                status.inboxes.push(ConsumerStatus { durable: durable.to_owned(), ..ConsumerStatus::default() });
-                status.inboxes.len() - 1
-            });
-            change(&mut status.inboxes[index])
-        })
+    /// Returns the loops that have exceeded their timeout.
+    pub fn stuck_loops(&self) -> Vec<LoopStatus> {
+        [self.database.loops().stuck(), self.process.loops().stuck()].concat()
+    }
+}
+
+/// A snapshot of [`SharedStatus`]. Its methods derive the values that depend on both parts.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LiveStatus {
+    pub process: LiveProcessStatus,
+    pub database: LiveDatabaseStatus,
+}
+
+impl LiveStatus {
+    /// Returns the state of the daemon. Shutdown takes precedence over the phase of the database.
+    pub fn state(&self) -> DaemonState {
+        match self.database.phase {
+            _ if self.process.is_draining => DaemonState::Draining,
+            DatabasePhase::Starting => DaemonState::Starting,
+            DatabasePhase::Running => DaemonState::Running,
+            DatabasePhase::Paused => DaemonState::Paused,
+            DatabasePhase::Maintenance => DaemonState::Maintenance,
+            DatabasePhase::Halted => DaemonState::Halted,
+        }
     }
 
-    /// Returns the monitor with which the daemon's loops register their heartbeats.
-    pub fn loops(&self) -> &LoopMonitor {
-        &self.loops
+    /// Returns the state of the NATS connection as it applies to the database, whose relay may be unable to use a
+    /// working connection.
+    pub fn nats(&self) -> NatsStatus {
+        let nats = self.process.nats.clone();
+        // Shutdown closes the connection deliberately, which is not an outage.
+        let Some(connection) = self.database.connection.as_ref().filter(|_| !self.process.is_draining) else {
+            return nats;
+        };
+        let Some(Outage { since, reason }) = connection.outage() else { return nats };
+        NatsStatus { connected: connection.is_connected(), reason, since: Some(time::rfc3339(since)), ..nats }
     }
 
-    /// Returns the log of recent failed publish attempts.
-    pub fn attempts(&self) -> &AttemptLog {
-        &self.attempts
+    /// Describes in one line what the daemon is doing or waiting for. The line starts with the state.
+    pub fn summary(&self) -> String {
+        let (state, nats, database) = (self.state(), self.nats(), &self.database);
+        let problems = &database.problems;
+        let mut parts = vec![state.to_string(), problems.dropped.clone(), problems.unwritable.clone()];
+        if matches!(state, DaemonState::Running | DaemonState::Paused) {
+            if !nats.reason.is_empty() {
+                parts.push(format!("waiting for NATS: {}", nats.reason));
+            } else if nats.connected {
+                parts.push("connected to NATS".into());
+            }
+            if let Some(host) = &database.duplicate_source_host {
+                parts.push(format!("a relay on {host} publishes under the same source"));
+            }
+            if database.relay_role == RelayRole::Standby {
+                parts.push("standing by while another daemon publishes from this database".into());
+            }
+        }
+        if database.locked_since.is_some() {
+            parts.push(format!("{} holds the database write lock", problems.locked_by));
+        }
+        parts.extend([problems.wal_kept.clone(), problems.uncaptured.clone()]);
+        if self.process.config.last_reload == LastReload::Rejected {
+            parts.push("the last reload was rejected, so the previous configuration is still in effect".into());
+        }
+        parts.retain(|text| !text.is_empty());
+        parts.join("; ")
+    }
+
+    /// Returns the status of a healthy leader.
+    #[cfg(test)]
+    pub(crate) fn healthy_leader() -> Self {
+        let mut status = Self::default();
+        status.process.nats.connected = true;
+        status.database.phase = DatabasePhase::Running;
+        status.database.relay_role = RelayRole::Active;
+        status
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
-    use outboxd_core::jetstream::types::StreamCapabilities;
+    use outboxd_core::jetstream::types::ConnectionState;
 
-    fn up(generation: u64, on_trial: Option<Outage>) -> ConnectionState {
-        let topology = StreamCapabilities {
-            stream: "EVENTS".into(),
-            created: "then".into(),
-            last_seq: 0,
-            atomic_batches: false,
-            max_batch: 1,
-            max_message_bytes: 1 << 20,
-            duplicate_window: Duration::ZERO,
-            server_version: String::new(),
-            replicas: 1,
-        };
-        ConnectionState::Up { generation, capabilities: Arc::new(topology), unconfirmed_outage: on_trial }
+    #[test]
+    fn summary_names_what_the_daemon_waits_for() {
+        let mut status = LiveStatus::healthy_leader();
+        (status.process.nats.connected, status.process.nats.reason) = (false, "connection refused".into());
+        assert_eq!(status.summary(), "running; waiting for NATS: connection refused");
+        status.process.nats.reason.clear();
+        status.process.nats.connected = true;
+        status.process.config.last_reload = LastReload::Rejected;
+        assert!(status.summary().starts_with("running; connected to NATS; the last reload was rejected"));
     }
 
     #[test]
-    fn since_is_the_start_of_the_outage_or_connection() {
-        let mut status = LiveStatus::default();
-        let outage = |since, reason: &str| Outage { since, reason: reason.into() };
-        let mut since = |link: ConnectionState, now| {
-            status.record_connection_state(&link, now);
-            (
-                status.nats.connected,
-                status.nats.since.as_deref().and_then(time::parse).unwrap(),
-                status.nats.reason.clone(),
-            )
-        };
-        let none = String::new();
-        assert_eq!(
-            since(ConnectionState::Down { since: 10, reason: "not yet".into() }, 11),
-            (false, 10, "not yet".into())
-        );
-        assert_eq!(since(up(1, None), 20), (true, 20, none.clone()));
-        assert_eq!(since(up(1, None), 30), (true, 20, none.clone()), "the connection is unchanged");
-        assert_eq!(since(up(2, None), 40), (true, 40, none.clone()), "a reload switched servers");
-        assert_eq!(
-            since(ConnectionState::Unusable { since: 50, reason: "full".into() }, 51),
-            (true, 50, "full".into())
-        );
-        assert_eq!(
-            since(up(2, Some(outage(50, "full"))), 60),
-            (true, 50, "full".into()),
-            "no ack has confirmed the recovery yet"
-        );
-        assert_eq!(since(up(2, None), 70), (true, 70, none.clone()));
-        assert_eq!(since(up(9, None), 80), (true, 80, none));
-        assert_eq!(status.nats.reconnects, 2, "only connections that worked are counted");
+    fn outage_of_the_database_does_not_reset_the_connection_time() {
+        let mut status = LiveStatus::healthy_leader();
+        status.process.record_connection_state(&process::tests::up(1, None), 10);
+        let connected = status.nats();
+        assert_eq!(connected.since, Some(time::rfc3339(10)));
+        status.database.record_connection_state(ConnectionState::Unusable { since: 50, reason: "comparing".into() });
+        let blocked = NatsStatus { reason: "comparing".into(), since: Some(time::rfc3339(50)), ..connected.clone() };
+        assert_eq!(status.nats(), blocked);
+        status.database.record_connection_state(process::tests::up(1, None));
+        assert_eq!(status.nats(), connected);
     }
 }

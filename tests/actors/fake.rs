@@ -16,7 +16,7 @@ use outboxd::ports::{
 };
 use outboxd::relay::{RelayArgs, RelayMsg};
 use outboxd::telemetry::metrics::Metrics;
-use outboxd::telemetry::shared_status::SharedStatus;
+use outboxd::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::message::BodyFormat;
@@ -205,7 +205,7 @@ pub(crate) struct Rig {
     pub(crate) relay: ActorSlot<RelayMsg>,
     pub(crate) writer: Writer,
     pub(crate) metrics: Metrics,
-    pub(crate) shared_status: SharedStatus,
+    pub(crate) shared_status: SharedDatabaseStatus,
     pub(crate) clock: Arc<TestClock>,
     _dir: Option<tempfile::TempDir>,
 }
@@ -263,7 +263,7 @@ impl Rig {
 
     pub(crate) async fn on(path: &std::path::Path, world: Arc<World>, wish: Wish) -> Self {
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
-        let (shared_status, metrics) = (SharedStatus::default(), Metrics::new());
+        let (shared_status, metrics) = (SharedDatabaseStatus::default(), Metrics::new());
         let moved = Arc::new(TestClock(AtomicI64::new(0)));
         let clock: Arc<dyn Clock> = moved.clone();
         let (writer, relay) = (Writer::default(), ActorSlot::default());

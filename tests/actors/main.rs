@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fake::{Rig, Wish, World, by_aggregate, down, up};
+use outboxd::telemetry::shared_status::RelayRole;
 use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_core::leader::election::LeaderInput;
 
@@ -250,11 +251,11 @@ async fn a_second_relay_stands_by_and_takes_over() {
     insert_many(&first, 2, 3);
     all_published(&first, 6).await;
     let second = Rig::on(first.store.path(), world, Wish::default()).await;
-    second.eventually("it stands by", |rig| rig.shared_status.snapshot().relay_role == "standby").await;
+    second.eventually("it stands by", |rig| rig.shared_status.snapshot().relay_role == RelayRole::Standby).await;
     first.tree.drain().await;
     first.tree.stop(false).await;
     drop(first.relay.get());
-    second.eventually("it takes over", |rig| rig.shared_status.snapshot().relay_role == "active").await;
+    second.eventually("it takes over", |rig| rig.shared_status.snapshot().relay_role == RelayRole::Active).await;
     second.insert(&[("a0", 4), ("a1", 4)]);
     all_published(&second, 8).await;
     assert_in_order(&second, 2, 4);

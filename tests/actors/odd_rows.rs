@@ -7,7 +7,10 @@ use super::{all_published, insert_many, refused};
 use outboxd_core::jetstream::types::ErrorClass;
 
 async fn named(rig: &Rig, text: &str) {
-    rig.eventually("the row is named", |rig| rig.shared_status.snapshot().last_error.contains(text)).await;
+    rig.eventually("the row is named", |rig| {
+        rig.shared_status.snapshot().last_error.is_some_and(|error| error.contains(text))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use outboxd::daemon::supervisor::SettingsUpdate;
 use outboxd::database::writer::JobKind;
+use outboxd::telemetry::shared_status::{RelayRole, SharedStatus};
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
@@ -17,7 +18,7 @@ use super::{all_published, assert_in_order, insert_many};
 async fn await_another_relay(rig: &Rig, before: ractor::ActorId) {
     rig.eventually("another relay is active", |rig| {
         rig.relay.get().is_some_and(|relay| relay.get_id() != before)
-            && rig.shared_status.snapshot().relay_role == "active"
+            && rig.shared_status.snapshot().relay_role == RelayRole::Active
     })
     .await;
 }
@@ -43,7 +44,7 @@ async fn a_relay_that_is_started_again_has_the_rules_and_the_pause_of_now() {
     for _ in 0..2 {
         let relay = rig.relay.get().expect("a relay");
         let before = relay.get_id();
-        rig.shared_status.update(|facts| facts.relay_role = "crashed".into());
+        rig.shared_status.update(|facts| facts.relay_role = RelayRole::Off);
         relay.kill();
         await_another_relay(&rig, before).await;
     }
@@ -101,7 +102,7 @@ async fn a_lock_held_by_another_program_is_not_taken_for_a_frozen_owner() {
         second.eventually("the owner shows life again", |rig| rig.number(OWNER_SEEN) > seen).await;
     }
     assert_eq!(epoch(&first), owner, "nobody took over");
-    assert_eq!(second.shared_status.snapshot().relay_role, "standby");
+    assert_eq!(second.shared_status.snapshot().relay_role, RelayRole::Standby);
     first.insert(&[("a0", 2), ("a1", 2)]);
     all_published(&first, 4).await;
 }
@@ -114,7 +115,7 @@ async fn a_publisher_that_was_dismissed_is_no_loop_that_is_gone() {
     rig.eventually("they publish", |rig| publishers(rig) > 0).await;
     rig.sql("UPDATE outboxd_meta SET value = value + 1000 WHERE key = 'epoch'");
     insert_many(&rig, 2, 1);
-    rig.eventually("another daemon relays", |rig| rig.shared_status.snapshot().relay_role == "standby").await;
+    rig.eventually("another daemon relays", |rig| rig.shared_status.snapshot().relay_role == RelayRole::Standby).await;
     rig.eventually("nobody waits for their signs of life", |rig| publishers(rig) == 0).await;
 }
 
@@ -139,7 +140,7 @@ async fn a_clock_that_jumps_ahead_relieves_no_living_owner() {
         }
         assert_eq!(first.number(EPOCH), epoch, "taken over with the clocks {owners} and {standbys} ms ahead");
     }
-    assert_eq!(second.shared_status.snapshot().relay_role, "standby");
+    assert_eq!(second.shared_status.snapshot().relay_role, RelayRole::Standby);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -347,5 +348,10 @@ async fn old_rows_go_in_a_transaction_of_their_own() {
     assert_eq!(rig.count("outboxd_meta WHERE key IN ('a', 'b', 'c')"), 3);
     let alone = "outboxd_write_lock_seconds_count{holder=\"retention\"} 1";
     // it is noted after the answer
-    rig.eventually(alone, |rig| rig.metrics.render(&rig.shared_status, None, 0).contains(alone)).await;
+    rig.eventually(alone, |rig| {
+        rig.metrics
+            .render(&SharedStatus { database: rig.shared_status.clone(), ..SharedStatus::default() }, None, 0)
+            .contains(alone)
+    })
+    .await;
 }

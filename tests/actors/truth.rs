@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use outboxd::ports::Clock;
 use outboxd::relay::RelayMsg;
+use outboxd::telemetry::shared_status::RelayRole;
 use outboxd_core::jetstream::types::PublishResult;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::maintenance;
@@ -139,7 +140,7 @@ async fn a_frozen_owner_is_relieved_after_its_last_lease_and_not_before() {
         "INSERT INTO outboxd_leases (epoch, publisher, leased_at, expires_at, stream_created, floor, seqs)
          VALUES (0, 0, 0, {until}, '', 0, '1')"
     ));
-    rig.eventually("relieved", |rig| rig.shared_status.snapshot().relay_role == "active").await;
+    rig.eventually("relieved", |rig| rig.shared_status.snapshot().relay_role == RelayRole::Active).await;
     assert!(rig.clock.now() >= until, "{} ms too early", until - rig.clock.now());
 }
 

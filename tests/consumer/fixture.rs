@@ -25,7 +25,7 @@ use outboxd::inbox::consumer::{Consumer, ConsumerArgs, ConsumerMsg};
 use outboxd::nats::consume::{JetStreamSource, PullSettings};
 use outboxd::ports::MessageSource;
 use outboxd::telemetry::metrics::Metrics;
-use outboxd::telemetry::shared_status::SharedStatus;
+use outboxd::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::inbox::apply::Inbox;
 use outboxd_core::maintenance;
 use outboxd_core::sqlite::connection::Synchronous;
@@ -136,7 +136,7 @@ pub fn settings(config: &Config) -> PullSettings {
 
 /// A running hub.
 pub struct Hub {
-    pub status: SharedStatus,
+    pub status: SharedDatabaseStatus,
     pub metrics: Metrics,
     pub consumer: ActorRef<ConsumerMsg>,
     pub source: Arc<JetStreamSource>,
@@ -156,7 +156,7 @@ impl Hub {
         wrap: impl FnOnce(Arc<dyn MessageSource>) -> Arc<dyn MessageSource>,
     ) -> Self {
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
-        let (shared_status, metrics, clock) = (SharedStatus::default(), Metrics::new(), Arc::new(SystemClock));
+        let (shared_status, metrics, clock) = (SharedDatabaseStatus::default(), Metrics::new(), Arc::new(SystemClock));
         let args = WriterArgs {
             store: store.clone(),
             shared_status: shared_status.clone(),

@@ -6,6 +6,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::fixture::*;
+use outboxd::telemetry::shared_status::SharedStatus;
 
 /// A header block that makes the client panic rather than return an error.
 const LONE_CR: &[u8] = b"NATS/1.0\r\nx: a\rb\r\n\r\n";
@@ -77,7 +78,8 @@ async fn version_jump_and_resulting_stale_events_are_counted() {
     config.inbox.handler = vec![handler("*", LATEST)];
     let hub = Hub::start(&db.path, &config).await;
     let counters = || {
-        let text = hub.metrics.render(&hub.status, None, 0);
+        let text =
+            hub.metrics.render(&SharedStatus { database: hub.status.clone(), ..SharedStatus::default() }, None, 0);
         ["applied", "version_jumps", "stale"].map(|name| {
             let name = format!("outboxd_inbox_{name}_total ");
             text.lines().find_map(|line| line.strip_prefix(&name)?.parse::<u64>().ok())

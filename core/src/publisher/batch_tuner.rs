@@ -107,12 +107,33 @@ impl BatchTuner {
     }
 }
 
-/// Returns the publish mode shown in the status. `atomic` says whether the server and stream support atomic batches.
-pub fn publish_mode(atomic: bool, together: bool) -> &'static str {
-    match (atomic, together) {
-        (false, _) => "pipelined",
-        (true, false) => "pipelined + atomic runs",
-        (true, true) => "atomic batches",
+/// How a publisher sends events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PublishMode {
+    /// Every event is sent on its own, because the server or the stream does not support atomic batches.
+    Pipelined,
+    /// Consecutive events of one aggregate are sent as an atomic batch.
+    BatchPerAggregate,
+    /// Events of several aggregates share an atomic batch.
+    SharedBatches,
+}
+
+impl PublishMode {
+    pub fn new(supports_atomic_batches: bool, shares_batches: bool) -> Self {
+        match (supports_atomic_batches, shares_batches) {
+            (false, _) => Self::Pipelined,
+            (true, false) => Self::BatchPerAggregate,
+            (true, true) => Self::SharedBatches,
+        }
+    }
+
+    /// Returns the name shown in the status.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Pipelined => "pipelined",
+            Self::BatchPerAggregate => "pipelined + atomic runs",
+            Self::SharedBatches => "atomic batches",
+        }
     }
 }
 

@@ -48,7 +48,7 @@ impl PublisherStateMachine {
         if self.batch_tuner.record_acks(singles, batched, busy, cx.now) {
             let atomic = cx.connection.capabilities().is_some_and(|capabilities| capabilities.atomic_batches);
             cx.emit(TelemetryEvent::PublishModeChanged {
-                mode: batch_tuner::publish_mode(atomic, self.batch_tuner.shares_batches()),
+                mode: batch_tuner::PublishMode::new(atomic, self.batch_tuner.shares_batches()),
             });
         }
     }

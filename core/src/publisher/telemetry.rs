@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::jetstream::types::PublishResult;
+use crate::publisher::batch_tuner::PublishMode;
 use crate::publisher::next_action::NextAction;
 use crate::publisher::queues::LeasedEvents;
 use crate::sqlite::error::StoreError;
@@ -41,10 +42,8 @@ pub enum TelemetryEvent {
     AcksStopped { reason: String },
     /// The broker is acking again after [`TelemetryEvent::AcksStopped`].
     AcksResumed,
-    /// The [`publish_mode`] changed.
-    ///
-    /// [`publish_mode`]: crate::publisher::batch_tuner::publish_mode
-    PublishModeChanged { mode: &'static str },
+    /// The batch tuner switched to another mode.
+    PublishModeChanged { mode: PublishMode },
     /// The number of parked aggregates changed. `sample` lists up to 100 of them, with the start time and reason.
     ParkedChanged { count: usize, sample: Vec<(AggregateKey, Millis, String)> },
     /// A lookup of in-doubt events failed because the stream could not be read.

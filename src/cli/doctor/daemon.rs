@@ -7,7 +7,8 @@ use crate::cli::render::duration;
 use crate::config::LoadedConfig;
 use crate::control::problems::LATE_SECONDS;
 use crate::control::protocol::Request;
-use crate::control::status::Status;
+use crate::control::status::{PauseEnd, Status};
+use crate::telemetry::shared_status::{DaemonState, LastReload, RelayRole};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
 
@@ -51,15 +52,15 @@ pub(super) fn check(
 
 fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> Vec<Finding> {
     const NAME: &str = "daemon";
-    let activity = if status.doing.is_empty() { &status.state } else { &status.doing };
-    let mut findings = vec![match status.state.as_str() {
-        "halted" => Finding::fail(
+    let activity = if status.doing.is_empty() { status.state.to_string() } else { status.doing.clone() };
+    let mut findings = vec![match status.state {
+        DaemonState::Halted => Finding::fail(
             NAME,
-            activity.clone(),
+            activity,
             "look for the first error in `journalctl -u outboxd`, and see `outboxd status`",
         ),
-        "paused" => {
-            let until = status.paused_until.as_deref().unwrap_or("resume").trim_start_matches("until ");
+        DaemonState::Paused => {
+            let until = status.paused_until.as_ref().unwrap_or(&PauseEnd::OnResume);
             Finding::warn(
                 NAME,
                 format!("paused until {until}"),
@@ -80,7 +81,7 @@ fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> Vec<Finding>
             "see `journalctl -u outboxd`; the systemd watchdog restarts the daemon, otherwise restart it manually";
         findings.push(Finding::fail(NAME, stuck.clone(), fix));
     }
-    if status.relay.role == "standby" {
+    if status.relay.role == RelayRole::Standby {
         findings.push(Finding::ok("relay", "standby: another daemon publishes from this database"));
     }
     if status.database.locked_seconds > LOCK_WARNING_SECONDS {
@@ -109,7 +110,7 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
     let config = &status.config;
     let generation = format!("generation {}", config.generation);
     match loaded {
-        _ if config.last_reload == "rejected" => Finding::warn(
+        _ if config.last_reload == LastReload::Rejected => Finding::warn(
             NAME,
             format!("the last reload was rejected, {generation} remains active: {}", config.last_reload_message),
             "run `outboxd config check`, then `outboxd reload --wait`; if a key requires a restart, run `systemctl \
@@ -149,7 +150,7 @@ fn check_events(exam: &DatabaseDiagnostics, status: Option<&Status>) -> Vec<Find
              automatic",
         ));
     }
-    let is_publishing = status.is_some_and(|s| s.nats.connected && s.state == "running");
+    let is_publishing = status.is_some_and(|s| s.nats.connected && s.state == DaemonState::Running);
     let age = counts.outbox.oldest_pending_age_seconds;
     let backlog = format!("{} pending, the oldest due for {}", counts.outbox.pending, duration(age));
     findings.push(if is_publishing && age > LATE_SECONDS {

@@ -304,7 +304,7 @@ fn effective_source<'a>(config: &'a Config, exam: &'a DatabaseDiagnostics) -> &'
 
 /// Reports why the running daemon is not pulling from this durable, unless it is starting or on standby.
 fn check_stalled(status: &Status, durable: &str) -> Option<Finding> {
-    let reason = &status.inbox.durables.iter().find(|d| d.counts.durable == durable)?.facts.reason;
+    let reason = &status.inbox.durables.iter().find(|d| d.counts.durable == durable)?.consumer.reason;
     let is_normal = reason.is_empty() || reason == NOT_CONNECTED_YET || reason.contains(STANDING_BY);
     let fix = "fix the cause on the server; the daemon retries at least every 30 s";
     (!is_normal).then(|| Finding::warn("inbox", format!("durable {durable}: the daemon is not pulling: {reason}"), fix))

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use crate::database::pool::Store;
-use crate::telemetry::shared_status::SharedStatus;
+use crate::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -31,7 +31,7 @@ pub(super) struct StallReporter(Option<Stall>);
 
 impl StallReporter {
     /// Reports that another process holds the write lock.
-    pub(super) fn report_locked(&mut self, store: &Store, shared_status: &SharedStatus, now: Millis) {
+    pub(super) fn report_locked(&mut self, store: &Store, shared_status: &SharedDatabaseStatus, now: Millis) {
         let Some(stall) = self.record_failure(true) else { return };
         let by = store.holders().writer().unwrap_or_else(|| "another process".into());
         if stall.failures <= 1 {
@@ -41,12 +41,9 @@ impl StallReporter {
             tracing::warn!(by, seconds, "the database is still locked; waiting, no events are lost");
         }
         shared_status.update(|status| {
-            status.unwritable_since = 0;
-            status.database.unwritable.clear();
-            status.database.locked_by = by;
-            if status.locked_since == 0 {
-                status.locked_since = now;
-            }
+            status.problems.unwritable.clear();
+            status.problems.locked_by = by;
+            status.locked_since.get_or_insert(now);
         });
     }
 
@@ -55,8 +52,7 @@ impl StallReporter {
         &mut self,
         error: &StoreError,
         store: &Store,
-        shared_status: &SharedStatus,
-        now: Millis,
+        shared_status: &SharedDatabaseStatus,
     ) {
         let Some(stall) = self.record_failure(false) else { return };
         let error = error.clone().with_path(store.path());
@@ -67,22 +63,19 @@ impl StallReporter {
             tracing::error!(error = %chain(&error), tries, seconds, "the database still cannot be written");
         }
         shared_status.update(|status| {
-            status.locked_since = 0;
-            status.database.locked_by.clear();
-            status.database.unwritable = text;
-            if status.unwritable_since == 0 {
-                status.unwritable_since = now;
-            }
+            status.locked_since = None;
+            status.problems.locked_by.clear();
+            status.problems.unwritable = text;
         });
     }
 
     /// Reports that the lock was acquired. An unwritable database counts as recovered only if `wrote` is set.
-    pub(super) fn report_recovered(&mut self, shared_status: &SharedStatus, wrote: bool) {
+    pub(super) fn report_recovered(&mut self, shared_status: &SharedDatabaseStatus, wrote: bool) {
         let Some(stall) = self.0.take_if(|stall| stall.locked || wrote) else { return };
         shared_status.update(|status| {
-            (status.locked_since, status.unwritable_since) = (0, 0);
-            status.database.locked_by.clear();
-            status.database.unwritable.clear();
+            status.locked_since = None;
+            status.problems.locked_by.clear();
+            status.problems.unwritable.clear();
         });
         let seconds = stall.since.elapsed().as_secs_f64();
         if stall.locked {

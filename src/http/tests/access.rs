@@ -81,7 +81,7 @@ async fn produce_without_token_does_not_apply_to_a_unix_socket() {
 #[tokio::test]
 async fn event_too_large_for_the_nats_server_is_rejected() {
     let server = start_server("127.0.0.1:0").await;
-    server.services.shared_status.update(|status| status.max_message_bytes = Some(2_000));
+    server.services.process_status.update(|status| status.max_message_bytes = Some(2_000));
     let large = event("e1", 1).replace("{\"n\":1}", &format!("{{\"n\":\"{}\"}}", "x".repeat(2_000)));
     let headers = format!("{}{JSON}", server.key);
     let rejected = server.send(Method::POST, "/v1/events", &headers, &large).await.problem(422);

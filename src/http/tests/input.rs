@@ -22,7 +22,7 @@ impl TestServer {
     }
 
     fn use_template(&self, template: &str) {
-        self.services.ingest.set_subject_rule(SubjectTemplate::parse(template).unwrap(), "test");
+        self.services.database.ingest.set_subject_rule(SubjectTemplate::parse(template).unwrap(), "test");
     }
 }
 
@@ -120,7 +120,7 @@ async fn oversized_subject_is_rejected_on_every_route() {
 
     server.use_template("events.longer.{aggregate_id}");
     assert_eq!(server.post(JSON, &with_id("e1", &longest)).await.status, 200, "a retry still finds its event");
-    server.services.shared_status.update(|status| status.max_message_bytes = Some(1_000));
+    server.services.process_status.update(|status| status.max_message_bytes = Some(1_000));
     server.put("a", "If-None-Match: *", asset).await.problem(422);
 }
 

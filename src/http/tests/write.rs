@@ -342,10 +342,10 @@ async fn rejected_body_releases_its_budget_before_it_is_discarded() {
         needs_nats: false,
     };
     let spare = 10;
-    let _others = server.services.ingest.reserve_bytes(limits::HTTP_BUFFERED_BYTES - spare).unwrap();
+    let _others = server.services.database.ingest.reserve_bytes(limits::HTTP_BUFFERED_BYTES - spare).unwrap();
     for media in ["application/json", "application/x-ndjson"] {
         let (sender, receiver) = std::sync::mpsc::channel();
-        let ingest = server.services.ingest.clone();
+        let ingest = server.services.database.ingest.clone();
         // The first chunk uses up the budget, the second is rejected, and the third is discarded.
         let chunks = [spare, 1, 1].into_iter().map(move |bytes| {
             sender.send(ingest.reserve_bytes(spare).is_some()).unwrap();
@@ -485,7 +485,7 @@ async fn locked_database_times_out_writes_but_not_health_checks() {
     });
     let responses = futures_util::future::join_all(posts);
     let health_check = async {
-        while server.services.ingest.in_flight() < limits::WRITER_PERMITS {
+        while server.services.database.ingest.in_flight() < limits::WRITER_PERMITS {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         server.get("/livez").await.0
@@ -497,7 +497,7 @@ async fn locked_database_times_out_writes_but_not_health_checks() {
     assert!(responses.iter().all(|a| a.head.contains("retry-after: ")));
     assert!(started.elapsed() >= COMMIT_TIMEOUT);
     other.execute_batch("ROLLBACK").unwrap();
-    wait_until("no request is waiting", || match server.services.ingest.in_flight() {
+    wait_until("no request is waiting", || match server.services.database.ingest.in_flight() {
         0 => Ok(()),
         n => Err(format!("{n} wait")),
     })
@@ -517,7 +517,7 @@ async fn shutdown_finishes_accepted_requests_and_rejects_new_ones() {
     let line = format!("{}\n", event("e1", 1));
     stream.write_all(format!("{head}{:x}\r\n{line}\r\n", line.len()).as_bytes()).await.unwrap();
     wait_until("the line committed", || if server.event_count() == 1 { Ok(()) } else { Err("not yet".into()) }).await;
-    server.services.ingest.close().await;
+    server.services.database.ingest.close().await;
     let rejected = server.post(JSON, &event("e2", 2)).await;
     rejected.problem(503);
     assert!(rejected.head.contains("retry-after: "));

@@ -25,7 +25,7 @@ use crate::nats::connect::ClientEvents;
 use crate::nats::consume::session::SessionHistory;
 use crate::nats::reconnect::{self, ConnectionHandler, SessionEnd, Shutdown};
 use crate::ports::{DeliverySink, InboxSubscription, MessageSource, NOT_CONNECTED_YET};
-use crate::telemetry::shared_status::SharedStatus;
+use crate::telemetry::shared_status::SharedDatabaseStatus;
 
 /// Settings of a subscription. Only the fields of `inbox` that affect pulling are used.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,11 +51,11 @@ impl PullSettings {
 /// JetStream as a source of inbound messages.
 pub struct JetStreamSource {
     settings: watch::Sender<Arc<PullSettings>>,
-    status: SharedStatus,
+    status: SharedDatabaseStatus,
 }
 
 impl JetStreamSource {
-    pub fn new(settings: PullSettings, shared_status: SharedStatus) -> Self {
+    pub fn new(settings: PullSettings, shared_status: SharedDatabaseStatus) -> Self {
         Self { settings: watch::Sender::new(Arc::new(settings.normalized())), status: shared_status }
     }
 
@@ -134,7 +134,7 @@ pub(super) struct ConsumeContext {
     /// The settings of the current connection.
     pub(super) settings: Arc<PullSettings>,
     settings_rx: watch::Receiver<Arc<PullSettings>>,
-    status: SharedStatus,
+    status: SharedDatabaseStatus,
     /// Cancelled to stop pulling and finish the batches in progress.
     pub(super) stop: CancellationToken,
 }
@@ -210,7 +210,7 @@ mod tests {
     fn actor_only_settings_do_not_restart_the_session() {
         let Config { nats, inbox, .. } = Config::default();
         let settings = |inbox| PullSettings { nats: nats.clone(), inbox, source: "hub".into(), is_leader: true };
-        let source = JetStreamSource::new(settings(inbox.clone()), SharedStatus::default());
+        let source = JetStreamSource::new(settings(inbox.clone()), SharedDatabaseStatus::default());
         let mut receiver = source.settings.subscribe();
         source.reconfigure(settings(Inbox { max_deliver: 3, ..inbox.clone() }));
         assert!(!receiver.has_changed().unwrap());

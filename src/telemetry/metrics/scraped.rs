@@ -9,7 +9,7 @@ use prometheus_client::registry::{Metric, Registry};
 
 use crate::telemetry::logging;
 use crate::telemetry::metrics::{FloatGauge, LabelFamily, register_metric};
-use crate::telemetry::shared_status::{DaemonState, LiveStatus, SharedStatus};
+use crate::telemetry::shared_status::{DaemonState, LastReload, LiveStatus, RelayRole, SharedStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::statistics::DatabaseStats;
 
@@ -18,52 +18,60 @@ type MetricTable<F> = &'static [(&'static str, &'static str, F)];
 
 /// Gauges that are 1 if a condition holds and 0 otherwise.
 const FLAGS: MetricTable<fn(&LiveStatus) -> bool> = &[
-    ("nats_connected", "1 while the relay is connected to NATS", |f| f.nats.connected),
-    ("relay_active", "1 while this daemon is the leader, 0 while it is a standby or its relay is disabled", |f| {
-        f.relay_role == "active"
+    ("nats_connected", "1 while the relay is connected to NATS", |live| live.nats().connected),
+    ("relay_active", "1 while this daemon is the leader, 0 while it is a standby or its relay is disabled", |live| {
+        live.database.relay_role == RelayRole::Active
     }),
-    ("paused", "1 while publishing is paused by an operator", |f| f.state == DaemonState::Paused),
-    ("source_shared", "1 while another relay publishes under the same source", |f| !f.duplicate_source_host.is_empty()),
-    ("inbox_enabled", "1 if this daemon has an inbox and is not a standby", |f| {
-        !f.inboxes.is_empty() && f.relay_role != "standby"
+    ("paused", "1 while publishing is paused by an operator", |live| live.state() == DaemonState::Paused),
+    ("source_shared", "1 while another relay publishes under the same source", |live| {
+        live.database.duplicate_source_host.is_some()
     }),
-    ("inbox_connected", "1 while all durable consumers of the inbox are pulling messages", LiveStatus::inbox_connected),
-    ("db_unwritable", "1 while the database is not writable, for example because the disk is full", |f| {
-        !f.database.unwritable.is_empty()
+    ("inbox_enabled", "1 if this daemon has an inbox and is not a standby", |live| {
+        !live.database.inboxes.is_empty() && live.database.relay_role != RelayRole::Standby
     }),
-    ("capture_incomplete", "1 while changes to a captured table produce no events, and for an hour afterwards", |f| {
-        !f.database.uncaptured.is_empty()
+    ("inbox_connected", "1 while all durable consumers of the inbox are pulling messages", |live| {
+        live.database.inbox_connected()
     }),
-    ("config_last_reload_successful", "0 after a rejected reload, until one is accepted", |f| {
-        f.config.last_reload != "rejected"
+    ("db_unwritable", "1 while the database is not writable, for example because the disk is full", |live| {
+        !live.database.problems.unwritable.is_empty()
+    }),
+    (
+        "capture_incomplete",
+        "1 while changes to a captured table produce no events, and for an hour afterwards",
+        |live| !live.database.problems.uncaptured.is_empty(),
+    ),
+    ("config_last_reload_successful", "0 after a rejected reload, until one is accepted", |live| {
+        live.process.config.last_reload != LastReload::Rejected
     }),
 ];
 
 /// Gauges read from the shared status.
 const DAEMON_GAUGES: MetricTable<fn(&LiveStatus, Millis) -> f64> = &[
-    ("parked_aggregates", "Aggregates waiting to retry because their subject was rejected or got no reply", |f, _| {
-        f.parked_aggregates.iter().sum::<u64>() as f64
+    (
+        "parked_aggregates",
+        "Aggregates waiting to retry because their subject was rejected or got no reply",
+        |live, _| live.database.parked_aggregates.iter().sum::<u64>() as f64,
+    ),
+    ("inbox_waiting", "Inbound events queued in the database for a retry or behind an earlier event", |live, _| {
+        live.database.inboxes.iter().map(|inbox| inbox.waiting).sum::<u64>() as f64
     }),
-    ("inbox_waiting", "Inbound events queued in the database for a retry or behind an earlier event", |f, _| {
-        f.inboxes.iter().map(|inbox| inbox.waiting).sum::<u64>() as f64
-    }),
-    ("inbox_to_post", "Inbound events queued for HTTP delivery to the application, with no error so far", |f, _| {
-        f.inboxes.iter().map(|inbox| inbox.to_post).sum::<u64>() as f64
+    ("inbox_to_post", "Inbound events queued for HTTP delivery to the application, with no error so far", |live, _| {
+        live.database.inboxes.iter().map(|inbox| inbox.to_post).sum::<u64>() as f64
     }),
     (
         "disk_full_in_seconds",
         "Estimated time until the disk is full at the recent rate of growth, +Inf if free space is not shrinking",
-        |f, now| f.disk_full_in(now).unwrap_or(f64::INFINITY),
+        |live, now| live.database.disk_full_in(now).unwrap_or(f64::INFINITY),
     ),
     (
         "database_locked_since_timestamp_seconds",
         "When another process acquired the write lock, 0 if none holds it",
-        |f, _| seconds(f.locked_since),
+        |live, _| live.database.locked_since.map_or(0.0, seconds),
     ),
-    ("config_last_reload_success_timestamp_seconds", "When the running configuration took effect", |f, _| {
-        seconds(f.config_applied_at.max(f.started_at))
+    ("config_last_reload_success_timestamp_seconds", "When the running configuration took effect", |live, _| {
+        seconds(live.process.config_applied_at.unwrap_or(live.process.started_at))
     }),
-    ("start_timestamp_seconds", "When this daemon started", |f, _| seconds(f.started_at)),
+    ("start_timestamp_seconds", "When this daemon started", |live, _| seconds(live.process.started_at)),
 ];
 
 /// Gauges read from the database.
@@ -71,22 +79,24 @@ const DATABASE_GAUGES: MetricTable<fn(&DatabaseStats) -> f64> = &[
     (
         "oldest_pending_age_seconds",
         "Age of the oldest event that is due and not behind another event of its aggregate, 0 if there is none",
-        |f| f.counts.outbox.oldest_pending_age_seconds,
+        |stats| stats.counts.outbox.oldest_pending_age_seconds,
     ),
-    ("pending_bytes", "Approximate total payload size of the pending events", |f| f.counts.outbox.pending_bytes as f64),
-    ("held_aggregates", "Aggregates blocked by a failed event", |f| f.counts.outbox.held_aggregates as f64),
-    ("leased_events", "Events currently leased by this daemon", |f| f.counts.leased as f64),
-    ("db_bytes", "Size of the database file", |f| f.sizes.bytes as f64),
-    ("db_wal_bytes", "Size of the write-ahead log", |f| f.sizes.wal_bytes as f64),
-    ("disk_free_bytes", "Free space on the file system that holds the database", |f| {
-        bytes_or_nan(f.sizes.disk_free_bytes)
+    ("pending_bytes", "Approximate total payload size of the pending events", |stats| {
+        stats.counts.outbox.pending_bytes as f64
     }),
-    ("disk_bytes", "Size of the file system that holds the database", |f| bytes_or_nan(f.sizes.disk_bytes)),
+    ("held_aggregates", "Aggregates blocked by a failed event", |stats| stats.counts.outbox.held_aggregates as f64),
+    ("leased_events", "Events currently leased by this daemon", |stats| stats.counts.leased as f64),
+    ("db_bytes", "Size of the database file", |stats| stats.sizes.bytes as f64),
+    ("db_wal_bytes", "Size of the write-ahead log", |stats| stats.sizes.wal_bytes as f64),
+    ("disk_free_bytes", "Free space on the file system that holds the database", |stats| {
+        bytes_or_nan(stats.sizes.disk_free_bytes)
+    }),
+    ("disk_bytes", "Size of the file system that holds the database", |stats| bytes_or_nan(stats.sizes.disk_bytes)),
 ];
 
 /// Counters that mirror totals kept elsewhere since the daemon started.
 const TOTALS: MetricTable<fn(&LiveStatus) -> u64> = &[
-    ("nats_reconnects", "Successful connections to NATS after the first", |f| f.nats.reconnects),
+    ("nats_reconnects", "Successful connections to NATS after the first", |live| live.process.nats.reconnects),
     ("log_lines_dropped", "Log lines that were dropped because they could not be written", |_| {
         logging::dropped_lines()
     }),
@@ -143,19 +153,22 @@ impl ScrapedMetrics {
         for (counter, (.., read)) in self.totals.iter().zip(TOTALS) {
             counter.inc_by(read(&status).saturating_sub(counter.get()));
         }
-        let by_state =
-            |f: &DatabaseStats| [f.counts.outbox.pending, f.counts.outbox.failed, f.published].map(|n| n as f64);
+        let by_state = |stats: &DatabaseStats| {
+            [stats.counts.outbox.pending, stats.counts.outbox.failed, stats.published].map(|n| n as f64)
+        };
         let counts = stats.map_or([f64::NAN; 3], by_state);
         for (state, count) in ["pending", "failed", "published"].into_iter().zip(counts) {
             self.events.get_or_create(&[("state", state)]).set(count);
         }
         self.loops.clear();
-        for entry in shared_status.loops().statuses() {
+        for entry in shared_status.loop_statuses() {
             self.loops.get_or_create(&[("loop", entry.name)]).set(seconds(now) - entry.age.as_secs_f64());
         }
         self.config.clear();
-        let generation = status.config.generation.to_string();
-        self.config.get_or_create(&[("digest", status.config.digest.clone()), ("generation", generation)]).set(1);
+        let generation = status.process.config.generation.to_string();
+        self.config
+            .get_or_create(&[("digest", status.process.config.digest.clone()), ("generation", generation)])
+            .set(1);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the OpenMetrics output.
 
 use super::*;
+use crate::telemetry::shared_status::LastReload;
 use outboxd_core::maintenance::statistics::OutboxCounts;
 
 const NOW: Millis = 1_800_000_000_000;
@@ -77,9 +78,9 @@ fn unreadable_statistics_are_nan_rather_than_stale() {
 fn mirrored_counters_follow_the_shared_status() {
     let metrics = Metrics::new();
     let shared_status = SharedStatus::default();
-    shared_status.update(|f| f.nats.reconnects = 4);
+    shared_status.process.update(|status| status.nats.reconnects = 4);
     rendered(&metrics, &shared_status);
-    shared_status.update(|f| f.nats.reconnects = 5);
+    shared_status.process.update(|status| status.nats.reconnects = 5);
     assert_line(&rendered(&metrics, &shared_status), "outboxd_nats_reconnects_total 5");
 }
 
@@ -87,11 +88,11 @@ fn mirrored_counters_follow_the_shared_status() {
 fn config_info_shows_only_the_current_generation() {
     let metrics = Metrics::new();
     let shared_status = SharedStatus::default();
-    shared_status.update(|f| (f.config.generation, f.config.digest) = (1, "aa".into()));
+    shared_status.process.update(|status| (status.config.generation, status.config.digest) = (1, "aa".into()));
     rendered(&metrics, &shared_status);
-    shared_status.update(|f| {
-        (f.config.generation, f.config.digest) = (2, "bb".into());
-        f.config.last_reload = "rejected".into();
+    shared_status.process.update(|status| {
+        (status.config.generation, status.config.digest) = (2, "bb".into());
+        status.config.last_reload = LastReload::Rejected;
     });
     let text = rendered(&metrics, &shared_status);
     assert_line(&text, "outboxd_config_info{digest=\"bb\",generation=\"2\"} 1");
@@ -104,7 +105,7 @@ fn config_info_shows_only_the_current_generation() {
 fn each_loop_exports_its_last_progress() {
     let metrics = Metrics::new();
     let shared_status = SharedStatus::default();
-    let heartbeat = shared_status.loops().register("writer", Duration::from_secs(1));
+    let heartbeat = shared_status.database.loops().register("writer", Duration::from_secs(1));
     heartbeat.set_idle();
     assert_line(
         &rendered(&metrics, &shared_status),
@@ -118,8 +119,8 @@ fn each_loop_exports_its_last_progress() {
 fn full_exposition() -> String {
     let metrics = Metrics::new();
     let shared_status = SharedStatus::default();
-    shared_status.update(|facts| facts.config.digest = "..".into());
-    let _heartbeats = LOOPS.map(|name| shared_status.loops().register(name, Duration::from_secs(1)));
+    shared_status.process.update(|status| status.config.digest = "..".into());
+    let _heartbeats = LOOPS.map(|name| shared_status.database.loops().register(name, Duration::from_secs(1)));
     rendered(&metrics, &shared_status)
 }
 

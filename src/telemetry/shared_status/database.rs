@@ -1,0 +1,239 @@
+//! The part of the live status that belongs to one database.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use crate::telemetry::attempts::AttemptLog;
+use crate::telemetry::heartbeat::LoopMonitor;
+use outboxd_core::event::Millis;
+use outboxd_core::jetstream::types::ConnectionState;
+use outboxd_core::publisher::batch_tuner::PublishMode;
+
+/// The lifecycle phase of a database in the daemon.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DatabasePhase {
+    #[default]
+    Starting,
+    Running,
+    /// An operator has paused publishing.
+    Paused,
+    /// The database is closed, or being closed, for `outboxd maintenance`.
+    Maintenance,
+    /// The actors were stopped because the database is corrupt.
+    Halted,
+}
+
+/// The role of this daemon's relay in the leader election.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RelayRole {
+    /// The relay is disabled or not running.
+    #[default]
+    Off,
+    /// The election has not been decided yet.
+    Starting,
+    /// This daemon is the leader.
+    Active,
+    /// Another daemon is the leader.
+    Standby,
+    /// A value from a newer daemon that this version does not know.
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for RelayRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// An aggregate that is waiting to retry because its subject was rejected or got no reply.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ParkedAggregate {
+    pub aggregate: String,
+    pub since: Millis,
+    pub reason: String,
+}
+
+/// The state of one durable consumer of the inbox.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ConsumerStatus {
+    #[serde(skip)]
+    pub durable: String,
+    /// The server has accepted the consumer's pull request.
+    pub connected: bool,
+    /// Why the consumer is not pulling. Empty if it is.
+    pub reason: String,
+    /// Events queued in the database until a retry is due, a table exists, or an earlier event of their aggregate is
+    /// done.
+    pub waiting: u64,
+    /// Events queued for HTTP delivery to the application, with no error so far.
+    pub to_post: u64,
+    /// Why the most recent waiting event is delayed, or why the database is not writable. Empty if there is no problem.
+    pub trouble: String,
+}
+
+/// Descriptions of problems with the database. An empty string means that there is no such problem.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DatabaseProblems {
+    /// The process that holds the write lock, if known, for example `process 4711 (sqlite3)`.
+    pub locked_by: String,
+    /// Why the database is not writable.
+    pub unwritable: String,
+    /// Which of outboxd's tables were dropped, and how to recreate them.
+    pub dropped: String,
+    /// Why the WAL is large and cannot be truncated.
+    pub wal_kept: String,
+    /// Changes to captured tables that have no event.
+    pub uncaptured: String,
+    /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).
+    pub capture_drift: String,
+}
+
+/// The current state of a database. Every status request clones it, so it must stay small.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LiveDatabaseStatus {
+    pub phase: DatabasePhase,
+    pub relay_role: RelayRole,
+    /// The broker connection as the relay sees it, which is unusable until the database has been compared with the
+    /// stream.
+    pub connection: Option<ConnectionState>,
+    /// `None` before the first connection.
+    pub publish_mode: Option<PublishMode>,
+    /// A description of `relay.max_rate`, if it is set.
+    pub rate_limit: Option<String>,
+    /// The host of another relay that publishes under the same source.
+    pub duplicate_source_host: Option<String>,
+    /// Up to 100 parked aggregates per publisher.
+    pub parked: Vec<Vec<ParkedAggregate>>,
+    /// The total number of parked aggregates per publisher.
+    pub parked_aggregates: Vec<u64>,
+    /// The enabled inboxes, in configuration order.
+    pub inboxes: Vec<ConsumerStatus>,
+    pub problems: DatabaseProblems,
+    /// Since when another process has held the write lock.
+    pub locked_since: Option<Millis>,
+    /// When the disk will be full at the growth rate of the last hour, if it is filling up.
+    pub disk_full_at: Option<Millis>,
+    pub last_error: Option<String>,
+}
+
+impl LiveDatabaseStatus {
+    /// Returns whether there is at least one inbox and all are connected.
+    pub fn inbox_connected(&self) -> bool {
+        !self.inboxes.is_empty() && self.inboxes.iter().all(|inbox| inbox.connected)
+    }
+
+    /// Returns why inboxes are disconnected, naming each consumer if there are several. Empty if all are connected.
+    pub fn inbox_reason(&self) -> String {
+        let disconnected = self.inboxes.iter().filter(|inbox| !inbox.reason.is_empty());
+        let reasons: Vec<String> = disconnected
+            .map(|inbox| match self.inboxes.len() {
+                1 => inbox.reason.clone(),
+                _ => format!("{}: {}", inbox.durable, inbox.reason),
+            })
+            .collect();
+        reasons.join("; ")
+    }
+
+    /// Records a change of the connection state that the relay sees.
+    pub fn record_connection_state(&mut self, state: ConnectionState) {
+        if let Some(capabilities) = state.capabilities() {
+            self.publish_mode = Some(PublishMode::new(capabilities.atomic_batches, false));
+        }
+        self.connection = Some(state);
+    }
+
+    /// Returns the estimated seconds until the disk is full, or `None` if it is not filling up.
+    pub fn disk_full_in(&self, now: Millis) -> Option<f64> {
+        self.disk_full_at.map(|at| (at - now).max(0) as f64 / 1000.0)
+    }
+}
+
+/// A handle to the live status and the heartbeats of one database. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct SharedDatabaseStatus {
+    status: Arc<Mutex<LiveDatabaseStatus>>,
+    loops: LoopMonitor,
+    attempts: AttemptLog,
+}
+
+impl SharedDatabaseStatus {
+    /// Returns a copy of the current status.
+    pub fn snapshot(&self) -> LiveDatabaseStatus {
+        self.update(|status| status.clone())
+    }
+
+    /// Updates the status under the lock. `change` must be short and must not block.
+    pub fn update<T>(&self, change: impl FnOnce(&mut LiveDatabaseStatus) -> T) -> T {
+        change(&mut self.status.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the monitor with which loops register their heartbeats.
+    pub fn loops(&self) -> &LoopMonitor {
+        &self.loops
+    }
+
+    /// Updates the status of one durable consumer, adding it if necessary.
+    pub fn update_inbox<T>(&self, durable: &str, change: impl FnOnce(&mut ConsumerStatus) -> T) -> T {
+        self.update(|status| {
+            let index = status.inboxes.iter().position(|inbox| inbox.durable == durable).unwrap_or_else(|| {
+                status.inboxes.push(ConsumerStatus { durable: durable.to_owned(), ..ConsumerStatus::default() });
+                status.inboxes.len() - 1
+            });
+            change(&mut status.inboxes[index])
+        })
+    }
+
+    /// Returns the log of recent failed publish attempts.
+    pub fn attempts(&self) -> &AttemptLog {
+        &self.attempts
+    }
+
+    /// Resets the status after the actors have stopped, and enters `phase`.
+    ///
+    /// What does not depend on the open database is kept: the configured inboxes and rate limit, the duplicate source,
+    /// and past errors and attempts.
+    pub fn reset(&self, phase: DatabasePhase) {
+        self.loops.clear();
+        self.update(|status| {
+            let LiveDatabaseStatus { inboxes, rate_limit, duplicate_source_host, last_error, .. } =
+                std::mem::take(status);
+            *status = LiveDatabaseStatus {
+                phase,
+                inboxes,
+                rate_limit,
+                duplicate_source_host,
+                last_error,
+                ..LiveDatabaseStatus::default()
+            };
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn reset_clears_the_state_of_the_open_database() {
+        let shared = SharedDatabaseStatus::default();
+        shared.update_inbox("orders", |_| ());
+        let expected = LiveDatabaseStatus { phase: DatabasePhase::Maintenance, ..shared.snapshot() };
+        let _heartbeat = shared.loops().register("writer", Duration::ZERO);
+        shared.update(|status| {
+            (status.relay_role, status.locked_since, status.disk_full_at) = (RelayRole::Active, Some(1), Some(2));
+            status.problems.locked_by = "process 7".into();
+            status.parked_aggregates = vec![3];
+        });
+        shared.reset(DatabasePhase::Maintenance);
+        assert_eq!(shared.snapshot(), expected);
+        assert_eq!(shared.loops().statuses(), []);
+    }
+}

@@ -1,0 +1,185 @@
+//! The part of the live status that belongs to the process rather than to a database.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use crate::telemetry::heartbeat::LoopMonitor;
+use outboxd_core::event::{Millis, time};
+use outboxd_core::jetstream::types::{ConnectionState, Outage};
+
+/// The state of the relay's NATS connection.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct NatsStatus {
+    pub connected: bool,
+    /// Why publishing is not possible. Empty if it is.
+    pub reason: String,
+    /// When the current outage began or, if publishing works, when the connection was established (RFC 3339).
+    pub since: Option<String>,
+    pub server: String,
+    pub reconnects: u64,
+}
+
+/// The running configuration and the result of the last reload.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ConfigStatus {
+    /// Starts at 1. It is 0 if no daemon is running.
+    pub generation: u64,
+    pub digest: String,
+    pub last_reload: LastReload,
+    pub last_reload_message: String,
+    pub last_reload_at: Option<String>,
+}
+
+/// The state of the HTTP listener or the control socket.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ListenerStatus {
+    /// The address or path. Empty if not listening.
+    pub listen: String,
+    /// Why listening failed. Empty if it did not.
+    pub problem: String,
+}
+
+/// The result of the last configuration reload.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LastReload {
+    /// The configuration has not been reloaded.
+    #[default]
+    None,
+    /// The configuration was accepted, whether or not it had changed.
+    Ok,
+    Rejected,
+    /// A value from a newer daemon that this version does not know.
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for LastReload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The current state of the process. Every status request clones it, so it must stay small.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LiveProcessStatus {
+    pub started_at: Millis,
+    /// A graceful shutdown has begun.
+    pub is_draining: bool,
+    pub nats: NatsStatus,
+    /// The generation of the last working connection.
+    pub nats_generation: Option<u64>,
+    /// The largest message that both the server and the stream accept. `None` before the first connection.
+    pub max_message_bytes: Option<usize>,
+    pub config: ConfigStatus,
+    /// When the last accepted reload took effect.
+    pub config_applied_at: Option<Millis>,
+    pub http: ListenerStatus,
+    pub admin: ListenerStatus,
+}
+
+impl LiveProcessStatus {
+    /// Updates the NATS fields from a connection state observed at `now`.
+    pub fn record_connection_state(&mut self, state: &ConnectionState, now: Millis) {
+        self.nats.connected = state.is_connected();
+        let mut is_new = self.nats.since.is_none();
+        if let ConnectionState::Up { generation, capabilities, .. } = state {
+            let previous = self.nats_generation.replace(*generation);
+            // A reload can replace the connection without an outage.
+            if previous != Some(*generation) {
+                is_new = true;
+                self.nats.reconnects += u64::from(previous.is_some());
+            }
+            self.nats.server = capabilities.server_version.clone();
+            self.max_message_bytes = Some(capabilities.max_message_bytes);
+        }
+        if let Some(Outage { since, reason }) = state.outage() {
+            (self.nats.since, self.nats.reason) = (Some(time::rfc3339(since)), reason);
+        } else if is_new || !self.nats.reason.is_empty() {
+            (self.nats.since, self.nats.reason) = (Some(time::rfc3339(now)), String::new());
+        }
+    }
+}
+
+/// A handle to the live status and the heartbeats of the process. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct SharedProcessStatus {
+    status: Arc<Mutex<LiveProcessStatus>>,
+    loops: LoopMonitor,
+}
+
+impl SharedProcessStatus {
+    /// Returns a copy of the current status.
+    pub fn snapshot(&self) -> LiveProcessStatus {
+        self.update(|status| status.clone())
+    }
+
+    /// Updates the status under the lock. `change` must be short and must not block.
+    pub fn update<T>(&self, change: impl FnOnce(&mut LiveProcessStatus) -> T) -> T {
+        change(&mut self.status.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the monitor with which loops register their heartbeats.
+    pub fn loops(&self) -> &LoopMonitor {
+        &self.loops
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use outboxd_core::jetstream::types::StreamCapabilities;
+
+    pub(crate) fn up(generation: u64, unconfirmed_outage: Option<Outage>) -> ConnectionState {
+        let capabilities = StreamCapabilities {
+            stream: "EVENTS".into(),
+            created: "then".into(),
+            last_seq: 0,
+            atomic_batches: false,
+            max_batch: 1,
+            max_message_bytes: 1 << 20,
+            duplicate_window: Duration::ZERO,
+            server_version: String::new(),
+            replicas: 1,
+        };
+        ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage }
+    }
+
+    #[test]
+    fn since_is_the_start_of_the_outage_or_connection() {
+        let mut status = LiveProcessStatus::default();
+        let outage = |since, reason: &str| Outage { since, reason: reason.into() };
+        let mut since = |state: ConnectionState, now| {
+            status.record_connection_state(&state, now);
+            (
+                status.nats.connected,
+                status.nats.since.as_deref().and_then(time::parse).unwrap(),
+                status.nats.reason.clone(),
+            )
+        };
+        let none = String::new();
+        assert_eq!(
+            since(ConnectionState::Down { since: 10, reason: "not yet".into() }, 11),
+            (false, 10, "not yet".into())
+        );
+        assert_eq!(since(up(1, None), 20), (true, 20, none.clone()));
+        assert_eq!(since(up(1, None), 30), (true, 20, none.clone()), "the connection is unchanged");
+        assert_eq!(since(up(2, None), 40), (true, 40, none.clone()), "a reload switched servers");
+        assert_eq!(
+            since(ConnectionState::Unusable { since: 50, reason: "full".into() }, 51),
+            (true, 50, "full".into())
+        );
+        assert_eq!(
+            since(up(2, Some(outage(50, "full"))), 60),
+            (true, 50, "full".into()),
+            "no ack has confirmed the recovery yet"
+        );
+        assert_eq!(since(up(2, None), 70), (true, 70, none.clone()));
+        assert_eq!(since(up(9, None), 80), (true, 80, none));
+        assert_eq!(status.nats.reconnects, 2, "only connections that worked are counted");
+    }
+}
