@@ -4,7 +4,7 @@
 //! browser, and the audit log attributes its actions to that user.
 //!
 //! A key consists of 256 random bits from the kernel. It exists only in the daemon's memory, expires after
-//! [`limits::DASHBOARD_KEY_LIFE`] and is never logged.
+//! [`limits::DASHBOARD_KEY_TTL`] and is never logged.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};

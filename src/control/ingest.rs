@@ -21,7 +21,7 @@ use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
 
-/// A permit that counts the bytes of a request body against [`limits::HTTP_HELD`] until it is dropped.
+/// A permit that counts the bytes of a request body against [`limits::HTTP_BUFFERED_BYTES`] until it is dropped.
 pub type BytesPermit = OwnedSemaphorePermit;
 
 /// An error from an [`Ingest`] operation.
@@ -187,7 +187,7 @@ impl Ingest {
 
 #[cfg(test)]
 impl Ingest {
-    /// Replaces the default timeout of [`limits::HTTP_COMMIT`].
+    /// Replaces the default timeout of [`limits::HTTP_COMMIT_TIMEOUT`].
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }

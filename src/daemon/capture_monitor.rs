@@ -31,11 +31,12 @@ const DEBOUNCE: Duration = Duration::from_secs(3);
 /// A shorter [`DEBOUNCE`] for the schema found at startup, which usually follows a finished migration.
 const DEBOUNCE_AT_START: Duration = Duration::from_secs(1);
 
-/// How long missed changes raise the alert, unless their table is backfilled earlier. `status` lists the table until it is.
+/// How long missed changes raise the alert, unless their table is backfilled earlier. `status` lists the table until it
+/// is backfilled.
 const ALERT_MILLIS: Millis = 3_600_000;
 
-/// How many captures one transaction updates. Each takes a few milliseconds, and each commit makes the application parse the
-/// schema again.
+/// How many captures one transaction updates. Each takes a few milliseconds, and each commit makes the application
+/// parse the schema again.
 const TABLES_PER_TRANSACTION: usize = 8;
 
 /// Decides when a schema version has lasted long enough to be checked.
@@ -60,7 +61,7 @@ impl Debounce {
 /// The result of the latest check. The maps are keyed by table.
 #[derive(Debug, Default)]
 struct CheckState {
-    /// When the schema was last seen as it was checked.
+    /// When the schema was last observed to be the one that was checked.
     checked_at: Option<Millis>,
     /// Captures that produce no events.
     broken: BTreeMap<String, BrokenCapture>,
@@ -75,8 +76,8 @@ struct BrokenCapture {
     since: Option<Millis>,
 }
 
-/// Monitors the captures until the task is dropped. `restores` is the value of `capture.restore`.
-pub(super) async fn run(context: DatabaseContext, restores: bool) {
+/// Monitors the captures until the task is dropped. `may_update` is the value of `capture.restore`.
+pub(super) async fn run(context: DatabaseContext, may_update: bool) {
     let DatabaseContext { store, clock, shared_status, .. } = &context;
     let (mut debounce, mut state) = (Debounce::default(), CheckState::default());
     loop {
@@ -87,7 +88,7 @@ pub(super) async fn run(context: DatabaseContext, restores: bool) {
                 report_dropped_tables(&context).await;
             }
             if debounce.is_due(version, Instant::now()) {
-                match check(&context, restores, version, &mut state).await {
+                match check(&context, may_update, version, &mut state).await {
                     Ok(Some(checked)) => (debounce.version, debounce.checked) = (Some(checked), true),
                     Ok(None) => {}
                     Err(error) => {
@@ -136,11 +137,11 @@ async fn report_dropped_tables(context: &DatabaseContext) {
     }
 }
 
-/// Updates the captures and records what remains wrong. Returns the schema version after the updates, or `None` if another
-/// process has changed the schema since `version`.
+/// Updates the captures and records what remains wrong. Returns the schema version after the updates, or `None` if
+/// another process has changed the schema since `version`.
 async fn check(
     context: &DatabaseContext,
-    restores: bool,
+    may_update: bool,
     mut version: i64,
     state: &mut CheckState,
 ) -> Result<Option<i64>, StoreError> {
@@ -148,7 +149,7 @@ async fn check(
     let checked_at = state.checked_at;
     let since: BTreeMap<_, _> = state.broken.iter().map(|(table, broken)| (table.clone(), broken.since)).collect();
     let last_worked = move |table: &str| since.get(table).copied().unwrap_or(checked_at);
-    let outdated = if restores { store.read_for_monitoring(capture::outdated).await? } else { Vec::new() };
+    let outdated = if may_update { store.read_for_monitoring(capture::outdated).await? } else { Vec::new() };
     for tables in outdated.chunks(TABLES_PER_TRANSACTION) {
         let (tables, from) = (tables.to_vec(), last_worked.clone());
         let job = move |tx: &Transaction<'_>| update_captures(tx, version, &tables, &from);
@@ -164,10 +165,10 @@ async fn check(
         let found = (capture::gaps(conn)?, capture::list(conn)?);
         Ok((schema::cookie(conn)? == version).then_some(found))
     };
-    let Some((holes, captures)) = store.read_for_monitoring(read).await? else { return Ok(None) };
-    let broken = holes.into_iter().filter(|hole| !hole.overtaken);
+    let Some((gaps, captures)) = store.read_for_monitoring(read).await? else { return Ok(None) };
+    let broken = gaps.into_iter().filter(|gap| !gap.overtaken);
     let broken: BTreeMap<_, _> = broken
-        .map(|hole| (hole.table.clone(), BrokenCapture { since: last_worked(&hole.table), reason: hole.description }))
+        .map(|gap| (gap.table.clone(), BrokenCapture { since: last_worked(&gap.table), reason: gap.description }))
         .collect();
     for (table, BrokenCapture { reason: why, since }) in
         broken.iter().filter(|(table, _)| !state.broken.contains_key(*table))
@@ -178,7 +179,7 @@ async fn check(
     for capture in captures.into_iter().filter(|capture| capture.state != "ok" && !broken.contains_key(&capture.table))
     {
         let (table, what) = (capture.table, capture.detail);
-        if restores && !capture.follow {
+        if may_update && !capture.follow {
             tracing::info!(table, what, "a captured table has changed, and its capture is not updated automatically");
             continue;
         }
@@ -191,8 +192,8 @@ async fn check(
     Ok(Some(version))
 }
 
-/// Updates captures and records their missed changes, and returns the new schema version. Does nothing if the schema has changed
-/// since `version`, because a migration may be running.
+/// Updates captures and records their missed changes, and returns the new schema version. Does nothing if the schema
+/// has changed since `version`, because a migration may be running.
 fn update_captures(
     tx: &Transaction<'_>,
     version: i64,
@@ -209,7 +210,8 @@ fn update_captures(
     Ok(Some((updated, schema::cookie(tx)?)))
 }
 
-/// Records missed changes if an added column was written before events carried it. The search does not hold the write lock.
+/// Records missed changes if an added column was written before events carried it. The search does not hold the write
+/// lock.
 async fn mark_unsent_values(
     context: &DatabaseContext,
     mut update: CaptureResult,

@@ -104,8 +104,8 @@ impl RestoreGate {
 
     /// Compares the database with the stream and returns whether publishing may start.
     ///
-    /// If the comparison is required and fails, the reported connection state gives the reason. If `connection` changed in
-    /// the meantime, a failed comparison is retried on the new connection.
+    /// If the comparison is required and fails, the reported connection state gives the reason. If `connection` changed
+    /// in the meantime, a failed comparison is retried on the new connection.
     async fn compare(
         &self,
         context: &DatabaseContext,

@@ -1,8 +1,8 @@
 //! Restores outboxd's views, triggers and indexes after another program has dropped them.
 //!
-//! A migration that has dropped such an object may create it again itself, and its `CREATE` statement would fail if we were
-//! faster. A migration in one transaction is never seen halfway. For the others, the repair waits until the migration appears
-//! to be over: see [`Delay`].
+//! A migration that has dropped such an object may create it again itself, and its `CREATE` statement would fail if the
+//! repair came first. A migration in one transaction is never observed in an intermediate state. For the others, the
+//! repair waits until the migration appears to be over: see [`Delay`].
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,8 @@ const POLL_WHILE_MISSING: Duration = Duration::from_millis(200);
 /// The delay after a failed repair.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A repair that has waited longer for the write lock is cancelled, because it may be between two statements of a migration.
+/// A repair that has waited longer for the write lock is cancelled, because it may be between two statements of a
+/// migration.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// How long to wait before a repair. It is due when either time has passed.
@@ -40,7 +41,8 @@ impl Delay {
 
     fn for_object(object: &SchemaObject) -> Self {
         match object.kind {
-            // Views are dropped before a migration and created after it, and it may copy rows for a long time in between.
+            // Views are dropped before a migration and created after it, and it may copy rows for a long time in
+            // between.
             "view" => Self::seconds(60, 5),
             // The view is back, so the migration is over, and inserts into the view fail until it has its triggers.
             "trigger" if object.sql.contains(" INSTEAD OF ") => Self::seconds(1, 1),
@@ -99,8 +101,8 @@ pub(super) async fn run(context: DatabaseContext) {
     }
 }
 
-/// Repairs the current version of the schema, unless it changes first. `checked` is the last version that was complete, and
-/// `reported` is what the log last named as missing.
+/// Repairs the current version of the schema, unless it changes first. `checked` is the last version that was complete,
+/// and `reported` is what the log last named as missing.
 async fn check(context: &DatabaseContext, checked: &mut Option<i64>, reported: &mut String) -> Result<(), StoreError> {
     let DatabaseContext { store, writer, .. } = context;
     let version = store.read_for_monitoring(schema::cookie).await?;

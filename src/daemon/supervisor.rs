@@ -2,8 +2,8 @@
 //!
 //! No actor holds state that it cannot lose: the database records what was leased, published and applied. Each actor is
 //! therefore restarted on its own, with exponential backoff, and the others reach the new instance through the same
-//! [`Slot`]. After more than [`limits::RESTARTS`] crashes within [`limits::RESTART_WINDOW`], the supervisor stops and
-//! the daemon exits with code 70.
+//! [`ActorSlot`]. After more than [`limits::RESTARTS`] crashes within [`limits::RESTART_WINDOW`], the supervisor stops
+//! and the daemon exits with code 70.
 //!
 //! Changes from a reload or an operator go through the supervisor, which forwards them to the running actor and keeps
 //! them for restarts. A crash therefore never brings back an older configuration.
