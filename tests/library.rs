@@ -1,4 +1,4 @@
-//! The crate as other programs use it: its examples, and the daemon inside of a process.
+//! Tests of the library API: the Rust examples, and a daemon embedded in another process.
 
 #[path = "../examples/rust/orders.rs"]
 #[allow(dead_code, unreachable_pub)]
@@ -17,12 +17,12 @@ use outboxd_lab::server::NatsServer;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
 
-const BOUND: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Signals that this process catches, as the kernel shows them.
+/// Returns the mask of signals for which this process has a handler.
 fn caught_signals() -> String {
-    let status = std::fs::read_to_string("/proc/self/status").expect("a status");
-    status.lines().find(|line| line.starts_with("SigCgt")).expect("a mask").to_owned()
+    let status = std::fs::read_to_string("/proc/self/status").expect("read status");
+    status.lines().find(|line| line.starts_with("SigCgt")).expect("SigCgt line").to_owned()
 }
 
 fn config(database: &Path, url: &str) -> String {
@@ -30,108 +30,111 @@ fn config(database: &Path, url: &str) -> String {
 }
 
 #[test]
-fn two_daemons_in_one_process_send_and_apply_and_leave_its_signals_alone() {
-    let dir = Workdir::new("library").expect("a folder");
-    let nats = NatsServer::start(&dir.path().join("nats")).expect("a nats-server");
-    let (shop, books) = (dir.path().join("shop.db"), dir.path().join("books.db"));
-    outboxd::init(&shop).expect("tables");
+fn two_embedded_daemons_publish_and_consume_without_signal_handlers() {
+    let dir = Workdir::new("library").expect("create work directory");
+    let nats = NatsServer::start(&dir.path().join("nats")).expect("start nats-server");
+    let (shop, accounting) = (dir.path().join("shop.db"), dir.path().join("books.db"));
+    outboxd::init(&shop).expect("initialize database");
     let signals = caught_signals();
-    let daemon = Daemon::builder().config(config(&shop, &nats.url())).start().expect("it starts");
-    assert_eq!(daemon.status().expect("a status").state, "running");
-    let story = orders::run(shop.to_str().expect("a name")).expect("a story");
-    assert_eq!(story.lines().count(), 3, "{story}");
-    wait::until("both events published", BOUND, || {
+    let daemon = Daemon::builder().config(config(&shop, &nats.url())).start().expect("start daemon");
+    assert_eq!(daemon.status().expect("read status").state, "running");
+    let output = orders::run(shop.to_str().expect("UTF-8 path")).expect("run the example");
+    assert_eq!(output.lines().count(), 3, "{output}");
+    wait::until("both events published", TIMEOUT, || {
         let status = daemon.status().map_err(|e| e.to_string())?;
         if status.pending == 0 && status.is_connected { Ok(()) } else { Err(status.json) }
     })
-    .expect("in time");
+    .unwrap();
     let types: Vec<String> = Client::connect(&nats.url())
         .and_then(|client| client.messages("EVENTS"))
-        .expect("the stream")
+        .expect("read stream")
         .iter()
         .map(|message| message.header("ce-type").to_owned())
         .collect();
-    assert_eq!(types, ["order.placed", "order.shipped"], "neither the rollback nor the conflict sent one");
+    assert_eq!(types, ["order.placed", "order.shipped"], "the rollback and the conflict must not publish an event");
 
-    let consumer = sales::consume(&books, &nats.url()).expect("it starts");
-    wait::until("the sale is in the books", BOUND, || {
+    let consumer = sales::consume(&accounting, &nats.url()).expect("start daemon");
+    wait::until("the sale to be recorded", TIMEOUT, || {
         let sum =
-            Connection::open(&books).and_then(|db| db.query_row("SELECT sum(cents) FROM sales", [], |r| r.get(0)));
+            Connection::open(&accounting).and_then(|db| db.query_row("SELECT sum(cents) FROM sales", [], |r| r.get(0)));
         match sum {
             Ok(Some(1250)) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
-    .expect("in time");
-    assert_eq!(caught_signals(), signals, "the signals stay the program's");
-    consumer.stop().expect("an orderly stop");
-    daemon.stop().expect("an orderly stop");
-    let again = Daemon::builder().config(config(&shop, &nats.url())).start().expect("it starts again");
-    drop(again);
+    .unwrap();
+    assert_eq!(caught_signals(), signals, "the daemons must not install signal handlers");
+    consumer.stop().expect("stop daemon");
+    daemon.stop().expect("stop daemon");
+    let restarted = Daemon::builder().config(config(&shop, &nats.url())).start().expect("restart daemon");
+    drop(restarted);
 }
 
 #[test]
-fn a_handler_that_fails_or_panics_costs_its_event_only() {
-    let dir = Workdir::new("library").expect("a folder");
-    let nats = NatsServer::start(&dir.path().join("nats")).expect("a nats-server");
+fn failing_or_panicking_handler_affects_only_its_event() {
+    let dir = Workdir::new("library").expect("create work directory");
+    let nats = NatsServer::start(&dir.path().join("nats")).expect("start nats-server");
     let database = dir.path().join("app.db");
-    outboxd::init(&database).expect("tables");
-    let mut db = Connection::open(&database).expect("open");
-    db.execute_batch("CREATE TABLE seen (id TEXT, n INTEGER)").expect("a table");
+    outboxd::init(&database).expect("initialize database");
+    let mut db = Connection::open(&database).expect("open database");
+    db.execute_batch("CREATE TABLE seen (id TEXT, n INTEGER)").expect("create table");
     let config = config(&database, &nats.url()) + "\n[inbox]\nenabled = true\nown_events = \"apply\"\nmax_deliver = 1";
     let daemon = Daemon::builder().config(config).on("*", |tx, event| {
         tx.execute("INSERT INTO seen VALUES (?1, ?2)", (event.aggregate_id, event.aggregate_version))?;
         match event.event_type {
-            "a.panics" => panic!("not this one"),
-            "a.fails" => Err("nor that one".into()),
+            "a.panics" => panic!("test panic"),
+            "a.fails" => Err("test error".into()),
             _ => Ok(()),
         }
     });
-    let daemon = daemon.start().expect("it starts");
-    let tx = db.transaction().expect("begun");
+    let daemon = daemon.start().expect("start daemon");
+    let tx = db.transaction().expect("begin transaction");
     for (id, event_type) in [("1", "a.panics"), ("2", "a.fails"), ("3", "a.works")] {
-        Event::new("a", id, event_type).enqueue(&tx).expect("enqueued");
+        Event::new("a", id, event_type).enqueue(&tx).expect("enqueue event");
     }
-    tx.commit().expect("committed");
-    wait::until("one applied, two dead letters", BOUND, || {
+    tx.commit().expect("commit");
+    wait::until("one applied, two dead letters", TIMEOUT, || {
         let seen: i64 = db.query_row("SELECT count(*) FROM seen", [], |r| r.get(0)).map_err(|e| e.to_string())?;
         let reasons =
             "SELECT group_concat(reason, '; ') FROM (SELECT reason FROM inbox_events ORDER BY event_type DESC)";
         let reasons: Option<String> = db.query_row(reasons, [], |r| r.get(0)).map_err(|e| e.to_string())?;
         let reasons = reasons.unwrap_or_default();
-        let told = reasons.contains("the handler panicked: not this one") && reasons.contains("nor that one");
-        if (seen, told) == (1, true) { Ok(()) } else { Err(format!("{seen} applied, {reasons}")) }
+        let has_reasons = reasons.contains("the handler panicked: test panic") && reasons.contains("test error");
+        if (seen, has_reasons) == (1, true) { Ok(()) } else { Err(format!("{seen} applied, {reasons}")) }
     })
-    .expect("in time");
-    daemon.stop().expect("an orderly stop");
+    .unwrap();
+    daemon.stop().expect("stop daemon");
 }
 
 #[test]
-fn a_daemon_that_cannot_start_says_why() {
-    let dir = Workdir::new("library").expect("a folder");
-    let start = |toml: &str| Daemon::builder().config(toml).start().map(drop).expect_err("it cannot start");
-    let Error::Config(what) = start("relay.batchh = 3") else { panic!() };
-    assert!(what.contains("batchh") && what.contains("did you mean"), "{what}");
+fn startup_errors_give_the_reason() {
+    let dir = Workdir::new("library").expect("create work directory");
+    let start = |toml: &str| Daemon::builder().config(toml).start().map(drop).expect_err("startup should fail");
+    let Error::Config(message) = start("relay.batchh = 3") else { panic!() };
+    assert!(message.contains("batchh") && message.contains("did you mean"), "{message}");
     let handled = Daemon::builder().on("*", |_, _| Ok(())).start().map(drop);
-    assert!(matches!(&handled, Err(Error::Config(what)) if what.contains("inbox.enabled is false")), "{handled:?}");
+    assert!(
+        matches!(&handled, Err(Error::Config(message)) if message.contains("inbox.enabled is false")),
+        "{handled:?}"
+    );
     let missing = dir.path().join("no.db");
-    let Error::Ended(what) = start(&config(&missing, "nats://127.0.0.1:9")) else { panic!() };
-    assert!(what.contains("there is no database at") && what.contains("outboxd db init"), "{what}");
+    let Error::Ended(message) = start(&config(&missing, "nats://127.0.0.1:9")) else { panic!() };
+    assert!(message.contains("there is no database at") && message.contains("outboxd db init"), "{message}");
     let file = Daemon::builder().config_file(dir.path().join("no.toml")).start().map(drop);
-    assert!(matches!(&file, Err(Error::Config(what)) if what.contains("no such file")), "{file:?}");
+    assert!(matches!(&file, Err(Error::Config(message)) if message.contains("no such file")), "{file:?}");
     let text = dir.path().join("text.db");
-    std::fs::write(&text, "no database at all, only some text that is long enough").expect("written");
-    let Err(Error::Database(what)) = outboxd::init(&text) else { panic!() };
-    assert!(what.contains("text.db is not a SQLite database"), "{what}");
+    std::fs::write(&text, "no database at all, only some text that is long enough").expect("write file");
+    let Err(Error::Database(message)) = outboxd::init(&text) else { panic!() };
+    assert!(message.contains("text.db is not a SQLite database"), "{message}");
 }
 
 #[tokio::test]
-async fn it_starts_and_stops_inside_of_an_asynchronous_program_and_without_nats() {
-    let dir = Workdir::new("library").expect("a folder");
+async fn daemon_starts_and_stops_in_an_async_runtime_without_nats() {
+    let dir = Workdir::new("library").expect("create work directory");
     let database = dir.path().join("app.db");
-    outboxd::init(&database).expect("tables");
+    outboxd::init(&database).expect("initialize database");
     let builder = Daemon::builder().config(config(&database, "nats://127.0.0.1:9")).grace(Duration::from_secs(5));
-    let daemon = builder.start().expect("it starts");
-    assert!(!daemon.status().expect("a status").is_connected);
-    daemon.stop().expect("an orderly stop");
+    let daemon = builder.start().expect("start daemon");
+    assert!(!daemon.status().expect("read status").is_connected);
+    daemon.stop().expect("stop daemon");
 }

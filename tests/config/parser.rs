@@ -105,7 +105,7 @@ fn invalid_values_are_rejected() {
         ("[relay.backoff]\nfactor = 0.5", "relay.backoff.factor must be a number of at least 1, not 0.5"),
         ("[relay.backoff]\nfactor = inf", "relay.backoff.factor must be"),
         ("[relay.backoff]\nfactor = nan", "relay.backoff.factor must be"),
-        ("[inbox]\nfilter_subjects = [\"a b\"]", "blanks or control characters"),
+        ("[inbox]\nfilter_subjects = [\"a b\"]", "whitespace or control characters"),
         ("[inbox]\ndurable = \"\"", "inbox.durable must be"),
         ("[retention]\npublished = \"-7d\"", "retention.published must be"),
         ("[http]\nlisten = \"example.org:80\"", "is not an IP address"),

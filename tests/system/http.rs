@@ -1,5 +1,6 @@
-//! The interface of HTTP from outside: what the page about it tells to type, and schemathesis against its description.
-//! Needs curl, nginx, openssl, and Python with pip for schemathesis from PyPI.
+//! Black-box tests of the HTTP API: the examples in the documentation, and Schemathesis against the OpenAPI document.
+//!
+//! Requires curl, nginx, openssl, and Python with pip to install Schemathesis from PyPI.
 
 mod cloudevents;
 
@@ -15,113 +16,115 @@ use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
 use rustix::process::Signal;
 
-/// Pinned, so that a new check is met on purpose.
+/// Pinned, so that new checks arrive only with a deliberate upgrade.
 const SCHEMATHESIS: &str = "schemathesis==4.32.5";
 
-/// A daemon without NATS: what it takes it keeps. With a token for a producer.
-fn daemon(folder: &Path) -> (Node, String, String) {
-    let (node, address) = daemon_with(folder, "");
-    let token = node.cli(&["token", "shop", "produce"]).and_then(|answer| answer.ok()).expect("a token");
+/// Starts a daemon without NATS, so that events stay in the outbox. Returns it with its address and a `produce` token.
+fn daemon(dir: &Path) -> (Node, String, String) {
+    let (node, address) = daemon_with_token_file(dir, "");
+    let token = node.cli(&["token", "shop", "produce"]).and_then(|output| output.ok()).expect("create token");
     (node, address, token.trim().to_owned())
 }
 
-fn daemon_with(folder: &Path, token_file: &str) -> (Node, String) {
-    daemon_at(folder, "127.0.0.1:0", token_file)
+fn daemon_with_token_file(dir: &Path, token_file: &str) -> (Node, String) {
+    daemon_at(dir, "127.0.0.1:0", token_file)
 }
 
-fn daemon_at(folder: &Path, listen: &str, token_file: &str) -> (Node, String) {
+fn daemon_at(dir: &Path, listen: &str, token_file: &str) -> (Node, String) {
     let executable = Path::new(env!("CARGO_BIN_EXE_outboxd"));
-    let mut node = Node::new(executable, folder, "plant-a", "nats://127.0.0.1:9").expect("a node");
+    let mut node = Node::new(executable, dir, "plant-a", "nats://127.0.0.1:9").expect("create node");
     node.set("http.listen", listen).set("http.token_file", token_file).set("log.format", "text");
     node.set("http.tokens", "tokens").set("http.hosts", vec!["events.example.com"]);
-    node.write_config().expect("config.toml");
+    node.write_config().expect("write config.toml");
     node.init(&[]).expect("db init");
-    node.start().expect("up");
-    let address = node.http_address().expect("served");
+    node.start().expect("start daemon");
+    let address = node.http_address().expect("HTTP address");
     (node, address)
 }
 
+/// Returns standard output followed by standard error.
 pub(crate) fn said(output: &Output) -> String {
     [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
 }
 
-/// The commands of the `console` blocks, each with the output that stands below it.
+/// Returns the commands in the page's `console` blocks, each with its expected output.
 pub(crate) fn commands(page: &str) -> Vec<(String, String)> {
-    let mut found: Vec<(String, String)> = Vec::new();
-    let mut here: Option<String> = None;
+    let mut commands: Vec<(String, String)> = Vec::new();
+    let mut heredoc_end: Option<String> = None;
     for block in page.split("```console\n").skip(1) {
         for line in block.split("\n```").next().unwrap_or("").lines() {
-            match (line.strip_prefix("$ "), found.last_mut()) {
+            match (line.strip_prefix("$ "), commands.last_mut()) {
                 (Some(command), _) => {
-                    here = command.split_once("<<'").and_then(|(_, rest)| rest.split('\'').next()).map(str::to_owned);
-                    found.push((command.to_owned(), String::new()));
+                    heredoc_end =
+                        command.split_once("<<'").and_then(|(_, rest)| rest.split('\'').next()).map(str::to_owned);
+                    commands.push((command.to_owned(), String::new()));
                 }
                 (None, Some((command, output))) => {
-                    let into = if here.is_some() { command } else { output };
-                    into.push_str(if here.is_some() { "\n" } else { "" });
-                    into.push_str(line);
-                    if here.as_deref() == Some(line) {
-                        here = None;
-                    } else if here.is_none() {
-                        into.push('\n');
+                    let target = if heredoc_end.is_some() { command } else { output };
+                    target.push_str(if heredoc_end.is_some() { "\n" } else { "" });
+                    target.push_str(line);
+                    if heredoc_end.as_deref() == Some(line) {
+                        heredoc_end = None;
+                    } else if heredoc_end.is_none() {
+                        target.push('\n');
                     }
                 }
-                (None, None) => panic!("a block begins with an output: {line}"),
+                (None, None) => panic!("a console block starts with output instead of a command: {line}"),
             }
         }
     }
-    found
+    commands
 }
 
-/// Ids that we make differ from run to run.
+/// Removes generated event IDs, which differ between runs.
 fn without_ids(text: &str) -> String {
     const KEY: &str = "\"event_id\":\"0";
-    let mut whole = String::new();
+    let mut stripped = String::new();
     let mut rest = text;
     while let Some(at) = rest.find(KEY) {
-        whole.push_str(&rest[..at + KEY.len() - 1]);
+        stripped.push_str(&rest[..at + KEY.len() - 1]);
         rest = rest.get(at + KEY.len() + 35..).expect("an id has 36 characters");
     }
-    whole + rest
+    stripped + rest
 }
 
 #[test]
-fn what_the_page_about_http_tells_to_type_answers_as_it_says() {
-    let dir = Workdir::new("docs").expect("a folder");
+fn http_reference_examples_print_the_documented_output() {
+    let dir = Workdir::new("docs").expect("create work directory");
     let (_node, address, token) = daemon(dir.path());
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md"))
         .expect("docs/reference/http.md");
     let commands = commands(&page);
     assert!(commands.len() >= 11, "{commands:?}");
-    for (command, wanted) in commands {
+    for (command, expected) in commands {
         let command = command.replace("127.0.0.1:8787", &address);
         let mut shell = Command::new("sh");
         shell.args(["-c", &command]).env("TOKEN", &token).current_dir(dir.path()).stdin(Stdio::null());
-        let done = shell.output().expect("sh");
-        assert!(done.status.success(), "{command}: {}", said(&done));
-        let given = String::from_utf8_lossy(&done.stdout);
-        assert_eq!(without_ids(&given), without_ids(&wanted), "{command}: {}", said(&done));
+        let output = shell.output().expect("sh");
+        assert!(output.status.success(), "{command}: {}", said(&output));
+        let actual = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(without_ids(&actual), without_ids(&expected), "{command}: {}", said(&output));
     }
 }
 
 #[test]
-fn the_readme_posts_an_event() {
-    let dir = Workdir::new("docs").expect("a folder");
+fn producing_guide_example_posts_an_event() {
+    let dir = Workdir::new("docs").expect("create work directory");
     let (_node, address, token) = daemon(dir.path());
-    let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).expect("README.md");
-    let block = readme.split("```sh\n").skip(1).find(|block| block.starts_with("curl ")).expect("a block with curl");
+    let page = include_str!("../../docs/producing.md");
+    let block = page.split("```sh\n").skip(1).find(|block| block.starts_with("curl ")).expect("a block with curl");
     let command = block.split("\n```").next().unwrap_or("").replace("127.0.0.1:8787", &address);
-    let done =
+    let output =
         Command::new("sh").args(["-c", &command]).env("TOKEN", &token).stdin(Stdio::null()).output().expect("sh");
     assert_eq!(
-        String::from_utf8_lossy(&done.stdout),
+        String::from_utf8_lossy(&output.stdout),
         "{\"event_id\":\"evt-0002\",\"result\":\"created\"}\n",
         "{}",
-        said(&done)
+        said(&output)
     );
 }
 
-/// Its master ends the workers, also after a test that failed.
+/// Stops nginx on drop. `SIGTERM` makes the master process stop its workers too.
 struct Nginx(Process);
 
 impl Drop for Nginx {
@@ -131,65 +134,65 @@ impl Drop for Nginx {
 }
 
 #[test]
-fn nginx_as_the_page_has_it_does_tls_for_the_unix_socket() {
+fn documented_nginx_config_terminates_tls_for_the_unix_socket() {
     const NAME: &str = "events.example.com";
-    let dir = Workdir::new("proxy").expect("a folder");
-    // the workers of nginx are another user
-    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711)).expect("a mode");
-    let at = |name: &str| dir.path().join(name).display().to_string();
-    let (socket, certificate, key) = (at("http.sock"), at("events.crt"), at("events.key"));
-    let (node, shown) = daemon_at(dir.path(), &format!("unix:{socket}"), "");
-    assert_eq!(shown, format!("unix:{socket}"));
-    let token = node.cli(&["token", "shop", "produce"]).and_then(|answer| answer.ok()).expect("a token");
+    let dir = Workdir::new("proxy").expect("create work directory");
+    // nginx's workers run as another user.
+    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711)).expect("set permissions");
+    let path_of = |name: &str| dir.path().join(name).display().to_string();
+    let (socket, certificate, key) = (path_of("http.sock"), path_of("events.crt"), path_of("events.key"));
+    let (node, listen) = daemon_at(dir.path(), &format!("unix:{socket}"), "");
+    assert_eq!(listen, format!("unix:{socket}"));
+    let token = node.cli(&["token", "shop", "produce"]).and_then(|output| output.ok()).expect("create token");
 
     let names = [format!("/CN={NAME}"), format!("subjectAltName=DNS:{NAME}")];
     let mut openssl = Command::new("openssl");
     openssl.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]);
     openssl.args(["-subj", &names[0], "-addext", &names[1], "-out", &certificate, "-keyout", &key]);
-    let made = openssl.stdin(Stdio::null()).output().expect("openssl");
-    assert!(made.status.success(), "{}", said(&made));
+    let output = openssl.stdin(Stdio::null()).output().expect("openssl");
+    assert!(output.status.success(), "{}", said(&output));
 
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md"))
         .expect("docs/reference/http.md");
     let server =
         page.split("```nginx\n").nth(1).and_then(|rest| rest.split("\n```").next()).expect("a block for nginx");
-    let port = unused_port().expect("a port");
+    let port = unused_port().expect("free port");
     let mut server = server.to_owned();
-    for (written, here) in [
+    for (documented, local) in [
         ("listen 443", format!("listen 127.0.0.1:{port}")),
         ("/run/outboxd/http.sock", socket.clone()),
         ("/etc/nginx/events.crt", certificate.clone()),
         ("/etc/nginx/events.key", key),
     ] {
-        assert!(server.contains(written), "{written}");
-        server = server.replace(written, &here);
+        assert!(server.contains(documented), "{documented}");
+        server = server.replace(documented, &local);
     }
-    let folders: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
-        .map(|kind| format!("{kind}_temp_path {};", at(kind)))
+    let temp_paths: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|kind| format!("{kind}_temp_path {};", path_of(kind)))
         .concat();
-    let whole = format!(
-        "daemon off; pid {}; error_log stderr; events {{}} http {{ access_log off; {folders} {server} }}",
-        at("nginx.pid")
+    let config = format!(
+        "daemon off; pid {}; error_log stderr; events {{}} http {{ access_log off; {temp_paths} {server} }}",
+        path_of("nginx.pid")
     );
-    std::fs::write(at("nginx.conf"), whole).expect("written");
-    let nginx = Process::spawn(Command::new("nginx").args(["-c", &at("nginx.conf")]), "nginx").expect("nginx");
+    std::fs::write(path_of("nginx.conf"), config).expect("write file");
+    let nginx = Process::spawn(Command::new("nginx").args(["-c", &path_of("nginx.conf")]), "nginx").expect("nginx");
     let _nginx = Nginx(nginx);
 
     let address = format!("{NAME}:{port}");
     let curl = |arguments: &[&str], path: &str| {
         let mut curl = Command::new("curl");
         curl.args(["-s", "-w", "%{http_code}", "--cacert", &certificate, "--resolve", &format!("{address}:127.0.0.1")]);
-        let done = curl.args(arguments).arg(format!("https://{address}{path}")).stdin(Stdio::null()).output();
-        said(&done.expect("curl"))
+        let output = curl.args(arguments).arg(format!("https://{address}{path}")).stdin(Stdio::null()).output();
+        said(&output.expect("curl"))
     };
     let alive = || match curl(&[], "/livez") {
-        answer if answer.ends_with("200") => Ok(()),
-        answer => Err(answer),
+        response if response.ends_with("200") => Ok(()),
+        response => Err(response),
     };
-    wait::until("served by nginx", Duration::from_secs(20), alive).unwrap_or_else(|late| panic!("{late}"));
-    assert!(curl(&[], "/v1/status").ends_with("401"), "behind a proxy is anybody");
+    wait::until("served by nginx", Duration::from_secs(20), alive).unwrap_or_else(|timeout| panic!("{timeout}"));
+    assert!(curl(&[], "/v1/status").ends_with("401"), "a proxied request needs a token");
 
-    // more than nginx takes by itself, as a page of that name would send it
+    // The body exceeds nginx's default size limit, and the `Origin` is that of a page served through the proxy.
     let event = |n: usize| {
         let name = "x".repeat(600_000);
         format!(
@@ -197,21 +200,21 @@ fn nginx_as_the_page_has_it_does_tls_for_the_unix_socket() {
              \"aggregate_version\":{n},\"occurred_at\":\"2026-12-01T12:00:00Z\",\"data\":{{\"name\":\"{name}\"}}}}"
         )
     };
-    std::fs::write(at("events"), format!("[{},{}]", event(1), event(2))).expect("written");
+    std::fs::write(path_of("events"), format!("[{},{}]", event(1), event(2))).expect("write file");
     let bearer = format!("Authorization: Bearer {}", token.trim());
-    let (body, origin) = (format!("@{}", at("events")), format!("Origin: https://{NAME}"));
+    let (body, origin) = (format!("@{}", path_of("events")), format!("Origin: https://{NAME}"));
     let headers = ["-H", &bearer, "-H", &origin, "-H", "Content-Type: application/json", "--data-binary", &body];
-    let answer = curl(&headers, "/v1/events");
-    assert!(answer.ends_with("201"), "{answer}");
+    let response = curl(&headers, "/v1/events");
+    assert!(response.ends_with("201"), "{response}");
 }
 
 #[test]
-fn schemathesis_finds_nothing_that_the_description_does_not_say() {
+fn schemathesis_finds_no_deviation_from_the_openapi_document() {
     let program = super::examples::python_with("schemathesis", &[SCHEMATHESIS]).join("schemathesis");
-    let dir = Workdir::new("schema").expect("a folder");
+    let dir = Workdir::new("schema").expect("create work directory");
     let token = dir.path().join("token");
-    std::fs::write(&token, "s3cret").expect("a token");
-    let (mut node, address) = daemon_with(dir.path(), &token.display().to_string());
+    std::fs::write(&token, "s3cret").expect("create token");
+    let (mut node, address) = daemon_with_token_file(dir.path(), &token.display().to_string());
     let url = format!("http://{address}/v1/openapi.json");
     let mut command = Command::new(program);
     command.args([
@@ -223,11 +226,11 @@ fn schemathesis_finds_nothing_that_the_description_does_not_say() {
     command.env("SCHEMATHESIS_HOOKS", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/schemathesis_hooks.py"));
     command.args(["--url", &format!("http://{address}"), "--seed", "1", "--no-color"]);
     command.args(["--header", "Authorization: Bearer s3cret"]);
-    let done = command.current_dir(dir.path()).stdin(Stdio::null()).output().expect("schemathesis");
-    assert!(done.status.success(), "{}", said(&done));
-    let tested = said(&done);
-    // the description itself is not called
-    assert!(tested.contains("Tested: 18"), "every route was tested: {tested}");
-    let end = node.stop(std::time::Duration::from_secs(20)).expect("it ends");
+    let output = command.current_dir(dir.path()).stdin(Stdio::null()).output().expect("schemathesis");
+    assert!(output.status.success(), "{}", said(&output));
+    let report = said(&output);
+    // Schemathesis skips the route of the document itself.
+    assert!(report.contains("Tested: 18"), "every route was tested: {report}");
+    let end = node.stop(std::time::Duration::from_secs(20)).expect("stop daemon");
     assert!(end.success(), "{}", node.log());
 }

@@ -12,34 +12,36 @@ use crate::support::{World, await_published, eventually, s};
 const PACKAGES: [&str; 2] = ["cloudevents==2.2.0", "nats-py==2.17.0"];
 
 /// Runs a function of `cloudevents_sdk.py`, which holds the assertions.
-fn sdk(function: &str, arguments: &[&str]) {
+fn run_sdk(function: &str, arguments: &[&str]) {
     let mut python = Command::new(python_with("cloudevents", &PACKAGES).join("python"));
     python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/http/cloudevents_sdk.py"));
-    let done = python.arg(function).args(arguments).stdin(Stdio::null()).output().expect("python");
-    assert!(done.status.success(), "{function}: {}", said(&done));
+    let output = python.arg(function).args(arguments).stdin(Stdio::null()).output().expect("python");
+    assert!(output.status.success(), "{function}: {}", said(&output));
 }
 
 fn producer(world: &World, format: &str) -> (Node, String) {
     let mut node = world.node("plant-a");
     node.set("http.listen", "127.0.0.1:0").set("http.produce_without_token", true).set("relay.format", format);
-    node.start().expect("up");
-    let url = format!("http://{}/v1/events", node.http_address().expect("served"));
+    node.start().expect("start daemon");
+    let url = format!("http://{}/v1/events", node.http_address().expect("HTTP address"));
     (node, url)
 }
 
 /// A node whose inbox copies each event into the table `received`.
 fn consumer(world: &World) -> Node {
     let mut node = world.node("hub");
-    let database = rusqlite::Connection::open(node.database()).expect("opened");
-    database.execute_batch("CREATE TABLE received (event_id, event_type, data)").expect("created");
-    node.add_handler("*", "sql", "INSERT INTO received VALUES (:event_id, :event_type, :data)").start().expect("up");
+    let database = rusqlite::Connection::open(node.database()).expect("open database");
+    database.execute_batch("CREATE TABLE received (event_id, event_type, data)").expect("create table");
+    node.add_handler("*", "sql", "INSERT INTO received VALUES (:event_id, :event_type, :data)")
+        .start()
+        .expect("start daemon");
     node
 }
 
-fn await_received(node: &Node, wanted: i64) {
+fn await_received(node: &Node, expected: i64) {
     eventually("received events", s(20), || {
         match application::query_i64(&node.database(), "SELECT count(*) FROM received") {
-            Ok(count) if count == wanted => Ok(()),
+            Ok(count) if count == expected => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
@@ -50,9 +52,9 @@ fn events_posted_with_the_sdk_reach_a_handler_with_their_data() {
     let world = World::new();
     let (_producer, url) = producer(&world, "envelope");
     let hub = consumer(&world);
-    sdk("post", &[&url]);
+    run_sdk("post", &[&url]);
     await_received(&hub, 16);
-    sdk("check_received", &[&hub.database().display().to_string()]);
+    run_sdk("check_received", &[&hub.database().display().to_string()]);
 }
 
 #[test]
@@ -60,9 +62,9 @@ fn events_published_with_the_sdk_reach_a_handler_with_their_data() {
     let world = World::new();
     let hub = consumer(&world);
     eventually("the stream", s(20), || world.client().count("EVENTS"));
-    sdk("publish", &[&world.nats.url()]);
+    run_sdk("publish", &[&world.nats.url()]);
     await_received(&hub, 16);
-    sdk("check_received", &[&hub.database().display().to_string()]);
+    run_sdk("check_received", &[&hub.database().display().to_string()]);
 }
 
 #[test]
@@ -70,8 +72,8 @@ fn the_sdk_reads_both_output_formats_as_documented() {
     for format in ["envelope", "cloudevents"] {
         let world = World::new();
         let (node, url) = producer(&world, format);
-        sdk("post_one", &[&url]);
+        run_sdk("post_one", &[&url]);
         await_published(&node, 1, s(20));
-        sdk("read", &[&world.nats.url(), format]);
+        run_sdk("read", &[&world.nats.url(), format]);
     }
 }
