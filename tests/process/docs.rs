@@ -1,7 +1,10 @@
-//! The pages for operators, played as they are read: each command of their `console` blocks, in order, on a real node.
-//! `systemctl` starts and stops the daemon of the test; `sudo` and `journalctl` are stand-ins.
+//! Tests of the documentation.
+//!
+//! The commands in a page's `console` blocks run in order against a real daemon and nats-server. `systemctl` starts and
+//! stops the test's daemon, and `sudo`, `cargo`, `journalctl` and `sqlite3` are stubs.
 
 mod installation;
+mod references;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -21,64 +24,95 @@ fn page(name: &str) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// The commands of the `console` blocks, remarks behind them cut off.
+/// Returns the relative path and the contents of every text file in the repository.
+fn text_files() -> Vec<(String, String)> {
+    const SKIPPED: [&str; 7] = [".git", ".venv", "target", "dist", "node_modules", "corpus", "artifacts"];
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let (mut directories, mut files) = (vec![root.to_owned()], Vec::new());
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory).expect("a directory").flatten() {
+            let (path, kind) = (entry.path(), entry.file_type().expect("a file type"));
+            if SKIPPED.iter().any(|name| entry.file_name() == *name) {
+                continue;
+            }
+            if kind.is_dir() {
+                directories.push(path);
+            } else if kind.is_file()
+                && let Ok(text) = std::fs::read_to_string(&path)
+            {
+                files.push((path.strip_prefix(root).expect("a path below the root").display().to_string(), text));
+            }
+        }
+    }
+    files
+}
+
+/// Returns the relative path and the contents of every page in `docs/` and its subdirectories.
+fn manual_pages() -> Vec<(String, String)> {
+    let mut pages = text_files();
+    pages.retain(|(name, _)| name.starts_with("docs/") && name.ends_with(".md"));
+    assert!(pages.iter().any(|(name, _)| name.starts_with("docs/reference/")), "subdirectories are included");
+    pages
+}
+
+/// Returns the commands in a page's `console` blocks, without trailing comments.
 fn commands(page: &str) -> Vec<String> {
     let blocks = page.split("```console\n").skip(1).map(|rest| rest.split("\n```").next().unwrap_or_default());
     let lines = blocks.flat_map(str::lines).filter_map(|line| line.strip_prefix("$ "));
     lines.map(|line| line.split("   #").next().unwrap_or(line).trim().to_owned()).collect()
 }
 
-/// An operator at a shell of a machine with outboxd and NATS.
+/// A shell on a machine that has outboxd and NATS.
 pub(super) struct Operator {
     daemon: Option<Process>,
     nats: NatsServer,
-    /// The variable that says where the database is.
-    names: (&'static str, PathBuf),
+    /// The name and value of the environment variable that locates the database.
+    location_var: (&'static str, PathBuf),
     dir: Workdir,
 }
 
 impl Operator {
     fn new() -> Self {
-        let dir = Workdir::new("docs").expect("a folder");
+        let dir = Workdir::new("docs").expect("a working directory");
         let nats = NatsServer::start(&dir.path().join("nats")).expect("a nats-server");
-        let names = ("OUTBOXD_CONFIG", dir.path().join("home/config.toml"));
-        let operator = Self { daemon: None, nats, names, dir };
-        std::fs::create_dir(operator.home()).expect("a folder");
-        operator.tool("outboxd", &format!("exec '{}' \"$@\"", executable().display()));
-        operator.tool("sudo", "exec \"$@\"");
-        // what is tested is installed already
-        operator.tool("cargo", "test \"$1\" = install");
-        operator.tool("journalctl", "cat daemon.log");
+        let location_var = ("OUTBOXD_CONFIG", dir.path().join("home/config.toml"));
+        let operator = Self { daemon: None, nats, location_var, dir };
+        std::fs::create_dir(operator.home()).expect("the home directory");
+        operator.install_stub("outboxd", &format!("exec '{}' \"$@\"", executable().display()));
+        operator.install_stub("sudo", "exec \"$@\"");
+        // The executable under test is already built.
+        operator.install_stub("cargo", "test \"$1\" = install");
+        operator.install_stub("journalctl", "cat daemon.log");
         let shell = "import sqlite3, sys; sqlite3.connect(sys.argv[1], isolation_level=None).execute(sys.argv[2])";
-        operator.tool("sqlite3", &format!("exec python3 -c '{shell}' \"$@\""));
+        operator.install_stub("sqlite3", &format!("exec python3 -c '{shell}' \"$@\""));
         operator
     }
 
-    /// A database with failed events and inbound dead letters; no daemon runs yet.
+    /// Creates a database with failed events and dead letters, without starting the daemon.
     pub(super) fn with_trouble() -> Self {
         let mut operator = Operator::new();
-        READY[..2].iter().for_each(|command| drop(operator.types(command)));
+        SETUP_COMMANDS[..2].iter().for_each(|command| drop(operator.types(command)));
         operator.types("printf '[[inbox.handler]]\\nevent_type = \"*\"\\napply = \"store\"\\n' >> config.toml");
-        const EVENT: &str =
+        const INSERT_EVENT: &str =
             "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
             schema_version, payload_json) VALUES";
-        const LETTER: &str =
+        const INSERT_DEAD_LETTER: &str =
             "INSERT INTO inbox_events (event_id, event_type, subject, payload, state, reason, durable) VALUES";
         operator.sql(&format!(
-            "{EVENT} ('evt-1', 'a', '1', 1, 't', 1, '{{}}'), ('evt-2', 'a', '2', 1, 't', 1, '{{}}'), ('evt-3', 'a', '2', 2, 't', 1, '{{}}');
+            "{INSERT_EVENT} ('evt-1', 'a', '1', 1, 't', 1, '{{}}'), ('evt-2', 'a', '2', 1, 't', 1, '{{}}'), ('evt-3', 'a', '2', 2, 't', 1, '{{}}');
             UPDATE outbox_events SET status = 'failed', last_error = 'why' WHERE event_id <> 'evt-3';
-            {LETTER} ('x', 't', 's', '{{\"event_id\":\"x\",\"event_type\":\"t\",\"data\":{{}}}}', 'dead', 'why', 'outboxd'),
+            {INSERT_DEAD_LETTER} ('x', 't', 's', '{{\"event_id\":\"x\",\"event_type\":\"t\",\"data\":{{}}}}', 'dead', 'why', 'outboxd'),
                 ('y', 't', 's', '{{}}', 'dead', 'why', 'outboxd')"
         ));
         operator
     }
 
-    /// Waits until the events of an asset are in the stream.
+    /// Waits until an asset has no pending events.
     pub(super) fn await_published(&mut self, asset: &str) {
         let list = format!("outboxd events list --aggregate asset/{asset} --json");
         eventually("published", s(20), || {
-            let answer = self.types(&list);
-            if answer.contains("pending") { Err(answer) } else { Ok(()) }
+            let output = self.types(&list);
+            if output.contains("pending") { Err(output) } else { Ok(()) }
         });
     }
 
@@ -86,13 +120,13 @@ impl Operator {
         self.dir.path().join("home")
     }
 
-    fn tool(&self, name: &str, script: &str) {
-        let folder = self.dir.path().join("bin");
-        std::fs::create_dir_all(&folder).expect("a folder");
-        write_script(&folder.join(name), &format!("#!/bin/sh\n{script}\n")).expect("written");
+    fn install_stub(&self, name: &str, script: &str) {
+        let directory = self.dir.path().join("bin");
+        std::fs::create_dir_all(&directory).expect("the bin directory");
+        write_script(&directory.join(name), &format!("#!/bin/sh\n{script}\n")).expect("written");
     }
 
-    /// In the folder of the database, with the test's server and a free port in place of the defaults.
+    /// Returns a command that runs in the database's directory and uses the test's server and a free HTTP port.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         let path = format!("{}:{}", self.dir.path().join("bin").display(), std::env::var("PATH").expect("a PATH"));
@@ -100,11 +134,13 @@ impl Operator {
         command
             .env("OUTBOXD_NATS_URLS", format!("[\"{}\"]", self.nats.url()))
             .env("OUTBOXD_HTTP_LISTEN", "127.0.0.1:0");
-        command.env(self.names.0, &self.names.1).env_remove("NOTIFY_SOCKET");
+        command.env(self.location_var.0, &self.location_var.1).env_remove("NOTIFY_SOCKET");
         command
     }
 
-    /// Types a command; it has to end with 0, or with 3 where `doctor` warns of the test's own stream.
+    /// Runs a command line and returns its standard output.
+    ///
+    /// The exit code must be 0, or 3 because `doctor` warns about the test's stream.
     pub(super) fn types(&mut self, command: &str) -> String {
         match command.strip_prefix("systemctl ").map(|rest| rest.split(' ').next().unwrap_or_default()) {
             Some("start") => self.start(),
@@ -133,7 +169,7 @@ impl Operator {
         let mut command = self.command(&executable().display().to_string());
         command.arg("run").stdout(log.try_clone().expect("a handle")).stderr(log);
         self.daemon = Some(Process::spawn(&mut command, "outboxd run").expect("started"));
-        eventually("it runs and has its stream", s(30), || {
+        eventually("the daemon to be running and connected", s(30), || {
             let output = self.command("bash").args(["-c", "outboxd status --json"]).output().expect("bash");
             let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             if status["state"] == "running" && status["nats"]["connected"] == true {
@@ -145,16 +181,17 @@ impl Operator {
     }
 
     fn stop(&mut self) {
-        let mut daemon = self.daemon.take().expect("it runs");
+        let mut daemon = self.daemon.take().expect("a running daemon");
         daemon.signal(Signal::TERM).expect("sent");
-        assert!(daemon.wait(s(30)).expect("ended").success());
+        assert!(daemon.wait(s(30)).expect("the daemon exits").success());
     }
 
     pub(super) fn sql(&self, script: &str) {
         application::open(&self.home().join("outboxd.db")).expect("open").execute_batch(script).expect(script);
     }
 
-    fn plays(&mut self, name: &str) {
+    /// Runs all commands of a page.
+    fn run_page(&mut self, name: &str) {
         let commands = commands(&page(name));
         assert!(!commands.is_empty(), "{name} has no commands");
         for command in commands {
@@ -163,35 +200,33 @@ impl Operator {
     }
 }
 
-/// What a reader has who did not begin at the beginning.
-const READY: [&str; 3] = ["outboxd config default > config.toml", "outboxd db init --example", "outboxd run"];
+/// The setup that pages other than the operations guide assume.
+const SETUP_COMMANDS: [&str; 3] = ["outboxd config default > config.toml", "outboxd db init --example", "outboxd run"];
 
 #[test]
-fn the_guide_leads_from_the_installation_to_a_restored_backup() {
+fn operations_guide_runs_from_setup_to_restore() {
     let mut operator = Operator::new();
-    operator.plays("docs/operations.md");
-    // the copy was made after the first event and is served now
+    operator.run_page("docs/operations.md");
+    // The backup was taken after the first event, so the restored database contains it.
     let event = operator.types("outboxd events list --aggregate asset/pump-1 --json");
     assert!(event.contains("asset.created"), "{event}");
     assert!(operator.types("ls").contains("outboxd.db.replaced-"));
 }
 
 #[test]
-fn the_other_pages_work_on_a_running_node() {
+fn upgrade_security_and_performance_commands_succeed() {
     let mut operator = Operator::new();
-    READY.iter().for_each(|command| drop(operator.types(command)));
+    SETUP_COMMANDS.iter().for_each(|command| drop(operator.types(command)));
     for name in ["docs/upgrade.md", "docs/security.md", "docs/performance.md"] {
-        operator.plays(name);
+        operator.run_page(name);
     }
 }
 
 #[test]
-fn the_commands_of_the_readme_work() {
+fn readme_commands_publish_an_event() {
     let mut operator = Operator::new();
-    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples");
-    std::os::unix::fs::symlink(examples, operator.home().join("examples")).expect("a link");
-    operator.names = ("OUTBOXD_DATABASE_PATH", operator.home().join("shop.db"));
-    operator.plays("README.md");
+    operator.location_var = ("OUTBOXD_DATABASE_PATH", operator.home().join("shop.db"));
+    operator.run_page("README.md");
     eventually("the event is published", s(20), || {
         let event = operator.types("outboxd events list --aggregate invoice/4711");
         if event.contains("invoice.created  published") { Ok(()) } else { Err(event) }
@@ -199,25 +234,25 @@ fn the_commands_of_the_readme_work() {
 }
 
 #[test]
-fn the_runbook_fixes_what_it_speaks_of() {
+fn troubleshooting_commands_clear_failed_events_and_dead_letters() {
     let mut operator = Operator::with_trouble();
     operator.types("outboxd run");
-    operator.plays("docs/troubleshooting.md");
+    operator.run_page("docs/troubleshooting.md");
     let status: serde_json::Value = serde_json::from_str(&operator.types("outboxd status --json")).expect("JSON");
     assert_eq!((&status["outbox"]["failed"], &status["inbox"]["dead"]), (&0.into(), &0.into()), "{status}");
-    let discarded = operator.types("outboxd audit --json");
-    assert!(discarded.contains("made by a defective import") && discarded.contains("a test of another team"));
+    let audit = operator.types("outboxd audit --json");
+    assert!(audit.contains("created by a faulty import") && audit.contains("test message from another team"));
 }
 
-/// The part of a page that stands in a block of this language and holds these words.
-fn block(page: &str, language: &str, words: &str) -> String {
-    let begin = format!("```{language}\n");
-    let mut blocks = page.split(&begin).skip(1).filter_map(|rest| rest.split("\n```").next());
-    blocks.find(|block| block.contains(words)).unwrap_or_else(|| panic!("no block with {words}")).to_owned()
+/// Returns the first code block in `language` that contains `needle`.
+fn block(page: &str, language: &str, needle: &str) -> String {
+    let fence = format!("```{language}\n");
+    let mut blocks = page.split(&fence).skip(1).filter_map(|rest| rest.split("\n```").next());
+    blocks.find(|block| block.contains(needle)).unwrap_or_else(|| panic!("no block with {needle}")).to_owned()
 }
 
 #[test]
-fn the_permissions_that_the_page_on_security_names_are_enough_and_no_more() {
+fn documented_nats_permissions_are_sufficient_and_isolate_nodes() {
     let page = page("docs/security.md");
     let users = block(&page, "text", "authorization").replace("users: [", "users: [ { user: all, password: a },");
     let world = World::with(&format!("no_auth_user: all\n{users}"));
@@ -237,32 +272,36 @@ fn the_permissions_that_the_page_on_security_names_are_enough_and_no_more() {
     }
     node.add_handler("*", "store", "").set("inbox.own_events", "apply");
     std::fs::write(node.dir().join("password"), "change-me").expect("written");
-    let works = |node: &outboxd_lab::node::Node, version: i64| {
+    let publish_and_apply = |node: &outboxd_lab::node::Node, version: i64| {
         let event = NewEvent::asset(&format!("e{version}"), "a", version, "n");
         world.application(node).commit(&[event]).expect("committed");
         await_published(node, usize::try_from(version).expect("small"), s(20));
         eventually("applied", s(20), || if processed(node) == version { Ok(()) } else { Err(processed(node)) });
     };
     node.start().expect("up");
-    works(&node, 1);
-    // what was under way at a kill is looked up, and the consumer is re-created behind what the server has delivered
+    publish_and_apply(&node, 1);
+    // A restart after a kill also needs the permissions to look up events and to recreate the consumer.
     node.kill().expect("killed");
     client.publish("events.other", &[], br#"{"event_id":"o","event_type":"t"}"#).expect("published");
     node.start().expect("up");
-    eventually("the other one's", s(20), || if processed(&node) == 2 { Ok(()) } else { Err(processed(&node)) });
+    eventually(
+        "the other source's event",
+        s(20),
+        || if processed(&node) == 2 { Ok(()) } else { Err(processed(&node)) },
+    );
     node.cli(&["verify"]).expect("it ran").ok().expect("complete");
     assert!(!world.nats.log().contains("Violation"), "{}", world.nats.log());
 
-    // another node's user
+    // The user must not be able to access another node's consumer, subjects or replies, or another stream.
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let options = async_nats::ConnectOptions::with_user_and_password("plant-a".into(), "change-me".into());
-        let stranger = options.connect(world.nats.url()).await.expect("connected");
+        let connection = options.connect(world.nats.url()).await.expect("connected");
         for subject in ["$JS.API.CONSUMER.DELETE.EVENTS.plant-b", "$JS.API.STREAM.INFO.OTHER", "events.plant-b.x"] {
-            stranger.publish(subject, "".into()).await.expect("sent");
+            connection.publish(subject, "".into()).await.expect("sent");
         }
-        let _answers = stranger.subscribe("_INBOX.plant-b.>").await.expect("sent");
-        stranger.flush().await.expect("taken");
+        let _replies = connection.subscribe("_INBOX.plant-b.>").await.expect("sent");
+        connection.flush().await.expect("flushed");
     });
     eventually("four violations", s(20), || match world.nats.log().matches("Violation").count() {
         4 => Ok(()),
@@ -271,7 +310,7 @@ fn the_permissions_that_the_page_on_security_names_are_enough_and_no_more() {
 }
 
 #[test]
-fn every_alert_has_its_section_in_the_runbook() {
+fn every_alert_has_a_troubleshooting_section() {
     let (rules, runbook) = (page("monitoring/alerts.yml"), page("docs/troubleshooting.md"));
     let alerts: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alerts.len() > 10, "{alerts:?}");
@@ -280,30 +319,17 @@ fn every_alert_has_its_section_in_the_runbook() {
     }
 }
 
-/// Pages with commands, and the tests that play them.
 #[test]
-fn every_page_with_commands_is_played_by_a_test() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut tests = String::new();
-    let mut folders = vec![root.join("tests")];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).expect("a folder").flatten() {
-            match entry.path() {
-                path if path.is_dir() => folders.push(path),
-                path => tests.push_str(&std::fs::read_to_string(path).unwrap_or_default()),
-            }
-        }
-    }
-    for entry in std::fs::read_dir(root.join("docs")).expect("docs").flatten() {
-        let name = format!("docs/{}", entry.file_name().to_string_lossy());
-        if name.ends_with(".md") && !commands(&page(&name)).is_empty() {
-            assert!(tests.contains(&name), "nobody plays the commands of {name}");
-        }
+fn every_page_with_commands_is_run_by_a_test() {
+    let tests: String =
+        text_files().into_iter().filter(|(name, _)| name.starts_with("tests/")).map(|(_, text)| text).collect();
+    for (name, text) in manual_pages() {
+        assert!(commands(&text).is_empty() || tests.contains(&name), "no test runs the commands in {name}");
     }
 }
 
 #[test]
-fn what_coding_agents_are_pointed_to_is_there() {
+fn llms_txt_links_exist() {
     let text = page("llms.txt");
     let links: Vec<&str> = text.split("](").skip(1).filter_map(|rest| rest.split(')').next()).collect();
     assert!(links.len() > 5, "{links:?}");
@@ -311,25 +337,29 @@ fn what_coding_agents_are_pointed_to_is_there() {
 }
 
 #[test]
-fn commands_within_a_sentence_are_commands_of_this_program() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let docs = std::fs::read_dir(root.join("docs")).expect("docs").flatten();
-    let names = docs.map(|e| format!("docs/{}", e.file_name().to_string_lossy())).filter(|name| name.ends_with(".md"));
-    let mut seen = 0;
-    for name in names.chain(["README.md".into(), "ARCHITECTURE.md".into(), "llms.txt".into()]) {
-        for code in page(&name).split('`').filter(|code| code.starts_with("outboxd ") && !code.contains('\n')) {
-            // a place-holder where a number is needed, and verbs that stand for all of them
-            let words = code.replace(" ID", " 1").replace(" VERB", " run").replace(" ROLE", " read").replace("...", "");
-            let parsed = Cli::try_parse_from(words.split_whitespace());
-            use clap::error::ErrorKind as Kind;
-            // the name of a verb without its arguments is a name
-            let names =
-                [Kind::DisplayHelp, Kind::DisplayHelpOnMissingArgumentOrSubcommand, Kind::MissingRequiredArgument];
-            let named = |kind| names.contains(&kind);
-            let fine = parsed.as_ref().err().is_none_or(|error| named(error.kind()));
-            assert!(fine, "{name}: `{code}`\n{}", parsed.err().map(|e| e.to_string()).unwrap_or_default());
-            seen += 1;
+fn inline_commands_parse() {
+    use clap::error::ErrorKind;
+    // Prose may name a subcommand without its arguments.
+    const ALLOWED: [ErrorKind; 3] = [
+        ErrorKind::DisplayHelp,
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand,
+        ErrorKind::MissingRequiredArgument,
+    ];
+    const PLACEHOLDERS: [(&str, &str); 4] = [(" ID", " 1"), (" VERB", " run"), (" ROLE", " read"), ("...", "")];
+
+    let top_level = ["README.md", "ARCHITECTURE.md", "llms.txt"].map(|name| (name.to_owned(), page(name)));
+    let (mut checked, mut errors) = (0, Vec::new());
+    for (name, text) in manual_pages().into_iter().chain(top_level) {
+        for code in text.split('`').filter(|code| code.starts_with("outboxd ") && !code.contains('\n')) {
+            let line = PLACEHOLDERS.iter().fold(code.to_owned(), |line, (from, to)| line.replace(from, to));
+            if let Err(error) = Cli::try_parse_from(line.split_whitespace())
+                && !ALLOWED.contains(&error.kind())
+            {
+                errors.push(format!("{name}: `{code}`\n{error}"));
+            }
+            checked += 1;
         }
     }
-    assert!(seen > 30, "{seen}");
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+    assert!(checked > 30, "{checked}");
 }

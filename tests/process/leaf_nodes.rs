@@ -1,5 +1,6 @@
-//! `docs/leaf-nodes.md`: two sites and a hub with the settings of the page. Both sites write while the links to the hub are
-//! cut again and again.
+//! Tests both topologies of `docs/leaf-nodes.md`, using the settings from that page.
+//!
+//! Two sites commit events while their connections to the hub are interrupted repeatedly.
 
 mod large;
 
@@ -18,20 +19,20 @@ use super::support::{eventually, executable, s};
 
 const PAGE: &str = include_str!("../../docs/leaf-nodes.md");
 
-/// Cuts in all, at each site in turn.
-const CUTS: usize = 10;
+/// Total number of outages, alternating between the sites.
+const OUTAGES: usize = 10;
 
-/// Events that a site commits while its link is cut.
-const MEANWHILE: usize = 100;
+/// Number of events that a site commits during each outage.
+const EVENTS_PER_OUTAGE: usize = 100;
 
-/// The first block of a language on the page that contains a word.
+/// Returns the page's first code block in `language` that contains `word`.
 fn block(language: &str, word: &str) -> &'static str {
     let fence = format!("```{language}\n");
     let mut blocks = PAGE.split(&fence).skip(1).filter_map(|rest| rest.split("\n```").next());
     blocks.find(|code| code.contains(word)).unwrap_or_else(|| panic!("no {language} block with {word}"))
 }
 
-/// A server that is a leaf node of the hub, with an outboxd and an application. Fields drop in this order.
+/// A leaf node with a daemon and an application. The field order is the drop order.
 struct Site {
     producer: Producer,
     servers: (Node, NatsServer),
@@ -40,29 +41,29 @@ struct Site {
 
 struct Hub {
     nats: NatsServer,
-    leaves: u16,
+    leaf_port: u16,
     ledger: ExpectedEvents,
     dir: Workdir,
 }
 
 impl Hub {
     fn start() -> Self {
-        let dir = Workdir::new("leaf-nodes").expect("a folder");
-        let leaves = unused_port().expect("a port");
-        // without `no_advertise` a leaf node learns this address, and goes around the proxy
-        let extra = format!("leafnodes {{ listen: \"127.0.0.1:{leaves}\", no_advertise: true }}");
+        let dir = Workdir::new("leaf-nodes").expect("a working directory");
+        let leaf_port = unused_port().expect("a port");
+        // Without `no_advertise`, a leaf node would learn this address and bypass the proxy.
+        let extra = format!("leafnodes {{ listen: \"127.0.0.1:{leaf_port}\", no_advertise: true }}");
         let plan = ServerOptions { extra, jetstream: "domain: hub".into(), ..ServerOptions::default() };
         let nats = NatsServer::start_with_options(&dir.path().join("hub"), plan).expect("the hub");
-        Self { nats, leaves, ledger: ExpectedEvents::default(), dir }
+        Self { nats, leaf_port, ledger: ExpectedEvents::default(), dir }
     }
 
     fn client(&self) -> Client {
         Client::connect(&self.nats.url()).expect("a client")
     }
 
-    /// A site whose outboxd has these settings of the page.
+    /// Starts a site whose daemon uses the TOML in `settings`.
     fn site(&self, name: &str, settings: &str) -> Site {
-        let link = Proxy::to(self.leaves);
+        let link = Proxy::to(self.leaf_port);
         let remote = link.url().replace("nats://", "nats-leaf://");
         let plan = ServerOptions {
             extra: format!("leafnodes {{ remotes: [ {{ url: \"{remote}\" }} ] }}"),
@@ -91,26 +92,28 @@ impl Hub {
         Site { producer, servers: (node, nats), link }
     }
 
-    /// Cuts the links, then compares a stream of the hub with what the sites have committed.
-    fn proves(&self, stream: &str, sites: [Site; 2]) {
+    /// Interrupts the connections, then verifies the hub's `stream` against the events that the sites committed.
+    fn verify_with_outages(&self, stream: &str, sites: [Site; 2]) {
         let client = self.client();
         let stored = || client.count(stream).unwrap_or(0);
         eventually("the first events at the hub", s(60), || if stored() > 100 { Ok(()) } else { Err(stored()) });
-        for cut in 0..CUTS {
-            let Site { producer, link, .. } = &sites[cut % sites.len()];
+        for outage in 0..OUTAGES {
+            let Site { producer, link, .. } = &sites[outage % sites.len()];
             let committed = producer.committed();
             link.cut();
-            eventually("events while the link is cut", s(60), || match producer.committed() - committed {
-                more if more >= MEANWHILE => Ok(()),
+            eventually("commits during the outage", s(60), || match producer.committed() - committed {
+                more if more >= EVENTS_PER_OUTAGE => Ok(()),
                 more => Err(more),
             });
-            let tried = link.accepted();
+            let accepted_before = link.accepted();
             link.pass();
-            eventually("the link", s(60), || if link.accepted() > tried { Ok(()) } else { Err("no connection") });
+            eventually("the leaf node to reconnect", s(60), || {
+                if link.accepted() > accepted_before { Ok(()) } else { Err("no connection") }
+            });
         }
-        // the servers stay until the hub has everything
+        // The servers must keep running until the hub has all events.
         let servers = sites.map(|site| {
-            site.producer.stop().expect("the application was never refused");
+            site.producer.stop().expect("no commit failed");
             (site.servers, site.link)
         });
         let committed = self.ledger.count() as u64;
@@ -122,7 +125,7 @@ impl Hub {
 }
 
 #[test]
-fn a_hub_that_copies_the_streams_of_its_sites_has_every_event_once_and_in_order() {
+fn hub_sourcing_from_site_streams_has_every_event_once_in_order() {
     let hub = Hub::start();
     let settings = block("toml", "[relay]");
     let sites = ["north", "south"].map(|name| hub.site(name, &settings.replace("north", name)));
@@ -131,13 +134,13 @@ fn a_hub_that_copies_the_streams_of_its_sites_has_every_event_once_and_in_order(
         stream.sources = serde_json::from_value(all["sources"].take()).expect("sources");
     });
     created.expect("a stream at the hub");
-    hub.proves("ALL", sites);
+    hub.verify_with_outages("ALL", sites);
 }
 
 #[test]
-fn a_hub_that_its_sites_publish_to_has_every_event_once_and_in_order() {
+fn shared_hub_stream_has_every_event_once_in_order() {
     let hub = Hub::start();
     let settings = block("toml", "domain = \"hub\"");
     let sites = ["north", "south"].map(|name| hub.site(name, settings));
-    hub.proves("EVENTS", sites);
+    hub.verify_with_outages("EVENTS", sites);
 }

@@ -1,9 +1,9 @@
-//! Installation advice must work from a clone. The project does not own its name on any registry, so a command that fetches
-//! it by name either fails or runs someone else's code.
+//! Checks that the installation instructions work from a checkout.
+//!
+//! The project does not own its name on any registry, so a command that fetches it by name either fails or runs someone
+//! else's code.
 
-use std::path::Path;
-
-use super::page;
+use super::{page, text_files};
 
 const PACKAGES: [&str; 3] = ["outboxd", "outboxd-core", "outboxd-lab"];
 
@@ -20,26 +20,26 @@ const FETCH_VERBS: [&str; 7] = ["install", "binstall", "add", "i", "download", "
 const REGISTRIES: [&str; 7] =
     ["crates.io/", "docs.rs/", "pypi.org/", "npmjs.com/", "docker.io/", "ghcr.io/", "quay.io/"];
 
-/// Whether a word is one of our names, with or without a version, tag or extra.
-fn is_ours(word: &str) -> bool {
+/// Returns whether `word` names one of the project's packages, with or without a version, tag or extra.
+fn is_own_package(word: &str) -> bool {
     word.split(['[', '=', '@', ':', '>', '~']).next().is_some_and(|name| PACKAGES.contains(&name))
 }
 
 fn command_fetches_by_name(words: &[&str]) -> bool {
     let from_source = words.iter().any(|word| ["--path", "--git"].contains(word));
     (0..words.len()).any(|at| match &words[at..] {
-        [runner, rest @ ..] if RUNNERS.contains(runner) => rest.iter().any(|word| is_ours(word)),
+        [runner, rest @ ..] if RUNNERS.contains(runner) => rest.iter().any(|word| is_own_package(word)),
         // These two start a local program.
         ["cargo" | "npm", "run", ..] => false,
         // Later words are the command inside the container.
         ["docker" | "podman", "run", rest @ ..] => {
-            rest.iter().take_while(|word| !word.starts_with("localhost/")).any(|word| is_ours(word))
+            rest.iter().take_while(|word| !word.starts_with("localhost/")).any(|word| is_own_package(word))
         }
-        ["uv", "tool", rest @ ..] => rest.iter().any(|word| is_ours(word)),
+        ["uv", "tool", rest @ ..] => rest.iter().any(|word| is_own_package(word)),
         [program, verb, rest @ ..] if INSTALLERS.contains(program) && FETCH_VERBS.contains(verb) => {
-            !from_source && rest.iter().any(|word| is_ours(word))
+            !from_source && rest.iter().any(|word| is_own_package(word))
         }
-        ["image:" | "FROM", image, ..] => is_ours(image),
+        ["image:" | "FROM", image, ..] => is_own_package(image),
         _ => false,
     })
 }
@@ -51,7 +51,8 @@ fn fetches_by_name(line: &str) -> bool {
             value.contains("version") || value.trim_start_matches(['"', '^', '~']).starts_with(['0', '1', '*']);
         PACKAGES.contains(&name) && has_version && !value.contains("path") && !value.contains("git")
     });
-    let in_registry = |word: &&str| REGISTRIES.iter().any(|host| word.contains(host)) && word.split('/').any(is_ours);
+    let in_registry =
+        |word: &&str| REGISTRIES.iter().any(|host| word.contains(host)) && word.split('/').any(is_own_package);
     is_dependency
         || line.contains("outboxd[")
         || line.split(['`', '|', '&', ';', '#']).any(|command| {
@@ -61,31 +62,8 @@ fn fetches_by_name(line: &str) -> bool {
         })
 }
 
-/// Every text file of the project except this one, as its relative path and its content.
-fn text_files() -> Vec<(String, String)> {
-    const SKIPPED: [&str; 7] = [".git", ".venv", "target", "dist", "node_modules", "corpus", "artifacts"];
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (mut directories, mut files) = (vec![root.to_owned()], Vec::new());
-    while let Some(directory) = directories.pop() {
-        for entry in std::fs::read_dir(directory).expect("a directory").flatten() {
-            let (path, kind) = (entry.path(), entry.file_type().expect("a file type"));
-            if SKIPPED.iter().any(|name| entry.file_name() == *name) || path.ends_with(file!()) {
-                continue;
-            }
-            if kind.is_dir() {
-                directories.push(path);
-            } else if kind.is_file()
-                && let Ok(text) = std::fs::read_to_string(&path)
-            {
-                files.push((path.strip_prefix(root).expect("below the root").display().to_string(), text));
-            }
-        }
-    }
-    files
-}
-
 #[test]
-fn fetching_by_name_is_told_from_installing_from_source() {
+fn fetching_by_name_is_distinguished_from_source_installs() {
     for line in [
         "uvx 'outboxd[demo]' demo",
         "uvx outboxd demo",
@@ -125,7 +103,8 @@ fn no_file_fetches_outboxd_by_name() {
     let files = text_files();
     assert!(files.iter().any(|(name, _)| name == "packaging/pod.yaml"), "the search reaches subdirectories");
     let mut found = Vec::new();
-    for (name, text) in &files {
+    // This file contains the examples that must be detected.
+    for (name, text) in files.iter().filter(|(name, _)| name != file!()) {
         let lines = (1..).zip(text.lines()).filter(|(_, line)| line.contains("outboxd") && fetches_by_name(line));
         found.extend(lines.map(|(number, line)| format!("{name}:{number}: {line}")));
     }
@@ -133,7 +112,7 @@ fn no_file_fetches_outboxd_by_name() {
 }
 
 #[test]
-fn a_page_builds_every_debian_package_before_it_installs_it() {
+fn debian_packages_are_built_before_they_are_installed() {
     let mut checked = 0;
     for (name, text) in text_files().iter().filter(|(name, _)| name.ends_with(".md")) {
         for (at, command) in text.match_indices("install ./") {
@@ -147,7 +126,7 @@ fn a_page_builds_every_debian_package_before_it_installs_it() {
 }
 
 #[test]
-fn the_readme_begins_with_the_rust_version_the_demo_and_the_tests() {
+fn readme_starts_with_rust_version_demo_and_tests() {
     let rust = concat!("Rust ", env!("CARGO_PKG_RUST_VERSION"), " or later");
     for name in ["docs/install.md", "CONTRIBUTING.md", "llms.txt"] {
         assert!(page(name).contains(rust), "{name} does not ask for {rust}");

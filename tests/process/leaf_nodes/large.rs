@@ -1,4 +1,5 @@
-//! Every command that reads the stream back, with an event that `STREAM.MSG.GET` cannot return across a leaf node connection.
+//! Tests the commands that read from the stream, with events too large for `STREAM.MSG.GET` over a leaf node
+//! connection.
 
 use outboxd_lab::application::{self, Application, EventGenerator};
 use outboxd_lab::checker::DeliveryReport;
@@ -8,10 +9,10 @@ use outboxd_lab::server::{NatsServer, ServerOptions};
 use super::Hub;
 use crate::support::{await_published, eventually, executable, processed, s};
 
-/// A leaf node with the default limits, and an outboxd that uses the stream at the hub.
+/// Starts a leaf node with the default limits, and configures a daemon to use the hub's stream.
 fn site(hub: &Hub) -> (Node, NatsServer) {
     let plan = ServerOptions {
-        extra: format!("leafnodes {{ remotes: [ {{ url: \"nats-leaf://127.0.0.1:{}\" }} ] }}", hub.leaves),
+        extra: format!("leafnodes {{ remotes: [ {{ url: \"nats-leaf://127.0.0.1:{}\" }} ] }}", hub.leaf_port),
         jetstream: "domain: north".into(),
         ..ServerOptions::default()
     };
@@ -29,24 +30,24 @@ fn commit(hub: &Hub, node: &Node, prefix: &str, bytes: usize) {
     application.commit(&EventGenerator::new(prefix, 2).with_payload_size(bytes).take(2)).expect("committed");
 }
 
-fn assert_link_was_never_closed(leaf: &NatsServer) {
+fn assert_leaf_connection_stayed_open(leaf: &NatsServer) {
     assert!(!leaf.log().contains("maximum payload exceeded"), "{}", leaf.log());
 }
 
 #[test]
-fn a_restored_database_is_compared_with_large_events_and_verified() {
+fn restore_and_verify_read_large_events() {
     let hub = Hub::start();
     let (mut node, leaf) = site(&hub);
     let run = |node: &Node, arguments: &[&str]| node.cli(arguments).expect("it ran").ok().expect("it succeeded");
     commit(&hub, &node, "large", 900_000);
-    let copy = node.dir().join("copy.db").display().to_string();
-    run(&node, &["db", "backup", &copy]);
+    let backup = node.dir().join("copy.db").display().to_string();
+    run(&node, &["db", "backup", &backup]);
     node.start().expect("up");
     await_published(&node, 2, s(60));
     node.stop(s(20)).expect("stopped");
 
-    // The large events are pending again, and stored already.
-    run(&node, &["db", "restore", &copy]);
+    // After the restore, the large events are pending although the stream already has them.
+    run(&node, &["db", "restore", &backup]);
     commit(&hub, &node, "small", 300);
     node.start().expect("up again");
     await_published(&node, 4, s(60));
@@ -55,11 +56,11 @@ fn a_restored_database_is_compared_with_large_events_and_verified() {
     assert_eq!(hub.client().count("EVENTS").expect("readable"), 4);
     let report: serde_json::Value = serde_json::from_str(&run(&node, &["verify", "--json"])).expect("JSON");
     assert_eq!((&report["checked"], &report["held"]), (&4.into(), &4.into()), "{report}");
-    assert_link_was_never_closed(&leaf);
+    assert_leaf_connection_stayed_open(&leaf);
 }
 
 #[test]
-fn doctor_and_a_restarted_inbox_leave_the_link_open() {
+fn doctor_and_inbox_restart_keep_the_leaf_connection_open() {
     let hub = Hub::start();
     let (mut node, leaf) = site(&hub);
     application::open(&node.database()).expect("open").execute_batch("CREATE TABLE seen (id)").expect("a table");
@@ -76,5 +77,5 @@ fn doctor_and_a_restarted_inbox_leave_the_link_open() {
         node.stop(s(20)).expect("stopped");
     }
     node.cli(&["doctor"]).expect("it ran");
-    assert_link_was_never_closed(&leaf);
+    assert_leaf_connection_stayed_open(&leaf);
 }

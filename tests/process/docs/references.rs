@@ -1,0 +1,101 @@
+//! Checks that links, page paths and test names in the documentation refer to things that exist.
+
+use std::path::Path;
+
+use super::{page, text_files};
+
+const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
+
+/// Returns the lines of a Markdown page that are outside code blocks.
+fn prose_lines(text: &str) -> impl Iterator<Item = &str> {
+    let mut in_code = false;
+    text.lines().filter(move |line| {
+        let is_fence = line.trim_start().starts_with("```");
+        in_code ^= is_fence;
+        !in_code && !is_fence
+    })
+}
+
+/// Returns whether a Markdown page has a heading for which GitHub generates `anchor`.
+fn has_anchor(text: &str, anchor: &str) -> bool {
+    prose_lines(text).filter(|line| line.starts_with('#')).any(|heading| {
+        let mut slug = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        slug.retain(|c| c.is_alphanumeric() || c == '-' || c == '_');
+        slug == anchor
+    })
+}
+
+/// Returns whether `target`, a path with an optional anchor, exists relative to `directory`.
+fn target_exists(directory: &Path, target: &str) -> bool {
+    match target.split_once('#') {
+        Some((path, anchor)) => {
+            std::fs::read_to_string(directory.join(path)).is_ok_and(|text| has_anchor(&text, anchor))
+        }
+        None => directory.join(target).exists(),
+    }
+}
+
+#[test]
+fn missing_pages_and_anchors_are_detected() {
+    let docs = Path::new(REPOSITORY).join("docs");
+    assert!(target_exists(&docs, "operations.md#stop-restart-and-failover"));
+    assert!(!target_exists(&docs, "operations.md#missing"));
+    assert!(!target_exists(&docs, "missing.md"));
+    assert!(!has_anchor("```sh\n# comment\n```\n", "comment"));
+}
+
+#[test]
+fn relative_links_resolve() {
+    let (mut checked, mut broken) = (0, Vec::new());
+    for (name, text) in text_files().iter().filter(|(name, _)| name.ends_with(".md")) {
+        let path = Path::new(REPOSITORY).join(name);
+        let directory = path.parent().expect("a parent directory");
+        let links = prose_lines(text).flat_map(|line| line.split("](").skip(1));
+        for target in links.filter_map(|rest| rest.split(')').next()).filter(|target| !target.contains(':')) {
+            let exists = match target.strip_prefix('#') {
+                Some(anchor) => has_anchor(text, anchor),
+                None => target_exists(directory, target),
+            };
+            if !exists {
+                broken.push(format!("{name}: {target}"));
+            }
+            checked += 1;
+        }
+    }
+    assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+    assert!(checked > 100, "{checked}");
+}
+
+/// Covers comments, error messages, alert rules and packaging files, which refer to pages by path.
+#[test]
+fn mentioned_pages_exist() {
+    let is_path_char = |c: char| c.is_ascii_alphanumeric() || "/._-#".contains(c);
+    let (mut checked, mut missing) = (0, Vec::new());
+    for (name, text) in text_files() {
+        for word in text.split(|c| !is_path_char(c)) {
+            let target = word.trim_start_matches(['.', '/']).trim_end_matches(['.', '#']);
+            if target.starts_with("docs/") && target.contains(".md") {
+                if !target_exists(Path::new(REPOSITORY), target) {
+                    missing.push(format!("{name}: {target}"));
+                }
+                checked += 1;
+            }
+        }
+    }
+    assert!(missing.is_empty(), "missing pages:\n{}", missing.join("\n"));
+    assert!(checked > 50, "{checked}");
+}
+
+#[test]
+fn threat_model_names_existing_tests() {
+    let security = page("docs/security.md");
+    let (_, threat_model) = security.split_once("\n## Threat model\n").expect("a threat model section");
+    let last_cells = threat_model.lines().filter_map(|row| row.strip_suffix('|')?.rsplit('|').next());
+    let mut names: Vec<&str> = last_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    assert!(names.len() > 20, "{names:?}");
+
+    let sources: String =
+        text_files().into_iter().filter(|(name, _)| name.ends_with(".rs")).map(|(_, text)| text).collect();
+    names.retain(|name| !sources.contains(&format!("fn {name}(")));
+    assert!(names.is_empty(), "these tests do not exist: {names:#?}");
+}
