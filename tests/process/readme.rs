@@ -1,48 +1,69 @@
-//! What the README tells a stranger to type works as it stands there.
+//! Runs the SQL in the README, and the producer and handler on the pages that it links to.
+
+use std::path::Path;
 
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 
 use super::support::{World, await_published, eventually, executable, s};
 
-/// The first block of a language that contains a word.
-fn block(language: &str, word: &str) -> String {
-    let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).expect("README.md");
-    let found = readme.split(&format!("```{language}\n")).skip(1).find_map(|rest| {
-        let code = rest.split("\n```").next().unwrap_or("");
-        code.contains(word).then(|| code.to_owned())
-    });
-    found.unwrap_or_else(|| panic!("the README has no {language} block with {word:?}"))
+/// Returns the first code block in `page` that is in `language` and contains all of `needles`.
+fn code_block(page: &str, language: &str, needles: &[&str]) -> String {
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).expect("read the page");
+    let fence = format!("```{language}\n");
+    let mut blocks = text.split(&fence).skip(1).filter_map(|rest| rest.split("\n```").next());
+    let block = blocks.find(|code| needles.iter().all(|needle| code.contains(needle)));
+    block.unwrap_or_else(|| panic!("{page} has no {language} block that contains {needles:?}")).to_owned()
 }
 
 #[test]
-fn the_sql_of_the_readme_writes_an_event_and_applies_it() {
+fn readme_transaction_is_published() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    let sql = block("sql", "outbox_events");
-    application::open(&node.database()).expect("open").execute_batch(&sql).expect("the transaction");
-    node.start().expect("up");
+    let mut node = world.node("shop");
+    let shell = code_block("README.md", "console", &["CREATE TABLE"]);
+    let create_table = shell.split('"').nth(1).expect("a quoted CREATE TABLE statement");
+    let transaction = code_block("README.md", "sql", &["outboxd_emit"]);
+    let database = application::open(&node.database()).expect("open the database");
+    database.execute_batch(create_table).expect("create the table");
+    database.execute_batch(&transaction).expect("run the transaction");
+
+    node.start().expect("start the daemon");
     await_published(&node, 1, s(20));
-    let messages = world.client().messages("EVENTS").expect("read");
+    let messages = world.client().messages("EVENTS").expect("read the stream");
+    assert_eq!(messages[0].subject, "events.invoice.4710.sent");
+    assert_eq!(messages[0].header("ce-type"), "invoice.sent");
+}
+
+#[test]
+fn documented_insert_is_published_and_applied_by_documented_handler() {
+    let world = World::new();
+    let mut producer = world.node("plant-a");
+    let transaction = code_block("docs/producing.md", "sql", &["outbox_events", "asset-042"]);
+    let database = application::open(&producer.database()).expect("open the database");
+    database.execute_batch(&transaction).expect("run the transaction");
+    producer.start().expect("start the producer");
+    await_published(&producer, 1, s(20));
+    let messages = world.client().messages("EVENTS").expect("read the stream");
     assert_eq!(messages[0].header("ce-type"), "asset.created");
 
-    let mut second = Node::new(&executable(), world.path(), "plant-b", &world.nats.url()).expect("a node");
-    second.set("relay.enabled", false);
-    second
-        .write_config_text(&format!("{}\n{}\n", second.config_text(), block("toml", "apply = \"sql\"")))
-        .expect("written");
-    second.init(&[]).expect("db init");
-    let stock = "CREATE TABLE stock (asset_id TEXT PRIMARY KEY, name TEXT, version INTEGER)";
-    application::open(&second.database()).expect("open").execute_batch(stock).expect("a table");
-    second.spawn().expect("started");
-    eventually("applied", s(20), || {
-        let version = "SELECT coalesce(max(version), 0) FROM stock WHERE asset_id = 'asset-042'";
-        match application::query_i64(&second.database(), version) {
+    let mut consumer = Node::new(&executable(), world.path(), "plant-b", &world.nats.url()).expect("create a node");
+    consumer.set("relay.enabled", false);
+    let handler = code_block("docs/consuming.md", "toml", &["apply = \"sql\"", "INTO stock"]);
+    consumer.write_config_text(&format!("{}\n{handler}\n", consumer.config_text())).expect("write the configuration");
+    consumer.init(&[]).expect("db init");
+    let database = application::open(&consumer.database()).expect("open the database");
+    database
+        .execute_batch("CREATE TABLE stock (asset_id TEXT PRIMARY KEY, name TEXT, version INTEGER)")
+        .expect("create the table");
+    consumer.spawn().expect("start the consumer");
+    eventually("the event is applied", s(20), || {
+        let query = "SELECT coalesce(max(version), 0) FROM stock WHERE asset_id = 'asset-042'";
+        match application::query_i64(&consumer.database(), query) {
             Ok(1) => Ok(()),
-            Ok(n) => Err(format!("version {n}; {}", second.log())),
-            Err(e) => Err(e.to_string()),
+            Ok(version) => Err(format!("version {version}; {}", consumer.log())),
+            Err(error) => Err(error.to_string()),
         }
     });
-    let name = application::query_string(&second.database(), "SELECT name FROM stock").expect("readable");
+    let name = application::query_string(&consumer.database(), "SELECT name FROM stock").expect("read the row");
     assert_eq!(name, "Hydraulic unit A");
 }
