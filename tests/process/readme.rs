@@ -30,8 +30,8 @@ fn readme_transaction_is_published() {
     node.start().expect("start the daemon");
     await_published(&node, 1, s(20));
     let messages = world.client().messages("EVENTS").expect("read the stream");
-    assert_eq!(messages[0].subject, "events.invoice.4710.sent");
-    assert_eq!(messages[0].header("ce-type"), "invoice.sent");
+    assert_eq!(messages[0].subject, "events.order.42.placed");
+    assert_eq!(messages[0].header("ce-type"), "order.placed");
 }
 
 #[test]
