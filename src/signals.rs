@@ -46,12 +46,12 @@ enum SignalSource {
 impl Signals {
     /// Installs the signal handlers. Requires a Tokio runtime with I/O enabled.
     pub fn install() -> io::Result<Self> {
-        let from = SignalSource::Process {
+        let source = SignalSource::Process {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: signal(SignalKind::hangup())?,
         };
-        Ok(Self { source: from, pending: None, first_stop_at: None })
+        Ok(Self { source, pending: None, first_stop_at: None })
     }
 
     /// Creates a receiver that an embedding program controls through the returned sender. No signal handlers are

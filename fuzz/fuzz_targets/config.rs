@@ -34,7 +34,8 @@ fuzz_target!(|input: &str| {
 fn check_accepted(loaded: &Loaded) {
     let config = &loaded.config;
     // Each of these panics on a value that the parser should have rejected.
-    let _ = (config.relay.retry_rules(), config.relay.template(), config.http.address(), config.inbox_rules("source"));
+    let _ =
+        (config.relay.retry_policy(), config.relay.template(), config.http.address(), config.inbox_settings("source"));
 
     let (mut shown, mut current) = (String::new(), String::new());
     for line in loaded.shown() {

@@ -179,10 +179,10 @@ impl Application {
         let transaction = begin(&mut self.connection)?;
         insert(&transaction, events, self.writes_assets).map_err(cannot("insert events"))?;
         transaction.commit().map_err(cannot("commit events"))?;
-        let (time, committed_ns) = (start.elapsed(), now_ns());
+        let (elapsed, committed_ns) = (start.elapsed(), now_ns());
         let cpu = thread_cpu().saturating_sub(cpu);
         self.record_committed(events, committed_ns)?;
-        Ok(CommitTiming { elapsed: time, cpu })
+        Ok(CommitTiming { elapsed, cpu })
     }
 
     /// Commits `count` events, one per transaction and `interval`. Returns the CPU time spent in the commits.

@@ -76,7 +76,7 @@ fn open(context: &Context) -> Result<Connection, StoreError> {
 const COMMIT: &str = "commit the change";
 
 fn inboxes(context: &Context, conn: &Connection) -> Result<Inboxes, StoreError> {
-    Inboxes::new(conn, context.config().inbox_rules(&context.source(conn)?), &Handlers::default())
+    Inboxes::new(conn, context.config().inbox_settings(&context.source(conn)?), &Handlers::default())
 }
 
 /// Like [`apply_directly`], for long series of requests. Like the daemon, it yields to the open transactions of other

@@ -62,8 +62,8 @@ pub(super) fn run(context: &Context, options: &MaintenanceArgs) -> Result<Exit, 
     });
 
     if let Err(error) = maintenance.finish(&terminal) {
-        let what = format!("the command exited with {code}, but the maintenance is not finished: {}", chain(&error));
-        let error = CliError { message: what, ..error.into() }
+        let message = format!("the command exited with {code}, but the maintenance is not finished: {}", chain(&error));
+        let error = CliError { message, ..error.into() }
             .fix("the daemon finishes it as soon as it can; without a daemon, run `outboxd maintenance -- true`");
         if code == 0 {
             return Err(error);

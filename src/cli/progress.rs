@@ -72,9 +72,9 @@ impl Progress {
     }
 
     /// Prints occasional lines if standard error is not a terminal.
-    pub(super) fn or_lines(mut self, what: &'static str, unit: &'static str) -> Self {
+    pub(super) fn or_lines(mut self, label: &'static str, unit: &'static str) -> Self {
         if self.0.is_hidden() {
-            let lines = LineReporter { label: what, unit, due: Cell::new(FIRST_INTERVAL) };
+            let lines = LineReporter { label, unit, due: Cell::new(FIRST_INTERVAL) };
             if self.0.length() >= Some(ANNOUNCE_THRESHOLD) {
                 lines.print(&self.0);
             }

@@ -86,7 +86,7 @@ fn duplicate_window(context: &Context) -> Result<Duration, CliError> {
     let query = async {
         let inspector = Inspector::connect(&config.nats).await.map_err(|e| e.to_string())?;
         let found = inspector.verifier(&config.stream.name, &config.stream.domain).await.map_err(|e| e.to_string())?;
-        Ok::<_, String>(found.map(|witness| witness.duplicate_window()))
+        Ok::<_, String>(found.map(|verifier| verifier.duplicate_window()))
     };
     let result = verify::runtime()?.block_on(async { tokio::time::timeout(STREAM_INFO_TIMEOUT, query).await });
     let reason = match result {

@@ -145,7 +145,7 @@ impl<'a> Verification<'a> {
         for (stream, indexes) in by_stream {
             let claims: Vec<PublishedEvent> = indexes.iter().map(|i| self.claim(&rows[*i])).collect();
             let held = match self.verifier(&stream).await? {
-                Some(witness) => witness.verify(&claims).await?,
+                Some(verifier) => verifier.verify(&claims).await?,
                 None => vec![VerifyResult::Missing(format!("stream {stream} does not exist")); claims.len()],
             };
             for (index, held) in indexes.into_iter().zip(held) {

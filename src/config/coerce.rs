@@ -82,9 +82,9 @@ pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, Str
             };
             if size < *min { Err(mismatch()) } else { Ok(Value::Bytes(size)) }
         }
-        ValueKind::Duration { allow_zero: zero } => {
+        ValueKind::Duration { allow_zero } => {
             let text = value.as_str().ok_or_else(mismatch)?;
-            parse_duration(text, *zero).map(Value::Duration).map_err(|reason| format!(": {reason}"))
+            parse_duration(text, *allow_zero).map(Value::Duration).map_err(|reason| format!(": {reason}"))
         }
         ValueKind::Factor => {
             let number = match value {
@@ -102,9 +102,9 @@ pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, Str
             }
             Err(format!(", not {}{}", quoted(text), did_you_mean(&name, names)))
         }
-        ValueKind::TextList { min_len: least, normalize, check, .. } => {
+        ValueKind::TextList { min_len, normalize, check, .. } => {
             let texts = comma_list(value.as_str().ok_or_else(mismatch)?, *normalize, *check)?;
-            if texts.len() < *least { Err(", not an empty list".into()) } else { Ok(Value::List(texts)) }
+            if texts.len() < *min_len { Err(", not an empty list".into()) } else { Ok(Value::List(texts)) }
         }
         ValueKind::Handlers => Err(mismatch()),
     }

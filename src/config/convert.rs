@@ -28,7 +28,7 @@ impl Relay {
     ///
     /// # Panics
     /// Panics if the backoff settings are invalid, which loading rules out.
-    pub fn retry_rules(&self) -> RetryPolicy {
+    pub fn retry_policy(&self) -> RetryPolicy {
         let keys::Backoff { initial, factor, cap, jitter } = self.backoff;
         let backoff = Backoff::new(initial, factor, cap, jitter)
             .expect("initial <= cap and factor >= 1 were checked when the configuration was loaded");
@@ -47,12 +47,12 @@ impl Relay {
 impl Config {
     /// Returns the settings of every inbox that is enabled or has handlers, in file order. `is_first` is a placeholder,
     /// since it depends on what the database has recorded.
-    pub fn inbox_rules(&self, source: &str) -> Vec<InboxSettings> {
-        let has_rules = |inbox: &&Inbox| inbox.enabled || !inbox.handler.is_empty();
-        let remembers = self.retention.processed;
+    pub fn inbox_settings(&self, source: &str) -> Vec<InboxSettings> {
+        let is_used = |inbox: &&Inbox| inbox.enabled || !inbox.handler.is_empty();
+        let dedupe_retention = self.retention.processed;
         self.inboxes()
-            .filter(has_rules)
-            .map(|inbox| InboxSettings { dedupe_retention: remembers, ..inbox.rules(source) })
+            .filter(is_used)
+            .map(|inbox| InboxSettings { dedupe_retention, ..inbox.settings(source) })
             .collect()
     }
 }
@@ -64,7 +64,7 @@ impl Inbox {
     }
 
     /// Returns the settings for processing inbound messages. `source` identifies this database.
-    pub fn rules(&self, source: &str) -> InboxSettings {
+    pub fn settings(&self, source: &str) -> InboxSettings {
         let action = |handler: &Handler| match handler.apply {
             Apply::Assets => HandlerAction::Assets,
             Apply::Store => HandlerAction::Store,

@@ -110,8 +110,8 @@ fn property(key: &Key) -> Json {
         ValueKind::Factor => json!({ "type": "number", "minimum": 1 }),
         ValueKind::Choice(names) => json!({ "enum": names() }),
         ValueKind::TextList { min_len: 0, .. } => json!({ "type": "array", "items": { "type": "string" } }),
-        ValueKind::TextList { min_len: least, .. } => {
-            json!({ "type": "array", "minItems": least, "items": { "type": "string" } })
+        ValueKind::TextList { min_len, .. } => {
+            json!({ "type": "array", "minItems": min_len, "items": { "type": "string" } })
         }
         ValueKind::Handlers => json!({ "type": "array", "items": {
             "type": "object",

@@ -74,7 +74,7 @@ impl ValueKind {
     /// Describes the accepted values as a phrase that follows "must be".
     pub fn describe(&self) -> String {
         match self {
-            ValueKind::Text { description: what, .. } => format!("a string ({what})"),
+            ValueKind::Text { description, .. } => format!("a string ({description})"),
             ValueKind::Path { required: true } => "a string (the path of a file)".into(),
             ValueKind::Path { required: false } => "a string (the path of a file, or \"\" for none)".into(),
             ValueKind::Bool => "true or false".into(),
@@ -89,8 +89,8 @@ impl ValueKind {
                 let quoted: Vec<String> = names().iter().map(|n| format!("\"{n}\"")).collect();
                 format!("one of {}", quoted.join(", "))
             }
-            ValueKind::TextList { min_len: 0, description: what, .. } => format!("a list of strings ({what})"),
-            ValueKind::TextList { description: what, .. } => format!("a non-empty list of strings ({what})"),
+            ValueKind::TextList { min_len: 0, description, .. } => format!("a list of strings ({description})"),
+            ValueKind::TextList { description, .. } => format!("a non-empty list of strings ({description})"),
             ValueKind::Handlers => {
                 "[[inbox.handler]] tables with event_type and apply, plus sql for \"sql\" or url and secret_file for \
                  \"http\""

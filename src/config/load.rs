@@ -137,10 +137,10 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
     loaded.fingerprints = fingerprint_files(&loaded.config);
     for stamp in &loaded.fingerprints {
         if let Err(reason) = &stamp.hash {
-            let place =
+            let location =
                 loaded.origins.get(stamp.key).cloned().unwrap_or_else(|| Location::WholeFile(loaded.path.clone()));
             let message = format!("{}: cannot read {}: {reason}", stamp.key, stamp.path.display());
-            loaded.warnings.push(Problem { location: place, message });
+            loaded.warnings.push(Problem { location, message });
         }
     }
     if loaded.is_without_file() {
@@ -207,9 +207,9 @@ fn fingerprint_files(config: &Config) -> Vec<FileFingerprint> {
     let is_file = |key: &Key| key.path.starts_with("nats.") && matches!(key.kind, ValueKind::Path { .. });
     let stamp = |entry: KeyEntry| match entry.value {
         Value::Text(path) if is_file(entry.key) && !path.is_empty() => {
-            let content =
+            let hash =
                 read_prefix(Path::new(&path), MAX_FINGERPRINT_BYTES).map(fnv1a).map_err(|error| error.to_string());
-            Some(FileFingerprint { key: entry.key.path, path: path.into(), hash: content })
+            Some(FileFingerprint { key: entry.key.path, path: path.into(), hash })
         }
         _ => None,
     };
@@ -228,7 +228,7 @@ fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<
     if is_toml {
         relations::validate(&mut reading, options.has_custom_handlers);
     }
-    let ConfigParser { config, path, mut problems, mut warnings, keys: marks, extra_inbox_keys: more, .. } = reading;
+    let ConfigParser { config, path, mut problems, mut warnings, keys, extra_inbox_keys, .. } = reading;
     problems.iter_mut().chain(&mut warnings).for_each(Problem::shorten);
     if !problems.is_empty() {
         problems.sort();
@@ -244,12 +244,12 @@ fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<
     // Passwords and tokens are stored in separate files, so they are not part of the digest.
     let values: String = entries(&config).iter().map(|entry| format!("{} = {}\n", entry.name, entry.value)).collect();
     let digest = format!("{:016x}", fnv1a(values.bytes()));
-    let more_origins = more.into_iter().map(|marks| marks.locations).collect();
+    let extra_inbox_origins = extra_inbox_keys.into_iter().map(|keys| keys.locations).collect();
     Ok(LoadedConfig {
         config,
         path,
-        origins: marks.locations,
-        extra_inbox_origins: more_origins,
+        origins: keys.locations,
+        extra_inbox_origins,
         warnings,
         digest,
         fingerprints: Vec::new(),
@@ -265,8 +265,8 @@ pub fn load_lenient(options: &LoadOptions) -> Option<Config> {
     let mut reading = ConfigParser::new(&path, options);
     reading.read_file(&text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)));
     reading.read_overrides(options);
-    let KeyStates { locations: places, invalid: broken } = reading.keys;
-    (places.contains_key("database.path") && !broken.contains("database.path")).then_some(reading.config)
+    let KeyStates { locations, invalid } = reading.keys;
+    (locations.contains_key("database.path") && !invalid.contains("database.path")).then_some(reading.config)
 }
 
 /// Returns the file to read, or `None` if there is none and an override names the database.

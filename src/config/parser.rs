@@ -209,7 +209,7 @@ impl ConfigParser {
     fn convert(&mut self, source: &ValueSource<'_>, key: &Key, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         let inner = value.get_ref();
         let converted = match (&key.kind, inner) {
-            (ValueKind::TextList { min_len: least, .. }, DeValue::Array(items)) if items.len() < *least => {
+            (ValueKind::TextList { min_len, .. }, DeValue::Array(items)) if items.len() < *min_len => {
                 Err(", not an empty list".into())
             }
             (ValueKind::TextList { normalize, check, .. }, DeValue::Array(items)) => {

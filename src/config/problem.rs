@@ -62,8 +62,8 @@ pub struct Problems(pub Vec<Problem>);
 
 impl Problems {
     /// Creates a list with a single problem.
-    pub fn single(place: Location, message: impl Into<String>) -> Self {
-        Self(vec![Problem { location: place, message: message.into() }])
+    pub fn single(location: Location, message: impl Into<String>) -> Self {
+        Self(vec![Problem { location, message: message.into() }])
     }
 }
 
@@ -107,9 +107,9 @@ mod tests {
 
     #[test]
     fn problems_display_as_file_line_column() {
-        let place = Location::File { path: "/etc/outboxd/config.toml".into(), line: 3, column: 1 };
+        let location = Location::File { path: "/etc/outboxd/config.toml".into(), line: 3, column: 1 };
         let problems = Problems(vec![
-            Problem { location: place, message: "first".into() },
+            Problem { location, message: "first".into() },
             Problem { location: Location::Environment("OUTBOXD_X".into()), message: "second".into() },
         ]);
         assert_eq!(problems.to_string(), "/etc/outboxd/config.toml:3:1: first\nenvironment variable OUTBOXD_X: second");

@@ -36,9 +36,10 @@ pub(super) fn validate(parser: &mut ConfigParser, brings_handlers: bool) {
                 if is_duplicate || keys.iter().any(|key| marks.invalid.contains(key) || first.invalid.contains(key)) {
                     continue;
                 }
-                let place = keys.iter().find_map(|key| marks.locations.get(key).or_else(|| first.locations.get(key)));
-                let place = place.cloned().unwrap_or_else(|| Location::WholeFile(parser.path.clone()));
-                list.push(Problem { location: place, message });
+                let location =
+                    keys.iter().find_map(|key| marks.locations.get(key).or_else(|| first.locations.get(key)));
+                let location = location.cloned().unwrap_or_else(|| Location::WholeFile(parser.path.clone()));
+                list.push(Problem { location, message });
             }
         }
     }

@@ -125,13 +125,13 @@ impl KeyEntry {
 /// Returns all keys in file order, followed by the keys of each `[[inbox]]` table after the first.
 pub(super) fn entries(config: &Config) -> Vec<KeyEntry> {
     let mut entries = Vec::with_capacity(KEYS.len());
-    for (table, mut config) in config.per_inbox().enumerate() {
-        for key in KEYS.iter().filter(|key| table == 0 || key.path.starts_with("inbox.")) {
-            let name = match table {
+    for (inbox_index, mut config) in config.per_inbox().enumerate() {
+        for key in KEYS.iter().filter(|key| inbox_index == 0 || key.path.starts_with("inbox.")) {
+            let name = match inbox_index {
                 0 => key.path.to_owned(),
-                _ => key.path.replacen("inbox", &format!("inbox[{table}]"), 1),
+                _ => key.path.replacen("inbox", &format!("inbox[{inbox_index}]"), 1),
             };
-            entries.push(KeyEntry { name, key, inbox_index: table, value: (key.field)(&mut config).value() });
+            entries.push(KeyEntry { name, key, inbox_index, value: (key.field)(&mut config).value() });
         }
     }
     entries

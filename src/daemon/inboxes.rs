@@ -108,7 +108,7 @@ pub(super) async fn load(
     store: &Store,
 ) -> Result<(Inboxes, Vec<HandlerProblem>), StoreError> {
     let (settings, handlers, has_several) =
-        (config.inbox_rules(source), handlers.clone(), config.inboxes().count() > 1);
+        (config.inbox_settings(source), handlers.clone(), config.inboxes().count() > 1);
     store
         .read(move |conn| {
             let mut problems = Vec::new();

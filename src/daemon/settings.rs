@@ -37,7 +37,7 @@ pub(super) fn relay_settings(config: &Config, source: &str) -> RelaySettings {
         max_rate: MaxRate { events: relay.max_rate.events.into(), bytes: relay.max_rate.bytes },
         lease: relay.lease,
         ack_wait: relay.ack_wait,
-        retry: relay.retry_rules(),
+        retry: relay.retry_policy(),
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
         let PublishSettings { nats, stream, ack_wait, lease, subject, covers_subjects: _ } = broker_settings(config);
         let connection = (nats, stream, ack_wait, lease, subject);
         let (inbox, subscription) =
-            (config.inbox.rules("plant-a"), pull_settings(config, &config.inbox, "plant-a").normalized());
+            (config.inbox.settings("plant-a"), pull_settings(config, &config.inbox, "plant-a").normalized());
         let (rules, durability, keep) =
             (relay_settings(config, "plant-a"), durability(config), retention_policy(config));
         format!(

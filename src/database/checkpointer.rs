@@ -63,13 +63,13 @@ impl Actor for Checkpointer {
         myself: ActorRef<CheckpointerMsg>,
         context: DatabaseContext,
     ) -> ActorResult<CheckpointerState> {
-        let (next_look, outlook) = (tokio::time::Instant::now() + TICK_INTERVAL, DiskForecast::default());
+        let (next_tick, forecast) = (tokio::time::Instant::now() + TICK_INTERVAL, DiskForecast::default());
         let mut state = CheckpointerState {
             context,
-            next_tick: next_look,
+            next_tick,
             timer: JoinSet::new(),
             logged_wal_bytes: 0,
-            forecast: outlook,
+            forecast,
             disk_sampled_at: None,
             logged_full_in: None,
         };
@@ -109,12 +109,12 @@ impl Actor for Checkpointer {
 impl CheckpointerState {
     /// Schedules the next message: a tick, or `WalGrew` if the WAL grows first.
     fn schedule(&mut self, myself: ActorRef<CheckpointerMsg>) {
-        let (store, next_look) = (self.context.store.clone(), self.next_tick);
+        let (store, next_tick) = (self.context.store.clone(), self.next_tick);
         self.timer = JoinSet::new();
         self.timer.spawn(async move {
             let message = tokio::select! {
                 biased;
-                () = tokio::time::sleep_until(next_look) => CheckpointerMsg::Tick,
+                () = tokio::time::sleep_until(next_tick) => CheckpointerMsg::Tick,
                 () = store.wal_growth().exceeded(), if store.checkpoints_enabled() => CheckpointerMsg::WalGrew,
             };
             let _ = myself.cast(message);

@@ -83,12 +83,12 @@ struct OutboxMarkers {
 /// block.
 pub fn spawn(store: &Store, is_embedded: bool, report: impl Fn(WatchEvent) + Send + 'static) -> Result<CommitWatcher> {
     let mut watch = WatcherThread::new(store.clone(), is_embedded)?;
-    let (stop, ear) = (watch.stop.clone(), watch.wal_watcher.clone());
+    let (stop, wal_watcher) = (watch.stop.clone(), watch.wal_watcher.clone());
     let thread = std::thread::Builder::new()
         .name("outboxd-watch".into())
         .spawn(move || watch.run(&report))
         .map_err(|e| StoreError::Crashed(format!("cannot start the commit watcher thread: {e}")))?;
-    Ok(CommitWatcher { stop, wal_watcher: ear, thread: Some(thread) })
+    Ok(CommitWatcher { stop, wal_watcher, thread: Some(thread) })
 }
 
 impl Drop for CommitWatcher {
@@ -119,13 +119,13 @@ struct WatcherThread {
 }
 
 impl WatcherThread {
-    fn new(store: Store, is_guest: bool) -> Result<Self> {
+    fn new(store: Store, is_embedded: bool) -> Result<Self> {
         let conn = connection::open(store.path(), Access::Read, &ConnectionSettings::default())?.conn;
-        let ear = Arc::new(WalWatcher::new(store.path())?);
-        if !is_guest {
-            store.set_wal_watcher(ear.clone());
+        let wal_watcher = Arc::new(WalWatcher::new(store.path())?);
+        if !is_embedded {
+            store.set_wal_watcher(wal_watcher.clone());
         }
-        if !ear.uses_inotify() {
+        if !wal_watcher.uses_inotify() {
             tracing::warn!(
                 path = %store.path().display(),
                 poll_ms = limits::SAFETY_POLL.as_millis() as u64,
@@ -140,19 +140,19 @@ impl WatcherThread {
             schema: schema::cookie(&conn)?,
             ..OutboxMarkers::default()
         };
-        let (stop, commit) = (Arc::default(), Duration::ZERO);
+        let (stop, commit_time) = (Arc::default(), Duration::ZERO);
         Ok(Self {
             store,
             conn,
-            is_embedded: is_guest,
+            is_embedded,
             stop,
-            wal_watcher: ear,
+            wal_watcher,
             identity,
             data_version,
             last,
             postponed_until: None,
             own_writes: (0, true),
-            commit_time: commit,
+            commit_time,
         })
     }
 

@@ -58,8 +58,8 @@ impl SnapshotState {
 impl PinnedSnapshot {
     pub(super) fn new(conn: Connection) -> Result<Self> {
         let page_size: u32 = conn.query_row("PRAGMA page_size", [], |row| row.get(0)).step("read the page size")?;
-        let lengths = MIN_WAL_PAGES..(MAX_WAL_BYTES / u64::from(page_size)) as i32;
-        Ok(Self { state: Arc::new(Mutex::new(SnapshotState { conn, pinned: None })), pin_range: lengths })
+        let pin_range = MIN_WAL_PAGES..(MAX_WAL_BYTES / u64::from(page_size)) as i32;
+        Ok(Self { state: Arc::new(Mutex::new(SnapshotState { conn, pinned: None })), pin_range })
     }
 
     /// Pins or advances the snapshot for a WAL of `pages` pages. A short or very long WAL is not pinned.

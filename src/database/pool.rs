@@ -118,14 +118,15 @@ impl Store {
         let mut opened = connection::open(&path, Access::Write, &settings)?;
         opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
         ensure_writable(&opened.conn).map_err(|e| e.with_path(&path))?;
-        let file = FileIdentity::from_path(&path).ok_or_else(|| StoreError::missing_or_inaccessible(&path))?;
+        let database_identity =
+            FileIdentity::from_path(&path).ok_or_else(|| StoreError::missing_or_inaccessible(&path))?;
         let holders = LockInspector::new(&connection::sidecar(&path, "-shm"));
         Ok(Self(Arc::new(Inner {
             writer: ConnectionPool::new(&path, Access::Write, settings, 1)?,
             readers: ConnectionPool::new(&path, Access::Read, settings, options.readers.max(1))?,
             monitors: ConnectionPool::new(&path, Access::Read, settings, MONITOR_CONNECTIONS)?,
             truncate_timeout: options.truncate_timeout,
-            database_identity: file,
+            database_identity,
             wal_identity: Mutex::new(None),
             wal_file: Mutex::new(None),
             notes: opened.notes,
@@ -147,8 +148,8 @@ impl Store {
         for connections in [&self.0.monitors, &self.0.readers, &self.0.writer] {
             connections.close().await;
         }
-        let anchor = self.0.pinned_snapshot.clone();
-        let _ = tokio::task::spawn_blocking(move || anchor.close()).await;
+        let snapshot = self.0.pinned_snapshot.clone();
+        let _ = tokio::task::spawn_blocking(move || snapshot.close()).await;
     }
 
     /// Returns the canonical path of the database.
@@ -343,7 +344,7 @@ impl Store {
     /// No database lock is held, so other connections do not wait for the disk.
     ///
     /// # Errors
-    /// Returns [`StoreError::Unsynced`] or [`StoreError::Replaced`]. Both are fatal: the commits stay visible although
+    /// Returns [`StoreError::SyncFailed`] or [`StoreError::Replaced`]. Both are fatal: the commits stay visible although
     /// they may never reach the disk, and a later fsync would not reveal that, because Linux reports a failed write
     /// only once.
     pub fn sync_wal(&self) -> Result<()> {

@@ -76,7 +76,7 @@ struct RetentionClock {
 }
 
 impl RetentionClock {
-    /// Creates a clock. `earlier` is the time returned by [`retention::note_start`]; the system clock may have been set
+    /// Creates a clock. `earlier` is the time returned by [`retention::record_start`]; the system clock may have been set
     /// forward since then.
     fn new(wall: Millis, earlier: Millis, now: Instant) -> Self {
         Self { started_at: now, min_offsets: [wall, earlier], period_start: now }
@@ -101,12 +101,12 @@ impl Actor for RetentionWorker {
     async fn pre_start(
         &self,
         myself: ActorRef<RetentionMsg>,
-        (context, keep): (DatabaseContext, RetentionPeriods),
+        (context, periods): (DatabaseContext, RetentionPeriods),
     ) -> ActorResult<RetentionWorkerState> {
         myself.send_after(INITIAL_DELAY, || RetentionMsg::Sweep);
         Ok(RetentionWorkerState {
             context,
-            periods: keep,
+            periods,
             clock: None,
             time_saved_at: Instant::now(),
             class_index: 0,

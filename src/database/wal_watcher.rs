@@ -65,12 +65,13 @@ impl WalWatcher {
     pub(super) fn new(database: &Path) -> Result<Self> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let wakeup = eventfd(0, flags).map_err(|e| StoreError::Crashed(format!("eventfd: {e}")))?;
-        let log = sidecar(database, "-wal");
+        let wal_path = sidecar(database, "-wal");
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
         let inotify = inotify.filter(|fd| inotify::add_watch(fd, parent_dir(database), NEW_FILES).is_ok());
-        let inotify = inotify.filter(|fd| inotify::add_watch(fd, &log, WRITES).is_ok());
-        let name = database.file_name().map(|name| name.as_encoded_bytes().to_owned()).unwrap_or_default();
-        Ok(Self { inotify, wal_path: log, database_name: name, wakeup })
+        let inotify = inotify.filter(|fd| inotify::add_watch(fd, &wal_path, WRITES).is_ok());
+        let database_name =
+            database.file_name().map(|database_name| database_name.as_encoded_bytes().to_owned()).unwrap_or_default();
+        Ok(Self { inotify, wal_path, database_name, wakeup })
     }
 
     pub(super) fn uses_inotify(&self) -> bool {

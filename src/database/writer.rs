@@ -179,8 +179,8 @@ impl Actor for WriterActor {
     type Arguments = WriterArgs;
 
     async fn pre_start(&self, _: ActorRef<WriterMsg>, args: WriterArgs) -> ActorResult<WriterState> {
-        let heart = Arc::new(args.shared_status.loops().register("writer", limits::STALL));
-        heart.set_idle();
+        let heartbeat = Arc::new(args.shared_status.loops().register("writer", limits::STALL));
+        heartbeat.set_idle();
         Ok(WriterState {
             args,
             queue: Vec::new(),
@@ -191,7 +191,7 @@ impl Actor for WriterActor {
             last_transaction_at: Instant::now(),
             sync_hold: Duration::ZERO,
             stall: StallReporter::default(),
-            heartbeat: heart,
+            heartbeat,
         })
     }
 
@@ -443,7 +443,7 @@ fn run_transaction(
             break;
         }
     }
-    let mut left: Vec<QueuedJob> = rest.collect();
+    let mut remaining: Vec<QueuedJob> = rest.collect();
     heartbeat.beat();
     let changes = tx.total_changes() - changes_before;
     // Inbox handlers are user code and may be slow, so they are repeated only for a known deferred writer.
@@ -456,13 +456,13 @@ fn run_transaction(
     let result =
         may_commit.and_then(|may_commit| if may_commit { wal::commit_without_checkpoint(tx) } else { Ok(None) });
     let logged = result.as_ref().ok().copied().flatten();
-    let hold = logged.map_or_else(Instant::now, |logged| logged.released) - started;
+    let hold_time = logged.map_or_else(Instant::now, |logged| logged.released) - started;
     let holder = lock_holder(&ran);
     drop(writing);
     if !has_yielded {
         store.yielder().finish();
         if holder == Some(WriteLockHolder::relay) {
-            store.writes().record_hold(changes, hold);
+            store.writes().record_hold(changes, hold_time);
         }
         if let Some(end) = end {
             store.writes().record_progress(changes, end);
@@ -478,12 +478,12 @@ fn run_transaction(
     let has_culprit = ran.len() > 1 && matches!(&result, Err(error) if database_fault(error).is_none());
     if has_culprit || has_yielded {
         ran.iter_mut().for_each(|entry| entry.run_alone |= has_culprit);
-        ran.append(&mut left);
+        ran.append(&mut remaining);
         return Ok(TransactionResult {
             remaining: ran,
             data_version: version,
-            hold_time: hold,
-            cost: hold,
+            hold_time,
+            cost: hold_time,
             holder,
             wrote: false,
             fault: None,
@@ -496,8 +496,8 @@ fn run_transaction(
     // Checkpoint after replying, so that the relay can publish its rows and read the next ones in the meantime.
     let pages = logged.filter(|_| fault.is_none()).map_or(0, |logged| logged.pages);
     store.wal_growth().check();
-    let cost = hold + checkpoint_if_needed(conn, store, pages, is_relay_internal);
-    Ok(TransactionResult { remaining: left, data_version: version, hold_time: hold, cost, holder, wrote, fault })
+    let cost = hold_time + checkpoint_if_needed(conn, store, pages, is_relay_internal);
+    Ok(TransactionResult { remaining, data_version: version, hold_time, cost, holder, wrote, fault })
 }
 
 /// Checkpoints the WAL if `pages` has reached the threshold. Returns the time that counts towards the next gap.
@@ -604,9 +604,10 @@ mod tests {
         let ((reply, size), job_store) = (oneshot::channel(), store.clone());
         let batch =
             Mutex::new(vec![QueuedJob { kind, job: Box::new(FillWalJob(store.clone(), reply)), run_alone: false }]);
-        let heart = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
-        let result =
-            store.with_writer(move |conn| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heart)).await;
+        let heartbeat = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
+        let result = store
+            .with_writer(move |conn| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heartbeat))
+            .await;
         (result.unwrap(), size.await.unwrap())
     }
 

@@ -44,14 +44,13 @@ pub(super) async fn get(State(app): State<AppState>, path: AssetPath) -> RouteRe
 
 /// Creates an asset, or updates it if the request's precondition holds.
 pub(super) async fn put(State(app): State<AppState>, path: AssetPath, headers: HeaderMap, body: Body) -> RouteResult {
-    let (id, seen, key) = match parse_head(path, &headers) {
+    let (id, precondition, idempotency_key) = match parse_head(path, &headers) {
         Ok(head) => head,
         Err(problem) => return Err(body::linger(body.into_data_stream(), problem).await),
     };
     let (bytes, reservation) = body::read(&app.services.database.ingest, body, limits::EVENT_BYTES).await?;
     let (name, material) = parse_body(&bytes)?;
-    let (put, clock) =
-        (PutRequest { id, precondition: seen, idempotency_key: key, name, material }, app.services.clock.clone());
+    let (put, clock) = (PutRequest { id, precondition, idempotency_key, name, material }, app.services.clock.clone());
     let rejection = rejection_reason(&put, &submission(&app, InsertOptions::default()));
     let job = move |tx: &rusqlite::Transaction<'_>| apply_put(tx, &put, rejection.as_deref(), clock.now());
     let started = Instant::now();
@@ -112,11 +111,11 @@ fn apply_put(
     rejection: Option<&str>,
     now: i64,
 ) -> Result<Result<Value, Problem>, StoreError> {
-    let PutRequest { id, precondition: seen, idempotency_key: key, name, material } = put;
+    let PutRequest { id, precondition, idempotency_key, name, material } = put;
     // The precondition is left out, because a client that missed the response may have read the asset again since.
     let request = json!({"put": id, "name": name, "material": material}).to_string();
-    if let Some(key) = key
-        && let Some(stored) = idempotency::find(tx, key, now)?
+    if let Some(idempotency_key) = idempotency_key
+        && let Some(stored) = idempotency::find(tx, idempotency_key, now)?
     {
         let response = serde_json::from_str(&stored.response).ok().filter(|_| stored.request == request);
         let detail = "this Idempotency-Key was used for a different request in the last 24 h; use a new key";
@@ -125,7 +124,7 @@ fn apply_put(
     if let Some(reason) = rejection {
         return Ok(Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, reason)));
     }
-    let response = match assets::put(tx, id, seen, name, material, now)? {
+    let response = match assets::put(tx, id, precondition, name, material, now)? {
         AssetWrite::Conflict { current } => {
             let detail =
                 format!("asset {id} is at version {current}; nothing was written, read it again before retrying");
@@ -136,12 +135,12 @@ fn apply_put(
         }
         AssetWrite::Missing => return Ok(Err(asset_not_found(StatusCode::PRECONDITION_FAILED, id))),
         AssetWrite::Written { asset, event_id } => {
-            let code = if *seen == Precondition::Absent { StatusCode::CREATED } else { StatusCode::OK };
+            let code = if *precondition == Precondition::Absent { StatusCode::CREATED } else { StatusCode::OK };
             storable_response(code, &asset, Some(&event_id))
         }
     };
-    if let Some(key) = key {
-        idempotency::store(tx, key, &StoredResponse { request, response: response.to_string() }, now)?;
+    if let Some(idempotency_key) = idempotency_key {
+        idempotency::store(tx, idempotency_key, &StoredResponse { request, response: response.to_string() }, now)?;
     }
     Ok(Ok(response))
 }

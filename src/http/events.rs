@@ -98,13 +98,9 @@ fn parse(
 
 /// Combines the request's headers with the limits that are currently in force.
 pub(super) fn submission(app: &AppState, extras: InsertOptions) -> Submission {
-    let largest = app.services.process_status.update(|status| status.max_message_bytes);
+    let max_message_size = app.services.process_status.update(|status| status.max_message_bytes);
     let subjects = app.services.database.ingest.subject_rule();
-    Submission {
-        extras: InsertOptions { max_message_size: largest, ..extras },
-        subjects,
-        now: app.services.clock.now(),
-    }
+    Submission { extras: InsertOptions { max_message_size, ..extras }, subjects, now: app.services.clock.now() }
 }
 
 async fn insert_one(

@@ -33,14 +33,14 @@ use outboxd_core::outbox::insert::{InsertOptions, InsertResult};
 
 /// Starts ingesting `body` in a task, and returns a response that streams the results.
 pub(super) fn serve(app: &AppState, extras: InsertOptions, body: Body) -> Response {
-    let Some(held) = app.services.database.ingest.reserve_bytes(0) else { return buffers_full().into_response() };
+    let Some(reservation) = app.services.database.ingest.reserve_bytes(0) else { return buffers_full().into_response() };
     let (results, mut receiver) = mpsc::channel(limits::HTTP_UNREAD_GROUPS);
     let ingest = StreamIngest {
         app: app.clone(),
         extras,
         lines: LineSplitter::default(),
         group: Vec::new(),
-        reservation: held,
+        reservation,
         results,
     };
     tokio::spawn(ingest.run(body.into_data_stream()));
@@ -140,10 +140,10 @@ impl StreamIngest {
         let (was_empty, source) = (self.group.is_empty(), self.app.services.database.ingest.source());
         while !self.is_full() && self.lines.number < limits::HTTP_STREAM_LINES {
             let Some((number, line)) = self.lines.next() else { break };
-            let read = line.and_then(|line| {
+            let event = line.and_then(|line| {
                 envelope::parse_line(&line, &source).map_err(|fault| Problem::from_invalid_event(&fault))
             });
-            self.group.push(ParsedLine { number, event: read });
+            self.group.push(ParsedLine { number, event });
         }
         if self.group.is_empty() {
             // Release the budget held for blank and skipped lines.

@@ -149,14 +149,12 @@ fn post<H: Handler<T, AppState>, T: 'static>(access: Access, path: &'static str,
 
 pub(super) fn router(app: AppState) -> Router {
     let hosts = app.hosts.clone();
-    let routes =
-        endpoints().into_iter().fold(Router::new(), |router, Endpoint { path, method, access, handler: serve }| {
-            let app = app.clone();
-            let checked = move |request: Request, next: Next| {
-                auth::authorize(app.clone(), access, method != "GET", request, next)
-            };
-            router.route(path, serve.route_layer(middleware::from_fn(checked)))
-        });
+    let routes = endpoints().into_iter().fold(Router::new(), |router, Endpoint { path, method, access, handler }| {
+        let app = app.clone();
+        let checked =
+            move |request: Request, next: Next| auth::authorize(app.clone(), access, method != "GET", request, next);
+        router.route(path, handler.route_layer(middleware::from_fn(checked)))
+    });
     routes
         .fallback(|| async { Problem::new(StatusCode::NOT_FOUND, "no such route; see /v1/openapi.json") })
         .method_not_allowed_fallback(|| async {

@@ -61,7 +61,7 @@ async fn start_server(listen: &str) -> TestServer {
     start_server_with(Http { listen: listen.into(), ..Http::default() }).await
 }
 
-async fn start_server_with(rules: Http) -> TestServer {
+async fn start_server_with(config: Http) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     maintenance::init(&path, "test", false).unwrap();
@@ -101,11 +101,11 @@ async fn start_server_with(rules: Http) -> TestServer {
             inboxes: tokio::sync::watch::channel(Default::default()).1,
         },
     };
-    let (rules, receiver) = watch::channel(rules);
+    let (config, receiver) = watch::channel(config);
     let stop = CancellationToken::new();
     let task = tokio::spawn(run(services.clone(), receiver, stop.clone()));
     let key = format!("Authorization: Bearer {}\r\n", services.keys.issue("uid 7").unwrap());
-    TestServer { services, statistics: figures, config: rules, stop, task, writer: actor, dir, key }
+    TestServer { services, statistics: figures, config, stop, task, writer: actor, dir, key }
 }
 
 async fn wait_until<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {

@@ -168,14 +168,14 @@ fn parse_named_tokens(path: &Path, bytes: &[u8]) -> Vec<NamedToken> {
 
 fn parse_line(line: &str) -> Option<NamedToken> {
     let mut words = line.split_whitespace();
-    let (name, role, proof) = (words.next()?, Role::from_name(words.next()?)?, words.next()?);
-    let proof = match proof.strip_prefix("uid:") {
+    let (name, role, credential) = (words.next()?, Role::from_name(words.next()?)?, words.next()?);
+    let credential = match credential.strip_prefix("uid:") {
         // The kernel reports this ID for every user that is not mapped into our user namespace.
         Some(uid) => Credential::User(uid.parse().ok().filter(|uid| *uid != OVERFLOW_UID)?),
-        None if proof.len() != 64 || !proof.bytes().all(|byte| byte.is_ascii_hexdigit()) => return None,
-        None => Credential::Hash(proof.to_ascii_lowercase()),
+        None if credential.len() != 64 || !credential.bytes().all(|byte| byte.is_ascii_hexdigit()) => return None,
+        None => Credential::Hash(credential.to_ascii_lowercase()),
     };
-    words.next().is_none().then(|| NamedToken { name: name.to_owned(), role, credential: proof })
+    words.next().is_none().then(|| NamedToken { name: name.to_owned(), role, credential })
 }
 
 /// Generates a token and appends its hash to the file. The token itself is not stored.

@@ -179,19 +179,19 @@ impl Actor for Consumer {
 
     async fn pre_start(&self, myself: ActorRef<ConsumerMsg>, args: ConsumerArgs) -> ActorResult<ConsumerState> {
         // Each inbox has its own heartbeat.
-        let heart = args
+        let heartbeat = args
             .context
             .shared_status
             .loops()
             .register(&format!("consumer {}", args.inbox.settings.durable), limits::STALL);
-        heart.set_idle();
+        heartbeat.set_idle();
         tokio::spawn(forward_changes(args.is_leader.clone(), myself.clone(), |is_leader| {
             ConsumerMsg::Leadership(*is_leader)
         }));
         Ok(ConsumerState {
             args,
             myself,
-            heartbeat: heart,
+            heartbeat,
             subscription: None,
             queue: VecDeque::new(),
             current: None,
@@ -296,15 +296,15 @@ impl ConsumerState {
             return;
         }
         let Some(delivery) = self.queue.pop_front() else { return };
-        let Delivery { stream, stream_created, previous_seq: after, unfiltered: whole, messages, receipt } = delivery;
+        let Delivery { stream, stream_created, previous_seq, unfiltered, messages, receipt } = delivery;
         self.current = Some(ActiveBatch {
             receipt,
             dispositions: Vec::with_capacity(messages.len()),
             batch: InboundBatch {
                 stream,
                 stream_created,
-                previous_seq: after,
-                is_unfiltered: whole,
+                previous_seq,
+                is_unfiltered: unfiltered,
                 messages: Arc::new(messages),
             },
             one_by_one: false,
@@ -412,7 +412,7 @@ impl ConsumerState {
                     self.retries.mode = tries;
                 }
                 let made_progress =
-                    applied.dispositions.iter().any(|verdict| !matches!(verdict, Disposition::Waiting(_)));
+                    applied.dispositions.iter().any(|disposition| !matches!(disposition, Disposition::Waiting(_)));
                 let pause = if made_progress { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL };
                 self.retries.not_before = Some(Instant::now() + pause);
                 self.schedule_retry(&applied.waiting);
@@ -456,8 +456,8 @@ impl ConsumerState {
     fn report(&mut self, result: &ApplyResult) {
         let (mut applied, mut duplicates, mut stale) = (0u64, 0u64, 0u64);
         let mut dead: Vec<&DeadLetterCause> = Vec::new();
-        for verdict in &result.dispositions {
-            match verdict {
+        for disposition in &result.dispositions {
+            match disposition {
                 Disposition::Applied | Disposition::Stored => applied += 1,
                 Disposition::Duplicate => duplicates += 1,
                 Disposition::Stale | Disposition::Unchanged => stale += 1,
@@ -515,11 +515,11 @@ impl ConsumerState {
         if self.is_full && !was_full {
             tracing::error!(durable, events, reason, "inbox: too many events are waiting; {BACKPRESSURE_NOTE}");
         }
-        let trouble = if self.is_full { format!("{BACKPRESSURE_NOTE}: {reason}") } else { reason.clone() };
-        let is_flowing = trouble.is_empty() && self.waiting.awaiting_delivery > 0;
+        let problem = if self.is_full { format!("{BACKPRESSURE_NOTE}: {reason}") } else { reason.clone() };
+        let is_flowing = problem.is_empty() && self.waiting.awaiting_delivery > 0;
         let (waiting, to_post) = if is_flowing { (0, *events) } else { (*events, 0) };
         let before = self.args.context.shared_status.update_inbox(durable, |status| {
-            (status.trouble, status.to_post) = (trouble, to_post);
+            (status.trouble, status.to_post) = (problem, to_post);
             std::mem::replace(&mut status.waiting, waiting)
         });
         if before == 0 && waiting > 0 && outage.is_none() {

@@ -91,13 +91,14 @@ impl PermissionErrors {
     /// Resolves when the server denies a subsequent publish to `subject` or denies the reply inbox. Stays pending
     /// otherwise.
     pub(super) fn watch(&self, subject: &str) -> impl Future<Output = PermissionError> + use<> {
-        let (mut heard, answers, subject) = (self.sender.subscribe(), self.inbox_denied.clone(), subject.to_owned());
+        let (mut errors, inbox_denied, subject) =
+            (self.sender.subscribe(), self.inbox_denied.clone(), subject.to_owned());
         async move {
-            if let Some(denied) = answers.get() {
+            if let Some(denied) = inbox_denied.get() {
                 return denied.clone();
             }
             loop {
-                match heard.recv().await {
+                match errors.recv().await {
                     Ok(PermissionError::Publish(other)) if other != subject => {}
                     Ok(denied) => return denied,
                     Err(RecvError::Lagged(_)) => {}
@@ -142,9 +143,9 @@ async fn dial_with_options(
     let connect = |addresses: Vec<ServerAddr>| async move {
         let mut candidate = 0;
         loop {
-            let (sink, heard) = mpsc::unbounded_channel();
-            let (denials, connected) = (PermissionErrors::new(), Arc::new(AtomicBool::new(false)));
-            let options = customize(base_options(nats, name, sink, denials.clone(), connected.clone()));
+            let (sink, errors) = mpsc::unbounded_channel();
+            let (permission_errors, connected) = (PermissionErrors::new(), Arc::new(AtomicBool::new(false)));
+            let options = customize(base_options(nats, name, sink, permission_errors.clone(), connected.clone()));
             let mut copies = Vec::new();
             let options = with_tls(with_auth(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
             let started = Instant::now();
@@ -154,7 +155,7 @@ async fn dial_with_options(
                     connected.store(true, Ordering::SeqCst);
                     return Ok((
                         client,
-                        ClientEvents { receiver: heard, permission_errors: denials, handshake: started.elapsed() },
+                        ClientEvents { receiver: errors, permission_errors, handshake: started.elapsed() },
                     ));
                 }
                 Err(error)

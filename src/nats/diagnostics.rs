@@ -315,10 +315,10 @@ struct TraceCollector<'a> {
 
 impl<'a> TraceCollector<'a> {
     fn new(api: &'a Api) -> Self {
-        let sent_to = BTreeSet::from([String::new()]);
+        let expected_hops = BTreeSet::from([String::new()]);
         Self {
             api,
-            expected_hops: sent_to,
+            expected_hops,
             reported_hops: BTreeSet::new(),
             here: false,
             dropped: false,

@@ -182,11 +182,11 @@ struct SessionSender {
 }
 
 impl PublishSender for SessionSender {
-    fn send(&mut self, over: u64, shipments: Vec<PublishRequest>) {
-        if !shipments.is_empty() {
+    fn send(&mut self, generation: u64, requests: Vec<PublishRequest>) {
+        if !requests.is_empty() {
             // If no session accepts the submission, dropping it reports its requests as not sent.
-            let consignment = Submission { sink: self.sink.clone(), requests: shipments.into_iter() };
-            let _ = self.shared.send(SessionCommand::Publish { generation: over, submission: consignment });
+            let submission = Submission { sink: self.sink.clone(), requests: requests.into_iter() };
+            let _ = self.shared.send(SessionCommand::Publish { generation, submission });
         }
     }
 }

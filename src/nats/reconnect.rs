@@ -69,8 +69,8 @@ pub(super) struct Shutdown {
 
 impl Shutdown {
     pub(super) fn new() -> Self {
-        let now = CancellationToken::new();
-        Self { drain: now.child_token(), abort: now }
+        let abort = CancellationToken::new();
+        Self { drain: abort.child_token(), abort }
     }
 }
 
@@ -129,7 +129,7 @@ async fn connect_and_run(
     };
     match connected {
         Ok((client, events)) => handler.run(client, events).await,
-        Err(DialError { rejected: refused, reason }) => SessionEnd::Failed { rejected: refused, reason },
+        Err(DialError { rejected, reason }) => SessionEnd::Failed { rejected, reason },
     }
 }
 
@@ -154,16 +154,16 @@ impl ReconnectSchedule {
     /// Reports how a session ended and schedules the next attempt.
     fn on_session_end(&mut self, end: SessionEnd, handler: &impl ConnectionHandler) {
         self.attempts = if matches!(end, SessionEnd::Failed { .. }) { self.attempts + 1 } else { 0 };
-        let (refused, reason) = match end {
+        let (rejected, reason) = match end {
             SessionEnd::Stopped | SessionEnd::Reconnect => {
                 (self.rejections, self.next_attempt) = (0, self.last_attempt);
                 return;
             }
             SessionEnd::Lost { reason } => (false, reason),
-            SessionEnd::Failed { rejected: refused, reason } => (refused, reason),
+            SessionEnd::Failed { rejected, reason } => (rejected, reason),
         };
         handler.report_down(reason);
-        self.rejections = if refused { self.rejections.saturating_add(1) } else { 0 };
+        self.rejections = if rejected { self.rejections.saturating_add(1) } else { 0 };
         self.next_attempt = self.last_attempt + retry_delay(self.rejections).max(limits::probe_interval(self.attempts));
     }
 

@@ -198,36 +198,41 @@ pub(super) fn stream_server_version<'a>(config: &'a StreamConfig, server: &'a st
 }
 
 /// Evaluates a `STREAM.INFO` response.
-pub(super) fn evaluate(info: &StreamInfo, settings: &PublishSettings, server: &ServerInfo, made: bool) -> StreamView {
+pub(super) fn evaluate(
+    info: &StreamInfo,
+    settings: &PublishSettings,
+    server: &ServerInfo,
+    just_created: bool,
+) -> StreamView {
     let config = &info.config;
     let StreamState { messages, bytes, last_seq, .. } = info.state;
     let version = stream_server_version(config, &server.version);
-    let atomic = config.allow_atomic && supports_atomic_batches(version);
+    let atomic_batches = config.allow_atomic && supports_atomic_batches(version);
     let size_limits = [config.max_msg_size, config.max_bytes].into_iter().filter_map(|size| usize::try_from(size).ok());
-    let max_message = size_limits.filter(|size| *size > 0).fold(server.max_payload, usize::min);
-    let topology = StreamCapabilities {
+    let max_message_bytes = size_limits.filter(|size| *size > 0).fold(server.max_payload, usize::min);
+    let capabilities = StreamCapabilities {
         stream: config.name.as_str().into(),
         created: info.created.clone(),
         last_seq,
-        atomic_batches: atomic,
-        max_batch: if atomic { limits::ATOMIC_BATCH } else { 1 },
-        max_message_bytes: max_message,
+        atomic_batches,
+        max_batch: if atomic_batches { limits::ATOMIC_BATCH } else { 1 },
+        max_message_bytes,
         duplicate_window: duration_from_nanos(config.duplicate_window),
         server_version: version.to_owned(),
         replicas: config.num_replicas,
     };
     // A newly created stream is still electing its leader.
     let mut findings: Vec<StreamFinding> =
-        missing_leader_finding(&info.cluster).filter(|_| !made).into_iter().collect();
+        missing_leader_finding(&info.cluster).filter(|_| !just_created).into_iter().collect();
     add_fatal_findings(config, settings, &mut findings);
     add_warnings(config, settings, version, &mut findings);
     StreamView {
         findings,
         full: full_reason(info).or_else(|| no_interest_reason(info)),
         size: StreamSize { messages, bytes, max_msgs: config.max_msgs, max_bytes: config.max_bytes },
-        domain: (!made).then(|| info.domain.clone()),
-        capabilities: topology,
-        newly_created: made,
+        domain: (!just_created).then(|| info.domain.clone()),
+        capabilities,
+        newly_created: just_created,
     }
 }
 

@@ -77,15 +77,8 @@ impl Actor for RelaySupervisor {
     async fn pre_start(&self, myself: ActorRef<RelayMsg>, args: RelayArgs) -> ActorResult<SupervisorState> {
         args.context.shared_status.update(|status| status.relay_role = RelayRole::Starting);
         myself.cast(RelayMsg::Input(LeaderInput::Tick))?;
-        let owner = LeaderElection::new(args.partitioning, args.settings.clone(), args.paused);
-        Ok(SupervisorState {
-            args,
-            myself,
-            election: owner,
-            lock: None,
-            publishers: Vec::new(),
-            last_ack: Arc::default(),
-        })
+        let election = LeaderElection::new(args.partitioning, args.settings.clone(), args.paused);
+        Ok(SupervisorState { args, myself, election, lock: None, publishers: Vec::new(), last_ack: Arc::default() })
     }
 
     async fn handle(&self, _: ActorRef<RelayMsg>, message: RelayMsg, state: &mut SupervisorState) -> ActorResult {

@@ -176,7 +176,7 @@ fn default_of_each_key_can_be_written_in_a_file() {
 #[test]
 fn defaults_convert_to_runtime_types() {
     let config = Config::default();
-    let rules = config.relay.retry_rules();
+    let rules = config.relay.retry_policy();
     assert_eq!(rules.backoff.max_delay(1), Duration::from_millis(200));
     assert_eq!(rules.backoff.max_delay(99), Duration::from_secs(60));
     assert!(config.relay.template().covered_by(&config.stream.subjects, ""));

@@ -107,7 +107,7 @@ fn each_inbox_table_is_validated_separately() {
     let inboxes: Vec<_> =
         loaded.config.inboxes().map(|i| (i.durable.as_str(), i.stream.as_str(), i.batch, i.handler.len())).collect();
     assert_eq!(inboxes, [("a", "EVENTS", 7, 1), ("b", "OTHER", 256, 1)]);
-    let rules = loaded.config.inbox_rules("plant");
+    let rules = loaded.config.inbox_settings("plant");
     assert_eq!(rules.iter().map(|r| r.durable.as_str()).collect::<Vec<_>>(), ["a", "b"]);
 
     // Each problem is reported once, at its own table.

@@ -84,15 +84,15 @@ pub struct TestDatabase {
 
 impl TestDatabase {
     pub fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("hub.db");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("hub.db");
         maintenance::init(&path, "hub", false).unwrap();
         let conn = Connection::open(&path).unwrap();
         conn.execute_batch(
             "CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT, aggregate_id TEXT, version INTEGER)",
         )
         .unwrap();
-        Self { dir: folder, path }
+        Self { dir, path }
     }
 
     pub fn conn(&self) -> Connection {
@@ -178,7 +178,7 @@ impl Hub {
                 metrics: metrics.clone(),
             },
             source: wrap(source.clone()),
-            inbox: Arc::new(Inbox::new(config.inbox.rules("hub"))),
+            inbox: Arc::new(Inbox::new(config.inbox.settings("hub"))),
             is_leader: watch::channel(true).1,
         };
         let (consumer, consumer_task) = Actor::spawn(None, Consumer, args).await.unwrap();
@@ -228,9 +228,9 @@ impl TestStream {
 
     /// Starts a server with additional configuration.
     pub async fn start_with(extra: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let server = NatsServer::start_with(folder.path(), extra).unwrap();
-        let feed = Self { server, dir: folder };
+        let dir = tempfile::tempdir().unwrap();
+        let server = NatsServer::start_with(dir.path(), extra).unwrap();
+        let feed = Self { server, dir };
         feed.create_stream().await;
         feed
     }

@@ -64,10 +64,10 @@ pub(crate) struct TestBroker {
 impl TestBroker {
     pub(crate) fn start(settings: PublishSettings) -> Self {
         let broker = JetStream::start(settings, Arc::new(SystemClock)).expect("a thread");
-        let (sink, reports) = mpsc::unbounded_channel();
-        let outlet = broker.sender(Arc::new(move |reports| drop(sink.send(reports))));
+        let (sink, completions) = mpsc::unbounded_channel();
+        let sender = broker.sender(Arc::new(move |completions| drop(sink.send(completions))));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        Self { broker, sender: outlet, completions: reports, results: BTreeMap::new(), runtime }
+        Self { broker, sender, completions, results: BTreeMap::new(), runtime }
     }
 
     /// Starts a broker and waits until it can publish.
@@ -121,8 +121,8 @@ impl TestBroker {
         self.submit_batch(ticket, vec![message]);
     }
 
-    pub(crate) fn submit_batch(&mut self, ticket: u64, messages: Vec<Message>) {
-        self.submit_all(vec![PublishRequest { request_id: ticket, messages: messages.into() }]);
+    pub(crate) fn submit_batch(&mut self, request_id: u64, messages: Vec<Message>) {
+        self.submit_all(vec![PublishRequest { request_id, messages: messages.into() }]);
     }
 
     pub(crate) fn submit_all(&mut self, requests: Vec<PublishRequest>) {
@@ -255,12 +255,12 @@ pub(crate) fn message(aggregate: &str, id: &str, payload: &str) -> Message {
     Message { head, event: payload.clone(), payload }
 }
 
-pub(crate) fn lookup_request(message: &Message, floor: u64) -> LookupRequest {
+pub(crate) fn lookup_request(message: &Message, lower_bound: u64) -> LookupRequest {
     LookupRequest {
         subjects: vec![message.head.subject().to_owned()],
         msg_id: message.head.msg_id().to_owned(),
         payload: message.event.clone(),
-        lower_bound: floor,
+        lower_bound,
         stream_created: String::new(),
     }
 }

@@ -295,8 +295,8 @@ pub fn gaps(conn: &Connection) -> Result<Vec<CaptureGap>> {
         }
         let planned = split_rejection(drift.plan(conn))?;
         let fixable = planned.is_ok();
-        let what = planned.map_or_else(|reason| reason, |(_, plan)| drift.describe(&plan).unwrap_or_default());
-        holes.push(CaptureGap { table: drift.name, description: what, overtaken: is_complete, fixable });
+        let description = planned.map_or_else(|reason| reason, |(_, plan)| drift.describe(&plan).unwrap_or_default());
+        holes.push(CaptureGap { table: drift.name, description, overtaken: is_complete, fixable });
     }
     Ok(holes)
 }

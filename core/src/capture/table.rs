@@ -32,7 +32,7 @@ pub(super) fn trigger_plan(conn: &Connection, table: &str, spec: &CaptureSpec) -
     resolve(conn, table, spec).map(|(_, plan)| plan)
 }
 
-/// Like [`shape`], and also returns the record with the key that was chosen.
+/// Like [`analyze_columns`], and also returns the record with the key that was chosen.
 pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<(CaptureSpec, TriggerPlan)> {
     let kind = kind(conn, table)?;
     let table = kind.name.as_str();

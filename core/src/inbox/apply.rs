@@ -55,17 +55,17 @@ impl std::fmt::Debug for Inbox {
 impl Inbox {
     /// Creates an inbox with the configured handlers. SQL handlers must have been validated with
     /// [`crate::inbox::sql::check`].
-    pub fn new(rules: InboxSettings) -> Self {
-        Self::with_handlers(rules, &Handlers::new())
+    pub fn new(settings: InboxSettings) -> Self {
+        Self::with_handlers(settings, &Handlers::new())
     }
 
     /// Creates an inbox with additional handlers. If two patterns are equal, the configured handler wins.
-    pub fn with_handlers(rules: InboxSettings, custom: &Handlers) -> Self {
+    pub fn with_handlers(settings: InboxSettings, custom: &Handlers) -> Self {
         let configured =
-            rules.handlers.iter().map(|(pattern, action)| (pattern.as_str(), handlers::for_action(action)));
+            settings.handlers.iter().map(|(pattern, action)| (pattern.as_str(), handlers::for_action(action)));
         let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
         let routes = HandlerRoutes::new(patterns);
-        Self { settings: rules, routes, handlers, quota: DeadLetterQuota::default(), emptied: OnceLock::new() }
+        Self { settings, routes, handlers, quota: DeadLetterQuota::default(), emptied: OnceLock::new() }
     }
 
     /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
@@ -118,12 +118,12 @@ pub struct Inboxes(Vec<Arc<Inbox>>);
 impl Inboxes {
     /// Creates the inboxes from their settings, in configuration order, and adds the `custom` handlers to each. The
     /// database determines which inbox has unprefixed dedupe keys.
-    pub fn new(conn: &Connection, rules: Vec<InboxSettings>, custom: &Handlers) -> Result<Self> {
-        let unprefixed = position::unprefixed_inbox(conn, &rules)?;
-        let inbox = |(index, rules)| {
-            Arc::new(Inbox::with_handlers(InboxSettings { is_first: unprefixed == Some(index), ..rules }, custom))
+    pub fn new(conn: &Connection, settings: Vec<InboxSettings>, custom: &Handlers) -> Result<Self> {
+        let unprefixed = position::unprefixed_inbox(conn, &settings)?;
+        let inbox = |(index, settings)| {
+            Arc::new(Inbox::with_handlers(InboxSettings { is_first: unprefixed == Some(index), ..settings }, custom))
         };
-        Ok(Self(rules.into_iter().enumerate().map(inbox).collect()))
+        Ok(Self(settings.into_iter().enumerate().map(inbox).collect()))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -193,30 +193,30 @@ pub fn apply(
     forced_failure: Option<&str>,
     now: Millis,
 ) -> Result<ApplyResult> {
-    let rules = &inbox.settings;
-    let mut acked = position::acked_seq(tx, &rules.durable, &batch.stream_created)?;
+    let settings = &inbox.settings;
+    let mut acked = position::acked_seq(tx, &settings.durable, &batch.stream_created)?;
     let previous =
         batch.messages[..range.start].iter().map(|message| message.stream_seq).fold(batch.previous_seq, u64::max);
     if previous > acked {
-        let durable = &rules.durable;
+        let durable = &settings.durable;
         let message = format!("durable {durable} is at sequence {acked}, but this batch continues from {previous}");
         return Err(StoreError::Conflict(message));
     }
-    let expired = position::expired_range(tx, rules, &batch.stream_created, now)?;
-    let dead = position::DeadBeforeUpgrade::read(tx, &rules.durable)?;
+    let expired = position::expired_range(tx, settings, &batch.stream_created, now)?;
+    let dead = position::DeadBeforeUpgrade::read(tx, &settings.durable)?;
     let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
-    let (mut verdicts, mut seen) = (Vec::with_capacity(range.len()), MessageMarker::default());
+    let (mut dispositions, mut seen) = (Vec::with_capacity(range.len()), MessageMarker::default());
     for message in &batch.messages[range] {
         let seq = message.stream_seq;
         if seq <= acked {
-            verdicts.push(Disposition::Duplicate);
+            dispositions.push(Disposition::Duplicate);
             continue;
         }
         job.result.missed += if batch.is_unfiltered { seq - acked - 1 } else { 0 };
         let is_expired =
             seq <= expired.stream_seq && message.stored_at < expired.stored_at && !inbox.was_emptied(tx, seq)?;
         let is_repeat = is_expired || dead.contains(message);
-        verdicts.push(if is_repeat {
+        dispositions.push(if is_repeat {
             Disposition::Duplicate
         } else {
             job.process(message, None, forced_failure.map(Err))?
@@ -227,8 +227,8 @@ pub fn apply(
             break;
         }
     }
-    position::advance(tx, rules, &batch.stream_created, acked, seen)?;
-    job.finish(verdicts)
+    position::advance(tx, settings, &batch.stream_created, acked, seen)?;
+    job.finish(dispositions)
 }
 
 /// The result of a waiting event's HTTP delivery.
@@ -264,7 +264,7 @@ pub fn retry_waiting(
     now: Millis,
 ) -> Result<ApplyResult> {
     let mut job = ApplyJob::new(tx, inbox, "".into(), now)?;
-    let mut verdicts = Vec::new();
+    let mut dispositions = Vec::new();
     waiting::clamp_retry_times(tx, inbox.name(), now)?;
     let hold = inbox.settings.block_on_dead;
     // With `block_on_dead` this scans all dead letters, so it only runs when there is no other work.
@@ -276,16 +276,20 @@ pub fn retry_waiting(
         let Some(row) = waiting::get(tx, *id)? else { continue };
         job.stream = row.stream.into();
         let outcome = outcome.as_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str));
-        verdicts.push(job.process(&row.message, Some((row.id, row.failures)), forced_failure.map(Err).or(outcome))?);
+        dispositions.push(job.process(
+            &row.message,
+            Some((row.id, row.failures)),
+            forced_failure.map(Err).or(outcome),
+        )?);
     }
-    while verdicts.len() < limit
+    while dispositions.len() < limit
         && !job.is_over_budget()
         && let Some(due) = waiting::next_due(tx, inbox.name(), now)?
     {
         job.stream = due.stream.into();
-        verdicts.push(job.process(&due.message, Some((due.id, due.failures)), forced_failure.map(Err))?);
+        dispositions.push(job.process(&due.message, Some((due.id, due.failures)), forced_failure.map(Err))?);
     }
-    job.finish(verdicts)
+    job.finish(dispositions)
 }
 
 /// Whether this is the empty message that a stream with `subject_delete_marker_ttl` stores when it removes the last message
@@ -328,7 +332,7 @@ impl<'a> ApplyJob<'a> {
     pub(crate) fn new(tx: &'a Transaction<'a>, inbox: &'a Inbox, stream: Arc<str>, now: Millis) -> Result<Self> {
         const TRIGGERS: &str = "SELECT EXISTS (SELECT 1 FROM sqlite_master WHERE type = 'trigger'
             AND lower(tbl_name) IN ('processed_events', 'inbox_events', 'assets'))";
-        let waits = waiting::exists(tx, inbox.name(), None)?;
+        let has_waiting = waiting::exists(tx, inbox.name(), None)?;
         let has_triggers = tx.fetch_one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
         Ok(Self {
             tx,
@@ -337,7 +341,7 @@ impl<'a> ApplyJob<'a> {
             now,
             timestamp: time::format_stored(now),
             started: Instant::now(),
-            has_waiting: waits,
+            has_waiting,
             has_triggers,
             result: ApplyResult::default(),
         })
@@ -347,10 +351,10 @@ impl<'a> ApplyJob<'a> {
         self.started.elapsed() > limits::INBOX_TRANSACTION_TIME
     }
 
-    fn finish(self, verdicts: Vec<Disposition>) -> Result<ApplyResult> {
-        position::update_counters(self.tx, &self.inbox.settings.durable, &verdicts, self.result.missed)?;
+    fn finish(self, dispositions: Vec<Disposition>) -> Result<ApplyResult> {
+        position::update_counters(self.tx, &self.inbox.settings.durable, &dispositions, self.result.missed)?;
         let waiting = waiting::summary(self.tx, self.inbox.name())?;
-        Ok(ApplyResult { dispositions: verdicts, waiting, ..self.result })
+        Ok(ApplyResult { dispositions, waiting, ..self.result })
     }
 
     /// Processes one message.
@@ -410,9 +414,10 @@ impl<'a> ApplyJob<'a> {
         };
         if let Disposition::Dead(cause) = &disposition {
             let blocks_aggregate = self.inbox.settings.block_on_dead && aggregate.is_some();
-            let letter = self.store_dead_letter(message, event.as_ref().ok(), cause, blocks_aggregate)?;
+            let dead_letter_id = self.store_dead_letter(message, event.as_ref().ok(), cause, blocks_aggregate)?;
             if blocks_aggregate {
-                let wait = WaitState { retry_at: None, failures, reason: cause.to_string(), dead_letter: letter };
+                let wait =
+                    WaitState { retry_at: None, failures, reason: cause.to_string(), dead_letter: dead_letter_id };
                 self.defer(message, id, aggregate.as_deref(), wait)?;
                 return Ok(disposition);
             }
@@ -433,8 +438,10 @@ impl<'a> ApplyJob<'a> {
 
     /// Returns the handler for an event, or its disposition if no handler should run.
     fn route(&mut self, event: &InboundEvent<'_>) -> std::result::Result<Arc<dyn Handler>, Disposition> {
-        let rules = &self.inbox.settings;
-        if rules.own_events == OwnEventsPolicy::Skip && !rules.own_source.is_empty() && event.source == rules.own_source
+        let settings = &self.inbox.settings;
+        if settings.own_events == OwnEventsPolicy::Skip
+            && !settings.own_source.is_empty()
+            && event.source == settings.own_source
         {
             return Err(Disposition::Skipped);
         }
@@ -442,7 +449,7 @@ impl<'a> ApplyJob<'a> {
             return Ok(Arc::clone(handler));
         }
         self.result.unmatched += 1;
-        match rules.unmatched {
+        match settings.unmatched {
             UnmatchedPolicy::Skip => Err(Disposition::Skipped),
             UnmatchedPolicy::Store => Ok(handlers::for_action(&HandlerAction::Store)),
             UnmatchedPolicy::Dead => Err(Disposition::Dead(DeadLetterCause::Unmatched(event.event_type.to_string()))),

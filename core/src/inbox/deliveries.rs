@@ -22,9 +22,9 @@ pub fn parse(reply: &str) -> Option<DeliveryMetadata> {
     };
     let mut numbers = rest.split('.').skip(skip + 1);
     let stream_seq = numbers.next()?.parse().ok()?;
-    let delivery = numbers.next()?.parse().ok()?;
+    let consumer_seq = numbers.next()?.parse().ok()?;
     let stored_at = numbers.next()?.parse().ok()?;
-    Some(DeliveryMetadata { stream_seq, consumer_seq: delivery, stored_at })
+    Some(DeliveryMetadata { stream_seq, consumer_seq, stored_at })
 }
 
 /// Detects gaps in the deliveries of one session.
@@ -62,9 +62,8 @@ mod tests {
     #[test]
     fn gap_in_consumer_sequence_is_detected() {
         let mut deliveries = DeliveryTracker { next: 7, newest: 10, skipped: false };
-        let mut follows = |delivery, stream_seq| {
-            deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq: delivery, stored_at: 0 })
-        };
+        let mut follows =
+            |consumer_seq, stream_seq| deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq, stored_at: 0 });
         assert!(follows(7, 11) && follows(8, 14), "12 and 13 do not match the filter");
         assert!(follows(9, 11), "a redelivery is not a gap");
         assert!(!follows(12, 20), "deliveries 10 and 11 went to another client");
@@ -74,8 +73,8 @@ mod tests {
     #[test]
     fn recreated_consumer_is_detected_by_skipped_stream_sequences() {
         let mut deliveries = DeliveryTracker { next: 1, newest: 10, skipped: false };
-        let mut skips = |delivery, stream_seq| {
-            assert!(deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq: delivery, stored_at: 0 }));
+        let mut skips = |consumer_seq, stream_seq| {
+            assert!(deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq, stored_at: 0 }));
             std::mem::take(&mut deliveries.skipped)
         };
         assert!(!skips(1, 11) && !skips(2, 12));

@@ -132,7 +132,7 @@ impl EndpointState {
                     self.suspects.clear();
                 }
                 let last = self.suspects.insert(event, self.responses);
-                if last.is_some_and(|answers| answers < self.responses) {
+                if last.is_some_and(|responses| responses < self.responses) {
                     return Some(Err(reason));
                 }
                 self.back_off(reason, None, now);
@@ -147,13 +147,13 @@ impl EndpointState {
 
     /// Starts or extends an outage. Each failed probe doubles the delay, but concurrent failures count as one.
     fn back_off(&mut self, reason: String, retry_after: Option<Duration>, now: Instant) {
-        let pause = match &self.outage {
+        let delay = match &self.outage {
             Some(away) if now < away.until => away.delay,
             Some(away) => (away.delay * 2).min(MAX_PROBE_DELAY),
             None => limits::PROBE_INTERVAL,
         };
-        let until = now + pause.max(retry_after.unwrap_or_default().min(MAX_RETRY_AFTER));
-        self.outage = Some(EndpointOutage { reason, delay: pause, until });
+        let until = now + delay.max(retry_after.unwrap_or_default().min(MAX_RETRY_AFTER));
+        self.outage = Some(EndpointOutage { reason, delay, until });
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) fn insert(
     const SQL: &str = "INSERT INTO inbox_events (source, event_id, event_type, aggregate_type, aggregate_id,
             aggregate_version, subject, headers_json, payload, stream, stream_seq, state, reason, received_at, durable)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
-    let HandlerContext { settings: rules, stream, message, timestamp: stamp } = context;
+    let HandlerContext { settings, stream, message, timestamp } = context;
     let (event, headers, payload) = if is_emptied {
         (None, Some(EMPTIED.to_owned()), &b""[..])
     } else {
@@ -74,8 +74,8 @@ pub(crate) fn insert(
         sql_seq(message.stream_seq),
         if reason.is_some() { "dead" } else { "stored" },
         reason,
-        stamp,
-        rules.durable,
+        timestamp,
+        settings.durable,
     ];
     tx.execute_cached(SQL, row).step("store an inbound message")?;
     Ok(tx.last_insert_rowid())
@@ -379,17 +379,17 @@ fn reapply(
 fn requeue_for_delivery(
     tx: &Transaction<'_>,
     inbox: &Inbox,
-    letter: i64,
+    dead_letter_id: i64,
     message: (&str, &InboundMessage),
     event: &InboundEvent<'_>,
 ) -> Result<()> {
-    let (row, aggregate) = (waiting::find_by_dead_letter(tx, letter)?, waiting::aggregate_key(event));
+    let (row, aggregate) = (waiting::find_by_dead_letter(tx, dead_letter_id)?, waiting::aggregate_key(event));
     let is_behind = match row {
         Some(row) => waiting::has_predecessor(tx, row)?,
         None => aggregate.is_some() && waiting::exists(tx, inbox.name(), aggregate.as_deref())?,
     };
-    let until = (!is_behind).then_some(waiting::AWAITING_DELIVERY);
-    let wait = WaitState { retry_at: until, failures: 0, reason: String::new(), dead_letter: None };
+    let retry_at = (!is_behind).then_some(waiting::AWAITING_DELIVERY);
+    let wait = WaitState { retry_at, failures: 0, reason: String::new(), dead_letter: None };
     waiting::upsert(tx, inbox.name(), row, aggregate.as_deref(), message, &wait)
 }
 

@@ -19,9 +19,9 @@ pub fn read(conn: &Connection, durable: &str) -> Result<Option<InboxPosition>> {
         FROM outboxd_inbox_position WHERE durable = ?1";
     let read = |row: &rusqlite::Row<'_>| {
         let (settled, seen_seq): (i64, i64) = (row.get(2)?, row.get(3)?);
-        let seen = MessageMarker { stream_seq: seen_seq.unsigned_abs(), stored_at: row.get(4)? };
-        let settled_seq = settled.unsigned_abs();
-        Ok(InboxPosition { stream: row.get(0)?, stream_created: row.get(1)?, acked_seq: settled_seq, last_seen: seen })
+        let last_seen = MessageMarker { stream_seq: seen_seq.unsigned_abs(), stored_at: row.get(4)? };
+        let acked_seq = settled.unsigned_abs();
+        Ok(InboxPosition { stream: row.get(0)?, stream_created: row.get(1)?, acked_seq, last_seen })
     };
     conn.fetch_optional(SQL, [durable], read).step("read the position of the inbox")
 }
@@ -33,8 +33,8 @@ pub fn read(conn: &Connection, durable: &str) -> Result<Option<InboxPosition>> {
 pub fn unprefixed_inbox(conn: &Connection, inboxes: &[InboxSettings]) -> Result<Option<usize>> {
     const SQL: &str = "SELECT own_ids FROM outboxd_inbox_position WHERE durable IN (?1, ?2)
         ORDER BY durable = ?1 DESC LIMIT 1";
-    let is_prefixed = |rules: &InboxSettings| {
-        let names = [rules.durable.as_str(), rules.name.as_str()];
+    let is_prefixed = |settings: &InboxSettings| {
+        let names = [settings.durable.as_str(), settings.name.as_str()];
         conn.fetch_optional(SQL, names, |row| row.get::<_, bool>(0)).step("read the dedupe key format of an inbox")
     };
     Ok(unprefixed_index(&inboxes.iter().map(is_prefixed).collect::<Result<Vec<_>>>()?))
@@ -42,16 +42,16 @@ pub fn unprefixed_inbox(conn: &Connection, inboxes: &[InboxSettings]) -> Result<
 
 /// Overwrites the recorded position. Used for a new durable consumer, and when the stream was recreated or lost
 /// messages.
-pub fn reset(tx: &Transaction<'_>, rules: &InboxSettings, position: &InboxPosition) -> Result<()> {
+pub fn reset(tx: &Transaction<'_>, settings: &InboxSettings, position: &InboxPosition) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_inbox_position
         (durable, stream, stream_created, settled_seq, seen_seq, seen_at, own_ids)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (durable) DO UPDATE
         SET stream = excluded.stream, stream_created = excluded.stream_created, settled_seq = excluded.settled_seq,
             seen_seq = excluded.seen_seq, seen_at = excluded.seen_at, own_ids = excluded.own_ids";
-    let durable = &rules.durable;
-    let InboxPosition { stream, stream_created, acked_seq: settled_seq, last_seen: seen } = position;
-    let (settled, seen_seq) = (sql_seq(*settled_seq), sql_seq(seen.stream_seq));
-    let row = (durable, stream, stream_created, settled, seen_seq, seen.stored_at, !rules.is_first);
+    let durable = &settings.durable;
+    let InboxPosition { stream, stream_created, acked_seq, last_seen } = position;
+    let (settled, seen_seq) = (sql_seq(*acked_seq), sql_seq(last_seen.stream_seq));
+    let row = (durable, stream, stream_created, settled, seen_seq, last_seen.stored_at, !settings.is_first);
     tx.execute(SQL, row).step("record the position of the inbox").map(drop)
 }
 
@@ -71,16 +71,16 @@ pub(crate) fn acked_seq(tx: &Transaction<'_>, durable: &str, stream_created: &st
 /// expired: those up to the returned sequence that were stored before the returned time.
 pub(crate) fn expired_range(
     tx: &Transaction<'_>,
-    rules: &InboxSettings,
+    settings: &InboxSettings,
     stream_created: &str,
     now: Millis,
 ) -> Result<MessageMarker> {
-    if rules.name == rules.durable || rules.dedupe_retention.is_zero() {
+    if settings.name == settings.durable || settings.dedupe_retention.is_zero() {
         return Ok(MessageMarker::default());
     }
-    let retention = Millis::try_from(rules.dedupe_retention.as_millis()).unwrap_or(Millis::MAX);
+    let retention = Millis::try_from(settings.dedupe_retention.as_millis()).unwrap_or(Millis::MAX);
     let stored_at = now.saturating_sub(retention).saturating_mul(1_000_000);
-    let previous = read(tx, &rules.name)?.filter(|position| position.stream_created == stream_created);
+    let previous = read(tx, &settings.name)?.filter(|position| position.stream_created == stream_created);
     Ok(previous
         .map_or_else(MessageMarker::default, |position| MessageMarker { stream_seq: position.acked_seq, stored_at }))
 }
@@ -88,7 +88,7 @@ pub(crate) fn expired_range(
 /// Advances the acknowledged sequence and the last seen message.
 pub(crate) fn advance(
     tx: &Transaction<'_>,
-    rules: &InboxSettings,
+    settings: &InboxSettings,
     stream_created: &str,
     settled: u64,
     seen: MessageMarker,
@@ -97,7 +97,7 @@ pub(crate) fn advance(
         seen_at = iif(?5 > seen_seq, ?6, seen_at), seen_seq = max(seen_seq, ?5)
         WHERE durable = ?1 AND stream_created = ?2";
     let (settled, seen_seq) = (sql_seq(settled), sql_seq(seen.stream_seq));
-    let row = (&rules.durable, stream_created, settled, !rules.is_first, seen_seq, seen.stored_at);
+    let row = (&settings.durable, stream_created, settled, !settings.is_first, seen_seq, seen.stored_at);
     tx.execute_cached(SQL, row).map(drop).step("advance the position of the inbox")
 }
 
@@ -139,12 +139,13 @@ impl DeadBeforeUpgrade {
         const SQL: &str =
             "SELECT stream_seq FROM outboxd_inbox_failures WHERE durable = ?1 AND failures < 0 ORDER BY 1";
         match read(conn, durable)? {
-            Some(InboxPosition { acked_seq: settled_seq, last_seen: seen, .. })
-                if seen.stream_seq > settled_seq && schema::stored_sql(conn, "outboxd_inbox_failures")?.is_some() =>
+            Some(InboxPosition { acked_seq, last_seen, .. })
+                if last_seen.stream_seq > acked_seq
+                    && schema::stored_sql(conn, "outboxd_inbox_failures")?.is_some() =>
             {
                 let seqs =
                     conn.fetch_all(SQL, [durable], |row| row.get(0)).step("read the dead letters of schema 5")?;
-                Ok(Self { seqs, stored_until: seen.stored_at })
+                Ok(Self { seqs, stored_until: last_seen.stored_at })
             }
             _ => Ok(Self::default()),
         }

@@ -187,12 +187,12 @@ mod tests {
 
     #[test]
     fn failures_back_off_and_end_in_a_dead_letter() {
-        let rules = HandlerRetryPolicy::new(4);
+        let policy = HandlerRetryPolicy::new(4);
         let delays: Vec<u128> = (0..3)
-            .map(|previous_failures| rules.after_failure(previous_failures, "no such column").unwrap().as_millis())
+            .map(|previous_failures| policy.after_failure(previous_failures, "no such column").unwrap().as_millis())
             .collect();
         assert_eq!(delays, [500, 1_000, 2_000]);
-        let last = rules.after_failure(3, "no such column").unwrap_err();
+        let last = policy.after_failure(3, "no such column").unwrap_err();
         assert_eq!(last, DeadLetterCause::Failed { failures: 4, last: "no such column".into() });
         assert!(
             matches!(Disposition::Dead(last).ack_action(), AckAction::Terminate { reason } if reason.contains("no such column"))

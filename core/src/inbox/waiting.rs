@@ -5,7 +5,7 @@
 //! consumer's window. [`WaitingSummary::is_full`] keeps the table from filling the disk.
 //!
 //! Only the oldest row of an aggregate has a `retry_at`, and not even that one if it represents a dead letter that
-//! blocks the aggregate (`letter`). Removing the oldest row makes the next one due.
+//! blocks the aggregate (`dead_letter_id`). Removing the oldest row makes the next one due.
 
 use rusqlite::{Connection, Transaction, params};
 
@@ -88,14 +88,8 @@ pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<WaitingSummar
         FROM outboxd_inbox_waiting WHERE inbox = ?1";
     let read = |row: &rusqlite::Row<'_>| {
         let (events, bytes) = (row.get::<_, i64>(0)?.unsigned_abs(), row.get::<_, f64>(1)? as u64);
-        let to_post = row.get::<_, i64>(4)?.unsigned_abs();
-        Ok(WaitingSummary {
-            events,
-            bytes,
-            awaiting_delivery: to_post,
-            next_retry_at: row.get(2)?,
-            reason: row.get(3)?,
-        })
+        let awaiting_delivery = row.get::<_, i64>(4)?.unsigned_abs();
+        Ok(WaitingSummary { events, bytes, awaiting_delivery, next_retry_at: row.get(2)?, reason: row.get(3)? })
     };
     tx.fetch_one(SQL, [inbox], read).step("count the waiting inbound events")
 }
@@ -128,10 +122,22 @@ pub(crate) fn upsert(
             letter = excluded.letter, payload = excluded.payload, bytes = excluded.bytes";
     // A dead letter already stores the payload.
     let payload: &[u8] = if wait.dead_letter.is_some() { &[] } else { &message.payload };
-    let WaitState { retry_at: until, failures, reason, dead_letter: letter } = wait;
+    let WaitState { retry_at, failures, reason, dead_letter: dead_letter_id } = wait;
     let (seq, headers) = (sql_seq(message.stream_seq), headers_json(&message.headers));
-    let row =
-        params![id, inbox, aggregate, until, failures, reason, letter, stream, seq, message.subject, headers, payload];
+    let row = params![
+        id,
+        inbox,
+        aggregate,
+        retry_at,
+        failures,
+        reason,
+        dead_letter_id,
+        stream,
+        seq,
+        message.subject,
+        headers,
+        payload
+    ];
     tx.execute_cached(SQL, row).map(drop).step(STEP)
 }
 
@@ -180,21 +186,21 @@ pub(crate) fn has_predecessor(tx: &Transaction<'_>, id: i64) -> Result<bool> {
 }
 
 /// Returns the row through which a dead letter blocks its aggregate.
-pub(crate) fn find_by_dead_letter(tx: &Transaction<'_>, letter: i64) -> Result<Option<i64>> {
+pub(crate) fn find_by_dead_letter(tx: &Transaction<'_>, dead_letter_id: i64) -> Result<Option<i64>> {
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE letter = ?1";
-    tx.fetch_optional(SQL, [letter], |row| row.get(0)).step("find the events blocked by a dead letter")
+    tx.fetch_optional(SQL, [dead_letter_id], |row| row.get(0)).step("find the events blocked by a dead letter")
 }
 
 /// Moves a dead letter's row and the events that it blocks to the `inbox` that retries it. Its original inbox may no
 /// longer be configured.
-pub(crate) fn move_to_inbox(tx: &Transaction<'_>, letter: i64, inbox: &str) -> Result<()> {
+pub(crate) fn move_to_inbox(tx: &Transaction<'_>, dead_letter_id: i64, inbox: &str) -> Result<()> {
     const MOVE: &str = "UPDATE outboxd_inbox_waiting SET inbox = ?2 WHERE inbox <> ?2
         AND (inbox, lane) = (SELECT inbox, lane FROM outboxd_inbox_waiting WHERE letter = ?1) RETURNING lane";
     // The target inbox may have events of the same aggregate, and only the oldest row may have a retry time.
     const LATER: &str = "UPDATE outboxd_inbox_waiting SET retry_at = NULL WHERE inbox = ?1 AND lane = ?2
         AND id > (SELECT min(id) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)";
     const STEP: &str = "move the events blocked by a dead letter";
-    let aggregate: Option<String> = tx.fetch_optional(MOVE, (letter, inbox), |row| row.get(0)).step(STEP)?;
+    let aggregate: Option<String> = tx.fetch_optional(MOVE, (dead_letter_id, inbox), |row| row.get(0)).step(STEP)?;
     if let Some(aggregate) = aggregate {
         tx.execute_cached(LATER, [inbox, &aggregate]).step(STEP)?;
     }
@@ -222,17 +228,17 @@ pub(crate) fn remove(tx: &Transaction<'_>, id: i64) -> Result<()> {
 }
 
 /// Unblocks the aggregate of a dead letter that an operator has retried or discarded.
-pub(crate) fn unblock(tx: &Transaction<'_>, letter: i64) -> Result<()> {
-    find_by_dead_letter(tx, letter)?.map_or(Ok(()), |id| remove(tx, id))
+pub(crate) fn unblock(tx: &Transaction<'_>, dead_letter_id: i64) -> Result<()> {
+    find_by_dead_letter(tx, dead_letter_id)?.map_or(Ok(()), |id| remove(tx, id))
 }
 
 /// Unblocks the aggregates whose dead letter no longer exists, for example because it was deleted with SQL. If
 /// `block_on_dead` is false, unblocks all of them.
 pub(crate) fn unblock_resolved(tx: &Transaction<'_>, inbox: &str, block_on_dead: bool) -> Result<()> {
-    // The unary plus makes SQLite use the index on `letter`, which has few entries.
+    // The unary plus makes SQLite use the index on `dead_letter_id`, which has few entries.
     const SQL: &str = "SELECT letter FROM outboxd_inbox_waiting WHERE +inbox = ?1 AND letter IS NOT NULL
         AND NOT (?2 AND letter IN (SELECT id FROM inbox_events WHERE state = 'dead'))";
-    let letters: Vec<i64> =
+    let dead_letter_ids: Vec<i64> =
         tx.fetch_all(SQL, (inbox, block_on_dead), |row| row.get(0)).step("read the dead letters that block events")?;
-    letters.into_iter().try_for_each(|letter| unblock(tx, letter))
+    dead_letter_ids.into_iter().try_for_each(|dead_letter_id| unblock(tx, dead_letter_id))
 }

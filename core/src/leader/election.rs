@@ -181,7 +181,7 @@ impl StandbyState {
         // A frozen leader that resumes keeps sending buffered events until its leases expire.
         let has_timed_out = silence > lease && !heartbeats.is_leased;
         has_timed_out.then(|| LeadershipClaim::HeartbeatTimeout {
-            sign: heartbeats.leader,
+            last_heartbeat: heartbeats.leader,
             silence,
             until: now + lease / 4,
         })
@@ -434,7 +434,7 @@ impl LeaderElection {
 mod tests {
     use super::*;
     use crate::outbox::generation::tests;
-    use crate::publisher::settings::tests::rules;
+    use crate::publisher::settings::tests::test_settings;
 
     const LEASE: Duration = Duration::from_secs(30);
     const SECOND: Duration = Duration::from_secs(1);
@@ -464,7 +464,7 @@ mod tests {
             let mut harness = Self {
                 owner: LeaderElection::new(
                     Partitioning { publishers: 1, batches_per_fetch: 1 },
-                    Arc::new(rules("events.{event}")),
+                    Arc::new(test_settings("events.{event}")),
                     false,
                 ),
                 started_at,
@@ -726,7 +726,7 @@ mod tests {
     #[test]
     fn new_subject_is_recorded_before_publishers_use_it() {
         let mut harness = Harness::new(Some(false));
-        let reconfigure = || LeaderInput::Reconfigure(Arc::new(rules("events.v2.{event}")));
+        let reconfigure = || LeaderInput::Reconfigure(Arc::new(test_settings("events.v2.{event}")));
         assert_eq!(harness.after(reconfigure()), "note events.v2.{event}, reconfigure");
         assert_eq!(harness.after(reconfigure()), "reconfigure");
         assert_eq!(Harness::new(None).after(reconfigure()), "reconfigure", "a standby records nothing");

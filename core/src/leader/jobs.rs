@@ -43,7 +43,7 @@ impl LeaderJob {
             LeaderJob::TakeOver(claim, ref settings) => {
                 LeaderInput::TakeoverFinished(store::take_over(tx, claim, settings, now, system_time, random)?)
             }
-            LeaderJob::RecoverLeases(epoch, publisher) => match lease::rescue_publisher(tx, epoch, publisher)? {
+            LeaderJob::RecoverLeases(epoch, publisher) => match lease::recover_publisher(tx, epoch, publisher)? {
                 Fenced::Applied(rows) => LeaderInput::LeasesRecovered { epoch, publisher, rows },
                 Fenced::Lost => LeaderInput::Fenced(epoch),
             },

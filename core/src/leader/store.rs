@@ -48,9 +48,9 @@ pub fn read_heartbeats(conn: &Connection, now: Millis, max_lease: Millis) -> Res
 pub enum LeadershipClaim {
     /// We hold the leader's lock. For `crashed`, see [`LeaderLock::previous_crashed`].
     Lock { crashed: bool },
-    /// The leader holds the lock, but its heartbeat has stayed at `sign` for `silence`. The claim expires at `until`: a
+    /// The leader holds the lock, but its heartbeat has stayed at `last_heartbeat` for `silence`. The claim expires at `until`: a
     /// takeover that is delayed so long means that the database was locked, so the leader could not write either.
-    HeartbeatTimeout { sign: Option<Millis>, silence: Duration, until: Instant },
+    HeartbeatTimeout { last_heartbeat: Option<Millis>, silence: Duration, until: Instant },
     /// We were the leader in this epoch until a write was fenced off. Unless another daemon has taken over, the outbox
     /// was emptied or restored, or its schema has changed.
     Reclaim(Epoch),
@@ -81,36 +81,36 @@ fn next_epoch(known: Epoch, wall: Millis, random: u32) -> Epoch {
 pub fn take_over(
     tx: &Transaction<'_>,
     claim: LeadershipClaim,
-    rules: &RelaySettings,
+    settings: &RelaySettings,
     now: Instant,
     wall: Millis,
     random: u32,
 ) -> Result<Option<Leadership>> {
     let (is_valid, crashed) = match claim {
         LeadershipClaim::Lock { crashed } => (true, crashed),
-        LeadershipClaim::HeartbeatTimeout { sign, until, .. } => {
-            (now <= until && meta_number(tx, LEADER_HEARTBEAT_KEY)? == sign, true)
+        LeadershipClaim::HeartbeatTimeout { last_heartbeat, until, .. } => {
+            (now <= until && meta_number(tx, LEADER_HEARTBEAT_KEY)? == last_heartbeat, true)
         }
         LeadershipClaim::Reclaim(lost) => (lease::current_epoch(tx)?.is_none_or(|epoch| epoch <= lost), false),
     };
     if !is_valid {
         return Ok(None);
     }
-    schema::ensure_meta(tx, &rules.source)?;
+    schema::ensure_meta(tx, &settings.source)?;
     let lost = if let LeadershipClaim::Reclaim(lost) = claim { lost } else { 0 };
     // `lease::take_over` adds one.
     meta_set(tx, "epoch", next_epoch(lease::current_epoch(tx)?.unwrap_or(0).max(lost), wall, random) - 1)?;
     meta_set(tx, LEADER_HEARTBEAT_KEY, wall)?;
     // The new leader reads everything from the start.
     rows::clear_modified(tx, i64::MAX)?;
-    let (epoch, templates) = (lease::take_over(tx, crashed)?, record_destination(tx, rules)?);
+    let (epoch, templates) = (lease::take_over(tx, crashed)?, record_destination(tx, settings)?);
     Ok(Some(Leadership { epoch, outbox: OutboxGeneration::read(tx)?, templates }))
 }
 
 /// Records the current stream and subject template. Returns every template under which events may have been published.
-pub fn record_destination(tx: &Transaction<'_>, rules: &RelaySettings) -> Result<Vec<String>> {
-    meta_set(tx, reconcile::STREAM_KEY, &rules.stream)?;
-    subjects::record(tx, &rules.template.to_string())
+pub fn record_destination(tx: &Transaction<'_>, settings: &RelaySettings) -> Result<Vec<String>> {
+    meta_set(tx, reconcile::STREAM_KEY, &settings.stream)?;
+    subjects::record(tx, &settings.template.to_string())
 }
 
 /// Deletes the entries of `outboxd_touched` up to `handled`, and returns the next ones.
@@ -126,18 +126,19 @@ pub fn next_modified(tx: &Transaction<'_>, epoch: Epoch, handled: i64) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::publisher::settings::tests::rules;
+    use crate::publisher::settings::tests::test_settings;
 
     #[test]
     fn takeover_revalidates_the_claim() {
         let mut conn = Connection::open_in_memory().unwrap();
         let tx = conn.transaction().unwrap();
         schema::create(&tx, "plant-a").unwrap();
-        let (now, rules, ms) = (Instant::now(), rules("events.{event}"), Duration::from_millis(1));
-        let take_at = |claim, wall, random| take_over(&tx, claim, &rules, now, wall, random).unwrap().map(|t| t.epoch);
+        let (now, settings, ms) = (Instant::now(), test_settings("events.{event}"), Duration::from_millis(1));
+        let take_at =
+            |claim, wall, random| take_over(&tx, claim, &settings, now, wall, random).unwrap().map(|t| t.epoch);
         let take = |claim| take_at(claim, 7, 0);
         assert_eq!(take(LeadershipClaim::Lock { crashed: false }), Some(7_000_000));
-        let silence = |sign, until| LeadershipClaim::HeartbeatTimeout { sign, silence: ms, until };
+        let silence = |last_heartbeat, until| LeadershipClaim::HeartbeatTimeout { last_heartbeat, silence: ms, until };
         assert_eq!(take(silence(Some(6), now + ms)), None, "the leader has sent a heartbeat since");
         assert_eq!(take(silence(Some(7), now - ms)), None, "the claim has expired");
         assert_eq!(take(silence(Some(7), now + ms)), Some(8_000_000));

@@ -57,7 +57,8 @@ pub(crate) fn copy_backup(backup: &Path, file: &Path) -> Result<BackupReport> {
         return Err(StoreError::Unsuitable { path: backup.into(), why: "it is not a regular file".into() });
     }
     // FAT and exFAT report every file as executable. Such a mode says nothing about who may use the database.
-    let is_elsewhere = fs::metadata(connection::parent_dir(file)).is_ok_and(|folder| folder.dev() != before.dev());
+    let is_elsewhere =
+        fs::metadata(connection::parent_dir(file)).is_ok_and(|directory| directory.dev() != before.dev());
     let has_no_permissions = is_elsewhere && before.mode() & 0o100 != 0;
     let create = |part: &Path| {
         if has_no_permissions {

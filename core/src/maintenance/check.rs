@@ -266,12 +266,12 @@ const ROW_CHECKS: &[RowCheck] = &[
 
 impl RowCheck {
     fn run(&self, conn: &Connection, time_limit: Option<Duration>) -> Result<Finding> {
-        let RowCheck { check, level, sql, description: what, fix } = *self;
+        let RowCheck { check, level, sql, description, fix } = *self;
         let count = with_time_limit(conn, time_limit, || conn.query_row(sql, [], |r| r.get::<_, i64>(0)).step(STEP))?;
         Ok(match count {
             None => not_finished(check, time_limit),
             Some(0) => Finding::ok(check, ""),
-            Some(count) => Finding { check, level, detail: format!("{count} {what}"), fix: fix.into() },
+            Some(count) => Finding { check, level, detail: format!("{count} {description}"), fix: fix.into() },
         })
     }
 }

@@ -61,11 +61,11 @@ pub fn collect(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -
 fn wal_usage(conn: &Connection) -> Result<Option<WalUsage>> {
     const STEP: &str = "inspect the WAL";
     let page: i64 = conn.query_row("PRAGMA page_size", [], |r| r.get(0)).step(STEP)?;
-    let (frames, copied): (i64, i64) =
+    let (frames, checkpointed): (i64, i64) =
         conn.query_row("PRAGMA wal_checkpoint = NOOP", [], |r| Ok((r.get(1)?, r.get(2)?))).step(STEP)?;
     // The counts are -1 if the database is not in WAL mode.
     let bytes = |frames: i64| u64::try_from(frames.saturating_mul(page)).ok();
-    Ok(bytes(frames).zip(bytes(copied)).map(|(used, copied)| WalUsage { used, checkpointed: copied }))
+    Ok(bytes(frames).zip(bytes(checkpointed)).map(|(used, checkpointed)| WalUsage { used, checkpointed }))
 }
 
 fn has_only_our_tables(conn: &Connection) -> Result<bool> {

@@ -28,10 +28,10 @@ pub struct InitReport {
 ///
 /// # Errors
 /// Returns [`StoreError::Classic`], [`StoreError::Foreign`], or an error from [`connection::open`].
-pub fn init(path: &Path, source: &str, example: bool) -> Result<InitReport> {
+pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitReport> {
     let mut opened = connection::open(path, Access::Create, &ConnectionSettings::default())?;
     let tx = connection::begin(&mut opened.conn, path)?;
-    let (tables, restored) = match schema::require_current(&tx, path) {
+    let (created_tables, restored) = match schema::require_current(&tx, path) {
         Ok(()) => (false, dropped_tables::restore_missing(&tx)?),
         Err(StoreError::NoTables { .. }) if schema::was_initialized(&tx)? => {
             (false, dropped_tables::restore_outbox(&tx, path, source)?)
@@ -48,8 +48,8 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<InitReport> {
         Err(StoreError::Older { .. } | StoreError::Newer { .. } | StoreError::Unsuitable { .. }) => (false, Vec::new()),
         Err(other) => return Err(other),
     };
-    let example = example && schema::create_assets(&tx)?;
+    let created_example = created_example && schema::create_assets(&tx)?;
     let source = schema::meta_get(&tx, "source")?.unwrap_or_default();
     tx.commit().step("commit the new tables")?;
-    Ok(InitReport { created_tables: tables, restored, created_example: example, source, notes: opened.notes })
+    Ok(InitReport { created_tables, restored, created_example, source, notes: opened.notes })
 }

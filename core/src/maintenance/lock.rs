@@ -26,7 +26,7 @@ use crate::sqlite::lock_file;
 pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the relay's own lock may stay held after that.
-const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
+const LEADER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the path of the lock file. It is the same for every symbolic link to the database.
 pub fn path(database: &Path) -> PathBuf {
@@ -111,7 +111,7 @@ impl ExclusiveLock {
                 RELEASE_TIMEOUT.as_secs()
             )));
         }
-        if !wait(OWNER_TIMEOUT, || !lock_file::is_locked(&session::resolve(database))) {
+        if !wait(LEADER_EXIT_TIMEOUT, || !lock_file::is_locked(&session::resolve(database))) {
             return Err(StoreError::Refused(format!(
                 "a daemon that does not respond to maintenance relays {shown}, probably of an earlier release; restart or stop \
                  it and try again"

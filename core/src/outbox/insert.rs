@@ -227,12 +227,9 @@ mod tests {
         let tx = conn.transaction().unwrap();
         let (one, headers_json) = (event("e1", 1), Some("{\"x\":\"1\"}".to_owned()));
         let size = message::max_message_size(&one, headers_json.as_deref());
-        let put = |largest| {
-            let extras = InsertOptions {
-                headers_json: headers_json.clone(),
-                max_message_size: largest,
-                ..InsertOptions::default()
-            };
+        let put = |max_message_size| {
+            let extras =
+                InsertOptions { headers_json: headers_json.clone(), max_message_size, ..InsertOptions::default() };
             Submission { extras, subjects: None, now: 0 }.insert(&tx, &SubmittedEvent::Envelope(one.clone()))
         };
         let InsertResult::Rejected { what } = put(Some(size - 1)).unwrap() else { panic!() };

@@ -149,7 +149,7 @@ pub fn take_over(tx: &Transaction<'_>, crashed: bool) -> Result<Epoch> {
 
 /// Revokes the leases of a publisher that crashed within this daemon, and marks their rows in-doubt. Fenced by the
 /// epoch.
-pub fn rescue_publisher(tx: &Transaction<'_>, epoch: Epoch, publisher: usize) -> Result<Fenced<usize>> {
+pub fn recover_publisher(tx: &Transaction<'_>, epoch: Epoch, publisher: usize) -> Result<Fenced<usize>> {
     if !is_current_epoch(tx, epoch)? {
         return Ok(Fenced::Lost);
     }
@@ -170,22 +170,22 @@ fn revoke_leases(tx: &Transaction<'_>, publisher: Option<usize>, crashed: bool) 
     let publisher = publisher.map(|publisher| publisher as i64);
     let leases: Vec<(Millis, String, i64, String)> = tx.fetch_all(REVOKE, [publisher], |r| r.try_into()).step(STEP)?;
     let mut leased = Vec::new();
-    for (leased_at, seqs, floor, created) in &leases {
-        leased.extend(rows_in_lease(tx, seqs, *leased_at)?.into_iter().map(|seq| (seq, floor, created)));
+    for (leased_at, seqs, lower_bound, created) in &leases {
+        leased.extend(rows_in_lease(tx, seqs, *leased_at)?.into_iter().map(|seq| (seq, lower_bound, created)));
     }
     // A row can be in two leases. The sort is stable, so the older one stays first.
     leased.sort_by_key(|(seq, ..)| *seq);
     let mut pending = tx.prepare_cached(PENDING).step(STEP)?;
     let mut mark_in_doubt = tx.prepare_cached(MARK_IN_DOUBT).step(STEP)?;
-    let (mut heads, mut rescued) = (HashSet::new(), 0);
-    for (seq, floor, created) in leased {
+    let (mut heads, mut recovered) = (HashSet::new(), 0);
+    for (seq, lower_bound, created) in leased {
         let key = pending.query_row([seq], |row| rows::key(row, 0)).optional().step(STEP)?;
         let Some(key) = key else { continue };
         // Only the first leased row of an aggregate can have been in flight on its own. The others were waiting for it.
         let in_flight = heads.insert(key) && crashed;
-        rescued += mark_in_doubt.execute((seq, in_flight, floor, created)).step(STEP)?;
+        recovered += mark_in_doubt.execute((seq, in_flight, lower_bound, created)).step(STEP)?;
     }
-    Ok(rescued)
+    Ok(recovered)
 }
 
 /// Returns whether any lease is unexpired at `now`, in which case a frozen leader could still publish when it resumes.
@@ -200,7 +200,7 @@ pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<Leas
     const LEASE: &str = "INSERT INTO outboxd_leases
         (epoch, publisher, leased_at, expires_at, stream_created, floor, seqs) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
     const STEP: &str = "lease a batch";
-    let LeaseRequest { epoch, publisher, now, expires_at, lower_bound: floor, stream_created, .. } = request;
+    let LeaseRequest { epoch, publisher, now, expires_at, lower_bound, stream_created, .. } = request;
     if !is_current_epoch(tx, *epoch)? {
         return Ok(Fenced::Lost);
     }
@@ -213,7 +213,7 @@ pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<Leas
         let Range { start, end } = request.open_range;
         text += &format!("{}{start}+{}", if text.is_empty() { "" } else { "," }, end - start);
     }
-    let row = (epoch, *publisher as i64, now, expires_at, stream_created, sql_seq(*floor), text);
+    let row = (epoch, *publisher as i64, now, expires_at, stream_created, sql_seq(*lower_bound), text);
     let token = tx.prepare_cached(LEASE).and_then(|mut s| s.insert(row)).step(STEP)?;
     Ok(Fenced::Applied(LeaseGrant { token, seqs }))
 }

@@ -46,16 +46,16 @@ impl Pause {
     }
 }
 
-/// Pauses publishing for `length` milliseconds, or until [`resume`]. The pause survives a restart.
-pub fn begin(tx: &Transaction<'_>, actor: &str, now: Millis, length: Option<Millis>) -> Result<Pause> {
-    let length = length.unwrap_or(Millis::MAX);
-    let until = now.saturating_add(length);
+/// Pauses publishing for `duration` milliseconds, or until [`resume`]. The pause survives a restart.
+pub fn begin(tx: &Transaction<'_>, actor: &str, now: Millis, duration: Option<Millis>) -> Result<Pause> {
+    let duration = duration.unwrap_or(Millis::MAX);
+    let until = now.saturating_add(duration);
     meta_set(tx, UNTIL_KEY, until)?;
-    meta_set(tx, DURATION_KEY, length)?;
+    meta_set(tx, DURATION_KEY, duration)?;
     let detail =
         if until == Millis::MAX { "until resume".into() } else { format!("until {}", time::format_stored(until)) };
     audit::write(tx, actor, "pause", "relay", &detail)?;
-    Ok(Pause { until, duration: length })
+    Ok(Pause { until, duration })
 }
 
 /// Resumes publishing. Returns false if it was not paused.
@@ -78,9 +78,9 @@ pub fn expire(tx: &Transaction<'_>, pause: Pause) -> Result<()> {
 /// Replaces the stored pause.
 pub(crate) fn replace(tx: &Transaction<'_>, pause: Option<Pause>) -> Result<()> {
     remove(tx)?;
-    let Some(Pause { until, duration: length }) = pause else { return Ok(()) };
+    let Some(Pause { until, duration }) = pause else { return Ok(()) };
     meta_set(tx, UNTIL_KEY, until)?;
-    meta_set(tx, DURATION_KEY, length)
+    meta_set(tx, DURATION_KEY, duration)
 }
 
 fn remove(tx: &Transaction<'_>) -> Result<bool> {

@@ -175,18 +175,18 @@ enum EventMatch {
 
 impl Reconciliation {
     /// Starts a reconciliation from the current state of the database.
-    pub fn begin(conn: &Connection, owner: Option<Epoch>) -> Result<Self> {
+    pub fn begin(conn: &Connection, epoch: Option<Epoch>) -> Result<Self> {
         const NEWEST: &str = "SELECT created_at FROM outbox_events WHERE seq <= ?1 ORDER BY seq DESC LIMIT 1";
         let copied = schema::meta_get(conn, BACKUP_KEY)?;
-        let given = match schema::meta_number(conn, BACKUP_KEY)? {
+        let highest_seq = match schema::meta_number(conn, BACKUP_KEY)? {
             Some(seq) => seq,
             None => generation::highest_seq(conn)?,
         };
-        let newest: Option<String> = conn.fetch_optional(NEWEST, [given], |r| r.get(0)).step(STEP)?;
+        let newest: Option<String> = conn.fetch_optional(NEWEST, [highest_seq], |r| r.get(0)).step(STEP)?;
         Ok(Self {
-            epoch: owner,
+            epoch,
             is_backup: copied.is_some(),
-            highest_seq: given,
+            highest_seq,
             since: newest.and_then(|at| time::parse(&at)).map_or(0, |at| at.saturating_sub(MAX_CLOCK_SKEW)),
             reconciled: reconciled_up_to(conn)?,
             pending_in_stream: Vec::new(),
@@ -382,7 +382,7 @@ mod tests {
     use crate::maintenance;
     use crate::outbox::operations;
     use crate::publisher::settings::RelaySettings;
-    use crate::publisher::settings::tests::rules;
+    use crate::publisher::settings::tests::test_settings;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
 
     struct TestDb {
@@ -540,8 +540,8 @@ mod tests {
         file.run("UPDATE outbox_events SET stream = NULL");
         let take_over = |file: &mut TestDb, stream: &str| {
             let tx = file.conn.transaction().unwrap();
-            let rules = RelaySettings { stream: stream.into(), ..rules("events.{event}") };
-            store::take_over(&tx, LeadershipClaim::Lock { crashed: false }, &rules, Instant::now(), 7, 0).unwrap();
+            let settings = RelaySettings { stream: stream.into(), ..test_settings("events.{event}") };
+            store::take_over(&tx, LeadershipClaim::Lock { crashed: false }, &settings, Instant::now(), 7, 0).unwrap();
             tx.commit().unwrap();
         };
         take_over(&mut file, "BEFORE");

@@ -193,8 +193,8 @@ pub fn reload_aggregates(conn: &Connection, keys: &[AggregateKey], limit: usize)
         let more = seqs.len() > limit;
         seqs.truncate(limit);
         // A failed row blocks only the rows after it.
-        let held = blocker.is_some_and(|blocker| seqs.first().is_none_or(|first| *first > blocker));
-        results.push(ReloadedAggregate { key: key.clone(), blocked: held, seqs, more });
+        let blocked = blocker.is_some_and(|blocker| seqs.first().is_none_or(|first| *first > blocker));
+        results.push(ReloadedAggregate { key: key.clone(), blocked, seqs, more });
     }
     Ok(results)
 }
@@ -390,7 +390,7 @@ fn read_in_doubt_state(conn: &Connection, event: &mut PendingEvent) -> rusqlite:
         let (stream_created, subjects) = (text(row, 3)?.into_owned(), text(row, 4)?.into_owned());
         (event.crashes, event.replay) = (count(row, 0)?, unsigned(1)?.unwrap_or(0));
         // A negative lower bound marks a replay under a new ID, which cannot be in the stream yet.
-        event.in_doubt = unsigned(2)?.map(|floor| Box::new(InDoubt { lower_bound: floor, stream_created, subjects }));
+        event.in_doubt = unsigned(2)?.map(|lower_bound| Box::new(InDoubt { lower_bound, stream_created, subjects }));
         Ok(())
     })
 }

@@ -98,8 +98,8 @@ impl PublisherStateMachine {
 
     /// Buffers the update of a leased row.
     fn buffer_update(&mut self, row: &LeasedEvent, update: RowUpdate) {
-        let suspect = row.event.in_doubt.is_some() || row.event.replay > 0;
-        self.results.add(LeasedUpdate { token: row.token, seq: row.event.seq, update, in_doubt: suspect });
+        let in_doubt = row.event.in_doubt.is_some() || row.event.replay > 0;
+        self.results.add(LeasedUpdate { token: row.token, seq: row.event.seq, update, in_doubt });
         self.finish_leased_row(row.token);
     }
 

@@ -46,12 +46,12 @@ impl ReadJob {
     pub fn run(&self, conn: &Connection) -> Result<Fenced<ReadOutput>> {
         self.outbox_generation.fence(conn, || {
             let reloaded = rows::reload_aggregates(conn, &self.stale, limits::AGGREGATE_QUEUE_LEN)?;
-            let rows = rows::read_rows(conn, &self.seqs, self.scope.bytes)?;
+            let requested = rows::read_rows(conn, &self.seqs, self.scope.bytes)?;
             let ahead = self.after.map(|after| rows::read_ahead(conn, self.scope, after)).transpose()?;
             Ok(Fenced::Applied(ReadOutput {
                 outbox_generation: OutboxGeneration::read(conn)?,
                 reloaded,
-                requested: rows,
+                requested,
                 ahead,
             }))
         })

@@ -89,8 +89,8 @@ impl Leases {
         now: Millis,
     ) {
         self.grant(token, 1, expires_at, stream);
-        let until = (now + OPEN_LEASE_IDLE_TIMEOUT).min(open_range.deadline());
-        self.open = Some(OpenLease { token, open_range, closes_at: until, has_new_rows: false });
+        let closes_at = (now + OPEN_LEASE_IDLE_TIMEOUT).min(open_range.deadline());
+        self.open = Some(OpenLease { token, open_range, closes_at, has_new_rows: false });
     }
 
     /// Restarts the idle timeout after events were added to the open lease.

@@ -258,10 +258,10 @@ impl PublisherStateMachine {
         let Some(in_flight) = self.queues.request(request_id) else { return };
         for row in &in_flight.rows {
             let InDoubtRow { lower_bound, stream_created, .. } = self.leases.in_doubt_record(row, &self.stream);
-            let (settings, event) = (&self.settings, row.event.payload.clone());
+            let (settings, payload) = (&self.settings, row.event.payload.clone());
             let (subjects, msg_id) =
                 (settings.possible_subjects(&row.event), message::msg_id_of(&row.event, &settings.source));
-            lookups.push(LookupRequest { subjects, msg_id, payload: event, lower_bound, stream_created });
+            lookups.push(LookupRequest { subjects, msg_id, payload, lower_bound, stream_created });
         }
     }
 }

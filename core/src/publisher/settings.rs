@@ -108,7 +108,7 @@ pub(crate) mod tests {
     use crate::event::AggregateKey;
 
     /// Returns minimal settings for tests.
-    pub(crate) fn rules(template: &str) -> RelaySettings {
+    pub(crate) fn test_settings(template: &str) -> RelaySettings {
         let s = Duration::from_secs;
         RelaySettings {
             barrier: true,
@@ -136,7 +136,7 @@ pub(crate) mod tests {
     #[test]
     fn possible_subjects_include_previous_templates() {
         let template = |text: &str| SubjectTemplate::parse(text).unwrap();
-        let mut settings = rules("events.v3.{aggregate_id}");
+        let mut settings = test_settings("events.v3.{aggregate_id}");
         for used in [["events.v2.{event}", "events.v3.{aggregate_id}"], ["events.{aggregate_id}", "events.v2.{event}"]]
         {
             settings.add_previous_templates(used.map(template));

@@ -69,7 +69,7 @@ mod tests {
 
     use super::*;
 
-    fn topology(created: &str, last_seq: u64) -> StreamCapabilities {
+    fn capabilities(created: &str, last_seq: u64) -> StreamCapabilities {
         StreamCapabilities {
             stream: "EVENTS".into(),
             created: created.into(),
@@ -86,17 +86,23 @@ mod tests {
     #[test]
     fn lost_messages_are_distinguished_from_a_recreated_stream() {
         let mut position = StreamPosition::default();
-        assert_eq!(position.observe(1, &topology("monday", 10)), StreamChange::Connected { lost_messages: false });
+        assert_eq!(position.observe(1, &capabilities("monday", 10)), StreamChange::Connected { lost_messages: false });
         position.record_stored("EVENTS", 12);
         position.record_stored("OTHER", 99);
-        assert_eq!((position.observe(1, &topology("monday", 10)), position.last_seq()), (StreamChange::Unchanged, 12));
         assert_eq!(
-            (position.observe(2, &topology("monday", 11)), position.last_seq()),
+            (position.observe(1, &capabilities("monday", 10)), position.last_seq()),
+            (StreamChange::Unchanged, 12)
+        );
+        assert_eq!(
+            (position.observe(2, &capabilities("monday", 11)), position.last_seq()),
             (StreamChange::Connected { lost_messages: true }, 11)
         );
-        assert_eq!((position.observe(2, &topology("friday", 3)), position.last_seq()), (StreamChange::Recreated, 3));
         assert_eq!(
-            (position.observe(3, &topology("sunday", 1)), position.created()),
+            (position.observe(2, &capabilities("friday", 3)), position.last_seq()),
+            (StreamChange::Recreated, 3)
+        );
+        assert_eq!(
+            (position.observe(3, &capabilities("sunday", 1)), position.created()),
             (StreamChange::Connected { lost_messages: false }, "sunday")
         );
     }

@@ -13,7 +13,7 @@
 use super::time_triggers;
 use crate::sqlite::sql_text::normalize;
 
-/// The current schema version, stored in `outboxd_meta`. Numbers are never reused. The `upgrade` module lists the
+/// The current schema version, stored in `outboxd_meta`. Numbers are never reused. The `versions` module lists the
 /// earlier ones.
 pub const VERSION: i64 = 6;
 
@@ -460,7 +460,7 @@ END",
 
 /// Inserts the event with the next version from a counter, which survives the pruning of old rows. The counter is
 /// raised to the highest version in the outbox, ignoring versions from
-/// [`VERSION_FOLLOWED`](crate::limits::VERSION_FOLLOWED) up. [`GUARD_INSERT`] rejects a repeated ID, because its
+/// [`MAX_FOLLOWED_VERSION`](crate::limits::VERSION_FOLLOWED) up. [`GUARD_INSERT`] rejects a repeated ID, because its
 /// version differs.
 pub const EMIT_INSERT: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_emit_insert INSTEAD OF INSERT ON outboxd_emit

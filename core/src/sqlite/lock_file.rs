@@ -56,10 +56,10 @@ impl LeaderLock {
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {
                 let mut marker = [0; CLEAN_SHUTDOWN.len()];
-                let after_a_crash = file.read_exact_at(&mut marker, 0).is_err() || marker != CLEAN_SHUTDOWN;
+                let previous_crashed = file.read_exact_at(&mut marker, 0).is_err() || marker != CLEAN_SHUTDOWN;
                 // Truncating works even on a full disk.
                 file.set_len(0).map_err(|e| unsuitable("the lock file cannot be written", &e))?;
-                Ok(Some(Self { file, previous_crashed: after_a_crash }))
+                Ok(Some(Self { file, previous_crashed }))
             }
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
             Err(e) => Err(unsuitable("the lock file cannot be locked", &e)),

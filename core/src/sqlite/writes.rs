@@ -85,12 +85,12 @@ impl WriteTracker {
 
     /// Records the start of one of our transactions, at which point all earlier external commits are visible.
     /// `is_watched` is true if the WAL watcher is notified of its writes.
-    pub fn begin(&self, is_heard: bool) -> WriteGuard<'_> {
+    pub fn begin(&self, wakes_watcher: bool) -> WriteGuard<'_> {
         let mut state = self.state();
         state.active += 1;
-        state.active_watched += usize::from(is_heard);
-        state.watched_total += u64::from(is_heard);
-        WriteGuard { writes: self, is_watched: is_heard }
+        state.active_watched += usize::from(wakes_watcher);
+        state.watched_total += u64::from(wakes_watcher);
+        WriteGuard { writes: self, is_watched: wakes_watcher }
     }
 
     /// Records that we are truncating the WAL.

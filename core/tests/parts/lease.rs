@@ -139,7 +139,7 @@ fn i3_an_older_epoch_changes_nothing() {
     assert_eq!(db.lease(old, &[1]), Fenced::Lost);
     assert_eq!(db.write(|tx| lease::renew(tx, old, &[grant.token], NOW, 41)), Fenced::Lost);
     assert_eq!(db.write(|tx| lease::release(tx, old, &[grant.token], &[])), Fenced::Lost);
-    assert_eq!(db.write(|tx| lease::rescue_publisher(tx, old, 0)), Fenced::Lost);
+    assert_eq!(db.write(|tx| lease::recover_publisher(tx, old, 0)), Fenced::Lost);
     assert_eq!(db.row(1), ("pending".into(), 0, None, None));
     assert_eq!(db.settle(new, grant.token, &[(1, published(5))], false), Fenced::Lost, "nor does a void token");
     assert_eq!(db.row(1), ("pending".into(), 0, None, None));

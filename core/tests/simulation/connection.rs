@@ -115,8 +115,8 @@ impl Simulator {
     fn set_connection_state(&mut self, daemon: usize, link: ConnectionState) {
         if std::mem::discriminant(&link) != std::mem::discriminant(&self.daemons[daemon].connection.state) {
             self.log(|| match &link {
-                ConnectionState::Up { capabilities: topology, .. } => {
-                    format!("daemon {daemon} is connected, last stream sequence {}", topology.last_seq)
+                ConnectionState::Up { capabilities, .. } => {
+                    format!("daemon {daemon} is connected, last stream sequence {}", capabilities.last_seq)
                 }
                 ConnectionState::Down { reason, .. } | ConnectionState::Unusable { reason, .. } => {
                     format!("connection of daemon {daemon}: {reason}")
@@ -130,10 +130,10 @@ impl Simulator {
     pub(crate) fn connect(&mut self, daemon: usize) {
         self.last_id += 1;
         let (number, stream, now) = (self.last_id, self.stream.name, self.now);
-        let link = ConnectionState::Unusable { since: now, reason: "the stream has not been probed yet".into() };
+        let state = ConnectionState::Unusable { since: now, reason: "the stream has not been probed yet".into() };
         let fresh = SimConnection::disconnected(self.instant());
         self.daemons[daemon].connection =
-            SimConnection { number, stream, state: link, last_ack: now, last_arrival: now, ..fresh };
+            SimConnection { number, stream, state, last_ack: now, last_arrival: now, ..fresh };
         self.request_probe(daemon);
     }
 
@@ -432,9 +432,9 @@ impl Simulator {
         self.schedule(delay, SimEvent::ProbeDone { daemon, connection, probe });
     }
 
-    pub(crate) fn on_probe_result(&mut self, daemon: usize, connection: u64, probe: StreamProbe) {
+    pub(crate) fn on_probe_result(&mut self, daemon: usize, generation: u64, probe: StreamProbe) {
         let now = self.instant();
-        let Some(current) = self.current_connection(daemon, connection) else { return };
+        let Some(current) = self.current_connection(daemon, generation) else { return };
         current.is_probing = false;
         let Some(state) = probe.state else {
             self.mark_unusable(daemon, "JetStream does not respond");
@@ -451,7 +451,7 @@ impl Simulator {
         let claims: Vec<_> = ready;
         for (id, seq, duplicate, _) in claims {
             if self.daemons[daemon].connection.validator.confirms(seq, duplicate, state.last_seq) {
-                self.complete_as_stored(daemon, connection, id, seq, duplicate);
+                self.complete_as_stored(daemon, generation, id, seq, duplicate);
             }
         }
         if state.full {
@@ -461,11 +461,11 @@ impl Simulator {
             );
             let retry_delay = i64::try_from(limits::PROBE_INTERVAL.as_millis()).expect("a short time");
             self.daemons[daemon].connection.is_probing = true;
-            self.schedule(retry_delay, SimEvent::Probe { daemon, connection });
+            self.schedule(retry_delay, SimEvent::Probe { daemon, connection: generation });
         } else {
             self.reconcile(daemon);
             let stream = self.daemons[daemon].connection.stream;
-            let topology = StreamCapabilities {
+            let capabilities = StreamCapabilities {
                 stream: stream.into(),
                 created: state.created,
                 last_seq: state.last_seq,
@@ -476,10 +476,10 @@ impl Simulator {
                 server_version: "2.15.1".into(),
                 replicas: 1,
             };
-            let topology = Arc::new(topology);
+            let capabilities = Arc::new(capabilities);
             self.set_connection_state(
                 daemon,
-                ConnectionState::Up { generation: connection, capabilities: topology, unconfirmed_outage: None },
+                ConnectionState::Up { generation, capabilities, unconfirmed_outage: None },
             );
         }
         self.resolve_no_responders(daemon, probe.number);
@@ -545,12 +545,12 @@ impl Simulator {
         &mut self,
         daemon: usize,
         incarnation: u64,
-        asked: Vec<(RequestId, usize)>,
+        requests: Vec<(RequestId, usize)>,
         lookups: Vec<LookupRequest>,
     ) {
         let connection = self.daemons[daemon].connection.number;
         let delay = if self.faults.silent { API_TIMEOUT } else { self.rng.between(1, 50) };
-        self.schedule(delay, SimEvent::Search { daemon, connection, incarnation, requests: asked, lookups });
+        self.schedule(delay, SimEvent::Search { daemon, connection, incarnation, requests, lookups });
     }
 
     pub(crate) fn search(
@@ -567,8 +567,8 @@ impl Simulator {
             return self.send_input(daemon, incarnation, 0, PublisherInput::LookupCompleted(asked, Err(unreadable)));
         };
         let stream = self.stream_by_name(name);
-        let StreamState { created, last_seq: last, .. } = stream.state();
-        let mut search = StreamSearch::new(&created, last, lookups);
+        let StreamState { created, last_seq, .. } = stream.state();
+        let mut search = StreamSearch::new(&created, last_seq, lookups);
         while let Some((seq, message)) = search.next().and_then(|from| stream.next_by_subject(">", from)) {
             search.compare(seq, &message.msg_id, &message.body);
             search.advance(seq + 1);

@@ -187,10 +187,10 @@ impl Simulator {
     fn perform_leader_effect(&mut self, daemon: usize, effect: LeaderEffect) {
         match effect {
             LeaderEffect::TickAfter(delay) => self.step_leader_after(daemon, millis(delay), LeaderInput::Tick),
-            LeaderEffect::Poll { max_lease: longest } => {
-                let signs = store::read_heartbeats(self.database.conn(), self.system_time(), longest);
+            LeaderEffect::Poll { max_lease } => {
+                let heartbeats = store::read_heartbeats(self.database.conn(), self.system_time(), max_lease);
                 let (lock, delay) = (Ok(self.try_lock(daemon)), self.rng.between(0, 3));
-                self.step_leader_after(daemon, delay, LeaderInput::Polled { lock, heartbeats: signs });
+                self.step_leader_after(daemon, delay, LeaderInput::Polled { lock, heartbeats });
             }
             LeaderEffect::Write(job, delay) => {
                 let delay = millis(delay) + self.rng.between(0, 5);
@@ -199,8 +199,8 @@ impl Simulator {
             LeaderEffect::ReloadConfig => {
                 self.schedule(10, SimEvent::ConfigRefreshed { daemon });
             }
-            LeaderEffect::BecomeStandby { lost_epoch: lost } => {
-                self.log(|| format!("daemon {daemon} is on standby, lost epoch {lost:?}"));
+            LeaderEffect::BecomeStandby { lost_epoch } => {
+                self.log(|| format!("daemon {daemon} is on standby, lost epoch {lost_epoch:?}"));
                 self.daemons[daemon].lock = None;
             }
             LeaderEffect::BecomeLeader { epoch, claim } => {
@@ -319,7 +319,7 @@ impl Simulator {
     /// Handles a commit of another process, which may have added rows, modified rows that were already read, or paused
     /// publishing.
     pub(crate) fn on_external_commit(&mut self, daemon: usize) {
-        let touched = rows::last_modification_id(self.database.conn()).expect("the modified rows") > 0;
+        let modified = rows::last_modification_id(self.database.conn()).expect("the modified rows") > 0;
         let is_paused = pause::read(self.database.conn()).expect("a pause").is_some();
         if std::mem::replace(&mut self.daemons[daemon].is_paused, is_paused) != is_paused {
             self.step_leader(daemon, LeaderInput::SetPaused(is_paused));
@@ -328,7 +328,7 @@ impl Simulator {
             let end = OutboxGeneration::read(self.database.conn()).expect("the end of the outbox");
             self.step_leader(daemon, LeaderInput::GenerationObserved(end));
         }
-        self.step_leader(daemon, LeaderInput::Wake { modified: touched });
+        self.step_leader(daemon, LeaderInput::Wake { modified });
     }
 
     pub(crate) fn incarnations(&self, daemon: usize) -> Vec<u64> {
@@ -369,7 +369,7 @@ impl Simulator {
 
     /// Feeds an input to a publisher's state machine and performs its effects.
     pub(crate) fn step_publisher(&mut self, daemon: usize, incarnation: u64, input: PublisherInput) {
-        let (now, brief) = (self.system_time(), self.rng.one_in(4).then_some(16));
+        let (now, max_rows_per_write) = (self.system_time(), self.rng.one_in(4).then_some(16));
         let Self { daemons, rng, effects, trace, .. } = self;
         let Daemon { publishers, connection, last_ack, .. } = &mut daemons[daemon];
         let Some(publisher) = publishers.iter_mut().find(|publisher| publisher.incarnation == incarnation) else {
@@ -384,7 +384,7 @@ impl Simulator {
             monotonic: self.now,
             connection: link,
             last_ack,
-            max_rows_per_write: brief,
+            max_rows_per_write,
             tracing_enabled: false,
         };
         publisher.machine.step(input, &facts, &mut || rng.next_f64(), effects);
@@ -428,7 +428,7 @@ impl Simulator {
             PublisherEffect::Publish { generation, requests } => {
                 self.publish(daemon, incarnation, generation, requests)
             }
-            PublisherEffect::LookUp { groups: asked, lookups } => self.look_up(daemon, incarnation, asked, lookups),
+            PublisherEffect::LookUp { groups, lookups } => self.look_up(daemon, incarnation, groups, lookups),
             PublisherEffect::CheckStream => self.request_probe(daemon),
             PublisherEffect::AdvanceLastAck(at) => {
                 self.daemons[daemon].last_ack = self.daemons[daemon].last_ack.max(at)
@@ -558,10 +558,10 @@ impl Simulator {
         let grants = match result {
             PublisherInput::RowsReadAndLeased(Ok(Fenced::Applied(ReadAndLeaseOutput {
                 grant: Some(grant),
-                open_range: to_come,
+                open_range,
                 ..
             }))) => {
-                self.hide_open_lease(&to_come.seqs);
+                self.hide_open_lease(&open_range.seqs);
                 std::slice::from_ref(grant)
             }
             PublisherInput::Leased(Ok(Fenced::Applied(Some(grants)))) => grants,

@@ -185,12 +185,12 @@ pub(super) fn drain_backlog(fixture: &mut BenchFixture) -> Result<DrainResult, L
     fixture.node.spawn()?;
     probe.wait_until_drained(0, DRAIN_TIMEOUT)?;
     let elapsed = start.elapsed();
-    let (cpu, (_, peak)) = (fixture.node.cpu_seconds()?, fixture.node.resident_bytes()?);
+    let (cpu, (_, peak_resident)) = (fixture.node.cpu_seconds()?, fixture.node.resident_bytes()?);
     let (published, events) =
         (application::count_by_status(&fixture.node.database(), "published")?, fixture.expected.count());
     ensure(published == events as i64, || format!("{published} of {events} events were published"))?;
     fixture.node.stop_cleanly()?;
-    Ok(DrainResult { elapsed, cpu, peak_resident: peak })
+    Ok(DrainResult { elapsed, cpu, peak_resident })
 }
 
 fn raw_once(

@@ -46,7 +46,7 @@ pub(super) fn lease_and_record(database: &Path, events: usize) -> Result<Duratio
             };
             let tx = writer.transaction().step("begin a transaction")?;
             let grant = unwrap_fenced(lease::lease(&tx, &request)?)?;
-            let settlements = grant.seqs.iter().map(|seq| LeasedUpdate {
+            let updates = grant.seqs.iter().map(|seq| LeasedUpdate {
                 token: grant.token,
                 seq: *seq,
                 update: RowUpdate::Published { stream_seq: *seq as u64, note: None },
@@ -57,7 +57,7 @@ pub(super) fn lease_and_record(database: &Path, events: usize) -> Result<Duratio
                 now: 0,
                 stream: "EVENTS".to_owned(),
                 hold: true,
-                updates: settlements.collect(),
+                updates: updates.collect(),
                 finished: vec![grant.token],
                 in_doubt: Vec::new(),
             };

@@ -28,9 +28,9 @@ pub(super) struct Console {
 
 impl Console {
     pub(super) fn new() -> Self {
-        let live = stdout().is_terminal();
-        let colour = live && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
-        Self { is_terminal: live, colour, sections: 0 }
+        let is_terminal = stdout().is_terminal();
+        let colour = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
+        Self { is_terminal, colour, sections: 0 }
     }
 
     pub(super) fn title(&self, title: &str, subtitle: &str) {

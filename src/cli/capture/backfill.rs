@@ -139,8 +139,8 @@ impl TableResult {
 
 fn with_resume_hint(error: CliError, events: i64) -> CliError {
     let remedy = if error.exit == Exit::Failure { "" } else { "; run the same command again to continue" };
-    let what = format!("{} ({events} events were created{remedy})", error.message);
-    CliError { message: what, ..error }
+    let message = format!("{} ({events} events were created{remedy})", error.message);
+    CliError { message, ..error }
 }
 
 fn created_label(dry_run: bool) -> &'static str {

@@ -34,7 +34,7 @@ pub(super) fn check(
     context: &Context,
     daemon: &StatusResult,
     loaded: Option<&LoadedConfig>,
-    exam: Option<&DatabaseDiagnostics>,
+    diagnostics: Option<&DatabaseDiagnostics>,
 ) -> Vec<Finding> {
     const NAME: &str = "daemon";
     let mut findings = match daemon {
@@ -46,7 +46,7 @@ pub(super) fn check(
         }
     };
     findings.extend(nats::check_dedupe_horizon(context.config()));
-    findings.extend(exam.map(|exam| check_events(exam, status(daemon))).unwrap_or_default());
+    findings.extend(diagnostics.map(|diagnostics| check_events(diagnostics, status(daemon))).unwrap_or_default());
     findings
 }
 
@@ -130,8 +130,8 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
     }
 }
 
-fn check_events(exam: &DatabaseDiagnostics, status: Option<&Status>) -> Vec<Finding> {
-    let counts = &exam.counts;
+fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&Status>) -> Vec<Finding> {
+    let counts = &diagnostics.counts;
     let mut findings = vec![match (counts.outbox.failed, counts.outbox.held_aggregates) {
         (0, _) => Finding::ok("failed events", "none"),
         (failed, held) => Finding::warn(

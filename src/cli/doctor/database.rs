@@ -35,15 +35,15 @@ const MAX_CLOCK_SKEW_MS: i64 = 60_000;
 pub(super) fn check(context: &Context, processes: &[OtherProcess]) -> (Vec<Finding>, Option<DatabaseDiagnostics>) {
     let path = context.database();
     match read(context) {
-        Ok((mut findings, exam)) => {
-            if let Some(exam) = &exam {
+        Ok((mut findings, diagnostics)) => {
+            if let Some(diagnostics) = &diagnostics {
                 findings.extend([
-                    check_disk(path, exam),
-                    check_wal(context.config(), exam, processes),
-                    check_clock(exam),
+                    check_disk(path, diagnostics),
+                    check_wal(context.config(), diagnostics, processes),
+                    check_clock(diagnostics),
                 ]);
             }
-            (findings, exam)
+            (findings, diagnostics)
         }
         Err(error) => (vec![Finding::fail("database", chain(&error), suggested_fix(&error))], None),
     }
@@ -59,15 +59,15 @@ fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>)
     }];
     findings.extend(check::run_checks(&conn, Some(CHECK_TIMEOUT))?);
     let durables: Vec<&str> = context.config().inboxes().map(|inbox| inbox.durable.as_str()).collect();
-    let exam = match diagnostics::collect(&conn, path, &durables, context::now()) {
-        Ok(exam) => Some(exam),
+    let diagnostics = match diagnostics::collect(&conn, path, &durables, context::now()) {
+        Ok(diagnostics) => Some(diagnostics),
         // The queries need a missing table or index, which has been reported already.
         Err(_) if findings.iter().any(|f| f.level == Level::Fail) => None,
         Err(error) => return Err(error),
     };
     findings.extend(check_handlers(context.config(), &conn));
     findings.extend(application_settings(&conn)?);
-    Ok((findings, exam))
+    Ok((findings, diagnostics))
 }
 
 /// Advice only: the settings of another program's connection cannot be inspected.
@@ -130,15 +130,15 @@ fn suggested_fix(error: &StoreError) -> &'static str {
     }
 }
 
-fn check_disk(path: &Path, exam: &DatabaseDiagnostics) -> Finding {
+fn check_disk(path: &Path, diagnostics: &DatabaseDiagnostics) -> Finding {
     const NAME: &str = "disk";
-    let Some(free) = exam.sizes.disk_free_bytes else {
+    let Some(free) = diagnostics.sizes.disk_free_bytes else {
         return Finding::ok(NAME, "free space is unknown");
     };
     let directory = connection::parent_dir(path);
-    let days = exam.growth.filter(|growth| *growth > 0.0).map(|growth| free as f64 / growth);
-    let mut detail = format!("{} free, the database uses {}", bytes(free), bytes(exam.sizes.bytes));
-    if let (Some(days), Some(growth)) = (days, exam.growth) {
+    let days = diagnostics.growth.filter(|growth| *growth > 0.0).map(|growth| free as f64 / growth);
+    let mut detail = format!("{} free, the database uses {}", bytes(free), bytes(diagnostics.sizes.bytes));
+    if let (Some(days), Some(growth)) = (days, diagnostics.growth) {
         let days = duration(days * 86_400.0);
         detail.push_str(&format!(
             "; without NATS the outbox would grow by {} per day and fill the disk in {days}",
@@ -146,19 +146,19 @@ fn check_disk(path: &Path, exam: &DatabaseDiagnostics) -> Finding {
         ));
     }
     let fix = format!("free up space on the disk of {}, or shorten retention.published", directory.display());
-    if free < exam.sizes.disk_bytes.map_or(MIN_FREE_BYTES, |total| MIN_FREE_BYTES.min(total / 20)) {
+    if free < diagnostics.sizes.disk_bytes.map_or(MIN_FREE_BYTES, |total| MIN_FREE_BYTES.min(total / 20)) {
         Finding::fail(NAME, detail, fix)
-    } else if exam.sizes.is_disk_low() || days.is_some_and(|days| days < OUTAGE_DAYS) {
+    } else if diagnostics.sizes.is_disk_low() || days.is_some_and(|days| days < OUTAGE_DAYS) {
         Finding::warn(NAME, detail, fix)
     } else {
         Finding::ok(NAME, detail)
     }
 }
 
-fn check_wal(config: &Config, exam: &DatabaseDiagnostics, processes: &[OtherProcess]) -> Finding {
+fn check_wal(config: &Config, diagnostics: &DatabaseDiagnostics, processes: &[OtherProcess]) -> Finding {
     const NAME: &str = "write-ahead log";
-    let Some(log) = exam.wal else { return Finding::ok(NAME, "none") };
-    let detail = format!("{}, {} of it in use", bytes(exam.sizes.wal_bytes), bytes(log.used));
+    let Some(log) = diagnostics.wal else { return Finding::ok(NAME, "none") };
+    let detail = format!("{}, {} of it in use", bytes(diagnostics.sizes.wal_bytes), bytes(log.used));
     if log.used < WAL_WARN_BYTES {
         return Finding::ok(NAME, detail);
     }
@@ -180,9 +180,9 @@ fn check_wal(config: &Config, exam: &DatabaseDiagnostics, processes: &[OtherProc
 }
 
 /// Checks for events dated in the future, which indicate an application that uses local time or has a wrong clock.
-fn check_clock(exam: &DatabaseDiagnostics) -> Finding {
+fn check_clock(diagnostics: &DatabaseDiagnostics) -> Finding {
     const NAME: &str = "clock of applications";
-    let Some(newest) = &exam.newest else { return Finding::ok(NAME, "no events yet") };
+    let Some(newest) = &diagnostics.newest else { return Finding::ok(NAME, "no events yet") };
     match time::parse(&newest.created_at) {
         None => Finding::warn(
             NAME,
@@ -209,7 +209,7 @@ mod tests {
     use outboxd_core::maintenance::statistics::{Counts, FileSizes};
     use outboxd_core::outbox::replay::OutboxRecord;
 
-    fn exam(free: u64, growth: Option<f64>, log: WalUsage) -> DatabaseDiagnostics {
+    fn diagnostics(free: u64, growth: Option<f64>, log: WalUsage) -> DatabaseDiagnostics {
         let sizes =
             FileSizes { bytes: 1 << 20, wal_bytes: log.used, disk_free_bytes: Some(free), disk_bytes: Some(1 << 40) };
         DatabaseDiagnostics {
@@ -226,7 +226,8 @@ mod tests {
     #[test]
     fn disk_check_accounts_for_growth_during_an_outage() {
         let level = |free, growth| {
-            check_disk(Path::new("/srv/app.db"), &exam(free, growth, WalUsage { used: 0, checkpointed: 0 })).level
+            check_disk(Path::new("/srv/app.db"), &diagnostics(free, growth, WalUsage { used: 0, checkpointed: 0 }))
+                .level
         };
         assert_eq!(level(10 << 30, None), Level::Ok);
         assert_eq!(level(10 << 30, Some(1e9)), Level::Ok);
@@ -238,18 +239,18 @@ mod tests {
     #[test]
     fn large_wal_suggests_finding_the_reader() {
         let config = Config::default();
-        let long = exam(1 << 40, None, WalUsage { used: 300 << 20, checkpointed: 4 << 20 });
+        let long = diagnostics(1 << 40, None, WalUsage { used: 300 << 20, checkpointed: 4 << 20 });
         assert!(check_wal(&config, &long, &[]).fix.contains("as root"), "{:?}", check_wal(&config, &long, &[]));
-        let short = exam(1 << 40, None, WalUsage { used: 4 << 20, checkpointed: 0 });
+        let short = diagnostics(1 << 40, None, WalUsage { used: 4 << 20, checkpointed: 0 });
         assert_eq!(check_wal(&config, &short, &[]).level, Level::Ok);
     }
 
     #[test]
     fn future_or_invalid_timestamp_is_a_warning() {
-        let mut exam = exam(0, None, WalUsage { used: 0, checkpointed: 0 });
+        let mut diagnostics = diagnostics(0, None, WalUsage { used: 0, checkpointed: 0 });
         for (at, level) in [("1970-01-01 00:00", Level::Ok), ("soon", Level::Warn), ("9999-01-01 00:00", Level::Warn)] {
-            exam.newest = Some(OutboxRecord { created_at: at.into(), ..OutboxRecord::default() });
-            assert_eq!(check_clock(&exam).level, level, "{at}");
+            diagnostics.newest = Some(OutboxRecord { created_at: at.into(), ..OutboxRecord::default() });
+            assert_eq!(check_clock(&diagnostics).level, level, "{at}");
         }
     }
 }

@@ -42,14 +42,17 @@ fn run_checks(options: &LoadOptions) -> Vec<Finding> {
     // to that of the database.
     found.extend(permissions::check_database(context.database(), &writer));
     found.extend(loaded.as_ref().map(|loaded| permissions::check_secrets(loaded, &writer)));
-    let (database_findings, exam) = database::check(&context, &neighbours);
+    let (database_findings, diagnostics) = database::check(&context, &neighbours);
     found.extend(database_findings);
     found.extend(captures::check(context.database()));
     found.push(processes::check_sqlite_versions(&neighbours));
-    found.push(processes::check_attached(&neighbours, exam.as_ref().is_some_and(|exam| exam.has_only_our_tables)));
-    found.extend(nats::check(&context, exam.as_ref(), daemon::status(&daemon)));
+    found.push(processes::check_attached(
+        &neighbours,
+        diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables),
+    ));
+    found.extend(nats::check(&context, diagnostics.as_ref(), daemon::status(&daemon)));
     found.extend(application::check(context.config()));
-    found.extend(daemon::check(&context, &daemon, loaded.as_ref(), exam.as_ref()));
+    found.extend(daemon::check(&context, &daemon, loaded.as_ref(), diagnostics.as_ref()));
     found
 }
 

@@ -37,7 +37,11 @@ const MAX_CLOCK_SKEW_MS: i64 = 5_000;
 /// The number of recent stream messages that are compared with the outbox.
 const SAMPLE_MESSAGES: u64 = 100;
 
-pub(super) fn check(context: &Context, exam: Option<&DatabaseDiagnostics>, daemon: Option<&Status>) -> Vec<Finding> {
+pub(super) fn check(
+    context: &Context,
+    diagnostics: Option<&DatabaseDiagnostics>,
+    daemon: Option<&Status>,
+) -> Vec<Finding> {
     let config = context.config();
     if !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
         return vec![Finding::ok("nats", "not used: relay.enabled and inbox.enabled are false")];
@@ -48,7 +52,7 @@ pub(super) fn check(context: &Context, exam: Option<&DatabaseDiagnostics>, daemo
     };
     let mut findings = Vec::new();
     let result = runtime.block_on(async {
-        tokio::time::timeout(CHECK_TIMEOUT, check_server(context, exam, daemon, &mut findings)).await
+        tokio::time::timeout(CHECK_TIMEOUT, check_server(context, diagnostics, daemon, &mut findings)).await
     });
     if result.is_err() {
         let detail = format!("the checks timed out after {} s", CHECK_TIMEOUT.as_secs());
@@ -59,7 +63,7 @@ pub(super) fn check(context: &Context, exam: Option<&DatabaseDiagnostics>, daemo
 
 async fn check_server(
     context: &Context,
-    exam: Option<&DatabaseDiagnostics>,
+    diagnostics: Option<&DatabaseDiagnostics>,
     daemon: Option<&Status>,
     findings: &mut Vec<Finding>,
 ) {
@@ -84,11 +88,11 @@ async fn check_server(
     let server = inspector.server_info();
     findings.push(Finding::ok("nats", format!("nats-server {} at {}", server.version, config.nats.urls.join(", "))));
     if config.relay.enabled {
-        check_relay(context, exam, &inspector, findings).await;
+        check_relay(context, diagnostics, &inspector, findings).await;
     }
     for (index, inbox) in config.inboxes().enumerate().filter(|(_, inbox)| inbox.enabled) {
-        let position = exam.and_then(|exam| exam.positions.get(index)?.as_ref());
-        let source = exam.map_or(config.source.as_str(), |exam| effective_source(config, exam));
+        let position = diagnostics.and_then(|diagnostics| diagnostics.positions.get(index)?.as_ref());
+        let source = diagnostics.map_or(config.source.as_str(), |diagnostics| effective_source(config, diagnostics));
         let stalled = daemon.and_then(|status| check_stalled(status, &inbox.durable));
         let (nats, inbox, source) = (config.nats.clone(), inbox.clone(), source.into());
         let settings = PullSettings { nats, inbox, source, is_leader: false };
@@ -100,7 +104,7 @@ async fn check_server(
 
 async fn check_relay(
     context: &Context,
-    exam: Option<&DatabaseDiagnostics>,
+    diagnostics: Option<&DatabaseDiagnostics>,
     inspector: &Inspector,
     findings: &mut Vec<Finding>,
 ) {
@@ -125,9 +129,9 @@ async fn check_relay(
         // The stream accepts nothing, so a trial publish would add no information.
         return;
     }
-    let Some(exam) = exam else { return };
-    let source = effective_source(config, exam);
-    let subject = sample_subject(config, exam, source);
+    let Some(diagnostics) = diagnostics else { return };
+    let source = effective_source(config, diagnostics);
+    let subject = sample_subject(config, diagnostics, source);
     findings.push(check_publish(&subject, &config.stream.name, inspector.trace_publish(&settings, &subject).await));
     if stream.view.size.messages > 0
         // The relay works without permission to read the stream, so an error here is not reported.
@@ -156,9 +160,9 @@ fn no_stream(config: &Config) -> Finding {
 }
 
 fn check_stream(name: &str, stream: &StreamDiagnostics) -> Vec<Finding> {
-    let StreamDiagnostics { view: seen, usage: used, server_time: now, partial_interest, republished_to } = stream;
+    let StreamDiagnostics { view, usage: used, server_time, partial_interest, republished_to } = stream;
     let mut findings = Vec::new();
-    for finding in &seen.findings {
+    for finding in &view.findings {
         let detail = format!("{name}: {}", finding.problem());
         findings.push(match finding.severity {
             Severity::Fatal => Finding::fail("stream", detail, finding.fix.clone()),
@@ -182,11 +186,11 @@ fn check_stream(name: &str, stream: &StreamDiagnostics) -> Vec<Finding> {
         let fix = format!("make {other} source from {name} instead: nats stream edit {other} --source={name}");
         findings.push(Finding::warn("stream", detail, fix));
     }
-    let usage = format!("{name}: {} messages, {}", seen.size.messages, bytes(seen.size.bytes));
+    let usage = format!("{name}: {} messages, {}", view.size.messages, bytes(view.size.bytes));
     let raise_limit = format!(
         "raise the limit with `nats stream edit {name} --max-bytes=...` or `--max-msgs=...`, or purge old messages"
     );
-    findings.push(match (&seen.full, *used) {
+    findings.push(match (&view.full, *used) {
         (Some(full), _) => Finding::fail("stream", format!("{name}: {full}"), raise_limit),
         (None, Some(used)) if used >= NEARLY_FULL => {
             Finding::warn("stream", format!("{usage}, {:.0} % of its limit", used * 100.0), raise_limit)
@@ -195,15 +199,15 @@ fn check_stream(name: &str, stream: &StreamDiagnostics) -> Vec<Finding> {
     });
     // A stream with asynchronous persistence supports neither batches nor replicas, and no `sync_interval` makes it
     // durable.
-    let is_async = seen.findings.iter().any(|finding| finding.field == "persist_mode");
-    if !seen.capabilities.atomic_batches && !is_async {
+    let is_async = view.findings.iter().any(|finding| finding.field == "persist_mode");
+    if !view.capabilities.atomic_batches && !is_async {
         let reason = "not enabled: a backlog of one aggregate is published one event at a time";
         findings.push(Finding {
             fix: format!("use nats-server 2.12.1 or later, and run `nats stream edit {name} --allow-batch`"),
             ..Finding::ok("atomic batches", reason)
         });
     }
-    if seen.capabilities.replicas < 2 && !is_async {
+    if view.capabilities.replicas < 2 && !is_async {
         let reason = "one replica: if the server loses power, it can lose messages acknowledged since its last sync";
         findings.push(Finding {
             fix: "set jetstream { sync_interval: always } in nats-server.conf, or use a cluster with replicas = 3"
@@ -211,7 +215,7 @@ fn check_stream(name: &str, stream: &StreamDiagnostics) -> Vec<Finding> {
             ..Finding::ok("power cut", reason)
         });
     }
-    if let Some(skew) = now.map(|now| (now - context::now()).abs()) {
+    if let Some(skew) = server_time.map(|server_time| (server_time - context::now()).abs()) {
         findings.push(if skew > MAX_CLOCK_SKEW_MS {
             let detail = format!("differs from the NATS server's clock by {}", duration(skew as f64 / 1_000.0));
             Finding::warn("clock", detail, "run `timedatectl set-ntp true` on both machines")
@@ -223,7 +227,7 @@ fn check_stream(name: &str, stream: &StreamDiagnostics) -> Vec<Finding> {
 }
 
 /// Returns the subject of the newest event, or of a placeholder event if the outbox is empty.
-fn sample_subject(config: &Config, exam: &DatabaseDiagnostics, source: &str) -> String {
+fn sample_subject(config: &Config, diagnostics: &DatabaseDiagnostics, source: &str) -> String {
     let placeholder = SubjectFields {
         aggregate_type: "asset",
         aggregate_id: "doctor",
@@ -232,7 +236,7 @@ fn sample_subject(config: &Config, exam: &DatabaseDiagnostics, source: &str) -> 
         schema_version: 1,
         source,
     };
-    let fields = exam.newest.as_ref().map_or(placeholder, |newest| verify::subject_fields(newest, source));
+    let fields = diagnostics.newest.as_ref().map_or(placeholder, |newest| verify::subject_fields(newest, source));
     // An event whose subject is too long fails on its own and reports that in `last_error`.
     config.relay.template().render(&fields).unwrap_or_else(|_| "events.asset.doctor.examined".into())
 }
@@ -298,8 +302,8 @@ fn check_duplicate_source(database: &Path, source: &str, newest: Vec<(u64, Strin
 }
 
 /// Returns the configured source, or the one stored in the database if none is configured.
-fn effective_source<'a>(config: &'a Config, exam: &'a DatabaseDiagnostics) -> &'a str {
-    if config.source.is_empty() { &exam.counts.source } else { &config.source }
+fn effective_source<'a>(config: &'a Config, diagnostics: &'a DatabaseDiagnostics) -> &'a str {
+    if config.source.is_empty() { &diagnostics.counts.source } else { &config.source }
 }
 
 /// Reports why the running daemon is not pulling from this durable, unless it is starting or on standby.

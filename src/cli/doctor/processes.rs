@@ -232,9 +232,8 @@ mod tests {
 
     #[test]
     fn outbox_only_database_next_to_another_is_a_warning() {
-        let others = vec![PathBuf::from("/srv/orders.db")];
-        let shop =
-            OtherProcess { pid: 7, name: "shop".into(), sqlite: Some(SqliteVersion(53, 2)), other_databases: others };
+        let other_databases = vec![PathBuf::from("/srv/orders.db")];
+        let shop = OtherProcess { pid: 7, name: "shop".into(), sqlite: Some(SqliteVersion(53, 2)), other_databases };
         let found = check_attached(std::slice::from_ref(&shop), true);
         assert!(found.level == Level::Warn && found.detail.contains("/srv/orders.db"), "{found:?}");
         assert_eq!(check_attached(&[shop], false).level, Level::Ok, "this database has application tables");

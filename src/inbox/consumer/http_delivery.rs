@@ -175,7 +175,7 @@ impl ConsumerState {
             // The delivery started before this daemon lost leadership.
             return;
         }
-        let outcome = match attempt {
+        let result = match attempt {
             DeliveryAttempt::NotPending => return self.http.endpoint.cancel(id),
             DeliveryAttempt::NoHttpHandler => {
                 self.http.endpoint.cancel(id);
@@ -183,17 +183,17 @@ impl ConsumerState {
             }
             DeliveryAttempt::Sent(response) => {
                 let was_unavailable = self.http.endpoint.outage_reason().is_some();
-                let outcome = self.http.endpoint.record_result(id, response, Instant::now().into_std());
+                let result = self.http.endpoint.record_result(id, response, Instant::now().into_std());
                 self.report_endpoint_state(was_unavailable);
-                if outcome.is_none() {
+                if result.is_none() {
                     // The event is tried again after all the others.
                     self.http.has_more = true;
                     return;
                 }
-                outcome
+                result
             }
         };
-        self.http.completed.push(CompletedDelivery { id, result: outcome });
+        self.http.completed.push(CompletedDelivery { id, result });
     }
 
     fn report_endpoint_state(&mut self, was_unavailable: bool) {

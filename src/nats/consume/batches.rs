@@ -49,15 +49,15 @@ pub(super) struct BatchBuffer {
 
 impl BatchBuffer {
     pub(super) fn new() -> Self {
-        let (answers, answered) = mpsc::unbounded_channel();
+        let (reply_tx, reply_rx) = mpsc::unbounded_channel();
         Self {
             collected: Vec::new(),
             ack_subjects: AckSubjects { subjects: Vec::new(), refreshed_at: Instant::now() },
             bytes: 0,
             open: VecDeque::new(),
             last_batch_id: 0,
-            results_tx: answers,
-            results_rx: answered,
+            results_tx: reply_tx,
+            results_rx: reply_rx,
         }
     }
 
@@ -97,13 +97,11 @@ impl BatchBuffer {
             count += 1;
         }
         let messages: Vec<InboundMessage> = self.collected.drain(..count).collect();
-        let to = self.ack_subjects.subjects.drain(..count).collect();
+        let subjects = self.ack_subjects.subjects.drain(..count).collect();
         self.bytes -= messages.iter().map(InboundMessage::approx_size).sum::<usize>();
         self.last_batch_id += 1;
-        self.open.push_back((
-            self.last_batch_id,
-            AckSubjects { subjects: to, refreshed_at: self.ack_subjects.refreshed_at },
-        ));
+        self.open
+            .push_back((self.last_batch_id, AckSubjects { subjects, refreshed_at: self.ack_subjects.refreshed_at }));
         (messages, DeliveryReceipt::new(self.last_batch_id, self.results_tx.clone()))
     }
 

@@ -75,20 +75,15 @@ impl JetStreamSource {
 }
 
 impl MessageSource for JetStreamSource {
-    fn subscribe(&self, inlet: Arc<dyn DeliverySink>) -> Box<dyn InboxSubscription> {
+    fn subscribe(&self, sink: Arc<dyn DeliverySink>) -> Box<dyn InboxSubscription> {
         let stop = Shutdown::new();
         let closed = CancellationToken::new();
         let closing = closed.clone().drop_guard();
         let durable = self.settings.borrow().inbox.durable.clone();
         self.status.update_inbox(&durable, |status| status.reason = NOT_CONNECTED_YET.into());
-        let (settings, newest) = (self.settings.borrow().clone(), self.settings.subscribe());
-        let context = ConsumeContext {
-            inlet,
-            settings,
-            settings_rx: newest,
-            status: self.status.clone(),
-            stop: stop.drain.clone(),
-        };
+        let (settings, settings_rx) = (self.settings.borrow().clone(), self.settings.subscribe());
+        let context =
+            ConsumeContext { sink, settings, settings_rx, status: self.status.clone(), stop: stop.drain.clone() };
         let mut handler = ConsumeHandler { context, history: SessionHistory::default() };
         let (shutdown, shared_status, name) = (stop.clone(), self.status.clone(), durable.clone());
         let work = move || {
@@ -130,7 +125,7 @@ impl Drop for PullHandle {
 
 /// State shared by all sessions of one subscription.
 pub(super) struct ConsumeContext {
-    pub(super) inlet: Arc<dyn DeliverySink>,
+    pub(super) sink: Arc<dyn DeliverySink>,
     /// The settings of the current connection.
     pub(super) settings: Arc<PullSettings>,
     settings_rx: watch::Receiver<Arc<PullSettings>>,

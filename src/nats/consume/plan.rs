@@ -156,7 +156,7 @@ pub(super) fn max_ack_pending(batch: usize) -> i64 {
 
 /// Returns the consumer configuration for the API. On a work queue the server only allows starting at the first
 /// remaining message.
-pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, floor: u64) -> Value {
+pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, ack_floor: u64) -> Value {
     let ack_pending = max_ack_pending(inbox.batch);
     let mut config = json!({
         "durable_name": inbox.durable,
@@ -173,7 +173,7 @@ pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, 
         config["deliver_policy"] = json!("all");
     } else {
         config["deliver_policy"] = json!("by_start_sequence");
-        config["opt_start_seq"] = json!(floor.saturating_add(1));
+        config["opt_start_seq"] = json!(ack_floor.saturating_add(1));
     }
     match inbox.filter_subjects.as_slice() {
         [one] => config["filter_subject"] = json!(one),
@@ -220,7 +220,7 @@ pub(in crate::nats) fn plan_start(
         }
     }
     let known = position.filter(|p| p.stream == inbox.stream);
-    let (floor, note) = match (known, consumer) {
+    let (ack_floor, warning) = match (known, consumer) {
         (Some(p), _) if p.stream_created != stream.created => (
             0,
             Some(format!(
@@ -249,18 +249,19 @@ pub(in crate::nats) fn plan_start(
             Deliver::New => (stream.state.last_seq, None),
         },
     };
-    let seen =
+    let last_seen =
         known.filter(|p| p.stream_created == stream.created).map_or_else(MessageMarker::default, |p| p.last_seen);
     let target = InboxPosition {
         stream: inbox.stream.clone(),
         stream_created: stream.created.clone(),
-        acked_seq: floor,
-        last_seen: seen,
+        acked_seq: ack_floor,
+        last_seen,
     };
-    let establish = (position != Some(&target)).then_some(target);
-    let is_at_position = |c: &ConsumerInfo| c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == floor;
+    let new_position = (position != Some(&target)).then_some(target);
+    let is_at_position =
+        |c: &ConsumerInfo| c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == ack_floor;
     let recreate = consumer.is_some_and(|consumer| !is_at_position(consumer) && !stream.has_interest_retention());
-    Ok(StartPlan { new_position: establish, start_after: floor, recreate, fields_to_update: update, warning: note })
+    Ok(StartPlan { new_position, start_after: ack_floor, recreate, fields_to_update: update, warning })
 }
 
 /// Returns the settings of the existing consumer that need an update, or the reason why it cannot be used.
@@ -330,11 +331,11 @@ mod tests {
         StreamInfo { config, created: "t1".into(), state, domain, ts, cluster: Cluster::default() }
     }
 
-    fn at(settled_seq: u64) -> InboxPosition {
+    fn at(acked_seq: u64) -> InboxPosition {
         InboxPosition {
             stream: "EVENTS".into(),
             stream_created: "t1".into(),
-            acked_seq: settled_seq,
+            acked_seq,
             last_seen: MessageMarker::default(),
         }
     }

@@ -328,7 +328,7 @@ impl<'a> PullSession<'a> {
             let (messages, receipt) = self.batches.take_batch(batch);
             let ready = &mut self.ready;
             let last = messages.iter().map(|message| message.stream_seq).fold(ready.after, u64::max);
-            self.context.inlet.deliver(Delivery {
+            self.context.sink.deliver(Delivery {
                 stream: Arc::clone(&ready.stream),
                 stream_created: Arc::clone(&ready.stream_created),
                 previous_seq: std::mem::replace(&mut ready.after, last),

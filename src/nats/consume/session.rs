@@ -145,9 +145,9 @@ impl SessionSetup<'_> {
             tracing::warn!(durable = self.settings.inbox.durable, "inbox: {note}");
         }
         if let Some(position) = plan.new_position {
-            self.context.inlet.set_position(position).await.map_err(position_error)?;
+            self.context.sink.set_position(position).await.map_err(position_error)?;
         }
-        let whole = stream.is_covered_by(&self.settings.inbox.filter_subjects);
+        let covers_stream = stream.is_covered_by(&self.settings.inbox.filter_subjects);
         if plan.recreate {
             self.history.replaced = consumer.as_ref().map(|consumer| consumer.config.clone());
             match self.durable.delete().await {
@@ -183,7 +183,7 @@ impl SessionSetup<'_> {
             stream: self.settings.inbox.stream.as_str().into(),
             stream_created: stream.created.into(),
             after: plan.start_after,
-            covers_stream: whole,
+            covers_stream,
             deliveries: DeliveryTracker { next, newest: plan.start_after, skipped: false },
             consumer_created: consumer.created,
             limits: consumer.config.pull_limits,
@@ -195,16 +195,16 @@ impl SessionSetup<'_> {
     async fn wait_for_plan(&self) -> Result<(StreamInfo, Option<ConsumerInfo>, StartPlan), SessionEnd> {
         loop {
             let stream = self.stream_info().await?;
-            let recorded = self.context.inlet.position().await.map_err(position_error)?;
+            let recorded = self.context.sink.position().await.map_err(position_error)?;
             let position = match recorded.clone() {
                 Some(position) => Some(self.validate_position(&stream, position).await?),
                 None => None,
             };
             let consumer = self.durable.info().await?;
-            let PullSettings { inbox, source, is_leader: owns, .. } = self.settings;
+            let PullSettings { inbox, source, is_leader, .. } = self.settings;
             let mut plan = plan::plan_start(inbox, source, &stream, position.as_ref(), consumer.as_ref())
                 .map_err(|reason| SessionEnd::Failed { rejected: true, reason })?;
-            if *owns || consumer.as_ref().is_none_or(|consumer| consumer.num_waiting == 0) {
+            if *is_leader || consumer.as_ref().is_none_or(|consumer| consumer.num_waiting == 0) {
                 // A position that was moved back must be recorded too.
                 plan.new_position =
                     plan.new_position.or(position.filter(|position| recorded.as_ref() != Some(position)));
@@ -304,7 +304,7 @@ impl SessionSetup<'_> {
     /// Returns the sequence up to which this stream is processed. Returns `None` if the database has no position for
     /// it, which the start plan handles.
     async fn acked_position(&self, stream: &StreamInfo) -> Result<Option<u64>, SessionEnd> {
-        let position = self.context.inlet.position().await.map_err(position_error)?;
+        let position = self.context.sink.position().await.map_err(position_error)?;
         let is_same_stream =
             |p: &InboxPosition| p.stream == self.settings.inbox.stream && p.stream_created == stream.created;
         Ok(position.filter(is_same_stream).map(|position| position.acked_seq))
@@ -353,14 +353,14 @@ impl SessionSetup<'_> {
     async fn deliver_batch(
         &mut self,
         stream: &StreamInfo,
-        after: u64,
+        previous_seq: u64,
         messages: Vec<InboundMessage>,
     ) -> Result<(), SessionEnd> {
         let (sender, mut results) = mpsc::unbounded_channel();
-        self.context.inlet.deliver(Delivery {
+        self.context.sink.deliver(Delivery {
             stream: self.settings.inbox.stream.as_str().into(),
             stream_created: stream.created.as_str().into(),
-            previous_seq: after,
+            previous_seq,
             unfiltered: stream.is_covered_by(&self.settings.inbox.filter_subjects),
             messages,
             receipt: DeliveryReceipt::new(0, sender),

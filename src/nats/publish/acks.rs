@@ -122,7 +122,7 @@ impl PublishSession {
     }
 
     /// Starts reading the message at the sequence of a duplicate or implausible ack, to compare it with what was sent.
-    fn start_comparison(&mut self, id: u64, seq: u64, as_: DuplicateStatus) {
+    fn start_comparison(&mut self, id: u64, seq: u64, duplicate: DuplicateStatus) {
         let Some(request) =
             self.pipeline.in_flight_mut(id).filter(|request| request.comparisons < limits::SUSPICIOUS_ACKS)
         else {
@@ -134,7 +134,7 @@ impl PublishSession {
         self.tasks.push(Box::pin(async move {
             let _permit = permits.acquire().await;
             let result = lookup::compare_stored(context, seq, &message.head, &message.event).await;
-            TaskResult::Compared { id, seq, duplicate: as_, result }
+            TaskResult::Compared { id, seq, duplicate, result }
         }));
     }
 

@@ -85,12 +85,12 @@ pub async fn monitor(
     report: impl Fn(Option<String>),
     stop: CancellationToken,
 ) {
-    let mut link = broker.shared.connection_state.subscribe();
+    let mut connection_state = broker.shared.connection_state.subscribe();
     let mut subject = SUBJECT_PREFIX.to_owned();
     subject::encode_token(source, &mut subject);
     let rounds = async {
         // Do not try to connect while the relay itself is disconnected.
-        while link.wait_for(ConnectionState::is_connected).await.is_ok() {
+        while connection_state.wait_for(ConnectionState::is_connected).await.is_ok() {
             if let Err(Forbidden) = monitor_connection(&broker.nats_config(), &subject, &own, &active, &report).await {
                 return;
             }

@@ -200,17 +200,17 @@ impl Pipeline {
     /// Queues requests for [`Pipeline::send_queued`].
     pub(super) fn enqueue(&mut self, mut submission: Submission, now: Instant) {
         let expires = now + self.ack_wait;
-        for PublishRequest { request_id: ticket, messages } in submission.requests.by_ref() {
+        for PublishRequest { request_id, messages } in submission.requests.by_ref() {
             let count = messages.len();
             let is_batch = count > 1;
             if is_batch && self.batches_in_flight + self.batches.len() >= MAX_ATOMIC_BATCHES {
-                push_completion(&mut self.completions, &submission.sink, (ticket, PublishResult::BatchRejected));
+                push_completion(&mut self.completions, &submission.sink, (request_id, PublishResult::BatchRejected));
                 continue;
             }
             let queue = if is_batch { &mut self.batches } else { &mut self.singles };
             queue.push_back(QueuedRequest {
                 sink: submission.sink.clone(),
-                request_id: ticket,
+                request_id,
                 messages: messages.into_iter(),
                 count,
                 batch_id: is_batch.then(new_batch_id),
@@ -261,8 +261,8 @@ impl Pipeline {
             Ok(headers) => headers,
             Err(detail) => return SendResult::Failed(request.rejection(detail)),
         };
-        let kept = SentMessage { head, event };
-        let subject = kept.head.subject();
+        let message = SentMessage { head, event };
+        let subject = message.head.subject();
         if subject.is_empty() || !all_bytes(subject, |b| b != b' ' && !b.is_ascii_control()) {
             let detail = format!("illegal subject {subject:?}");
             return SendResult::Failed(request.rejection(detail));
@@ -295,12 +295,12 @@ impl Pipeline {
             let (count, size) = (request.count, request.size);
             self.batches_in_flight += usize::from(count > 1);
             self.sent += count as u64;
-            let (sink, ticket, expires) = (request.sink.clone(), request.request_id, now + self.ack_wait);
+            let (sink, request_id, expires) = (request.sink.clone(), request.request_id, now + self.ack_wait);
             self.in_flight.insert(InFlightRequest {
                 sink,
-                request_id: ticket,
+                request_id,
                 expires,
-                message: kept,
+                message,
                 count,
                 size,
                 timeout_detail: None,
@@ -317,11 +317,11 @@ impl Pipeline {
 
     /// Completes the oversized requests: as rejected if the limit still holds, and otherwise as not sent.
     pub(super) fn resolve_oversized(&mut self, still_holds: bool) {
-        for (sink, (ticket, outcome)) in std::mem::take(&mut self.oversized) {
+        for (sink, (request_id, outcome)) in std::mem::take(&mut self.oversized) {
             push_completion(
                 &mut self.completions,
                 &sink,
-                (ticket, if still_holds { outcome } else { PublishResult::NotSent }),
+                (request_id, if still_holds { outcome } else { PublishResult::NotSent }),
             );
         }
     }
@@ -461,11 +461,7 @@ impl Pipeline {
     /// Delivers this turn's completions, with one call per sender.
     pub(super) fn flush(&mut self) {
         for (sink, results) in self.completions.drain(..) {
-            let report = |(ticket, outcome)| PublishCompletion {
-                request_id: ticket,
-                result: outcome,
-                stream: self.stream.clone(),
-            };
+            let report = |(request_id, result)| PublishCompletion { request_id, result, stream: self.stream.clone() };
             sink(results.into_iter().map(report).collect());
         }
     }
@@ -511,14 +507,14 @@ mod tests {
         let (sender, reports) = mpsc::unbounded_channel();
         let sink: CompletionSink = Arc::new(move |group| drop(sender.send(group)));
         let mut pipeline = Pipeline::new("_INBOX.a.".into(), "EVENTS", WAIT, ProtocolLimits::default());
-        for (ticket, subject) in (0..).zip(subjects) {
-            let kept = SentMessage { head: MessageHead::new(subject, "a:1", 0), event: Bytes::new() };
+        for (request_id, subject) in (0..).zip(subjects) {
+            let message = SentMessage { head: MessageHead::new(subject, "a:1", 0), event: Bytes::new() };
             let (sink, expires, size) = (sink.clone(), sent + WAIT, WireSize::default());
             pipeline.in_flight.insert(InFlightRequest {
                 sink,
-                request_id: ticket,
+                request_id,
                 expires,
-                message: kept,
+                message,
                 count: 1,
                 size,
                 timeout_detail: None,
@@ -539,7 +535,7 @@ mod tests {
             other => panic!("{other:?}"),
         };
         let mut classes: Vec<_> = reports.into_iter().map(class).collect();
-        classes.sort_unstable_by_key(|(ticket, _)| *ticket);
+        classes.sort_unstable_by_key(|(request_id, _)| *request_id);
         classes
     }
 

@@ -153,7 +153,7 @@ impl PublishSession {
 
     fn new(
         api: Api,
-        owner: StateReporter,
+        reporter: StateReporter,
         settings: Arc<PublishSettings>,
         inbox: String,
         limits: ProtocolLimits,
@@ -163,7 +163,7 @@ impl PublishSession {
         let now = Instant::now();
         Self {
             pipeline: Pipeline::new(inbox, &api.stream, settings.ack_wait, limits),
-            reporter: owner,
+            reporter,
             settings,
             client,
             state: SessionState::New,
@@ -189,7 +189,7 @@ impl PublishSession {
         let timer = sleep(Duration::ZERO);
         tokio::pin!(timer);
         loop {
-            let SessionInputs { commands, events, drain: retire } = &mut *inputs;
+            let SessionInputs { commands, events, drain } = &mut *inputs;
             tokio::select! {
                 biased;
                 Some(event) = events.receiver.recv() => self.on_event(event),
@@ -199,7 +199,7 @@ impl PublishSession {
                     None => return self.lost(),
                 },
                 Some(command) = commands.recv() => self.on_command(command),
-                () = retire.cancelled(), if self.drain_deadline.is_none() => {
+                () = drain.cancelled(), if self.drain_deadline.is_none() => {
                     self.drain_deadline = Some(Instant::now() + self.settings.ack_wait);
                 }
                 () = timer.as_mut() => {}
@@ -272,10 +272,10 @@ impl PublishSession {
 
     fn on_command(&mut self, command: SessionCommand) {
         match command {
-            SessionCommand::Publish { generation: over, submission: consignment }
-                if self.state == SessionState::Up && self.reporter.generation == over =>
+            SessionCommand::Publish { generation, submission }
+                if self.state == SessionState::Up && self.reporter.generation == generation =>
             {
-                self.pipeline.enqueue(consignment, Instant::now());
+                self.pipeline.enqueue(submission, Instant::now());
             }
             // Dropping the submission reports its requests as not sent.
             SessionCommand::Publish { .. } => {}
@@ -310,7 +310,7 @@ impl PublishSession {
     fn on_task_result(&mut self, result: TaskResult) {
         match result {
             TaskResult::StreamChecked(check) => self.on_stream_check(*check),
-            TaskResult::Compared { id, seq, duplicate: as_, result } => self.on_compared(id, seq, as_, result),
+            TaskResult::Compared { id, seq, duplicate, result } => self.on_compared(id, seq, duplicate, result),
             TaskResult::Limits(current) => self.on_limits(current),
         }
     }
@@ -361,28 +361,30 @@ impl PublishSession {
         if self.next_check(now).is_none_or(|due| due > now) {
             return;
         }
-        let (number, settled, known) =
+        let (number, completed, known_seq) =
             (self.checks.begin(self.state, now), self.pipeline.settled(), self.validator.highest_known_seq());
         let (api, settings) = (self.api.clone(), self.settings.clone());
         self.tasks.push(Box::pin(async move {
             let result = stream_setup::check_stream(&api, &settings).await;
-            TaskResult::StreamChecked(Box::new(StreamCheck { number, completed: settled, known_seq: known, result }))
+            TaskResult::StreamChecked(Box::new(StreamCheck { number, completed, known_seq, result }))
         }));
     }
 
-    fn on_stream_check(&mut self, StreamCheck { number, completed: settled, known_seq: known, result }: StreamCheck) {
+    fn on_stream_check(&mut self, StreamCheck { number, completed, known_seq, result }: StreamCheck) {
         if !self.checks.end(number, result.is_ok()) {
             return;
         }
         match result {
-            Ok(view) if self.validator.is_truncated(&view.capabilities.created, view.capabilities.last_seq, known) => {
+            Ok(view)
+                if self.validator.is_truncated(&view.capabilities.created, view.capabilities.last_seq, known_seq) =>
+            {
                 // A new connection generation makes the publishers discard the sequences that they rely on.
                 self.start_draining(&format!(
                     "stream {} has lost its last messages; reconnecting",
                     view.capabilities.stream
                 ));
             }
-            Ok(view) => self.on_stream_view(view, number, settled),
+            Ok(view) => self.on_stream_view(view, number, completed),
             // Acks are still arriving, so the API may just be slow.
             Err(_) if self.state == SessionState::Up && self.health.has_reply_since_check(&self.checks) => {
                 self.checks.request()

@@ -64,11 +64,11 @@ const MAX_LOGGED_REASONS: usize = 8;
 impl BrokerState {
     pub(in crate::nats) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         let since = clock.now();
-        let link = watch::Sender::new(ConnectionState::Down { since, reason: "not connected yet".into() });
+        let connection_state = watch::Sender::new(ConnectionState::Down { since, reason: "not connected yet".into() });
         let outage = Some(OngoingOutage { since, logged: Vec::new(), resumed_at: None });
         let slot = Mutex::new(ActiveWorker { outage, ..ActiveWorker::default() });
         Arc::new(Self {
-            connection_state: link,
+            connection_state,
             clock,
             generation: AtomicU64::new(0),
             next_worker_id: AtomicU64::new(1),
@@ -87,18 +87,18 @@ impl BrokerState {
     }
 
     /// Updates the connection state, notifying watchers only if it has changed. The caller must hold the slot's lock.
-    fn set_state(&self, link: ConnectionState) {
-        if *self.connection_state.borrow() != link {
-            self.connection_state.send_replace(link);
+    fn set_state(&self, connection_state: ConnectionState) {
+        if *self.connection_state.borrow() != connection_state {
+            self.connection_state.send_replace(connection_state);
         }
     }
 
     /// Ends the outage, if any. Logs a message if the outage was logged or the target stream has changed.
-    fn end_outage(&self, slot: &mut ActiveWorker, topology: &StreamCapabilities, target_changed: bool) {
-        let destination = format!("stream {} of nats-server {}", topology.stream, topology.server_version);
+    fn end_outage(&self, slot: &mut ActiveWorker, capabilities: &StreamCapabilities, target_changed: bool) {
+        let destination = format!("stream {} of nats-server {}", capabilities.stream, capabilities.server_version);
         match slot.outage.take() {
-            Some(OngoingOutage { since, logged: told, resumed_at: trial }) if !told.is_empty() => {
-                let millis = trial.unwrap_or_else(|| self.clock.now()).saturating_sub(since);
+            Some(OngoingOutage { since, logged, resumed_at }) if !logged.is_empty() => {
+                let millis = resumed_at.unwrap_or_else(|| self.clock.now()).saturating_sub(since);
                 let lasted = Duration::from_millis(u64::try_from(millis).unwrap_or(0));
                 let lasted = humantime::format_duration(lasted);
                 tracing::info!(target: "outboxd::nats", "publishing again after {lasted}, to {destination}");
@@ -131,9 +131,9 @@ impl StateReporter {
 
     /// Reports that publishing is possible.
     ///
-    /// If `on_trial` is set, the stream last rejected messages or acked nothing, and only a publish can show whether it
+    /// If `unconfirmed_outage` is set, the stream last rejected messages or acked nothing, and only a publish can show whether it
     /// has recovered. The outage then lasts until [`StateReporter::confirm_recovery`].
-    pub(super) fn report_up(&self, view: StreamView, on_trial: bool) {
+    pub(super) fn report_up(&self, view: StreamView, unconfirmed_outage: bool) {
         let mut slot = self.shared.slot();
         if slot.worker_id != self.worker_id {
             if !self.report_takeover(Ok(())) {
@@ -155,8 +155,8 @@ impl StateReporter {
             return;
         }
         let previous = self.shared.connection_state.borrow().clone();
-        let on_trial = if on_trial { previous.outage() } else { None };
-        if on_trial.is_some()
+        let unconfirmed_outage = if unconfirmed_outage { previous.outage() } else { None };
+        if unconfirmed_outage.is_some()
             && let Some(outage) = &mut slot.outage
         {
             outage.resumed_at.get_or_insert_with(|| self.shared.clock.now());
@@ -169,27 +169,27 @@ impl StateReporter {
         self.shared.set_state(ConnectionState::Up {
             generation: self.generation,
             capabilities: Arc::new(view.capabilities),
-            unconfirmed_outage: on_trial,
+            unconfirmed_outage,
         });
     }
 
     /// Ends the outage, because a message was acked or the probation passed without a failure.
     pub(super) fn confirm_recovery(&self) {
         let mut slot = self.shared.slot();
-        let link = self.shared.connection_state.borrow().clone();
+        let connection_state = self.shared.connection_state.borrow().clone();
         if slot.worker_id == self.worker_id
-            && let ConnectionState::Up { generation, capabilities: topology, .. } = link
+            && let ConnectionState::Up { generation, capabilities, .. } = connection_state
         {
-            self.shared.end_outage(&mut slot, &topology, false);
-            self.shared.set_state(ConnectionState::Up { generation, capabilities: topology, unconfirmed_outage: None });
+            self.shared.end_outage(&mut slot, &capabilities, false);
+            self.shared.set_state(ConnectionState::Up { generation, capabilities, unconfirmed_outage: None });
         }
     }
 
     /// Returns whether the state is unchanged apart from the last sequence, which is not worth waking watchers for.
     fn is_unchanged(&self, view: &StreamCapabilities) -> bool {
         match &*self.shared.connection_state.borrow() {
-            ConnectionState::Up { generation, capabilities: topology, .. } if *generation == self.generation => {
-                StreamCapabilities { last_seq: topology.last_seq, ..view.clone() } == **topology
+            ConnectionState::Up { generation, capabilities, .. } if *generation == self.generation => {
+                StreamCapabilities { last_seq: capabilities.last_seq, ..view.clone() } == **capabilities
             }
             ConnectionState::Up { .. } | ConnectionState::Down { .. } | ConnectionState::Unusable { .. } => false,
         }
@@ -257,25 +257,25 @@ pub(in crate::nats) struct PublishWorker {
 impl PublishWorker {
     /// Spawns a worker.
     ///
-    /// Without `first`, it becomes active immediately. Otherwise it takes over after its first successful stream check,
+    /// Without `takeover`, it becomes active immediately. Otherwise it takes over after its first successful stream check,
     /// or sends the reason for its failure and must then be dropped.
     pub(in crate::nats) fn start(
         shared: &Arc<BrokerState>,
         settings: Arc<PublishSettings>,
-        first: Option<TakeoverSender>,
+        takeover: Option<TakeoverSender>,
     ) -> io::Result<Self> {
-        let id = shared.next_worker_id.fetch_add(1, Ordering::Relaxed);
-        if first.is_none() {
+        let worker_id = shared.next_worker_id.fetch_add(1, Ordering::Relaxed);
+        if takeover.is_none() {
             let mut slot = shared.slot();
-            (slot.worker_id, slot.session) = (id, None);
+            (slot.worker_id, slot.session) = (worker_id, None);
         }
         let stop = Shutdown::new();
         let thread = Self { settings: settings.clone(), abort: stop.clone() };
         let (session, _) = mpsc::unbounded_channel();
-        let first = Arc::new(Mutex::new(first));
-        let owner = StateReporter { shared: shared.clone(), worker_id: id, generation: 0, session, takeover: first };
+        let takeover = Arc::new(Mutex::new(takeover));
+        let reporter = StateReporter { shared: shared.clone(), worker_id, generation: 0, session, takeover };
         let mut handler =
-            PublishHandler { reporter: owner, settings, drain: stop.drain.clone(), limits: ProtocolLimits::default() };
+            PublishHandler { reporter, settings, drain: stop.drain.clone(), limits: ProtocolLimits::default() };
         std::thread::Builder::new().name("outboxd-nats".into()).spawn(move || {
             reconnect::run(&mut handler, &stop, None);
             handler.report_down(STOPPED.into());

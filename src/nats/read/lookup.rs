@@ -81,9 +81,9 @@ pub(in crate::nats) async fn look_up(
     requests: Vec<LookupRequest>,
 ) -> Result<LookupResponse, LookupError> {
     let stream = context.api.stream.as_str().into();
-    let places =
+    let results =
         search(context, &requests, Some(LOOKUP_TIMEOUT)).await.map_err(|error| LookupError(error.to_string()))?;
-    Ok(LookupResponse { stream, results: places })
+    Ok(LookupResponse { stream, results })
 }
 
 /// Returns the lookup result for each request, in order.

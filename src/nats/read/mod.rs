@@ -176,8 +176,8 @@ impl StreamReader {
     /// Returns the first message from sequence `from` on whose subject matches `filter`, up to the last one in `info`.
     pub(super) async fn first(&self, from: u64, filter: &str) -> Result<Option<StreamEntry>, RequestError> {
         let mut found = None;
-        let each = &mut |entry| found = Some(entry);
-        let mut page = PageRead { next: from.max(1), last: self.info.state.last_seq, filter, limit: 1, on_entry: each };
+        let on_entry = &mut |entry| found = Some(entry);
+        let mut page = PageRead { next: from.max(1), last: self.info.state.last_seq, filter, limit: 1, on_entry };
         if page.remaining() > 0 {
             self.read(&mut page).await?;
         }
@@ -231,8 +231,8 @@ impl StreamReader {
             return self.context.api.get_message(json!({ "seq": seq })).await;
         }
         let mut found = None;
-        let each = &mut |entry: StreamEntry| found = Some(entry.message);
-        let mut page = PageRead { next: seq, last: seq, filter: ALL_SUBJECTS, limit: 1, on_entry: each };
+        let on_entry = &mut |entry: StreamEntry| found = Some(entry.message);
+        let mut page = PageRead { next: seq, last: seq, filter: ALL_SUBJECTS, limit: 1, on_entry };
         let mut works = self.route.fits_direct(size) && self.read_replica(ReplicaRead::Direct, &mut page).await?;
         if page.next == seq {
             works |= self.read_replica(ReplicaRead::Consumer(Content::Full), &mut page).await?;

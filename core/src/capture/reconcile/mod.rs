@@ -205,7 +205,7 @@ impl Comparison<'_> {
         Ok(EventCounts { deletions, snapshots })
     }
 
-    /// Runs the statements of [`Plan::emit`] for each row of a query on the baseline file. Returns the number of events.
+    /// Runs the statements of [`TriggerPlan::emit`] for each row of a query on the baseline file. Returns the number of events.
     fn write_each(
         &self,
         conn: &Connection,

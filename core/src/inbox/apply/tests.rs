@@ -65,12 +65,12 @@ impl Fixture {
 
     /// Builds a batch that continues from the recorded position. Gaps count as filtered messages.
     fn batch(&self, messages: Vec<InboundMessage>) -> InboundBatch {
-        let after = self.settled().unsigned_abs();
+        let previous_seq = self.settled().unsigned_abs();
         let messages = Arc::new(messages);
         InboundBatch {
             stream: "EVENTS".into(),
             stream_created: "t1".into(),
-            previous_seq: after,
+            previous_seq,
             is_unfiltered: false,
             messages,
         }
@@ -314,10 +314,10 @@ fn batch_after_a_gap_changes_nothing() {
 #[test]
 fn dropped_messages_are_counted_only_without_a_filter() {
     let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Store)]));
-    for (whole, missed) in [(false, 0), (true, 4_003)] {
+    for (is_unfiltered, missed) in [(false, 0), (true, 4_003)] {
         let base = fixture.settled().unsigned_abs();
         let messages = vec![event(base + 4_001, "a", 1), event(base + 4_002, "a", 2), event(base + 4_006, "a", 3)];
-        let batch = InboundBatch { is_unfiltered: whole, ..fixture.batch(messages) };
+        let batch = InboundBatch { is_unfiltered, ..fixture.batch(messages) };
         fixture.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..3, None, now)).unwrap();
         assert_eq!(fixture.int("SELECT missed FROM outboxd_inbox_position"), missed);
     }
@@ -755,11 +755,11 @@ fn full_database_counts_no_failure() {
 
 impl Fixture {
     /// Creates an inbox with an HTTP handler for asset events and `max_deliver = 2`.
-    fn posting(hold: bool) -> Self {
+    fn posting(block_on_dead: bool) -> Self {
         let target = HttpTarget { url: "http://127.0.0.1:3000".into(), secret_file: "secret".into() };
         let stock = sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)");
         let rules = rules(&[("asset.*", HandlerAction::Http(target)), ("*", stock)]);
-        Self::new(InboxSettings { block_on_dead: hold, retry: HandlerRetryPolicy::new(2), ..rules })
+        Self::new(InboxSettings { block_on_dead, retry: HandlerRetryPolicy::new(2), ..rules })
     }
 
     /// Returns the row id and event id of each event that is ready for delivery.
@@ -854,8 +854,8 @@ fn retried_dead_letter_is_delivered_before_the_events_it_blocked() {
 fn dead_letter_of_a_removed_inbox_moves_with_its_blocked_events() {
     let mut fixture = Fixture::posting(true);
     let left = fixture.inbox.settings.clone();
-    let patience = HandlerRetryPolicy::new(1);
-    fixture.inbox = Inbox::new(InboxSettings { name: "gone".into(), is_first: false, retry: patience, ..left.clone() });
+    let retry = HandlerRetryPolicy::new(1);
+    fixture.inbox = Inbox::new(InboxSettings { name: "gone".into(), is_first: false, retry, ..left.clone() });
     fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]);
     fixture.complete_delivery("e-a-1", Err("it answered 500"));
     fixture.conn.execute("UPDATE inbox_events SET durable = 'gone'", []).unwrap();
