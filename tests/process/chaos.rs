@@ -1,8 +1,13 @@
-//! Random faults and random operators at the same time, and an exact ledger at the end.
+//! A chaos test: runs random faults and operator actions under load, then accounts for every event.
 //!
-//! Some seconds of it are a test like any other. An hour, with a line for everything that is played:
-//! `OUTBOXD_CHAOS_SECONDS=3600 cargo test --test process chaos -- --nocapture`. `OUTBOXD_CHAOS_SEED` plays the same plan
-//! again; `OUTBOXD_CHAOS_PLAY=discard,freeze-server` plays these operators and faults only.
+//! It runs for 15 seconds by default. To run it for an hour and print each action:
+//!
+//! ```sh
+//! OUTBOXD_CHAOS_SECONDS=3600 cargo test --test process chaos -- --nocapture
+//! ```
+//!
+//! `OUTBOXD_CHAOS_SEED` repeats a sequence of actions. `OUTBOXD_CHAOS_PLAY=discard,freeze-server` restricts the run to
+//! the listed operator actions and faults.
 
 mod books;
 mod faults;
@@ -23,248 +28,258 @@ use rustix::process::Signal;
 
 use super::support::proxy::Proxy;
 use super::support::{World, count, eventually, s, second};
-use books::Books;
+use books::Oracle;
 
-/// Plays a fault or an operator, and answers in words what came of it; `None` where there was nothing to do it to.
-type Play = fn(&mut Chaos) -> Option<String>;
+/// Runs a fault or an operator action. Returns a description for the log, or `None` if it was not applicable.
+type Action = fn(&mut Chaos) -> Option<String>;
 
-/// A run from here on has played everything, or something is wrong with the run.
-const LONG: Duration = s(600);
+/// A run of at least this length must have executed every action.
+const FULL_COVERAGE_DURATION: Duration = s(600);
 
 struct Chaos {
     world: World,
-    /// Between the daemons of each side and the server.
-    links: [Proxy; 2],
-    cut: Option<usize>,
-    /// Two daemons on one database: one relays, the other stands by.
+    /// The proxies between the server and the producing and receiving daemons, respectively.
+    proxies: [Proxy; 2],
+    /// The index of the proxy that has an active fault.
+    faulty_proxy: Option<usize>,
+    /// The leader and standby of the producing database.
     nodes: [Node; 2],
-    /// The same on another database, which receives.
+    /// The leader and standby of the receiving database.
     receivers: [Node; 2],
     producer: Option<Producer>,
-    /// Another program that holds the lock of the database.
+    /// A thread that holds the write lock of one of the databases.
     locker: Option<JoinHandle<()>>,
-    books: Books,
-    dice: StdRng,
-    began: Instant,
-    named: usize,
-    /// `on_failed = "skip"` may be in force: later events pass a poisoned one.
-    skips: bool,
-    /// Aggregates with an event that cannot go out as it is.
+    oracle: Oracle,
+    rng: StdRng,
+    started: Instant,
+    name_counter: usize,
+    /// Whether `on_failed = "skip"` may be in effect, so that later events can overtake a poison event.
+    may_skip: bool,
+    /// Aggregates that have a poison event.
     poisoned: HashSet<String>,
 }
 
-/// A setting of the run, from the environment.
-fn setting(name: &str) -> Option<u64> {
+/// Reads a numeric environment variable.
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is no number")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is not a number")))
 }
 
-/// What is played: what was asked for, else everything.
-fn wanted(all: &[(&'static str, Play)]) -> Vec<(&'static str, Play)> {
-    let asked = std::env::var("OUTBOXD_CHAOS_PLAY").unwrap_or_default();
-    let named = |(name, _): &(&'static str, Play)| asked.split(',').any(|a| a == *name);
-    let chosen: Vec<_> = all.iter().copied().filter(named).collect();
+/// Returns the actions listed in `OUTBOXD_CHAOS_PLAY`, or all of them if none is listed.
+fn selected_actions(all: &[(&'static str, Action)]) -> Vec<(&'static str, Action)> {
+    let filter = std::env::var("OUTBOXD_CHAOS_PLAY").unwrap_or_default();
+    let is_listed = |(name, _): &(&'static str, Action)| filter.split(',').any(|listed| listed == *name);
+    let chosen: Vec<_> = all.iter().copied().filter(is_listed).collect();
     if chosen.is_empty() { all.to_vec() } else { chosen }
 }
 
 #[test]
-fn random_faults_and_random_operators_leave_an_exact_ledger() {
-    let length = s(setting("OUTBOXD_CHAOS_SECONDS").unwrap_or(15));
-    let seed = setting("OUTBOXD_CHAOS_SEED").unwrap_or_else(rand::random);
+fn random_faults_and_operator_actions_preserve_guarantees() {
+    let duration = s(env_number("OUTBOXD_CHAOS_SECONDS").unwrap_or(15));
+    let seed = env_number("OUTBOXD_CHAOS_SEED").unwrap_or_else(rand::random);
     println!("OUTBOXD_CHAOS_SEED={seed}");
-    let (mut faults, mut operators) = (wanted(faults::ALL), wanted(operators::ALL));
-    let mut played: BTreeMap<&str, usize> = faults.iter().chain(&operators).map(|(name, _)| (*name, 0)).collect();
-    let mut chaos = Chaos::begin(seed);
-    while chaos.began.elapsed() < length {
+    let (mut faults, mut operators) = (selected_actions(faults::ALL), selected_actions(operators::ALL));
+    let mut executed: BTreeMap<&str, usize> = faults.iter().chain(&operators).map(|(name, _)| (*name, 0)).collect();
+    let mut chaos = Chaos::new(seed);
+    while chaos.started.elapsed() < duration {
         operators::poison(&mut chaos);
-        chaos.produce();
-        faults.shuffle(&mut chaos.dice);
-        operators.shuffle(&mut chaos.dice);
+        chaos.start_producer();
+        faults.shuffle(&mut chaos.rng);
+        operators.shuffle(&mut chaos.rng);
         for (fault, operator) in faults.iter().cycle().zip(&operators) {
-            if chaos.began.elapsed() > length {
+            if chaos.started.elapsed() > duration {
                 break;
             }
             for name in chaos.round(*fault, *operator) {
-                *played.entry(name).or_default() += 1;
+                *executed.entry(name).or_default() += 1;
             }
         }
-        chaos.settle();
+        chaos.quiesce();
     }
-    println!("{:.0} s, played: {played:?}", chaos.began.elapsed().as_secs_f64());
-    chaos.judge();
-    assert!(length < LONG || played.values().all(|times| *times > 0), "not everything was played: {played:?}");
+    println!("{:.0} s, executed: {executed:?}", chaos.started.elapsed().as_secs_f64());
+    chaos.verify();
+    assert!(
+        duration < FULL_COVERAGE_DURATION || executed.values().all(|times| *times > 0),
+        "some actions never ran: {executed:?}"
+    );
 }
 
 impl Chaos {
-    fn begin(seed: u64) -> Self {
+    fn new(seed: u64) -> Self {
         let world = World::with("max_payload: 64KB");
-        let links = [Proxy::to(world.nats.port()), Proxy::to(world.nats.port())];
+        let proxies = [Proxy::to(world.nats.port()), Proxy::to(world.nats.port())];
         let first = world.node("plant-a");
         let other = second(&world, &first);
         let mut sides = [[first, other], receivers::prepare(&world)];
-        for (side, link) in sides.iter_mut().zip(&links) {
+        for (side, proxy) in sides.iter_mut().zip(&proxies) {
             for node in side {
-                // beyond every freeze that is played: what a frozen owner had handed to its socket may come that late
-                node.set("nats.urls", vec![link.url()])
+                // The duplicate window must outlast every freeze, because data that a frozen leader has already written
+                // to its socket can arrive that late.
+                node.set("nats.urls", vec![proxy.url()])
                     .set("stream.duplicate_window", "30s")
                     .set("relay.backoff.cap", "1s");
             }
         }
         let [mut nodes, receivers] = sides;
-        // every takeover switches between one publisher and several
+        // Every failover then switches between one publisher and several.
         nodes[1].set("relay.publishers", 3);
         let mut chaos = Self {
             world,
-            links,
-            cut: None,
+            proxies,
+            faulty_proxy: None,
             nodes,
             receivers,
             producer: None,
             locker: None,
-            books: Books::new(now_ns()),
-            dice: StdRng::seed_from_u64(seed),
-            began: Instant::now(),
-            named: 0,
-            skips: false,
+            oracle: Oracle::new(now_ns()),
+            rng: StdRng::seed_from_u64(seed),
+            started: Instant::now(),
+            name_counter: 0,
+            may_skip: false,
             poisoned: HashSet::new(),
         };
         for node in chaos.nodes.iter_mut().chain(&mut chaos.receivers) {
-            node.start().expect("up");
+            node.start().expect("start daemon");
         }
         operators::prepare(&mut chaos);
         chaos
     }
 
-    /// A fault and an operator, either of them first; then everything heals. Answers the names of what was played.
-    fn round(&mut self, fault: (&'static str, Play), operator: (&'static str, Play)) -> Vec<&'static str> {
-        let mut plays = [fault, operator];
-        plays.shuffle(&mut self.dice);
-        let mut played = Vec::new();
-        for (name, play) in plays {
-            let at = self.began.elapsed().as_secs_f64();
-            if let Some(said) = play(self) {
-                println!("{at:8.2} s  {name}: {said}");
-                played.push(name);
+    /// Runs a fault and an operator action in random order, then heals. Returns the names of the actions that ran.
+    fn round(&mut self, fault: (&'static str, Action), operator: (&'static str, Action)) -> Vec<&'static str> {
+        let mut actions = [fault, operator];
+        actions.shuffle(&mut self.rng);
+        let mut executed = Vec::new();
+        for (name, action) in actions {
+            let at = self.started.elapsed().as_secs_f64();
+            if let Some(description) = action(self) {
+                println!("{at:8.2} s  {name}: {description}");
+                executed.push(name);
             }
         }
-        // most faults are short; some outlast a lease
-        let most = if self.dice.random_bool(0.1) { 5_000 } else { 800 };
-        self.linger(most);
+        // Most faults are short, but some outlast a lease.
+        let max_ms = if self.rng.random_bool(0.1) { 5_000 } else { 800 };
+        self.random_sleep(max_ms);
         self.heal();
-        played
+        executed
     }
 
-    /// Lets things go on for a while, `most` milliseconds at most.
-    fn linger(&mut self, most: u64) {
-        std::thread::sleep(Duration::from_millis(self.dice.random_range(0..most)));
+    /// Sleeps for up to `max_ms` milliseconds.
+    fn random_sleep(&mut self, max_ms: u64) {
+        std::thread::sleep(Duration::from_millis(self.rng.random_range(0..max_ms)));
     }
 
-    /// Ends every fault. What was killed is started again, as a service manager would.
+    /// Clears all faults and restarts killed daemons, as a service manager would.
     fn heal(&mut self) {
         if let Some(locker) = self.locker.take() {
-            locker.join().expect("the other program");
+            locker.join().expect("join thread");
         }
         self.heal_server();
-        if let Some(which) = self.cut.take() {
-            self.links[which].pass();
+        if let Some(index) = self.faulty_proxy.take() {
+            self.proxies[index].pass();
         }
         for node in self.nodes.iter_mut().chain(&mut self.receivers) {
-            match node.daemon().expect("it was started").try_wait() {
-                None => node.signal(Signal::CONT).expect("woken"),
-                // killed by a signal: by us
-                Some(status) if status.code().is_none() => node.spawn().expect("started again"),
-                Some(status) => panic!("a daemon ended by itself ({status}): {}", node.log()),
+            match node.daemon().expect("daemon was started").try_wait() {
+                None => node.signal(Signal::CONT).expect("send SIGCONT"),
+                // There is no exit code, so the test killed it.
+                Some(status) if status.code().is_none() => node.spawn().expect("restart daemon"),
+                Some(status) => panic!("a daemon exited unexpectedly ({status}): {}", node.log()),
             }
         }
     }
 
     fn heal_server(&mut self) {
         match self.world.nats.id() {
-            Some(_) => self.world.nats.thaw().expect("thawed"),
-            None => self.world.nats.restart().expect("the server is back"),
+            Some(_) => self.world.nats.thaw().expect("thaw"),
+            None => self.world.nats.restart().expect("restart server"),
         }
     }
 
-    /// Everything heals, nobody orders anything: what is due goes out, and a fresh event after it.
-    fn settle(&mut self) {
+    /// Heals, stops the producer, and waits until all events, including a new one, are published and applied.
+    fn quiesce(&mut self) {
         self.heal();
-        self.rest();
+        self.stop_producer();
         for node in self.nodes.iter_mut().chain(&mut self.receivers) {
-            node.wait_until_ready().expect("up again");
+            node.wait_until_ready().expect("restart daemon");
         }
-        self.order(&["resume"]);
+        self.run_command(&["resume"]);
         self.commit(1);
         operators::change_parts(self);
-        eventually("everything is published", s(60), || {
-            operators::fix(self);
+        eventually("all events to be published", s(60), || {
+            operators::fix_failed_events(self);
             match (count(&self.nodes[0], "pending"), count(&self.nodes[0], "failed")) {
                 (0, 0) => Ok(()),
                 (pending, failed) => Err(format!("{pending} pending, {failed} failed")),
             }
         });
         self.poisoned.clear();
-        operators::adopt_parts(self);
-        receivers::settle(self);
+        operators::import_part_events(self);
+        receivers::quiesce(self);
     }
 
-    fn judge(mut self) {
+    fn verify(mut self) {
         let database = self.nodes[0].database();
-        self.books.close(&self.world.ledger, &database);
-        let messages = self.books.with_purged(self.world.client().messages("EVENTS").expect("the stream"));
+        self.oracle.resolve_unconfirmed_discards(&self.world.ledger, &database);
+        let messages = self.oracle.with_purged(self.world.client().messages("EVENTS").expect("read stream"));
         let stored = messages.len();
-        let mut wrong = receivers::judge(&self, &messages);
-        wrong.extend(self.books.judge(&self.world.ledger, messages));
-        println!("{} committed, {stored} in the stream, {}", self.world.ledger.count(), self.books);
-        assert!(wrong.is_empty(), "{} wrongs:\n{}", wrong.len(), wrong[..wrong.len().min(50)].join("\n"));
+        let mut violations = receivers::verify(&self, &messages);
+        violations.extend(self.oracle.verify(&self.world.ledger, messages));
+        println!("{} committed, {stored} in the stream, {}", self.world.ledger.count(), self.oracle);
+        assert!(
+            violations.is_empty(),
+            "{} violations:\n{}",
+            violations.len(),
+            violations[..violations.len().min(50)].join("\n")
+        );
         for database in [database, self.receivers[0].database()] {
-            assert_eq!(application::query_string(&database, "PRAGMA integrity_check").expect("readable"), "ok");
+            assert_eq!(application::query_string(&database, "PRAGMA integrity_check").expect("query"), "ok");
         }
     }
 
-    /// The two daemons of one side, and its name.
-    fn side(&mut self) -> (&'static str, &mut [Node; 2]) {
-        if self.dice.random_bool(0.5) { ("producer", &mut self.nodes) } else { ("receiver", &mut self.receivers) }
+    /// Picks the producing or the receiving side at random. Returns its name and its two nodes.
+    fn random_side(&mut self) -> (&'static str, &mut [Node; 2]) {
+        if self.rng.random_bool(0.5) { ("producer", &mut self.nodes) } else { ("receiver", &mut self.receivers) }
     }
 
-    /// A name that nothing else in the run has.
-    fn name(&mut self, kind: &str) -> String {
-        self.named += 1;
-        format!("{kind}{}", self.named)
+    /// Returns a name that is unique within the run.
+    fn unique_name(&mut self, kind: &str) -> String {
+        self.name_counter += 1;
+        format!("{kind}{}", self.name_counter)
     }
 
     fn application(&self) -> Application {
         self.world.application(&self.nodes[0]).with_assets()
     }
 
-    fn produce(&mut self) {
-        let events = EventGenerator::new(&self.name("p"), 40);
-        // enough to have something in flight at any time, little enough for an hour
+    fn start_producer(&mut self) {
+        let events = EventGenerator::new(&self.unique_name("p"), 40);
+        // This rate keeps events in flight at all times, and is low enough for an hour-long run.
         self.producer = Some(Producer::start(self.application(), events, 5, Duration::from_millis(50)));
     }
 
-    /// The application rests, and has its files closed.
-    fn rest(&mut self) {
+    /// Stops the producer, which closes its database connection.
+    fn stop_producer(&mut self) {
         if let Some(producer) = self.producer.take() {
-            producer.stop().expect("the application was never refused");
+            producer.stop().expect("no write failed");
         }
     }
 
-    /// Some events at once, from another program.
+    /// Commits a burst of events on a separate connection.
     fn commit(&mut self, events: usize) {
-        let events = EventGenerator::new(&self.name("b"), 20).take(events);
-        self.application().commit(&events).expect("committed");
+        let events = EventGenerator::new(&self.unique_name("b"), 20).take(events);
+        self.application().commit(&events).expect("commit");
     }
 
-    /// An operator's command, given to either daemon.
-    fn order(&mut self, arguments: &[&str]) -> CommandOutput {
-        self.nodes.choose(&mut self.dice).expect("two of them").cli(arguments).expect("it ends")
+    /// Runs a CLI command against a random producing node.
+    fn run_command(&mut self, arguments: &[&str]) -> CommandOutput {
+        self.nodes.choose(&mut self.rng).expect("choose node").cli(arguments).expect("run command")
     }
 
-    /// The same with ids; answers the ids that came to the wanted end, and `None` where nobody knows.
-    fn order_rows(&mut self, arguments: &[&str], wanted: &str) -> Option<Vec<String>> {
-        let answer = self.order(arguments);
-        let rows: Vec<serde_json::Value> = serde_json::from_str(&answer.stdout).ok()?;
-        let done = rows.iter().filter(|row| row["state"] == wanted);
-        Some(done.filter_map(|row| row["id"].as_str().map(str::to_owned)).collect())
+    /// Runs a command that takes event ids. Returns the ids that reached `state`, or `None` if the result is unknown.
+    fn run_bulk_command(&mut self, arguments: &[&str], state: &str) -> Option<Vec<String>> {
+        let output = self.run_command(arguments);
+        let rows: Vec<serde_json::Value> = serde_json::from_str(&output.stdout).ok()?;
+        let succeeded = rows.iter().filter(|row| row["state"] == state);
+        Some(succeeded.filter_map(|row| row["id"].as_str().map(str::to_owned)).collect())
     }
 }

@@ -1,5 +1,4 @@
-//! Programs that know the classic tables work on beside the daemon: the one that inserts, the one that relays, the one
-//! that consumes.
+//! Tests that a producer, relay and consumer written for the classic outbox tables keep working alongside the daemon.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,21 +24,21 @@ const TABLES: &str = "
 
 const AGGREGATES: usize = 10;
 
-/// One event of the classic application, a transaction of its own.
+/// Inserts one event in its own transaction, as a classic producer does.
 fn insert(conn: &Connection, number: usize) {
     let (aggregate, version) = (format!("asset-{}", number % AGGREGATES), (number / AGGREGATES + 1) as i64);
     let sql = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json) VALUES (?1, 'asset', ?2, ?3, 'asset.updated', 1, ?4)";
     let payload = format!("{{\"event_id\":\"evt-{number}\"}}");
-    conn.execute(sql, (format!("evt-{number}"), aggregate, version, payload)).expect("the classic insert");
+    conn.execute(sql, (format!("evt-{number}"), aggregate, version, payload)).expect("insert event");
 }
 
-/// What the classic relay does with the oldest event that is due; the id where there was one.
+/// Delivers the oldest due event, as a classic relay does. Returns its id, or `None` if no event is due.
 fn relay_once(conn: &Connection, deliver: impl Fn(&str) -> Result<(), &'static str>) -> Option<String> {
     let due = "SELECT event_id FROM outbox_events WHERE status = 'pending' AND available_at <= CURRENT_TIMESTAMP
         ORDER BY created_at, event_id LIMIT 1";
-    let id: String = conn.query_row(due, [], |row| row.get(0)).optional().expect("the classic query")?;
-    let settled = match deliver(&id) {
+    let id: String = conn.query_row(due, [], |row| row.get(0)).optional().expect("query")?;
+    let updated = match deliver(&id) {
         Ok(()) => conn.execute(
             "UPDATE outbox_events SET status = 'published', attempt_count = attempt_count + 1,
                 published_at = CURRENT_TIMESTAMP, last_error = NULL WHERE event_id = ?1 AND status = 'pending'",
@@ -51,39 +50,39 @@ fn relay_once(conn: &Connection, deliver: impl Fn(&str) -> Result<(), &'static s
             [&id, error],
         ),
     };
-    settled.expect("the classic update");
+    updated.expect("update row");
     Some(id)
 }
 
-/// The classic consumer's record; whether the event was new.
+/// Records an event as processed, as a classic consumer does. Returns `true` if the event is new.
 fn consume_once(conn: &Connection, id: &str) -> bool {
     let sql = "INSERT INTO processed_events (event_id) VALUES (?1) ON CONFLICT (event_id) DO NOTHING";
-    conn.execute(sql, [id]).expect("the classic record") == 1
+    conn.execute(sql, [id]).expect("insert row") == 1
 }
 
 fn open(node: &Node) -> Connection {
-    application::open(&node.database()).expect("open")
+    application::open(&node.database()).expect("open database")
 }
 
 #[test]
-fn the_classic_programs_work_on_while_the_daemon_relays() {
+fn classic_programs_work_alongside_daemon() {
     const BEFORE: usize = 40;
     const ALL: usize = 400;
     let world = World::new();
     let mut node = world.bare_node("plant-a");
-    let conn = Connection::open(node.database()).expect("a file");
-    conn.execute_batch(TABLES).expect("the classic tables");
+    let conn = Connection::open(node.database()).expect("create file");
+    conn.execute_batch(TABLES).expect("create tables");
     (0..BEFORE).for_each(|number| insert(&conn, number));
     drop(conn);
-    node.cli(&["db", "migrate"]).and_then(|answer| answer.ok()).expect("taken over");
+    node.cli(&["db", "migrate"]).and_then(|output| output.ok()).expect("migrate");
 
-    // the classic relay alone, on our tables: some go out, one fails and waits a minute
+    // Run only the classic relay on the migrated tables. Five events are sent, and one is delayed by a minute.
     let conn = open(&node);
     let mut sent: BTreeSet<String> = (0..5).filter_map(|_| relay_once(&conn, |_| Ok(()))).collect();
     assert_eq!(sent.len(), 5);
-    let late = relay_once(&conn, |_| Err("the receiver is away")).expect("one is due");
+    let delayed = relay_once(&conn, |_| Err("the receiver is unavailable")).expect("an event is due");
 
-    node.start().expect("up");
+    node.start().expect("start daemon");
     let inserted = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -95,34 +94,40 @@ fn the_classic_programs_work_on_while_the_daemon_relays() {
             let conn = open(&node);
             let mut sent = BTreeSet::new();
             loop {
-                // read first: what was inserted before is seen by the next look
-                let last = inserted.load(Ordering::SeqCst);
+                // Read the flag first, so that the query sees every row inserted before it was set.
+                let is_finished = inserted.load(Ordering::SeqCst);
                 match relay_once(&conn, |_| Ok(())) {
                     Some(id) => _ = sent.insert(id),
-                    None if last => return sent,
+                    None if is_finished => return sent,
                     None => std::thread::sleep(Duration::from_millis(1)),
                 }
             }
         });
-        sent.extend(relay.join().expect("no error"));
+        sent.extend(relay.join().expect("join thread"));
     });
-    let held = conn.execute("UPDATE outbox_events SET available_at = CURRENT_TIMESTAMP WHERE event_id = ?1", [&late]);
-    assert_eq!(held.expect("by hand"), 1, "nobody has to wait for the minute to end");
+    let updated =
+        conn.execute("UPDATE outbox_events SET available_at = CURRENT_TIMESTAMP WHERE event_id = ?1", [&delayed]);
+    assert_eq!(updated.expect("update"), 1, "the delayed event is made due immediately");
     await_published(&node, ALL, s(30));
 
-    let messages = world.client().messages("EVENTS").expect("the stream");
+    let messages = world.client().messages("EVENTS").expect("read stream");
     let streamed: BTreeSet<String> = messages.iter().map(|m| m.header("ce-id").to_owned()).collect();
-    assert!(streamed.contains(&late), "what failed there went out here");
-    let everywhere: BTreeSet<String> = sent.union(&streamed).cloned().collect();
-    assert_eq!(everywhere.len(), ALL, "every event went out by one of the two; {} by the classic one", sent.len());
-    assert!(streamed.len() > ALL / 10, "the daemon relayed too: {}", streamed.len());
-    let unproven = "SELECT count(*) FROM outbox_events WHERE status = 'published' AND stream_seq IS NULL";
-    let unproven = conn.query_row(unproven, [], |row| row.get::<_, i64>(0)).expect("a count");
-    assert!(unproven >= 5 && unproven <= sent.len() as i64, "{unproven} of {}", sent.len());
+    assert!(streamed.contains(&delayed), "the daemon published the event that the classic relay failed to send");
+    let delivered: BTreeSet<String> = sent.union(&streamed).cloned().collect();
+    assert_eq!(
+        delivered.len(),
+        ALL,
+        "every event was sent by one of the relays; the classic relay sent {}",
+        sent.len()
+    );
+    assert!(streamed.len() > ALL / 10, "the daemon published only {} events", streamed.len());
+    let unverified = "SELECT count(*) FROM outbox_events WHERE status = 'published' AND stream_seq IS NULL";
+    let unverified = conn.query_row(unverified, [], |row| row.get::<_, i64>(0)).expect("query");
+    assert!(unverified >= 5 && unverified <= sent.len() as i64, "{unverified} of {}", sent.len());
 
     let new = streamed.iter().filter(|id| consume_once(&conn, id)).count();
     assert_eq!((new, streamed.iter().any(|id| consume_once(&conn, id))), (streamed.len(), false));
-    eventually("the daemon is well", s(10), || match node.state() {
+    eventually("the daemon to be running", s(10), || match node.state() {
         Ok(state) if state == "running" => Ok(()),
         other => Err(format!("{other:?}")),
     });

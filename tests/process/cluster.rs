@@ -1,4 +1,4 @@
-//! A stream with three replicas whose leader steps down, is killed and comes back, under load.
+//! Tests against a three-server cluster: leader changes under load, and loss of quorum.
 
 use std::time::{Duration, Instant};
 
@@ -17,94 +17,98 @@ use super::support::report::Report;
 use super::support::{await_published, eventually, executable, s};
 
 #[test]
-fn a_leader_that_steps_down_or_dies_costs_no_event_and_no_order() {
-    let dir = Workdir::new("cluster").expect("a folder");
-    let mut servers = cluster::start(dir.path()).expect("a cluster");
+fn stream_leader_change_loses_and_reorders_nothing() {
+    let dir = Workdir::new("cluster").expect("create temp dir");
+    let mut servers = cluster::start(dir.path()).expect("start cluster");
     let urls: Vec<String> = servers.iter().map(NatsServer::url).collect();
-    let mut node = Node::new(&executable(), dir.path(), "plant-a", &urls[0]).expect("a node");
+    let mut node = Node::new(&executable(), dir.path(), "plant-a", &urls[0]).expect("create node");
     node.set("nats.urls", urls.clone()).set("stream.replicas", SERVERS as i64);
     node.set("relay.lease", "5s").set("relay.ack_wait", "2s").set("relay.max_attempts", 1);
     node.set("relay.min_failing_for", "100ms").set("log.format", "text");
-    node.write_config().expect("written");
+    node.write_config().expect("write config");
     node.init(&[]).expect("db init");
-    node.start().expect("up");
+    node.start().expect("start daemon");
 
-    let ledger = ExpectedEvents::default();
-    let record = dir.path().join("committed");
-    let application = Application::open(&node.database(), &record, &ledger).expect("an application");
+    let expected = ExpectedEvents::default();
+    let id_log = dir.path().join("committed");
+    let application = Application::open(&node.database(), &id_log, &expected).expect("open application");
     let producer = Producer::start(application, EventGenerator::new("asset", 40), 5, Duration::from_millis(5));
     let published = || application::count_by_status(&node.database(), "published").unwrap_or(0);
-    let more = |what: &str, count: i64| {
-        let seen = published();
-        eventually(what, s(60), || if published() >= seen + count { Ok(()) } else { Err(published() - seen) });
+    let await_progress = |what: &str, count: i64| {
+        let before = published();
+        eventually(what, s(60), || if published() >= before + count { Ok(()) } else { Err(published() - before) });
     };
-    more("the first events", 300);
+    await_progress("the first events", 300);
     for round in 0..4 {
         let client = eventually("a client", s(20), || Client::connect(&urls[round % SERVERS]));
         let leader = eventually("a leader", s(30), || {
             let leader = client.stream("EVENTS")?.cached_info().cluster.clone().and_then(|cluster| cluster.leader);
-            let leads = |server: &NatsServer| leader.as_deref() == Some(server.name());
-            servers.iter().position(leads).ok_or_else(|| LabError::failed(format!("{leader:?}")))
+            let is_leader = |server: &NatsServer| leader.as_deref() == Some(server.name());
+            servers.iter().position(is_leader).ok_or_else(|| LabError::failed(format!("{leader:?}")))
         });
         if round % 2 == 0 {
-            let asked = client.jetstream.request("STREAM.LEADER.STEPDOWN.EVENTS", &());
-            let answer: Value = client.block_on(asked).expect("an answer");
-            assert_eq!(answer["success"], true, "{answer}");
+            let request = client.jetstream.request("STREAM.LEADER.STEPDOWN.EVENTS", &());
+            let response: Value = client.block_on(request).expect("send request");
+            assert_eq!(response["success"], true, "{response}");
         } else {
-            servers[leader].kill().expect("killed");
+            servers[leader].kill().expect("kill");
         }
-        let begun = Instant::now();
-        more("events with another leader", 300);
-        println!("300 more after {:?}", begun.elapsed());
+        let start = Instant::now();
+        await_progress("progress under the new leader", 300);
+        println!("300 more after {:?}", start.elapsed());
         if round % 2 == 1 {
-            servers[leader].restart().expect("back");
+            servers[leader].restart().expect("restart server");
         }
     }
-    let committed = producer.stop().expect("the application was never refused");
+    let committed = producer.stop().expect("no write failed");
     await_published(&node, committed, s(60));
-    const PAID: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::query_i64(&node.database(), PAID).expect("readable"), 0, "an election was counted");
-    // the server that came back last may still be catching up
+    const RETRIED: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
+    assert_eq!(
+        application::query_i64(&node.database(), RETRIED).expect("query"),
+        0,
+        "an election counted as a failed attempt"
+    );
+    // The server that restarted last may still be catching up.
     let messages = eventually("the stream", s(60), || Client::connect(&urls[0])?.messages("EVENTS"));
-    let proof = DeliveryReport::check(&ledger, &messages);
-    assert!(proof.passed(), "{proof}");
+    let report = DeliveryReport::check(&expected, &messages);
+    assert!(report.passed(), "{report}");
 }
 
 #[test]
-fn a_cluster_without_a_quorum_is_called_so_and_the_missing_servers_are_named() {
-    let dir = Workdir::new("quorum").expect("a folder");
-    let mut servers = cluster::start(dir.path()).expect("a cluster");
+fn quorum_loss_is_reported_with_unreachable_servers() {
+    let dir = Workdir::new("quorum").expect("create temp dir");
+    let mut servers = cluster::start(dir.path()).expect("start cluster");
     let urls: Vec<String> = servers.iter().map(NatsServer::url).collect();
-    let mut node = Node::new(&executable(), dir.path(), "plant-a", &urls[0]).expect("a node");
+    let mut node = Node::new(&executable(), dir.path(), "plant-a", &urls[0]).expect("create node");
     node.set("nats.urls", urls.clone()).set("stream.replicas", SERVERS as i64).set("log.format", "text");
-    node.write_config().expect("written");
+    node.write_config().expect("write config");
     node.init(&[]).expect("db init");
-    node.start().expect("up");
+    node.start().expect("start daemon");
     let mut application =
         Application::open(&node.database(), &dir.path().join("committed"), &ExpectedEvents::default())
-            .expect("an application");
+            .expect("open application");
     let mut events = EventGenerator::new("asset", 10);
-    application.commit(&events.take(50)).expect("committed");
+    application.commit(&events.take(50)).expect("commit");
     await_published(&node, 50, s(30));
-    servers[..2].iter_mut().for_each(|server| server.kill().expect("killed"));
-    application.commit(&events.take(50)).expect("committed");
-    // doctor reads the whole executable of a program that has the file open
+    servers[..2].iter_mut().for_each(|server| server.kill().expect("kill"));
+    application.commit(&events.take(50)).expect("commit");
+    // Close the database, because doctor scans the whole executable of every process that has it open.
     drop(application);
     eventually("the reason in the status", s(60), || match node.status() {
         Ok(status) => {
-            let (nats, doing) = (status["nats"]["reason"].to_string(), status["doing"].to_string());
-            let names = |text: &str| servers[..2].iter().all(|server| text.contains(server.name()));
-            let named = |text: &str| text.contains("leader is missing") && names(text);
-            if named(&nats) && named(&doing) { Ok(()) } else { Err(format!("{nats} {doing}")) }
+            let (nats, activity) = (status["nats"]["reason"].to_string(), status["doing"].to_string());
+            let lists_servers = |text: &str| servers[..2].iter().all(|server| text.contains(server.name()));
+            let reports_outage = |text: &str| text.contains("leader is missing") && lists_servers(text);
+            if reports_outage(&nats) && reports_outage(&activity) { Ok(()) } else { Err(format!("{nats} {activity}")) }
         }
         Err(e) => Err(e.to_string()),
     });
     let doctor = Report::of(&node);
-    doctor.says("stream", "fail", "leader is missing", "start nats-server there again");
+    doctor.says("stream", "fail", "leader is missing", "restart nats-server on those hosts");
     assert!(!doctor.bad().iter().any(|finding| finding["check"] == "publishing"), "{:?}", doctor.bad());
-    servers[..2].iter_mut().for_each(|server| server.restart().expect("back"));
+    servers[..2].iter_mut().for_each(|server| server.restart().expect("restart server"));
     await_published(&node, 100, s(60));
-    eventually("its end in the log", s(30), || match node.log() {
+    eventually("the recovery in the log", s(30), || match node.log() {
         log if log.contains("publishing again after") => Ok(()),
         log => Err(log),
     });

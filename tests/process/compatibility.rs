@@ -1,5 +1,6 @@
-//! What outboxd changes for the application that shares its database: the advice of `db init` and `doctor`, and the limits
-//! in `docs/compatibility.md`.
+//! Tests of how outboxd affects the application that shares its database.
+//!
+//! They cover the advice of `db init` and `doctor`, and the limits listed in `docs/compatibility.md`.
 
 mod repair;
 
@@ -21,7 +22,7 @@ fn run(node: &Node, command: &str) -> String {
     node.cli(&command.split(' ').collect::<Vec<_>>()).and_then(CommandOutput::ok).expect(command)
 }
 
-/// A node whose database the application has created with `sql`, and the output of `db init`.
+/// Creates a database with `sql` and runs `db init` on it. Returns the node and the command's output.
 fn init(world: &World, name: &str, sql: &str) -> (Node, String) {
     let node = world.bare_node(name);
     Connection::open(node.database()).and_then(|conn| conn.execute_batch(sql)).expect(sql);
@@ -34,14 +35,14 @@ fn error(conn: &Connection, sql: &str) -> String {
 }
 
 #[test]
-fn init_and_doctor_name_the_settings_of_the_framework() {
+fn init_and_doctor_recommend_framework_settings() {
     let world = World::new();
     for (name, table, setting) in [
         ("django", "django_migrations (app, name)", r#""transaction_mode": "IMMEDIATE""#),
         ("unknown", "orders (id)", "BEGIN IMMEDIATE"),
     ] {
         let (node, output) = init(&world, name, &format!("CREATE TABLE {table}"));
-        for part in [setting, "goes to WAL mode", "journal_mode", "docs/compatibility.md"] {
+        for part in [setting, "will be converted to WAL mode", "journal_mode", "docs/compatibility.md"] {
             assert!(output.contains(part), "{part}: {output}");
         }
         assert!(!output.contains("UTF-16"), "{output}");
@@ -51,21 +52,21 @@ fn init_and_doctor_name_the_settings_of_the_framework() {
 }
 
 #[test]
-fn a_utf16_database_is_named_and_exchanges_utf8_messages() {
+fn utf16_database_is_reported_and_exchanges_utf8_messages() {
     let world = World::new();
     let (mut node, output) = init(&world, "shop", "PRAGMA encoding = 'UTF-16le'; CREATE TABLE t (a)");
     assert!(output.contains("warning: the database's encoding is UTF-16le"), "{output}");
     Report::of(&node).says("encoding", "ok", "UTF-16le", "");
     node.set("inbox.enabled", true).set("inbox.own_events", "apply").add_handler("*", "store", "");
-    node.start().expect("up");
+    node.start().expect("start daemon");
 
-    let conn = application::open(&node.database()).expect("open");
+    let conn = application::open(&node.database()).expect("open database");
     let insert = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json) VALUES ('e1', 'note', '1', 1, 'note.made', 1, ?1)";
     let payload = r#"{"name":"Zoë 東京"}"#;
-    let refused = conn.execute(insert, [payload.as_bytes()]).expect_err("a UTF-8 blob");
-    assert!(refused.to_string().contains("payload_json must be JSON"), "{refused}");
-    conn.execute(insert, [payload]).expect("text");
+    let rejected = conn.execute(insert, [payload.as_bytes()]).expect_err("a UTF-8 blob");
+    assert!(rejected.to_string().contains("payload_json must be JSON"), "{rejected}");
+    conn.execute(insert, [payload]).expect("insert as text");
     let (stored, cast): (Vec<u8>, String) = eventually("stored by the inbox", s(30), || {
         conn.query_row("SELECT payload, CAST(payload AS TEXT) FROM inbox_events", [], |row| row.try_into())
     });
@@ -80,20 +81,20 @@ fn journal_mode_and_locking_mode_can_be_changed_only_without_the_daemon() {
     let world = World::new();
     let mut node = world.node("shop");
     let connect = |node: &Node| {
-        let conn = Connection::open(node.database()).expect("open");
-        conn.busy_timeout(Duration::from_millis(50)).expect("set");
+        let conn = Connection::open(node.database()).expect("open database");
+        conn.busy_timeout(Duration::from_millis(50)).expect("set busy timeout");
         conn
     };
-    node.start().expect("up");
+    node.start().expect("start daemon");
     for sql in STATEMENTS {
         assert_eq!(error(&connect(&node), sql), "database is locked", "{sql}");
     }
-    node.stop(s(20)).expect("stopped");
+    node.stop(s(20)).expect("stop");
     for sql in STATEMENTS {
         connect(&node).execute_batch(sql).expect(sql);
     }
     node.start().expect("the daemon switches back to WAL mode");
-    connect(&node).execute_batch(EMIT).expect("inserted");
+    connect(&node).execute_batch(EMIT).expect("insert");
     await_published(&node, 1, s(20));
 }
 
@@ -103,16 +104,16 @@ fn triggers_count_in_total_changes_and_views_report_no_rows() {
     let (node, _) = init(&world, "shop", "CREATE TABLE orders (id INTEGER PRIMARY KEY)");
     run(&node, "capture add orders");
     run(&node, "db migrate --compat debezium");
-    let conn = application::open(&node.database()).expect("open");
+    let conn = application::open(&node.database()).expect("open database");
     assert_eq!(conn.execute("INSERT INTO orders VALUES (7)", []), Ok(1));
     assert_eq!(conn.last_insert_rowid(), 7);
     assert!(conn.total_changes() > 1);
     assert_eq!([conn.execute(EMIT, []), conn.execute(DEBEZIUM, [])], [Ok(0), Ok(0)]);
-    assert_eq!(application::count_by_status(&node.database(), "pending").expect("readable"), 3);
+    assert_eq!(application::count_by_status(&node.database(), "pending").expect("query"), 3);
 }
 
 #[test]
-fn the_listed_statements_fail_on_a_captured_table() {
+fn documented_statements_fail_on_captured_table() {
     const TABLE: &str =
         "CREATE TABLE t (id INTEGER PRIMARY KEY, code TEXT, note TEXT); CREATE UNIQUE INDEX i ON t (code)";
     let world = World::new();
@@ -128,21 +129,21 @@ fn the_listed_statements_fail_on_a_captured_table() {
     ] {
         let (node, _) = init(&world, name, TABLE);
         run(&node, "capture add t --key code");
-        let error = error(&application::open(&node.database()).expect("open"), sql);
+        let error = error(&application::open(&node.database()).expect("open database"), sql);
         assert!(error.contains(message), "{sql}: {error}");
     }
 }
 
 #[test]
-fn an_application_trigger_that_names_a_dropped_view_blocks_alter_table() {
+fn trigger_referencing_dropped_view_blocks_alter_table() {
     const RENAME: &str = "ALTER TABLE other RENAME COLUMN a TO b";
     let world = World::new();
     let (node, _) = init(&world, "shop", "CREATE TABLE notes (id); CREATE TABLE other (a)");
-    let conn = application::open(&node.database()).expect("open");
+    let conn = application::open(&node.database()).expect("open database");
     conn.execute_batch(&format!(
         "CREATE TRIGGER note_event AFTER INSERT ON notes BEGIN {EMIT}; END; DROP VIEW outboxd_emit"
     ))
-    .expect("prepared");
+    .expect("create trigger");
     assert_eq!(error(&conn, RENAME), "error in trigger note_event: no such table: main.outboxd_emit");
     run(&node, "db init");
     conn.execute_batch(RENAME).expect("the view is back");

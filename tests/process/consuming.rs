@@ -1,4 +1,4 @@
-//! The consuming node beside a broker that comes and goes, and beside its own crashes.
+//! Tests of the inbox under server restarts, daemon crashes and failover.
 
 mod limits;
 
@@ -7,12 +7,12 @@ use outboxd_lab::node::Node;
 
 use super::support::{World, eventually, executable, s};
 
-/// A stranger's message: an envelope in the body, no headers of ours.
+/// Publishes events as a third-party producer would, with an envelope in the body and no outboxd headers.
 fn publish(world: &World, events: &mut EventGenerator, count: usize) {
     let client = world.client();
     for event in events.take(count) {
         let subject = format!("events.asset.{}.created", event.aggregate_id);
-        client.publish(&subject, &[], event.payload.as_bytes()).expect("published");
+        client.publish(&subject, &[], event.payload.as_bytes()).expect("publish");
     }
 }
 
@@ -21,75 +21,79 @@ fn consumer(world: &World) -> Node {
     let effect = "INSERT INTO effects (event_id) VALUES (:event_id)";
     node.set("relay.enabled", false).set("inbox.ack_wait", "2s").set("nats.ping_interval", "1s");
     node.add_handler("asset.*", "sql", effect);
-    node.write_config().expect("config.toml");
+    node.write_config().expect("write config");
     node.init(&[]).expect("db init");
-    let database = application::open(&node.database()).expect("open");
-    database.execute_batch("CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT)").expect("a table");
+    let database = application::open(&node.database()).expect("open database");
+    database.execute_batch("CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT)").expect("create table");
     node
 }
 
-fn await_effects(node: &Node, wanted: i64, what: &str) {
+fn await_effects(node: &Node, expected: i64, what: &str) {
     eventually(what, s(20), || match application::query_i64(&node.database(), "SELECT count(*) FROM effects") {
-        Ok(n) if n == wanted => Ok(()),
-        Ok(n) => Err(format!("{n} of {wanted} effects")),
+        Ok(n) if n == expected => Ok(()),
+        Ok(n) => Err(format!("{n} of {expected} effects")),
         Err(e) => Err(e.to_string()),
     });
 }
 
 #[test]
-fn a_consumer_is_never_deaf_after_the_broker_was_away() {
+fn consumer_resumes_after_every_server_restart() {
     let mut world = World::new();
     let mut node = consumer(&world);
-    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
-    node.start().expect("up");
+    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
+    node.start().expect("start daemon");
     let mut events = EventGenerator::new("asset", 3);
     for round in 0..30 {
         publish(&world, &mut events, 5);
         await_effects(&node, (round + 1) * 5, &format!("round {round}"));
-        if round % 2 == 0 { world.nats.kill() } else { world.nats.stop() }.expect("the broker goes");
-        world.nats.restart().expect("the broker comes back");
+        if round % 2 == 0 { world.nats.kill() } else { world.nats.stop() }.expect("stop server");
+        world.nats.restart().expect("restart server");
     }
     let distinct = "SELECT count(DISTINCT event_id) FROM effects";
-    assert_eq!(application::query_i64(&node.database(), distinct).expect("readable"), 150, "each once");
+    assert_eq!(application::query_i64(&node.database(), distinct).expect("query"), 150, "each event is applied once");
 }
 
-/// Each event as two messages of the stream, as a producer sends them that was not sure of the first.
+/// Publishes each event twice, like a producer that retries after a lost ack.
 fn publish_twice(world: &World, events: &mut EventGenerator, count: usize) {
     let client = world.client();
     for event in events.take(count) {
         let subject = format!("events.asset.{}.created", event.aggregate_id);
         for _ in 0..2 {
-            client.publish(&subject, &[], event.payload.as_bytes()).expect("published");
+            client.publish(&subject, &[], event.payload.as_bytes()).expect("publish");
         }
     }
 }
 
-/// The judge: each event once, and nothing that the server still waits for.
-fn assert_each_once_and_at_rest(world: &World, node: &Node, wanted: i64) {
-    await_effects(node, wanted, "every effect, none twice");
+/// Asserts that each event was applied exactly once and that no message is pending or unacknowledged.
+fn assert_applied_once_and_drained(world: &World, node: &Node, expected: i64) {
+    await_effects(node, expected, "one effect per event");
     let distinct = "SELECT count(DISTINCT event_id) FROM effects";
-    assert_eq!(application::query_i64(&node.database(), distinct).expect("readable"), wanted, "each once");
+    assert_eq!(
+        application::query_i64(&node.database(), distinct).expect("query"),
+        expected,
+        "each event is applied once"
+    );
     let client = world.client();
-    let stream = client.stream("EVENTS").expect("the stream");
-    eventually("rest", s(20), || match client.block_on(stream.consumer_info("outboxd")) {
+    let stream = client.stream("EVENTS").expect("read stream");
+    eventually("the consumer to be drained", s(20), || match client.block_on(stream.consumer_info("outboxd")) {
         Ok(info) if (info.num_ack_pending, info.num_pending) == (0, 0) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    assert_eq!(application::query_i64(&node.database(), "SELECT count(*) FROM inbox_events").expect("readable"), 0);
+    assert_eq!(application::query_i64(&node.database(), "SELECT count(*) FROM inbox_events").expect("query"), 0);
 }
 
-/// I6: the dedupe record and the effect commit together, so no kill can come between them.
+/// Invariant I6: the deduplication record and the effect commit in one transaction, so a crash cannot separate them.
 #[test]
-fn a_consumer_that_is_killed_twenty_times_applies_each_event_once() {
-    const EACH: usize = 50;
+fn repeatedly_killed_consumer_applies_each_event_once() {
+    const PER_ROUND: usize = 50;
     let world = World::new();
     let mut node = consumer(&world);
-    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
+    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
     let mut events = EventGenerator::new("asset", 20);
     for round in 0..20 {
-        publish_twice(&world, &mut events, EACH);
-        let at_least = (round * EACH + rand::random_range(1..=EACH)) as i64;
-        node.spawn().expect("started");
+        publish_twice(&world, &mut events, PER_ROUND);
+        let at_least = (round * PER_ROUND + rand::random_range(1..=PER_ROUND)) as i64;
+        node.spawn().expect("spawn");
         eventually("some effects", s(20), || {
             match application::query_i64(&node.database(), "SELECT count(*) FROM effects") {
                 Ok(n) if n >= at_least => Ok(()),
@@ -97,53 +101,57 @@ fn a_consumer_that_is_killed_twenty_times_applies_each_event_once() {
                 Err(e) => Err(e.to_string()),
             }
         });
-        node.kill().expect("killed");
+        node.kill().expect("kill");
     }
-    node.start().expect("up");
-    assert_each_once_and_at_rest(&world, &node, 20 * EACH as i64);
+    node.start().expect("start daemon");
+    assert_applied_once_and_drained(&world, &node, 20 * PER_ROUND as i64);
 }
 
 #[test]
-fn of_two_daemons_on_one_database_the_owner_consumes_and_the_other_takes_over() {
+fn only_leader_consumes_and_standby_takes_over() {
     let mut world = World::new();
-    let mut one = consumer(&world);
-    let mut two = Node::new(&executable(), world.path(), "plant-b-too", &world.nats.url()).expect("a node");
-    two.set("source", "plant-b").set("database.path", one.database().display().to_string());
-    two.set("admin.socket", two.dir().join("socket").display().to_string());
-    two.add_handler("asset.*", "sql", "INSERT INTO effects (event_id) VALUES (:event_id)");
-    for node in [&mut one, &mut two] {
+    let mut leader = consumer(&world);
+    let mut standby = Node::new(&executable(), world.path(), "plant-b-too", &world.nats.url()).expect("create node");
+    standby.set("source", "plant-b").set("database.path", leader.database().display().to_string());
+    standby.set("admin.socket", standby.dir().join("socket").display().to_string());
+    standby.add_handler("asset.*", "sql", "INSERT INTO effects (event_id) VALUES (:event_id)");
+    for node in [&mut leader, &mut standby] {
         node.set("relay.enabled", true).set("inbox.ack_wait", "2s").set("inbox.batch", 20);
     }
-    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
-    one.start().expect("up");
-    two.start().expect("up");
-    let connected = |node: &Node| node.status().expect("a status")["inbox"]["connected"].as_bool();
-    eventually("the owner pulls", s(20), || {
-        if connected(&one) == Some(true) { Ok(()) } else { Err("not yet".to_owned()) }
+    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
+    leader.start().expect("start daemon");
+    standby.start().expect("start daemon");
+    let connected = |node: &Node| node.status().expect("get status")["inbox"]["connected"].as_bool();
+    eventually("the leader to start pulling", s(20), || {
+        if connected(&leader) == Some(true) { Ok(()) } else { Err("not yet".to_owned()) }
     });
-    assert_eq!(connected(&two), Some(false));
-    // three aggregates: whatever overtakes is seen
+    assert_eq!(connected(&standby), Some(false));
+    // With only three aggregates, any reordering is likely to be detected.
     let mut events = EventGenerator::new("asset", 3);
     for round in 1..=3 {
         publish_twice(&world, &mut events, 300);
         eventually("some effects", s(20), || {
-            match application::query_i64(&one.database(), "SELECT count(*) FROM effects") {
+            match application::query_i64(&leader.database(), "SELECT count(*) FROM effects") {
                 Ok(n) if n > (round - 1) * 300 => Ok(()),
                 Ok(n) => Err(format!("{n} effects")),
                 Err(e) => Err(e.to_string()),
             }
         });
         if round == 2 {
-            one.kill().expect("killed");
+            leader.kill().expect("kill");
         }
-        // between a commit and its ack, longer than `ack_wait`
-        world.nats.freeze().expect("frozen");
+        // Delay the acks of committed events for longer than `ack_wait`, which causes redeliveries.
+        world.nats.freeze().expect("freeze");
         std::thread::sleep(s(3));
-        world.nats.thaw().expect("thawed");
+        world.nats.thaw().expect("thaw");
     }
-    assert_each_once_and_at_rest(&world, &one, 900);
-    assert_eq!(connected(&two), Some(true));
-    let disordered = "SELECT count(*) FROM (SELECT event_id, lag(event_id) OVER
+    assert_applied_once_and_drained(&world, &leader, 900);
+    assert_eq!(connected(&standby), Some(true));
+    let out_of_order = "SELECT count(*) FROM (SELECT event_id, lag(event_id) OVER
         (PARTITION BY CAST(substr(event_id, -9) AS INTEGER) % 3 ORDER BY n) AS before FROM effects) WHERE before > event_id";
-    assert_eq!(application::query_i64(&one.database(), disordered).expect("readable"), 0, "in the order of the stream");
+    assert_eq!(
+        application::query_i64(&leader.database(), out_of_order).expect("query"),
+        0,
+        "events are applied in stream order"
+    );
 }

@@ -1,4 +1,4 @@
-//! The demo is a test too, so that it cannot rot.
+//! Tests of `outboxd demo`.
 
 use std::fs::File;
 use std::path::Path;
@@ -9,68 +9,69 @@ use outboxd_lab::workdir::Workdir;
 
 use super::support::{eventually, executable, s};
 
-/// Processes whose command line names a folder.
-fn processes_of(folder: &Path) -> Vec<String> {
-    let name = folder.display().to_string();
-    let entries = std::fs::read_dir("/proc").expect("/proc").flatten();
+/// Returns the command lines of all processes that mention `dir`.
+fn processes_using(dir: &Path) -> Vec<String> {
+    let name = dir.display().to_string();
+    let entries = std::fs::read_dir("/proc").expect("list /proc").flatten();
     let lines = entries.filter_map(|e| std::fs::read_to_string(e.path().join("cmdline")).ok());
     lines.filter(|l| l.contains(&name)).map(|l| l.replace('\0', " ")).collect()
 }
 
 #[test]
-fn the_demo_plays_to_its_end_and_its_proof_holds() {
-    let dir = Workdir::new("demo-test").expect("a folder");
+fn demo_completes_and_passes_its_checks() {
+    let dir = Workdir::new("demo-test").expect("create temp dir");
     let out = dir.path().join("out");
-    let file = File::create(&out).expect("a file");
+    let file = File::create(&out).expect("create file");
     let mut command = Command::new(executable());
-    command.args(["demo", "--fast"]).stdin(Stdio::null()).stderr(file.try_clone().expect("shared")).stdout(file);
-    // everything it makes goes with the folder, also where it is killed
+    command.args(["demo", "--fast"]).stdin(Stdio::null()).stderr(file.try_clone().expect("clone file")).stdout(file);
+    // Keep the demo's files in our directory, so that they are removed even if it is killed.
     command.env("TMPDIR", dir.path());
-    let ended = Process::spawn(&mut command, "outboxd demo").expect("it starts").wait(s(110));
-    let said = String::from_utf8_lossy(&std::fs::read(&out).expect("its output")).into_owned();
-    let ended = ended.unwrap_or_else(|late| panic!("{late}\n{said}"));
-    assert!(ended.success(), "{ended}\n{said}");
-    for claim in ["committed", "applied once", "lost", "out of order", "applied twice", "duplicates stopped"] {
-        assert!(said.contains(claim), "the closing table says nothing of {claim:?}\n{said}");
+    let status = Process::spawn(&mut command, "outboxd demo").expect("spawn").wait(s(110));
+    let output = String::from_utf8_lossy(&std::fs::read(&out).expect("read output")).into_owned();
+    let status = status.unwrap_or_else(|error| panic!("{error}\n{output}"));
+    assert!(status.success(), "{status}\n{output}");
+    for label in ["committed", "applied once", "lost", "out of order", "applied twice", "duplicates stopped"] {
+        assert!(output.contains(label), "the summary does not contain {label:?}\n{output}");
     }
-    assert!(!said.contains('\x1b'), "colour where there is no terminal\n{said}");
-    let left: Vec<_> = std::fs::read_dir(dir.path()).expect("readable").flatten().map(|e| e.file_name()).collect();
-    assert_eq!(left, ["out"], "the demo left something behind");
+    assert!(!output.contains('\x1b'), "colored output without a terminal\n{output}");
+    let remaining: Vec<_> =
+        std::fs::read_dir(dir.path()).expect("list directory").flatten().map(|e| e.file_name()).collect();
+    assert_eq!(remaining, ["out"], "the demo left files behind");
 }
 
 #[test]
-fn a_demo_that_is_killed_leaves_no_process_behind() {
-    let dir = Workdir::new("demo-killed").expect("a folder");
+fn killed_demo_leaves_no_processes() {
+    let dir = Workdir::new("demo-killed").expect("create temp dir");
     let mut command = Command::new(executable());
     command.args(["demo", "--fast"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.env("TMPDIR", dir.path());
-    let mut demo = Process::spawn(&mut command, "outboxd demo").expect("it starts");
+    let mut demo = Process::spawn(&mut command, "outboxd demo").expect("spawn");
     eventually("a nats-server and a daemon", s(60), || {
-        let found = processes_of(dir.path());
-        let runs = |what: &str| found.iter().any(|line| line.contains(what));
-        if runs("nats-server.conf") && runs("config.toml run") { Ok(()) } else { Err(format!("{found:?}")) }
+        let found = processes_using(dir.path());
+        let is_running = |what: &str| found.iter().any(|line| line.contains(what));
+        if is_running("nats-server.conf") && is_running("config.toml run") { Ok(()) } else { Err(format!("{found:?}")) }
     });
-    demo.kill().expect("killed");
-    eventually("nothing left", s(20), || match processes_of(dir.path()) {
-        left if left.is_empty() => Ok(()),
-        left => Err(format!("{left:?}")),
+    demo.kill().expect("kill");
+    eventually("all processes to exit", s(20), || match processes_using(dir.path()) {
+        remaining if remaining.is_empty() => Ok(()),
+        remaining => Err(format!("{remaining:?}")),
     });
 }
 
 #[test]
-fn a_demo_that_is_interrupted_cleans_up() {
-    let dir = Workdir::new("demo-interrupted").expect("a folder");
+fn interrupted_demo_cleans_up() {
+    let dir = Workdir::new("demo-interrupted").expect("create temp dir");
     let mut command = Command::new(executable());
     command.args(["demo"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.env("TMPDIR", dir.path());
-    let mut demo = Process::spawn(&mut command, "outboxd demo").expect("it starts");
+    let mut demo = Process::spawn(&mut command, "outboxd demo").expect("spawn");
     eventually("a nats-server", s(60), || {
-        let found = processes_of(dir.path());
+        let found = processes_using(dir.path());
         if found.iter().any(|line| line.contains("nats-server.conf")) { Ok(()) } else { Err(format!("{found:?}")) }
     });
-    demo.signal(rustix::process::Signal::INT).expect("sent");
-    let end = demo.wait(s(30)).expect("it ends");
-    assert_eq!(end.code(), Some(1));
-    assert!(processes_of(dir.path()).is_empty());
-    assert_eq!(std::fs::read_dir(dir.path()).expect("readable").count(), 0, "the demo left something behind");
+    demo.signal(rustix::process::Signal::INT).expect("send signal");
+    let status = demo.wait(s(30)).expect("wait for exit");
+    assert_eq!(status.code(), Some(1));
+    assert!(processes_using(dir.path()).is_empty());
+    assert_eq!(std::fs::read_dir(dir.path()).expect("list directory").count(), 0, "the demo left files behind");
 }

@@ -1,4 +1,4 @@
-//! The programs of `examples/` that need nothing but this package and Python; tests/system plays the others.
+//! Tests of the programs in `examples/` that need only Python. The others are run in `tests/system`.
 
 use std::process::Command;
 
@@ -6,25 +6,25 @@ use super::support::orders::{assert_sent, example, order_of};
 use super::support::{World, await_published, s};
 
 #[test]
-fn python_sends_what_it_commits_and_nothing_else() {
+fn python_example_publishes_only_committed_events() {
     let world = World::new();
     let mut node = world.node("shop");
     let python = || order_of(Command::new("python3").arg(example("python/orders.py")), &node.database());
-    let before = python();
-    let after = python();
-    node.start().expect("up");
+    let first = python();
+    let second = python();
+    node.start().expect("start daemon");
     await_published(&node, 4, s(20));
-    assert_sent(&world.client().messages("EVENTS").expect("the stream"), &[before, after]);
+    assert_sent(&world.client().messages("EVENTS").expect("read stream"), &[first, second]);
 }
 
-/// Each client of NATS gives up after a while where nothing is said; the one of Node.js then ends its program with exit 0.
+/// By default NATS clients stop reconnecting after a while, and a Node.js program then exits with code 0.
 #[test]
-fn consumers_wait_for_a_server_however_long_it_is_away() {
+fn example_consumers_reconnect_indefinitely() {
     for (program, setting) in [
         ("python/sales.py", "max_reconnect_attempts=-1"),
         ("node/sales.js", "maxReconnectAttempts: -1"),
         ("go/sales.go", "nats.MaxReconnects(-1)"),
     ] {
-        assert!(std::fs::read_to_string(example(program)).expect("a program").contains(setting), "{program}");
+        assert!(std::fs::read_to_string(example(program)).expect("read example").contains(setting), "{program}");
     }
 }

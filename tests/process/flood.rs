@@ -1,4 +1,4 @@
-//! Whatever anybody may send by NATS has a ceiling: a flood costs little memory and keeps nothing from its work.
+//! Tests that memory use stays bounded, and events keep flowing, when other NATS clients flood the daemon.
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
@@ -8,134 +8,135 @@ use super::support::{World, await_published, await_status, eventually, raw, s};
 
 const MIB: u64 = 1 << 20;
 
-/// What a flood may cost. Each of them has more.
-const CEILING: u64 = 128 * MIB;
+/// The limit on memory growth. Each flood would exceed it if it were buffered in full.
+const MEMORY_LIMIT: u64 = 128 * MIB;
 
-/// Just below what a server takes in one message.
+/// Just below the server's default `max_payload`.
 const LARGE: usize = 1_000_000;
 
 const NO_HEADERS: &[u8] = b"NATS/1.0\r\n\r\n";
 
-fn number(node: &Node, sql: &str) -> i64 {
-    application::query_i64(&node.database(), sql).expect("readable")
+fn query_count(node: &Node, sql: &str) -> i64 {
+    application::query_i64(&node.database(), sql).expect("query")
 }
 
 #[test]
-fn a_flood_of_what_anybody_may_send_costs_little_memory_and_events_flow() {
+fn message_flood_uses_bounded_memory_and_events_keep_flowing() {
     let world = World::new();
     let port = world.nats.port();
     let mut node = world.node("plant-a");
     node.add_handler("asset.*", "store", "").set("inbox.own_events", "apply");
-    node.start().expect("up");
+    node.start().expect("start daemon");
     let client = world.client();
-    let signs = client.subscribe("_OUTBOXD.relay.>").expect("a listener");
-    eventually("the daemon listens for other relays", s(30), || match signs.count() {
-        0 => Err("no sign of it"),
+    let announcements = client.subscribe("_OUTBOXD.relay.>").expect("subscribe");
+    eventually("the daemon to announce itself", s(30), || match announcements.count() {
+        0 => Err("no announcement yet"),
         _ => Ok(()),
     });
-    let before = node.resident_bytes().expect("it runs").1;
+    let before = node.resident_bytes().expect("read memory usage").1;
     let (mut application, mut events) = (world.application(&node), EventGenerator::new("own", 3));
     let mut committed = 0;
-    let mut works = |node: &mut Node, flood: &str| {
-        application.commit(&events.take(20)).expect("committed");
+    let mut assert_healthy = |node: &mut Node, flood: &str| {
+        application.commit(&events.take(20)).expect("commit");
         committed += 20;
         await_published(node, committed, s(60));
-        eventually("its own events are applied", s(120), || {
-            match number(node, "SELECT count(*) FROM inbox_events WHERE state = 'stored'") {
+        eventually("the daemon's own events to be applied", s(120), || {
+            match query_count(node, "SELECT count(*) FROM inbox_events WHERE state = 'stored'") {
                 stored if stored == committed as i64 => Ok(()),
                 stored => Err(format!("{stored} of {committed}")),
             }
         });
-        let grown = node.resident_bytes().expect("it runs").1 - before;
-        assert!(grown < CEILING, "{flood}: {} MiB more", grown / MIB);
+        let growth = node.resident_bytes().expect("read memory usage").1 - before;
+        assert!(growth < MEMORY_LIMIT, "{flood}: {} MiB more", growth / MIB);
     };
 
-    let sign = |n: usize, host: usize| {
-        let body = format!(r#"{{"instance":"{n}","host":"{}"}}"#, "h".repeat(host));
+    let announcement = |n: usize, host_length: usize| {
+        let body = format!(r#"{{"instance":"{n}","host":"{}"}}"#, "h".repeat(host_length));
         ("_OUTBOXD.relay.plant-a".to_owned(), NO_HEADERS.to_vec(), body.into_bytes())
     };
-    raw::publish_all(port, (0..300).map(|n| sign(n, LARGE)));
-    raw::publish_all(port, (0..300_000).map(|n| sign(n, 200)));
-    works(&mut node, "signs of relays");
+    raw::publish_all(port, (0..300).map(|n| announcement(n, LARGE)));
+    raw::publish_all(port, (0..300_000).map(|n| announcement(n, 200)));
+    assert_healthy(&mut node, "relay announcements");
 
-    // events that no handler is for: nothing of them is written. Headers of a few bytes each cost a client the most
-    let named = b"NATS/1.0\r\nce-id: 1\r\nce-type: noise\r\n".to_vec();
-    let mut block = named.clone();
+    // No handler matches these events, so nothing is written. Many tiny headers are the most expensive to parse.
+    let identity_headers = b"NATS/1.0\r\nce-id: 1\r\nce-type: noise\r\n".to_vec();
+    let mut block = identity_headers.clone();
     for n in 0..8_000 {
         block.extend(format!("{n:x}:\r\n").bytes());
     }
     block.extend(b"\r\n");
     raw::publish_all(port, (0..50).map(|_| ("events.noise".to_owned(), block.clone(), Vec::new())));
-    works(&mut node, "headers");
+    assert_healthy(&mut node, "headers");
 
-    // while the database is locked, the inbox has to keep what it has taken
-    let other = application::open(&node.database()).expect("another program");
-    other.busy_timeout(s(20)).expect("set");
-    other.execute_batch("BEGIN IMMEDIATE").expect("the lock");
-    let block = [&named[..], b"\r\n"].concat();
+    // While the database is locked, the inbox must buffer the messages that it has pulled.
+    let other = application::open(&node.database()).expect("open database");
+    other.busy_timeout(s(20)).expect("set busy timeout");
+    other.execute_batch("BEGIN IMMEDIATE").expect("take write lock");
+    let block = [&identity_headers[..], b"\r\n"].concat();
     raw::publish_all(port, (0..300).map(|_| ("events.noise".to_owned(), block.clone(), vec![b' '; LARGE])));
-    let stream = client.stream("EVENTS").expect("the stream");
-    let taken = || client.block_on(stream.consumer_info("outboxd")).map_or(0, |info| info.num_ack_pending);
-    wait::until_stable("as much as the inbox takes", s(2), s(60), taken).expect("an end");
-    assert!(taken() > 0, "the inbox took nothing");
-    let grown = node.resident_bytes().expect("it runs").1 - before;
-    assert!(grown < CEILING, "large messages: {} MiB more", grown / MIB);
-    other.execute_batch("ROLLBACK").expect("free");
-    // the server may still store them
-    let last = || client.stream("EVENTS").expect("the stream").cached_info().state.last_sequence;
+    let stream = client.stream("EVENTS").expect("read stream");
+    let unacked = || client.block_on(stream.consumer_info("outboxd")).map_or(0, |info| info.num_ack_pending);
+    wait::until_stable("the inbox to stop pulling", s(2), s(60), unacked).expect("count is stable");
+    assert!(unacked() > 0, "the inbox pulled nothing");
+    let growth = node.resident_bytes().expect("read memory usage").1 - before;
+    assert!(growth < MEMORY_LIMIT, "large messages: {} MiB more", growth / MIB);
+    other.execute_batch("ROLLBACK").expect("release write lock");
+    // The server may still be storing the messages.
+    let last = || client.stream("EVENTS").expect("read stream").cached_info().state.last_sequence;
     assert!(last() > 100, "the server has dropped nearly all of them");
-    eventually("the inbox goes on", s(120), || {
-        match (number(&node, "SELECT settled_seq FROM outboxd_inbox_position").unsigned_abs(), last()) {
-            (settled, last) if settled == last => Ok(()),
-            (settled, last) => Err(format!("{settled} of {last}")),
+    eventually("the inbox to catch up", s(120), || {
+        match (query_count(&node, "SELECT settled_seq FROM outboxd_inbox_position").unsigned_abs(), last()) {
+            (position, last) if position == last => Ok(()),
+            (position, last) => Err(format!("{position} of {last}")),
         }
     });
 }
 
-/// They come all at once, and are as large as the server allows.
+/// Concurrent responses can each be as large as `max_payload`, so only two requests fit the budget here.
 #[test]
-fn as_many_messages_are_read_back_at_a_time_as_there_is_room_for() {
+fn concurrent_stream_reads_are_limited_by_memory_budget() {
     let world = World::with("max_payload: 16MB");
     let mut node = world.node("plant-a");
     let (mut application, mut events) = (world.application(&node), EventGenerator::new("own", 3));
-    node.start().expect("up");
-    application.commit(&events.take(5)).expect("committed");
+    node.start().expect("start daemon");
+    application.commit(&events.take(5)).expect("commit");
     await_published(&node, 5, s(60));
-    node.stop(s(20)).expect("stopped");
+    node.stop(s(20)).expect("stop");
 
-    // a start reads the end of the stream, because the database may be an old one. This one answers to nothing else
+    // At startup the daemon reads the end of the stream to detect a restored database. This mock stream replies only to
+    // `STREAM.INFO`, so the reads time out.
     let stream = r#"{"config":{"name":"EVENTS","subjects":["events.>"],"retention":"limits","storage":"file","num_replicas":1,
         "duplicate_window":120000000000,"max_msgs":-1,"max_bytes":-1,"max_msg_size":-1,"max_msgs_per_subject":-1},
         "created":"2026-01-01T00:00:00Z","state":{"messages":1000,"first_seq":1,"last_seq":1000}}"#;
     raw::answer_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", stream.into());
     let client = world.client();
-    let asked = client.subscribe("$JS.hub.API.STREAM.MSG.GET.EVENTS").expect("a listener");
+    let requests = client.subscribe("$JS.hub.API.STREAM.MSG.GET.EVENTS").expect("subscribe");
     node.set("stream.domain", "hub").set("stream.manage", "check");
-    node.start().expect("up");
-    eventually("it gives up", s(60), || match node.log() {
-        log if log.contains("cannot see whether the database is older") => Ok(()),
+    node.start().expect("start daemon");
+    eventually("the reads to time out", s(60), || match node.log() {
+        log if log.contains("cannot check whether the database is older") => Ok(()),
         log => Err(log),
     });
-    assert_eq!(asked.count(), 2);
+    assert_eq!(requests.count(), 2);
 }
 
 #[test]
-fn an_answer_that_is_too_large_for_jetstream_is_a_strangers_and_is_named() {
+fn oversized_jetstream_response_is_rejected_and_reported() {
     let world = World::with("max_payload: 32MB");
     let mut node = world.node("plant-a");
-    // where nobody else answers
+    // Use a domain in which only the mock responds.
     node.set("stream.domain", "hub").set("stream.manage", "check");
     let subjects = "\"\",".repeat(7_000_000);
-    let answer = format!(
+    let response = format!(
         r#"{{"config":{{"name":"EVENTS","subjects":[{subjects}"events.>"]}},"created":"2026-01-01T00:00:00Z","state":{{}}}}"#
     );
-    let size = answer.len();
-    raw::answer_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", answer.into_bytes());
-    node.start().expect("up");
-    let reason = format!("the answer to STREAM.INFO is not JetStream's: it has {size} bytes");
+    let size = response.len();
+    raw::answer_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", response.into_bytes());
+    node.start().expect("start daemon");
+    let reason = format!("invalid JetStream response to STREAM.INFO: too large ({size} bytes)");
     await_status(&node, "a reason", s(60), |status| {
-        status["nats"]["reason"].as_str().is_some_and(|told| told.contains(&reason))
+        status["nats"]["reason"].as_str().is_some_and(|text| text.contains(&reason))
     });
-    let most = node.resident_bytes().expect("it runs").1;
-    assert!(most < CEILING, "{} MiB", most / MIB);
+    let peak = node.resident_bytes().expect("read memory usage").1;
+    assert!(peak < MEMORY_LIMIT, "{} MiB", peak / MIB);
 }

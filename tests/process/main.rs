@@ -1,5 +1,6 @@
-//! Tests that run the real executable against a real nats-server and real SQLite files, and judge it from outside: by
-//! its tables, its wire, its command line, its exit codes.
+//! End-to-end tests that run the `outboxd` executable against a real nats-server and real SQLite databases.
+//!
+//! The tests observe only external behavior: tables, published messages, command output and exit codes.
 
 #[path = "../support/mod.rs"]
 mod support;

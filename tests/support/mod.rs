@@ -1,7 +1,7 @@
-//! What the tests that run the real executable share: a world of one nats-server and some nodes, waiting on levels,
-//! and a proxy that cuts or swallows the connection between them.
+//! Shared fixtures for tests that run the `outboxd` executable.
 //!
-//! Each test file is a crate of its own and uses a part of this.
+//! A test creates a [`World`], which starts a nats-server in a temporary directory, adds nodes to it, and waits for
+//! conditions with [`eventually`]. Each test crate includes this module and uses only part of it.
 #![allow(dead_code, unreachable_pub)]
 
 pub mod orders;
@@ -24,31 +24,33 @@ use outboxd_lab::workdir::Workdir;
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// The executable under test.
+/// Returns the path of the executable under test.
 pub fn executable() -> PathBuf {
     env!("CARGO_BIN_EXE_outboxd").into()
 }
 
-/// Waits for a level; a level that does not come fails the test with what was seen last.
-pub fn eventually<T, E: Display>(what: &str, bound: Duration, look: impl FnMut() -> Result<T, E>) -> T {
-    wait::until(what, bound, look).unwrap_or_else(|late| panic!("{late}"))
+/// Polls until `poll` succeeds. On timeout, panics with the last error.
+pub fn eventually<T, E: Display>(what: &str, timeout: Duration, poll: impl FnMut() -> Result<T, E>) -> T {
+    wait::until(what, timeout, poll).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Waits for something in the status.
-pub fn await_status(node: &Node, what: &str, bound: Duration, wanted: impl Fn(&Value) -> bool) -> Value {
-    eventually(what, bound, || match node.status() {
-        Ok(status) if wanted(&status) => Ok(status),
+/// Waits until the node's status satisfies `predicate`, and returns that status.
+pub fn await_status(node: &Node, what: &str, timeout: Duration, predicate: impl Fn(&Value) -> bool) -> Value {
+    eventually(what, timeout, || match node.status() {
+        Ok(status) if predicate(&status) => Ok(status),
         Ok(status) => Err(status.to_string()),
         Err(e) => Err(e.to_string()),
     })
 }
 
-/// Seconds, shorter to read.
+/// Shorthand for [`Duration::from_secs`].
 pub const fn s(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// A nats-server and a folder for nodes. Fields drop in this order: the server, then the folder.
+/// A nats-server and a temporary directory for nodes.
+///
+/// The field order matters: the server must stop before its directory is removed.
 pub struct World {
     pub nats: NatsServer,
     pub ledger: ExpectedEvents,
@@ -60,23 +62,23 @@ impl World {
         Self::with("")
     }
 
-    /// A server with more lines of configuration.
+    /// Starts a server with `extra` appended to its configuration file.
     pub fn with(extra: &str) -> Self {
         Self::planned(ServerOptions { extra: extra.to_owned(), ..ServerOptions::default() })
     }
 
-    /// A server that is as the plan says.
-    pub fn planned(plan: ServerOptions) -> Self {
-        Self::prepared(plan, |_| ())
+    /// Starts a server with the given options.
+    pub fn planned(options: ServerOptions) -> Self {
+        Self::prepared(options, |_| ())
     }
 
-    /// The same in a folder that is made ready first.
-    pub fn prepared(plan: ServerOptions, prepare: impl FnOnce(&Path)) -> Self {
-        let dir = Workdir::new("test").expect("a folder");
-        let folder = dir.path().join("nats");
-        std::fs::create_dir(&folder).expect("a folder for the server");
-        prepare(&folder);
-        let nats = NatsServer::start_with_options(&folder, plan).expect("a nats-server");
+    /// Starts a server with the given options, after calling `prepare` on its directory.
+    pub fn prepared(options: ServerOptions, prepare: impl FnOnce(&Path)) -> Self {
+        let dir = Workdir::new("test").expect("create temp dir");
+        let server_dir = dir.path().join("nats");
+        std::fs::create_dir(&server_dir).expect("create server dir");
+        prepare(&server_dir);
+        let nats = NatsServer::start_with_options(&server_dir, options).expect("start nats-server");
         Self { nats, ledger: ExpectedEvents::default(), dir }
     }
 
@@ -84,94 +86,95 @@ impl World {
         self.dir.path()
     }
 
-    /// A node with an initialised database, not started. Leases and acks are short, so that a test of them is too.
+    /// Creates a node with an initialized database, without starting it.
     pub fn node(&self, name: &str) -> Node {
         let node = self.bare_node(name);
         node.init(&["--example"]).expect("db init");
         node
     }
 
-    /// A node without a database.
+    /// Creates a node without a database. Its lease and ack timeout are short to keep tests fast.
     pub fn bare_node(&self, name: &str) -> Node {
-        let mut node = Node::new(&executable(), self.path(), name, &self.nats.url()).expect("a node");
+        let mut node = Node::new(&executable(), self.path(), name, &self.nats.url()).expect("create node");
         node.set("relay.lease", "3s").set("relay.ack_wait", "1s").set("log.format", "text");
-        node.write_config().expect("config.toml");
+        node.write_config().expect("write config");
         node
     }
 
-    /// An application that writes to the database of a node.
+    /// Opens an application that writes to the node's database and adds its commits to the expected events.
     pub fn application(&self, node: &Node) -> Application {
-        let record = node.dir().join("committed");
-        Application::open(&node.database(), &record, &self.ledger).expect("an application")
+        let id_log = node.dir().join("committed");
+        Application::open(&node.database(), &id_log, &self.ledger).expect("open application")
     }
 
-    /// A plain client of the server.
+    /// Connects a NATS client to the server.
     pub fn client(&self) -> Client {
-        Client::connect(&self.nats.url()).expect("a client")
+        Client::connect(&self.nats.url()).expect("connect")
     }
 
-    /// Judges what the stream holds.
+    /// Compares the messages in the stream with the committed events.
     pub fn proof(&self) -> DeliveryReport {
-        DeliveryReport::check(&self.ledger, &self.client().messages("EVENTS").expect("the stream"))
+        DeliveryReport::check(&self.ledger, &self.client().messages("EVENTS").expect("read stream"))
     }
 }
 
-/// Waits until every event of the node's outbox is published.
-pub fn await_published(node: &Node, wanted: usize, bound: Duration) {
-    eventually(&format!("{wanted} published"), bound, || {
+/// Waits until exactly `expected` events in the node's outbox are published.
+pub fn await_published(node: &Node, expected: usize, timeout: Duration) {
+    eventually(&format!("{expected} published"), timeout, || {
         let published = application::count_by_status(&node.database(), "published").map_err(|e| e.to_string())?;
-        if published == wanted as i64 { Ok(()) } else { Err(format!("{published} published")) }
+        if published == expected as i64 { Ok(()) } else { Err(format!("{published} published")) }
     });
 }
 
-/// Rows in a status.
+/// Returns the number of outbox events with the given status.
 pub fn count(node: &Node, status: &str) -> i64 {
-    application::count_by_status(&node.database(), status).expect("readable")
+    application::count_by_status(&node.database(), status).expect("query")
 }
 
-/// Events that the inbox has processed.
+/// Returns the number of events that the inbox has processed.
 pub fn processed(node: &Node) -> i64 {
-    application::query_i64(&node.database(), "SELECT count(*) FROM processed_events").expect("readable")
+    application::query_i64(&node.database(), "SELECT count(*) FROM processed_events").expect("query")
 }
 
-/// Status and body of a page of the daemon's HTTP.
+/// Sends a GET request to the daemon and returns the status code and body.
 pub fn get(address: &str, path: &str) -> (u16, String) {
-    let answer =
-        HttpClient::connect(address).and_then(|mut http| http.send("GET", path, &[], b"")).expect("it answers");
-    (answer.status, answer.body)
+    let response =
+        HttpClient::connect(address).and_then(|mut http| http.send("GET", path, &[], b"")).expect("send request");
+    (response.status, response.body)
 }
 
-/// The proof of the whole of it; prints what was wrong.
+/// Asserts that the stream contains every committed event once, unaltered and in order.
 pub fn assert_proven(world: &World) -> DeliveryReport {
-    let proof = world.proof();
-    assert!(proof.passed(), "{proof}");
-    proof
+    let report = world.proof();
+    assert!(report.passed(), "{report}");
+    report
 }
 
-/// A second daemon on the database of `first`, with a configuration, a socket and a log of its own.
+/// Creates a second node on the database of `first`, with its own configuration, socket and log.
 pub fn second(world: &World, first: &Node) -> Node {
-    let source = first.dir().file_name().expect("it has its name").to_string_lossy();
+    let source = first.dir().file_name().expect("directory name").to_string_lossy();
     let name = format!("{source}-standby");
-    let mut node = Node::new(&executable(), world.path(), &name, &world.nats.url()).expect("a node");
+    let mut node = Node::new(&executable(), world.path(), &name, &world.nats.url()).expect("create node");
     node.set("source", &*source).set("database.path", first.database().display().to_string());
     node.set("relay.lease", "3s").set("relay.ack_wait", "1s");
     node.set("admin.socket", node.dir().join("socket").display().to_string());
-    node.write_config().expect("config.toml");
+    node.write_config().expect("write config");
     node
 }
 
-/// Freezes a daemon at an instant at which it does not hold the lock of its database: a program that is frozen inside of
-/// a transaction keeps everybody out, whoever relays.
+/// Sends SIGSTOP to a daemon while it does not hold the write lock.
+///
+/// A process that is stopped inside a transaction would block every other writer, including a new leader.
 pub fn freeze_without_the_lock(node: &mut Node, database: &Path) {
-    let other = application::open(database).expect("another program");
-    other.busy_timeout(Duration::from_secs(1)).expect("set");
-    eventually("frozen outside of a transaction", s(20), || {
-        node.daemon().expect("it was started").freeze().expect("frozen");
+    let other = application::open(database).expect("open database");
+    other.busy_timeout(Duration::from_secs(1)).expect("set busy timeout");
+    eventually("the daemon to be stopped outside a transaction", s(20), || {
+        node.daemon().expect("daemon was started").freeze().expect("freeze");
         match other.execute_batch("BEGIN IMMEDIATE; ROLLBACK") {
             Ok(()) => Ok(()),
-            Err(held) => {
-                node.signal(Signal::CONT).expect("woken");
-                Err(held)
+            Err(error) => {
+                node.signal(Signal::CONT).expect("send SIGCONT");
+                Err(error)
             }
         }
     });

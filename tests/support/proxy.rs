@@ -1,4 +1,4 @@
-//! A TCP proxy on a port of its own in front of a server: passes, at its pace, cuts, or swallows what it is given.
+//! A TCP proxy that injects network faults: it can throttle, close or blackhole connections.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 const PASS: u8 = 0;
 const CUT: u8 = 1;
-const SWALLOW: u8 = 2;
-const SWALLOW_ANSWERS: u8 = 3;
+const DROP_ALL: u8 = 2;
+const DROP_RESPONSES: u8 = 3;
 
-/// The proxy; dropping it closes every connection.
+/// A proxy on an ephemeral port. Dropping it closes all connections.
 pub struct Proxy {
     port: u16,
     shared: Arc<Shared>,
@@ -20,23 +20,23 @@ pub struct Proxy {
 
 struct Shared {
     mode: AtomicU8,
-    /// Bytes a second of each connection in each direction; 0: no limit.
-    speed: AtomicU64,
+    /// Limit per connection and direction, or 0 for no limit.
+    bytes_per_second: AtomicU64,
     accepted: AtomicU64,
     open: Mutex<Vec<TcpStream>>,
 }
 
 impl Proxy {
-    /// A proxy to 127.0.0.1:`target`.
+    /// Starts a proxy that forwards to `127.0.0.1:target`.
     pub fn to(target: u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("listening");
-        let port = listener.local_addr().expect("an address").port();
-        let (mode, speed, accepted) = (AtomicU8::new(PASS), AtomicU64::new(0), AtomicU64::new(0));
-        let shared = Arc::new(Shared { mode, speed, accepted, open: Mutex::default() });
-        let inside = Arc::downgrade(&shared);
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+        let port = listener.local_addr().expect("local address").port();
+        let (mode, bytes_per_second, accepted) = (AtomicU8::new(PASS), AtomicU64::new(0), AtomicU64::new(0));
+        let shared = Arc::new(Shared { mode, bytes_per_second, accepted, open: Mutex::default() });
+        let weak = Arc::downgrade(&shared);
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let Some(shared) = inside.upgrade() else { return };
+                let Some(shared) = weak.upgrade() else { return };
                 shared.accepted.fetch_add(1, Ordering::Relaxed);
                 if shared.mode.load(Ordering::Relaxed) != CUT {
                     connect(&shared, client, target);
@@ -50,45 +50,45 @@ impl Proxy {
         format!("nats://127.0.0.1:{}", self.port)
     }
 
-    /// From now on a connection carries so many bytes a second.
-    pub fn slow_down(&self, speed: u64) {
-        self.shared.speed.store(speed, Ordering::Relaxed);
+    /// Limits the throughput of each connection.
+    pub fn slow_down(&self, bytes_per_second: u64) {
+        self.shared.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Connections accepted so far.
+    /// Returns the number of connections accepted so far.
     pub fn accepted(&self) -> u64 {
         self.shared.accepted.load(Ordering::Relaxed)
     }
 
-    /// Everything passes again; connections made while swallowing stay dead, as they would behind a firewall.
+    /// Resumes forwarding and closes the existing connections, which would also be dead after a firewall outage.
     pub fn pass(&self) {
         self.shared.mode.store(PASS, Ordering::Relaxed);
         self.close_all();
     }
 
-    /// Everything passes again, and what was swallowed stays lost: who waits for it waits for ever.
+    /// Resumes forwarding on the existing connections. Dropped data stays lost, so a pending request never completes.
     pub fn pass_from_now(&self) {
         self.shared.mode.store(PASS, Ordering::Relaxed);
     }
 
-    /// Closes every connection and refuses new ones.
+    /// Closes all connections, and closes new ones as soon as they are accepted.
     pub fn cut(&self) {
         self.shared.mode.store(CUT, Ordering::Relaxed);
         self.close_all();
     }
 
-    /// Keeps connections open and throws away what passes, both ways.
+    /// Keeps connections open but drops all data in both directions.
     pub fn swallow(&self) {
-        self.shared.mode.store(SWALLOW, Ordering::Relaxed);
+        self.shared.mode.store(DROP_ALL, Ordering::Relaxed);
     }
 
-    /// The server still receives; its answers are thrown away: stored, and the ack is lost.
+    /// Drops data from the server only, so that a message is stored but its ack is lost.
     pub fn swallow_answers(&self) {
-        self.shared.mode.store(SWALLOW_ANSWERS, Ordering::Relaxed);
+        self.shared.mode.store(DROP_RESPONSES, Ordering::Relaxed);
     }
 
     fn close_all(&self) {
-        for socket in self.shared.open.lock().expect("no panic inside").drain(..) {
+        for socket in self.shared.open.lock().expect("lock").drain(..) {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
@@ -97,7 +97,7 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.cut();
-        // wakes the accepting thread, which then sees that nobody needs it
+        // Wake the accept thread so that it can exit.
         let _ = TcpStream::connect(("127.0.0.1", self.port));
     }
 }
@@ -105,29 +105,29 @@ impl Drop for Proxy {
 fn connect(shared: &Arc<Shared>, client: TcpStream, target: u16) {
     let Ok(server) = TcpStream::connect(("127.0.0.1", target)) else { return };
     let Ok(pair) = client.try_clone().and_then(|c| Ok((c, server.try_clone()?))) else { return };
-    let mut open = shared.open.lock().expect("no panic inside");
+    let mut open = shared.open.lock().expect("lock");
     open.extend([&client, &server].into_iter().flat_map(|s| s.try_clone()));
     drop(open);
-    let (client_too, server_too) = pair;
-    pump(shared.clone(), client, server, [SWALLOW, SWALLOW]);
-    pump(shared.clone(), server_too, client_too, [SWALLOW, SWALLOW_ANSWERS]);
+    let (client_clone, server_clone) = pair;
+    pump(shared.clone(), client, server, [DROP_ALL, DROP_ALL]);
+    pump(shared.clone(), server_clone, client_clone, [DROP_ALL, DROP_RESPONSES]);
 }
 
-/// Copies until one side closes; in a mode of `thrown_away` the bytes go nowhere.
-fn pump(shared: Arc<Shared>, mut from: TcpStream, mut to: TcpStream, thrown_away: [u8; 2]) {
+/// Spawns a thread that copies data until either side closes. Data is discarded in any of the `drop_modes`.
+fn pump(shared: Arc<Shared>, mut from: TcpStream, mut to: TcpStream, drop_modes: [u8; 2]) {
     thread::spawn(move || {
         let mut buffer = [0; 4 * 1024];
         while let Ok(n) = from.read(&mut buffer) {
             if n == 0 {
                 break;
             }
-            if thrown_away.contains(&shared.mode.load(Ordering::Relaxed)) {
+            if drop_modes.contains(&shared.mode.load(Ordering::Relaxed)) {
                 continue;
             }
             if to.write_all(&buffer[..n]).is_err() {
                 break;
             }
-            if let Some(micros) = (n as u64 * 1_000_000).checked_div(shared.speed.load(Ordering::Relaxed)) {
+            if let Some(micros) = (n as u64 * 1_000_000).checked_div(shared.bytes_per_second.load(Ordering::Relaxed)) {
                 thread::sleep(Duration::from_micros(micros));
             }
         }

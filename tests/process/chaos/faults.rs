@@ -1,4 +1,4 @@
-//! What breaks. [`Chaos::heal`] ends all of it.
+//! Faults for the chaos test. [`Chaos::heal`] clears all of them.
 
 use std::time::Duration;
 
@@ -6,73 +6,73 @@ use outboxd_lab::application;
 use rand::RngExt;
 
 use super::super::support::freeze_without_the_lock;
-use super::{Chaos, Play};
+use super::{Action, Chaos};
 
-pub(super) const ALL: &[(&str, Play)] = &[
+pub(super) const ALL: &[(&str, Action)] = &[
     ("kill-daemon", kill_daemon),
     ("kill-server", kill_server),
     ("freeze-daemon", freeze_daemon),
     ("freeze-server", freeze_server),
-    ("cut-link", cut_link),
-    ("lose-answers", lose_answers),
+    ("cut-connection", cut_connection),
+    ("drop-responses", drop_responses),
     ("lock-database", lock_database),
 ];
 
-/// One of a side or both.
+/// Kills one or both daemons of a side.
 fn kill_daemon(chaos: &mut Chaos) -> Option<String> {
-    let killed = [&[0][..], &[1], &[0, 1]][chaos.dice.random_range(0..3)];
-    let (side, nodes) = chaos.side();
-    for which in killed {
-        nodes[*which].kill().expect("killed");
+    let killed = [&[0][..], &[1], &[0, 1]][chaos.rng.random_range(0..3)];
+    let (side, nodes) = chaos.random_side();
+    for index in killed {
+        nodes[*index].kill().expect("kill");
     }
     Some(format!("{killed:?} of the {side}"))
 }
 
 fn kill_server(chaos: &mut Chaos) -> Option<String> {
-    chaos.world.nats.kill().expect("killed");
+    chaos.world.nats.kill().expect("kill");
     Some("killed".into())
 }
 
 fn freeze_daemon(chaos: &mut Chaos) -> Option<String> {
-    let which = chaos.dice.random_range(0..2);
-    let (side, nodes) = chaos.side();
+    let index = chaos.rng.random_range(0..2);
+    let (side, nodes) = chaos.random_side();
     let database = nodes[0].database();
-    if nodes[which].daemon().expect("it was started").try_wait().is_some() {
-        return None; // an operator's play killed it in this round
+    if nodes[index].daemon().expect("daemon was started").try_wait().is_some() {
+        return None; // An operator action killed it earlier in this round.
     }
-    freeze_without_the_lock(&mut nodes[which], &database);
-    Some(format!("{which} of the {side}"))
+    freeze_without_the_lock(&mut nodes[index], &database);
+    Some(format!("{index} of the {side}"))
 }
 
 fn freeze_server(chaos: &mut Chaos) -> Option<String> {
-    chaos.world.nats.freeze().expect("frozen");
+    chaos.world.nats.freeze().expect("freeze");
     Some("frozen".into())
 }
 
-fn cut_link(chaos: &mut Chaos) -> Option<String> {
-    let which = chaos.dice.random_range(0..2);
-    chaos.links[which].cut();
-    chaos.cut = Some(which);
-    Some(format!("{which}"))
+fn cut_connection(chaos: &mut Chaos) -> Option<String> {
+    let index = chaos.rng.random_range(0..2);
+    chaos.proxies[index].cut();
+    chaos.faulty_proxy = Some(index);
+    Some(format!("{index}"))
 }
 
-/// The server stores, and nobody learns of it.
-fn lose_answers(chaos: &mut Chaos) -> Option<String> {
-    let which = chaos.dice.random_range(0..2);
-    chaos.links[which].swallow_answers();
-    chaos.cut = Some(which);
-    Some(format!("of link {which}"))
+/// The server stores messages, but its acks are lost.
+fn drop_responses(chaos: &mut Chaos) -> Option<String> {
+    let index = chaos.rng.random_range(0..2);
+    chaos.proxies[index].swallow_answers();
+    chaos.faulty_proxy = Some(index);
+    Some(format!("on proxy {index}"))
 }
 
-/// Another program keeps the lock of the database for a while.
+/// Holds the write lock of a database for a random time, as another process might.
 fn lock_database(chaos: &mut Chaos) -> Option<String> {
-    let length = Duration::from_millis(chaos.dice.random_range(50..2_500));
-    let (side, nodes) = chaos.side();
-    let other = application::open(&nodes[0].database()).expect("another program");
-    other.execute_batch("BEGIN IMMEDIATE").expect("locked");
+    let duration = Duration::from_millis(chaos.rng.random_range(50..2_500));
+    let (side, nodes) = chaos.random_side();
+    let other = application::open(&nodes[0].database()).expect("open database");
+    other.execute_batch("BEGIN IMMEDIATE").expect("take write lock");
     chaos.locker = Some(std::thread::spawn(move || {
-        std::thread::sleep(length);
-        other.execute_batch("ROLLBACK").expect("free again");
+        std::thread::sleep(duration);
+        other.execute_batch("ROLLBACK").expect("release write lock");
     }));
-    Some(format!("of the {side} for {length:?}"))
+    Some(format!("of the {side} for {duration:?}"))
 }

@@ -1,4 +1,6 @@
-//! What operators do, at any time and without asking how things are. What they are promised stands in the books.
+//! Operator actions for the chaos test.
+//!
+//! They run regardless of the state of the system. Whatever a command confirms is recorded in the oracle.
 
 use std::path::Path;
 
@@ -9,273 +11,280 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::super::support::{eventually, s};
-use super::{Chaos, Play, receivers};
+use super::{Action, Chaos, receivers};
 
-pub(super) const ALL: &[(&str, Play)] = &[
+pub(super) const ALL: &[(&str, Action)] = &[
     ("reload", reload),
-    ("rules", rules),
+    ("change-format", change_format),
     ("pause", pause),
     ("discard", discard),
     ("retry", retry),
     ("replay", replay),
     ("restore", restore),
-    ("put-back", put_back),
+    ("restore-file", restore_file),
     ("fail-over", fail_over),
     ("migrate", migrate),
     ("purge", purge),
     ("break-handlers", receivers::break_handlers),
     ("inbox-retry", receivers::retry),
-    ("lose-table", receivers::lose_table),
+    ("hide-table", receivers::hide_table),
     ("inbox-restore", receivers::restore),
 ];
 
-/// A table whose changes are captured.
+/// Creates and captures the `parts` table.
 pub(super) fn prepare(chaos: &mut Chaos) {
-    let database = application::open(&chaos.nodes[0].database()).expect("open");
+    let database = application::open(&chaos.nodes[0].database()).expect("open database");
     database
         .execute_batch(
             "CREATE TABLE parts (id TEXT PRIMARY KEY, n INTEGER NOT NULL);
              INSERT INTO parts VALUES ('part-1', 0), ('part-2', 0), ('part-3', 0)",
         )
-        .expect("a table of the application's own");
-    chaos.order(&["capture", "add", "parts", "--type", "part"]).ok().expect("captured");
+        .expect("create table");
+    chaos.run_command(&["capture", "add", "parts", "--type", "part"]).ok().expect("add capture");
 }
 
-/// Writes the configuration of both daemons and has them read it, or one of them only.
-fn adopt(chaos: &mut Chaos, change: impl Fn(&mut Node)) -> bool {
+/// Changes the configuration of both daemons and reloads one or both. Returns `true` if both accepted it.
+fn reconfigure(chaos: &mut Chaos, change: impl Fn(&mut Node)) -> bool {
     for node in &mut chaos.nodes {
         change(node);
-        // at once: a daemon may be starting just now
+        // Replace the file atomically, because a daemon may be starting.
         let new = node.dir().join("new.toml");
-        std::fs::write(&new, node.config_text()).and_then(|()| std::fs::rename(new, node.config())).expect("written");
+        std::fs::write(&new, node.config_text())
+            .and_then(|()| std::fs::rename(new, node.config()))
+            .expect("write file");
     }
-    let told = [&[0][..], &[1], &[0, 1]][chaos.dice.random_range(0..3)];
-    let taken = |which: &usize| chaos.nodes[*which].cli(&["reload", "--wait"]).expect("it ends").code == Some(0);
-    told.iter().filter(|which| taken(which)).count() == chaos.nodes.len()
+    let targets = [&[0][..], &[1], &[0, 1]][chaos.rng.random_range(0..3)];
+    let reloaded = |index: &usize| chaos.nodes[*index].cli(&["reload", "--wait"]).expect("run command").code == Some(0);
+    targets.iter().filter(|index| reloaded(index)).count() == chaos.nodes.len()
 }
 
 fn reload(chaos: &mut Chaos) -> Option<String> {
-    let batch = chaos.dice.random_range(8..=512);
-    let on_failed = *["hold", "hold", "skip"].choose(&mut chaos.dice)?;
+    let batch = chaos.rng.random_range(8..=512);
+    let on_failed = *["hold", "hold", "skip"].choose(&mut chaos.rng)?;
     if on_failed == "skip" {
-        chaos.skips = true;
-        chaos.books.unordered.extend(chaos.poisoned.iter().cloned());
+        chaos.may_skip = true;
+        chaos.oracle.unordered.extend(chaos.poisoned.iter().cloned());
     }
-    let by_both = adopt(chaos, |node| _ = node.set("relay.batch", batch).set("relay.on_failed", on_failed));
-    if by_both && on_failed == "hold" {
-        chaos.skips = false;
+    let both_reloaded = reconfigure(chaos, |node| _ = node.set("relay.batch", batch).set("relay.on_failed", on_failed));
+    if both_reloaded && on_failed == "hold" {
+        chaos.may_skip = false;
     }
-    Some(format!("batch {batch}, on_failed {on_failed}, {}", if by_both { "taken by both" } else { "not by both" }))
+    Some(format!(
+        "batch {batch}, on_failed {on_failed}, {}",
+        if both_reloaded { "both reloaded" } else { "not both reloaded" }
+    ))
 }
 
-fn rules(chaos: &mut Chaos) -> Option<String> {
-    let format = *["envelope", "cloudevents"].choose(&mut chaos.dice)?;
+fn change_format(chaos: &mut Chaos) -> Option<String> {
+    let format = *["envelope", "cloudevents"].choose(&mut chaos.rng)?;
     let subject = *["events.{aggregate_type}.{aggregate_id}.{event}", "events.v2.{aggregate_id}.{event}"]
-        .choose(&mut chaos.dice)?;
-    let by_both = adopt(chaos, |node| _ = node.set("relay.format", format).set("relay.subject", subject));
-    Some(format!("{format}, {subject}, {}", if by_both { "taken by both" } else { "not by both" }))
+        .choose(&mut chaos.rng)?;
+    let both_reloaded = reconfigure(chaos, |node| _ = node.set("relay.format", format).set("relay.subject", subject));
+    Some(format!("{format}, {subject}, {}", if both_reloaded { "both reloaded" } else { "not both reloaded" }))
 }
 
-/// Nothing that is committed after the answer goes out before somebody resumes.
+/// Pauses and resumes publishing. Events committed after the pause is confirmed must not be published during it.
 fn pause(chaos: &mut Chaos) -> Option<String> {
-    let answer = chaos.order(&["pause"]);
+    let output = chaos.run_command(&["pause"]);
     let from = now_ns();
     chaos.commit(50);
-    chaos.linger(1_000);
-    if answer.code == Some(0) {
-        chaos.books.pauses.push((from, now_ns()));
+    chaos.random_sleep(1_000);
+    if output.code == Some(0) {
+        chaos.oracle.pauses.push((from, now_ns()));
     }
-    let resumed = chaos.order(&["resume"]);
-    Some(format!("{:?}, resumed {:?}", answer.code, resumed.code))
+    let resumed = chaos.run_command(&["resume"]);
+    Some(format!("{:?}, resumed {:?}", output.code, resumed.code))
 }
 
 fn discard(chaos: &mut Chaos) -> Option<String> {
-    const SOME: &str = "SELECT coalesce(group_concat(event_id, ' '), '') FROM
+    const SAMPLE: &str = "SELECT coalesce(group_concat(event_id, ' '), '') FROM
         (SELECT event_id FROM outbox_events WHERE status <> 'published' ORDER BY random() LIMIT 8)";
     chaos.commit(100);
-    let found = application::query_string(&chaos.nodes[0].database(), SOME).expect("readable");
+    let found = application::query_string(&chaos.nodes[0].database(), SAMPLE).expect("query");
     let ids: Vec<&str> = found.split_whitespace().collect();
     if ids.is_empty() {
         return None;
     }
     let arguments = [&["events", "discard", "--reason", "chaos", "--json"], &ids[..]].concat();
-    let Some(discarded) = chaos.order_rows(&arguments, "discarded") else {
-        chaos.books.unsure.extend(ids.into_iter().map(str::to_owned));
-        return Some(format!("no answer about {found}"));
+    let Some(discarded) = chaos.run_bulk_command(&arguments, "discarded") else {
+        chaos.oracle.unconfirmed_discards.extend(ids.into_iter().map(str::to_owned));
+        return Some(format!("no response for {found}"));
     };
-    let told = now_ns();
+    let confirmed_at = now_ns();
     for id in &discarded {
-        chaos.books.discard(&chaos.world.ledger, id, told);
+        chaos.oracle.discard(&chaos.world.ledger, id, confirmed_at);
     }
     Some(format!("{discarded:?} of {}", ids.len()))
 }
 
-/// The failed events are corrected and tried again; then there is another one.
+/// Fixes and retries the failed events, then commits another poison event.
 fn retry(chaos: &mut Chaos) -> Option<String> {
-    let fixed = fix(chaos);
+    let fixed = fix_failed_events(chaos);
     poison(chaos);
     (!fixed.is_empty()).then(|| format!("{fixed:?}"))
 }
 
-/// An event that is too large, with two behind it.
+/// Commits an oversized event, followed by two more events of the same aggregate.
 pub(super) fn poison(chaos: &mut Chaos) {
-    let asset = chaos.name("poison");
+    let asset = chaos.unique_name("poison");
     let event = |version| {
         let name = "n".repeat(if version == 1 { 90_000 } else { 3 });
         NewEvent::asset(&format!("{asset}-{version}"), &asset, version, &name)
     };
     let events = [event(1), event(2), event(3)];
-    chaos.application().commit(&events).expect("committed");
-    if chaos.skips {
-        chaos.books.unordered.insert(format!("asset/{asset}"));
+    chaos.application().commit(&events).expect("commit");
+    if chaos.may_skip {
+        chaos.oracle.unordered.insert(format!("asset/{asset}"));
     }
     chaos.poisoned.insert(format!("asset/{asset}"));
 }
 
-/// Corrects what has failed and orders a retry; answers what was tried again.
-pub(super) fn fix(chaos: &mut Chaos) -> Vec<String> {
+/// Fixes the payloads of all failed events and retries them. Returns the ids that were requeued.
+pub(super) fn fix_failed_events(chaos: &mut Chaos) -> Vec<String> {
     const FAILED: &str = "SELECT event_id, aggregate_id, last_error FROM outbox_events WHERE status = 'failed'";
-    const CORRECT: &str = "UPDATE outbox_events SET payload_json = ?2 WHERE event_id = ?1 AND status = 'failed'";
+    const FIX_PAYLOAD: &str = "UPDATE outbox_events SET payload_json = ?2 WHERE event_id = ?1 AND status = 'failed'";
     let path = chaos.nodes[0].database();
-    let database = application::open(&path).expect("open");
-    let mut statement = database.prepare(FAILED).expect("readable");
-    let rows = statement.query_map([], |r| Ok((r.get(0)?, r.get(1)?, r.get(2)?))).expect("readable");
-    let failed: Vec<(String, String, String)> = rows.map(|row| row.expect("readable")).collect();
-    for (id, aggregate, why) in &failed {
-        assert!(id.starts_with("poison") && why.contains("too large"), "{id} has failed by itself: {why}");
+    let database = application::open(&path).expect("open database");
+    let mut statement = database.prepare(FAILED).expect("query");
+    let rows = statement.query_map([], |r| Ok((r.get(0)?, r.get(1)?, r.get(2)?))).expect("query");
+    let failed: Vec<(String, String, String)> = rows.map(|row| row.expect("query")).collect();
+    for (id, aggregate, error) in &failed {
+        assert!(id.starts_with("poison") && error.contains("too large"), "{id} failed unexpectedly: {error}");
         let payload = NewEvent::asset(id, aggregate, 1, "fixed").payload;
-        database.execute(CORRECT, (id, payload)).map_err(cannot("correct an event")).expect("corrected");
+        database.execute(FIX_PAYLOAD, (id, payload)).map_err(cannot("fix an event")).expect("fix payload");
         chaos.world.ledger.remove(id);
-        chaos.world.ledger.import(&path, aggregate).expect("readable");
+        chaos.world.ledger.import(&path, aggregate).expect("query");
     }
     let ids: Vec<&str> = failed.iter().map(|(id, ..)| id.as_str()).collect();
     if ids.is_empty() {
         return Vec::new();
     }
-    chaos.order_rows(&[&["events", "retry", "--json"], &ids[..]].concat(), "pending").unwrap_or_default()
+    chaos.run_bulk_command(&[&["events", "retry", "--json"], &ids[..]].concat(), "pending").unwrap_or_default()
 }
 
-/// Each event that is promised comes once more, under a message id of its own.
+/// Replays recent events. Each confirmed event must be published again under a new message id.
 fn replay(chaos: &mut Chaos) -> Option<String> {
     let arguments = ["events", "replay", "--from", "2s", "--as-new-msg-id", "--json"];
-    let replayed = chaos.order_rows(&arguments, "pending")?;
+    let replayed = chaos.run_bulk_command(&arguments, "pending")?;
     for id in &replayed {
-        *chaos.books.replayed.entry(id.clone()).or_default() += 1;
+        *chaos.oracle.replayed.entry(id.clone()).or_default() += 1;
     }
     (!replayed.is_empty()).then(|| format!("{} events", replayed.len()))
 }
 
-/// The database goes back to a copy by the command for it.
+/// Restores the producing database with `db restore`.
 fn restore(chaos: &mut Chaos) -> Option<String> {
-    go_back(chaos, |node, copy| {
-        node.cli(&["db", "restore", copy]).expect("it ran").ok().expect("restored");
+    restore_with(chaos, |node, backup| {
+        node.cli(&["db", "restore", backup]).expect("run command").ok().expect("restore");
     })
 }
 
-/// The same by hand, as a snapshot of the machine does it.
-fn put_back(chaos: &mut Chaos) -> Option<String> {
-    go_back(chaos, |node, copy| {
-        for tail in ["-wal", "-shm"] {
-            // there unless the last one who had the file open closed it
-            let _ = std::fs::remove_file(format!("{}{tail}", node.database().display()));
+/// Restores the producing database by overwriting the file, as restoring a machine snapshot does.
+fn restore_file(chaos: &mut Chaos) -> Option<String> {
+    restore_with(chaos, |node, backup| {
+        for suffix in ["-wal", "-shm"] {
+            // The file is missing if the last connection was closed cleanly.
+            let _ = std::fs::remove_file(format!("{}{suffix}", node.database().display()));
         }
-        std::fs::copy(copy, node.database()).expect("the copy in its place");
+        std::fs::copy(backup, node.database()).expect("overwrite database");
     })
 }
 
-fn go_back(chaos: &mut Chaos, replace: fn(&Node, &str)) -> Option<String> {
-    let name = chaos.name("copy");
-    let folder = chaos.nodes[0].dir().to_owned();
-    let copy = folder.join(name).display().to_string();
-    chaos.order(&["db", "backup", &copy]).ok().expect("a copy");
+/// Takes a backup, commits more events, stops the daemons, and restarts them after calling `replace`.
+fn restore_with(chaos: &mut Chaos, replace: fn(&Node, &str)) -> Option<String> {
+    let name = chaos.unique_name("backup");
+    let dir = chaos.nodes[0].dir().to_owned();
+    let backup = dir.join(name).display().to_string();
+    chaos.run_command(&["db", "backup", &backup]).ok().expect("back up");
     change_parts(chaos);
     chaos.commit(200);
-    chaos.linger(400);
+    chaos.random_sleep(400);
     chaos.heal();
-    chaos.rest();
+    chaos.stop_producer();
     for node in &mut chaos.nodes {
-        node.stop(s(60)).expect("stopped");
+        node.stop(s(60)).expect("stop");
     }
-    let forgotten = chaos.books.forget(&chaos.world.ledger, &chaos.nodes[0].database(), Path::new(&copy));
-    replace(&chaos.nodes[0], &copy);
-    start_on_copy(&mut chaos.nodes);
-    chaos.produce();
-    Some(format!("{forgotten} events are known to nobody any more"))
+    let lost = chaos.oracle.record_restore(&chaos.world.ledger, &chaos.nodes[0].database(), Path::new(&backup));
+    replace(&chaos.nodes[0], &backup);
+    start_after_restore(&mut chaos.nodes);
+    chaos.start_producer();
+    Some(format!("{lost} unpublished events were lost in the restore"))
 }
 
-/// Starts the daemons of a database that went back, and removes what is left of that.
-pub(super) fn start_on_copy(nodes: &mut [Node; 2]) {
-    for file in std::fs::read_dir(nodes[0].dir()).expect("a folder").flatten() {
+/// Removes the files left by a restore and starts both daemons.
+pub(super) fn start_after_restore(nodes: &mut [Node; 2]) {
+    for file in std::fs::read_dir(nodes[0].dir()).expect("list directory").flatten() {
         let name = file.file_name().to_string_lossy().into_owned();
-        if name.starts_with("copy") || name.contains(".replaced-") {
-            std::fs::remove_file(file.path()).expect("removed");
+        if name.starts_with("backup") || name.contains(".replaced-") {
+            std::fs::remove_file(file.path()).expect("remove file");
         }
     }
     for node in nodes {
-        // one after the other: a copy may have to be turned to WAL, and only who is alone with it can do that
-        node.spawn().expect("started");
-        node.wait_until_ready().expect("up");
+        // Start them in turn. The restored file may need converting to WAL mode, which requires exclusive access.
+        node.spawn().expect("spawn");
+        node.wait_until_ready().expect("start daemon");
     }
 }
 
-/// The owner is stopped as for an upgrade; the other one takes over.
+/// Restarts the leader gracefully, as for an upgrade, so that the standby takes over.
 fn fail_over(chaos: &mut Chaos) -> Option<String> {
-    let owns = |node: &Node| node.status().is_ok_and(|status| status["relay"]["role"] == "active");
-    let (side, nodes) = chaos.side();
-    let owner = nodes.iter().position(owns)?;
-    let status = nodes[owner].stop(s(60)).expect("it ends");
-    nodes[owner].spawn().expect("started again");
-    Some(format!("of the {side} from {owner}, {status}"))
+    let is_leader = |node: &Node| node.status().is_ok_and(|status| status["relay"]["role"] == "active");
+    let (side, nodes) = chaos.random_side();
+    let leader = nodes.iter().position(is_leader)?;
+    let status = nodes[leader].stop(s(60)).expect("wait for exit");
+    nodes[leader].spawn().expect("restart daemon");
+    Some(format!("of the {side} from {leader}, {status}"))
 }
 
-/// A tool rebuilds a captured table, which drops its triggers; `capture refresh` is what the documentation asks for then.
+/// Rebuilds the captured table, which drops its triggers, and runs `capture refresh` as the documentation advises.
 fn migrate(chaos: &mut Chaos) -> Option<String> {
     const REBUILD: &str = "BEGIN IMMEDIATE; CREATE TABLE parts_new (id TEXT PRIMARY KEY, n INTEGER NOT NULL);
         INSERT INTO parts_new SELECT id, n FROM parts; DROP TABLE parts; ALTER TABLE parts_new RENAME TO parts; COMMIT";
     change_parts(chaos);
     let path = chaos.nodes[0].database();
-    application::open(&path).expect("open").execute_batch(REBUILD).expect("migrated");
-    eventually("the capture refreshed", s(30), || {
-        // one of them may be frozen
-        let answers = chaos.nodes.iter().map(|node| node.cli(&["capture", "refresh", "parts"]).expect("it ends"));
-        let refused: Vec<String> =
-            answers.filter(|answer| answer.code != Some(0)).map(|answer| answer.stderr).collect();
-        if refused.len() < chaos.nodes.len() { Ok(()) } else { Err(refused.join("; ")) }
+    application::open(&path).expect("open database").execute_batch(REBUILD).expect("migrate");
+    eventually("the capture to be refreshed", s(30), || {
+        // One of the daemons may be frozen.
+        let outputs = chaos.nodes.iter().map(|node| node.cli(&["capture", "refresh", "parts"]).expect("run command"));
+        let errors: Vec<String> = outputs.filter(|output| output.code != Some(0)).map(|output| output.stderr).collect();
+        if errors.len() < chaos.nodes.len() { Ok(()) } else { Err(errors.join("; ")) }
     });
     change_parts(chaos);
     Some("rebuilt and captured again".into())
 }
 
-/// The stream drops its oldest messages, applied or not.
+/// Purges the oldest messages from the stream, whether or not they have been applied.
 fn purge(chaos: &mut Chaos) -> Option<String> {
     chaos.heal_server();
-    if chaos.dice.random_bool(0.5) {
-        // nobody sees what comes now
-        chaos.receivers.iter_mut().for_each(|node| node.kill().expect("killed"));
+    if chaos.rng.random_bool(0.5) {
+        // With the receivers down, the following events can be purged before they are delivered.
+        chaos.receivers.iter_mut().for_each(|node| node.kill().expect("kill"));
     }
     chaos.commit(100);
-    chaos.linger(500);
+    chaos.random_sleep(500);
     let client = chaos.world.client();
-    let mut messages = client.messages("EVENTS").expect("the stream");
-    messages.truncate(chaos.dice.random_range(0..=messages.len()));
+    let mut messages = client.messages("EVENTS").expect("read stream");
+    messages.truncate(chaos.rng.random_range(0..=messages.len()));
     let last = messages.last()?.sequence;
     let (from, purged) = (now_ns(), messages.len());
-    let purge = client.stream("EVENTS").expect("the stream").purge().sequence(last + 1);
-    client.block_on(purge).expect("purged");
-    chaos.books.purge(messages, from);
+    let purge = client.stream("EVENTS").expect("read stream").purge().sequence(last + 1);
+    client.block_on(purge).expect("purge");
+    chaos.oracle.purge(messages, from);
     Some(format!("{purged} messages, up to {last}"))
 }
 
-/// Each change of a captured row is an event.
+/// Updates every captured row and asserts that each update creates one event.
 pub(super) fn change_parts(chaos: &mut Chaos) {
     let path = chaos.nodes[0].database();
-    application::open(&path).expect("open").execute_batch("UPDATE parts SET n = n + 1").expect("changed");
-    assert_eq!(adopt_parts(chaos), [1, 1, 1], "a change of a captured row has its event");
+    application::open(&path).expect("open database").execute_batch("UPDATE parts SET n = n + 1").expect("update");
+    assert_eq!(import_part_events(chaos), [1, 1, 1], "each changed row has one new event");
 }
 
-/// The events of the captured table as they stand now: how many are new, for each row. What was written between a restore and
-/// the look at the stream has got a higher version.
-pub(super) fn adopt_parts(chaos: &Chaos) -> [usize; 3] {
+/// Adds the current events of the captured table to the expected events. Returns the number of new events per row.
+///
+/// They are read from the outbox because restore reconciliation raises the versions of events written since the
+/// restore.
+pub(super) fn import_part_events(chaos: &Chaos) -> [usize; 3] {
     let path = chaos.nodes[0].database();
-    ["part-1", "part-2", "part-3"].map(|id| chaos.world.ledger.import(&path, id).expect("readable"))
+    ["part-1", "part-2", "part-3"].map(|id| chaos.world.ledger.import(&path, id).expect("query"))
 }

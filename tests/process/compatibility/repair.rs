@@ -1,4 +1,4 @@
-//! The daemon restores views, triggers and indexes that the application has dropped.
+//! Tests that the daemon restores views, triggers and indexes that the application has dropped.
 
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
@@ -10,8 +10,8 @@ const SCHEMA: &str = "SELECT group_concat(sql, ';') FROM (SELECT sql FROM sqlite
 const VIEWS: &str = "SELECT group_concat(sql, ';') FROM sqlite_master WHERE type = 'view'";
 const DROP_VIEWS: &str = "DROP VIEW outboxd_emit; DROP VIEW outbox";
 
-/// A node with both views, and its complete schema.
-fn shop(world: &World) -> (Node, String) {
+/// Creates a node with both views. Returns it with the SQL of its complete schema.
+fn node_with_views(world: &World) -> (Node, String) {
     let node = world.node("shop");
     run(&node, "db migrate --compat debezium");
     let schema = query(&node, SCHEMA);
@@ -25,58 +25,58 @@ fn query(node: &Node, sql: &str) -> String {
 /// Waits for the repair, and checks that both views work.
 fn assert_restored(node: &Node, schema: &str) {
     eventually("the complete schema", s(30), || if query(node, SCHEMA) == schema { Ok(()) } else { Err(node.log()) });
-    let conn = application::open(&node.database()).expect("open");
-    conn.execute_batch(&format!("{EMIT}; {DEBEZIUM}")).expect("inserted");
+    let conn = application::open(&node.database()).expect("open database");
+    conn.execute_batch(&format!("{EMIT}; {DEBEZIUM}")).expect("insert");
     await_published(node, 2, s(30));
     run(node, "db check");
     assert_eq!(query(node, "SELECT group_concat(actor) FROM outboxd_audit WHERE verb = 'restore'"), "outboxd");
 }
 
 #[test]
-fn recreated_views_get_their_triggers_back() {
+fn triggers_are_restored_on_recreated_views() {
     let world = World::new();
-    let (mut node, schema) = shop(&world);
-    node.start().expect("up");
-    let conn = application::open(&node.database()).expect("open");
-    conn.execute_batch(&format!("BEGIN IMMEDIATE; {DROP_VIEWS}; {}; COMMIT", query(&node, VIEWS))).expect("migrated");
+    let (mut node, schema) = node_with_views(&world);
+    node.start().expect("start daemon");
+    let conn = application::open(&node.database()).expect("open database");
+    conn.execute_batch(&format!("BEGIN IMMEDIATE; {DROP_VIEWS}; {}; COMMIT", query(&node, VIEWS))).expect("migrate");
     assert_restored(&node, &schema);
 }
 
 #[test]
-fn a_migration_without_a_transaction_can_recreate_the_views_itself() {
+fn non_transactional_migration_can_recreate_views() {
     let world = World::new();
-    let (mut node, schema) = shop(&world);
-    node.start().expect("up");
-    let (conn, views) = (application::open(&node.database()).expect("open"), query(&node, VIEWS));
-    conn.execute_batch(DROP_VIEWS).expect("dropped");
-    eventually("the daemon notices", s(20), || match node.log() {
+    let (mut node, schema) = node_with_views(&world);
+    node.start().expect("start daemon");
+    let (conn, views) = (application::open(&node.database()).expect("open database"), query(&node, VIEWS));
+    conn.execute_batch(DROP_VIEWS).expect("drop");
+    eventually("the missing view in the log", s(20), || match node.log() {
         log if log.contains("view outboxd_emit") => Ok(()),
         log => Err(log),
     });
-    let status = node.status().expect("status");
+    let status = node.status().expect("get status");
     conn.execute_batch(&views).expect("the names are still free");
-    assert!(status["troubles"].as_array().expect("a list").iter().any(|t| t["about"] == "schema"), "{status}");
+    assert!(status["troubles"].as_array().expect("JSON array").iter().any(|t| t["about"] == "schema"), "{status}");
     assert_restored(&node, &schema);
 }
 
 #[test]
-fn objects_that_are_missing_at_the_start_are_reported_and_restored() {
+fn objects_missing_at_startup_are_reported_and_restored() {
     let world = World::new();
-    let (mut node, schema) = shop(&world);
-    let conn = application::open(&node.database()).expect("open");
-    conn.execute_batch(&format!("{DROP_VIEWS}; {}", query(&node, VIEWS))).expect("migrated");
+    let (mut node, schema) = node_with_views(&world);
+    let conn = application::open(&node.database()).expect("open database");
+    conn.execute_batch(&format!("{DROP_VIEWS}; {}", query(&node, VIEWS))).expect("migrate");
     assert_eq!(error(&conn, DEBEZIUM), "cannot modify outbox because it is a view");
     for command in [&["db", "check"][..], &["doctor"]] {
-        let answer = node.cli(command).expect("it ran");
-        assert!(answer.code == Some(1) && answer.stdout.contains("outboxd_debezium_insert is missing"), "{answer:?}");
+        let output = node.cli(command).expect("run command");
+        assert!(output.code == Some(1) && output.stdout.contains("outboxd_debezium_insert is missing"), "{output:?}");
     }
     assert!(run(&node, "db migrate --dry-run").contains("needs repair: the trigger outboxd_emit_id is missing"));
-    let status = node.status().expect("status");
+    let status = node.status().expect("get status");
     assert_eq!([&status["troubles"][0]["about"], &status["troubles"][0]["level"]], ["schema", "fail"], "{status}");
     conn.execute_batch("DROP VIEW outbox; DROP TRIGGER outboxd_guard_insert; DROP INDEX idx_outbox_delivery")
-        .expect("dropped");
-    let status = node.cli(&["status"]).expect("it ran");
+        .expect("drop");
+    let status = node.cli(&["status"]).expect("run command");
     assert!(status.code == Some(1) && status.stderr.contains("`outboxd db init` restores them"), "{status:?}");
-    node.start().expect("up");
+    node.start().expect("start daemon");
     assert_restored(&node, &schema);
 }

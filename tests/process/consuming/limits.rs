@@ -1,4 +1,4 @@
-//! The inbox under the limits of a stream, a server, an account or the consumer's administrator.
+//! Tests of the inbox under limits set on the server, account, stream or consumer.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::server::ServerOptions;
 use serde_json::{Value, json};
 
-use super::{assert_each_once_and_at_rest, await_effects, consumer, publish};
+use super::{assert_applied_once_and_drained, await_effects, consumer, publish};
 use crate::support::report::Report;
 use crate::support::{World, await_status, eventually, s};
 
@@ -19,13 +19,13 @@ const PULLS: &str = "$JS.API.CONSUMER.MSG.NEXT.>";
 
 /// Sends a request to the JetStream API and asserts that it succeeds.
 fn api(client: &Client, subject: &str, body: &Value) -> Value {
-    let answer: Value = client.block_on(client.jetstream.request(subject.to_owned(), body)).expect("an answer");
-    assert!(answer["error"].is_null(), "{subject}: {answer}");
-    answer
+    let response: Value = client.block_on(client.jetstream.request(subject.to_owned(), body)).expect("send request");
+    assert!(response["error"].is_null(), "{subject}: {response}");
+    response
 }
 
 fn merged(mut config: Value, settings: &Value) -> Value {
-    config.as_object_mut().expect("an object").extend(settings.as_object().expect("an object").clone());
+    config.as_object_mut().expect("JSON object").extend(settings.as_object().expect("JSON object").clone());
     config
 }
 
@@ -34,7 +34,7 @@ fn create_stream(client: &Client, settings: &Value) {
 }
 
 fn put_consumer(client: &Client, config: &Value) {
-    let subject = format!("CONSUMER.CREATE.EVENTS.{}", config["durable_name"].as_str().expect("a name"));
+    let subject = format!("CONSUMER.CREATE.EVENTS.{}", config["durable_name"].as_str().expect("durable name"));
     api(client, &subject, &json!({ "stream_name": "EVENTS", "config": config }));
 }
 
@@ -45,8 +45,9 @@ fn create_consumer(client: &Client, settings: &Value) {
 
 fn consumer_info(client: &Client) -> Value {
     eventually("the consumer", s(20), || {
-        let info: Value =
-            client.block_on(client.jetstream.request("CONSUMER.INFO.EVENTS.outboxd", &json!({}))).expect("an answer");
+        let info: Value = client
+            .block_on(client.jetstream.request("CONSUMER.INFO.EVENTS.outboxd", &json!({})))
+            .expect("send request");
         if info["error"].is_null() { Ok(info) } else { Err(info) }
     })
 }
@@ -62,20 +63,20 @@ fn assert_settings(client: &Client, settings: &Value) {
 }
 
 fn await_pulling(node: &Node) {
-    await_status(node, "the inbox pulls", s(20), |status| status["inbox"]["connected"] == true);
+    await_status(node, "the inbox to start pulling", s(20), |status| status["inbox"]["connected"] == true);
 }
 
-/// Each event was applied once and in stream order, and no session failed on the way.
+/// Asserts that each event was applied once and in stream order, and that no pull session failed.
 fn assert_consumed(world: &World, node: &Node, events: i64) {
-    assert_each_once_and_at_rest(world, node, events);
-    let disordered = "SELECT count(*) FROM (SELECT event_id, lag(event_id) OVER (ORDER BY n) AS before FROM effects)
+    assert_applied_once_and_drained(world, node, events);
+    let out_of_order = "SELECT count(*) FROM (SELECT event_id, lag(event_id) OVER (ORDER BY n) AS before FROM effects)
         WHERE before > event_id";
-    assert_eq!(application::query_i64(&node.database(), disordered).expect("readable"), 0);
+    assert_eq!(application::query_i64(&node.database(), out_of_order).expect("query"), 0);
     assert!(!node.log().contains("not pulling"), "{}", node.log());
 }
 
 #[test]
-fn the_lowest_limits_of_server_account_and_stream_apply() {
+fn lowest_of_server_account_and_stream_limits_applies() {
     let account = "accounts { A { jetstream { max_ack_pending: 50 }, users: [{ user: a }] } }\nno_auth_user: a";
     let server = "limits { max_ack_pending: 100, max_request_batch: 7 }";
     for (stream, max_ack_pending) in [(json!({}), 50), (json!({ "consumer_limits": { "max_ack_pending": 1 } }), 1)] {
@@ -87,7 +88,7 @@ fn the_lowest_limits_of_server_account_and_stream_apply() {
         let (client, mut node) = (world.client(), consumer(&world));
         create_stream(&client, &stream);
         publish(&world, &mut EventGenerator::new("asset", 3), 120);
-        node.start().expect("up");
+        node.start().expect("start daemon");
         assert_consumed(&world, &node, 120);
         let limits = format!("limits: max_ack_pending {max_ack_pending}, max_batch 7");
         Report::of(&node).says("inbox", "ok", &limits, "");
@@ -95,21 +96,21 @@ fn the_lowest_limits_of_server_account_and_stream_apply() {
 }
 
 #[test]
-fn events_that_wait_do_not_use_up_max_ack_pending() {
+fn waiting_events_do_not_count_against_max_ack_pending() {
     let world = World::new();
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({ "consumer_limits": { "max_ack_pending": 2 } }));
-    let database = application::open(&node.database()).expect("open");
-    database.execute_batch("ALTER TABLE effects RENAME TO later").expect("renamed");
+    let database = application::open(&node.database()).expect("open database");
+    database.execute_batch("ALTER TABLE effects RENAME TO later").expect("rename table");
     publish(&world, &mut EventGenerator::new("asset", 1), 30);
-    node.start().expect("up");
-    await_status(&node, "all events wait", s(20), |status| status["inbox"]["durables"][0]["waiting"] == 30);
-    database.execute_batch("ALTER TABLE later RENAME TO effects").expect("renamed");
+    node.start().expect("start daemon");
+    await_status(&node, "all events to be waiting", s(20), |status| status["inbox"]["durables"][0]["waiting"] == 30);
+    database.execute_batch("ALTER TABLE later RENAME TO effects").expect("rename table");
     assert_consumed(&world, &node, 30);
 }
 
 #[test]
-fn the_limits_of_an_administrators_consumer_survive_its_update_and_its_recreation() {
+fn consumer_limits_survive_update_and_recreation() {
     let world = World::new();
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
@@ -118,27 +119,27 @@ fn the_limits_of_an_administrators_consumer_survive_its_update_and_its_recreatio
         "inactive_threshold": 600 * SECOND, "mem_storage": true,
     });
     create_consumer(&client, &limits);
-    // the events in the middle exceed max_bytes
+    // The three events in the middle exceed `max_bytes`.
     publish(&world, &mut EventGenerator::new("a", 3), 60);
     publish(&world, &mut EventGenerator::new("b", 3).with_payload_size(5_000), 3);
     publish(&world, &mut EventGenerator::new("c", 3), 60);
-    node.start().expect("up");
+    node.start().expect("start daemon");
     assert_consumed(&world, &node, 123);
     assert_settings(&client, &merged(limits.clone(), &json!({ "ack_wait": 2 * SECOND })));
 
-    // another client takes a message, so the consumer no longer matches the database
-    node.stop(s(20)).expect("stopped");
+    // Let another client fetch a message, so that the consumer no longer matches the database.
+    node.stop(s(20)).expect("stop");
     let created = consumer_info(&client)["created"].clone();
     publish(&world, &mut EventGenerator::new("d", 3), 5);
     let durable: PullConsumer =
-        client.block_on(client.jetstream.get_consumer_from_stream("outboxd", "EVENTS")).expect("it exists");
+        client.block_on(client.jetstream.get_consumer_from_stream("outboxd", "EVENTS")).expect("get consumer");
     eventually("a message for another client", s(20), || {
         let fetched = client.block_on(async {
-            durable.fetch().max_messages(1).expires(s(1) / 2).messages().await.expect("asked").next().await
+            durable.fetch().max_messages(1).expires(s(1) / 2).messages().await.expect("fetch").next().await
         });
         fetched.and_then(Result::ok).map(drop).ok_or("none")
     });
-    node.start().expect("up");
+    node.start().expect("start daemon");
     assert_consumed(&world, &node, 128);
     assert_ne!(consumer_info(&client)["created"], created);
     assert_settings(&client, &limits);
@@ -151,18 +152,18 @@ fn max_waiting_of_one_does_not_stall_a_backlog() {
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "max_waiting": 1, "max_ack_pending": 3 }));
     publish(&world, &mut EventGenerator::new("asset", 3), 100);
-    node.set("inbox.batch", 10).start().expect("up");
+    node.set("inbox.batch", 10).start().expect("start daemon");
     assert_consumed(&world, &node, 100);
 }
 
 #[test]
-fn limits_that_are_lowered_during_a_session_apply_at_the_next_request() {
+fn limits_lowered_during_session_apply_to_next_pull() {
     let world = World::new();
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
-    node.set("inbox.batch", 10).start().expect("up");
+    node.set("inbox.batch", 10).start().expect("start daemon");
     await_pulling(&node);
-    let pulls = client.subscribe(PULLS).expect("listening");
+    let pulls = client.subscribe(PULLS).expect("subscribe");
     let (mut events, mut total) = (EventGenerator::new("asset", 3), 0);
     for limit in [json!({ "max_batch": 5 }), json!({ "max_expires": 10 * SECOND }), json!({ "max_bytes": 3_000 })] {
         edit_consumer(&client, &limit);
@@ -175,58 +176,58 @@ fn limits_that_are_lowered_during_a_session_apply_at_the_next_request() {
 }
 
 #[test]
-fn a_tiny_max_expires_does_not_cause_a_busy_loop() {
+fn tiny_max_expires_does_not_cause_busy_loop() {
     let world = World::new();
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "max_expires": SECOND / 100 }));
-    let (pulls, begun) = (client.subscribe(PULLS).expect("listening"), Instant::now());
-    node.start().expect("up");
+    let (pulls, start) = (client.subscribe(PULLS).expect("subscribe"), Instant::now());
+    node.start().expect("start daemon");
     eventually("eleven requests", s(20), || if pulls.count() > 10 { Ok(()) } else { Err(pulls.count()) });
-    assert!(begun.elapsed() >= s(2), "eleven requests in {:?}", begun.elapsed());
+    assert!(start.elapsed() >= s(2), "eleven requests in {:?}", start.elapsed());
     publish(&world, &mut EventGenerator::new("asset", 3), 10);
     assert_consumed(&world, &node, 10);
 }
 
 #[test]
-fn a_refusal_that_no_limit_explains_is_logged_and_the_consumer_is_corrected() {
+fn unexplained_pull_rejection_is_logged_and_consumer_is_updated() {
     let world = World::new();
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
-    node.set("inbox.batch", 2).start().expect("up");
+    node.set("inbox.batch", 2).start().expect("start daemon");
     await_pulling(&node);
     edit_consumer(&client, &json!({ "priority_groups": ["a"], "priority_policy": "overflow" }));
     publish(&world, &mut EventGenerator::new("asset", 3), 20);
-    assert_each_once_and_at_rest(&world, &node, 20);
-    let refusal = "the server refuses pull requests: Bad Request - Priority Group missing";
-    assert!(node.log().contains(refusal), "{}", node.log());
+    assert_applied_once_and_drained(&world, &node, 20);
+    let message = "the server rejects pull requests: Bad Request - Priority Group missing";
+    assert!(node.log().contains(message), "{}", node.log());
 }
 
 #[test]
-fn a_consumer_limit_of_the_account_is_named_in_log_status_and_doctor() {
+fn account_consumer_limit_is_reported_in_log_status_and_doctor() {
     let world = World::with("accounts { A { jetstream { max_consumers: 1 }, users: [{ user: a }] } }\nno_auth_user: a");
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "durable_name": "other" }));
     publish(&world, &mut EventGenerator::new("asset", 3), 5);
-    node.start().expect("up");
+    node.start().expect("start daemon");
     let limit = "maximum consumers limit reached";
     await_status(&node, "the reason", s(20), |status| status["inbox"]["reason"].to_string().contains(limit));
     Report::of(&node).says("inbox", "warn", limit, "");
     assert!(node.log().contains(limit), "{}", node.log());
-    client.block_on(client.jetstream.delete_consumer_from_stream("other", "EVENTS")).expect("deleted");
-    assert_each_once_and_at_rest(&world, &node, 5);
+    client.block_on(client.jetstream.delete_consumer_from_stream("other", "EVENTS")).expect("delete consumer");
+    assert_applied_once_and_drained(&world, &node, 5);
 }
 
 #[test]
-fn a_pause_is_reported_and_survives_restarts() {
+fn consumer_pause_is_reported_and_survives_restarts() {
     const UNTIL: &str = "2999-01-01T00:00:00Z";
     let mut world = World::new();
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
     let mut events = EventGenerator::new("asset", 3);
     publish(&world, &mut events, 5);
-    node.start().expect("up");
+    node.start().expect("start daemon");
     assert_consumed(&world, &node, 5);
 
     api(&client, "CONSUMER.PAUSE.EVENTS.outboxd", &json!({ "pause_until": UNTIL }));
@@ -240,57 +241,57 @@ fn a_pause_is_reported_and_survives_restarts() {
     };
     assert_paused(&node);
 
-    // after a lost connection the inbox reads the stream directly, unless it is paused
-    world.nats.stop().expect("stopped");
+    // After a reconnect the inbox reads the stream directly, which must not bypass the pause.
+    world.nats.stop().expect("stop");
     await_status(&node, "the outage", s(20), |status| !status["troubles"].to_string().contains(&paused));
-    world.nats.restart().expect("started");
+    world.nats.restart().expect("restart server");
     assert_paused(&node);
 
-    // a position behind that of the consumer makes the inbox re-create it
+    // A stored position behind the consumer's makes the inbox recreate the consumer.
     let client = world.client();
-    node.stop(s(20)).expect("stopped");
+    node.stop(s(20)).expect("stop");
     let created = consumer_info(&client)["created"].clone();
-    let database = application::open(&node.database()).expect("open");
-    database.execute_batch("UPDATE outboxd_inbox_position SET settled_seq = 4").expect("updated");
-    node.start().expect("up");
+    let database = application::open(&node.database()).expect("open database");
+    database.execute_batch("UPDATE outboxd_inbox_position SET settled_seq = 4").expect("update");
+    node.start().expect("start daemon");
     assert_paused(&node);
     assert_ne!(consumer_info(&client)["created"], created);
 
     api(&client, "CONSUMER.PAUSE.EVENTS.outboxd", &json!({}));
-    assert_each_once_and_at_rest(&world, &node, 10);
+    assert_applied_once_and_drained(&world, &node, 10);
     await_pulling(&node);
     Report::of(&node).says("inbox", "ok", "0 messages behind", "");
 }
 
 #[test]
-fn the_end_of_a_pause_is_noticed_without_a_message() {
+fn consumer_resume_is_detected_without_messages() {
     let world = World::new();
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "pause_until": "2999-01-01T00:00:00Z" }));
-    node.start().expect("up");
+    node.start().expect("start daemon");
     await_status(&node, "the pause", s(20), |status| status["inbox"]["reason"].to_string().contains("paused"));
     api(&client, "CONSUMER.PAUSE.EVENTS.outboxd", &json!({}));
     await_pulling(&node);
 }
 
 #[test]
-fn delete_markers_are_skipped_and_the_position_passes_them() {
+fn delete_markers_are_skipped_and_advance_position() {
     let world = World::new();
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 600 * SECOND }));
-    node.start().expect("up");
+    node.start().expect("start daemon");
     await_pulling(&node);
     publish(&world, &mut EventGenerator::new("asset", 3), 3);
     await_effects(&node, 3, "the events");
-    // the three subjects expire, and each leaves a marker
-    client.update_stream("EVENTS", |config| (config.max_age, config.duplicate_window) = (s(2), s(1))).expect("changed");
-    let settled = |seq: u64| {
+    // The messages on the three subjects expire, and each subject gets a delete marker.
+    client.update_stream("EVENTS", |config| (config.max_age, config.duplicate_window) = (s(2), s(1))).expect("update");
+    let counts_at = |seq: u64| {
         let status = await_status(&node, "the position", s(20), |s| s["inbox"]["durables"][0]["settled_seq"] == seq);
         (status["inbox"]["processed"].clone(), status["inbox"]["dead"].clone())
     };
-    assert_eq!(settled(6), (json!(3), json!(0)));
-    client.update_stream("EVENTS", |config| config.max_age = s(600)).expect("changed");
-    client.publish("events.empty", &[], b"").expect("published");
-    assert_eq!(settled(7), (json!(3), json!(1)), "an empty message without the marker header is dead");
+    assert_eq!(counts_at(6), (json!(3), json!(0)));
+    client.update_stream("EVENTS", |config| config.max_age = s(600)).expect("update");
+    client.publish("events.empty", &[], b"").expect("publish");
+    assert_eq!(counts_at(7), (json!(3), json!(1)), "an empty message without the marker header is a dead letter");
 }

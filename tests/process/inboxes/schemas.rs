@@ -1,4 +1,4 @@
-//! SQL handlers on schemas with full-text indexes, math functions and extensions of the application.
+//! Tests of SQL handlers on schemas that use full-text indexes, math functions and application-defined extensions.
 
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
@@ -6,24 +6,24 @@ use outboxd_lab::node::Node;
 use super::publish;
 use crate::support::{World, await_published, eventually, s};
 
-/// A node with this schema and one handler. It is not started.
+/// Creates a node with the given schema and one SQL handler, without starting it.
 fn consumer(world: &World, schema: &str, sql: &str) -> Node {
-    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
+    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
     let mut node = world.node("hub");
-    application::open(&node.database()).expect("open").execute_batch(schema).expect(schema);
+    application::open(&node.database()).expect("open database").execute_batch(schema).expect(schema);
     node.add_handler("thing.*", "sql", sql).set("inbox.max_deliver", 1);
     node
 }
 
-fn await_text(node: &Node, query: &str, wanted: &str) {
+fn await_text(node: &Node, query: &str, expected: &str) {
     eventually(query, s(20), || match application::query_string(&node.database(), query) {
-        Ok(found) if found.contains(wanted) => Ok(()),
+        Ok(found) if found.contains(expected) => Ok(()),
         other => Err(format!("{other:?}; {}", node.log())),
     });
 }
 
 #[test]
-fn a_handler_writes_to_virtual_tables_directly_and_through_triggers() {
+fn handler_writes_to_virtual_tables_directly_and_through_triggers() {
     let world = World::new();
     let mut node = consumer(
         &world,
@@ -42,18 +42,18 @@ fn a_handler_writes_to_virtual_tables_directly_and_through_triggers() {
          INSERT INTO places VALUES (NULL, 1, 2);
          INSERT INTO docs (body, size) VALUES ('hello', floor(sqrt(17)))",
     );
-    node.start().expect("up");
+    node.start().expect("start daemon");
     publish(&world, "events.thing", 0..3);
     const FOUND: &str =
         "SELECT (SELECT count(*) FROM direct4 WHERE body MATCH 'hello') || (SELECT count(*) FROM direct5('hello'))
         || (SELECT count(*) FROM docs4 WHERE body MATCH 'hello') || (SELECT count(*) FROM docs5('hello'))
         || (SELECT count(*) FROM places) || ' ' || (SELECT sum(size) FROM docs)";
     await_text(&node, FOUND, "33333 12.0");
-    assert!(node.cli(&["db", "check"]).expect("it ran").stdout.ends_with("0 warn, 0 fail\n"));
+    assert!(node.cli(&["db", "check"]).expect("run command").stdout.ends_with("0 warn, 0 fail\n"));
 }
 
 #[test]
-fn a_handler_emits_events_directly_and_through_an_inbound_capture() {
+fn handler_emits_events_directly_and_through_inbound_capture() {
     let world = World::new();
     let mut node = consumer(
         &world,
@@ -62,19 +62,19 @@ fn a_handler_emits_events_directly_and_through_an_inbound_capture() {
          INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('invoice', 7, 'invoice.made', :data)",
     );
     for arguments in [&["capture", "add", "loud", "--inbound"][..], &["capture", "add", "quiet"]] {
-        node.cli(arguments).expect("it ran").ok().expect("captured");
+        node.cli(arguments).expect("run command").ok().expect("add capture");
     }
-    node.start().expect("up");
+    node.start().expect("start daemon");
     publish(&world, "events.thing", 0..2);
     await_published(&node, 4, s(20));
     const EVENTS: &str =
         "SELECT group_concat(aggregate_type || aggregate_version, ' ' ORDER BY seq) FROM outbox_events";
-    assert_eq!(application::query_string(&node.database(), EVENTS).expect("readable"), "loud1 invoice1 loud1 invoice2");
+    assert_eq!(application::query_string(&node.database(), EVENTS).expect("query"), "loud1 invoice1 loud1 invoice2");
 }
 
 #[test]
-fn events_wait_while_a_table_needs_an_extension_of_the_application() {
-    for (table, built_in, own, reason) in [
+fn events_wait_while_table_needs_application_extension() {
+    for (table, built_in, custom, reason) in [
         ("TABLE t (a TEXT COLLATE NOCASE UNIQUE)", "NOCASE", "unicase", "no such collation sequence: unicase"),
         ("TABLE t (a TEXT CHECK (unicode(a)))", "unicode", "is_valid", "unknown function: is_valid()"),
         ("VIRTUAL TABLE t USING fts5 (a, tokenize=porter)", "porter", "jieba", "no such tokenizer: jieba"),
@@ -85,14 +85,14 @@ fn events_wait_while_a_table_needs_an_extension_of_the_application() {
             )
         };
         let world = World::new();
-        let schema = format!("CREATE {table}; {}", rename(built_in, own));
+        let schema = format!("CREATE {table}; {}", rename(built_in, custom));
         let mut node = consumer(&world, &schema, "INSERT INTO t VALUES (:event_id)");
-        node.start().expect("up");
+        node.start().expect("start daemon");
         publish(&world, "events.thing", 0..1);
         await_text(&node, "SELECT reason FROM outboxd_inbox_waiting", &format!("{reason}; outboxd lacks"));
 
-        let migration = format!("{}; CREATE TABLE migrated (a)", rename(own, built_in));
-        application::open(&node.database()).expect("open").execute_batch(&migration).expect("migrated");
+        let migration = format!("{}; CREATE TABLE migrated (a)", rename(custom, built_in));
+        application::open(&node.database()).expect("open database").execute_batch(&migration).expect("migrate");
         await_text(&node, "SELECT a FROM t", "e-0");
     }
 }
