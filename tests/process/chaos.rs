@@ -9,9 +9,9 @@
 //! `OUTBOXD_CHAOS_SEED` repeats a sequence of actions. `OUTBOXD_CHAOS_PLAY=discard,freeze-server` restricts the run to
 //! the listed operator actions and faults.
 
-mod books;
 mod faults;
 mod operators;
+mod oracle;
 mod receivers;
 
 use std::collections::{BTreeMap, HashSet};
@@ -28,7 +28,7 @@ use rustix::process::Signal;
 
 use super::support::proxy::Proxy;
 use super::support::{World, count, eventually, s, second};
-use books::Oracle;
+use oracle::Oracle;
 
 /// Runs a fault or an operator action. Returns a description for the log, or `None` if it was not applicable.
 type Action = fn(&mut Chaos) -> Option<String>;

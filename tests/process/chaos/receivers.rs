@@ -15,8 +15,8 @@ use serde_json::Value;
 
 use super::super::support::{World, eventually, s, second};
 use super::Chaos;
-use super::books::query_column;
 use super::operators::start_after_restore;
+use super::oracle::query_column;
 
 /// Both inboxes use `on_failed = "hold"`, because the test checks the order in which events are applied.
 const INBOXES: &str = r#"
