@@ -1,6 +1,7 @@
-//! The programs of `examples/`, each with the packages that it asks for, against a real daemon and a real nats-server.
-//! Needs sqlite3, Python with pip, Node.js from 20 on with npm and a C++ compiler (better-sqlite3 is built where no finished
-//! one can be fetched), and Debian's packages of Go and mattn/go-sqlite3.
+//! Runs the programs in `examples/` against a real daemon and nats-server.
+//!
+//! Requires sqlite3, Python with pip, Node.js 20 or later with npm, a C++ compiler (better-sqlite3 is built from source
+//! if no binary can be downloaded), and the Debian packages of Go and mattn/go-sqlite3.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -13,62 +14,67 @@ use outboxd_lab::process::{Process, write_script};
 use super::support::orders::{assert_sent, example, order_of};
 use super::support::{World, await_published, eventually, executable, s};
 
-/// What the Python programs import; pinned, so that a new version is met on purpose.
+/// Dependencies of the Python examples, pinned so that upgrades are deliberate.
 const PYTHON_PACKAGES: [&str; 2] = ["nats-py==2.17.0", "SQLAlchemy==2.1.10"];
 
 fn run(command: &mut Command) {
-    let done = command.stdin(Stdio::null()).output().expect("it starts");
-    let said = [&done.stdout[..], &done.stderr[..]].map(String::from_utf8_lossy).concat();
-    assert!(done.status.success(), "{command:?}: {said}");
+    let output = command.stdin(Stdio::null()).output().expect("run the command");
+    let text = [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat();
+    assert!(output.status.success(), "{command:?}: {text}");
 }
 
-/// A folder of packages that outlives the run. One test at a time fills it, also where each is a process of its own.
-pub(crate) fn packages(name: &str, wanted: &str, install: impl FnOnce(&Path)) -> PathBuf {
+/// Returns a package directory that is cached across test runs, calling `install` if `cache_key` has changed.
+///
+/// A file lock serializes installations, even if the tests run in separate processes.
+pub(crate) fn packages(name: &str, cache_key: &str, install: impl FnOnce(&Path)) -> PathBuf {
     let parent = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let lock = File::create(parent.join(format!("{name}.lock"))).expect("a lock file");
-    lock.lock().expect("locked");
-    let home = parent.join(name);
-    let complete = home.join("complete");
-    if std::fs::read_to_string(&complete).is_ok_and(|there| there == wanted) {
-        return home;
+    let lock = File::create(parent.join(format!("{name}.lock"))).expect("create the lock file");
+    lock.lock().expect("lock the package directory");
+    let dir = parent.join(name);
+    let marker = dir.join("complete");
+    if std::fs::read_to_string(&marker).is_ok_and(|installed| installed == cache_key) {
+        return dir;
     }
-    std::fs::create_dir_all(&home).expect("a folder");
-    install(&home);
-    std::fs::write(complete, wanted).expect("written");
-    home
+    std::fs::create_dir_all(&dir).expect("create the package directory");
+    install(&dir);
+    std::fs::write(marker, cache_key).expect("write the marker");
+    dir
 }
 
-/// The programs of a virtual environment with these packages. It has no pip of its own, which would take seconds to install.
-pub(crate) fn python_with(name: &str, wanted: &[&str]) -> PathBuf {
-    let home = packages(name, &wanted.join(" "), |home| {
-        run(Command::new("python3").args(["-m", "venv", "--clear", "--without-pip"]).arg(home));
-        // most of their modules are never imported
+/// Returns the `bin` directory of a virtual environment with the given packages.
+///
+/// The environment has no pip of its own, which would take seconds to install.
+pub(crate) fn python_with(name: &str, requirements: &[&str]) -> PathBuf {
+    let dir = packages(name, &requirements.join(" "), |dir| {
+        run(Command::new("python3").args(["-m", "venv", "--clear", "--without-pip"]).arg(dir));
+        // Skip byte-compiling, because most modules are never imported.
         let install = ["install", "--quiet", "--no-compile", "--disable-pip-version-check"];
-        run(Command::new("python3").args(["-m", "pip", "--python"]).arg(home).args(install).args(wanted));
+        run(Command::new("python3").args(["-m", "pip", "--python"]).arg(dir).args(install).args(requirements));
     });
-    home.join("bin")
+    dir.join("bin")
 }
 
 fn python() -> PathBuf {
     python_with("examples-python", &PYTHON_PACKAGES).join("python")
 }
 
-/// A folder in which programs of Node.js find what `npm install` makes of the examples' package.
+/// Returns a directory in which the dependencies of the Node.js examples are installed.
 pub(crate) fn node_programs() -> PathBuf {
-    let package = std::fs::read_to_string(example("node/package.json")).expect("package.json");
-    packages("examples-node", &package, |home| {
-        std::fs::write(home.join("package.json"), &package).expect("written");
-        // SQLite's C code takes a minute at -O3, and a quarter of that for its warnings; nothing here measures its speed
+    let package = std::fs::read_to_string(example("node/package.json")).expect("read package.json");
+    packages("examples-node", &package, |dir| {
+        std::fs::write(dir.join("package.json"), &package).expect("write package.json");
+        // Compiling SQLite takes a minute at -O3, and its indentation warnings alone take a quarter of that. These
+        // tests do not depend on its speed.
         let npm = ["install", "--no-audit", "--no-fund", "--loglevel", "error"];
         run(Command::new("npm")
             .args(npm)
             .env("CFLAGS", "-O0 -Wno-misleading-indentation")
             .env("CXXFLAGS", "-O0")
-            .current_dir(home));
+            .current_dir(dir));
     })
 }
 
-/// A folder with a `go` that takes the packages of Debian instead of downloads.
+/// Returns a directory with a `go` wrapper that uses Debian's packages instead of downloading modules.
 pub(crate) fn go() -> PathBuf {
     const WRAPPER: &str = r#"#!/bin/sh
 case $1 in mod | get) exit 0 ;; esac
@@ -76,23 +82,23 @@ here=$(dirname "$0")
 export GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE="$here/cache" GOFLAGS=-tags=libsqlite3
 exec /usr/bin/go "$@"
 "#;
-    packages("examples-go", WRAPPER, |home| write_script(&home.join("go"), WRAPPER).expect("written"))
+    packages("examples-go", WRAPPER, |dir| write_script(&dir.join("go"), WRAPPER).expect("write the wrapper"))
 }
 
-/// `examples/shell/sales.toml` as its first lines tell to use it.
+/// Starts a daemon with `examples/shell/sales.toml`, following the instructions in its header.
 fn sql_consumer(world: &World) -> Node {
-    let mut node = Node::new(&executable(), world.path(), "sales-sql", &world.nats.url()).expect("a node");
-    let config = std::fs::read_to_string(example("shell/sales.toml")).expect("sales.toml");
+    let mut node = Node::new(&executable(), world.path(), "sales-sql", &world.nats.url()).expect("create the node");
+    let config = std::fs::read_to_string(example("shell/sales.toml")).expect("read sales.toml");
     let config = config.replace("nats://127.0.0.1:4222", &world.nats.url()).replace("sales.db", "app.db");
-    node.write_config_text(&config).expect("written");
+    node.write_config_text(&config).expect("write the configuration");
     node.init(&[]).expect("db init");
-    let command = config.lines().find_map(|l| l.strip_prefix("#   sqlite3 ")).expect("a command that makes the table");
+    let command = config.lines().find_map(|l| l.strip_prefix("#   sqlite3 ")).expect("find the sqlite3 command");
     run(Command::new("sh").args(["-c", &format!("sqlite3 {command}")]).current_dir(node.dir()));
-    node.spawn().expect("started");
+    node.spawn().expect("start the daemon");
     node
 }
 
-/// Waits until Ann has bought for so much, by this database.
+/// Waits until Ann's sales in `database` add up to `cents`.
 fn await_sales(database: &Path, cents: i64) {
     eventually(&format!("{cents} cents in {}", database.display()), s(30), || {
         match application::query_i64(database, "SELECT cents FROM sales WHERE customer = 'Ann'") {
@@ -104,14 +110,14 @@ fn await_sales(database: &Path, cents: i64) {
 }
 
 #[test]
-fn every_language_sends_what_it_commits_and_every_consumer_applies_it_once() {
+fn example_producers_publish_and_consumers_apply_once() {
     let (python, node_programs) = (python(), node_programs());
     for program in ["orders.js", "sales.js"] {
-        std::fs::copy(example("node").join(program), node_programs.join(program)).expect("copied");
+        std::fs::copy(example("node").join(program), node_programs.join(program)).expect("copy the example");
     }
     let world = World::new();
     let mut shop = world.node("shop");
-    shop.start().expect("up");
+    shop.start().expect("start the daemon");
     let database = shop.database();
     let orders = [
         order_of(Command::new("python3").arg(example("python/orders.py")), &database),
@@ -122,61 +128,62 @@ fn every_language_sends_what_it_commits_and_every_consumer_applies_it_once() {
     ];
     await_published(&shop, 2 * orders.len(), s(20));
     let client = world.client();
-    let messages = client.messages("EVENTS").expect("the stream");
+    let messages = client.messages("EVENTS").expect("read the stream");
     assert_sent(&messages, &orders);
 
     let consumer = |name: &str, command: &mut Command| {
         let database = world.path().join(name);
-        let log = std::fs::File::create(database.with_extension("log")).expect("a log");
+        let log = std::fs::File::create(database.with_extension("log")).expect("create the log");
         command.arg(&database).arg(world.nats.url()).stdin(Stdio::null()).stdout(log);
-        (Process::spawn(command, name).expect("started"), database)
+        (Process::spawn(command, name).expect("start the consumer"), database)
     };
-    let (_python, by_python) = consumer("python.db", Command::new(&python).arg(example("python/sales.py")));
-    let (_node, by_node) = consumer("node.db", Command::new("node").arg(node_programs.join("sales.js")));
-    let by_sql = sql_consumer(&world);
-    // the shell's customer is another Ann
-    let ann = |database: &Path, count: i64| await_sales(database, count * 1250);
-    for database in [&by_python, &by_node, &by_sql.database()] {
-        ann(database, 4);
+    let (_python, python_db) = consumer("python.db", Command::new(&python).arg(example("python/sales.py")));
+    let (_node, node_db) = consumer("node.db", Command::new("node").arg(node_programs.join("sales.js")));
+    let sql_node = sql_consumer(&world);
+    // The shell example uses a different customer name, so its order is not counted.
+    let await_orders = |database: &Path, count: i64| await_sales(database, count * 1250);
+    for database in [&python_db, &node_db, &sql_node.database()] {
+        await_orders(database, 4);
     }
 
-    // the first sale comes again under another sequence, and after it a new one
+    // Republish the first event under a new stream sequence, then place a new order.
     let first = &messages[0];
     let headers: Vec<(&str, &str)> =
         first.headers.iter().filter(|(n, _)| *n != "Nats-Msg-Id").map(|(n, v)| (n.as_str(), v.as_str())).collect();
-    client.publish(&first.subject, &headers, &first.payload).expect("published");
+    client.publish(&first.subject, &headers, &first.payload).expect("republish the event");
     order_of(Command::new("python3").arg(example("python/orders.py")), &database);
-    for database in [&by_python, &by_node, &by_sql.database()] {
-        ann(database, 5);
+    for database in [&python_db, &node_db, &sql_node.database()] {
+        await_orders(database, 5);
     }
-    for log in [by_python.with_extension("log"), by_node.with_extension("log")] {
-        let said = std::fs::read_to_string(&log).expect("a log");
-        assert_eq!(said.lines().filter(|line| line.ends_with(" known")).count(), 1, "{said}");
+    for log in [python_db.with_extension("log"), node_db.with_extension("log")] {
+        let output = std::fs::read_to_string(&log).expect("read the log");
+        assert_eq!(output.lines().filter(|line| line.ends_with(" known")).count(), 1, "{output}");
     }
-    assert_eq!(by_sql.status().expect("a status")["inbox"]["duplicates"], 1);
+    assert_eq!(sql_node.status().expect("read the status")["inbox"]["duplicates"], 1);
 }
 
-/// `docs/consuming.md`: producers that know nothing of outboxd, and what its inbox makes of them.
+/// Runs the nats-py and nats.js producers of `docs/consuming.md`.
 #[test]
-fn foreign_producers_are_understood() {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/consuming.md")).expect("docs/consuming.md");
-    let block = |start: &str| page.split(start).nth(1).and_then(|rest| rest.split("\n```").next()).expect("a block");
+fn inbox_stores_events_of_other_producers() {
+    let page = include_str!("../../docs/consuming.md");
+    let block = |start: &str| {
+        page.split(start).nth(1).and_then(|rest| rest.split("\n```").next()).expect("find the code block")
+    };
     let world = World::new();
-    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
+    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create the stream");
     let code = format!("import asyncio{}", block("```python\nimport asyncio"));
     run(Command::new(python()).args(["-c", &code, &world.nats.url()]));
     let program = node_programs().join("producer.mjs");
-    std::fs::write(&program, block("```js\n")).expect("written");
+    std::fs::write(&program, block("```js\n")).expect("write the producer");
     run(Command::new("node").arg(&program).arg(world.nats.url()));
 
     let mut hub = world.node("hub");
     hub.add_handler("order.*", "store", "");
-    hub.start().expect("up");
-    let kept =
+    hub.start().expect("start the daemon");
+    let query =
         "SELECT group_concat(source || ':' || event_id || ' ' || coalesce(aggregate_id, '-') || ' ' || state, ', ')
         FROM (SELECT * FROM inbox_events ORDER BY event_id)";
-    eventually("stored events", s(30), || match application::query_string(&hub.database(), kept) {
+    eventually("stored events", s(30), || match application::query_string(&hub.database(), query) {
         Ok(text) if text == ":ord-18 18 stored, shop:ord-19 - stored" => Ok(()),
         Ok(text) => Err(text),
         Err(error) => Err(error.to_string()),

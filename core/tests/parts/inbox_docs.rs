@@ -1,4 +1,4 @@
-//! The examples of docs/consuming.md, played: a page that lies fails here.
+//! Runs the examples of `docs/consuming.md`.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -10,7 +10,7 @@ use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::maintenance;
 use rusqlite::Connection;
 
-fn blocks(language: &str) -> Vec<String> {
+fn code_blocks(language: &str) -> Vec<String> {
     let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/consuming.md")).unwrap();
     let start = format!("```{language}\n");
     let blocks = page.split(&start).skip(1).map(|rest| rest.split("\n```").next().unwrap().to_owned());
@@ -18,8 +18,8 @@ fn blocks(language: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_messages_of_foreign_producers_are_understood() {
-    let examples = blocks("json");
+fn example_messages_of_other_producers_are_identified() {
+    let examples = code_blocks("json");
     assert_eq!(examples.len(), 2);
     for (body, content_type, source) in
         [(&examples[0], "application/json", ""), (&examples[1], "application/cloudevents+json", "shop")]
@@ -39,13 +39,13 @@ fn the_messages_of_foreign_producers_are_understood() {
 }
 
 #[test]
-fn the_handler_and_the_statements_for_the_application_work() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("a.db");
+fn example_sql_statements_work() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("a.db");
     maintenance::init(&path, "hub", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     conn.execute_batch("CREATE TABLE order_totals (order_id TEXT PRIMARY KEY, total REAL)").unwrap();
-    let statements = blocks("sql");
+    let statements = code_blocks("sql");
     assert_eq!(statements.len(), 3);
     conn.execute_batch("CREATE TABLE prices (id TEXT PRIMARY KEY, price REAL, version INTEGER)").unwrap();
     assert_eq!(sql::check(&conn, &statements[0]), []);
@@ -62,7 +62,7 @@ fn the_handler_and_the_statements_for_the_application_work() {
     assert_eq!((state.as_str(), done_at.len()), ("done", 23));
 }
 
-/// Ends with its test.
+/// A worker process that is killed on drop.
 struct Worker(Child);
 
 impl Worker {
@@ -81,42 +81,41 @@ impl Drop for Worker {
 }
 
 #[test]
-fn the_worker_of_the_page_learns_of_an_event_within_milliseconds_and_a_crash_costs_none() {
-    let folder = tempfile::tempdir().unwrap();
-    let (path, program) = (folder.path().join("a.db"), folder.path().join("worker.py"));
+fn example_worker_reacts_within_milliseconds_and_survives_a_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, program) = (dir.path().join("a.db"), dir.path().join("worker.py"));
     maintenance::init(&path, "hub", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     conn.busy_timeout(Duration::from_secs(30)).unwrap();
-    let code = blocks("python").into_iter().find(|code| code.starts_with("# worker.py")).unwrap();
-    let stored =
+    let code = code_blocks("python").into_iter().find(|code| code.starts_with("# worker.py")).unwrap();
+    let insert =
         "INSERT INTO inbox_events (event_type, subject, payload, state) VALUES ('order.placed', 's', '{}', 'stored')";
-    let done_after = |bound: Duration| {
-        let begun = Instant::now();
+    let wait_until_processed = || {
+        let start = Instant::now();
         while conn.query_row("SELECT 1 FROM inbox_events WHERE state = 'stored'", [], |_| Ok(())).is_ok() {
-            assert!(begun.elapsed() < bound, "nobody takes it");
+            assert!(start.elapsed() < Duration::from_secs(30), "the worker did not process the event");
             std::thread::sleep(Duration::from_millis(1));
         }
-        begun.elapsed()
+        start.elapsed()
     };
-    const PATIENCE: Duration = Duration::from_secs(30);
 
-    // one that ends in the middle, with its changes made and not committed
+    // The first worker exits with uncommitted changes.
     let crash = "    import os; db.execute(\"DELETE FROM inbox_events\"); os._exit(9)\n";
     let (head, tail) = code.split_once("    print(event_type").unwrap();
     std::fs::write(&program, format!("{head}{crash}    print(event_type{tail}")).unwrap();
-    conn.execute(stored, []).unwrap();
+    conn.execute(insert, []).unwrap();
     let mut crashing = Worker::start(&program, &path);
     assert_eq!(crashing.0.wait().unwrap().code(), Some(9));
 
     std::fs::write(&program, code).unwrap();
     let _worker = Worker::start(&program, &path);
-    done_after(PATIENCE);
-    // the best of them: the machine may be busy with something else at any one
-    let fastest = (0..20).map(|_| {
-        conn.execute(stored, []).unwrap();
-        done_after(PATIENCE)
+    wait_until_processed();
+    // Only the fastest attempt counts, because a busy machine can delay any single one.
+    let latencies = (0..20).map(|_| {
+        conn.execute(insert, []).unwrap();
+        wait_until_processed()
     });
-    let fastest = fastest.min().unwrap();
+    let fastest = latencies.min().unwrap();
     assert!(fastest < Duration::from_millis(50), "{fastest:?}");
     assert_eq!(conn.query_row("SELECT count(*) FROM inbox_events WHERE state = 'done'", [], |row| row.get(0)), Ok(21));
 }
