@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use outboxd_lab::application;
 use outboxd_lab::node::{CommandOutput, Node};
 
-use super::doors::python;
+use super::frameworks::python;
 use super::support::{World, await_published, eventually, s};
 
 const MODELS: &str = "
