@@ -59,7 +59,7 @@ fn emit_example_produces_the_documented_envelope() {
 fn table_reference_lists_every_table_and_public_column() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    schema::init(&path, "test", true).unwrap();
+    maintenance::init(&path, "test", true).unwrap();
     migrate::migrate(&path, &MigrateOptions { debezium: true, ..MigrateOptions::default() }).unwrap();
     let conn = Connection::open(&path).unwrap();
 

@@ -33,7 +33,9 @@ use outboxd_core::outbox::insert::{InsertOptions, InsertResult};
 
 /// Starts ingesting `body` in a task, and returns a response that streams the results.
 pub(super) fn serve(app: &AppState, extras: InsertOptions, body: Body) -> Response {
-    let Some(reservation) = app.services.database.ingest.reserve_bytes(0) else { return buffers_full().into_response() };
+    let Some(reservation) = app.services.database.ingest.reserve_bytes(0) else {
+        return buffers_full().into_response();
+    };
     let (results, mut receiver) = mpsc::channel(limits::HTTP_UNREAD_GROUPS);
     let ingest = StreamIngest {
         app: app.clone(),
