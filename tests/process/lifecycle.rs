@@ -1,4 +1,4 @@
-//! Start, stop, exit codes.
+//! Startup, shutdown and exit codes.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
@@ -13,14 +13,14 @@ use rustix::process::Signal;
 
 use super::support::{World, assert_proven, await_published, await_status, count, eventually, get, processed, s};
 
-/// Leases that a daemon has left behind.
+/// Returns the number of leases in the database.
 fn leases(node: &Node) -> i64 {
     application::query_i64(&node.database(), "SELECT count(*) FROM outboxd_leases").expect("readable")
 }
 
-/// Bytes that arrived at a port of this machine and that its process has not read: a frozen server reads nothing.
-fn unread(port: u16) -> u64 {
-    let connections = std::fs::read_to_string("/proc/net/tcp").expect("connections");
+/// Returns the largest receive queue, in bytes, among the sockets on local `port`. It grows while the server is frozen.
+fn unread_bytes(port: u16) -> u64 {
+    let connections = std::fs::read_to_string("/proc/net/tcp").expect("/proc/net/tcp");
     let local = format!(":{port:04X}");
     let queues = connections.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -31,39 +31,41 @@ fn unread(port: u16) -> u64 {
 }
 
 #[test]
-fn sigterm_in_a_drain_ends_with_zero_and_gives_every_lease_back() {
+fn signal_during_backlog_exits_0_and_releases_leases() {
     let world = World::new();
     let mut node = world.node("plant-a");
     world.application(&node).commit(&EventGenerator::new("asset", 50).take(3_000)).expect("committed");
     for signal in [Signal::TERM, Signal::INT] {
-        node.start().expect("up");
+        node.start().expect("daemon starts");
         node.signal(signal).expect("sent");
-        let end = node.daemon().expect("started").wait(s(20)).expect("it ends within its grace");
-        assert_eq!(end.code(), Some(0), "{}", node.log());
-        assert_eq!(leases(&node), 0, "leases are given back");
+        let exit = node.daemon().expect("started").wait(s(20)).expect("daemon exits within the grace period");
+        assert_eq!(exit.code(), Some(0), "{}", node.log());
+        assert_eq!(leases(&node), 0, "all leases are released");
         assert_eq!(count(&node, "pending") + count(&node, "published"), 3_000);
-        // what is published is in the stream, exactly
+        // The stream holds exactly the events that are marked as published.
         assert_eq!(world.client().count("EVENTS").expect("counted"), count(&node, "published") as u64);
     }
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     await_published(&node, 3_000, s(30));
     assert_proven(&world);
 }
 
-/// A daemon that was told to stop while its server is frozen: it waits for acks until its grace is over, after 20 s.
+/// Returns a daemon that received SIGTERM while its server is frozen. It waits for acks until the 20 s grace period
+/// expires.
 fn hanging_drain() -> (World, Node) {
     let mut world = World::new();
     let mut node = world.node("plant-a");
     node.set("relay.lease", "60s").set("relay.ack_wait", "25s");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("asset", 5).take(10)).expect("committed");
     await_published(&node, 10, s(20));
     world.nats.freeze().expect("frozen");
     application.commit(&EventGenerator::new("late", 5).take(10)).expect("committed");
-    // a lease alone can still be given back; more than a ping is an event
-    eventually("an event on its way", s(10), || match unread(world.nats.port()) {
-        0..500 => Err("nothing is sent"),
+    // An event that is only leased can be released at once, so wait until one is sent. Pings alone stay below 500
+    // bytes.
+    eventually("an event in flight", s(10), || match unread_bytes(world.nats.port()) {
+        0..500 => Err("nothing has been sent"),
         _ => Ok(()),
     });
 
@@ -77,38 +79,38 @@ fn hanging_drain() -> (World, Node) {
 }
 
 #[test]
-fn a_second_signal_stops_at_once_while_a_drain_hangs() {
+fn second_signal_aborts_a_hanging_drain() {
     let (mut world, mut node) = hanging_drain();
-    // one that comes when half a second is over is another one
+    // A signal counts as a second one only if it arrives more than 500 ms after the first.
     std::thread::sleep(Duration::from_millis(600));
-    let begun = Instant::now();
+    let started = Instant::now();
     node.signal(Signal::TERM).expect("sent again");
-    let end = node.daemon().expect("started").wait(s(10)).expect("it ends at once");
-    assert_eq!(end.code(), Some(1), "a stop that had to be forced is told: {}", node.log());
-    assert!(begun.elapsed() < s(5), "{:?}", begun.elapsed());
+    let exit = node.daemon().expect("started").wait(s(10)).expect("daemon exits immediately");
+    assert_eq!(exit.code(), Some(1), "a forced shutdown exits with 1: {}", node.log());
+    assert!(started.elapsed() < s(5), "{:?}", started.elapsed());
 
     world.nats.thaw().expect("thawed");
     node.set("relay.lease", "3s").set("relay.ack_wait", "1s");
-    node.start().expect("up again");
+    node.start().expect("daemon restarts");
     await_published(&node, 20, s(30));
     assert_proven(&world);
 }
 
 #[test]
-fn a_database_that_goes_while_a_drain_hangs_ends_it_at_once() {
+fn moving_the_database_aborts_a_hanging_drain() {
     let (_world, mut node) = hanging_drain();
     std::fs::rename(node.database(), node.dir().join("away")).expect("moved away");
-    let end = node.daemon().expect("started").wait(s(10)).expect("it ends at once");
-    assert_eq!(end.code(), Some(1), "{}", node.log());
+    let exit = node.daemon().expect("started").wait(s(10)).expect("daemon exits immediately");
+    assert_eq!(exit.code(), Some(1), "{}", node.log());
 }
 
 /// `timeout` and some process managers signal the process and then its group.
 #[test]
-fn two_signals_within_milliseconds_are_one_stop() {
+fn signals_within_milliseconds_count_as_one() {
     let world = World::new();
     let mut node = world.node("plant-a");
     for round in 1..=3 {
-        node.start().expect("up");
+        node.start().expect("daemon starts");
         world.application(&node).commit(&EventGenerator::new(&format!("r{round}"), 20).take(500)).expect("committed");
         node.signal(Signal::TERM).expect("sent");
         for signal in [Signal::TERM, Signal::INT] {
@@ -118,74 +120,74 @@ fn two_signals_within_milliseconds_are_one_stop() {
                 assert!(node.daemon().expect("started").try_wait().is_some(), "{error}");
             }
         }
-        let end = node.daemon().expect("started").wait(s(20)).expect("it ends");
-        assert_eq!(end.code(), Some(0), "it drains: {}", node.log());
+        let exit = node.daemon().expect("started").wait(s(20)).expect("daemon exits");
+        assert_eq!(exit.code(), Some(0), "the shutdown is graceful: {}", node.log());
     }
 }
 
 #[test]
-fn a_stop_does_not_wait_for_a_program_that_keeps_the_lock() {
+fn shutdown_does_not_wait_for_a_foreign_write_lock() {
     let world = World::new();
     let mut node = world.node("plant-a");
     let other = application::open(&node.database()).expect("a connection");
     other.execute_batch("BEGIN IMMEDIATE").expect("locked");
     node.spawn().expect("started");
-    await_status(&node, "it waits for the lock, to write that it relays", s(20), |status| {
+    await_status(&node, "leader election blocked on the write lock", s(20), |status| {
         status["database"]["locked_seconds"].as_f64() > Some(0.0)
     });
-    let begun = Instant::now();
-    let end = node.stop(s(20)).expect("it ends");
-    assert!(begun.elapsed() < s(4), "{:?}: {}", begun.elapsed(), node.log());
-    assert_eq!(end.code(), Some(1), "{}", node.log());
-    assert!(node.log().contains("the database stays locked"), "{}", node.log());
+    let started = Instant::now();
+    let exit = node.stop(s(20)).expect("daemon exits");
+    assert!(started.elapsed() < s(4), "{:?}: {}", started.elapsed(), node.log());
+    assert_eq!(exit.code(), Some(1), "{}", node.log());
+    assert!(node.log().contains("the database is still locked"), "{}", node.log());
 }
 
 #[test]
-fn a_bad_configuration_ends_with_78_and_names_every_problem() {
+fn invalid_config_exits_78_and_lists_every_problem() {
     let world = World::new();
     let node = world.node("plant-a");
     let good = node.config_text();
     node.write_config_text(&format!("{good}\n[retention]\npublishd = \"7d\"\nprocessed = -1\n")).expect("written");
     for command in [&["run"][..], &["config", "check"]] {
-        let refused = node.cli(command).expect("it ran");
-        assert_eq!(refused.code, Some(78), "{command:?}: {refused:?}");
-        let said = refused.stdout + &refused.stderr;
+        let output = node.cli(command).expect("command runs");
+        assert_eq!(output.code, Some(78), "{command:?}: {output:?}");
+        let text = output.stdout + &output.stderr;
         for word in ["config.toml", "publishd", "published", "processed"] {
-            assert!(said.contains(word), "{command:?} does not name {word:?}: {said}");
+            assert!(text.contains(word), "{command:?} does not name {word:?}: {text}");
         }
     }
 }
 
 #[test]
-fn an_absent_configuration_file_ends_with_78() {
+fn missing_config_file_exits_78() {
     let world = World::new();
     let node = world.node("plant-a");
     std::fs::remove_file(node.config()).expect("removed");
-    let refused = node.cli(&["run"]).expect("it ran");
-    assert_eq!(refused.code, Some(78), "{refused:?}");
-    assert!(refused.stderr.contains("config.toml"), "{refused:?}");
+    let output = node.cli(&["run"]).expect("command runs");
+    assert_eq!(output.code, Some(78), "{output:?}");
+    assert!(output.stderr.contains("config.toml"), "{output:?}");
 }
 
 #[test]
-fn an_absent_database_ends_with_69_and_is_not_made() {
+fn missing_database_exits_69_and_is_not_created() {
     let world = World::new();
     let node = world.bare_node("plant-a");
-    let refused = node.cli(&["run"]).expect("it ran");
-    assert_eq!(refused.code, Some(69), "{refused:?}");
-    assert!(refused.stderr.contains("db init") && refused.stderr.contains("app.db"), "{refused:?}");
+    let output = node.cli(&["run"]).expect("command runs");
+    assert_eq!(output.code, Some(69), "{output:?}");
+    assert!(output.stderr.contains("db init") && output.stderr.contains("app.db"), "{output:?}");
     assert!(!node.database().exists(), "only `db init` creates a file");
 }
 
 #[test]
-fn a_file_without_our_tables_ends_with_69_and_a_classic_one_with_78() {
+fn uninitialized_database_exits_69_and_classic_outbox_exits_78() {
     let world = World::new();
     let node = world.bare_node("plant-a");
     let file = rusqlite::Connection::open(node.database()).expect("a file");
     file.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE orders (id INTEGER PRIMARY KEY)").expect("a table");
     drop(file);
-    let refused = node.cli(&["run"]).expect("it ran");
-    assert_eq!(refused.code, Some(69), "{refused:?}");
-    assert!(refused.stderr.contains("db init"), "{refused:?}");
+    let output = node.cli(&["run"]).expect("command runs");
+    assert_eq!(output.code, Some(69), "{output:?}");
+    assert!(output.stderr.contains("db init"), "{output:?}");
 
     const CLASSIC: &str =
         "CREATE TABLE outbox_events (event_id TEXT PRIMARY KEY NOT NULL, aggregate_type TEXT NOT NULL,
@@ -195,13 +197,13 @@ fn a_file_without_our_tables_ends_with_69_and_a_classic_one_with_78() {
         created_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP, published_at TEXT, last_error TEXT,
         UNIQUE (aggregate_type, aggregate_id, aggregate_version))";
     application::open(&node.database()).expect("open").execute_batch(CLASSIC).expect("a classic table");
-    let refused = node.cli(&["run"]).expect("it ran");
-    assert_eq!(refused.code, Some(78), "{refused:?}");
-    assert!(refused.stderr.contains("db migrate"), "{refused:?}");
+    let output = node.cli(&["run"]).expect("command runs");
+    assert_eq!(output.code, Some(78), "{output:?}");
+    assert!(output.stderr.contains("db migrate"), "{output:?}");
 }
 
 #[test]
-fn status_answers_while_the_daemon_is_down() {
+fn status_works_without_a_daemon() {
     let world = World::new();
     let node = world.node("plant-a");
     world.application(&node).commit(&EventGenerator::new("asset", 5).take(7)).expect("committed");
@@ -212,82 +214,86 @@ fn status_answers_while_the_daemon_is_down() {
 }
 
 #[test]
-fn forty_stops_at_any_moment_lose_and_double_nothing() {
+fn shutdown_at_random_points_loses_and_duplicates_nothing() {
     let seed = rand::random::<u64>();
     println!("seed {seed}");
-    let mut dice = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut world = World::new();
     let mut node = world.node("plant-a");
     node.write_config().expect("written");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 40);
-    const EACH: usize = 200;
+    const EVENTS_PER_ROUND: usize = 200;
     for round in 0..40 {
         if round % 4 == 1 {
             world.nats.kill().expect("killed");
-            world.nats.restart().expect("back");
+            world.nats.restart().expect("restarted");
         }
         node.spawn().expect("started");
-        application.commit(&events.take(EACH)).expect("committed");
-        // each time at another point of the flow, also before there is one
-        let wanted = dice.random_range(0..EACH as i64);
+        application.commit(&events.take(EVENTS_PER_ROUND)).expect("committed");
+        // Each round stops the daemon at a random point, possibly before it has published anything.
+        let progress = rng.random_range(0..EVENTS_PER_ROUND as i64);
         // The daemon may have published most of this round before the count is read.
-        let least = (count(&node, "published") + wanted).min((round + 1) * EACH as i64);
-        eventually("some of it published", s(20), || match count(&node, "published") {
-            n if n >= least => Ok(()),
+        let target = (count(&node, "published") + progress).min((round + 1) * EVENTS_PER_ROUND as i64);
+        eventually("some events published", s(20), || match count(&node, "published") {
+            n if n >= target => Ok(()),
             n => Err(n),
         });
         if round % 4 == 3 {
             world.nats.freeze().expect("frozen");
         }
-        let begun = Instant::now();
-        let end = node.stop(s(25)).expect("it ends");
-        // it may not have begun to listen for signals yet
-        let is_early = wanted == 0 && end.signal() == Some(Signal::TERM.as_raw());
-        assert!(is_early || end.code() == Some(0), "round {round}, seed {seed}: {end}, {}", node.log());
-        assert!(begun.elapsed() < s(10), "round {round}, seed {seed}: {:?}", begun.elapsed());
-        assert_eq!(leases(&node), 0, "round {round}, seed {seed}: leases are given back");
+        let started = Instant::now();
+        let exit = node.stop(s(25)).expect("daemon exits");
+        // The daemon may not have installed its signal handlers yet.
+        let is_early = progress == 0 && exit.signal() == Some(Signal::TERM.as_raw());
+        assert!(is_early || exit.code() == Some(0), "round {round}, seed {seed}: {exit}, {}", node.log());
+        assert!(started.elapsed() < s(10), "round {round}, seed {seed}: {:?}", started.elapsed());
+        assert_eq!(leases(&node), 0, "round {round}, seed {seed}: all leases are released");
         if round % 4 == 3 {
             world.nats.thaw().expect("thawed");
         }
     }
-    node.start().expect("up");
-    await_published(&node, 40 * EACH, s(30));
-    const PAID: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::query_i64(&node.database(), PAID).expect("readable"), 0, "a stop was counted");
+    node.start().expect("daemon starts");
+    await_published(&node, 40 * EVENTS_PER_ROUND, s(30));
+    const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
+    assert_eq!(
+        application::query_i64(&node.database(), EXTRA_ATTEMPTS).expect("readable"),
+        0,
+        "a shutdown was counted as an attempt"
+    );
     assert_proven(&world);
 }
 
 #[test]
-fn what_was_published_before_an_orderly_stop_is_never_sent_again() {
+fn graceful_restart_does_not_resend_published_events() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    // a window so short that the server would store a second copy
+    // With this window the server does not deduplicate a resent event.
     node.set("stream.duplicate_window", "100ms");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("asset", 10).take(100)).expect("committed");
     await_published(&node, 100, s(20));
     let client = world.client();
-    let wire = client.subscribe("events.>").expect("listening");
+    let subscription = client.subscribe("events.>").expect("subscribed");
     for _ in 0..5 {
-        assert_eq!(node.stop(s(20)).expect("it ends").code(), Some(0));
-        node.start().expect("up");
+        assert_eq!(node.stop(s(20)).expect("daemon exits").code(), Some(0));
+        node.start().expect("daemon starts");
     }
     world.application(&node).commit(&EventGenerator::new("last", 1).take(1)).expect("committed");
     await_published(&node, 101, s(20));
-    eventually("the last one heard", s(10), || if wire.count() > 0 { Ok(()) } else { Err("nothing") });
-    assert_eq!(wire.count(), 1, "{}", node.log());
+    eventually("the last event received", s(10), || if subscription.count() > 0 { Ok(()) } else { Err("nothing") });
+    assert_eq!(subscription.count(), 1, "{}", node.log());
     assert_proven(&world);
 }
 
 #[test]
-fn a_log_that_nobody_takes_stops_nothing() {
+fn unwritable_log_does_not_stop_the_daemon() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.set("log.level", "trace");
     node.write_config().expect("written");
-    let full = std::fs::OpenOptions::new().write(true).open("/dev/full").expect("a device");
-    // its only reader goes at once
+    let full = std::fs::OpenOptions::new().write(true).open("/dev/full").expect("/dev/full");
+    // The read end is dropped at once, so writes fail with EPIPE.
     let (_, pipe) = std::io::pipe().expect("a pipe");
     for (n, log) in [Stdio::from(pipe), full.into()].into_iter().enumerate() {
         let mut command = node.command(&["run"]);
@@ -295,82 +301,82 @@ fn a_log_that_nobody_takes_stops_nothing() {
         let mut daemon = Process::spawn(&mut command, "outboxd run").expect("started");
         world.application(&node).commit(&EventGenerator::new(&format!("log{n}"), 20).take(300)).expect("committed");
         await_published(&node, 300 * (n + 1), s(20));
-        daemon.signal(Signal::TERM).expect("it runs on");
-        assert_eq!(daemon.wait(s(20)).expect("it ends").code(), Some(0));
+        daemon.signal(Signal::TERM).expect("daemon is still running");
+        assert_eq!(daemon.wait(s(20)).expect("daemon exits").code(), Some(0));
     }
     assert_proven(&world);
 }
 
-/// As by a program with `PRAGMA locking_mode = EXCLUSIVE`, or in the middle of a repair.
+/// The lock may belong to a program that uses `PRAGMA locking_mode = EXCLUSIVE`, or to a repair in progress.
 #[test]
-fn a_database_that_is_locked_at_the_start_is_waited_for() {
+fn startup_waits_for_a_locked_database() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.set("database.busy_timeout", "200ms").write_config().expect("config.toml");
     let other = application::open(&node.database()).expect("a connection");
     other.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT").expect("locked");
-    let waits = |node: &Node| {
-        eventually("it says that it waits", s(20), || match node.log() {
-            log if log.contains("another program, which keeps the database locked") => Ok(()),
+    let await_lock_message = |node: &Node| {
+        eventually("the log message about the lock", s(20), || match node.log() {
+            log if log.contains("waiting for another program to unlock the database") => Ok(()),
             log => Err(log),
         });
     };
     node.spawn().expect("started");
-    waits(&node);
-    assert_eq!(node.stop(s(10)).expect("it ends").code(), Some(0), "a stop is obeyed meanwhile: {}", node.log());
+    await_lock_message(&node);
+    assert_eq!(node.stop(s(10)).expect("daemon exits").code(), Some(0), "SIGTERM works while waiting: {}", node.log());
 
     node.spawn().expect("started again");
-    // a dozen tries
+    // This is long enough for about a dozen attempts.
     std::thread::sleep(s(5));
     assert!(node.daemon().expect("started").try_wait().is_none(), "{}", node.log());
-    assert!(node.log().lines().count() < 10, "a line, and not one a try: {}", node.log());
+    assert!(node.log().lines().count() < 10, "retries are not logged individually: {}", node.log());
     drop(other);
-    node.wait_until_ready().expect("up");
+    node.wait_until_ready().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("a", 3).take(30)).expect("committed");
     await_published(&node, 30, s(20));
     assert_proven(&world);
 }
 
-/// First the password is wrong; then the server refuses to make the durable; then it allows it.
+/// The server first rejects the password, then denies the creation of the durable consumer, and finally allows it.
 #[test]
-fn what_the_server_refuses_at_the_start_works_once_it_allows_it() {
+fn daemon_recovers_from_authorization_errors_at_startup() {
     let users = |denied: &str| {
         format!(
             "no_auth_user: all\nauthorization {{ users: [ {{ user: all, password: a }},
                {{ user: hub, password: right, permissions: {{ publish: {{ deny: [{denied}] }} }} }} ] }}"
         )
     };
-    let refused = users("\"$JS.API.CONSUMER.CREATE.>\", \"$JS.API.CONSUMER.DURABLE.CREATE.>\"");
-    let mut world = World::with(&refused);
+    let deny_consumers = users("\"$JS.API.CONSUMER.CREATE.>\", \"$JS.API.CONSUMER.DURABLE.CREATE.>\"");
+    let mut world = World::with(&deny_consumers);
     let mut node = world.node("plant-a");
     let password = node.dir().join("password");
     std::fs::write(&password, "wrong").expect("written");
     node.set("nats.user", "hub").set("nats.password_file", "password");
     node.set("inbox.own_events", "apply").add_handler("*", "store", "");
-    node.set("http.listen", "127.0.0.1:0").start().expect("up");
+    node.set("http.listen", "127.0.0.1:0").start().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("a", 3).take(30)).expect("committed");
-    let tells = |node: &Node, part: &str, words: &str| {
-        eventually(words, s(30), || match node.status() {
-            Ok(status) if status[part].to_string().contains(words) => Ok(()),
-            Ok(status) => Err(status[part].to_string()),
+    let await_status_text = |node: &Node, section: &str, expected: &str| {
+        eventually(expected, s(30), || match node.status() {
+            Ok(status) if status[section].to_string().contains(expected) => Ok(()),
+            Ok(status) => Err(status[section].to_string()),
             Err(e) => Err(e.to_string()),
         });
     };
-    tells(&node, "nats", "uthori");
+    await_status_text(&node, "nats", "uthori");
     std::thread::sleep(s(5));
     assert_eq!(count(&node, "pending"), 30);
 
     std::fs::write(&password, "right").expect("written");
     await_published(&node, 30, s(60));
-    tells(&node, "inbox", "the user of [nats] may not publish to $JS.API.CONSUMER.CREATE.EVENTS.outboxd");
+    await_status_text(&node, "inbox", "the user in [nats] may not publish to $JS.API.CONSUMER.CREATE.EVENTS.outboxd");
     std::thread::sleep(s(5));
     assert_eq!(processed(&node), 0);
 
     world.nats.reconfigure(&users("")).expect("allowed");
     eventually("all applied", s(60), || if processed(&node) == 30 { Ok(()) } else { Err(processed(&node)) });
-    let (_, metrics) = get(&node.http_address().expect("served"), "/metrics");
+    let (_, metrics) = get(&node.http_address().expect("an HTTP address"), "/metrics");
     let crashes = metrics.lines().filter(|l| l.starts_with("outboxd_actor_restarts_total") && !l.ends_with(" 0"));
-    assert_eq!(crashes.count(), 0, "nobody crashed over it: {metrics}");
-    assert!(node.log().lines().count() < 40, "a line a state, not a try: {}", node.log());
+    assert_eq!(crashes.count(), 0, "no actor was restarted: {metrics}");
+    assert!(node.log().lines().count() < 40, "state changes are logged, retries are not: {}", node.log());
     assert_proven(&world);
 }

@@ -1,4 +1,4 @@
-//! `outboxd maintenance` beside real daemons. The comparison of rows has its own tests in the core crate.
+//! `outboxd maintenance` with running daemons. Row reconciliation is tested in the core crate.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,28 +14,28 @@ use serde_json::Value;
 
 use super::support::{World, assert_proven, await_published, await_status, eventually, get, s, second};
 
-/// A migration as Prisma runs it: with the file to itself, and by rebuilding the table.
+/// A Prisma-style migration, which takes an exclusive lock and rebuilds the table.
 const MIGRATION: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA foreign_keys = OFF; BEGIN;
     CREATE TABLE new_orders (id INTEGER NOT NULL PRIMARY KEY AUTOINCREMENT, state TEXT NOT NULL);
     INSERT INTO new_orders SELECT id, iif(id = 3, 'paid', state) FROM orders WHERE id <> 2;
     DROP TABLE orders; ALTER TABLE new_orders RENAME TO orders; COMMIT";
 
-fn shop(world: &World) -> Node {
+fn node_with_orders(world: &World) -> Node {
     let node = world.node("shop");
     sql(&node, "CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT)").expect("created");
-    node.cli(&["capture", "add", "orders"]).expect("it ran").ok().expect("captured");
+    node.cli(&["capture", "add", "orders"]).expect("command runs").ok().expect("captured");
     sql(&node, "INSERT INTO orders VALUES (1, 'new'), (2, 'new'), (3, 'new')").expect("inserted");
     node
 }
 
-/// Runs statements on a new connection that hardly waits for locks.
+/// Runs statements on a new connection with a short busy timeout.
 fn sql(node: &Node, sql: &str) -> rusqlite::Result<()> {
     let conn = Connection::open(node.database())?;
     conn.busy_timeout(s(1))?;
     conn.execute_batch(sql)
 }
 
-/// A `maintenance` whose command waits for a line on standard input, so that the test can act as the migration.
+/// A running `outboxd maintenance` whose command blocks on standard input, so that the test can perform the migration.
 struct Session {
     process: Process,
     input: std::io::PipeWriter,
@@ -54,24 +54,25 @@ impl Session {
     }
 
     fn exit_code(&mut self) -> Option<i32> {
-        self.process.wait(s(60)).expect("it ends").code()
+        self.process.wait(s(60)).expect("command exits").code()
     }
 
-    fn end_with(mut self, code: i32) {
-        writeln!(self.input, "{code}").expect("the command reads");
+    fn finish_with(mut self, code: i32) {
+        writeln!(self.input, "{code}").expect("written");
         assert_eq!(self.exit_code(), Some(code));
     }
 }
 
-fn await_text(read: impl Fn() -> String, wanted: &str) {
-    eventually(wanted, s(60), || Some(read()).filter(|text| text.contains(wanted)).ok_or_else(&read));
+fn await_text(read: impl Fn() -> String, expected: &str) {
+    eventually(expected, s(60), || Some(read()).filter(|text| text.contains(expected)).ok_or_else(&read));
 }
 
 fn await_state(node: &Node, state: &str) -> Value {
     await_status(node, state, s(30), |status| status["state"] == state)
 }
 
-/// Waits for exactly these many events, and checks that a reader ends with the rows that [`MIGRATION`] leaves.
+/// Checks that the events of [`MIGRATION`] are published, that applying them yields the migrated rows, and that capture
+/// still works.
 fn assert_migrated(world: &World, node: &Node) {
     await_published(node, 5, s(30));
     let mut rows = BTreeMap::new();
@@ -92,59 +93,59 @@ fn assert_migrated(world: &World, node: &Node) {
 }
 
 #[test]
-fn a_migration_gets_the_file_from_the_owner_and_the_standby() {
+fn leader_and_standby_close_the_database_for_a_migration() {
     let world = World::new();
-    let mut node = shop(&world);
-    node.start().expect("up");
+    let mut node = node_with_orders(&world);
+    node.start().expect("daemon starts");
     await_published(&node, 3, s(20));
     let mut standby = second(&world, &node);
-    standby.start().expect("up");
+    standby.start().expect("daemon starts");
     assert!(sql(&node, MIGRATION).is_err(), "the daemons have the file open");
 
     let session = Session::start(&node, &[]);
     sql(&node, MIGRATION).expect("migrated");
     assert_eq!([&node, &standby].map(|node| node.state().expect("a state")), ["maintenance"; 2]);
-    session.end_with(7);
+    session.finish_with(7);
 
     assert_migrated(&world, &node);
     for node in [&mut node, &mut standby] {
         await_state(node, "running");
-        assert!(node.stop(s(20)).expect("it ends").success(), "{}", node.log());
+        assert!(node.stop(s(20)).expect("daemon exits").success(), "{}", node.log());
     }
 }
 
 #[test]
-fn the_daemon_stays_alive_and_everything_gets_an_answer() {
+fn daemon_stays_responsive_during_maintenance() {
     let world = World::new();
-    let mut node = shop(&world);
+    let mut node = node_with_orders(&world);
     let notify = world.path().join("notify");
     let manager = UnixDatagram::bind(&notify).expect("a socket");
     node.set_env("NOTIFY_SOCKET", notify.to_str().expect("UTF-8")).set_env("WATCHDOG_USEC", "2000000");
-    node.set("http.listen", "127.0.0.1:0").start().expect("up");
+    node.set("http.listen", "127.0.0.1:0").start().expect("daemon starts");
     let address = node.http_address().expect("an address");
     let post = |node: &Node| {
         let mut http = node.http_with_key().expect("connected");
         let event = r#"{"specversion": "1.0", "id": "1", "source": "shop", "type": "t", "subject": "s"}"#;
-        http.post("/v1/events", "application/json", event).expect("answered")
+        http.post("/v1/events", "application/json", event).expect("a response")
     };
 
     let session = Session::start(&node, &[]);
-    let refused = post(&node);
-    assert_eq!((refused.status, refused.header("retry-after")), (503, "5"));
-    assert!(refused.body.contains("maintenance"), "{}", refused.body);
+    let response = post(&node);
+    assert_eq!((response.status, response.header("retry-after")), (503, "5"));
+    assert!(response.body.contains("maintenance"), "{}", response.body);
     assert_eq!([get(&address, "/livez").0, get(&address, "/readyz").0, get(&address, "/metrics").0], [200, 503, 200]);
     let holder = format!("`outboxd maintenance` (process {})", session.process.id());
     for command in [&["pause"][..], &["events", "list"], &["capture", "list"], &["maintenance", "--", "true"]] {
-        let answer = node.cli(command).expect("it ran");
-        assert!(answer.code == Some(69) && answer.stderr.contains(&holder), "{command:?}: {answer:?}");
+        let output = node.cli(command).expect("command runs");
+        assert!(output.code == Some(69) && output.stderr.contains(&holder), "{command:?}: {output:?}");
     }
-    assert!(node.cli(&["doctor"]).expect("it ran").stdout.contains(&holder));
-    assert!(node.cli(&["reload"]).expect("it ran").stderr.contains("maintenance is in progress"));
-    node.cli(&["status", "--check"]).expect("it ran").ok().expect("healthy");
+    assert!(node.cli(&["doctor"]).expect("command runs").stdout.contains(&holder));
+    assert!(node.cli(&["reload"]).expect("command runs").stderr.contains("maintenance is in progress"));
+    node.cli(&["status", "--check"]).expect("command runs").ok().expect("healthy");
     node.set("relay.batch", 7).write_config().expect("config.toml");
     node.signal(Signal::HUP).expect("sent");
 
-    // The pings go on for longer than a stopped loop takes to count as stuck.
+    // Watchdog pings continue beyond the time after which a stopped loop would count as stuck.
     manager.set_read_timeout(Some(s(10))).expect("set");
     let receive = || {
         let mut buffer = [0; 1_024];
@@ -158,7 +159,7 @@ fn the_daemon_stays_alive_and_everything_gets_an_answer() {
     }
     assert_eq!(node.status().expect("a status")["stuck"], serde_json::json!([]));
     drop(manager);
-    session.end_with(0);
+    session.finish_with(0);
 
     await_status(&node, "the deferred reload", s(30), |status| status["config"]["generation"] == 2);
     assert!(post(&node).body.contains("created"));
@@ -166,13 +167,13 @@ fn the_daemon_stays_alive_and_everything_gets_an_answer() {
 }
 
 #[test]
-fn a_daemon_that_starts_meanwhile_waits_and_one_that_waits_can_be_stopped() {
+fn daemon_can_start_and_stop_during_maintenance() {
     let world = World::new();
-    let mut node = shop(&world);
+    let mut node = node_with_orders(&world);
     let session = Session::start(&node, &["--drop-triggers"]);
     assert_eq!(node.state().expect("a state"), "maintenance");
     node.spawn().expect("started");
-    await_text(|| node.log(), "waiting for the end of the maintenance");
+    await_text(|| node.log(), "waiting for maintenance to finish");
     sql(
         &node,
         "PRAGMA journal_mode = DELETE; DELETE FROM orders WHERE id = 2; UPDATE orders SET state = 'paid' WHERE id = 3",
@@ -183,29 +184,29 @@ fn a_daemon_that_starts_meanwhile_waits_and_one_that_waits_can_be_stopped() {
         3,
         "there are no triggers"
     );
-    session.end_with(0);
-    node.wait_until_ready().expect("up");
+    session.finish_with(0);
+    node.wait_until_ready().expect("daemon starts");
     assert_migrated(&world, &node);
 
     let session = Session::start(&node, &[]);
-    assert!(node.stop(s(20)).expect("it ends").success());
-    session.end_with(0);
+    assert!(node.stop(s(20)).expect("daemon exits").success());
+    session.finish_with(0);
 }
 
 #[test]
-fn the_daemon_finishes_a_maintenance_that_was_killed() {
+fn daemon_completes_a_killed_maintenance() {
     for is_running in [true, false] {
         let world = World::new();
-        let mut node = shop(&world);
+        let mut node = node_with_orders(&world);
         if is_running {
-            node.start().expect("up");
+            node.start().expect("daemon starts");
         }
         let mut session = Session::start(&node, &["--drop-triggers"]);
         sql(&node, MIGRATION).expect("migrated");
-        // The command outlives it, and must not keep the daemon waiting.
+        // The child command outlives `outboxd maintenance`, and must not keep the daemon waiting.
         session.process.kill().expect("killed");
         if !is_running {
-            node.start().expect("up");
+            node.start().expect("daemon starts");
         }
         assert_migrated(&world, &node);
         assert!(!node.dir().join("app.db.outboxd.baseline").exists());
@@ -213,40 +214,41 @@ fn the_daemon_finishes_a_maintenance_that_was_killed() {
 }
 
 #[test]
-fn a_server_that_does_not_answer_does_not_keep_the_database_open() {
+fn unresponsive_server_does_not_keep_the_database_open() {
     let mut world = World::new();
-    let mut node = shop(&world);
-    node.start().expect("up");
+    let mut node = node_with_orders(&world);
+    node.start().expect("daemon starts");
     await_published(&node, 3, s(20));
     world.nats.freeze().expect("frozen");
     sql(&node, "UPDATE orders SET state = 'paid' WHERE id = 3").expect("updated");
     let session = Session::start(&node, &[]);
     sql(&node, MIGRATION).expect("migrated");
-    session.end_with(0);
+    session.finish_with(0);
     world.nats.thaw().expect("thawed");
     assert_migrated(&world, &node);
 }
 
 #[test]
-fn signals_reach_the_command_and_its_end_is_the_exit_code() {
+fn signals_and_exit_code_are_forwarded() {
     let world = World::new();
-    let node = shop(&world);
+    let node = node_with_orders(&world);
     for signal in [Signal::TERM, Signal::INT, Signal::USR1] {
         let mut session = Session::start(&node, &["--drop-triggers"]);
         session.process.signal(signal).expect("sent");
         assert_eq!(session.exit_code(), Some(128 + signal.as_raw()));
     }
-    let run =
-        |command: &[&str]| node.cli(&[&["maintenance", "--drop-triggers", "--"], command].concat()).expect("it ran");
+    let run = |command: &[&str]| {
+        node.cli(&[&["maintenance", "--drop-triggers", "--"], command].concat()).expect("command runs")
+    };
     assert_eq!(run(&["echo", "$HOME; *", "--json"]).ok().expect("exit 0"), "$HOME; * --json\n");
     assert_eq!([&["./missing"][..], &["./config.toml"], &[]].map(|command| run(command).code), [127, 126, 2].map(Some));
     sql(&node, "DELETE FROM orders").expect("deleted");
     assert_eq!(
         application::count_by_status(&node.database(), "pending").expect("readable"),
         6,
-        "the triggers are back"
+        "the triggers are restored"
     );
-    node.cli(&["db", "uninstall", "--yes", "--force"]).expect("it ran").ok().expect("uninstalled");
+    node.cli(&["db", "uninstall", "--yes", "--force"]).expect("command runs").ok().expect("uninstalled");
     assert!(!node.dir().join("app.db.outboxd.maintenance").exists());
 }
 
@@ -254,12 +256,12 @@ fn signals_reach_the_command_and_its_end_is_the_exit_code() {
 fn repeated_maintenance_under_load_loses_nothing_and_leaks_no_descriptor() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.start().expect("up");
-    let folder = format!("/proc/{}/fd", node.daemon().expect("started").id());
-    let database = node.database().canonicalize().expect("it exists").display().to_string();
+    node.start().expect("daemon starts");
+    let fd_dir = format!("/proc/{}/fd", node.daemon().expect("started").id());
+    let database = node.database().canonicalize().expect("database exists").display().to_string();
     let descriptors = || {
         let targets =
-            std::fs::read_dir(&folder).expect("readable").filter_map(|entry| entry.ok()?.path().read_link().ok());
+            std::fs::read_dir(&fd_dir).expect("readable").filter_map(|entry| entry.ok()?.path().read_link().ok());
         targets.filter(|target| target.to_string_lossy().starts_with(&database)).count()
     };
     let mut events = EventGenerator::new("asset", 7);
@@ -270,7 +272,7 @@ fn repeated_maintenance_under_load_loses_nothing_and_leaks_no_descriptor() {
         eventually("one descriptor each of the database, -wal and -shm", s(10), || {
             Some(descriptors()).filter(|n| *n <= 3).ok_or_else(descriptors)
         });
-        session.end_with(0);
+        session.finish_with(0);
         await_state(&node, "running");
     }
     await_published(&node, 8_000, s(60));
@@ -278,15 +280,15 @@ fn repeated_maintenance_under_load_loses_nothing_and_leaks_no_descriptor() {
 }
 
 #[test]
-fn the_inbox_resumes() {
+fn inbox_resumes_after_maintenance() {
     let world = World::new();
     let (mut sender, mut receiver) = (world.node("plant-a"), world.node("plant-b"));
-    sender.start().expect("up");
-    receiver.set("inbox.enabled", true).add_handler("*", "store", "").start().expect("up");
+    sender.start().expect("daemon starts");
+    receiver.set("inbox.enabled", true).add_handler("*", "store", "").start().expect("daemon starts");
     let (mut application, mut events) = (world.application(&sender), EventGenerator::new("asset", 3));
-    let await_processed = |wanted: i64| {
+    let await_processed = |expected: i64| {
         eventually("processed", s(30), || {
-            Some(super::support::processed(&receiver)).filter(|n| *n == wanted).ok_or("not yet")
+            Some(super::support::processed(&receiver)).filter(|n| *n == expected).ok_or("not yet")
         });
     };
     application.commit(&events.take(10)).expect("committed");
@@ -295,6 +297,6 @@ fn the_inbox_resumes() {
     application.commit(&events.take(10)).expect("committed");
     await_published(&sender, 20, s(20));
     assert_eq!(super::support::processed(&receiver), 10);
-    session.end_with(0);
+    session.finish_with(0);
     await_processed(20);
 }

@@ -1,4 +1,5 @@
-//! The broker is away, frozen, mute or without its stream: events wait, none pays for it.
+//! Broker outages: the server is down, frozen or unresponsive, or the stream is missing. Events stay pending, and the
+//! outage does not count against their attempts.
 
 mod routes;
 
@@ -12,107 +13,113 @@ use rustix::process::Signal;
 use super::support::proxy::Proxy;
 use super::support::{World, assert_proven, await_published, count, eventually, s};
 
-fn await_connected(node: &Node, wanted: bool) {
-    eventually(&format!("nats.connected {wanted}"), s(30), || match node.status() {
-        Ok(status) if status["nats"]["connected"] == wanted => Ok(()),
+fn await_connected(node: &Node, expected: bool) {
+    eventually(&format!("nats.connected {expected}"), s(30), || match node.status() {
+        Ok(status) if status["nats"]["connected"] == expected => Ok(()),
         Ok(status) => Err(status["nats"].to_string()),
         Err(e) => Err(e.to_string()),
     });
 }
 
-/// No event has paid for an outage: nothing failed, and each was counted once, by its success.
-fn assert_nobody_paid(node: &Node) {
+/// Asserts that no event has failed, and that the only attempts counted are the successful ones.
+fn assert_no_failed_attempts(node: &Node) {
     assert_eq!(count(node, "failed"), 0);
-    const PAID: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published' AND attempt_count <> 1
+    const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published' AND attempt_count <> 1
                         OR status = 'pending' AND attempt_count <> 0";
-    assert_eq!(application::query_i64(&node.database(), PAID).expect("readable"), 0, "an outage was counted");
+    assert_eq!(
+        application::query_i64(&node.database(), EXTRA_ATTEMPTS).expect("readable"),
+        0,
+        "an outage was counted as an attempt"
+    );
 }
 
-fn impatient(world: &World) -> Node {
+/// Returns a node whose events fail after one counted attempt, and that detects a dead connection quickly.
+fn node_without_retries(world: &World) -> Node {
     let mut node = world.node("plant-a");
     node.set("relay.max_attempts", 1).set("relay.min_failing_for", "100ms").set("nats.ping_interval", "1s");
     node
 }
 
 #[test]
-fn a_daemon_that_starts_before_the_broker_waits_and_then_works() {
+fn daemon_waits_for_a_broker_that_starts_later() {
     let mut world = World::new();
-    let mut node = impatient(&world);
+    let mut node = node_without_retries(&world);
     world.application(&node).commit(&EventGenerator::new("asset", 20).take(300)).expect("committed");
     world.nats.stop().expect("stopped");
-    node.start().expect("it is up without a broker");
+    node.start().expect("daemon starts without a broker");
     await_connected(&node, false);
     assert_eq!(count(&node, "pending"), 300);
-    world.nats.restart().expect("the broker comes");
+    world.nats.restart().expect("broker starts");
     await_published(&node, 300, s(30));
-    assert_nobody_paid(&node);
+    assert_no_failed_attempts(&node);
     assert_proven(&world);
 }
 
 #[test]
-fn a_broker_that_restarts_under_load_costs_no_event_anything() {
+fn broker_restarts_under_load_count_no_attempts() {
     restart_the_broker_under_load(1);
 }
 
 #[test]
-fn a_broker_that_restarts_under_three_publishers_costs_no_event_anything() {
+fn broker_restarts_with_three_publishers_count_no_attempts() {
     restart_the_broker_under_load(3);
 }
 
 fn restart_the_broker_under_load(publishers: i64) {
     let mut world = World::new();
-    let mut node = impatient(&world);
+    let mut node = node_without_retries(&world);
     node.set("relay.publishers", publishers);
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     let producer =
         Producer::start(world.application(&node), EventGenerator::new("asset", 30), 2, Duration::from_millis(5));
     for round in 0..6 {
-        let seen = producer.committed();
+        let before = producer.committed();
         eventually("more events", s(30), || match producer.committed() {
-            n if n >= seen + 150 => Ok(()),
+            n if n >= before + 150 => Ok(()),
             n => Err(format!("{n} committed")),
         });
-        if round % 2 == 0 { world.nats.kill() } else { world.nats.stop() }.expect("the broker goes");
-        let seen = producer.committed();
+        if round % 2 == 0 { world.nats.kill() } else { world.nats.stop() }.expect("broker stops");
+        let before = producer.committed();
         eventually("events without a broker", s(30), || match producer.committed() {
-            n if n >= seen + 100 => Ok(()),
+            n if n >= before + 100 => Ok(()),
             n => Err(format!("{n} committed")),
         });
-        world.nats.restart().expect("the broker comes back");
+        world.nats.restart().expect("broker restarts");
     }
-    let committed = producer.stop().expect("the application was never refused");
+    let committed = producer.stop().expect("every commit succeeds");
     await_published(&node, committed, s(60));
-    assert_nobody_paid(&node);
+    assert_no_failed_attempts(&node);
     assert_proven(&world);
 }
 
 #[test]
-fn an_ack_that_comes_too_late_is_no_second_copy() {
+fn late_ack_causes_no_duplicate() {
     let mut world = World::new();
-    let mut node = impatient(&world);
-    node.start().expect("up");
+    let mut node = node_without_retries(&world);
+    node.start().expect("daemon starts");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("warm", 2).take(2)).expect("committed");
     await_published(&node, 2, s(20));
     world.nats.freeze().expect("frozen");
     application.commit(&EventGenerator::new("asset", 20).take(20)).expect("committed");
-    // longer than ack_wait: the fate of what was sent is unknown then
+    // This takes longer than `ack_wait`, so the events that were sent are in doubt.
     await_connected(&node, false);
     world.nats.thaw().expect("thawed");
     await_published(&node, 22, s(30));
-    assert_nobody_paid(&node);
+    assert_no_failed_attempts(&node);
     assert_proven(&world);
 }
 
-/// The connection outlives it, and nothing is left to send: what was on its way is found in the stream.
+/// The connection survives the outage and nothing is left to send, because the in-flight events are found in the
+/// stream.
 #[test]
-fn each_outage_has_a_begin_and_an_end_of_its_own_also_where_the_link_was_only_frozen() {
+fn each_outage_of_a_frozen_server_is_reported_separately() {
     let mut world = World::new();
     let mut node = world.node("plant-a");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 5);
-    let mut over = String::new();
+    let mut recovered_at = String::new();
     for round in 1..=2 {
         world.nats.freeze().expect("frozen");
         application.commit(&events.take(5)).expect("committed");
@@ -123,72 +130,77 @@ fn each_outage_has_a_begin_and_an_end_of_its_own_also_where_the_link_was_only_fr
             Ok(status) => Err(status["nats"].to_string()),
             Err(e) => Err(e.to_string()),
         });
-        assert!(since > over, "round {round}: it began at {since}, and the one before was over at {over}");
+        assert!(
+            since > recovered_at,
+            "round {round}: the outage began at {since}, but the previous one ended at {recovered_at}"
+        );
         world.nats.thaw().expect("thawed");
         await_published(&node, 5 * round, s(30));
-        let lines = || node.log().lines().filter(|line| line.contains("publishing again after")).count();
-        eventually("its end in the log", s(20), || if lines() == round { Ok(()) } else { Err(node.log()) });
-        over = jiff::Timestamp::now().to_string();
-        let now = node.status().expect("it runs")["nats"]["since"].as_str().map(str::to_owned);
-        assert!(now > Some(since), "{now:?}: it works since a later time than it did not");
+        let recoveries_logged = || node.log().lines().filter(|line| line.contains("publishing again after")).count();
+        eventually("the recovery in the log", s(20), || {
+            if recoveries_logged() == round { Ok(()) } else { Err(node.log()) }
+        });
+        recovered_at = jiff::Timestamp::now().to_string();
+        let working_since = node.status().expect("still running")["nats"]["since"].as_str().map(str::to_owned);
+        assert!(working_since > Some(since), "{working_since:?}: `since` advances on recovery");
     }
-    let told = node.log().lines().filter(|line| line.contains("publishing cannot work")).count();
-    assert_eq!(told, 2, "a line an outage: {}", node.log());
-    assert_nobody_paid(&node);
+    let outages_logged = node.log().lines().filter(|line| line.contains("publishing is not possible")).count();
+    assert_eq!(outages_logged, 2, "each outage is logged once: {}", node.log());
+    assert_no_failed_attempts(&node);
     assert_proven(&world);
 }
 
 #[test]
-fn a_connection_that_swallows_answers_is_noticed_and_nothing_is_stored_twice() {
+fn lost_acks_are_detected_and_cause_no_duplicates() {
     let world = World::new();
     let proxy = Proxy::to(world.nats.port());
-    let mut node = impatient(&world);
+    let mut node = node_without_retries(&world);
     node.set("nats.urls", vec![proxy.url()]).set("stream.duplicate_window", "8s");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("warm", 2).take(2)).expect("committed");
     await_published(&node, 2, s(20));
     proxy.swallow_answers();
     application.commit(&EventGenerator::new("asset", 20).take(60)).expect("committed");
-    // stored, and nobody learns of it
+    // The server stores the events, but the acks never arrive.
     let client = world.client();
-    eventually("stored without an answer", s(20), || match client.count("EVENTS") {
+    eventually("events stored without an ack", s(20), || match client.count("EVENTS") {
         Ok(n) if n > 2 => Ok(()),
         Ok(n) => Err(format!("{n} stored")),
         Err(e) => Err(e.to_string()),
     });
     await_connected(&node, false);
-    // longer than the duplicate window: from here on the server itself would store them again
+    // Once the duplicate window has passed, the server no longer deduplicates these events.
     std::thread::sleep(s(9));
     proxy.pass();
     await_published(&node, 62, s(60));
-    assert_nobody_paid(&node);
+    assert_no_failed_attempts(&node);
     assert_proven(&world);
 }
 
 #[test]
-fn a_slow_line_carries_a_backlog_as_if_it_were_a_fast_one() {
+fn backlog_drains_over_a_slow_link_without_an_outage() {
     let world = World::new();
     let proxy = Proxy::to(world.nats.port());
     proxy.slow_down(64 * 1_024);
     let mut node = world.node("plant-a");
     node.set("nats.urls", vec![proxy.url()]).set("relay.ack_wait", "2s");
-    // more than this line carries within `ack_wait`, however it is put together
+    // However it is batched, this backlog cannot cross the link within `ack_wait`.
     world.application(&node).commit(&EventGenerator::new("asset", 400).take(400)).expect("committed");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     await_published(&node, 400, s(40));
-    assert!(!node.log().contains("publishing cannot work"), "{}", node.log());
+    assert!(!node.log().contains("publishing is not possible"), "{}", node.log());
     assert_proven(&world);
 }
 
 #[test]
-fn a_deleted_stream_and_a_broker_without_jetstream_are_outages() {
+fn deleted_stream_and_disabled_jetstream_are_outages() {
     let mut world = World::new();
-    let mut node = impatient(&world);
+    let mut node = node_without_retries(&world);
     node.set("stream.manage", "check");
     let client = world.client();
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("an operator's stream");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("first", 5).take(10)).expect("committed");
     await_published(&node, 10, s(20));
@@ -201,54 +213,58 @@ fn a_deleted_stream_and_a_broker_without_jetstream_are_outages() {
         Err(e) => Err(e.to_string()),
     });
     assert_eq!(count(&node, "pending"), 50);
-    client.create_stream("EVENTS", &["events.>"], |_| ()).expect("made again");
+    client.create_stream("EVENTS", &["events.>"], |_| ()).expect("recreated");
     await_published(&node, 60, s(20));
-    assert_nobody_paid(&node);
+    assert_no_failed_attempts(&node);
 
     world.nats.stop().expect("stopped");
     world.nats.set_extra("jetstream: off");
-    world.nats.restart().expect("back without JetStream");
+    world.nats.restart().expect("broker restarts without JetStream");
     application.commit(&EventGenerator::new("third", 5).take(50)).expect("committed");
     std::thread::sleep(s(3));
-    assert_eq!((count(&node, "pending"), count(&node, "failed")), (50, 0), "nothing is published into a void");
+    assert_eq!((count(&node, "pending"), count(&node, "failed")), (50, 0), "events stay pending without JetStream");
     world.nats.stop().expect("stopped");
     world.nats.set_extra("");
-    world.nats.restart().expect("back with JetStream");
+    world.nats.restart().expect("broker restarts with JetStream");
     await_published(&node, 110, s(30));
-    assert_nobody_paid(&node);
-    assert_eq!(world.client().count("EVENTS").expect("counted"), 100, "the first ten went with the first stream");
+    assert_no_failed_attempts(&node);
+    assert_eq!(
+        world.client().count("EVENTS").expect("counted"),
+        100,
+        "the first ten were deleted with the first stream"
+    );
 }
 
 #[test]
-fn a_stop_without_an_answering_broker_ends_with_zero_in_time() {
+fn shutdown_during_an_outage_exits_0_promptly() {
     let mut world = World::new();
-    let mut node = impatient(&world);
+    let mut node = node_without_retries(&world);
     let mut application = world.application(&node);
     let mut committed = 0;
-    for (n, how) in ["away", "frozen", "frozen while in flight"].into_iter().enumerate() {
-        node.start().expect("up");
+    for (n, outage) in ["down", "frozen", "frozen while in flight"].into_iter().enumerate() {
+        node.start().expect("daemon starts");
         await_connected(&node, true);
-        match how {
-            "away" => world.nats.stop().expect("stopped"),
+        match outage {
+            "down" => world.nats.stop().expect("stopped"),
             _ => world.nats.freeze().expect("frozen"),
         }
-        if how != "frozen" {
+        if outage != "frozen" {
             application.commit(&EventGenerator::new(&format!("w{n}"), 5).take(100)).expect("committed");
             committed += 100;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         node.signal(Signal::TERM).expect("sent");
-        let end = node.daemon().expect("started").wait(s(25)).expect("it ends");
-        assert_eq!(end.code(), Some(0), "{how}: {}", node.log());
-        assert!(begun.elapsed() < s(10), "{how}: {:?}", begun.elapsed());
+        let exit = node.daemon().expect("started").wait(s(25)).expect("daemon exits");
+        assert_eq!(exit.code(), Some(0), "{outage}: {}", node.log());
+        assert!(started.elapsed() < s(10), "{outage}: {:?}", started.elapsed());
         assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
-        match how {
-            "away" => world.nats.restart().expect("back"),
+        match outage {
+            "down" => world.nats.restart().expect("restarted"),
             _ => world.nats.thaw().expect("thawed"),
         }
     }
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     await_published(&node, committed, s(30));
-    assert_nobody_paid(&node);
+    assert_no_failed_attempts(&node);
     assert_proven(&world);
 }

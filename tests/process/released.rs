@@ -1,4 +1,5 @@
-//! Compatibility with earlier releases: their databases open whole, and their public interface is still there.
+//! Compatibility with earlier releases: their databases are upgraded without loss, and their public interface still
+//! exists.
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
 
@@ -31,10 +32,10 @@ fn rows(database: &Path, query: &str) -> Vec<String> {
     statement.query_map([], |row| row.get(0)).expect(query).collect::<Result<_, _>>().expect(query)
 }
 
-fn await_rows(node: &Node, query: &str, wanted: &[&str]) {
+fn await_rows(node: &Node, query: &str, expected: &[&str]) {
     eventually(query, s(30), || match rows(&node.database(), query) {
-        found if found == wanted => Ok(()),
-        found => Err(format!("{found:?} instead of {wanted:?}")),
+        actual if actual == expected => Ok(()),
+        actual => Err(format!("{actual:?} instead of {expected:?}")),
     });
 }
 
@@ -42,7 +43,7 @@ fn schema_version(database: &Path) -> i64 {
     application::query_i64(database, "SELECT value FROM outboxd_meta WHERE key = 'schema_version'").expect("a version")
 }
 
-/// What an upgrade must not change.
+/// Returns the data that an upgrade must not change.
 fn stored_data(node: &Node) -> Vec<String> {
     [
         "SELECT json_array(seq, event_id, aggregate_id, aggregate_version, status, stream_seq, payload_json) FROM outbox_events",
@@ -62,7 +63,7 @@ fn stored_data(node: &Node) -> Vec<String> {
 
 /// Starts this build's daemon on a recorded database, and checks that everything continues where the release stopped.
 fn assert_continues(world: &World, node: &mut Node) {
-    node.start().expect("the daemon starts");
+    node.start().expect("daemon starts");
     assert_eq!(schema_version(&node.database()), ddl::VERSION);
 
     // Events that were pending or in flight are published once. The failed and the scheduled one still wait.
@@ -71,13 +72,14 @@ fn assert_continues(world: &World, node: &mut Node) {
     let scheduled = rows(&node.database(), "SELECT available_at FROM outbox_events WHERE event_id = 'scheduled'");
     assert_eq!(scheduled, ["2099-01-01 09:00:00"]);
     let stream = world.client().messages("EVENTS").expect("the stream");
-    let ours = stream.iter().filter(|message| message.header("ce-source") == "shop");
-    let stored: Vec<String> = ours.map(|message| format!("{} {}", message.sequence, message.header("ce-id"))).collect();
+    let own_messages = stream.iter().filter(|message| message.header("ce-source") == "shop");
+    let stored: Vec<String> =
+        own_messages.map(|message| format!("{} {}", message.sequence, message.header("ce-id"))).collect();
     let published =
         "SELECT stream_seq || ' ' || event_id FROM outbox_events WHERE status = 'published' ORDER BY stream_seq";
     assert_eq!(stored, rows(&node.database(), published));
 
-    // The inbox applies the event that waited and a new one. It repeats neither an effect nor a dead letter.
+    // The inbox applies the waiting event and a new one, and duplicates neither an effect nor a dead letter.
     sql(node, "CREATE TABLE late (id TEXT)");
     publish(world, "r0", "remote.seen", None);
     publish(world, "r4", "remote.seen", None);
@@ -90,7 +92,8 @@ fn assert_continues(world: &World, node: &mut Node) {
     assert_eq!(json(node, "inbox retry 1")[0]["state"], "dead");
     assert_eq!(rows(&node.database(), "SELECT name || version FROM assets WHERE asset_id = 'pump'"), ["new2"]);
 
-    // Captures continue to count. The column that was added before the upgrade is still reported, and still not published.
+    // Captures continue their version numbers. The column that was added before the upgrade is still reported as drift
+    // and not published.
     sql(node, "UPDATE orders SET state = 'sent'; DELETE FROM orders; UPDATE customers SET password = 'secret'");
     let captured = "SELECT event_type || ' ' || aggregate_version || ' ' || (payload_json -> 'data') FROM outbox_events
         WHERE aggregate_type IN ('order', 'customers') AND status = 'published' ORDER BY seq";
@@ -116,24 +119,24 @@ fn assert_continues(world: &World, node: &mut Node) {
 }
 
 #[test]
-fn the_daemon_continues_where_each_release_stopped() {
+fn daemon_continues_where_each_release_stopped() {
     for (release, version) in RELEASES {
         let (world, mut node) = scenario::unpack(&fixture(release));
         assert_continues(&world, &mut node);
-        let copy = node.dir().join(format!("app.db.schema-{version}.bak"));
-        assert_eq!(schema_version(&copy), version);
-        assert!(node.log().contains(&copy.display().to_string()), "{}", node.log());
+        let backup = node.dir().join(format!("app.db.schema-{version}.bak"));
+        assert_eq!(schema_version(&backup), version);
+        assert!(node.log().contains(&backup.display().to_string()), "{}", node.log());
     }
 }
 
 #[test]
-fn a_migration_keeps_every_row_and_column_and_can_be_repeated() {
+fn migration_keeps_every_row_and_column_and_is_idempotent() {
     const COLUMNS: &str = "SELECT t.name || '.' || c.name FROM sqlite_master t, pragma_table_info(t.name) c ORDER BY 1";
     for (release, version) in RELEASES {
         let (_world, node) = scenario::unpack(&fixture(release));
         sql(&node, "CREATE TABLE _prisma_migrations (id)");
-        let copy = node.dir().join(format!("app.db.schema-{version}.bak"));
-        std::fs::write(&copy, "left by an upgrade that was undone").expect("written");
+        let backup = node.dir().join(format!("app.db.schema-{version}.bak"));
+        std::fs::write(&backup, "left by an upgrade that was undone").expect("written");
         let (data, columns) = (stored_data(&node), rows(&node.database(), COLUMNS));
 
         let output = run(&node, "db migrate");
@@ -144,9 +147,9 @@ fn a_migration_keeps_every_row_and_column_and_can_be_repeated() {
             UNION SELECT t.name FROM sqlite_master t, pragma_table_info(t.name) c
             WHERE t.type = 'table' AND t.name LIKE 'outbox%' AND c.type = ''";
         assert_eq!(rows(&node.database(), unparseable), [""; 0], "{release}");
-        let now = rows(&node.database(), COLUMNS);
-        assert_eq!(columns.iter().find(|column| !now.contains(column)), None, "{release}");
-        assert_eq!(rows(&copy, COLUMNS), columns, "the copy is that of this upgrade");
+        let new_columns = rows(&node.database(), COLUMNS);
+        assert_eq!(columns.iter().find(|column| !new_columns.contains(column)), None, "{release}");
+        assert_eq!(rows(&backup, COLUMNS), columns, "the stale backup was replaced");
         assert!(run(&node, "db migrate").contains("nothing to do"));
 
         run(&node, "db uninstall --yes --force");
@@ -155,14 +158,17 @@ fn a_migration_keeps_every_row_and_column_and_can_be_repeated() {
 }
 
 #[test]
-fn a_migration_that_fails_changes_nothing() {
+fn failed_migration_changes_nothing() {
     const SCHEMA: &str = "SELECT coalesce(sql, name) FROM sqlite_master";
     for (release, version) in RELEASES {
         let (_world, node) = scenario::unpack(&fixture(release));
-        sql(&node, "CREATE TRIGGER last_step BEFORE INSERT ON outboxd_audit BEGIN SELECT RAISE(ABORT, 'planted'); END");
+        sql(
+            &node,
+            "CREATE TRIGGER last_step BEFORE INSERT ON outboxd_audit BEGIN SELECT RAISE(ABORT, 'injected'); END",
+        );
         let before = (stored_data(&node), rows(&node.database(), SCHEMA));
-        let failed = node.cli(&["db", "migrate"]).expect("it ran");
-        assert!(failed.code != Some(0) && failed.stderr.contains("planted"), "{failed:?}");
+        let failed = node.cli(&["db", "migrate"]).expect("command runs");
+        assert!(failed.code != Some(0) && failed.stderr.contains("injected"), "{failed:?}");
         assert_eq!((stored_data(&node), rows(&node.database(), SCHEMA)), before);
         assert_eq!(schema_version(&node.database()), version);
     }
@@ -182,7 +188,7 @@ fn commands_work_before_the_daemon_has_upgraded_the_database() {
         let doctor = json(&node, "doctor").to_string();
         assert!(doctor.contains(&format!("version {version}, ")), "{doctor}");
         assert!(!doctor.contains("no such table: outbox") && !doctor.contains("no such column"), "{doctor}");
-        assert_eq!(schema_version(&node.database()), version, "reading upgrades nothing");
+        assert_eq!(schema_version(&node.database()), version, "read-only commands do not upgrade the schema");
 
         assert_eq!(
             json(&node, "capture add orders --type order")[0]["state"],
@@ -195,7 +201,7 @@ fn commands_work_before_the_daemon_has_upgraded_the_database() {
 }
 
 #[test]
-fn a_database_of_each_release_can_be_restored() {
+fn database_of_each_release_can_be_restored() {
     for (release, _) in RELEASES {
         let (world, mut node) = scenario::unpack(&fixture(release));
         run(&node, "db backup copy.db");
@@ -205,10 +211,10 @@ fn a_database_of_each_release_can_be_restored() {
 }
 
 #[test]
-fn a_schema_version_that_no_release_wrote_is_refused() {
+fn unreleased_schema_version_is_rejected() {
     let (_world, node) = scenario::unpack(&fixture("1b53c8f"));
     sql(&node, "UPDATE outboxd_meta SET value = 3 WHERE key = 'schema_version'");
-    let refused = node.cli(&["db", "migrate"]).expect("it ran");
+    let refused = node.cli(&["db", "migrate"]).expect("command runs");
     assert!(
         refused.code != Some(0) && refused.stderr.contains("schema version 3, which no release wrote"),
         "{refused:?}"
@@ -218,14 +224,18 @@ fn a_schema_version_that_no_release_wrote_is_refused() {
 }
 
 #[test]
-fn no_released_name_is_gone() {
-    let dir = Workdir::new("released").expect("a folder");
+fn every_released_name_still_exists() {
+    let dir = Workdir::new("released").expect("a directory");
     let current = dir.path().join("current");
     scenario::record(&executable(), &current);
     let read = |fixture: &Path| std::fs::read_to_string(fixture.with_extension("txt")).expect("recorded");
     for (release, _) in RELEASES {
-        let gone = interface::missing(&read(&fixture(release)), &read(&current));
-        assert!(gone.is_empty(), "{release} had these, and programs rely on them:\n{}", gone.join("\n"));
+        let missing = interface::missing(&read(&fixture(release)), &read(&current));
+        assert!(
+            missing.is_empty(),
+            "these names from release {release} are missing, and programs rely on them:\n{}",
+            missing.join("\n")
+        );
         let (_world, node) = scenario::unpack(&fixture(release));
         std::fs::copy(node.dir().join("default.toml"), node.config()).expect("copied");
         run(&node, "config check");
@@ -234,8 +244,8 @@ fn no_released_name_is_gone() {
 
 /// Records this build, which keeps the recorder working for the next release. `regenerate` sets the variables.
 #[test]
-fn a_recording_can_be_continued() {
-    let dir = Workdir::new("released").expect("a folder");
+fn recording_can_be_continued() {
+    let dir = Workdir::new("released").expect("a directory");
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let fixture = variable("OUTBOXD_RECORD_TO").unwrap_or_else(|| dir.path().join("current"));
     scenario::record(&variable("OUTBOXD_RECORD_EXECUTABLE").unwrap_or_else(executable), &fixture);

@@ -1,4 +1,4 @@
-//! SIGHUP: a configuration comes into force whole, or not at all.
+//! Configuration reload (SIGHUP and `outboxd reload`). A new configuration takes effect entirely or not at all.
 
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -11,43 +11,43 @@ use rustix::process::Signal;
 use super::support::proxy::Proxy;
 use super::support::{World, assert_proven, await_published, count, eventually, executable, s};
 
-const FIRST: &str = "events.{aggregate_type}.{aggregate_id}.{event}";
-const SECOND: &str = "events.v2.{aggregate_id}.{event}";
+const OLD_SUBJECT: &str = "events.{aggregate_type}.{aggregate_id}.{event}";
+const NEW_SUBJECT: &str = "events.v2.{aggregate_id}.{event}";
 
 fn generation(node: &Node) -> i64 {
     node.status().expect("status")["config"]["generation"].as_i64().expect("a number")
 }
 
-fn await_reload(node: &Node, wanted: &str) {
-    eventually(&format!("the reload {wanted}"), s(15), || match node.status() {
-        Ok(status) if status["config"]["last_reload"] == wanted => Ok(()),
+fn await_reload(node: &Node, expected: &str) {
+    eventually(&format!("the reload {expected}"), s(15), || match node.status() {
+        Ok(status) if status["config"]["last_reload"] == expected => Ok(()),
         Ok(status) => Err(status["config"].to_string()),
         Err(e) => Err(e.to_string()),
     });
 }
 
-/// The subject of the newest message, after one more event has gone out.
-fn subject_now(world: &World, node: &Node, prefix: &str, wanted: usize) -> String {
+/// Commits one event, waits until `total` events are published, and returns the subject of the newest message.
+fn publish_and_get_subject(world: &World, node: &Node, prefix: &str, total: usize) -> String {
     world.application(node).commit(&EventGenerator::new(prefix, 1).take(1)).expect("committed");
-    await_published(node, wanted, s(20));
+    await_published(node, total, s(20));
     world.client().messages("EVENTS").expect("read").pop().expect("a message").subject
 }
 
 #[test]
-fn a_broken_file_is_rejected_and_the_old_configuration_stays_in_force() {
+fn invalid_file_is_rejected_and_the_old_config_stays_active() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.set("relay.subject", FIRST);
-    node.start().expect("up");
+    node.set("relay.subject", OLD_SUBJECT);
+    node.start().expect("daemon starts");
     let good = node.config_text();
-    let changed = good.replace(FIRST, SECOND);
+    let changed = good.replace(OLD_SUBJECT, NEW_SUBJECT);
     let broken = [
         ("a syntax error at the end", format!("{changed}\n[retention\n")),
         ("an unknown key", format!("{changed}\n[retention]\npublishd = \"7d\"\n")),
         ("an impossible value", format!("{changed}\n[retention]\npublished = -1\n")),
     ];
     for (n, (what, text)) in (1..).zip(&broken) {
-        // a rejected one before it must not be taken for this one's
+        // Reset `last_reload`, so that the previous rejection is not mistaken for this one.
         node.write_config_text(&good).expect("written");
         node.signal(Signal::HUP).expect("sent");
         await_reload(&node, "ok");
@@ -55,106 +55,114 @@ fn a_broken_file_is_rejected_and_the_old_configuration_stays_in_force() {
         node.signal(Signal::HUP).expect("sent");
         await_reload(&node, "rejected");
         assert_eq!(generation(&node), 1, "{what}");
-        let subject = subject_now(&world, &node, &format!("broken{n}"), n);
+        let subject = publish_and_get_subject(&world, &node, &format!("broken{n}"), n);
         assert_eq!(subject, format!("events.asset.broken{n}-00000.created"), "{what}");
-        let refused = node.cli(&["reload", "--wait"]).expect("it ran");
-        assert_eq!(refused.code, Some(78), "{what}: {refused:?}");
+        let rejected = node.cli(&["reload", "--wait"]).expect("command runs");
+        assert_eq!(rejected.code, Some(78), "{what}: {rejected:?}");
     }
     std::fs::remove_file(node.config()).expect("removed");
     node.signal(Signal::HUP).expect("sent");
-    // without the file no command knows where to ask
-    let told = || if node.log().contains("no such file") { Ok(()) } else { Err("not in the log") };
-    eventually("the absent file told", s(15), told);
+    // Without the file, commands cannot find the control socket, so check the log.
+    let logged = || if node.log().contains("no such file") { Ok(()) } else { Err("not in the log") };
+    eventually("the missing file in the log", s(15), logged);
     node.write_config_text(&good).expect("written");
     await_reload(&node, "rejected");
-    assert!(node.daemon().expect("started").try_wait().is_none(), "it still runs");
+    assert!(node.daemon().expect("started").try_wait().is_none(), "the daemon is still running");
 }
 
-/// It was found where a file is looked for, so its absence alone is no error.
+/// Without `--config` a missing file is not an error in itself, so the reload could fall back to another configuration.
 #[test]
-fn a_file_that_is_gone_is_not_taken_for_another_configuration() {
+fn reload_does_not_switch_to_another_config_file() {
     let world = World::new();
     let node = world.node("plant-a");
     let text = node.config_text();
-    let typed = |verb: &str| {
+    let without_config_flag = |subcommand: &str| {
         let mut command = Command::new(executable());
-        command.current_dir(node.dir()).env("OUTBOXD_DATABASE_PATH", node.database()).arg(verb);
+        command.current_dir(node.dir()).env("OUTBOXD_DATABASE_PATH", node.database()).arg(subcommand);
         command
     };
-    let mut daemon = Process::spawn(typed("run").stderr(Stdio::null()), "a daemon without --config").expect("started");
-    let reload = || typed("reload").output().expect("it ran");
-    eventually("a reload", s(20), || if reload().status.success() { Ok(()) } else { Err("refused") });
+    let mut daemon =
+        Process::spawn(without_config_flag("run").stderr(Stdio::null()), "a daemon without --config").expect("started");
+    let reload = || without_config_flag("reload").output().expect("command runs");
+    eventually("a reload", s(20), || if reload().status.success() { Ok(()) } else { Err("rejected") });
     std::fs::remove_file(node.config()).expect("removed");
-    let refused = reload();
-    let why = String::from_utf8_lossy(&refused.stderr);
-    assert!(refused.status.code() == Some(78) && why.contains("restart to use the other"), "{refused:?}");
+    let rejected = reload();
+    let stderr = String::from_utf8_lossy(&rejected.stderr);
+    assert!(rejected.status.code() == Some(78) && stderr.contains("restart to switch files"), "{rejected:?}");
     node.write_config_text(&text).expect("written");
     assert!(reload().status.success());
     daemon.signal(Signal::TERM).expect("sent");
-    assert_eq!(daemon.wait(s(20)).expect("it ends").code(), Some(0));
+    assert_eq!(daemon.wait(s(20)).expect("daemon exits").code(), Some(0));
 }
 
 #[test]
-fn an_accepted_reload_changes_behaviour_without_a_restart() {
+fn accepted_reload_takes_effect_without_a_restart() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.set("relay.subject", FIRST);
-    node.start().expect("up");
-    assert_eq!(subject_now(&world, &node, "a", 1), "events.asset.a-00000.created");
-    node.set("relay.subject", SECOND);
+    node.set("relay.subject", OLD_SUBJECT);
+    node.start().expect("daemon starts");
+    assert_eq!(publish_and_get_subject(&world, &node, "a", 1), "events.asset.a-00000.created");
+    node.set("relay.subject", NEW_SUBJECT);
     node.write_config().expect("written");
-    let accepted = node.cli(&["reload", "--wait"]).expect("it ran");
+    let accepted = node.cli(&["reload", "--wait"]).expect("command runs");
     assert_eq!(accepted.code, Some(0), "{accepted:?}");
-    assert!(accepted.stdout.contains("relay.subject"), "it says what has changed: {accepted:?}");
+    assert!(accepted.stdout.contains("relay.subject"), "the changed key is listed: {accepted:?}");
     assert_eq!(generation(&node), 2);
-    assert_eq!(subject_now(&world, &node, "b", 2), "events.v2.b-00000.created");
-    // the same content again changes nothing
-    let same = node.cli(&["reload", "--wait"]).expect("it ran");
+    assert_eq!(publish_and_get_subject(&world, &node, "b", 2), "events.v2.b-00000.created");
+    // Reloading the same content does not create a new generation.
+    let same = node.cli(&["reload", "--wait"]).expect("command runs");
     assert_eq!((same.code, generation(&node)), (Some(0), 2), "{same:?}");
 }
 
 #[test]
-fn one_key_that_needs_a_restart_refuses_the_whole_reload() {
+fn restart_only_key_rejects_the_whole_reload() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    // named, so that the command finds the daemon whatever the database is called
-    node.set("relay.subject", FIRST).set("admin.socket", "outboxd.sock");
-    node.start().expect("up");
-    node.set("relay.subject", SECOND).set("database.path", "other.db");
+    // With an explicit socket path, the command finds the daemon even after `database.path` changes.
+    node.set("relay.subject", OLD_SUBJECT).set("admin.socket", "outboxd.sock");
+    node.start().expect("daemon starts");
+    node.set("relay.subject", NEW_SUBJECT).set("database.path", "other.db");
     node.write_config().expect("written");
-    let refused = node.cli(&["reload", "--wait"]).expect("it ran");
-    assert_eq!(refused.code, Some(78), "{refused:?}");
-    let said = refused.stdout + &refused.stderr;
-    assert!(said.contains("database.path"), "the key is named: {said}");
+    let rejected = node.cli(&["reload", "--wait"]).expect("command runs");
+    assert_eq!(rejected.code, Some(78), "{rejected:?}");
+    let text = rejected.stdout + &rejected.stderr;
+    assert!(text.contains("database.path"), "the key is named: {text}");
     assert_eq!(generation(&node), 1);
-    assert_eq!(subject_now(&world, &node, "a", 1), "events.asset.a-00000.created", "nothing of it is in force");
+    assert_eq!(
+        publish_and_get_subject(&world, &node, "a", 1),
+        "events.asset.a-00000.created",
+        "no part of the reload took effect"
+    );
 }
 
 #[test]
-fn a_new_address_that_does_not_answer_changes_nothing_at_all() {
+fn unreachable_nats_url_rejects_the_whole_reload() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.set("relay.subject", FIRST).set("log.level", "info");
-    node.start().expect("up");
-    node.set("relay.subject", SECOND).set("log.level", "debug").set("nats.urls", vec!["nats://127.0.0.1:9"]);
+    node.set("relay.subject", OLD_SUBJECT).set("log.level", "info");
+    node.start().expect("daemon starts");
+    node.set("relay.subject", NEW_SUBJECT).set("log.level", "debug").set("nats.urls", vec!["nats://127.0.0.1:9"]);
     node.write_config().expect("written");
-    let refused = node.cli(&["reload", "--wait"]).expect("it ran");
-    assert_eq!(refused.code, Some(78), "{refused:?}");
-    assert!(refused.stderr.contains("the old one stays") && refused.stderr.contains("refused"), "{refused:?}");
+    let rejected = node.cli(&["reload", "--wait"]).expect("command runs");
+    assert_eq!(rejected.code, Some(78), "{rejected:?}");
+    assert!(
+        rejected.stderr.contains("keeping the previous one") && rejected.stderr.contains("refused"),
+        "{rejected:?}"
+    );
     assert_eq!(generation(&node), 1);
-    assert_eq!(subject_now(&world, &node, "a", 1), "events.asset.a-00000.created");
-    assert!(!node.log().contains("DEBUG"), "the level of the log is the old one too");
+    assert_eq!(publish_and_get_subject(&world, &node, "a", 1), "events.asset.a-00000.created");
+    assert!(!node.log().contains("DEBUG"), "the log level is unchanged");
 }
 
 #[test]
-fn nats_moves_to_another_address_under_load_and_nothing_is_lost_or_repeated() {
+fn changing_nats_urls_under_load_loses_and_resends_nothing() {
     let world = World::new();
     let proxy = Proxy::to(world.nats.port());
     let mut node = world.node("plant-a");
-    // an ack that is slow on a busy machine is no lost one
+    // On a busy machine a slow ack must not be mistaken for a lost one.
     node.set("relay.ack_wait", "8s").set("relay.lease", "30s").set("nats.urls", vec![proxy.url()]);
-    node.start().expect("up");
-    let heard = world.client().subscribe("events.>").expect("a subscriber");
+    node.start().expect("daemon starts");
+    let subscription = world.client().subscribe("events.>").expect("a subscriber");
     let (mut application, mut events) = (world.application(&node), EventGenerator::new("pump", 40));
     for round in 0..6 {
         for _ in 0..20 {
@@ -163,32 +171,34 @@ fn nats_moves_to_another_address_under_load_and_nothing_is_lost_or_repeated() {
         let url = if round % 2 == 0 { world.nats.url() } else { proxy.url() };
         node.set("nats.urls", vec![url]);
         node.write_config().expect("written");
-        let accepted = node.cli(&["reload", "--wait"]).expect("it ran");
+        let accepted = node.cli(&["reload", "--wait"]).expect("command runs");
         assert_eq!(accepted.code, Some(0), "{accepted:?}");
     }
     node.set("nats.urls", vec![world.nats.url()]);
     node.write_config().expect("written");
-    assert_eq!(node.cli(&["reload", "--wait"]).expect("it ran").code, Some(0));
-    // what the old connection has in flight is not to be cut off
+    assert_eq!(node.cli(&["reload", "--wait"]).expect("command runs").code, Some(0));
+    // Let the old connection finish its in-flight requests before the proxy is cut.
     await_published(&node, 1_200, s(60));
     proxy.cut();
     application.commit(&events.take(10)).expect("committed");
     await_published(&node, 1_210, s(60));
     assert_eq!(count(&node, "failed"), 0);
     assert_proven(&world);
-    eventually("all of it heard", s(10), || if heard.count() >= 1_210 { Ok(()) } else { Err(heard.count()) });
-    assert_eq!(heard.duplicates(), 0, "the old connection finished what it had in flight");
+    eventually("all events received", s(10), || {
+        if subscription.count() >= 1_210 { Ok(()) } else { Err(subscription.count()) }
+    });
+    assert_eq!(subscription.duplicates(), 0, "the old connection finished what it had in flight");
 }
 
 #[test]
-fn two_hundred_signals_in_two_seconds_under_load_cost_no_event() {
+fn sighup_storm_under_load_loses_no_event() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     let (mut application, mut events) = (world.application(&node), EventGenerator::new("pump", 40));
-    let began = Instant::now();
+    let started = Instant::now();
     for round in 0..200 {
-        // a change that reconnects, a change that does not, a file that is half written when it is read
+        // Alternate between changes that do and do not reconnect. The daemon may also read a partially written file.
         match round % 4 {
             0 => drop(node.set("nats.ping_interval", format!("{}s", 5 + round % 3))),
             2 => drop(node.set("relay.batch", 64 + round)),
@@ -197,29 +207,29 @@ fn two_hundred_signals_in_two_seconds_under_load_cost_no_event() {
         node.write_config().expect("written");
         node.signal(Signal::HUP).expect("sent");
         application.commit(&events.take(5)).expect("committed");
-        let due = began + std::time::Duration::from_millis(10) * (round as u32 + 1);
+        let due = started + std::time::Duration::from_millis(10) * (round as u32 + 1);
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
     }
     await_published(&node, 1_000, s(60));
     assert_proven(&world);
-    let last = node.cli(&["reload", "--wait"]).expect("it ran");
+    let last = node.cli(&["reload", "--wait"]).expect("command runs");
     assert_eq!(last.code, Some(0), "{last:?}");
-    assert!(generation(&node) > 1, "some of them changed something");
-    let status = node.stop(s(30)).expect("it ends");
+    assert!(generation(&node) > 1, "at least one reload changed the configuration");
+    let status = node.stop(s(30)).expect("daemon exits");
     assert!(status.success(), "{}", node.log());
 }
 
 #[test]
-fn a_stop_does_not_wait_for_a_reload_and_no_reload_begins_during_a_drain() {
+fn shutdown_cancels_a_reload_and_rejects_new_ones() {
     let mut world = World::new();
     let proxy = Proxy::to(world.nats.port());
     proxy.swallow();
     let mut node = world.node("plant-a");
     node.set("relay.ack_wait", "8s").set("relay.lease", "30s");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("a", 1).take(1)).expect("committed");
     await_published(&node, 1, s(20));
-    // in flight, without an answer: the drain lasts until the ack does
+    // An unacknowledged event keeps the daemon draining until the server thaws.
     world.nats.freeze().expect("frozen");
     world.application(&node).commit(&EventGenerator::new("b", 1).take(1)).expect("committed");
     let leased = || match node.status() {
@@ -228,86 +238,87 @@ fn a_stop_does_not_wait_for_a_reload_and_no_reload_begins_during_a_drain() {
         Err(e) => Err(e.to_string()),
     };
     eventually("the event is in flight", s(20), leased);
-    // an address that takes connections and never says anything: this reload would take ten seconds
+    // The proxy accepts connections but never responds, so this reload would take ten seconds.
     node.set("nats.urls", vec![proxy.url()]);
     node.write_config().expect("written");
     node.signal(Signal::HUP).expect("sent");
-    eventually("the reload has begun", s(10), || if proxy.accepted() > 0 { Ok(()) } else { Err("no connection") });
+    eventually("the reload has started", s(10), || if proxy.accepted() > 0 { Ok(()) } else { Err("no connection") });
     node.signal(Signal::TERM).expect("sent");
     await_reload(&node, "rejected");
     assert_eq!(node.state().expect("a state"), "draining");
-    let refused = node.cli(&["reload", "--wait"]).expect("it ran");
-    assert_eq!(refused.code, Some(78), "{refused:?}");
-    assert!(refused.stderr.contains("the daemon is stopping"), "{refused:?}");
+    let rejected = node.cli(&["reload", "--wait"]).expect("command runs");
+    assert_eq!(rejected.code, Some(78), "{rejected:?}");
+    assert!(rejected.stderr.contains("the daemon is stopping"), "{rejected:?}");
     world.nats.thaw().expect("thawed");
-    let status = node.daemon().expect("started").wait(s(30)).expect("it ends");
+    let status = node.daemon().expect("started").wait(s(30)).expect("daemon exits");
     assert!(status.success(), "{}", node.log());
     assert_proven(&world);
 }
 
-/// A node behind `proxy` with events that the server has stored and nobody has heard of.
-fn with_unheard_events(world: &World, proxy: &Proxy, change: impl FnOnce(&mut Node)) -> Node {
+/// Returns a node behind `proxy` with events that the server has stored but whose acks were lost. The node's next
+/// configuration has a new subject and bypasses the proxy.
+fn node_with_in_doubt_events(world: &World, proxy: &Proxy, configure: impl FnOnce(&mut Node)) -> Node {
     let mut node = world.node("plant-a");
-    node.set("relay.subject", FIRST).set("nats.urls", vec![proxy.url()]);
-    change(&mut node);
-    node.start().expect("up");
+    node.set("relay.subject", OLD_SUBJECT).set("nats.urls", vec![proxy.url()]);
+    configure(&mut node);
+    node.start().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("warm", 2).take(2)).expect("committed");
     await_published(&node, 2, s(20));
     proxy.swallow_answers();
     world.application(&node).commit(&EventGenerator::new("asset", 20).take(100)).expect("committed");
     let client = world.client();
-    eventually("stored without an answer", s(20), || match client.count("EVENTS") {
+    eventually("events stored without an ack", s(20), || match client.count("EVENTS") {
         Ok(n) if n >= 22 => Ok(()),
         Ok(n) => Err(format!("{n} stored")),
         Err(e) => Err(e.to_string()),
     });
-    node.set("relay.subject", SECOND).set("nats.urls", vec![world.nats.url()]);
+    node.set("relay.subject", NEW_SUBJECT).set("nats.urls", vec![world.nats.url()]);
     node
 }
 
-/// Each event stands in the stream once and in order, whatever its subject and its format, and none has failed.
-fn assert_one_copy_each(world: &World, node: &Node) {
+/// Asserts that no event has failed and that each is stored once and in order, whatever its subject and format.
+fn assert_stored_once(world: &World, node: &Node) {
     await_published(node, 102, s(60));
     assert_eq!(count(node, "failed"), 0);
     let proof = world.proof();
     assert!(proof.lost.is_empty() && proof.duplicated.is_empty() && proof.out_of_order.is_empty(), "{proof}");
     let stored = world.client().messages("EVENTS").expect("read");
     let moved = stored.iter().filter(|message| message.subject.starts_with("events.v2.")).count();
-    assert!((1..=80).contains(&moved), "{moved} went out by the new rules");
-    let verified = node.cli(&["verify"]).expect("it ran");
+    assert!((1..=80).contains(&moved), "{moved} events were published with the new subject");
+    let verified = node.cli(&["verify"]).expect("command runs");
     assert_eq!(verified.code, Some(0), "{verified:?}");
 }
 
 #[test]
-fn a_subject_that_changes_while_fates_are_unknown_costs_no_event() {
+fn subject_change_with_in_doubt_events_stores_each_once() {
     let world = World::new();
     let proxy = Proxy::to(world.nats.port());
-    let node = with_unheard_events(&world, &proxy, |_| ());
+    let node = node_with_in_doubt_events(&world, &proxy, |_| ());
     node.write_config().expect("written");
-    let accepted = node.cli(&["reload", "--wait"]).expect("it ran");
+    let accepted = node.cli(&["reload", "--wait"]).expect("command runs");
     assert_eq!(accepted.code, Some(0), "{accepted:?}");
-    assert_one_copy_each(&world, &node);
+    assert_stored_once(&world, &node);
 }
 
 #[test]
-fn after_a_kill_events_are_found_under_the_subject_and_in_the_format_of_before() {
+fn in_doubt_events_are_found_under_their_old_subject_and_format_after_a_crash() {
     let world = World::new();
     let proxy = Proxy::to(world.nats.port());
-    let mut node = with_unheard_events(&world, &proxy, |node| _ = node.set("stream.duplicate_window", "1s"));
+    let mut node = node_with_in_doubt_events(&world, &proxy, |node| _ = node.set("stream.duplicate_window", "1s"));
     node.kill().expect("killed");
-    // the server has forgotten the ids: only a look can tell
+    // After the duplicate window, only a lookup in the stream can prevent duplicates.
     std::thread::sleep(s(3));
     node.set("relay.format", "cloudevents");
-    node.start().expect("up again");
-    assert_one_copy_each(&world, &node);
+    node.start().expect("daemon restarts");
+    assert_stored_once(&world, &node);
 }
 
 #[test]
-fn each_row_names_the_stream_that_stored_it_when_the_stream_changes_under_load() {
+fn rows_record_the_right_stream_when_it_changes_under_load() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.set("stream.subjects", vec!["events.>"]);
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     let (mut application, mut events) = (world.application(&node), EventGenerator::new("pump", 60));
     for round in 0..6 {
         application.commit(&events.take(1_500)).expect("committed");
@@ -315,16 +326,16 @@ fn each_row_names_the_stream_that_stored_it_when_the_stream_changes_under_load()
         node.set("stream.name", name).set("stream.subjects", vec![format!("{prefix}.>")]);
         node.set("relay.subject", format!("{prefix}.{{aggregate_type}}.{{aggregate_id}}.{{event}}"));
         node.write_config().expect("written");
-        let accepted = node.cli(&["reload", "--wait"]).expect("it ran");
+        let accepted = node.cli(&["reload", "--wait"]).expect("command runs");
         assert_eq!(accepted.code, Some(0), "{accepted:?}");
     }
     await_published(&node, 9_000, s(60));
     let (client, database) = (world.client(), node.database());
     for stream in ["EVENTS", "LATER"] {
-        let named = format!("SELECT count(*) FROM outbox_events WHERE stream = '{stream}'");
-        let named = application::query_i64(&database, &named).expect("readable");
-        assert_eq!(named as u64, client.count(stream).expect("counted"), "{stream}");
+        let recorded = format!("SELECT count(*) FROM outbox_events WHERE stream = '{stream}'");
+        let recorded = application::query_i64(&database, &recorded).expect("readable");
+        assert_eq!(recorded as u64, client.count(stream).expect("counted"), "{stream}");
     }
-    let verified = node.cli(&["verify"]).expect("it ran");
+    let verified = node.cli(&["verify"]).expect("command runs");
     assert_eq!(verified.code, Some(0), "{verified:?}");
 }

@@ -1,4 +1,4 @@
-//! A producer that went back: its receivers take every change that follows, whichever way the old file came.
+//! Restoring a producer's database from a backup. However the file is restored, receivers apply every later change.
 
 mod checkpoints;
 mod media;
@@ -14,7 +14,7 @@ use outboxd_lab::node::Node;
 use super::support::proxy::Proxy;
 use super::support::{World, await_published, eventually, executable, s};
 
-/// Two nodes on one stream. One has assets and a captured table, the other holds a copy of both.
+/// Two nodes on one stream. The producer has assets and a captured table, and the receiver replicates both.
 struct Pair {
     world: World,
     producer: Node,
@@ -34,35 +34,35 @@ impl Pair {
         });
         receiver.add_handler("asset.*", "assets", "").add_handler("item.*", "sql", APPLY).set("relay.enabled", false);
         command(&producer, &["capture", "add", "items", "--type", "item", "--exclude", "version"]);
-        producer.start().expect("up");
-        receiver.start().expect("up");
+        producer.start().expect("daemon starts");
+        receiver.start().expect("daemon starts");
         Self { world, producer, receiver }
     }
 
-    fn items(&self, sql: &str) {
+    fn execute(&self, sql: &str) {
         application::open(&self.producer.database()).expect("open").execute_batch(sql).expect(sql);
     }
 
-    /// Waits until the receiver has what the producer has.
+    /// Waits until the receiver's data equals the producer's.
     fn await_equal(&self) {
         const STATE: &str =
             "SELECT (SELECT group_concat(asset_id || name || version) FROM (SELECT * FROM assets ORDER BY asset_id))
             || (SELECT group_concat(id || n) FROM (SELECT * FROM items ORDER BY id))";
         let state = |node: &Node| application::query_string(&node.database(), STATE).map_err(|e| e.to_string());
         eventually("equal data", s(20), || match (state(&self.producer)?, state(&self.receiver)?) {
-            (wanted, found) if found == wanted => Ok(()),
-            (wanted, found) => Err(format!("{found} instead of {wanted}; {}", self.producer.log())),
+            (expected, actual) if actual == expected => Ok(()),
+            (expected, actual) => Err(format!("{actual} instead of {expected}; {}", self.producer.log())),
         });
     }
 
-    /// A copy of the producer, and then changes that it does not have.
-    fn copy_and_go_on(&self, copy: impl Fn(&Node, &Path)) -> PathBuf {
-        self.items("INSERT INTO items (id, n) VALUES ('x', 1), ('y', 1)");
+    /// Backs up the producer with `back_up`, then makes changes that the backup lacks. Returns the path of the backup.
+    fn back_up_and_diverge(&self, back_up: impl Fn(&Node, &Path)) -> PathBuf {
+        self.execute("INSERT INTO items (id, n) VALUES ('x', 1), ('y', 1)");
         asset(&self.producer, "create", "pump", None);
         self.await_equal();
         let file = self.producer.dir().join("copy.db");
-        copy(&self.producer, &file);
-        self.items("UPDATE items SET n = 2; UPDATE items SET n = 3; INSERT INTO items (id, n) VALUES ('late', 1)");
+        back_up(&self.producer, &file);
+        self.execute("UPDATE items SET n = 2; UPDATE items SET n = 3; INSERT INTO items (id, n) VALUES ('late', 1)");
         asset(&self.producer, "update", "pump", Some(1));
         asset(&self.producer, "update", "pump", Some(2));
         asset(&self.producer, "create", "valve", None);
@@ -70,9 +70,9 @@ impl Pair {
         file
     }
 
-    /// Every row is changed, those that the copy did not have are made again.
+    /// Updates every row, and recreates the rows that the backup lacks.
     fn change_everything(&self) {
-        self.items("UPDATE items SET n = 70; INSERT INTO items (id, n) VALUES ('late', 70)");
+        self.execute("UPDATE items SET n = 70; INSERT INTO items (id, n) VALUES ('late', 70)");
         let version = "SELECT version FROM assets WHERE asset_id = 'pump'";
         let version = application::query_i64(&self.producer.database(), version).expect("readable");
         asset(&self.producer, "update", "pump", Some(version));
@@ -81,10 +81,11 @@ impl Pair {
 }
 
 fn command(node: &Node, arguments: &[&str]) -> String {
-    node.cli(arguments).expect("it ran").ok().expect("exit 0")
+    node.cli(arguments).expect("command runs").ok().expect("exit 0")
 }
 
-/// What the command prints when it can see none of our processes, or `None` if this machine does not permit namespaces.
+/// Runs a command that must fail in a new PID namespace, and returns its standard error. Returns `None` if this machine
+/// does not permit namespaces.
 fn from_another_container(node: &Node, arguments: &[&str]) -> Option<String> {
     let unshare = || {
         let mut command = Command::new("unshare");
@@ -104,90 +105,96 @@ fn from_another_container(node: &Node, arguments: &[&str]) -> Option<String> {
     Some(String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-fn asset(node: &Node, verb: &str, id: &str, version: Option<i64>) {
+fn asset(node: &Node, subcommand: &str, id: &str, version: Option<i64>) {
     let version = version.map(|v| v.to_string());
     let name = format!("{id} {}", rand::random::<u32>());
-    let mut arguments = vec!["asset", verb, id, "--name", &name, "--material", "S45C"];
+    let mut arguments = vec!["asset", subcommand, id, "--name", &name, "--material", "S45C"];
     arguments.extend(version.iter().flat_map(|v| ["--expected-version", v]));
     command(node, &arguments);
 }
 
-fn copy_by_hand(node: &Node, file: &Path) {
+fn back_up_manually(node: &Node, file: &Path) {
     let sql = format!("VACUUM INTO '{}'", file.display());
     application::open(&node.database()).expect("open").execute_batch(&sql).expect("copied");
 }
 
-fn put_back_by_hand(node: &Node, copy: &Path) {
+fn restore_manually(node: &Node, backup: &Path) {
     for suffix in ["-wal", "-shm"] {
         let _ = std::fs::remove_file(format!("{}{suffix}", node.database().display()));
     }
-    std::fs::copy(copy, node.database()).expect("restored");
+    std::fs::copy(backup, node.database()).expect("restored");
 }
 
 #[test]
-fn after_a_restore_receivers_take_every_change_that_follows() {
+fn receivers_apply_every_change_after_db_restore() {
     let mut pair = Pair::new();
-    let copy = pair.copy_and_go_on(|node, file| drop(command(node, &["db", "backup", &file.display().to_string()])));
+    let backup =
+        pair.back_up_and_diverge(|node, file| drop(command(node, &["db", "backup", &file.display().to_string()])));
     let restore = ["db", "restore", "copy.db"];
-    let refused = pair.producer.cli(&restore).expect("it ran");
-    assert!(refused.code == Some(1) && refused.stderr.contains("a daemon runs"), "{refused:?}");
+    let refused = pair.producer.cli(&restore).expect("command runs");
+    assert!(refused.code == Some(1) && refused.stderr.contains("a daemon is running"), "{refused:?}");
     pair.producer.stop(s(20)).expect("stopped");
-    let user = application::open(&pair.producer.database()).expect("an application");
-    let seen: i64 = user.query_row("SELECT count(*) FROM items", [], |row| row.get(0)).expect("readable");
-    let refused = pair.producer.cli(&restore).expect("it ran");
+    let connection = application::open(&pair.producer.database()).expect("a connection");
+    let items_before: i64 = connection.query_row("SELECT count(*) FROM items", [], |row| row.get(0)).expect("readable");
+    let refused = pair.producer.cli(&restore).expect("command runs");
     assert!(refused.code == Some(1) && refused.stderr.contains(&std::process::id().to_string()), "{refused:?}");
     if let Some(refused) = from_another_container(&pair.producer, &restore) {
         assert!(refused.contains("a process in another container has"), "{refused}");
     }
-    drop(user);
+    drop(connection);
 
-    let told = command(&pair.producer, &restore);
-    // two updates of two items, one more item, two updates of an asset and one more asset
-    assert!(told.contains("the stream has 8 events of this outbox that the database has not"), "{told}");
-    assert!(copy.exists() && seen == 3);
-    let kept = told.lines().find_map(|line| line.strip_prefix("the file before is kept as ")).expect("the old file");
-    assert_eq!(application::query_i64(Path::new(kept), "SELECT count(*) FROM items").expect("whole"), 3);
-    assert_eq!(application::query_i64(&pair.producer.database(), "SELECT count(*) FROM items").expect("whole"), 2);
+    let output = command(&pair.producer, &restore);
+    // The backup lacks two updates of each of two items, one new item, two updates of an asset and one new asset.
+    assert!(output.contains("the stream has 8 events from this outbox that are missing from the database"), "{output}");
+    assert!(backup.exists() && items_before == 3);
+    let saved =
+        output.lines().find_map(|line| line.strip_prefix("the previous file was saved as ")).expect("the old file");
+    assert_eq!(application::query_i64(Path::new(saved), "SELECT count(*) FROM items").expect("readable"), 3);
+    assert_eq!(application::query_i64(&pair.producer.database(), "SELECT count(*) FROM items").expect("readable"), 2);
     pair.change_everything();
-    pair.producer.start().expect("up");
+    pair.producer.start().expect("daemon starts");
     pair.await_equal();
-    assert!(!pair.producer.log().contains("went back"), "it was in order: {}", pair.producer.log());
+    assert!(
+        !pair.producer.log().contains("possibly restored from a backup"),
+        "`db restore` left nothing to reconcile: {}",
+        pair.producer.log()
+    );
 }
 
 #[test]
-fn a_file_put_back_by_hand_is_noticed_and_what_was_written_meanwhile_is_heard() {
-    for by_hand in [false, true] {
+fn manual_restore_is_detected_and_later_writes_are_delivered() {
+    for manual in [false, true] {
         let mut pair = Pair::new();
-        let copy = pair.copy_and_go_on(|node, file| match by_hand {
-            true => copy_by_hand(node, file),
+        let backup = pair.back_up_and_diverge(|node, file| match manual {
+            true => back_up_manually(node, file),
             false => drop(command(node, &["db", "backup", &file.display().to_string()])),
         });
         pair.producer.stop(s(20)).expect("stopped");
-        put_back_by_hand(&pair.producer, &copy);
-        // the application is back before the daemon
+        restore_manually(&pair.producer, &backup);
+        // The application restarts before the daemon does.
         pair.change_everything();
-        pair.producer.start().expect("up");
+        pair.producer.start().expect("daemon starts");
         pair.await_equal();
         let log = pair.producer.log();
-        assert_eq!(log.matches("the database went back").count(), 1, "{log}");
-        assert!(log.contains("5 events that were written since then got higher versions"), "{log}");
-        pair.items("UPDATE items SET n = 71");
+        assert_eq!(log.matches("possibly restored from a backup").count(), 1, "{log}");
+        assert!(log.contains("5 events written since then were given higher versions"), "{log}");
+        pair.execute("UPDATE items SET n = 71");
         pair.await_equal();
     }
 }
 
 #[test]
-fn a_file_restored_in_place_under_the_daemon_is_noticed_too() {
+fn in_place_restore_under_a_running_daemon_is_detected() {
     let pair = Pair::new();
-    let copy = pair.copy_and_go_on(copy_by_hand);
+    let backup_path = pair.back_up_and_diverge(back_up_manually);
     let mut live = application::open(&pair.producer.database()).expect("open");
-    let copy = application::open(&copy).expect("the copy");
-    // as `.restore` of the sqlite3 shell does it
-    let backup = rusqlite::backup::Backup::new(&copy, &mut live).expect("a backup");
+    let source = application::open(&backup_path).expect("open the backup");
+    // This is what `.restore` in the sqlite3 shell does.
+    let backup = rusqlite::backup::Backup::new(&source, &mut live).expect("a backup");
     backup.run_to_completion(1_000, std::time::Duration::ZERO, None).expect("restored");
     drop(backup);
-    eventually("compared with the stream", s(20), || match pair.producer.log() {
-        log if log.contains("the database went back") => Ok(()),
+    eventually("the restore in the log", s(20), || match pair.producer.log() {
+        log if log.contains("possibly restored from a backup") => Ok(()),
         log => Err(log),
     });
     pair.change_everything();
@@ -195,57 +202,59 @@ fn a_file_restored_in_place_under_the_daemon_is_noticed_too() {
 }
 
 #[test]
-fn without_nats_a_restore_is_finished_by_the_daemon() {
+fn daemon_completes_a_restore_made_without_nats() {
     let mut pair = Pair::new();
-    pair.copy_and_go_on(|node, file| drop(command(node, &["db", "backup", &file.display().to_string()])));
+    pair.back_up_and_diverge(|node, file| drop(command(node, &["db", "backup", &file.display().to_string()])));
     pair.producer.stop(s(20)).expect("stopped");
-    pair.world.nats.stop().expect("the broker goes");
-    let told = command(&pair.producer, &["db", "restore", "copy.db"]);
-    assert!(told.contains("not compared with the stream yet"), "{told}");
+    pair.world.nats.stop().expect("broker stops");
+    let output = command(&pair.producer, &["db", "restore", "copy.db"]);
+    assert!(output.contains("not yet compared with the stream"), "{output}");
     pair.change_everything();
-    pair.producer.start().expect("up");
-    pair.world.nats.restart().expect("the broker comes back");
+    pair.producer.start().expect("daemon starts");
+    pair.world.nats.restart().expect("broker restarts");
     pair.await_equal();
 }
 
 #[test]
-fn a_copy_is_compared_over_a_slow_line_too() {
+fn reconciliation_works_over_a_slow_link() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     let event = |n: i64| NewEvent::asset(&format!("e{n}"), &format!("a{n}"), 1, &"x".repeat(10_000));
     let mut application = world.application(&node);
     application.commit(&(0..32).map(event).collect::<Vec<_>>()).expect("committed");
     await_published(&node, 32, s(20));
-    let copy = node.dir().join("copy.db");
-    command(&node, &["db", "backup", &copy.display().to_string()]);
+    let backup = node.dir().join("copy.db");
+    command(&node, &["db", "backup", &backup.display().to_string()]);
     drop(application);
     node.stop(s(20)).expect("stopped");
-    put_back_by_hand(&node, &copy);
-    // the first questions have half a megabyte of answers, which must be there within two seconds
+    restore_manually(&node, &backup);
+    // The first requests return half a megabyte, which this link cannot carry within their two-second timeout.
     let proxy = Proxy::to(world.nats.port());
     proxy.slow_down(128 * 1_024);
     node.set("nats.urls", vec![proxy.url()]);
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     world.application(&node).commit(&[event(32)]).expect("committed");
     await_published(&node, 33, s(60));
 }
 
 #[test]
-fn a_database_made_again_under_an_old_name_goes_on_above_what_was_published() {
+fn recreated_database_continues_above_the_published_versions() {
     let mut pair = Pair::new();
-    pair.copy_and_go_on(|_, _| ());
+    pair.back_up_and_diverge(|_, _| ());
     pair.producer.stop(s(20)).expect("stopped");
-    let mut again =
+    let mut recreated =
         Node::new(&executable(), &pair.world.path().join("again"), "plant-a", &pair.world.nats.url()).expect("a node");
-    again.init(&["--example"]).expect("db init");
-    again.start().expect("up");
-    asset(&again, "create", "pump", None);
-    pair.producer = again;
+    recreated.init(&["--example"]).expect("db init");
+    recreated.start().expect("daemon starts");
+    asset(&recreated, "create", "pump", None);
+    pair.producer = recreated;
     const PUMP: &str = "SELECT name FROM assets WHERE asset_id = 'pump'";
-    let wanted = application::query_string(&pair.producer.database(), PUMP).expect("readable");
-    eventually("heard", s(20), || match application::query_string(&pair.receiver.database(), PUMP) {
-        Ok(found) if found == wanted => Ok(()),
-        other => Err(format!("{other:?}")),
+    let expected = application::query_string(&pair.producer.database(), PUMP).expect("readable");
+    eventually("the receiver applied the event", s(20), || {
+        match application::query_string(&pair.receiver.database(), PUMP) {
+            Ok(actual) if actual == expected => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
 }

@@ -1,5 +1,4 @@
-//! An upgrade at night goes wrong, and the version before comes back. The version to come is planted: its schema has one
-//! step more than that of this program.
+//! Rolling back a failed upgrade. The newer release is simulated by incrementing the schema version.
 
 use outboxd_core::schema::ddl;
 use outboxd_lab::application::{self, EventGenerator};
@@ -7,39 +6,42 @@ use outboxd_lab::application::{self, EventGenerator};
 use super::support::{World, assert_proven, await_published, s};
 
 #[test]
-fn the_command_that_an_upgrade_names_brings_back_the_version_before_and_its_events() {
+fn suggested_restore_command_rolls_back_an_upgrade() {
     let world = World::new();
     let mut node = world.node("plant-a");
     let (mut application, mut events) = (world.application(&node), EventGenerator::new("asset", 5));
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     application.commit(&events.take(20)).expect("committed");
     await_published(&node, 20, s(20));
     node.stop(s(20)).expect("stopped");
     application.commit(&events.take(10)).expect("committed");
     drop(application);
 
-    let copy = format!("{}.schema-{}.bak", node.database().display(), ddl::VERSION);
+    let backup = format!("{}.schema-{}.bak", node.database().display(), ddl::VERSION);
     let conn = application::open(&node.database()).expect("open");
     conn.execute_batch("UPDATE outboxd_meta SET value = value + 1 WHERE key = 'schema_version'").expect("upgraded");
-    let refused = node.cli(&["run"]).expect("it ran");
-    assert!(refused.code == Some(78) && !refused.stderr.contains(&copy), "there is no copy to name: {refused:?}");
+    let refused = node.cli(&["run"]).expect("command runs");
+    assert!(
+        refused.code == Some(78) && !refused.stderr.contains(&backup),
+        "no backup exists yet, so none is suggested: {refused:?}"
+    );
     conn.execute_batch("UPDATE outboxd_meta SET value = value - 1 WHERE key = 'schema_version'").expect("undone");
 
-    node.cli(&["db", "backup", &copy]).expect("it ran").ok().expect("the copy that an upgrade saves");
+    node.cli(&["db", "backup", &backup]).expect("command runs").ok().expect("pre-upgrade backup");
     conn.execute_batch(
         "DROP TABLE outboxd_leases; UPDATE outboxd_meta SET value = value + 1 WHERE key = 'schema_version'",
     )
     .expect("upgraded");
-    conn.execute_batch("CREATE TABLE written_after_the_upgrade (a)").expect("an application writes on");
+    conn.execute_batch("CREATE TABLE written_after_the_upgrade (a)").expect("written after the upgrade");
     drop(conn);
 
-    node.init(&[]).expect("the containers of the application start behind it");
-    let refused = node.cli(&["run"]).expect("it ran");
-    let command = format!("outboxd db restore {copy}");
+    node.init(&[]).expect("`db init` succeeds, so application containers can start");
+    let refused = node.cli(&["run"]).expect("command runs");
+    let command = format!("outboxd db restore {backup}");
     assert!(refused.code == Some(78) && refused.stderr.contains(&command), "{command}: {refused:?}");
     let arguments: Vec<&str> = command.split(' ').skip(1).collect();
-    node.cli(&arguments).expect("it ran").ok().expect("the copy is back");
-    node.start().expect("the version before runs");
+    node.cli(&arguments).expect("command runs").ok().expect("backup restored");
+    node.start().expect("previous version starts");
     await_published(&node, 30, s(20));
     world.application(&node).commit(&events.take(10)).expect("committed");
     await_published(&node, 40, s(20));

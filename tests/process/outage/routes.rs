@@ -3,11 +3,11 @@
 use futures_util::StreamExt;
 use outboxd_lab::application::{self, EventGenerator, NewEvent};
 
-use super::assert_nobody_paid;
+use super::assert_no_failed_attempts;
 use crate::support::{World, await_published, s};
 
 #[test]
-fn every_row_records_its_own_sequence_when_messages_overtake_each_other() {
+fn each_row_records_its_own_sequence_when_messages_are_reordered() {
     const BACKLOG: usize = 600;
     const GROUP: usize = 30;
     // The server diverts orders to a subject outside the stream. The test forwards them, as a slow second route would.
@@ -25,7 +25,7 @@ fn every_row_records_its_own_sequence_when_messages_overtake_each_other() {
     node.set("relay.ack_wait", "20s").set("relay.lease", "1m");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("backlog", BACKLOG).take(BACKLOG)).expect("committed");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     await_published(&node, BACKLOG, s(30));
 
     let mut group: Vec<NewEvent> = EventGenerator::new("group", GROUP).take(GROUP);
@@ -51,5 +51,5 @@ fn every_row_records_its_own_sequence_when_messages_overtake_each_other() {
     let recorded: Vec<(i64, String)> = rows.map(|row| row.expect("a row")).collect();
     assert_eq!(recorded[BACKLOG..], stored[BACKLOG..]);
     assert_eq!(recorded[..BACKLOG], stored[..BACKLOG]);
-    assert_nobody_paid(&node);
+    assert_no_failed_attempts(&node);
 }

@@ -1,4 +1,4 @@
-//! An event with text that is not UTF-8 fails, and an operator can deal with it.
+//! An event with invalid UTF-8 fails, and an operator can inspect, retry and discard it.
 
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::support::{World, await_published, await_status, count, s};
 
-/// The SQL for this text with `Köln` in Latin-1 between its two parts.
+/// Returns an SQL expression for `before`, `Köln` in Latin-1, and `after`.
 fn latin1(before: &str, after: &str) -> String {
     format!("'{before}K' || CAST(x'f6' AS TEXT) || 'ln{after}'")
 }
@@ -32,13 +32,13 @@ fn insert(node: &Node, name: &str, version: i64, column: &str, value: &str) {
 }
 
 fn command(node: &Node, arguments: &[&str]) -> Value {
-    let output = node.cli(&[arguments, &["--json"]].concat()).expect("it ran").ok().expect("exit 0");
+    let output = node.cli(&[arguments, &["--json"]].concat()).expect("command runs").ok().expect("exit 0");
     serde_json::from_str(&output).expect("JSON")
 }
 
 fn get(node: &Node, path: &str) -> Value {
     let path = path.replace('\u{fffd}', "%EF%BF%BD");
-    let response = node.http_with_key().expect("connected").send("GET", &path, &[], b"").expect("an answer");
+    let response = node.http_with_key().expect("connected").send("GET", &path, &[], b"").expect("a response");
     assert_eq!(response.status, 200, "{path}: {}", response.body);
     serde_json::from_str(&response.body).expect("JSON")
 }
@@ -68,7 +68,7 @@ fn invalid_text_in_any_column_fails_its_event_until_it_is_discarded() {
     }
     // A replacement character that the application wrote is valid text.
     insert(&node, "valid\u{fffd}", 1, "", "");
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     // With an invalid aggregate type or id, the second event belongs to another aggregate.
     await_counts(&node, 4, 6);
     await_published(&node, 3, s(20));
@@ -92,22 +92,22 @@ fn invalid_text_in_any_column_fails_its_event_until_it_is_discarded() {
     await_published(&node, 7, s(20));
     assert_eq!((count(&node, "failed"), world.client().count("EVENTS").expect("counted")), (0, 7));
 
-    const KEPT: &str = "SELECT detail ->> 'payload_hex' FROM outboxd_audit WHERE target = 'payload_json-1' AND verb = 'events discard'";
+    const AUDITED_PAYLOAD: &str = "SELECT detail ->> 'payload_hex' FROM outboxd_audit WHERE target = 'payload_json-1' AND verb = 'events discard'";
     assert_eq!(
-        application::query_string(&node.database(), KEPT).expect("an audit row"),
+        application::query_string(&node.database(), AUDITED_PAYLOAD).expect("an audit row"),
         "7b226e616d65223a224bf66c6e227d"
     );
 }
 
 #[test]
-fn an_aggregate_with_an_invalid_id_is_found_by_the_id_that_is_shown() {
+fn aggregate_with_invalid_id_is_found_by_its_displayed_id() {
     let world = World::new();
     let mut node = world.node("atlas");
     node.set("http.listen", "127.0.0.1:0");
     for version in 1..=2 {
         insert(&node, "e", version, "aggregate_id", &latin1("", ""));
     }
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     await_counts(&node, 1, 1);
     assert_eq!(get(&node, "/v1/events?status=failed")["events"][0]["waiting"], 1);
     assert_eq!(get(&node, "/v1/events/e-2")["event"]["behind"], json!({"event_id": "e-1", "status": "failed"}));
@@ -119,11 +119,11 @@ fn an_aggregate_with_an_invalid_id_is_found_by_the_id_that_is_shown() {
 }
 
 #[test]
-fn a_corrected_payload_is_published_by_a_retry() {
+fn retry_publishes_a_corrected_payload() {
     let world = World::new();
     let mut node = world.node("atlas");
     insert(&node, "e", 1, "payload_json", &latin1("\"", "\""));
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     await_counts(&node, 0, 1);
     let correct = "UPDATE outbox_events SET payload_json = '\"Köln\"'";
     application::open(&node.database()).expect("open").execute_batch(correct).expect("corrected");

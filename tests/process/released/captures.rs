@@ -1,4 +1,5 @@
-//! Captures that an earlier release created: an upgrade lets their columns be dropped, and publishes nothing new.
+//! Captures created by an earlier release. After an upgrade their columns can be dropped, and no new column is
+//! published.
 
 use outboxd_lab::node::Node;
 
@@ -10,7 +11,7 @@ fn last_data(node: &Node) -> String {
 }
 
 #[test]
-fn a_column_that_was_renamed_before_the_upgrade_keeps_its_name_in_events_and_can_be_dropped() {
+fn column_renamed_before_the_upgrade_keeps_its_event_name_and_can_be_dropped() {
     for (release, _) in RELEASES {
         let (_world, node) = scenario::unpack(&fixture(release));
         sql(&node, "ALTER TABLE orders RENAME COLUMN state TO phase; ALTER TABLE orders ADD COLUMN note");
@@ -26,7 +27,7 @@ fn a_column_that_was_renamed_before_the_upgrade_keeps_its_name_in_events_and_can
 }
 
 #[test]
-fn a_lost_record_is_recovered_from_the_triggers_of_each_release() {
+fn lost_capture_record_is_recovered_from_the_triggers_of_each_release() {
     for (release, _) in RELEASES {
         let (_world, node) = scenario::unpack(&fixture(release));
         sql(&node, "DROP TABLE outboxd_captures");

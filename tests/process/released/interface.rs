@@ -22,19 +22,20 @@ pub(super) fn missing(released: &str, current: &str) -> Vec<String> {
     released.lines().filter(|line| !is_present(line)).map(str::to_owned).collect()
 }
 
-/// Commands, flags, configuration keys, and the JSON of commands that need no daemon.
-pub(super) fn of_command_line(node: &Node) -> Names {
+/// Returns the commands, flags and configuration keys, and the JSON fields of commands that need no daemon.
+pub(super) fn command_line_names(node: &Node) -> Names {
     let mut names = Names::new();
-    commands(node, "", &mut names);
-    keys("", &serde_json::from_str(&run(node, "config schema")).expect("a JSON schema"), &mut names);
+    collect_commands(node, "", &mut names);
+    collect_keys("", &serde_json::from_str(&run(node, "config schema")).expect("a JSON schema"), &mut names);
     for command in ["db uninstall", "db migrate --dry-run", "db check"] {
-        fields(&format!("json `{command}` "), &json(node, command), &mut names);
+        collect_fields(&format!("json `{command}` "), &json(node, command), &mut names);
     }
     names
 }
 
-/// Metrics, routes, and the JSON of commands and responses. Changes nothing that the scenario depends on.
-pub(super) fn of_running_daemon(node: &Node) -> Names {
+/// Returns the metrics, the routes, and the JSON fields of commands and responses. Changes nothing that the scenario
+/// depends on.
+pub(super) fn daemon_names(node: &Node) -> Names {
     let mut names = Names::new();
     for command in [
         "status",
@@ -56,7 +57,7 @@ pub(super) fn of_running_daemon(node: &Node) -> Names {
         "capture add spare --dry-run",
         "capture remove orders --dry-run",
     ] {
-        fields(&format!("json `{command}` "), &json(node, command), &mut names);
+        collect_fields(&format!("json `{command}` "), &json(node, command), &mut names);
     }
 
     let mut http = node.http_with_key().expect("connected");
@@ -67,19 +68,19 @@ pub(super) fn of_running_daemon(node: &Node) -> Names {
     };
     for path in ["status", "events", "events/too-large", "inbox", "audit", "log", "assets/valve"] {
         let body = serde_json::from_str(&get(&format!("/v1/{path}"))).expect(path);
-        fields(&format!("json `GET /v1/{path}` "), &body, &mut names);
+        collect_fields(&format!("json `GET /v1/{path}` "), &body, &mut names);
     }
     let openapi: Value = serde_json::from_str(&get("/v1/openapi.json")).expect("JSON");
     for (path, methods) in openapi["paths"].as_object().expect("paths") {
         let methods = methods.as_object().into_iter().flatten().filter(|(_, operation)| operation.is_object());
         names.extend(methods.map(|(method, _)| format!("route {} {path}", method.to_uppercase())));
     }
-    metrics(&get("/metrics"), &mut names);
+    collect_metrics(&get("/metrics"), &mut names);
     names
 }
 
 /// Walks the help texts. `path` is a command followed by a space, or empty.
-fn commands(node: &Node, path: &str, names: &mut Names) {
+fn collect_commands(node: &Node, path: &str, names: &mut Names) {
     let help = run(node, &format!("{path}--help"));
     let mut section = "";
     for line in help.lines() {
@@ -90,7 +91,7 @@ fn commands(node: &Node, path: &str, names: &mut Names) {
             (2, "Commands:") => {
                 if let Some(name) = words.next().filter(|name| *name != "help") {
                     names.insert(format!("command {path}{name}"));
-                    commands(node, &format!("{path}{name} "), names);
+                    collect_commands(node, &format!("{path}{name} "), names);
                 }
             }
             (2..=6, "Options:") => {
@@ -101,40 +102,40 @@ fn commands(node: &Node, path: &str, names: &mut Names) {
     }
 }
 
-fn keys(path: &str, schema: &Value, names: &mut Names) {
+fn collect_keys(path: &str, schema: &Value, names: &mut Names) {
     for (name, property) in schema["properties"].as_object().into_iter().flatten() {
         let key = format!("{path}{name}");
         let choices = property["enum"].as_array().into_iter().flatten();
         names.extend(choices.map(|choice| format!("key {key} = {choice}")));
-        keys(&format!("{key}."), property, names);
+        collect_keys(&format!("{key}."), property, names);
         names.insert(format!("key {key}"));
     }
     let alternatives = ["oneOf", "anyOf"].into_iter().filter_map(|name| schema[name].as_array()).flatten();
     for nested in alternatives.chain(schema.get("items")) {
-        keys(path, nested, names);
+        collect_keys(path, nested, names);
     }
 }
 
-fn fields(path: &str, value: &Value, names: &mut Names) {
+fn collect_fields(path: &str, value: &Value, names: &mut Names) {
     let json_type = match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
         Value::Number(_) => "number",
         Value::String(_) => "string",
         Value::Array(items) => {
-            items.iter().for_each(|item| fields(&format!("{path}[]"), item, names));
+            items.iter().for_each(|item| collect_fields(&format!("{path}[]"), item, names));
             "array"
         }
         Value::Object(members) => {
-            members.iter().for_each(|(name, member)| fields(&format!("{path}.{name}"), member, names));
+            members.iter().for_each(|(name, member)| collect_fields(&format!("{path}.{name}"), member, names));
             "object"
         }
     };
     names.insert(format!("{path}: {json_type}"));
 }
 
-/// The type of each metric, and the names of its labels.
-fn metrics(exposition: &str, names: &mut Names) {
+/// Collects the type and label names of each metric.
+fn collect_metrics(exposition: &str, names: &mut Names) {
     for line in exposition.lines() {
         if let Some(name_and_type) = line.strip_prefix("# TYPE ") {
             names.insert(format!("metric {name_and_type}"));
@@ -146,7 +147,7 @@ fn metrics(exposition: &str, names: &mut Names) {
 }
 
 #[test]
-fn a_name_that_is_gone_or_has_another_type_is_missing() {
+fn removed_or_retyped_names_are_missing() {
     let released = "flag run --grace\njson .a: number\njson .b: null\njson .c: string\njson .d: null\n";
     assert_eq!(
         missing(released, "flag run --grace\njson .a: null\njson .b: string\njson .c: string\njson .d: null\n"),

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{await_rows, interface};
 use crate::support::{World, executable};
 
-const SERVER: &str = "max_payload: 64KB\n";
+const SERVER_CONFIG: &str = "max_payload: 64KB\n";
 
 pub(super) fn sql(node: &Node, statements: &str) {
     application::open(&node.database()).expect("open").execute_batch(statements).expect(statements);
@@ -21,15 +21,15 @@ pub(super) fn sql(node: &Node, statements: &str) {
 
 /// Runs a command that must succeed, and returns its output.
 pub(super) fn run(node: &Node, command: &str) -> String {
-    let answer = node.cli(&command.split(' ').collect::<Vec<_>>()).expect("it ran");
-    assert_eq!(answer.code, Some(0), "{command}: {answer:?}");
-    answer.stdout
+    let output = node.cli(&command.split(' ').collect::<Vec<_>>()).expect("command runs");
+    assert_eq!(output.code, Some(0), "{command}: {output:?}");
+    output.stdout
 }
 
 /// Runs a command with `--json`, whatever its exit code.
 pub(super) fn json(node: &Node, command: &str) -> Value {
-    let answer = node.cli(&command.split(' ').chain(["--json"]).collect::<Vec<_>>()).expect("it ran");
-    serde_json::from_str(&answer.stdout).unwrap_or_else(|e| panic!("{command}: {e}: {answer:?}"))
+    let output = node.cli(&command.split(' ').chain(["--json"]).collect::<Vec<_>>()).expect("command runs");
+    serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{command}: {e}: {output:?}"))
 }
 
 /// Publishes an event from another source. The colon in that source is escaped in the dedupe keys of some releases only.
@@ -73,7 +73,7 @@ fn tar(arguments: &[&str], archive: &Path, directory: &Path) {
 
 /// Writes `FIXTURE.tar.gz` and `FIXTURE.txt`.
 pub(super) fn record(executable: &Path, fixture: &Path) {
-    let mut world = World::with(SERVER);
+    let mut world = World::with(SERVER_CONFIG);
     let mut node = node(&world, executable);
     run(&node, "db init --example");
     run(&node, "db migrate --compat debezium");
@@ -85,7 +85,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     );
     run(&node, "capture add orders --type order");
     run(&node, "capture add customers");
-    node.start().expect("the daemon starts");
+    node.start().expect("daemon starts");
 
     sql(&node, "INSERT INTO orders VALUES (1, 'placed'); INSERT INTO customers VALUES (1)");
     run(&node, "asset create valve --name Valve --material S45C");
@@ -105,7 +105,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     publish(&world, "pump-old", "asset.updated", Some((1, "old")));
     await_rows(&node, "SELECT event_id FROM inbox_events", &["pump-old"]);
     publish(&world, "pump-new", "asset.updated", Some((2, "new")));
-    // The table of this event is missing, so the next two are settled out of order.
+    // The handler's table is missing for this event, so the next two are acknowledged out of order.
     sql(&node, "DROP TABLE late");
     publish(&world, "waits", "late.seen", None);
     world.client().publish("events.junk", &[], b"junk").expect("published");
@@ -113,7 +113,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     await_rows(&node, "SELECT id FROM effects", &["r0", "r1", "r2", "r3"]);
     sql(&node, "DROP TRIGGER reject_old");
 
-    let mut names = interface::of_running_daemon(&node);
+    let mut names = interface::daemon_names(&node);
 
     // The daemon is killed with events in flight.
     world.nats.freeze().expect("frozen");
@@ -121,7 +121,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     await_rows(&node, "SELECT DISTINCT 'leased' FROM outboxd_leases", &["leased"]);
     node.kill().expect("killed");
     world.nats.thaw().expect("thawed");
-    names.extend(interface::of_command_line(&node));
+    names.extend(interface::command_line_names(&node));
     sql(
         &node,
         "INSERT INTO outbox VALUES ('debezium', 'asset', 'c', 'asset.created', '{}');
@@ -142,9 +142,10 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
 
 /// Unpacks a fixture. The server runs on its store, and the node, which uses this build's executable, is not started.
 pub(super) fn unpack(fixture: &Path) -> (World, Node) {
-    let world = World::prepared(ServerOptions { extra: SERVER.into(), ..ServerOptions::default() }, |server_folder| {
-        tar(&["-x", "--no-same-owner"], &fixture.with_extension("tar.gz"), server_folder.parent().expect("a parent"));
-    });
+    let world =
+        World::prepared(ServerOptions { extra: SERVER_CONFIG.into(), ..ServerOptions::default() }, |server_dir| {
+            tar(&["-x", "--no-same-owner"], &fixture.with_extension("tar.gz"), server_dir.parent().expect("a parent"));
+        });
     let node = node(&world, &executable());
     (world, node)
 }

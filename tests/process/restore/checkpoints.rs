@@ -6,8 +6,8 @@ use super::command;
 use crate::support::{World, await_published, s};
 
 #[test]
-fn nothing_checkpoints_even_when_it_closes_the_last_connection() {
-    // Enough pages for an automatic checkpoint.
+fn nothing_checkpoints_even_on_closing_the_last_connection() {
+    // This writes enough pages to trigger an automatic checkpoint.
     const CARTS: &str = "CREATE TABLE carts (id INTEGER PRIMARY KEY, note TEXT);
         WITH RECURSIVE s (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 100)
         INSERT INTO carts SELECT i, hex(zeroblob(25000)) FROM s";
@@ -35,7 +35,7 @@ fn nothing_checkpoints_even_when_it_closes_the_last_connection() {
         command(&node, &line.split(' ').collect::<Vec<_>>());
         assert_unchanged(line);
     }
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     await_published(&node, 101, s(20));
     assert!(node.stop(s(20)).expect("stopped").success());
     assert_unchanged("the daemon");

@@ -29,7 +29,7 @@ fn with_faults(node: &Node, faults: &[&str], arguments: &[&str]) {
 }
 
 #[test]
-fn a_backup_needs_no_hard_links_permissions_or_locks() {
+fn backup_needs_no_hard_links_permissions_or_locks() {
     if !Command::new("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
         eprintln!("skipped: strace is not available here");
         return;
@@ -44,20 +44,21 @@ fn a_backup_needs_no_hard_links_permissions_or_locks() {
     with_faults(&node, &["-e", "inject=linkat:error=EPERM"], &["db", "restore", "copy.db"]);
     assert_eq!(rows(&node), 1);
     let files = std::fs::read_dir(node.dir()).expect("readable").map(|entry| entry.expect("an entry").path());
-    let kept = files.filter(|file| file.to_string_lossy().contains(".replaced-")).min().expect("the old file");
-    assert_eq!(application::query_i64(&kept, "SELECT count(*) FROM t").expect("readable"), 2);
+    let saved = files.filter(|file| file.to_string_lossy().contains(".replaced-")).min().expect("the old file");
+    assert_eq!(application::query_i64(&saved, "SELECT count(*) FROM t").expect("readable"), 2);
 
-    // NFS without a lock manager.
-    std::fs::remove_file(kept).expect("removed");
+    // Simulate NFS without a lock manager.
+    std::fs::remove_file(saved).expect("removed");
     insert(&node);
-    let copy = node.dir().join("copy.db").display().to_string();
-    let nfs = ["-P", &copy, "-e", "inject=statfs:poke_exit=@arg2=6969000000000000", "-e", "inject=fcntl:error=ENOLCK"];
-    with_faults(&node, &nfs, &["db", "restore", &copy]);
+    let backup = node.dir().join("copy.db").display().to_string();
+    let nfs =
+        ["-P", &backup, "-e", "inject=statfs:poke_exit=@arg2=6969000000000000", "-e", "inject=fcntl:error=ENOLCK"];
+    with_faults(&node, &nfs, &["db", "restore", &backup]);
     assert_eq!(rows(&node), 1);
 }
 
 #[test]
-fn a_read_only_backup_in_wal_mode_with_hard_links_is_restored_and_left_alone() {
+fn read_only_hard_linked_wal_backup_is_restored_and_not_modified() {
     let world = World::new();
     let node = world.node("shop");
     insert(&node);
@@ -79,9 +80,9 @@ fn commits_in_the_wal_of_a_backup_are_restored() {
     let world = World::new();
     let node = world.node("shop");
     insert(&node);
-    let copy = node.dir().join("copy.db");
-    std::fs::copy(node.database(), &copy).expect("copied");
-    let conn = application::open(&copy).expect("open");
+    let backup = node.dir().join("copy.db");
+    std::fs::copy(node.database(), &backup).expect("copied");
+    let conn = application::open(&backup).expect("open");
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).expect("set");
     conn.execute_batch("INSERT INTO t VALUES (2)").expect("inserted");
     drop(conn);

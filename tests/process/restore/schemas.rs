@@ -8,8 +8,8 @@ use outboxd_lab::node::Node;
 use super::command;
 use crate::support::World;
 
-/// Tables whose collation, function, module and tokenizer only the application has. They are created with built-in ones, which
-/// are then renamed in the stored schema.
+/// Tables that use a collation, function, module and tokenizer that only the application provides. They are created
+/// with built-in ones, which are then renamed in the stored schema.
 const EXTENDED: &str = "
     CREATE TABLE users (id INTEGER PRIMARY KEY, mail TEXT COLLATE NOCASE UNIQUE CHECK (unicode(mail) > 0));
     CREATE TABLE tags (name TEXT COLLATE NOCASE PRIMARY KEY, n INTEGER UNIQUE) WITHOUT ROWID;
@@ -42,14 +42,14 @@ fn execute(node: &Node, sql: &str) {
 }
 
 #[test]
-fn extensions_of_the_application_are_named_and_stop_nothing() {
+fn unknown_extensions_are_reported_but_are_not_errors() {
     let world = World::new();
     let node = node_with(&world, EXTENDED);
     execute(&node, "PRAGMA foreign_keys = OFF; INSERT INTO plain VALUES (1, 7)");
-    let copied = command(&node, &["db", "backup", "copy.db"]);
+    let backed_up = command(&node, &["db", "backup", "copy.db"]);
     execute(&node, "DELETE FROM plain");
     let restored = command(&node, &["db", "restore", "copy.db"]);
-    for output in [copied, restored] {
+    for output in [backed_up, restored] {
         assert!(output.contains("not checked: the values and index order of users"), "{output}");
     }
     assert_eq!(application::query_i64(&node.database(), "SELECT count(*) FROM plain").expect("read"), 1);
@@ -66,18 +66,18 @@ fn extensions_of_the_application_are_named_and_stop_nothing() {
         "places (no such module: own_module)",
         "virtual table search4",
         "virtual table search5",
-        "1 rows break a foreign key of the application; not checked: posts",
+        "1 rows violate a foreign key of the application; not checked: posts",
     ] {
         assert!(checked.contains(expected), "{expected}: {checked}");
     }
-    let examined = node.cli(&["doctor"]).expect("it ran").stdout;
-    assert!(examined.contains("users (no such collation sequence: unicase)"), "{examined}");
+    let doctor = node.cli(&["doctor"]).expect("command runs").stdout;
+    assert!(doctor.contains("users (no such collation sequence: unicase)"), "{doctor}");
     command(&node, &["db", "migrate"]);
 }
 
 #[test]
-fn damage_is_found_in_a_table_with_an_unknown_collation() {
-    // An invalid page type, and a cell count of 1 in a leaf of the index.
+fn corruption_is_found_in_a_table_with_an_unknown_collation() {
+    // The cases are an invalid page type, and a cell count of 1 in a leaf of the index.
     for (offset, bytes, expected) in [(0, &[0x7f][..], "is malformed"), (3, &[0, 1], "entries for 2000 rows")] {
         let world = World::new();
         let node = node_with(&world, EXTENDED);
@@ -86,17 +86,21 @@ fn damage_is_found_in_a_table_with_an_unknown_collation() {
         let file = std::fs::File::options().write(true).open(node.database()).expect("open");
         file.write_all_at(bytes, page + offset).expect("written");
 
-        let checked = node.cli(&["db", "check"]).expect("it ran");
+        let checked = node.cli(&["db", "check"]).expect("command runs");
         assert!(checked.code == Some(1) && checked.stdout.contains(expected), "{}{}", checked.stdout, checked.stderr);
-        let copied = node.cli(&["db", "backup", "copy.db"]).expect("it ran");
-        assert!(copied.code == Some(1) && copied.stderr.contains("the copy is damaged"), "{}", copied.stderr);
+        let backed_up = node.cli(&["db", "backup", "copy.db"]).expect("command runs");
+        assert!(
+            backed_up.code == Some(1) && backed_up.stderr.contains("the backup is corrupt"),
+            "{}",
+            backed_up.stderr
+        );
         let names = std::fs::read_dir(node.dir()).expect("readable").map(|entry| entry.expect("an entry").file_name());
         assert_eq!(names.filter(|name| name.to_string_lossy().starts_with("copy.db")).count(), 0);
     }
 }
 
 #[test]
-fn a_stale_full_text_index_is_not_damage_of_the_file() {
+fn stale_full_text_index_is_not_corruption() {
     let world = World::new();
     let node = node_with(
         &world,
@@ -113,15 +117,15 @@ fn a_stale_full_text_index_is_not_damage_of_the_file() {
     command(&node, &["db", "restore", "copy.db"]);
 
     execute(&node, "UPDATE notes_content SET c0 = 'changed behind the index'");
-    let checked = node.cli(&["db", "check"]).expect("it ran");
+    let checked = node.cli(&["db", "check"]).expect("command runs");
     assert!(checked.code == Some(1) && checked.stdout.contains(r#"INSERT INTO "notes""#), "{}", checked.stdout);
     execute(&node, "INSERT INTO notes (notes) VALUES ('rebuild'); INSERT INTO stale (stale) VALUES ('rebuild')");
     assert!(command(&node, &["db", "check"]).ends_with("0 warn, 0 fail\n"));
 }
 
 #[test]
-fn an_index_of_logarithms_that_were_rounded_differently_is_not_damage() {
-    // The index is filled by another expression than the one that it declares.
+fn index_on_differently_rounded_logarithms_is_not_corruption() {
+    // The index is built from a different expression than the one it declares.
     let index_on = |declared: &str| {
         format!(
             "CREATE TABLE log (x); INSERT INTO log VALUES (10); CREATE INDEX i ON log (x / 3.0);
@@ -130,14 +134,14 @@ fn an_index_of_logarithms_that_were_rounded_differently_is_not_damage() {
     };
     let checked = command(&node_with(&World::new(), &index_on("log2(x)")), &["db", "check"]);
     assert!(checked.contains("not checked: the index entries of log"), "{checked}");
-    let checked = node_with(&World::new(), &index_on("sqrt(x)")).cli(&["db", "check"]).expect("it ran");
+    let checked = node_with(&World::new(), &index_on("sqrt(x)")).cli(&["db", "check"]).expect("command runs");
     assert!(checked.code == Some(1) && checked.stdout.contains("missing from index i"), "{}", checked.stdout);
 }
 
 #[test]
-fn a_backup_leaves_out_deleted_data() {
+fn backup_omits_deleted_data() {
     let world = World::new();
     let node = node_with(&world, "CREATE TABLE big (a); INSERT INTO big VALUES (zeroblob(4000000)); DELETE FROM big");
     command(&node, &["db", "backup", "copy.db"]);
-    assert!(std::fs::metadata(node.dir().join("copy.db")).expect("a copy").len() < 1_000_000);
+    assert!(std::fs::metadata(node.dir().join("copy.db")).expect("the backup").len() < 1_000_000);
 }

@@ -1,4 +1,4 @@
-//! The daemon's writes yield to transactions that read before they write, and mere readers do not hold them up.
+//! The daemon's writes yield to deferred transactions that read before they write, but do not wait for plain readers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -17,12 +17,13 @@ const WORK: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn open_with_table(node: &Node) -> Connection {
-    let connection = application::open(&node.database()).expect("an application");
+    let connection = application::open(&node.database()).expect("a connection");
     connection.execute_batch("CREATE TABLE pages (title TEXT)").expect("a table");
     connection
 }
 
-/// Runs a deferred transaction that reads, calls `meanwhile`, works and writes. Returns whether it met a lock error.
+/// Runs a deferred transaction that reads, calls `meanwhile`, sleeps and writes. Returns whether it failed with
+/// `SQLITE_BUSY`.
 fn edit_is_locked_out(connection: &Connection, meanwhile: impl FnOnce()) -> bool {
     connection.execute_batch("BEGIN; SELECT count(*) FROM pages").expect("read");
     meanwhile();
@@ -36,18 +37,18 @@ fn edit_is_locked_out(connection: &Connection, meanwhile: impl FnOnce()) -> bool
     written.is_err()
 }
 
-/// With two publishers there is no open lease, so every event needs a write before it is sent.
-fn relay(world: &World) -> Node {
+/// Starts a daemon with two publishers. It has no open lease, so every event needs a write before it is sent.
+fn start_relay(world: &World) -> Node {
     let mut node = world.node("plant-a");
     node.set("relay.publishers", 2);
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     node
 }
 
 #[test]
-fn leases_and_settlements_do_not_fail_deferred_transactions() {
+fn leases_and_row_updates_do_not_fail_deferred_transactions() {
     let world = World::new();
-    let node = relay(&world);
+    let node = start_relay(&world);
     let (editor, mut application) = (open_with_table(&node), world.application(&node));
     let mut events = EventGenerator::new("asset", 10);
     let failed = (0..ROUNDS).filter(|_| {
@@ -61,21 +62,21 @@ fn leases_and_settlements_do_not_fail_deferred_transactions() {
 }
 
 #[test]
-fn the_inbox_does_not_fail_deferred_transactions() {
+fn inbox_does_not_fail_deferred_transactions() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.add_handler("asset.*", "sql", "INSERT INTO pages VALUES (:event_id)");
     let editor = open_with_table(&node);
-    node.start().expect("up");
+    node.start().expect("daemon starts");
     let (client, mut events) = (world.client(), EventGenerator::new("asset", 10));
     let mut publish = || {
         let event = events.next_event();
         client.publish(&format!("events.asset.{}.created", event.aggregate_id), &[], event.payload.as_bytes())
     };
-    let await_applied = |wanted: usize| {
+    let await_applied = |expected: usize| {
         eventually("events are applied once", s(20), || {
             match application::query_i64(&node.database(), "SELECT count(*) FROM pages WHERE title <> 'edited'") {
-                Ok(applied) if applied == wanted as i64 => Ok(()),
+                Ok(applied) if applied == expected as i64 => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         });
@@ -88,9 +89,9 @@ fn the_inbox_does_not_fail_deferred_transactions() {
 }
 
 #[test]
-fn readers_that_never_pause_do_not_hold_up_the_relay() {
+fn continuous_readers_do_not_delay_the_relay() {
     let world = World::new();
-    let node = relay(&world);
+    let node = start_relay(&world);
     let (client, mut application) = (world.client(), world.application(&node));
     let mut events = EventGenerator::new("asset", 10);
     let [permanent, first, second] = [(); 3].map(|()| application::open(&node.database()).expect("a reader"));
@@ -99,12 +100,12 @@ fn readers_that_never_pause_do_not_hold_up_the_relay() {
     let (is_done, deadline) = (&AtomicBool::new(false), Instant::now() + s(60));
     let mut latencies: Vec<_> = std::thread::scope(|scope| {
         scope.spawn(move || {
-            // each transaction begins before the other one ends
+            // Each transaction begins before the other one ends.
             let (mut reading, mut idle) = (first, second);
             reading.execute_batch(READ).expect("read");
             while !is_done.load(Ordering::Relaxed) && Instant::now() < deadline {
                 idle.execute_batch(READ).expect("read");
-                reading.execute_batch("COMMIT").expect("ended");
+                reading.execute_batch("COMMIT").expect("committed");
                 std::mem::swap(&mut reading, &mut idle);
                 std::thread::sleep(Duration::from_micros(100));
             }
@@ -122,22 +123,23 @@ fn readers_that_never_pause_do_not_hold_up_the_relay() {
         latencies
     });
     latencies.sort_unstable();
-    // waiting for these readers would cost each event 250 ms
+    // Waiting for these readers would delay each event by 250 ms.
     assert!(latencies[ROUNDS / 2] < Duration::from_millis(200), "{latencies:?}");
     assert_proven(&world);
 }
 
 #[test]
-fn a_migration_of_deferred_transactions_without_gaps_runs_to_its_end() {
+fn migration_with_back_to_back_deferred_transactions_completes() {
     let world = World::new();
-    let node = relay(&world);
+    let node = start_relay(&world);
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 10);
     application.commit(&events.take(1)).expect("committed");
     await_published(&node, 1, s(20));
-    let migration = application::open(&node.database()).expect("a migration");
+    let migration = application::open(&node.database()).expect("a connection");
     for step in 0..10 {
-        // As Django does: read the schema, compute, then change it. One step outlasts the usual wait.
+        // Like Django, each step reads the schema, computes, and then writes. One step outlasts the daemon's usual
+        // wait.
         migration.execute_batch("BEGIN; SELECT count(*) FROM sqlite_schema").expect("read");
         std::thread::sleep(if step == 5 { WORK * 10 } else { WORK });
         migration.execute_batch(&format!("CREATE TABLE step_{step} (a); COMMIT")).expect("no lock error");
