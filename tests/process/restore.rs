@@ -1,7 +1,7 @@
 //! Restoring a producer's database from a backup. However the file is restored, receivers apply every later change.
 
 mod checkpoints;
-mod media;
+mod file_systems;
 mod schemas;
 
 use std::os::unix::fs::MetadataExt;
