@@ -1,4 +1,4 @@
-//! A broker that does what a test tells it, over the real actors and a real SQLite file.
+//! A fixture that runs the real actors on a real SQLite database, and the scriptable fake broker that they publish to.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
@@ -30,18 +30,20 @@ use outboxd_core::publisher::settings::{MaxRate, Partitioning, RelaySettings};
 use outboxd_core::sqlite::connection::Synchronous;
 use tokio::sync::watch;
 
+/// Overrides the result of publishing a message. The message is stored normally if this returns `None`.
 type Judge = Box<dyn FnMut(&Message) -> Option<PublishResult> + Send>;
 
-/// The stream and what happens to the next messages.
+/// The state of the fake server: its stream, its connection and how it responds to messages.
 pub(crate) struct World {
-    /// Message ids in the order in which they were stored.
+    /// The stored message ids, in stream order.
     pub(crate) stream: Mutex<Vec<String>>,
-    /// `None`: stored.
     judge: Mutex<Judge>,
-    /// The name of the stream that answers for a message id.
-    answers: Mutex<fn(&str) -> &'static str>,
+    /// Maps a message id to the stream name in its ack.
+    ack_stream: Mutex<fn(&str) -> &'static str>,
     link: watch::Sender<ConnectionState>,
+    /// The number of messages looked up so far.
     pub(crate) looked_up: AtomicUsize,
+    /// The number of messages sent so far, whether or not they were stored.
     pub(crate) shipped: AtomicUsize,
 }
 
@@ -50,28 +52,28 @@ impl World {
         Arc::new(Self {
             stream: Mutex::default(),
             judge: Mutex::new(Box::new(|_| None)),
-            answers: Mutex::new(|_| "EVENTS"),
+            ack_stream: Mutex::new(|_| "EVENTS"),
             link: watch::channel(link).0,
             looked_up: AtomicUsize::new(0),
             shipped: AtomicUsize::new(0),
         })
     }
 
-    pub(crate) fn judge(&self, judge: impl FnMut(&Message) -> Option<PublishResult> + Send + 'static) {
-        *self.judge.lock().unwrap() = Box::new(judge);
+    pub(crate) fn interceptor(&self, interceptor: impl FnMut(&Message) -> Option<PublishResult> + Send + 'static) {
+        *self.judge.lock().unwrap() = Box::new(interceptor);
     }
 
     pub(crate) fn answer_from(&self, stream: fn(&str) -> &'static str) {
-        *self.answers.lock().unwrap() = stream;
+        *self.ack_stream.lock().unwrap() = stream;
     }
 
-    /// Stores a message whose ack never arrives.
+    /// Stores a message and loses its ack.
     pub(crate) fn store_unheard(&self, message: &Message) -> Option<PublishResult> {
         self.store(message);
         Some(PublishResult::Unknown { detail: "no ack".into() })
     }
 
-    /// The server starts again without the messages behind this sequence.
+    /// Simulates a server restart that loses all messages after `last_seq`.
     pub(crate) fn cut(&self, last_seq: usize) {
         self.stream.lock().unwrap().truncate(last_seq);
     }
@@ -86,14 +88,15 @@ impl World {
 
     fn store(&self, message: &Message) -> PublishResult {
         let mut stream = self.stream.lock().unwrap();
-        if let Some(at) = stream.iter().position(|id| *id == message.head.msg_id()) {
-            return PublishResult::Stored { stream_seq: at as u64 + 1, duplicate: DuplicateStatus::Verified };
+        if let Some(index) = stream.iter().position(|id| *id == message.head.msg_id()) {
+            return PublishResult::Stored { stream_seq: index as u64 + 1, duplicate: DuplicateStatus::Verified };
         }
         stream.push(message.head.msg_id().to_owned());
         PublishResult::Stored { stream_seq: stream.len() as u64, duplicate: DuplicateStatus::New }
     }
 }
 
+/// Returns a connected state. `atomic` enables atomic batches.
 pub(crate) fn up(generation: u64, atomic: bool) -> ConnectionState {
     let topology = StreamCapabilities {
         stream: "EVENTS".into(),
@@ -109,12 +112,12 @@ pub(crate) fn up(generation: u64, atomic: bool) -> ConnectionState {
     ConnectionState::Up { generation, capabilities: Arc::new(topology), unconfirmed_outage: None }
 }
 
-/// The same with another duplicate window.
+/// Like [`up`], but with the given duplicate window.
 pub(crate) fn up_with_window(generation: u64, window: Duration) -> ConnectionState {
     up_at(generation, window, 0)
 }
 
-/// The same, and the stream ends at `last_seq`.
+/// Like [`up_with_window`], but for a stream that ends at `last_seq`.
 pub(crate) fn up_at(generation: u64, duplicate_window: Duration, last_seq: u64) -> ConnectionState {
     match up(generation, false) {
         ConnectionState::Up { capabilities: topology, .. } => {
@@ -140,14 +143,14 @@ impl Broker for FakeBroker {
         Box::new(FakeOutlet { world: self.0.clone(), reports })
     }
 
-    fn look_up(&self, sought: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
-        self.0.looked_up.fetch_add(sought.len(), Ordering::Relaxed);
+    fn look_up(&self, requests: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
+        self.0.looked_up.fetch_add(requests.len(), Ordering::Relaxed);
         let stream = self.0.stored();
         let find = |s: &LookupRequest| match stream.iter().position(|id| *id == s.msg_id) {
-            Some(at) if at as u64 >= s.lower_bound => LookupResult::Stored { stream_seq: at as u64 + 1 },
+            Some(index) if index as u64 >= s.lower_bound => LookupResult::Stored { stream_seq: index as u64 + 1 },
             Some(_) | None => LookupResult::Missing,
         };
-        let places = sought.iter().map(find).collect();
+        let places = requests.iter().map(find).collect();
         Box::pin(async move { Ok(LookupResponse { stream: "EVENTS".into(), results: places }) })
     }
 
@@ -160,35 +163,35 @@ struct FakeOutlet {
 }
 
 impl PublishSender for FakeOutlet {
-    fn send(&mut self, _: u64, shipments: Vec<PublishRequest>) {
+    fn send(&mut self, _: u64, requests: Vec<PublishRequest>) {
         let mut reports = Vec::new();
-        let answers = *self.world.answers.lock().unwrap();
-        for shipment in shipments {
-            let stream = answers(shipment.messages[0].head.msg_id()).into();
-            self.world.shipped.fetch_add(shipment.messages.len(), Ordering::Relaxed);
-            let judged = {
-                let mut judge = self.world.judge.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-                shipment.messages.iter().find_map(&mut *judge)
+        let ack_stream = *self.world.ack_stream.lock().unwrap();
+        for request in requests {
+            let stream = ack_stream(request.messages[0].head.msg_id()).into();
+            self.world.shipped.fetch_add(request.messages.len(), Ordering::Relaxed);
+            let intercepted = {
+                let mut interceptor = self.world.judge.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+                request.messages.iter().find_map(&mut *interceptor)
             };
-            let outcome = judged.unwrap_or_else(|| {
-                let stored = shipment.messages.iter().map(|message| self.world.store(message));
-                stored.last().expect("a shipment is never empty")
+            let outcome = intercepted.unwrap_or_else(|| {
+                let stored = request.messages.iter().map(|message| self.world.store(message));
+                stored.last().expect("a publish request is never empty")
             });
-            reports.push(PublishCompletion { request_id: shipment.request_id, result: outcome, stream });
+            reports.push(PublishCompletion { request_id: request.request_id, result: outcome, stream });
         }
-        // that no answer comes is known only after a while
+        // A missing ack is only detected by a timeout, so unknown results are reported late.
         let (late, prompt): (Vec<_>, Vec<_>) =
             reports.into_iter().partition(|report| matches!(report.result, PublishResult::Unknown { .. }));
         (self.reports)(prompt);
-        let desk = self.reports.clone();
+        let sink = self.reports.clone();
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            desk(late);
+            sink(late);
         });
     }
 }
 
-/// The real clock, moved by some milliseconds.
+/// The system clock plus an adjustable offset in milliseconds.
 pub(crate) struct TestClock(pub(crate) AtomicI64);
 
 impl Clock for TestClock {
@@ -198,6 +201,7 @@ impl Clock for TestClock {
     }
 }
 
+/// A running actor tree with its database and fake server.
 pub(crate) struct Rig {
     pub(crate) world: Arc<World>,
     pub(crate) store: Store,
@@ -210,7 +214,7 @@ pub(crate) struct Rig {
     _dir: Option<tempfile::TempDir>,
 }
 
-/// What a test may set.
+/// The relay settings that tests vary.
 #[derive(Clone)]
 pub(crate) struct Wish {
     pub(crate) publishers: usize,
@@ -227,8 +231,8 @@ impl Default for Wish {
     }
 }
 
-/// The rules of a relay that a wish means.
-pub(crate) fn rules(wish: &Wish) -> RelaySettings {
+/// Builds the relay's settings from `options`.
+pub(crate) fn rules(options: &Wish) -> RelaySettings {
     let ms = Duration::from_millis;
     RelaySettings {
         barrier: true,
@@ -237,37 +241,39 @@ pub(crate) fn rules(wish: &Wish) -> RelaySettings {
         template: SubjectTemplate::parse("events.{aggregate_type}.{aggregate_id}.{event}").unwrap(),
         previous_templates: Vec::new(),
         format: BodyFormat::Envelope,
-        ordered: wish.ordered,
-        block_on_failure: wish.hold,
+        ordered: options.ordered,
+        block_on_failure: options.hold,
         batch: 32,
         batch_bytes: 1 << 20,
         linger: Duration::ZERO,
         max_rate: MaxRate::default(),
-        lease: wish.lease,
+        lease: options.lease,
         ack_wait: ms(500),
         retry: RetryPolicy {
             backoff: Backoff::new(ms(5), 2.0, ms(20), Jitter::None).unwrap(),
-            max_attempts: wish.max_attempts,
+            max_attempts: options.max_attempts,
             min_failing_for: ms(1),
         },
     }
 }
 
 impl Rig {
-    pub(crate) async fn start(world: Arc<World>, wish: Wish) -> Self {
+    /// Starts the actors on a new database.
+    pub(crate) async fn start(world: Arc<World>, options: Wish) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         maintenance::init(&path, "test", false).unwrap();
-        Self { _dir: Some(dir), ..Self::on(&path, world, wish).await }
+        Self { _dir: Some(dir), ..Self::on(&path, world, options).await }
     }
 
-    pub(crate) async fn on(path: &std::path::Path, world: Arc<World>, wish: Wish) -> Self {
+    /// Starts the actors on an existing database.
+    pub(crate) async fn on(path: &std::path::Path, world: Arc<World>, options: Wish) -> Self {
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
         let (shared_status, metrics) = (SharedDatabaseStatus::default(), Metrics::new());
-        let moved = Arc::new(TestClock(AtomicI64::new(0)));
-        let clock: Arc<dyn Clock> = moved.clone();
+        let test_clock = Arc::new(TestClock(AtomicI64::new(0)));
+        let clock: Arc<dyn Clock> = test_clock.clone();
         let (writer, relay) = (Writer::default(), ActorSlot::default());
-        let rules = rules(&wish);
+        let rules = rules(&options);
         let context = DatabaseContext {
             store: store.clone(),
             writer: writer.clone(),
@@ -284,7 +290,7 @@ impl Rig {
                 broker: Arc::new(FakeBroker(world.clone())),
                 rng: || 0.5,
                 settings: Arc::new(rules),
-                partitioning: Partitioning { publishers: wish.publishers, batches_per_fetch: wish.batches },
+                partitioning: Partitioning { publishers: options.publishers, batches_per_fetch: options.batches },
                 paused: false,
                 reload: Arc::new(|| Box::pin(async {})),
                 is_leader: watch::Sender::new(false),
@@ -293,10 +299,10 @@ impl Rig {
             consumers: Vec::new(),
         };
         let tree = ActorTree::start(args).await.unwrap();
-        Self { world, store, tree, relay, writer, metrics, shared_status, clock: moved, _dir: None }
+        Self { world, store, tree, relay, writer, metrics, shared_status, clock: test_clock, _dir: None }
     }
 
-    /// The application: commits events in one transaction, from a connection of its own, and the relay is woken.
+    /// Commits events in one transaction on a separate connection, as an application would, and wakes the relay.
     pub(crate) fn insert(&self, events: &[(&str, i64)]) {
         let conn = rusqlite::Connection::open(self.store.path()).unwrap();
         conn.busy_timeout(Duration::from_secs(5)).unwrap();
@@ -313,6 +319,7 @@ impl Rig {
         self.relay.cast(RelayMsg::Input(LeaderInput::Wake { modified: false }));
     }
 
+    /// Executes SQL on a separate connection, and notifies the relay that another program has modified the outbox.
     pub(crate) fn sql(&self, statement: &str) {
         let conn = rusqlite::Connection::open(self.store.path()).unwrap();
         conn.busy_timeout(Duration::from_secs(5)).unwrap();
@@ -320,9 +327,10 @@ impl Rig {
         self.relay.cast(RelayMsg::Input(LeaderInput::Wake { modified: true }));
     }
 
-    pub(crate) fn count(&self, where_clause: &str) -> usize {
+    /// Runs `SELECT count(*) FROM {from}`.
+    pub(crate) fn count(&self, from: &str) -> usize {
         let conn = rusqlite::Connection::open(self.store.path()).unwrap();
-        let sql = format!("SELECT count(*) FROM {where_clause}");
+        let sql = format!("SELECT count(*) FROM {from}");
         conn.query_row(&sql, [], |r| r.get::<_, i64>(0)).unwrap() as usize
     }
 
@@ -332,10 +340,15 @@ impl Rig {
         conn.query_row(query, [], |r| r.get(0)).unwrap()
     }
 
-    pub(crate) async fn eventually(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
-        let end = Instant::now() + Duration::from_secs(20);
-        while !holds(self) {
-            assert!(Instant::now() < end, "{what}: not within 20 s; stored {:?}, {}", self.world.stored(), self.rows());
+    pub(crate) async fn eventually(&self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while !condition(self) {
+            assert!(
+                Instant::now() < deadline,
+                "timed out after 20 s waiting for {what:?}; stored: {:?}; rows: {}",
+                self.world.stored(),
+                self.rows()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -352,12 +365,12 @@ impl Rig {
     }
 }
 
-/// Versions of each aggregate in the order of the stream.
+/// Returns the versions of each aggregate in stream order.
 pub(crate) fn by_aggregate(stored: &[String]) -> HashMap<String, Vec<i64>> {
-    let mut found: HashMap<String, Vec<i64>> = HashMap::new();
+    let mut versions: HashMap<String, Vec<i64>> = HashMap::new();
     for id in stored {
         let (aggregate, version) = id.trim_start_matches("test:").rsplit_once('-').unwrap();
-        found.entry(aggregate.into()).or_default().push(version.parse().unwrap());
+        versions.entry(aggregate.into()).or_default().push(version.parse().unwrap());
     }
-    found
+    versions
 }

@@ -1,4 +1,4 @@
-//! One row that cannot be sent or settled waits alone, and is named.
+//! A row that cannot be published or updated is reported, and does not block other aggregates.
 
 use std::sync::atomic::Ordering;
 
@@ -6,35 +6,35 @@ use super::fake::{Rig, Wish, World, by_aggregate, up};
 use super::{all_published, insert_many, refused};
 use outboxd_core::jetstream::types::ErrorClass;
 
-async fn named(rig: &Rig, text: &str) {
-    rig.eventually("the row is named", |rig| {
+async fn await_last_error(rig: &Rig, text: &str) {
+    rig.eventually("the error is reported", |rig| {
         rig.shared_status.snapshot().last_error.is_some_and(|error| error.contains(text))
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_row_whose_settlement_a_trigger_refuses_stops_no_other_and_is_not_sent_again() {
-    for refusal in ["RAISE(ABORT, 'not this one')", "RAISE(ROLLBACK, 'not this one')", "RAISE(IGNORE)"] {
+async fn row_whose_update_a_trigger_rejects_is_not_resent_and_blocks_no_others() {
+    for raise in ["RAISE(ABORT, 'not this one')", "RAISE(ROLLBACK, 'not this one')", "RAISE(IGNORE)"] {
         let rig = Rig::start(World::new(up(1, false)), Wish::default()).await;
         rig.sql(&format!(
             "CREATE TRIGGER theirs BEFORE UPDATE OF status ON outbox_events WHEN OLD.event_id = 'a1-2'
-             BEGIN SELECT {refusal}; END"
+             BEGIN SELECT {raise}; END"
         ));
         insert_many(&rig, 3, 20);
         all_published(&rig, 59).await;
-        named(&rig, "row 5 of asset/a1").await;
-        rig.eventually("it is looked for", |rig| rig.world.looked_up.load(Ordering::Relaxed) > 2).await;
-        assert_eq!(rig.world.shipped.load(Ordering::Relaxed), 60, "sent again under {refusal}");
+        await_last_error(&rig, "row 5 of asset/a1").await;
+        rig.eventually("the event is looked up", |rig| rig.world.looked_up.load(Ordering::Relaxed) > 2).await;
+        assert_eq!(rig.world.shipped.load(Ordering::Relaxed), 60, "an event was resent with {raise}");
         rig.sql("DROP TRIGGER theirs");
         all_published(&rig, 60).await;
-        rig.eventually("no lease is left", |rig| rig.count("outboxd_leases") == 0).await;
+        rig.eventually("all leases are released", |rig| rig.count("outboxd_leases") == 0).await;
         assert_eq!(rig.count("outboxd_suspects"), 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_whose_failure_a_trigger_refuses_holds_its_aggregate_all_the_same() {
+async fn event_blocks_its_aggregate_when_a_trigger_rejects_its_failure() {
     let world = World::new(up(1, false));
     world.judge(|m| (m.head.msg_id() == "test:a1-2").then(|| refused(ErrorClass::Event)).flatten());
     let rig = Rig::start(world, Wish::default()).await;
@@ -44,13 +44,13 @@ async fn an_event_whose_failure_a_trigger_refuses_holds_its_aggregate_all_the_sa
     );
     insert_many(&rig, 2, 3);
     all_published(&rig, 4).await;
-    named(&rig, "nothing fails here").await;
+    await_last_error(&rig, "nothing fails here").await;
     rig.insert(&[("a0", 4), ("a1", 4)]);
     all_published(&rig, 5).await;
     assert_eq!(by_aggregate(&rig.world.stored())["a1"], [1]);
     rig.sql("DROP TRIGGER theirs");
     rig.world.judge(|_| None);
-    rig.eventually("it has failed, or went out", |rig| {
+    rig.eventually("all events are published", |rig| {
         rig.sql("UPDATE outbox_events SET status = 'pending' WHERE status = 'failed'");
         rig.count("outbox_events WHERE status = 'published'") == 8
     })
@@ -59,7 +59,7 @@ async fn an_event_whose_failure_a_trigger_refuses_holds_its_aggregate_all_the_sa
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_payload_that_no_message_can_carry_holds_its_aggregate_and_is_named() {
+async fn oversized_payload_blocks_its_aggregate_and_is_reported() {
     let rig = Rig::start(World::new(up(1, false)), Wish::default()).await;
     rig.sql(
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
@@ -68,7 +68,7 @@ async fn a_payload_that_no_message_can_carry_holds_its_aggregate_and_is_named() 
     );
     rig.insert(&[("a0", 2), ("a1", 1), ("a2", 1)]);
     all_published(&rig, 2).await;
-    rig.eventually("the row is named", |rig| {
+    rig.eventually("the aggregate is reported as parked", |rig| {
         rig.shared_status
             .snapshot()
             .parked
