@@ -196,7 +196,11 @@ async fn in_doubt_events_are_resent_and_stored_once() {
         all_published(&rig, 3 * version as usize).await;
     }
     assert_in_order(&rig, 3, 6);
-    assert_eq!(rig.count("outbox_events WHERE attempt_count <> 1"), 0, "an unknown result must not count as an attempt");
+    assert_eq!(
+        rig.count("outbox_events WHERE attempt_count <> 1"),
+        0,
+        "an unknown result must not count as an attempt"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -252,7 +256,9 @@ async fn standby_relay_takes_over() {
     insert_many(&first, 2, 3);
     all_published(&first, 6).await;
     let second = Rig::on(first.store.path(), world, Wish::default()).await;
-    second.eventually("the second relay is a standby", |rig| rig.shared_status.snapshot().relay_role == RelayRole::Standby).await;
+    second
+        .eventually("the second relay is a standby", |rig| rig.shared_status.snapshot().relay_role == RelayRole::Standby)
+        .await;
     first.tree.drain().await;
     first.tree.stop(false).await;
     drop(first.relay.get());
@@ -303,6 +309,7 @@ async fn replaced_database_is_no_longer_written() {
     )
     .unwrap();
     rig.relay.cast(outboxd::relay::RelayMsg::Input(LeaderInput::Wake { modified: false }));
-    let error = tokio::time::timeout(Duration::from_secs(20), rig.store.fatal_error()).await.expect("the store should fail");
+    let error =
+        tokio::time::timeout(Duration::from_secs(20), rig.store.fatal_error()).await.expect("the store should fail");
     assert!(matches!(error, outboxd_core::sqlite::error::StoreError::Replaced { .. }), "{error:?}");
 }

@@ -64,7 +64,8 @@ async fn stall_beyond_the_duplicate_window_is_resolved_in_one_lookup() {
     let world = World::new(up_with_window(1, Duration::from_millis(100)));
     let drop_acks = Arc::new(AtomicBool::new(true));
     let drops_acks = drop_acks.clone();
-    world.judge(move |_| drops_acks.load(Ordering::Relaxed).then(|| PublishResult::Unknown { detail: "no ack".into() }));
+    world
+        .judge(move |_| drops_acks.load(Ordering::Relaxed).then(|| PublishResult::Unknown { detail: "no ack".into() }));
     let rig = Rig::start(world, Wish::default()).await;
     insert_many(&rig, 60, 1);
     rig.eventually("events are sent without an ack", |rig| rig.world.shipped.load(Ordering::Relaxed) >= 30).await;
@@ -139,7 +140,11 @@ async fn clock_jump_does_not_trigger_failover() {
             second.eventually("the leader sends a heartbeat", |rig| rig.number(HEARTBEAT) != seen).await;
             seen = first.number(HEARTBEAT);
         }
-        assert_eq!(first.number(EPOCH), epoch, "failover with the clocks {leader_offset} and {standby_offset} ms ahead");
+        assert_eq!(
+            first.number(EPOCH),
+            epoch,
+            "failover with the clocks {leader_offset} and {standby_offset} ms ahead"
+        );
     }
     assert_eq!(second.shared_status.snapshot().relay_role, RelayRole::Standby);
 }

@@ -1,5 +1,7 @@
-//! Real applications beside the daemon, with every table captured. This file installs them; the scripts in `applications/`
-//! run them on loopback. Needs Python with pip, Node.js with npm, Git, and micromamba for Gitea.
+//! Runs real applications alongside the daemon, with every table captured.
+//!
+//! This file installs the applications, and the scripts in `applications/` run them on loopback. Needs Python with pip,
+//! Node.js with npm, Git, and micromamba for Gitea.
 //!
 //! CI skips the ignored tests. To run all of them and see their measurements:
 //! `cargo test --features system --test system applications:: -- --include-ignored --nocapture --test-threads 1`
@@ -26,7 +28,7 @@ fn run(command: &mut Command) {
     assert!(status.success(), "{name}: {status}");
 }
 
-/// Runs a script of `applications/` with a nats-server of its own.
+/// Runs a script from `applications/` against a new nats-server.
 fn run_script(name: &str, arguments: &[&OsStr]) {
     let python = python_with("applications-python", &["nats-py==2.17.0"]).join("python");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/applications").join(name);
@@ -35,8 +37,8 @@ fn run_script(name: &str, arguments: &[&OsStr]) {
 }
 
 fn wagtail(wagtail: &str, django: &str) -> PathBuf {
-    let wanted = [format!("wagtail=={wagtail}"), format!("Django=={django}")];
-    python_with(&format!("applications-wagtail-{wagtail}"), &[&wanted[0], &wanted[1]])
+    let requirements = [format!("wagtail=={wagtail}"), format!("Django=={django}")];
+    python_with(&format!("applications-wagtail-{wagtail}"), &[&requirements[0], &requirements[1]])
 }
 
 fn upgrade_wagtail(method: &str) {

@@ -1,4 +1,4 @@
-//! A server that syncs each message takes the events of many aggregates faster together, and they stay in order.
+//! If the server syncs every message, different aggregates share atomic batches for throughput and stay in order.
 
 use std::collections::HashMap;
 
@@ -9,17 +9,17 @@ use super::barrier::Trace;
 use super::support::{World, assert_proven, await_published, s};
 
 #[test]
-fn aggregates_share_atomic_batches_where_each_message_is_synced() {
+fn aggregates_share_atomic_batches_when_the_server_syncs_every_message() {
     let world = World::planned(ServerOptions { jetstream: "sync_interval: always".into(), ..ServerOptions::default() });
     let mut node = world.node("plant-a");
-    // an ack may wait for hundreds of syncs
+    // An ack may have to wait for hundreds of syncs.
     node.set("relay.lease", "30s").set("relay.ack_wait", "5s");
     node.write_config().expect("config.toml");
     let events = EventGenerator::new("asset", 300).take(4_000);
     world.application(&node).commit(&events).expect("committed");
-    // some disks sync in less time than a message needs otherwise
+    // Slow down fsync, because on a fast disk it is not the dominant cost of a message.
     let slow = ["-e", "trace=fsync", "-e", "inject=fsync:delay_exit=1000"];
-    let _disk = Trace::attach(world.nats.id().expect("it runs"), node.dir(), &slow);
+    let _disk = Trace::attach(world.nats.id().expect("the server is running"), node.dir(), &slow);
     node.start().expect("up");
     await_published(&node, events.len(), s(90));
     assert_proven(&world);
@@ -29,8 +29,8 @@ fn aggregates_share_atomic_batches_where_each_message_is_synced() {
         let batch = message.header("Nats-Batch-Id").to_owned();
         batches.entry(batch).or_default().push(message.header("ce-subject").to_owned());
     }
-    let alone = batches.remove("").map_or(0, |messages| messages.len());
-    println!("{alone} of {} events went alone, the others in {} batches", events.len(), batches.len());
+    let unbatched = batches.remove("").map_or(0, |messages| messages.len());
+    println!("{unbatched} of {} events were sent individually, the rest in {} batches", events.len(), batches.len());
     let mixed = batches.values().filter(|subjects| subjects.iter().any(|subject| *subject != subjects[0])).count();
-    assert!(mixed > 0, "no batch held events of more than one aggregate");
+    assert!(mixed > 0, "no batch contained events of more than one aggregate");
 }

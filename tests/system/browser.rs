@@ -1,4 +1,4 @@
-//! A headless Chromium, driven by WebDriver (W3C) through chromedriver: the handful of commands that the tests need.
+//! A minimal W3C WebDriver client that drives headless Chromium through chromedriver.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,8 +10,8 @@ use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 use serde_json::{Value, json};
 
-/// What the browser must not do on its own, and where it may not write.
-const QUIET: [&str; 9] = [
+/// Flags that run Chromium headless and disable its background network traffic.
+const CHROMIUM_FLAGS: [&str; 9] = [
     "--headless",
     "--disable-gpu",
     "--disable-quic",
@@ -23,7 +23,7 @@ const QUIET: [&str; 9] = [
     "--window-size=1280,900",
 ];
 
-/// One browser with a profile of its own. Ends with its driver.
+/// A browser session with its own profile. The browser and its driver exit on drop.
 pub(crate) struct Browser {
     address: String,
     session: String,
@@ -31,35 +31,35 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Starts it; its profile and log lie in `folder`.
-    pub(crate) fn start(folder: &Path) -> Self {
+    /// Starts a browser that keeps its profile in `dir`.
+    pub(crate) fn start(dir: &Path) -> Self {
         let port = unused_port().expect("a port");
         let mut command = Command::new("chromedriver");
         command.arg(format!("--port={port}")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let driver = Process::spawn(&mut command, "chromedriver").expect("chromedriver is there: .ci/run installs it");
+        let driver = Process::spawn(&mut command, "chromedriver").expect("chromedriver is installed; see .ci/run");
         let mut browser = Self { address: format!("127.0.0.1:{port}"), session: String::new(), _driver: driver };
-        wait::until("chromedriver up", Duration::from_secs(30), || HttpClient::connect(&browser.address))
-            .expect("it listens");
-        let mut arguments: Vec<String> = QUIET.map(str::to_owned).to_vec();
-        arguments.push(format!("--user-data-dir={}", folder.join("profile").display()));
+        wait::until("chromedriver is listening", Duration::from_secs(30), || HttpClient::connect(&browser.address))
+            .expect("chromedriver started");
+        let mut arguments: Vec<String> = CHROMIUM_FLAGS.map(str::to_owned).to_vec();
+        arguments.push(format!("--user-data-dir={}", dir.join("profile").display()));
         if rustix::process::geteuid().is_root() {
             arguments.push("--no-sandbox".into());
         }
-        let wanted = json!({"goog:chromeOptions": {"args": arguments}, "goog:loggingPrefs": {"browser": "ALL"}});
-        let session = browser.call("POST", "/session", &json!({"capabilities": {"alwaysMatch": wanted}}));
+        let capabilities = json!({"goog:chromeOptions": {"args": arguments}, "goog:loggingPrefs": {"browser": "ALL"}});
+        let session = browser.call("POST", "/session", &json!({"capabilities": {"alwaysMatch": capabilities}}));
         browser.session = format!("/session/{}", session["sessionId"].as_str().expect("a session"));
         browser
     }
 
-    /// Sends a command and answers its value.
+    /// Sends a WebDriver command and returns its value.
     fn call(&self, method: &str, path: &str, body: &Value) -> Value {
         let body = if method == "GET" { String::new() } else { body.to_string() };
         let path = format!("{}{path}", self.session);
-        let answer = HttpClient::connect(&self.address)
+        let response = HttpClient::connect(&self.address)
             .and_then(|mut http| http.send(method, &path, &[("Content-Type", "application/json")], body.as_bytes()))
-            .expect("chromedriver answers");
-        let mut document: Value = serde_json::from_str(&answer.body).expect("WebDriver speaks JSON");
-        assert_eq!(answer.status, 200, "{path}: {document}");
+            .expect("a response from chromedriver");
+        let mut document: Value = serde_json::from_str(&response.body).expect("a JSON response");
+        assert_eq!(response.status, 200, "{path}: {document}");
         document["value"].take()
     }
 
@@ -67,13 +67,13 @@ impl Browser {
         self.call("POST", "/url", &json!({"url": url}));
     }
 
-    /// Runs a script in the page; what it returns, or what its promise comes to.
+    /// Runs a script in the page and returns its result, awaiting it if it is a promise.
     pub(crate) fn run(&self, script: &str) -> Value {
         self.call("POST", "/execute/sync", &json!({"script": script, "args": []}))
     }
 
-    /// Colours and width that the page meets.
-    pub(crate) fn look(&self, dark: bool, width: u32) {
+    /// Sets the preferred color scheme and the viewport width.
+    pub(crate) fn emulate(&self, dark: bool, width: u32) {
         let scheme = if dark { "dark" } else { "light" };
         let chromium = |command: &str, parameters: Value| {
             self.call("POST", "/goog/cdp/execute", &json!({"cmd": command, "params": parameters}));
@@ -86,45 +86,46 @@ impl Browser {
         chromium("Emulation.setDeviceMetricsOverride", size);
     }
 
-    /// Lines of the console since the last look: errors of scripts, and what the policy of the page refused.
-    pub(crate) fn complaints(&self) -> Vec<String> {
+    /// Returns the console messages since the last call, such as script errors and Content Security Policy violations.
+    pub(crate) fn console_messages(&self) -> Vec<String> {
         let lines = self.call("POST", "/se/log", &json!({"type": "browser"}));
         lines.as_array().into_iter().flatten().filter_map(|line| Some(line["message"].as_str()?.to_owned())).collect()
     }
 
-    /// Waits until the page says `words` somewhere that a person sees.
+    /// Waits until the page's visible text contains `expected`.
     #[track_caller]
-    pub(crate) fn await_text(&self, words: &str) {
-        let seen = || {
+    pub(crate) fn await_text(&self, expected: &str) {
+        let check = || {
             let text = self.run("return document.body.innerText").as_str().unwrap_or("").to_owned();
-            if text.contains(words) { Ok(()) } else { Err(text) }
+            if text.contains(expected) { Ok(()) } else { Err(text) }
         };
-        wait::until(format!("the page says {words:?}"), Duration::from_secs(30), seen)
-            .unwrap_or_else(|late| panic!("{late}"));
+        wait::until(format!("the page shows {expected:?}"), Duration::from_secs(30), check)
+            .unwrap_or_else(|timeout| panic!("{timeout}"));
     }
 
-    /// Clicks on the first button or link that is called so, once it is there. Nobody can click behind an open dialog.
+    /// Waits for an enabled button, link or input with this label, and clicks the first one. If a dialog is open, only
+    /// the dialog is searched.
     #[track_caller]
     pub(crate) fn click(&self, name: &str) {
         let script = format!(
-            "const place = [...document.querySelectorAll('dialog[open]')].at(-1) ?? document;
-             const named = [...place.querySelectorAll('button, a, input')]
+            "const root = [...document.querySelectorAll('dialog[open]')].at(-1) ?? document;
+             const matches = [...root.querySelectorAll('button, a, input')]
                .filter((element) => !element.disabled && (element.innerText || element.ariaLabel || '').trim() === {});
-             named[0]?.click(); return named.length > 0 || document.body.innerText",
+             matches[0]?.click(); return matches.length > 0 || document.body.innerText",
             json!(name)
         );
         let clicked = || match self.run(&script) {
             Value::Bool(true) => Ok(()),
             other => Err(other.to_string()),
         };
-        wait::until(format!("{name:?} to click"), Duration::from_secs(30), clicked)
-            .unwrap_or_else(|late| panic!("{late}"));
+        wait::until(format!("{name:?} is clickable"), Duration::from_secs(30), clicked)
+            .unwrap_or_else(|timeout| panic!("{timeout}"));
     }
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // the browser ends with its session; the driver is ended when it is dropped
+        // Deleting the session closes the browser. The driver is killed when its field is dropped.
         let _ = HttpClient::connect(&self.address).and_then(|mut http| http.send("DELETE", &self.session, &[], b""));
     }
 }

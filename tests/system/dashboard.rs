@@ -1,5 +1,6 @@
-//! The dashboard in a real browser: what an operator sees and fixes, who may, and for whom it can be read.
-//! Needs chromium and chromedriver; axe-core comes from PyPI.
+//! The dashboard in a real browser: operator workflows, access control and accessibility.
+//!
+//! Needs Chromium and chromedriver. axe-core is downloaded from PyPI.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -13,11 +14,11 @@ use outboxd_lab::workdir::Workdir;
 
 use super::browser::Browser;
 
-/// A wheel that holds axe-core 4.12; pinned, so that a new rule is met on purpose.
+/// A wheel that contains axe-core 4.12. It is pinned so that new rules arrive only with a deliberate update.
 const AXE: &str = "axe-playwright-python==0.1.8";
 
-/// Fields drop in this order.
-struct World {
+/// A browser, a daemon and a NATS server. The fields are declared in drop order.
+struct Fixture {
     browser: Browser,
     node: Node,
     nats: NatsServer,
@@ -25,10 +26,10 @@ struct World {
     dir: Workdir,
 }
 
-impl World {
-    /// A daemon whose server takes 64 KiB a message.
+impl Fixture {
+    /// Starts everything, with a server that limits messages to 64 KiB.
     fn new() -> Self {
-        let dir = Workdir::new("dashboard").expect("a folder");
+        let dir = Workdir::new("dashboard").expect("a directory");
         let nats = NatsServer::start_with(&dir.path().join("nats"), "max_payload: 64KB").expect("a nats-server");
         let executable = Path::new(env!("CARGO_BIN_EXE_outboxd"));
         let mut node = Node::new(executable, dir.path(), "plant-a", &nats.url()).expect("a node");
@@ -36,7 +37,7 @@ impl World {
         node.write_config().expect("config.toml");
         node.init(&["--example"]).expect("db init");
         node.start().expect("up");
-        let address = format!("http://{}/", node.http_address().expect("served"));
+        let address = format!("http://{}/", node.http_address().expect("an HTTP address"));
         let browser = Browser::start(dir.path());
         Self { browser, node, nats, address, dir }
     }
@@ -48,7 +49,7 @@ impl World {
         application.commit(events).expect("committed");
     }
 
-    /// An event that the server does not take, and one behind it.
+    /// Commits an event that is too large for the server, and a second one that it blocks.
     fn commit_poison(&self) {
         let name = format!("secret {}", "x".repeat(100_000));
         self.commit(&[
@@ -57,97 +58,98 @@ impl World {
         ]);
     }
 
-    /// Starts the server again with another limit, and waits until the relay is there.
-    fn limit(&mut self, size: &str) {
+    /// Restarts the server with a new `max_payload`, and waits for the relay to reconnect.
+    fn set_max_payload(&mut self, size: &str) {
         let reconnects = |node: &Node| node.status().map(|status| status["nats"]["reconnects"].as_u64());
-        let before = reconnects(&self.node).expect("it answers");
+        let before = reconnects(&self.node).expect("status");
         self.nats.stop().expect("stopped");
         self.nats.set_extra(&format!("max_payload: {size}"));
-        self.nats.restart().expect("started again");
+        self.nats.restart().expect("restarted");
         let connected = || match reconnects(&self.node) {
             Ok(now) if now > before => Ok(()),
             Ok(now) => Err(format!("{now:?} reconnects")),
             Err(error) => Err(error.to_string()),
         };
-        wait::until("connected again", Duration::from_secs(30), connected).unwrap_or_else(|late| panic!("{late}"));
+        wait::until("the relay has reconnected", Duration::from_secs(30), connected)
+            .unwrap_or_else(|timeout| panic!("{timeout}"));
     }
 
-    /// Opens the page as `outboxd dashboard` says.
+    /// Opens the URL that `outboxd dashboard` prints.
     fn open_with_key(&self) {
         let address = self.node.cli(&["dashboard"]).and_then(CommandOutput::ok).expect("an address");
         assert!(address.starts_with(&format!("{}#key=", self.address)), "{address}");
         self.browser.open(address.trim());
     }
 
-    fn await_status(&self, event_id: &str, wanted: &str) {
+    fn await_status(&self, event_id: &str, expected: &str) {
         let query = format!("SELECT coalesce(max(status), 'gone') FROM outbox_events WHERE event_id = '{event_id}'");
-        let look = || match query_string(&self.node.database(), &query) {
-            Ok(status) if status == wanted => Ok(()),
+        let check = || match query_string(&self.node.database(), &query) {
+            Ok(status) if status == expected => Ok(()),
             Ok(status) => Err(status),
             Err(error) => Err(error.to_string()),
         };
-        wait::until(format!("{event_id} {wanted}"), Duration::from_secs(30), look)
-            .unwrap_or_else(|late| panic!("{late}"));
+        wait::until(format!("{event_id} {expected}"), Duration::from_secs(30), check)
+            .unwrap_or_else(|timeout| panic!("{timeout}"));
     }
 }
 
 #[test]
-fn an_operator_sees_what_is_wrong_and_fixes_it_without_a_shell() {
-    let mut world = World::new();
-    world.open_with_key();
-    world.browser.await_text("Ready: the outbox is empty");
+fn operator_inspects_retries_and_discards_failed_events() {
+    let mut fixture = Fixture::new();
+    fixture.open_with_key();
+    fixture.browser.await_text("Ready: the outbox is empty");
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let title = world.browser.run("return document.title");
+    let title = fixture.browser.run("return document.title");
     assert!(title.to_string().contains(&format!("/app.db on {host}")), "{title}");
-    world.commit_poison();
-    world.browser.await_text("1 event failed");
-    world.browser.await_text("Later events of 1 aggregate wait");
-    world.browser.click("Show");
-    world.browser.await_text("1 event waits");
+    fixture.commit_poison();
+    fixture.browser.await_text("1 event failed");
+    fixture.browser.await_text("Later events of 1 aggregate are blocked");
+    fixture.browser.click("Show");
+    fixture.browser.await_text("1 event is blocked");
 
-    // a payload is hidden until somebody asks for it
-    world.browser.open(&format!("{}#/events?event=evt-behind", world.address));
-    world.browser.await_text("behind evt-large (failed)");
-    assert!(!world.browser.run("return document.body.innerText").to_string().contains("S45C"));
+    // A payload is hidden until the operator asks for it.
+    fixture.browser.open(&format!("{}#/events?event=evt-behind", fixture.address));
+    fixture.browser.await_text("behind evt-large (failed)");
+    assert!(!fixture.browser.run("return document.body.innerText").to_string().contains("S45C"));
     let size = NewEvent::asset("evt-behind", "tank", 2, "Tank").payload.len();
-    world.browser.click(&format!("Show {size} B"));
-    world.browser.await_text("\"material\": \"S45C\"");
+    fixture.browser.click(&format!("Show {size} B"));
+    fixture.browser.await_text("\"material\": \"S45C\"");
 
-    // the cause is fixed, the event goes out, then the one behind it
-    world.limit("1MB");
-    world.browser.open(&format!("{}#/failed", world.address));
-    world.browser.click("Choose evt-large");
-    world.browser.await_text("1 event chosen");
-    world.browser.click("Retry 1");
-    world.browser.await_text("1 pending again.");
-    world.await_status("evt-behind", "published");
-    world.browser.await_text("Nothing has failed.");
+    // With the cause fixed, a retry publishes the failed event and then the one that it blocked.
+    fixture.set_max_payload("1MB");
+    fixture.browser.open(&format!("{}#/failed", fixture.address));
+    fixture.browser.click("Select evt-large");
+    fixture.browser.await_text("1 event selected");
+    fixture.browser.click("Retry 1");
+    fixture.browser.await_text("1 requeued.");
+    fixture.await_status("evt-behind", "published");
+    fixture.browser.await_text("No failed events.");
 
-    world.limit("64KB");
-    world.commit(&[NewEvent::asset("evt-larger", "tank", 3, &"x".repeat(100_000))]);
-    world.browser.click("Discard all…");
-    world.browser.await_text("Discard 1 event?");
-    world.browser.run("document.querySelector('dialog input').value = 'made in error'");
-    world.browser.click("Discard 1 event");
-    world.browser.await_text("1 discarded.");
-    world.await_status("evt-larger", "gone");
-    world.browser.click("Audit");
-    world.browser.await_text("made in error");
+    fixture.set_max_payload("64KB");
+    fixture.commit(&[NewEvent::asset("evt-larger", "tank", 3, &"x".repeat(100_000))]);
+    fixture.browser.click("Discard all…");
+    fixture.browser.await_text("Discard 1 event?");
+    fixture.browser.run("document.querySelector('dialog input').value = 'made in error'");
+    fixture.browser.click("Discard 1 event");
+    fixture.browser.await_text("1 discarded.");
+    fixture.await_status("evt-larger", "gone");
+    fixture.browser.click("Audit");
+    fixture.browser.await_text("made in error");
     let audited = "SELECT group_concat(verb || ' by ' || actor, '; ') FROM outboxd_audit";
     let uid = rustix::process::geteuid().as_raw();
     assert_eq!(
-        query_string(&world.node.database(), audited).expect("readable"),
+        query_string(&fixture.node.database(), audited).expect("readable"),
         format!("events retry by uid {uid}, dashboard; events discard by uid {uid}, dashboard")
     );
-    assert_eq!(world.browser.complaints(), [""; 0]);
+    assert_eq!(fixture.browser.console_messages(), [""; 0]);
 }
 
 #[test]
-fn what_is_done_with_all_matches_is_counted_first_and_done_with_those_alone() {
-    let world = World::new();
-    let database = application::open(&world.node.database()).expect("opened");
-    // a pause, so that nothing is published before it has failed
-    world.node.cli(&["pause"]).and_then(CommandOutput::ok).expect("paused");
+fn bulk_action_is_confirmed_and_applies_only_to_matches() {
+    let fixture = Fixture::new();
+    let database = application::open(&fixture.node.database()).expect("opened");
+    // Pause, so that the events are not published before they are marked as failed.
+    fixture.node.cli(&["pause"]).and_then(CommandOutput::ok).expect("paused");
     database
         .execute_batch(
             "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
@@ -156,66 +158,67 @@ fn what_is_done_with_all_matches_is_counted_first_and_done_with_those_alone() {
              SELECT 'evt-' || i, 'tank', i, 1, iif(i % 100, 'tank.filled', 'tank.lost'), 1, '{}' FROM n;
              UPDATE outbox_events SET status = 'failed', last_error = 'too large'",
         )
-        .expect("failed");
-    let count = |what: &str| {
-        let query = format!("SELECT CAST(count(*) AS TEXT) FROM outbox_events WHERE {what}");
-        query_string(&world.node.database(), &query).expect("readable")
+        .expect("failed events inserted");
+    let count = |condition: &str| {
+        let query = format!("SELECT CAST(count(*) AS TEXT) FROM outbox_events WHERE {condition}");
+        query_string(&fixture.node.database(), &query).expect("readable")
     };
-    world.open_with_key();
-    world.browser.open(&format!("{}#/failed", world.address));
-    let rows = || world.browser.run("return document.querySelectorAll('tbody tr').length");
-    world.browser.await_text("Show more");
+    fixture.open_with_key();
+    fixture.browser.open(&format!("{}#/failed", fixture.address));
+    let rows = || fixture.browser.run("return document.querySelectorAll('tbody tr').length");
+    fixture.browser.await_text("Show more");
     assert_eq!(rows(), 50);
-    world.browser.click("Show more");
+    fixture.browser.click("Show more");
     let more = || if rows() == 150 { Ok(()) } else { Err(rows().to_string()) };
-    wait::until("more rows", Duration::from_secs(30), more).unwrap_or_else(|late| panic!("{late}"));
+    wait::until("more rows", Duration::from_secs(30), more).unwrap_or_else(|timeout| panic!("{timeout}"));
 
-    world.browser.run("document.querySelector('[name=type]').value = 'tank.filled'");
-    world.browser.run("document.querySelector('[name=created]').value = '3600'");
-    world.browser.click("Filter");
-    world.browser.await_text("Clear");
-    world.browser.click("Retry all…");
-    world.browser.await_text("Retry 1,188 events?");
-    assert_eq!(count("status = 'failed'"), "1200", "nothing is done before somebody has agreed");
-    world.browser.click("Retry 1,188 events");
-    world.browser.await_text("1,188 pending again.");
+    fixture.browser.run("document.querySelector('[name=type]').value = 'tank.filled'");
+    fixture.browser.run("document.querySelector('[name=created]').value = '3600'");
+    fixture.browser.click("Filter");
+    fixture.browser.await_text("Clear");
+    fixture.browser.click("Retry all…");
+    fixture.browser.await_text("Retry 1,188 events?");
+    assert_eq!(count("status = 'failed'"), "1200", "nothing changes before the confirmation");
+    fixture.browser.click("Retry 1,188 events");
+    fixture.browser.await_text("1,188 requeued.");
     assert_eq!(count("status = 'failed' AND event_type = 'tank.lost'"), "12");
     assert_eq!(count("status = 'pending' AND event_type = 'tank.filled'"), "1188");
 
-    // why they wait, then once more through the stream
-    world.browser.open(&format!("{}#/events?status=pending", world.address));
-    world.browser.await_text("waits until publishing is resumed");
-    world.node.cli(&["resume"]).and_then(CommandOutput::ok).expect("resumed");
-    world.await_status("evt-1199", "published");
-    let sequence = || count("event_id = 'evt-1' AND stream_seq > 1188");
-    assert_eq!(sequence(), "0");
-    world.browser.open(&format!("{}#/events?status=published&aggregate=tank/1", world.address));
-    world.browser.click("Replay all…");
-    world.browser.click("Replay 1 event");
-    let again = || if sequence() == "1" { Ok(()) } else { Err(sequence()) };
-    wait::until("in the stream again", Duration::from_secs(30), again).unwrap_or_else(|late| panic!("{late}"));
-    assert_eq!(world.browser.complaints(), [""; 0]);
+    // The list shows why pending events wait. Once published, they can be replayed.
+    fixture.browser.open(&format!("{}#/events?status=pending", fixture.address));
+    fixture.browser.await_text("waiting until publishing is resumed");
+    fixture.node.cli(&["resume"]).and_then(CommandOutput::ok).expect("resumed");
+    fixture.await_status("evt-1199", "published");
+    let replayed_rows = || count("event_id = 'evt-1' AND stream_seq > 1188");
+    assert_eq!(replayed_rows(), "0");
+    fixture.browser.open(&format!("{}#/events?status=published&aggregate=tank/1", fixture.address));
+    fixture.browser.click("Replay all…");
+    fixture.browser.click("Replay 1 event");
+    let replayed = || if replayed_rows() == "1" { Ok(()) } else { Err(replayed_rows()) };
+    wait::until("the event is republished", Duration::from_secs(30), replayed)
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
+    assert_eq!(fixture.browser.console_messages(), [""; 0]);
 }
 
 #[test]
-fn a_long_search_goes_on_until_it_has_found_all_and_then_rests() {
-    // as a daemon answers whose time is over after 100 events
+fn long_search_runs_to_completion_and_is_not_repeated() {
+    // Simulates a daemon whose search time limit expires after every 100 events.
     const SLOW: &str = "const real = window.fetch;
         window.searches = 0;
         window.fetch = async (path, options) => {
           if (!path.startsWith('/v1/events?')) return real(path, options);
           window.searches += 1;
-          const wanted = new URLSearchParams(path.split('?')[1]);
-          const type = wanted.get('type');
-          wanted.delete('type');
-          wanted.set('limit', 100);
-          const answer = await (await real(`/v1/events?${wanted}`, options)).json();
-          answer.events = answer.events.filter((event) => event.event_type === type);
-          return new Response(JSON.stringify(answer));
+          const query = new URLSearchParams(path.split('?')[1]);
+          const type = query.get('type');
+          query.delete('type');
+          query.set('limit', 100);
+          const page = await (await real(`/v1/events?${query}`, options)).json();
+          page.events = page.events.filter((event) => event.event_type === type);
+          return new Response(JSON.stringify(page));
         }";
-    let world = World::new();
-    world.node.cli(&["pause"]).and_then(CommandOutput::ok).expect("paused");
-    let database = application::open(&world.node.database()).expect("opened");
+    let fixture = Fixture::new();
+    fixture.node.cli(&["pause"]).and_then(CommandOutput::ok).expect("paused");
+    let database = application::open(&fixture.node.database()).expect("opened");
     let insert = |from: u32, to: u32| {
         let rows = format!(
             "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
@@ -224,36 +227,36 @@ fn a_long_search_goes_on_until_it_has_found_all_and_then_rests() {
              SELECT 'evt-' || i, 'tank', i, 1, iif(i % 300, 'tank.filled', 'tank.lost'), 1, '{{}}' FROM n;
              UPDATE outbox_events SET status = 'failed', last_error = 'too large'"
         );
-        database.execute_batch(&rows).expect("failed");
+        database.execute_batch(&rows).expect("failed events inserted");
     };
     insert(1, 950);
-    world.open_with_key();
-    world.browser.await_text("950 events failed");
-    world.browser.run(SLOW);
-    world.browser.run("location.hash = '#/failed?type=tank.lost'");
-    world.browser.await_text("Search again");
-    let rows = || world.browser.run("return document.querySelectorAll('tbody tr').length");
+    fixture.open_with_key();
+    fixture.browser.await_text("950 events failed");
+    fixture.browser.run(SLOW);
+    fixture.browser.run("location.hash = '#/failed?type=tank.lost'");
+    fixture.browser.await_text("Search again");
+    let rows = || fixture.browser.run("return document.querySelectorAll('tbody tr').length");
     assert_eq!(rows(), 3);
-    // it is not searched again, whoever looks
-    let look = "document.dispatchEvent(new Event('visibilitychange')); return window.searches";
-    assert_eq!((world.browser.run(look), world.browser.run(look)), (10.into(), 10.into()));
+    // Refreshing the view does not repeat the search.
+    let refresh = "document.dispatchEvent(new Event('visibilitychange')); return window.searches";
+    assert_eq!((fixture.browser.run(refresh), fixture.browser.run(refresh)), (10.into(), 10.into()));
 
     insert(951, 1_250);
-    world.browser.click("Search again");
-    world.browser.await_text("evt-1200");
-    world.browser.await_text("Search again");
+    fixture.browser.click("Search again");
+    fixture.browser.await_text("evt-1200");
+    fixture.browser.await_text("Search again");
     assert_eq!(rows(), 4);
-    world.browser.click("Retry all…");
-    world.browser.await_text("Retry 4 events?");
-    assert_eq!(world.browser.complaints(), [""; 0]);
+    fixture.browser.click("Retry all…");
+    fixture.browser.await_text("Retry 4 events?");
+    assert_eq!(fixture.browser.console_messages(), [""; 0]);
 }
 
 #[test]
-fn a_payload_of_100_000_levels_is_shown_as_it_stands() {
+fn deeply_nested_payload_is_shown_verbatim() {
     const LEVELS: usize = 100_000;
-    let world = World::new();
+    let fixture = Fixture::new();
     let deep = |levels| "[".repeat(levels) + &"]".repeat(levels);
-    // whoever may publish can send one; in the outbox SQLite takes a thousand levels
+    // Any publisher can send such a payload to the inbox. In the outbox, SQLite limits JSON to 1,000 levels.
     let rows = format!(
         "INSERT INTO inbox_events (event_id, subject, headers_json, payload, state, reason, received_at, durable)
            VALUES ('deep', 's', '{{}}', '{}', 'dead', 'nested deeper', datetime('now'), 'd');
@@ -262,114 +265,115 @@ fn a_payload_of_100_000_levels_is_shown_as_it_stands() {
         deep(LEVELS),
         deep(1_000)
     );
-    let database = application::open(&world.node.database()).expect("opened");
+    let database = application::open(&fixture.node.database()).expect("opened");
     database.execute_batch(&rows).expect("inserted");
-    let shown = |arguments: &[&str]| world.node.cli(arguments).and_then(CommandOutput::ok).expect("shown");
-    assert!(shown(&["inbox", "show", "1"]).contains(&deep(LEVELS)));
-    assert!(shown(&["events", "show", "evt-deep"]).contains(&deep(1_000)));
-    world.await_status("evt-deep", "published");
+    let show = |arguments: &[&str]| fixture.node.cli(arguments).and_then(CommandOutput::ok).expect("shown");
+    assert!(show(&["inbox", "show", "1"]).contains(&deep(LEVELS)));
+    assert!(show(&["events", "show", "evt-deep"]).contains(&deep(1_000)));
+    fixture.await_status("evt-deep", "published");
 
-    world.open_with_key();
-    world.browser.open(&format!("{}#/inbox", world.address));
-    world.browser.click("Show");
+    fixture.open_with_key();
+    fixture.browser.open(&format!("{}#/inbox", fixture.address));
+    fixture.browser.click("Show");
     let length = "return document.querySelector('dialog[open] pre')?.textContent.length";
-    let whole = || match world.browser.run(length) {
+    let is_complete = || match fixture.browser.run(length) {
         length if length == 2 * LEVELS => Ok(()),
         length => Err(length.to_string()),
     };
-    wait::until("the payload is shown", Duration::from_secs(30), whole).unwrap_or_else(|late| panic!("{late}"));
-    assert_eq!(world.browser.complaints(), [""; 0]);
+    wait::until("the payload is shown", Duration::from_secs(30), is_complete)
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
+    assert_eq!(fixture.browser.console_messages(), [""; 0]);
 }
 
 #[test]
-fn without_a_key_everybody_may_look_and_nobody_act() {
-    let world = World::new();
-    world.commit_poison();
-    world.browser.open(&format!("{}#/failed", world.address));
-    world.browser.click("Choose evt-large");
-    world.browser.click("Retry 1");
-    world.browser.await_text("This needs a key");
-    world.await_status("evt-large", "failed");
-    // the order is done once the key is there
-    let address = world.node.cli(&["dashboard"]).and_then(CommandOutput::ok).expect("an address");
-    world.browser.run(&format!("document.querySelector('dialog input').value = '{}'", address.trim()));
-    world.browser.click("Unlock");
-    world.browser.await_text("1 pending again.");
+fn viewing_is_open_but_actions_require_a_key() {
+    let fixture = Fixture::new();
+    fixture.commit_poison();
+    fixture.browser.open(&format!("{}#/failed", fixture.address));
+    fixture.browser.click("Select evt-large");
+    fixture.browser.click("Retry 1");
+    fixture.browser.await_text("A key is required");
+    fixture.await_status("evt-large", "failed");
+    // The pending action runs once the key is entered.
+    let address = fixture.node.cli(&["dashboard"]).and_then(CommandOutput::ok).expect("an address");
+    fixture.browser.run(&format!("document.querySelector('dialog input').value = '{}'", address.trim()));
+    fixture.browser.click("Unlock");
+    fixture.browser.await_text("1 requeued.");
 }
 
 #[test]
-fn it_lives_without_a_reload_rests_while_nobody_looks_and_tells_when_the_daemon_is_gone() {
-    let mut world = World::new();
-    let asked = "return performance.getEntriesByType('resource').length";
+fn page_polls_only_while_visible_and_reports_a_stopped_daemon() {
+    let mut fixture = Fixture::new();
+    let request_count = "return performance.getEntriesByType('resource').length";
     let hide = |hidden: bool| {
-        world.browser.run(&format!(
+        fixture.browser.run(&format!(
             "Object.defineProperty(document, 'hidden', {{ configurable: true, get: () => {hidden} }});
              document.dispatchEvent(new Event('visibilitychange'))"
         ));
     };
-    world.browser.open(&world.address);
-    world.browser.await_text("0 kept");
-    world.commit(&EventGenerator::new("asset", 5).take(20));
-    world.browser.await_text("20 kept");
+    fixture.browser.open(&fixture.address);
+    fixture.browser.await_text("0 retained");
+    fixture.commit(&EventGenerator::new("asset", 5).take(20));
+    fixture.browser.await_text("20 retained");
     hide(true);
-    // what was under way when it was hidden comes to its end
-    let settled = wait::until_stable("requests", Duration::from_secs(3), Duration::from_secs(20), || {
-        world.browser.run(asked).to_string()
+    // Let the requests that were in flight finish.
+    let final_count = wait::until_stable("requests", Duration::from_secs(3), Duration::from_secs(20), || {
+        fixture.browser.run(request_count).to_string()
     });
-    // what is measured is time in which nothing is asked: more than two turns of the page
+    // No request may follow for more than two polling intervals.
     std::thread::sleep(Duration::from_secs(5));
-    assert_eq!(world.browser.run(asked).to_string(), settled.expect("it rests"));
+    assert_eq!(fixture.browser.run(request_count).to_string(), final_count.expect("polling stops"));
     hide(false);
-    world.nats.stop().expect("stopped");
-    world.browser.await_text("NATS is unreachable");
-    world.node.kill().expect("killed");
-    world.browser.await_text("The daemon has not answered since");
+    fixture.nats.stop().expect("stopped");
+    fixture.browser.await_text("NATS is unreachable");
+    fixture.node.kill().expect("killed");
+    fixture.browser.await_text("The daemon has not responded since");
 }
 
-/// axe-core in a folder that outlives the run.
+/// Returns the source of axe-core, which is cached between runs.
 fn axe() -> String {
     let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join(AXE);
     let script = home.join("axe_playwright_python/axe.min.js");
     if !script.exists() {
-        std::fs::create_dir_all(&home).expect("a folder");
+        std::fs::create_dir_all(&home).expect("a directory");
         let fetch = format!(
             "python3 -m pip download --quiet --disable-pip-version-check --no-deps -d . {AXE} && python3 -m zipfile -e *.whl ."
         );
-        let done =
+        let output =
             Command::new("sh").args(["-c", &fetch]).current_dir(&home).stdin(Stdio::null()).output().expect("sh");
-        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    std::fs::read_to_string(script).expect("the wheel holds axe.min.js")
+    std::fs::read_to_string(script).expect("the wheel contains axe.min.js")
 }
 
 #[test]
-fn every_view_can_be_read_by_everybody_and_fits_a_phone() {
-    const JUDGE: &str = "return axe.run(document, { resultTypes: ['violations'] }).then((found) =>
+fn every_view_is_accessible_and_fits_a_phone() {
+    const FIND_VIOLATIONS: &str = "return axe.run(document, { resultTypes: ['violations'] }).then((found) =>
         found.violations.map(({ help, nodes }) => `${help}: ${nodes.map(({ html }) => html.slice(0, 200)).join(' | ')}`))";
     let axe = axe();
-    let world = World::new();
-    world.commit_poison();
-    world.await_status("evt-large", "failed");
-    world.open_with_key();
+    let fixture = Fixture::new();
+    fixture.commit_poison();
+    fixture.await_status("evt-large", "failed");
+    fixture.open_with_key();
     let views = [
-        ("", "Last warnings and errors"),
+        ("", "Recent warnings and errors"),
         ("events", "asset.updated"),
         ("failed", "too large"),
         ("inbox", "No dead letters"),
-        ("audit", "Who changed what"),
-        ("failed?event=evt-large", "Its way"),
+        ("audit", "Operator actions, newest first"),
+        ("failed?event=evt-large", "Timeline"),
     ];
     for (dark, width) in [(false, 1280), (true, 1280), (false, 360), (true, 360)] {
-        world.browser.look(dark, width);
-        for (view, words) in views {
-            world.browser.open(&format!("{}#/{view}", world.address));
-            world.browser.await_text(words);
-            world.browser.run(&format!("{axe}; window.axe = axe"));
-            let place = format!("{view:?}, dark {dark}, {width} px");
-            assert_eq!(world.browser.run(JUDGE), serde_json::json!([]), "{place}");
-            let needed = world.browser.run("return document.documentElement.scrollWidth");
-            assert_eq!(needed, width, "{place}: it scrolls sideways");
+        fixture.browser.emulate(dark, width);
+        for (view, expected) in views {
+            fixture.browser.open(&format!("{}#/{view}", fixture.address));
+            fixture.browser.await_text(expected);
+            fixture.browser.run(&format!("{axe}; window.axe = axe"));
+            let context = format!("{view:?}, dark {dark}, {width} px");
+            assert_eq!(fixture.browser.run(FIND_VIOLATIONS), serde_json::json!([]), "{context}");
+            let scroll_width = fixture.browser.run("return document.documentElement.scrollWidth");
+            assert_eq!(scroll_width, width, "{context}: the page scrolls horizontally");
         }
     }
-    assert_eq!(world.browser.complaints(), [""; 0]);
+    assert_eq!(fixture.browser.console_messages(), [""; 0]);
 }

@@ -1,5 +1,7 @@
-//! A disk that does not answer: the file system below the database is frozen, so that every write to it hangs in the
-//! kernel, as on a lost network disk. It takes root to mount and to freeze one.
+//! The database's disk hangs.
+//!
+//! The file system is frozen, so every write blocks in the kernel, as on an unreachable network disk. Needs root to
+//! mount and freeze it.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -16,44 +18,44 @@ fn run(command: &str, arguments: &[&Path]) {
     assert!(status.as_ref().is_ok_and(std::process::ExitStatus::success), "{command} {arguments:?}: {status:?}");
 }
 
-/// A file system of its own, gone when this is dropped.
-struct Disk(PathBuf);
+/// An ext4 file system on a loop device. It is unmounted on drop.
+struct LoopDisk(PathBuf);
 
-impl Disk {
-    fn mount(at: PathBuf) -> Self {
-        let image = at.with_extension("img");
+impl LoopDisk {
+    fn mount(path: PathBuf) -> Self {
+        let image = path.with_extension("img");
         std::fs::File::create(&image).and_then(|file| file.set_len(64 << 20)).expect("an image");
-        std::fs::create_dir(&at).expect("a folder");
+        std::fs::create_dir(&path).expect("a directory");
         run("mkfs.ext4 -q -F", &[&image]);
-        run("mount -o loop", &[&image, &at]);
-        Self(at)
+        run("mount -o loop", &[&image, &path]);
+        Self(path)
     }
 
-    fn freeze(&self) -> Frozen<'_> {
+    fn freeze(&self) -> FreezeGuard<'_> {
         run("fsfreeze --freeze", &[&self.0]);
-        Frozen(self)
+        FreezeGuard(self)
     }
 }
 
-impl Drop for Disk {
+impl Drop for LoopDisk {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
 }
 
-/// Thaws when it is dropped, also by a test that fails: whoever writes cannot even be killed until then.
-struct Frozen<'a>(&'a Disk);
+/// Thaws the file system on drop, even if the test fails. Until then, a process that writes to it cannot be killed.
+struct FreezeGuard<'a>(&'a LoopDisk);
 
-impl Drop for Frozen<'_> {
+impl Drop for FreezeGuard<'_> {
     fn drop(&mut self) {
         let _ = Command::new("fsfreeze").arg("--unfreeze").arg(&self.0.0).status();
     }
 }
 
 #[test]
-fn a_disk_that_hangs_turns_health_red_and_the_daemon_goes_on_after_it() {
+fn hung_disk_fails_liveness_until_it_recovers() {
     let world = World::new();
-    let disk = Disk::mount(world.path().join("disk"));
+    let disk = LoopDisk::mount(world.path().join("disk"));
     let database = disk.0.join("app.db");
     let socket = world.path().join("notify");
     let manager = UnixDatagram::bind(&socket).expect("bound");
@@ -70,7 +72,7 @@ fn a_disk_that_hangs_turns_health_red_and_the_daemon_goes_on_after_it() {
     node.write_config().expect("written");
     node.init(&["--example"]).expect("db init");
     node.start().expect("up");
-    let address = node.http_address().expect("served");
+    let address = node.http_address().expect("an HTTP address");
     let mut application =
         Application::open(&database, &node.dir().join("committed"), &world.ledger).expect("an application");
     let mut events = EventGenerator::new("asset", 10);
@@ -79,41 +81,41 @@ fn a_disk_that_hangs_turns_health_red_and_the_daemon_goes_on_after_it() {
     eventually("published", s(20), || if published() == 100 { Ok(()) } else { Err(published()) });
     assert_eq!(get(&address, "/livez").0, 200);
 
-    // due when nothing can be written any more
+    // These events become due after the disk is frozen.
     let due = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64 + 2_000;
     let scheduled: Vec<_> = events.take(50).into_iter().map(|event| (event, due)).collect();
     application.schedule(&scheduled).expect("committed");
     let frozen = disk.freeze();
-    let begun = Instant::now();
-    let body = eventually("red", s(30), || {
-        // a manager that reads nothing holds up the ping after the tenth, which then comes late
+    let start = Instant::now();
+    let body = eventually("/livez fails", s(30), || {
+        // Drain the socket. It queues only ten datagrams, and a blocked ping would arrive late.
         pings();
         match get(&address, "/livez") {
             (503, body) => Ok(body),
             (status, body) => Err(format!("{status} {body}")),
         }
     });
-    assert!(body.contains("loop writer made no progress"), "{body}");
-    println!("red {:?} after the disk stopped to answer", begun.elapsed());
-    // an application waits as well, and its commit counts all the same
-    let waits = std::thread::spawn(move || application.commit(&events.take(50)).map(|_| application));
+    assert!(body.contains("loop writer has made no progress"), "{body}");
+    println!("/livez failed {:?} after the disk was frozen", start.elapsed());
+    // The application blocks too, and its commit succeeds after the thaw.
+    let blocked_commit = std::thread::spawn(move || application.commit(&events.take(50)).map(|_| application));
     pings();
-    // what is measured is time without a ping: three times the limit
+    // No ping may arrive for three watchdog periods.
     std::thread::sleep(Duration::from_secs(3));
-    assert_eq!(pings(), 0, "the watchdog is pinged for a daemon that hangs");
-    assert!(!waits.is_finished(), "the disk answers: nothing was tested");
+    assert_eq!(pings(), 0, "a hung daemon pinged the watchdog");
+    assert!(!blocked_commit.is_finished(), "the disk is not frozen, so the test proves nothing");
 
     drop(frozen);
-    let application = waits.join().expect("no panic").expect("the commit went through");
-    eventually("green again", s(30), || match get(&address, "/livez") {
+    let application = blocked_commit.join().expect("no panic").expect("committed");
+    eventually("/livez succeeds again", s(30), || match get(&address, "/livez") {
         (200, _) => Ok(()),
         (status, body) => Err(format!("{status} {body}")),
     });
     eventually("all published", s(30), || if published() == 200 { Ok(()) } else { Err(published()) });
-    eventually("pinged again", s(10), || if pings() > 0 { Ok(()) } else { Err("silence") });
-    assert!(node.daemon().expect("started").try_wait().is_none(), "the same process goes on");
+    eventually("the watchdog is pinged again", s(10), || if pings() > 0 { Ok(()) } else { Err("no ping") });
+    assert!(node.daemon().expect("started").try_wait().is_none(), "the daemon exited");
     assert_proven(&world);
-    // before the disk goes
+    // Close the database before the disk is unmounted.
     drop(application);
-    assert_eq!(node.stop(s(20)).expect("it ends").code(), Some(0), "{}", node.log());
+    assert_eq!(node.stop(s(20)).expect("the daemon exits").code(), Some(0), "{}", node.log());
 }

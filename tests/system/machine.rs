@@ -1,4 +1,4 @@
-//! A machine with a systemd of its own, for one test: booted by `boot-systemd.sh` in namespaces, thrown away at the end.
+//! A disposable machine with its own systemd, which `boot-systemd.sh` boots in new namespaces for a single test.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,39 +10,40 @@ use outboxd_lab::wait;
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 
-/// A booted machine; powered off when it is dropped.
+/// A booted machine. It is powered off on drop.
 pub(crate) struct Machine {
     _boot: Process,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     pid: String,
 }
 
 impl Machine {
-    /// Boots, and installs by hand what the package would: binary, unit, user, folders. `nats` is a server outside.
+    /// Boots a machine and installs the binary, unit, user and directories as the package would. `nats` is the URL of a
+    /// server outside the machine.
     pub(crate) fn boot(nats: &str) -> Self {
         let machine = Self::bare();
         machine.install(nats);
         machine
     }
 
-    /// Boots; nothing of ours is installed.
+    /// Boots a machine without installing outboxd.
     pub(crate) fn bare() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let (work, units) = (folder.path().join("work"), folder.path().join("units"));
+        let dir = tempfile::tempdir().unwrap();
+        let (work, units) = (dir.path().join("work"), dir.path().join("units"));
         fs::create_dir(&units).unwrap();
-        let log = fs::File::create(folder.path().join("console")).unwrap();
+        let log = fs::File::create(dir.path().join("console")).unwrap();
         let mut command = Command::new(Path::new(REPOSITORY).join("tests/system/boot-systemd.sh"));
         command.args([&work, &units]).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         let boot = Process::spawn(&mut command, "boot-systemd.sh").unwrap();
-        let number = work.join("pid");
-        let console = folder.path().join("console");
+        let pid_file = work.join("pid");
+        let console = dir.path().join("console");
         let pid = wait::until("systemd is started", Duration::from_secs(20), || {
-            fs::read_to_string(&number).map_err(|_| fs::read_to_string(&console).unwrap_or_default())
+            fs::read_to_string(&pid_file).map_err(|_| fs::read_to_string(&console).unwrap_or_default())
         })
         .unwrap();
-        let machine = Self { _boot: boot, _folder: folder, pid: pid.trim().into() };
+        let machine = Self { _boot: boot, _dir: dir, pid: pid.trim().into() };
         machine.await_up();
-        // images for containers forbid packages to start services; and nobody searches the manual pages here
+        // Container images forbid packages to start services. Updating the man page index would only cost time.
         machine.run(&["rm", "-f", "/usr/sbin/policy-rc.d", "/var/lib/man-db/auto-update"]);
         machine
     }
@@ -72,7 +73,7 @@ impl Machine {
         self.configure(&config(nats));
     }
 
-    /// A path as seen from outside.
+    /// Returns the host path of a path inside the machine.
     pub(crate) fn path(&self, inside: &str) -> PathBuf {
         Path::new("/proc").join(&self.pid).join("root").join(inside.trim_start_matches('/'))
     }
@@ -93,14 +94,14 @@ impl Machine {
         fs::write(&target, text).unwrap();
     }
 
-    /// Writes the configuration as a package manager leaves it: root's, readable for the service.
+    /// Writes the configuration file with the package's permissions: owned by root and readable by the service.
     pub(crate) fn configure(&self, text: &str) {
         self.put("etc/outboxd/config.toml", text);
         self.run(&["chown", "root:outboxd", "/etc/outboxd/config.toml"]);
         self.run(&["chmod", "0640", "/etc/outboxd/config.toml"]);
     }
 
-    /// A command inside, as root; bounded in time.
+    /// Runs a command as root inside the machine, with a timeout.
     pub(crate) fn try_run(&self, command: &[&str]) -> Output {
         Command::new("timeout")
             .args(["--kill-after=5", "60", "nsenter", "--target", &self.pid])
@@ -112,7 +113,7 @@ impl Machine {
             .unwrap()
     }
 
-    /// A command that has to succeed; its output.
+    /// Like [`Self::try_run`], but panics if the command fails. Returns its standard output.
     #[track_caller]
     pub(crate) fn run(&self, command: &[&str]) -> String {
         let output = self.try_run(command);
@@ -121,28 +122,28 @@ impl Machine {
         out.into_owned()
     }
 
-    /// A property of the service as systemd sees it.
+    /// Returns a systemd property of the service.
     pub(crate) fn property(&self, name: &str) -> String {
         self.run(&["systemctl", "show", "--value", "--property", name, "outboxd.service"]).trim().into()
     }
 
-    /// Waits until a property has a value.
+    /// Waits until a property satisfies `condition`, and returns its value.
     #[track_caller]
-    pub(crate) fn await_property(&self, name: &str, wanted: impl Fn(&str) -> bool) -> String {
+    pub(crate) fn await_property(&self, name: &str, condition: impl Fn(&str) -> bool) -> String {
         wait::until(format!("{name} of the service"), Duration::from_secs(60), || {
             let value = self.property(name);
-            if wanted(&value) { Ok(value) } else { Err(value) }
+            if condition(&value) { Ok(value) } else { Err(value) }
         })
-        .unwrap_or_else(|late| panic!("{late}\n{}", self.journal()))
+        .unwrap_or_else(|timeout| panic!("{timeout}\n{}", self.journal()))
     }
 
-    /// What the service wrote to its log.
+    /// Returns the service's journal.
     pub(crate) fn journal(&self) -> String {
         let output = self.try_run(&["journalctl", "--no-pager", "--output=short-iso", "--unit=outboxd.service"]);
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Commits `count` events from outside, as an application in another process does.
+    /// Commits `count` events from a separate process, as an application would.
     pub(crate) fn commit(&self, database: &str, first: usize, count: usize) {
         let sql: String = (first..first + count)
             .map(|i| {
@@ -156,13 +157,13 @@ impl Machine {
         self.run(&["sqlite3", "-cmd", ".timeout 10000", database, &format!("BEGIN IMMEDIATE; {sql} COMMIT;")]);
     }
 
-    /// Waits until somebody holds the write lock.
+    /// Waits until another process holds the write lock.
     pub(crate) fn await_locked(&self, database: &str) {
         wait::until("the database is locked", Duration::from_secs(30), || {
             let output = self.try_run(&["sqlite3", database, "BEGIN IMMEDIATE; ROLLBACK;"]);
             if output.status.success() { Err("free") } else { Ok(()) }
         })
-        .unwrap_or_else(|late| panic!("{late}"));
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
     }
 
     pub(crate) fn await_published(&self, database: &str, count: usize) {
@@ -171,7 +172,7 @@ impl Machine {
             let published = self.run(&["sqlite3", "-readonly", database, query]).trim().to_owned();
             if published == count.to_string() { Ok(()) } else { Err(published) }
         })
-        .unwrap_or_else(|late| panic!("{late}\n{}", self.journal()));
+        .unwrap_or_else(|timeout| panic!("{timeout}\n{}", self.journal()));
     }
 }
 
@@ -181,12 +182,12 @@ impl Drop for Machine {
     }
 }
 
-/// The configuration of a packaged installation.
+/// Returns the configuration of a packaged installation.
 pub(crate) fn config(nats: &str) -> String {
     format!(
         "source = \"machine\"\n[database]\npath = \"{DATABASE}\"\n[nats]\nurls = [\"{nats}\"]\n[http]\nlisten = \"127.0.0.1:0\"\n"
     )
 }
 
-/// The database of [`config`].
+/// The database path in [`config`].
 pub(crate) const DATABASE: &str = "/var/lib/outboxd/outboxd.db";

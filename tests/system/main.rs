@@ -1,4 +1,6 @@
-//! The unit under a real systemd. Needs root, systemd and sqlite3: `cargo test --features system --test system`.
+//! System tests, which need root or third-party programs such as systemd, Chromium and strace.
+//!
+//! Run them with `cargo test --features system --test system`. `.ci/run` installs what they need.
 
 #![cfg(feature = "system")]
 
@@ -29,25 +31,27 @@ mod wheel;
 use machine::{DATABASE, Machine, config};
 use outboxd_lab::server::NatsServer;
 
-/// A port where nobody listens: NATS is away.
-const NOWHERE: &str = "nats://127.0.0.1:9";
+/// A URL at which no server listens.
+const UNREACHABLE_NATS: &str = "nats://127.0.0.1:9";
 
-struct World {
+/// A booted machine with outboxd installed, and optionally a NATS server outside it.
+struct Fixture {
     machine: Machine,
     _nats: Option<NatsServer>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     url: String,
 }
 
-fn world(with_nats: bool) -> World {
-    let folder = tempfile::tempdir().unwrap();
-    let nats = with_nats.then(|| NatsServer::start(folder.path()).unwrap());
-    let url = nats.as_ref().map_or(NOWHERE.into(), NatsServer::url);
+fn fixture(with_nats: bool) -> Fixture {
+    let dir = tempfile::tempdir().unwrap();
+    let nats = with_nats.then(|| NatsServer::start(dir.path()).unwrap());
+    let url = nats.as_ref().map_or(UNREACHABLE_NATS.into(), NatsServer::url);
     let machine = Machine::boot(&url);
-    World { machine, _nats: nats, _folder: folder, url }
+    Fixture { machine, _nats: nats, _dir: dir, url }
 }
 
-impl World {
+impl Fixture {
+    /// Creates the database as the service's user.
     fn init(&self) -> &Machine {
         self.machine.run(&["runuser", "-u", "outboxd", "--", "outboxd", "db", "init"]);
         &self.machine
@@ -55,23 +59,23 @@ impl World {
 }
 
 #[test]
-fn the_unit_is_sound_and_well_confined() {
-    let world = world(false);
+fn unit_passes_systemd_verify_and_security_checks() {
+    let fixture = fixture(false);
     let unit = "/run/systemd/system/outboxd.service";
-    let output = world.machine.try_run(&["systemd-analyze", "verify", "--man=no", unit]);
-    let said = [output.stdout, output.stderr].concat();
-    assert_eq!(String::from_utf8_lossy(&said), "", "verify says nothing about a sound unit");
+    let output = fixture.machine.try_run(&["systemd-analyze", "verify", "--man=no", unit]);
+    let messages = [output.stdout, output.stderr].concat();
+    assert_eq!(String::from_utf8_lossy(&messages), "", "systemd-analyze verify reported problems");
     let arguments = ["systemd-analyze", "security", "--offline=true", "--no-pager", "--threshold=15", unit];
-    world.machine.run(&arguments);
+    fixture.machine.run(&arguments);
 }
 
 #[test]
-fn it_is_ready_without_nats_and_says_what_it_waits_for() {
-    let world = world(false);
-    let machine = world.init();
+fn service_is_ready_without_nats_and_reports_why_it_waits() {
+    let fixture = fixture(false);
+    let machine = fixture.init();
     machine.run(&["systemctl", "start", "outboxd.service"]);
     assert_eq!(machine.property("ActiveState"), "active");
-    // a core file would hold what is secret, and the application needs memory too
+    // A core dump would contain secrets, and the memory limit leaves room for the application.
     assert_eq!(machine.property("LimitCORE"), "0");
     assert_ne!(machine.property("MemoryMax"), "infinity");
     machine.await_property("StatusText", |text| text.contains("waiting for NATS"));
@@ -81,9 +85,9 @@ fn it_is_ready_without_nats_and_says_what_it_waits_for() {
 }
 
 #[test]
-fn it_publishes_from_inside_its_sandbox_and_comes_back_after_a_kill() {
-    let world = world(true);
-    let machine = world.init();
+fn service_publishes_from_its_sandbox_and_restarts_after_a_kill() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
     machine.run(&["systemctl", "start", "outboxd.service"]);
     machine.commit(DATABASE, 0, 20);
     machine.await_published(DATABASE, 20);
@@ -93,37 +97,37 @@ fn it_publishes_from_inside_its_sandbox_and_comes_back_after_a_kill() {
     machine.await_property("ActiveState", |state| state == "active");
     machine.commit(DATABASE, 20, 20);
     machine.await_published(DATABASE, 40);
-    assert!(machine.journal().contains("outboxd runs version="), "the journal has its lines, with their fields");
+    assert!(machine.journal().contains("outboxd started version="), "the journal lacks the log line or its fields");
 }
 
 #[test]
-fn a_reload_is_a_job_that_fails_where_it_is_rejected_and_leaves_the_service_up() {
-    let world = world(true);
-    let machine = world.init();
+fn rejected_reload_fails_the_job_and_keeps_the_service_running() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
     machine.run(&["systemctl", "start", "outboxd.service"]);
     let pid = machine.property("MainPID");
 
-    machine.configure(&format!("{}[relay]\nbatch = 64\n", config(&world.url)));
+    machine.configure(&format!("{}[relay]\nbatch = 64\n", config(&fixture.url)));
     machine.run(&["systemctl", "reload", "outboxd.service"]);
     machine.await_property("ActiveState", |state| state == "active");
 
-    machine.configure(&format!("{}[relay]\nbatchh = 64\n", config(&world.url)));
+    machine.configure(&format!("{}[relay]\nbatchh = 64\n", config(&fixture.url)));
     let output = machine.try_run(&["systemctl", "reload", "outboxd.service"]);
     assert!(!output.status.success(), "a rejected reload fails its job");
     machine.await_property("ActiveState", |state| state == "active");
     machine.await_property("StatusText", |text| text.contains("last reload was rejected"));
-    assert_eq!(machine.property("MainPID"), pid, "the same process serves on");
+    assert_eq!(machine.property("MainPID"), pid, "the daemon was restarted");
     machine.commit(DATABASE, 0, 5);
     machine.await_published(DATABASE, 5);
 }
 
 #[test]
-fn a_reload_of_a_file_that_it_cannot_read_is_told_by_job_status_and_log() {
-    let world = world(true);
-    let machine = world.init();
+fn unreadable_config_on_reload_is_reported_in_job_status_and_journal() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
     machine.run(&["systemctl", "start", "outboxd.service"]);
     let pid = machine.property("MainPID");
-    for (spoil, fix, why) in [
+    for (break_config, fix, reason) in [
         ("chmod 0000 /etc/outboxd/config.toml", "chmod 0640 /etc/outboxd/config.toml", "Permission denied"),
         (
             "mv /etc/outboxd/config.toml /etc/outboxd/away",
@@ -131,11 +135,11 @@ fn a_reload_of_a_file_that_it_cannot_read_is_told_by_job_status_and_log() {
             "no file found",
         ),
     ] {
-        machine.run(&["sh", "-c", spoil]);
+        machine.run(&["sh", "-c", break_config]);
         let output = machine.try_run(&["systemctl", "reload", "outboxd.service"]);
-        assert!(!output.status.success(), "{why}: the job fails");
+        assert!(!output.status.success(), "{reason}: the reload job should fail");
         machine.await_property("StatusText", |text| text.contains("rejected"));
-        assert!(machine.journal().contains(why), "{}", machine.journal());
+        assert!(machine.journal().contains(reason), "{}", machine.journal());
         machine.run(&["sh", "-c", fix]);
         machine.run(&["systemctl", "reload", "outboxd.service"]);
         machine.await_property("StatusText", |text| !text.contains("rejected"));
@@ -144,31 +148,31 @@ fn a_reload_of_a_file_that_it_cannot_read_is_told_by_job_status_and_log() {
 }
 
 #[test]
-fn a_stop_with_a_backlog_ends_well_and_loses_none_of_it() {
-    let world = world(true);
-    let machine = world.init();
-    machine.configure(&config(NOWHERE));
+fn stop_with_a_backlog_succeeds_and_keeps_all_events() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
+    machine.configure(&config(UNREACHABLE_NATS));
     machine.run(&["systemctl", "start", "outboxd.service"]);
     machine.commit(DATABASE, 0, 500);
     machine.await_property("StatusText", |text| text.contains("waiting for NATS"));
     machine.run(&["systemctl", "stop", "outboxd.service"]);
-    let end = ["Result", "ExecMainStatus"].map(|name| machine.property(name));
-    assert_eq!(end, ["success", "0"], "{}", machine.journal());
+    let exit = ["Result", "ExecMainStatus"].map(|name| machine.property(name));
+    assert_eq!(exit, ["success", "0"], "{}", machine.journal());
     let query = "SELECT count(*) FROM outbox_events WHERE status = 'pending' AND attempt_count = 0";
     assert_eq!(machine.run(&["sqlite3", "-readonly", DATABASE, query]).trim(), "500");
-    machine.configure(&config(&world.url));
+    machine.configure(&config(&fixture.url));
     machine.run(&["systemctl", "start", "outboxd.service"]);
     machine.await_published(DATABASE, 500);
 }
 
 #[test]
-fn a_start_that_takes_longer_than_its_limit_asks_for_more_time() {
-    let world = world(false);
-    let machine = world.init();
-    // the conversion of an old file to WAL waits for whoever writes it
+fn slow_start_extends_the_start_timeout() {
+    let fixture = fixture(false);
+    let machine = fixture.init();
+    // Converting the database to WAL mode has to wait for the process that holds the lock.
     machine.run(&["sqlite3", DATABASE, "PRAGMA journal_mode = DELETE"]);
-    let patient = format!("path = \"{DATABASE}\"\nbusy_timeout = \"50s\"");
-    machine.configure(&config(&world.url).replace(&format!("path = \"{DATABASE}\""), &patient));
+    let long_timeout = format!("path = \"{DATABASE}\"\nbusy_timeout = \"50s\"");
+    machine.configure(&config(&fixture.url).replace(&format!("path = \"{DATABASE}\""), &long_timeout));
     machine.put("run/systemd/system/outboxd.service.d/limit.conf", "[Service]\nTimeoutStartSec=3\n");
     machine.run(&["systemctl", "daemon-reload"]);
     let holder = format!("(echo 'BEGIN EXCLUSIVE;'; sleep 8) | sqlite3 {DATABASE}");
@@ -180,9 +184,9 @@ fn a_start_that_takes_longer_than_its_limit_asks_for_more_time() {
 }
 
 #[test]
-fn a_bad_configuration_ends_it_before_it_is_ready_and_is_not_tried_again() {
-    let world = world(false);
-    let machine = world.init();
+fn invalid_config_fails_the_start_without_a_restart() {
+    let fixture = fixture(false);
+    let machine = fixture.init();
     machine.configure("[relay]\nbatchh = 3\n");
     let output = machine.try_run(&["systemctl", "start", "outboxd.service"]);
     assert!(!output.status.success());
@@ -193,23 +197,23 @@ fn a_bad_configuration_ends_it_before_it_is_ready_and_is_not_tried_again() {
 }
 
 #[test]
-fn a_database_that_is_not_there_yet_is_tried_again_until_it_is() {
-    let world = world(true);
-    let machine = &world.machine;
+fn service_restarts_until_the_database_exists() {
+    let fixture = fixture(true);
+    let machine = &fixture.machine;
     machine.try_run(&["systemctl", "start", "outboxd.service"]);
     machine.await_property("NRestarts", |n| n != "0");
-    // between two tries; during one it is 0
+    // The status is 69 only between two starts, and 0 while one is in progress.
     machine.await_property("ExecMainStatus", |status| status == "69");
-    world.init();
+    fixture.init();
     machine.await_property("ActiveState", |state| state == "active");
     machine.commit(DATABASE, 0, 1);
     machine.await_published(DATABASE, 1);
 }
 
 #[test]
-fn the_watchdog_ends_a_daemon_that_hangs_and_systemd_starts_another() {
-    let world = world(true);
-    let machine = world.init();
+fn watchdog_restarts_a_hung_daemon() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
     machine.put("run/systemd/system/outboxd.service.d/watchdog.conf", "[Service]\nWatchdogSec=2\n");
     machine.run(&["systemctl", "daemon-reload"]);
     machine.run(&["systemctl", "start", "outboxd.service"]);
@@ -223,13 +227,13 @@ fn the_watchdog_ends_a_daemon_that_hangs_and_systemd_starts_another() {
 }
 
 #[test]
-fn it_serves_a_database_of_another_user_through_the_drop_in() {
-    let world = world(true);
-    let machine = &world.machine;
+fn drop_in_gives_access_to_another_users_database() {
+    let fixture = fixture(true);
+    let machine = &fixture.machine;
     machine.run(&["useradd", "--system", "--user-group", "shop"]);
     machine.run(&["install", "-d", "-o", "shop", "-g", "shop", "-m", "2770", "/srv/shop/data"]);
     let database = "/srv/shop/data/app.db";
-    machine.configure(&config(&world.url).replace(DATABASE, database));
+    machine.configure(&config(&fixture.url).replace(DATABASE, database));
     machine.run(&["outboxd", "db", "init"]);
     machine.run(&["sh", "-c", "chown shop:shop /srv/shop/data/* && chmod 0660 /srv/shop/data/*"]);
     let example = include_str!("../../systemd/outboxd.service.d/database.conf.example");
@@ -238,7 +242,7 @@ fn it_serves_a_database_of_another_user_through_the_drop_in() {
     machine.run(&["systemctl", "start", "outboxd.service"]);
     machine.commit(database, 0, 3);
     machine.await_published(database, 3);
-    // the owner of the database may use the command line, a stranger may not
+    // The owner of the database may control the daemon, but other users may not.
     machine.run(&["usermod", "-aG", "outboxd", "shop"]);
     machine.run(&["runuser", "-u", "shop", "--", "outboxd", "pause"]);
     machine.run(&["outboxd", "resume"]);
@@ -248,12 +252,12 @@ fn it_serves_a_database_of_another_user_through_the_drop_in() {
 }
 
 #[test]
-fn secrets_come_as_credentials() {
-    let world = world(true);
-    let machine = world.init();
+fn secrets_are_read_from_systemd_credentials() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
     machine.put("etc/outboxd/token", "s3cr3t\n");
     let with_token = "token_file = \"/run/credentials/outboxd.service/token\"\n[http]";
-    machine.configure(&config(&world.url).replace("[http]", with_token));
+    machine.configure(&config(&fixture.url).replace("[http]", with_token));
     machine.put(
         "run/systemd/system/outboxd.service.d/secret.conf",
         "[Service]\nLoadCredential=token:/etc/outboxd/token\n",
@@ -266,9 +270,9 @@ fn secrets_come_as_credentials() {
 }
 
 #[test]
-fn each_instance_of_the_template_serves_its_own_database() {
-    let world = world(true);
-    let machine = world.init();
+fn template_instances_serve_separate_databases() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
     let systemd = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("systemd");
     machine.put_file("run/systemd/system/outboxd@.service", &systemd.join("outboxd.service"));
     let drop_in = "outboxd@.service.d/instance.conf";
@@ -276,7 +280,7 @@ fn each_instance_of_the_template_serves_its_own_database() {
     machine.run(&["systemctl", "daemon-reload"]);
     let databases = ["shop", "plant"].map(|name| {
         let (file, database) = (format!("/etc/outboxd/{name}.toml"), format!("/var/lib/outboxd/{name}.db"));
-        machine.put(&file, &config(&world.url).replace(DATABASE, &database).replace("machine", name));
+        machine.put(&file, &config(&fixture.url).replace(DATABASE, &database).replace("machine", name));
         machine.run(&["runuser", "-u", "outboxd", "--", "outboxd", "--config", &file, "db", "init"]);
         machine.run(&["systemctl", "start", &format!("outboxd@{name}.service")]);
         database

@@ -1,5 +1,7 @@
-//! Real migration tools beside the tables of outboxd: what the line is worth that `db init` prints for each, and what is
-//! left after somebody has not read it. Needs Python with pip.
+//! Runs real migration tools on a database with outboxd's tables.
+//!
+//! The tests check that the advice printed by `db init` works, and that the tables can be recovered if it was ignored.
+//! Needs Python with pip.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -25,25 +27,25 @@ django.setup()
 execute_from_command_line(sys.argv)
 ";
 
-/// Runs a tool in the folder of a node; what it says, where it succeeds.
+/// Runs a tool in the node's directory and returns its output. Panics if the tool fails.
 fn run(node: &Node, program: &Path, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
     command.args(arguments).current_dir(node.dir()).env("CHECKPOINT_DISABLE", "1").stdin(Stdio::null());
-    let done = command.output().expect("it starts");
-    let said = [&done.stdout[..], &done.stderr[..]].map(String::from_utf8_lossy).concat();
-    assert!(done.status.success(), "{command:?}: {said}");
-    said
+    let output = command.output().expect("the tool starts");
+    let text = [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat();
+    assert!(output.status.success(), "{command:?}: {text}");
+    text
 }
 
 fn write(node: &Node, name: &str, text: &str) {
     let path = node.dir().join(name);
-    std::fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
+    std::fs::create_dir_all(path.parent().expect("a parent directory")).expect("a directory");
     std::fs::write(path, text).expect("written");
 }
 
-fn change(node: &Node, name: &str, from: &str, to: &str) {
+fn replace_in_file(node: &Node, name: &str, from: &str, to: &str) {
     let text = std::fs::read_to_string(node.dir().join(name)).expect(name);
-    assert!(text.contains(from), "{name} has no {from:?}");
+    assert!(text.contains(from), "{name} does not contain {from:?}");
     write(node, name, &text.replace(from, to));
 }
 
@@ -53,27 +55,27 @@ fn tables(node: &Node) -> String {
     application::query_string(&node.database(), sql).expect("readable")
 }
 
-/// What `db init` says behind the name of a tool.
+/// Returns the advice that `db init` prints for `tool`.
 fn advice(node: &Node, tool: &str) -> String {
-    let said = node.cli(&["db", "init"]).and_then(CommandOutput::ok).expect("db init");
-    let line = said.lines().find_map(|line| line.strip_prefix(&format!("{tool}: ")));
-    line.unwrap_or_else(|| panic!("no line for {tool} in {said}")).to_owned()
+    let output = node.cli(&["db", "init"]).and_then(CommandOutput::ok).expect("db init");
+    let line = output.lines().find_map(|line| line.strip_prefix(&format!("{tool}: ")));
+    line.unwrap_or_else(|| panic!("no line for {tool} in {output}")).to_owned()
 }
 
 #[test]
-fn what_alembic_drops_is_told_and_comes_back_and_one_line_keeps_it_from_that() {
+fn tables_dropped_by_alembic_are_restored_and_the_advice_prevents_it() {
     let (world, alembic) = (World::new(), python().join("alembic"));
     let mut node = world.bare_node("shop");
     let alembic = |node: &Node, arguments: &[&str]| run(node, &alembic, arguments);
     write(&node, "models.py", MODELS);
     alembic(&node, &["init", "migrations"]);
-    change(&node, "alembic.ini", "driver://user:pass@localhost/dbname", "sqlite:///app.db");
+    replace_in_file(&node, "alembic.ini", "driver://user:pass@localhost/dbname", "sqlite:///app.db");
     let models = "import sys; sys.path.insert(0, '.'); from models import metadata as target_metadata";
-    change(&node, "migrations/env.py", "target_metadata = None", models);
+    replace_in_file(&node, "migrations/env.py", "target_metadata = None", models);
     alembic(&node, &["revision", "--autogenerate", "-m", "first"]);
     alembic(&node, &["upgrade", "head"]);
     let advice = advice(&node, "Alembic");
-    let ours = tables(&node);
+    let outboxd_tables = tables(&node);
     node.cli(&["capture", "add", "orders", "--type", "order"]).and_then(CommandOutput::ok).expect("captured");
     node.start().expect("up");
     let database = node.database();
@@ -81,34 +83,34 @@ fn what_alembic_drops_is_told_and_comes_back_and_one_line_keeps_it_from_that() {
     sql("INSERT INTO orders VALUES (1, 'placed')").expect("placed");
     await_published(&node, 1, s(20));
 
-    // nobody has read the advice
+    // Without the advised setting, Alembic drops outboxd's tables.
     alembic(&node, &["revision", "--autogenerate", "-m", "second"]);
     alembic(&node, &["upgrade", "head"]);
-    assert!(sql("UPDATE orders SET state = 'paid'").is_err(), "the shop is down");
-    eventually("it is told", s(5), || match node.status() {
+    assert!(sql("UPDATE orders SET state = 'paid'").is_err(), "writes to the captured table should fail");
+    eventually("the status reports the dropped tables", s(5), || match node.status() {
         Ok(status) if status["troubles"][0]["about"] == "dropped" => Ok(()),
         Ok(status) => Err(status["troubles"].to_string()),
         Err(error) => Err(error.to_string()),
     });
-    let back = node.cli(&["db", "init"]).and_then(CommandOutput::ok).expect("db init");
-    assert!(back.contains("orders is captured as before"), "{back}");
-    assert_eq!(tables(&node), ours);
-    sql("UPDATE orders SET state = 'shipped'").expect("the shop is open again");
+    let output = node.cli(&["db", "init"]).and_then(CommandOutput::ok).expect("db init");
+    assert!(output.contains("orders is captured as before"), "{output}");
+    assert_eq!(tables(&node), outboxd_tables);
+    sql("UPDATE orders SET state = 'shipped'").expect("writes succeed again");
     await_published(&node, 1, s(30));
     let messages = world.client().messages("EVENTS").expect("the stream");
     let versions: Vec<&str> = messages.iter().map(|m| m.header("Outboxd-Aggregate-Version")).collect();
-    assert_eq!(versions, ["1", "2"], "a receiver takes no version twice");
+    assert_eq!(versions, ["1", "2"], "a version was reused");
     assert_eq!(messages[0].header("ce-source"), messages[1].header("ce-source"));
 
     let argument = advice.split_once("this argument: ").expect("an argument").1;
-    change(&node, "migrations/env.py", "context.configure(", &format!("context.configure({argument}, "));
+    replace_in_file(&node, "migrations/env.py", "context.configure(", &format!("context.configure({argument}, "));
     alembic(&node, &["revision", "--autogenerate", "-m", "third"]);
     alembic(&node, &["upgrade", "head"]);
-    assert_eq!(tables(&node), ours);
+    assert_eq!(tables(&node), outboxd_tables);
 }
 
 #[test]
-fn django_leaves_our_tables_alone() {
+fn django_leaves_outboxd_tables_unchanged() {
     let (world, python) = (World::new(), python().join("python"));
     let node = world.bare_node("shop");
     write(&node, "manage.py", DJANGO);
@@ -118,10 +120,10 @@ fn django_leaves_our_tables_alone() {
     let manage = |arguments: &[&str]| run(&node, &python, &[&["manage.py"], arguments].concat());
     manage(&["makemigrations", "shop"]);
     manage(&["migrate"]);
-    assert!(advice(&node, "Django").contains("leaves those of outboxd alone"));
-    let ours = tables(&node);
+    assert!(advice(&node, "Django").contains("no configuration is needed"));
+    let outboxd_tables = tables(&node);
     write(&node, "shop/models.py", &format!("{model}    note = models.TextField(default='')\n"));
     manage(&["makemigrations", "shop"]);
     manage(&["migrate"]);
-    assert_eq!(tables(&node), ours);
+    assert_eq!(tables(&node), outboxd_tables);
 }

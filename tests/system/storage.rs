@@ -1,4 +1,4 @@
-//! Disks and rights that only root can arrange: a disk that is full, files that another user left behind.
+//! Storage problems that take root to set up: a full disk, read-only and bind mounts, and files owned by another user.
 
 mod litestream;
 
@@ -13,44 +13,44 @@ use std::time::Duration;
 
 use outboxd_lab::application::{self, Application, EventGenerator};
 
+use super::fixture;
 use super::http::said;
 use super::machine::DATABASE;
 use super::support::{World, assert_proven, eventually, get, s};
-use super::world;
 
-/// A small disk of its own; taken away when it is dropped.
-pub(super) struct Disk(pub(super) PathBuf);
+/// A small tmpfs that is unmounted on drop.
+pub(super) struct Tmpfs(pub(super) PathBuf);
 
-impl Disk {
-    pub(super) fn mount(at: PathBuf, size: &str) -> Self {
-        std::fs::create_dir(&at).expect("a folder");
+impl Tmpfs {
+    pub(super) fn mount(path: PathBuf, size: &str) -> Self {
+        std::fs::create_dir(&path).expect("a directory");
         let options = format!("size={size}");
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&at).status();
-        assert!(mounted.expect("mount runs").success(), "cannot mount a small disk at {}", at.display());
-        Self(at)
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&path).status();
+        assert!(mounted.expect("mount runs").success(), "cannot mount a tmpfs at {}", path.display());
+        Self(path)
     }
 }
 
-impl Drop for Disk {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
 }
 
-/// A program that takes every byte that becomes free, until it is dropped; then it gives all of them back.
-struct Glutton {
+/// Keeps a disk full by consuming all space that becomes free. The space is released on drop.
+struct DiskFiller {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
     file: PathBuf,
 }
 
-impl Glutton {
-    fn on(disk: &Path) -> Self {
+impl DiskFiller {
+    fn start(disk: &Path) -> Self {
         let (stop, file) = (Arc::new(AtomicBool::new(false)), disk.join("other"));
-        let (stopped, mut to) = (stop.clone(), File::create(&file).expect("a file"));
+        let (stopped, mut writer) = (stop.clone(), File::create(&file).expect("a file"));
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                if to.write(&[0; 4_096]).is_err() {
+                if writer.write(&[0; 4_096]).is_err() {
                     std::thread::sleep(Duration::from_millis(2));
                 }
             }
@@ -59,7 +59,7 @@ impl Glutton {
     }
 }
 
-impl Drop for Glutton {
+impl Drop for DiskFiller {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.take().map(JoinHandle::join);
@@ -68,9 +68,9 @@ impl Drop for Glutton {
 }
 
 #[test]
-fn a_full_disk_pauses_publishing_is_named_and_costs_nothing() {
+fn full_disk_pauses_publishing_and_counts_no_attempts() {
     let world = World::new();
-    let disk = Disk::mount(world.path().join("small"), "20m");
+    let disk = Tmpfs::mount(world.path().join("small"), "20m");
     let database = disk.0.join("app.db");
     let mut node = world.bare_node("plant-a");
     let socket = node.dir().join("socket").display().to_string();
@@ -79,7 +79,7 @@ fn a_full_disk_pauses_publishing_is_named_and_costs_nothing() {
     node.write_config().expect("written");
     node.init(&["--example"]).expect("db init");
     node.start().expect("up");
-    let address = node.http_address().expect("served");
+    let address = node.http_address().expect("an HTTP address");
     let ready = || get(&address, "/readyz");
     let published = || application::count_by_status(&database, "published").unwrap_or(0);
     let mut application =
@@ -89,10 +89,10 @@ fn a_full_disk_pauses_publishing_is_named_and_costs_nothing() {
     eventually("published", s(20), || if published() == 100 { Ok(()) } else { Err(published()) });
     assert_eq!(ready().0, 200);
 
-    let glutton = Glutton::on(&disk.0);
+    let filler = DiskFiller::start(&disk.0);
     let mut committed = 100;
-    let unready = eventually("the full disk in readiness", s(60), || {
-        // the application is refused too, and knows it
+    let unready = eventually("/readyz reports the full disk", s(60), || {
+        // The application's commits fail too, so only the successful ones are counted.
         let more = EventGenerator::new(&format!("late{committed}"), 10).with_payload_size(1_000).take(20);
         committed += if application.commit(&more).is_ok() { 20 } else { 0 };
         match ready() {
@@ -101,67 +101,67 @@ fn a_full_disk_pauses_publishing_is_named_and_costs_nothing() {
         }
     });
     assert!(unready.contains("the disk is full"), "{unready}");
-    // what is sent while nothing can be stored would be sent again and again
+    // While no result can be recorded, publishing would resend the same events over and over.
     let (client, seconds) = (world.client(), 3);
-    let wire = client.subscribe("events.>").expect("listening");
+    let subscription = client.subscribe("events.>").expect("listening");
     std::thread::sleep(s(seconds));
-    assert!(wire.count() < 2_000, "{} messages in {seconds} s on a full disk", wire.count());
+    assert!(subscription.count() < 2_000, "{} messages in {seconds} s on a full disk", subscription.count());
     assert!(node.daemon().expect("started").try_wait().is_none(), "{}", node.log());
     assert!(node.log().lines().count() < 60, "{}", node.log());
 
-    drop(glutton);
+    drop(filler);
     eventually("all published", s(30), || if published() == committed { Ok(()) } else { Err(published()) });
     eventually("ready again", s(10), || match ready() {
         (200, _) => Ok(()),
         (_, body) => Err(body),
     });
-    const PAID: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::query_i64(&database, PAID).expect("readable"), 0, "the full disk was counted");
+    const RETRIED: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
+    assert_eq!(application::query_i64(&database, RETRIED).expect("readable"), 0, "the full disk counted as an attempt");
     assert_proven(&world);
-    // before the disk goes
+    // Close the database before the disk is unmounted.
     drop(application);
-    assert_eq!(node.stop(s(20)).expect("it ends").code(), Some(0), "{}", node.log());
+    assert_eq!(node.stop(s(20)).expect("the daemon exits").code(), Some(0), "{}", node.log());
 }
 
 #[test]
-fn a_folder_that_cannot_be_written_is_named_where_a_database_should_be_made() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::mount(folder.path().join("fixed"), "1m,ro");
+fn init_reports_a_read_only_file_system() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Tmpfs::mount(dir.path().join("fixed"), "1m,ro");
     let mut init = Command::new(env!("CARGO_BIN_EXE_outboxd"));
     init.args(["db", "init"]).env("OUTBOXD_CONFIG", "/dev/null").env("OUTBOXD_DATABASE_PATH", disk.0.join("app.db"));
-    let refused = said(&init.output().unwrap());
-    assert!(refused.contains("fixed is on a file system that is mounted read-only"), "{refused}");
+    let output = said(&init.output().unwrap());
+    assert!(output.contains("fixed is on a read-only file system"), "{output}");
 }
 
-/// A file that is mounted over another, as a container does with `-v app.db:/data/app.db`; taken away when it is dropped.
-struct Bound(PathBuf);
+/// A bind mount of a single file, as `-v app.db:/data/app.db` creates in a container. It is unmounted on drop.
+struct BindMount(PathBuf);
 
-impl Bound {
-    fn over(file: &Path, at: PathBuf) -> Self {
-        File::create(&at).expect("a file to mount over");
-        let mounted = Command::new("mount").arg("--bind").args([file, &at]).status();
-        assert!(mounted.expect("mount runs").success(), "cannot mount {} alone", file.display());
-        Self(at)
+impl BindMount {
+    fn new(file: &Path, path: PathBuf) -> Self {
+        File::create(&path).expect("a file to mount over");
+        let mounted = Command::new("mount").arg("--bind").args([file, &path]).status();
+        assert!(mounted.expect("mount runs").success(), "cannot bind-mount {}", file.display());
+        Self(path)
     }
 }
 
-impl Drop for Bound {
+impl Drop for BindMount {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
 }
 
 #[test]
-fn a_database_that_is_mounted_without_its_folder_is_refused() {
+fn database_mounted_without_its_directory_is_rejected() {
     let world = World::new();
     let outside = world.node("outside");
     let mut inside = world.bare_node("inside");
-    let mount = Bound::over(&outside.database(), inside.dir().join("app.db"));
+    let mount = BindMount::new(&outside.database(), inside.dir().join("app.db"));
     inside.spawn().expect("started");
-    let ended = inside.daemon().expect("started").wait(s(20)).expect("it ends");
-    assert_eq!(ended.code(), Some(69), "{}", inside.log());
+    let status = inside.daemon().expect("started").wait(s(20)).expect("the daemon exits");
+    assert_eq!(status.code(), Some(69), "{}", inside.log());
     assert!(
-        inside.log().contains("it is mounted alone") && inside.log().contains("mount the folder"),
+        inside.log().contains("it is mounted without its directory") && inside.log().contains("mount the directory"),
         "{}",
         inside.log()
     );
@@ -169,33 +169,33 @@ fn a_database_that_is_mounted_without_its_folder_is_refused() {
 }
 
 #[test]
-fn files_that_another_user_left_behind_are_named_with_what_fixes_them() {
-    let world = world(true);
-    let machine = world.init();
-    let folder = Path::new(DATABASE).parent().and_then(Path::to_str).expect("a folder");
-    let log = format!("{DATABASE}-shm");
-    // what an administrator's shell leaves when it is killed
-    machine.run(&["sh", "-c", &format!("touch {log} && chown root:root {log} && chmod 0644 {log}")]);
+fn files_of_another_user_are_reported_with_a_working_fix() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
+    let dir = Path::new(DATABASE).parent().and_then(Path::to_str).expect("a directory");
+    let shm = format!("{DATABASE}-shm");
+    // An administrator's sqlite3 shell leaves such a file behind when it is killed.
+    machine.run(&["sh", "-c", &format!("touch {shm} && chown root:root {shm} && chmod 0644 {shm}")]);
     machine.try_run(&["systemctl", "start", "outboxd.service"]);
     machine.await_property("ExecMainStatus", |status| status == "69");
     let journal = machine.journal();
-    let told = format!("{log} belongs to root:root with mode 0644, and outboxd (uid ");
-    assert!(journal.contains(&told), "{journal}");
-    let advice = journal.split(&told).nth(1).and_then(|rest| rest.split('`').nth(1)).expect("a command");
+    let expected = format!("{shm} belongs to root:root with mode 0644, and outboxd (uid ");
+    assert!(journal.contains(&expected), "{journal}");
+    let advice = journal.split(&expected).nth(1).and_then(|rest| rest.split('`').nth(1)).expect("a command");
     machine.run(&["sh", "-c", advice]);
-    // without another hand
+    // systemd restarts the service without further intervention.
     machine.await_property("ActiveState", |state| state == "active");
     machine.commit(DATABASE, 0, 3);
     machine.await_published(DATABASE, 3);
 
     machine.run(&["systemctl", "stop", "outboxd.service"]);
-    // an orderly stop has written them back
-    machine.run(&["rm", "-f", &log, &format!("{DATABASE}-wal")]);
-    machine.run(&["chown", "root:root", folder]);
-    machine.run(&["chmod", "0755", folder]);
-    // by hand: the service manager would give its state folder back to the user
-    let refused = machine.try_run(&["runuser", "-u", "outboxd", "--", "outboxd", "run"]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(69), "{said}");
-    assert!(said.contains(&format!("{folder} belongs to root:root with mode ")), "{said}");
+    // A clean stop has checkpointed the WAL, so these files can be removed.
+    machine.run(&["rm", "-f", &shm, &format!("{DATABASE}-wal")]);
+    machine.run(&["chown", "root:root", dir]);
+    machine.run(&["chmod", "0755", dir]);
+    // Run the daemon directly, because systemd would reset the owner of the state directory.
+    let output = machine.try_run(&["runuser", "-u", "outboxd", "--", "outboxd", "run"]);
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(69), "{stderr}");
+    assert!(stderr.contains(&format!("{dir} belongs to root:root with mode ")), "{stderr}");
 }

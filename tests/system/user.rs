@@ -1,4 +1,4 @@
-//! A daemon that root starts becomes the owner of its database, and works on as that user.
+//! A daemon started by root drops its privileges and runs as the owner of the database.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -14,20 +14,20 @@ use super::support::{World, await_published, eventually, s};
 
 const NOBODY: u32 = 65_534;
 
-/// A line of the daemon's `/proc/PID/status`.
-fn fact(node: &mut Node, name: &str) -> String {
+/// Returns a field of the daemon's `/proc/PID/status`.
+fn proc_status(node: &mut Node, name: &str) -> String {
     let id = node.daemon().expect("started").id();
-    let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("the kernel knows it");
+    let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("the daemon is running");
+    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("the field exists");
     line.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn mode(path: &Path, mode: u32) {
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("a mode");
+fn chmod(path: &Path, mode: u32) {
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("permissions set");
 }
 
-/// An application that takes every event: where it listens, and how many came with a signature.
-fn application() -> (String, Arc<AtomicUsize>) {
+/// Starts an HTTP handler that accepts every event. Returns its URL and a counter of signed requests.
+fn spawn_handler() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}/outbox", listener.local_addr().expect("its address"));
     let signed = Arc::new(AtomicUsize::new(0));
@@ -36,7 +36,7 @@ fn application() -> (String, Arc<AtomicUsize>) {
         for connection in listener.incoming() {
             let mut request = BufReader::new(connection.expect("a connection"));
             let (mut line, mut length) = (String::new(), 0);
-            while request.read_line(&mut line).expect("a head") > 2 {
+            while request.read_line(&mut line).expect("a header line") > 2 {
                 let header = line.to_ascii_lowercase();
                 if let Some(bytes) = header.strip_prefix("content-length:") {
                     length = bytes.trim().parse().expect("a length");
@@ -45,85 +45,89 @@ fn application() -> (String, Arc<AtomicUsize>) {
                 line.clear();
             }
             std::io::copy(&mut request.by_ref().take(length), &mut std::io::sink()).expect("a body");
-            let answer = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
-            request.get_mut().write_all(answer).expect("answered");
+            let response = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+            request.get_mut().write_all(response).expect("response sent");
         }
     });
     (url, signed)
 }
 
 #[test]
-fn root_becomes_the_owner_of_the_database_and_keeps_what_only_root_can_have() {
+fn daemon_drops_root_but_keeps_its_secrets_socket_and_low_port() {
     let mut world = World::with(
         "authorization { users: [ { user: app, password: s3cr3t }, { user: admin, password: pw } ] }\nno_auth_user: admin",
     );
-    mode(world.path(), 0o711);
+    chmod(world.path(), 0o711);
     let [password, secret, sockets] = ["password", "secret", "sockets"].map(|name| world.path().join(name));
     for (file, text) in [(&password, "s3cr3t"), (&secret, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw")] {
         std::fs::write(file, text).expect("written");
-        mode(file, 0o600);
+        chmod(file, 0o600);
     }
-    std::fs::create_dir(&sockets).expect("a folder that only root writes");
+    std::fs::create_dir(&sockets).expect("a directory that only root can write");
     let mut node = world.bare_node("plant-a");
-    chown(node.dir(), Some(NOBODY), Some(NOBODY)).expect("given away");
+    chown(node.dir(), Some(NOBODY), Some(NOBODY)).expect("chown");
     node.init(&["--example"]).expect("db init");
-    let low = (600..1_024).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a port of root's");
-    node.set("http.listen", format!("127.0.0.1:{low}"));
+    let low_port =
+        (600..1_024).find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free privileged port");
+    node.set("http.listen", format!("127.0.0.1:{low_port}"));
     node.set("admin.socket", sockets.join("s").display().to_string());
     node.set("nats.user", "app").set("nats.password_file", password.display().to_string());
-    let (url, signed) = application();
+    let (url, signed) = spawn_handler();
     let handler = format!("event_type = '*'\napply = 'http'\nurl = '{url}'\nsecret_file = '{}'", secret.display());
     let handler: toml::Table = handler.parse().expect("TOML");
     node.set("inbox.enabled", true).set("inbox.own_events", "apply");
     node.set("inbox.handler", vec![toml::Value::Table(handler)]);
     node.start().expect("up");
 
-    assert_eq!(fact(&mut node, "Uid:"), "65534 65534 65534 65534", "{}", node.log());
-    assert_eq!(fact(&mut node, "Gid:"), "65534 65534 65534 65534");
-    assert_eq!(fact(&mut node, "CapPrm:"), "0000000000000400", "to listen on low ports, and nothing else");
-    assert_eq!((fact(&mut node, "CapEff:"), fact(&mut node, "NoNewPrivs:")), ("0000000000000400".into(), "1".into()));
-    assert!(node.log().contains("goes on as that user"), "{}", node.log());
+    assert_eq!(proc_status(&mut node, "Uid:"), "65534 65534 65534 65534", "{}", node.log());
+    assert_eq!(proc_status(&mut node, "Gid:"), "65534 65534 65534 65534");
+    assert_eq!(proc_status(&mut node, "CapPrm:"), "0000000000000400", "only CAP_NET_BIND_SERVICE is kept");
+    assert_eq!(
+        (proc_status(&mut node, "CapEff:"), proc_status(&mut node, "NoNewPrivs:")),
+        ("0000000000000400".into(), "1".into())
+    );
+    assert!(node.log().contains("dropped root privileges and switched to the owner"), "{}", node.log());
 
     let mut events = EventGenerator::new("asset", 5);
     world.application(&node).commit(&events.take(20)).expect("committed");
     await_published(&node, 20, s(30));
     eventually("20 signed events", s(30), || match signed.load(Ordering::Relaxed) {
         20.. => Ok(()),
-        some => Err(format!("{some}; {}", node.log())),
+        count => Err(format!("{count}; {}", node.log())),
     });
     for suffix in ["", "-wal", "-shm", ".outboxd.lock"] {
         let file = node.dir().join(format!("app.db{suffix}"));
-        assert_eq!(std::fs::metadata(&file).expect("there").uid(), NOBODY, "{}", file.display());
+        assert_eq!(std::fs::metadata(&file).expect("the file exists").uid(), NOBODY, "{}", file.display());
     }
 
-    // each connect needs the password again
+    // Reconnecting needs the password again.
     world.nats.stop().expect("stopped");
     world.application(&node).commit(&events.take(20)).expect("committed");
-    world.nats.restart().expect("started again");
+    world.nats.restart().expect("restarted");
     await_published(&node, 40, s(30));
 
-    // a reload reads them again, and root is gone
+    // A reload rereads the secrets, this time without root privileges.
     node.set("http.hosts", vec!["other"]).write_config().expect("written");
     for (key, file) in [("nats.password_file", &password), ("secret_file", &secret)] {
-        let refused = node.cli(&["reload", "--wait"]).expect("it ran");
+        let rejected = node.cli(&["reload", "--wait"]).expect("reload");
         let fix = format!("chgrp {NOBODY} {0} && chmod g+r {0}", file.display());
-        assert_eq!(refused.code, Some(78), "{refused:?}");
-        assert!(refused.stderr.contains(key) && refused.stderr.contains(&fix), "{refused:?}");
+        assert_eq!(rejected.code, Some(78), "{rejected:?}");
+        assert!(rejected.stderr.contains(key) && rejected.stderr.contains(&fix), "{rejected:?}");
         let fixed = std::process::Command::new("sh").args(["-c", &fix]).status().expect("sh");
         assert!(fixed.success());
     }
-    let taken = node.cli(&["reload", "--wait"]).expect("it ran");
-    assert_eq!(taken.code, Some(0), "{taken:?}");
-    assert_eq!(node.http_address().expect("served on the low port again"), format!("127.0.0.1:{low}"));
+    let accepted = node.cli(&["reload", "--wait"]).expect("reload");
+    assert_eq!(accepted.code, Some(0), "{accepted:?}");
+    assert_eq!(node.http_address().expect("an HTTP address"), format!("127.0.0.1:{low_port}"));
     world.application(&node).commit(&events.take(20)).expect("committed");
     await_published(&node, 60, s(30));
-    assert_eq!(node.stop(s(20)).expect("it ends").code(), Some(0), "{}", node.log());
+    assert_eq!(node.stop(s(20)).expect("the daemon exits").code(), Some(0), "{}", node.log());
 }
 
 #[test]
-fn a_database_of_root_is_for_root() {
+fn daemon_stays_root_if_root_owns_the_database() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.start().expect("up");
-    assert_eq!(fact(&mut node, "Uid:"), "0 0 0 0");
+    assert_eq!(proc_status(&mut node, "Uid:"), "0 0 0 0");
 }

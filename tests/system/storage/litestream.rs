@@ -1,4 +1,4 @@
-//! The daemon beside Litestream, which holds a read transaction at all times and runs the checkpoints itself.
+//! Runs the daemon alongside Litestream, which always holds a read transaction and runs the checkpoints itself.
 
 use std::fs::File;
 use std::path::Path;
@@ -32,7 +32,7 @@ fn median_latency(client: &Client, application: &mut Application, events: &mut E
     latencies[SINGLE_EVENTS / 2]
 }
 
-/// Every row of the outbox, with all columns.
+/// Returns every row of the outbox, with all columns.
 fn outbox(database: &Path) -> Vec<Vec<Value>> {
     let connection = application::open(database).expect("open");
     let mut statement = connection.prepare("SELECT * FROM outbox_events ORDER BY seq").expect("an outbox");
@@ -45,13 +45,13 @@ fn outbox(database: &Path) -> Vec<Vec<Value>> {
 fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    // with two publishers every event needs a write before it is sent
+    // With two publishers, every event needs a write before it is sent.
     node.set("database.checkpoint", "off").set("relay.publishers", 2);
     node.start().expect("up");
     let (client, mut application) = (world.client(), world.application(&node));
     application.connection().execute_batch("PRAGMA wal_autocheckpoint = 0").expect("set");
     let mut events = EventGenerator::new("asset", 100);
-    let alone = median_latency(&client, &mut application, &mut events);
+    let baseline = median_latency(&client, &mut application, &mut events);
 
     let (replica, log) =
         (format!("file://{}", world.path().join("replica").display()), world.path().join("litestream.log"));
@@ -59,26 +59,25 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     let output = File::create(&log).expect("a log");
     command.arg("replicate").arg(node.database()).arg(&replica).stdin(Stdio::null());
     command.stdout(output.try_clone().expect("a log")).stderr(output);
-    let mut litestream =
-        Process::spawn(&mut command, "litestream").expect("litestream is installed; .ci/run does that");
+    let mut litestream = Process::spawn(&mut command, "litestream").expect("litestream is installed; see .ci/run");
     let restored = world.path().join("restored.db");
     let await_restored = |what: &str| {
         eventually(what, s(60), || {
             let _ = std::fs::remove_file(&restored);
-            let done = Command::new("litestream").args(["restore", "-o"]).arg(&restored).arg(&replica).output();
-            let done = done.expect("litestream runs");
-            if done.status.success() && outbox(&restored) == outbox(&node.database()) {
+            let output = Command::new("litestream").args(["restore", "-o"]).arg(&restored).arg(&replica).output();
+            let output = output.expect("litestream runs");
+            if output.status.success() && outbox(&restored) == outbox(&node.database()) {
                 return Ok(());
             }
             let log = std::fs::read_to_string(&log).unwrap_or_default();
-            Err(format!("{}\n{log}", String::from_utf8_lossy(&done.stderr)))
+            Err(format!("{}\n{log}", String::from_utf8_lossy(&output.stderr)))
         });
     };
     await_restored("the first snapshot is replicated");
 
-    let beside = median_latency(&client, &mut application, &mut events);
-    // waiting for Litestream's read transaction would cost each event 250 ms
-    assert!(beside < alone + Duration::from_millis(100), "{beside:?} beside Litestream, {alone:?} without it");
+    let latency = median_latency(&client, &mut application, &mut events);
+    // Waiting for Litestream's read transaction would cost each event 250 ms.
+    assert!(latency < baseline + Duration::from_millis(100), "{latency:?} with Litestream, {baseline:?} without it");
     let size = || std::fs::metadata(node.database()).expect("the database").len();
     let size_before = size();
     for _ in 0..BACKLOG / 200 {
@@ -92,7 +91,7 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     assert_eq!(application::query_string(&restored, "PRAGMA integrity_check").expect("readable"), "ok");
     assert_eq!(application::count_by_status(&restored, "published").expect("readable"), total as i64);
     litestream.signal(Signal::TERM).expect("sent");
-    assert!(litestream.wait(s(30)).expect("it ends").success());
+    assert!(litestream.wait(s(30)).expect("litestream exits").success());
     assert!(!node.log().contains("ERROR"), "{}", node.log());
     assert_proven(&world);
 }
