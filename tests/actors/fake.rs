@@ -31,55 +31,55 @@ use outboxd_core::sqlite::connection::Synchronous;
 use tokio::sync::watch;
 
 /// Overrides the result of publishing a message. The message is stored normally if this returns `None`.
-type Judge = Box<dyn FnMut(&Message) -> Option<PublishResult> + Send>;
+type Interceptor = Box<dyn FnMut(&Message) -> Option<PublishResult> + Send>;
 
 /// The state of the fake server: its stream, its connection and how it responds to messages.
-pub(crate) struct World {
+pub(crate) struct FakeServer {
     /// The stored message ids, in stream order.
     pub(crate) stream: Mutex<Vec<String>>,
-    judge: Mutex<Judge>,
+    interceptor: Mutex<Interceptor>,
     /// Maps a message id to the stream name in its ack.
     ack_stream: Mutex<fn(&str) -> &'static str>,
-    link: watch::Sender<ConnectionState>,
+    connection: watch::Sender<ConnectionState>,
     /// The number of messages looked up so far.
     pub(crate) looked_up: AtomicUsize,
     /// The number of messages sent so far, whether or not they were stored.
-    pub(crate) shipped: AtomicUsize,
+    pub(crate) sent: AtomicUsize,
 }
 
-impl World {
-    pub(crate) fn new(link: ConnectionState) -> Arc<Self> {
+impl FakeServer {
+    pub(crate) fn new(connection: ConnectionState) -> Arc<Self> {
         Arc::new(Self {
             stream: Mutex::default(),
-            judge: Mutex::new(Box::new(|_| None)),
+            interceptor: Mutex::new(Box::new(|_| None)),
             ack_stream: Mutex::new(|_| "EVENTS"),
-            link: watch::channel(link).0,
+            connection: watch::channel(connection).0,
             looked_up: AtomicUsize::new(0),
-            shipped: AtomicUsize::new(0),
+            sent: AtomicUsize::new(0),
         })
     }
 
-    pub(crate) fn interceptor(&self, interceptor: impl FnMut(&Message) -> Option<PublishResult> + Send + 'static) {
-        *self.judge.lock().unwrap() = Box::new(interceptor);
+    pub(crate) fn intercept(&self, interceptor: impl FnMut(&Message) -> Option<PublishResult> + Send + 'static) {
+        *self.interceptor.lock().unwrap() = Box::new(interceptor);
     }
 
-    pub(crate) fn answer_from(&self, stream: fn(&str) -> &'static str) {
+    pub(crate) fn set_ack_stream(&self, stream: fn(&str) -> &'static str) {
         *self.ack_stream.lock().unwrap() = stream;
     }
 
     /// Stores a message and loses its ack.
-    pub(crate) fn store_unheard(&self, message: &Message) -> Option<PublishResult> {
+    pub(crate) fn store_without_ack(&self, message: &Message) -> Option<PublishResult> {
         self.store(message);
         Some(PublishResult::Unknown { detail: "no ack".into() })
     }
 
     /// Simulates a server restart that loses all messages after `last_seq`.
-    pub(crate) fn cut(&self, last_seq: usize) {
+    pub(crate) fn truncate(&self, last_seq: usize) {
         self.stream.lock().unwrap().truncate(last_seq);
     }
 
-    pub(crate) fn set_link(&self, link: ConnectionState) {
-        self.link.send_replace(link);
+    pub(crate) fn set_connection(&self, connection: ConnectionState) {
+        self.connection.send_replace(connection);
     }
 
     pub(crate) fn stored(&self) -> Vec<String> {
@@ -98,7 +98,7 @@ impl World {
 
 /// Returns a connected state. `atomic` enables atomic batches.
 pub(crate) fn up(generation: u64, atomic: bool) -> ConnectionState {
-    let topology = StreamCapabilities {
+    let capabilities = StreamCapabilities {
         stream: "EVENTS".into(),
         created: "then".into(),
         last_seq: 0,
@@ -109,20 +109,20 @@ pub(crate) fn up(generation: u64, atomic: bool) -> ConnectionState {
         server_version: "2.15.1".into(),
         replicas: 1,
     };
-    ConnectionState::Up { generation, capabilities: Arc::new(topology), unconfirmed_outage: None }
+    ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
 }
 
 /// Like [`up`], but with the given duplicate window.
 pub(crate) fn up_with_window(generation: u64, window: Duration) -> ConnectionState {
-    up_at(generation, window, 0)
+    up_with_last_seq(generation, window, 0)
 }
 
 /// Like [`up_with_window`], but for a stream that ends at `last_seq`.
-pub(crate) fn up_at(generation: u64, duplicate_window: Duration, last_seq: u64) -> ConnectionState {
+pub(crate) fn up_with_last_seq(generation: u64, duplicate_window: Duration, last_seq: u64) -> ConnectionState {
     match up(generation, false) {
-        ConnectionState::Up { capabilities: topology, .. } => {
-            let topology = StreamCapabilities { duplicate_window, last_seq, ..(*topology).clone() };
-            ConnectionState::Up { generation, capabilities: Arc::new(topology), unconfirmed_outage: None }
+        ConnectionState::Up { capabilities, .. } => {
+            let capabilities = StreamCapabilities { duplicate_window, last_seq, ..(*capabilities).clone() };
+            ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
         }
         other => other,
     }
@@ -132,15 +132,15 @@ pub(crate) fn down() -> ConnectionState {
     ConnectionState::Down { since: 0, reason: "test".into() }
 }
 
-struct FakeBroker(Arc<World>);
+struct FakeBroker(Arc<FakeServer>);
 
 impl Broker for FakeBroker {
     fn connection_state(&self) -> watch::Receiver<ConnectionState> {
-        self.0.link.subscribe()
+        self.0.connection.subscribe()
     }
 
-    fn sender(&self, reports: CompletionSink) -> Box<dyn PublishSender> {
-        Box::new(FakeOutlet { world: self.0.clone(), reports })
+    fn sender(&self, completions: CompletionSink) -> Box<dyn PublishSender> {
+        Box::new(FakeSender { server: self.0.clone(), completions })
     }
 
     fn look_up(&self, requests: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
@@ -150,40 +150,40 @@ impl Broker for FakeBroker {
             Some(index) if index as u64 >= s.lower_bound => LookupResult::Stored { stream_seq: index as u64 + 1 },
             Some(_) | None => LookupResult::Missing,
         };
-        let places = requests.iter().map(find).collect();
-        Box::pin(async move { Ok(LookupResponse { stream: "EVENTS".into(), results: places }) })
+        let results = requests.iter().map(find).collect();
+        Box::pin(async move { Ok(LookupResponse { stream: "EVENTS".into(), results }) })
     }
 
     fn check_stream(&self) {}
 }
 
-struct FakeOutlet {
-    world: Arc<World>,
-    reports: CompletionSink,
+struct FakeSender {
+    server: Arc<FakeServer>,
+    completions: CompletionSink,
 }
 
-impl PublishSender for FakeOutlet {
+impl PublishSender for FakeSender {
     fn send(&mut self, _: u64, requests: Vec<PublishRequest>) {
-        let mut reports = Vec::new();
-        let ack_stream = *self.world.ack_stream.lock().unwrap();
+        let mut completions = Vec::new();
+        let ack_stream = *self.server.ack_stream.lock().unwrap();
         for request in requests {
             let stream = ack_stream(request.messages[0].head.msg_id()).into();
-            self.world.shipped.fetch_add(request.messages.len(), Ordering::Relaxed);
+            self.server.sent.fetch_add(request.messages.len(), Ordering::Relaxed);
             let intercepted = {
-                let mut interceptor = self.world.judge.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+                let mut interceptor = self.server.interceptor.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
                 request.messages.iter().find_map(&mut *interceptor)
             };
-            let outcome = intercepted.unwrap_or_else(|| {
-                let stored = request.messages.iter().map(|message| self.world.store(message));
+            let result = intercepted.unwrap_or_else(|| {
+                let stored = request.messages.iter().map(|message| self.server.store(message));
                 stored.last().expect("a publish request is never empty")
             });
-            reports.push(PublishCompletion { request_id: request.request_id, result: outcome, stream });
+            completions.push(PublishCompletion { request_id: request.request_id, result, stream });
         }
         // A missing ack is only detected by a timeout, so unknown results are reported late.
         let (late, prompt): (Vec<_>, Vec<_>) =
-            reports.into_iter().partition(|report| matches!(report.result, PublishResult::Unknown { .. }));
-        (self.reports)(prompt);
-        let sink = self.reports.clone();
+            completions.into_iter().partition(|completion| matches!(completion.result, PublishResult::Unknown { .. }));
+        (self.completions)(prompt);
+        let sink = self.completions.clone();
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(20)).await;
             sink(late);
@@ -202,8 +202,8 @@ impl Clock for TestClock {
 }
 
 /// A running actor tree with its database and fake server.
-pub(crate) struct Rig {
-    pub(crate) world: Arc<World>,
+pub(crate) struct Fixture {
+    pub(crate) server: Arc<FakeServer>,
     pub(crate) store: Store,
     pub(crate) tree: ActorTree,
     pub(crate) relay: ActorSlot<RelayMsg>,
@@ -216,23 +216,30 @@ pub(crate) struct Rig {
 
 /// The relay settings that tests vary.
 #[derive(Clone)]
-pub(crate) struct Wish {
+pub(crate) struct Options {
     pub(crate) publishers: usize,
     pub(crate) batches: usize,
-    pub(crate) hold: bool,
+    pub(crate) block_on_failure: bool,
     pub(crate) ordered: bool,
     pub(crate) max_attempts: u32,
     pub(crate) lease: Duration,
 }
 
-impl Default for Wish {
+impl Default for Options {
     fn default() -> Self {
-        Self { publishers: 2, batches: 1, hold: true, ordered: true, max_attempts: 2, lease: Duration::from_secs(30) }
+        Self {
+            publishers: 2,
+            batches: 1,
+            block_on_failure: true,
+            ordered: true,
+            max_attempts: 2,
+            lease: Duration::from_secs(30),
+        }
     }
 }
 
 /// Builds the relay's settings from `options`.
-pub(crate) fn rules(options: &Wish) -> RelaySettings {
+pub(crate) fn relay_settings(options: &Options) -> RelaySettings {
     let ms = Duration::from_millis;
     RelaySettings {
         barrier: true,
@@ -242,7 +249,7 @@ pub(crate) fn rules(options: &Wish) -> RelaySettings {
         previous_templates: Vec::new(),
         format: BodyFormat::Envelope,
         ordered: options.ordered,
-        block_on_failure: options.hold,
+        block_on_failure: options.block_on_failure,
         batch: 32,
         batch_bytes: 1 << 20,
         linger: Duration::ZERO,
@@ -257,23 +264,23 @@ pub(crate) fn rules(options: &Wish) -> RelaySettings {
     }
 }
 
-impl Rig {
+impl Fixture {
     /// Starts the actors on a new database.
-    pub(crate) async fn start(world: Arc<World>, options: Wish) -> Self {
+    pub(crate) async fn start(server: Arc<FakeServer>, options: Options) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         maintenance::init(&path, "test", false).unwrap();
-        Self { _dir: Some(dir), ..Self::on(&path, world, options).await }
+        Self { _dir: Some(dir), ..Self::open(&path, server, options).await }
     }
 
     /// Starts the actors on an existing database.
-    pub(crate) async fn on(path: &std::path::Path, world: Arc<World>, options: Wish) -> Self {
+    pub(crate) async fn open(path: &std::path::Path, server: Arc<FakeServer>, options: Options) -> Self {
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
         let (shared_status, metrics) = (SharedDatabaseStatus::default(), Metrics::new());
         let test_clock = Arc::new(TestClock(AtomicI64::new(0)));
         let clock: Arc<dyn Clock> = test_clock.clone();
         let (writer, relay) = (Writer::default(), ActorSlot::default());
-        let rules = rules(&options);
+        let settings = relay_settings(&options);
         let context = DatabaseContext {
             store: store.clone(),
             writer: writer.clone(),
@@ -287,9 +294,9 @@ impl Rig {
             retention: RetentionClass::ALL.map(|class| (class, Duration::ZERO)),
             relay: Some(RelayArgs {
                 context,
-                broker: Arc::new(FakeBroker(world.clone())),
+                broker: Arc::new(FakeBroker(server.clone())),
                 rng: || 0.5,
-                settings: Arc::new(rules),
+                settings: Arc::new(settings),
                 partitioning: Partitioning { publishers: options.publishers, batches_per_fetch: options.batches },
                 paused: false,
                 reload: Arc::new(|| Box::pin(async {})),
@@ -299,7 +306,7 @@ impl Rig {
             consumers: Vec::new(),
         };
         let tree = ActorTree::start(args).await.unwrap();
-        Self { world, store, tree, relay, writer, metrics, shared_status, clock: test_clock, _dir: None }
+        Self { server, store, tree, relay, writer, metrics, shared_status, clock: test_clock, _dir: None }
     }
 
     /// Commits events in one transaction on a separate connection, as an application would, and wakes the relay.
@@ -334,7 +341,7 @@ impl Rig {
         conn.query_row(&sql, [], |r| r.get::<_, i64>(0)).unwrap() as usize
     }
 
-    pub(crate) fn number(&self, query: &str) -> i64 {
+    pub(crate) fn query_i64(&self, query: &str) -> i64 {
         let conn = rusqlite::Connection::open(self.store.path()).unwrap();
         conn.busy_timeout(Duration::from_secs(5)).unwrap();
         conn.query_row(query, [], |r| r.get(0)).unwrap()
@@ -346,7 +353,7 @@ impl Rig {
             assert!(
                 Instant::now() < deadline,
                 "timed out after 20 s waiting for {what:?}; stored: {:?}; rows: {}",
-                self.world.stored(),
+                self.server.stored(),
                 self.rows()
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
