@@ -347,9 +347,9 @@ impl Fixture {
         conn.query_row(query, [], |r| r.get(0)).unwrap()
     }
 
-    pub(crate) async fn eventually(&self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
+    pub(crate) async fn eventually(&self, what: &str, mut condition: impl FnMut() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(20);
-        while !condition(self) {
+        while !condition() {
             assert!(
                 Instant::now() < deadline,
                 "timed out after 20 s waiting for {what:?}; stored: {:?}; rows: {}",

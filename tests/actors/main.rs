@@ -39,7 +39,7 @@ fn assert_in_order(fixture: &Fixture, aggregates: usize, versions: i64) {
 
 async fn await_published(fixture: &Fixture, rows: usize) {
     fixture
-        .eventually("all rows published", |fixture| fixture.count("outbox_events WHERE status = 'published'") == rows)
+        .eventually("all rows published", || fixture.count("outbox_events WHERE status = 'published'") == rows)
         .await;
 }
 
@@ -54,7 +54,7 @@ async fn events_are_published_once_and_in_order() {
             fixture.count("outbox_events WHERE attempt_count <> 1 OR stream <> 'EVENTS' OR stream_seq IS NULL"),
             0
         );
-        fixture.eventually("all leases are released", |fixture| fixture.count("outboxd_leases") == 0).await;
+        fixture.eventually("all leases are released", || fixture.count("outboxd_leases") == 0).await;
     }
 }
 
@@ -80,7 +80,7 @@ async fn failed_event_blocks_its_aggregate_until_retried() {
     await_published(&fixture, 9).await;
     assert_eq!(by_aggregate(&fixture.server.stored())["a1"], [1]);
     fixture
-        .eventually("the event has failed with a reason", |fixture| {
+        .eventually("the event has failed with a reason", || {
             fixture.count("outbox_events WHERE status = 'failed' AND last_error <> '' AND attempt_count = 1") == 1
         })
         .await;
@@ -100,9 +100,7 @@ async fn discarding_a_failed_event_unblocks_its_aggregate() {
     let fixture = Fixture::start(server, Options::default()).await;
     insert_many(&fixture, 2, 6);
     await_published(&fixture, 7).await;
-    fixture
-        .eventually("the event has failed", |fixture| fixture.count("outbox_events WHERE status = 'failed'") == 1)
-        .await;
+    fixture.eventually("the event has failed", || fixture.count("outbox_events WHERE status = 'failed'") == 1).await;
     fixture.sql("DELETE FROM outbox_events WHERE status = 'failed'");
     await_published(&fixture, 11).await;
     assert_eq!(by_aggregate(&fixture.server.stored())["a1"], [1, 3, 4, 5, 6]);
@@ -143,7 +141,7 @@ async fn event_fails_with_a_reason_after_max_attempts() {
     let fixture = Fixture::start(server, Options { max_attempts: 3, ..Options::default() }).await;
     insert_many(&fixture, 2, 1);
     fixture
-        .eventually("the event has failed", |fixture| {
+        .eventually("the event has failed", || {
             fixture.count("outbox_events WHERE status = 'failed' AND attempt_count = 3") == 1
         })
         .await;
@@ -158,7 +156,7 @@ async fn rejected_subject_parks_its_aggregate_without_counting_attempts() {
     insert_many(&fixture, 4, 10);
     await_published(&fixture, 30).await;
     fixture
-        .eventually("the aggregate is reported as parked", |fixture| {
+        .eventually("the aggregate is reported as parked", || {
             fixture.shared_status.snapshot().parked.iter().flatten().any(|parked| parked.aggregate == "asset/a0")
         })
         .await;
@@ -174,7 +172,7 @@ async fn outage_does_not_count_attempts() {
     insert_many(&fixture, 3, 5);
     fixture.server.intercept(|_| rejected(ErrorClass::Outage));
     fixture.server.set_connection(up(1, false));
-    fixture.eventually("a publish was attempted", |fixture| fixture.server.sent.load(Ordering::Relaxed) > 0).await;
+    fixture.eventually("a publish was attempted", || fixture.server.sent.load(Ordering::Relaxed) > 0).await;
     fixture.server.set_connection(down());
     fixture.server.intercept(|_| None);
     assert_eq!(fixture.count("outbox_events WHERE status = 'pending' AND attempt_count = 0"), 15);
@@ -257,7 +255,7 @@ async fn drain_releases_leases_and_records_in_doubt_events() {
     server.intercept(|m| m.head.msg_id().ends_with("-1").then(|| PublishResult::Unknown { detail: "no ack".into() }));
     let fixture = Fixture::start(server, Options::default()).await;
     insert_many(&fixture, 3, 4);
-    fixture.eventually("a publish was attempted", |fixture| fixture.server.sent.load(Ordering::Relaxed) > 0).await;
+    fixture.eventually("a publish was attempted", || fixture.server.sent.load(Ordering::Relaxed) > 0).await;
     tokio::time::timeout(Duration::from_secs(10), fixture.tree.drain()).await.expect("the drain should finish");
     assert_eq!(fixture.count("outboxd_leases"), 0);
     assert!(
@@ -275,17 +273,15 @@ async fn standby_relay_takes_over() {
     await_published(&first, 6).await;
     let second = Fixture::open(first.store.path(), server, Options::default()).await;
     second
-        .eventually("the second relay is a standby", |fixture| {
-            fixture.shared_status.snapshot().relay_role == RelayRole::Standby
+        .eventually("the second relay is a standby", || {
+            second.shared_status.snapshot().relay_role == RelayRole::Standby
         })
         .await;
     first.tree.drain().await;
     first.tree.stop(false).await;
     drop(first.relay.get());
     second
-        .eventually("the second relay takes over", |fixture| {
-            fixture.shared_status.snapshot().relay_role == RelayRole::Active
-        })
+        .eventually("the second relay takes over", || second.shared_status.snapshot().relay_role == RelayRole::Active)
         .await;
     second.insert(&[("a0", 4), ("a1", 4)]);
     await_published(&second, 8).await;

@@ -8,7 +8,7 @@ use outboxd_core::jetstream::types::ErrorClass;
 
 async fn await_last_error(fixture: &Fixture, text: &str) {
     fixture
-        .eventually("the error is reported", |fixture| {
+        .eventually("the error is reported", || {
             fixture.shared_status.snapshot().last_error.is_some_and(|error| error.contains(text))
         })
         .await;
@@ -25,13 +25,11 @@ async fn row_whose_update_a_trigger_rejects_is_not_resent_and_blocks_no_others()
         insert_many(&fixture, 3, 20);
         await_published(&fixture, 59).await;
         await_last_error(&fixture, "row 5 of asset/a1").await;
-        fixture
-            .eventually("the event is looked up", |fixture| fixture.server.looked_up.load(Ordering::Relaxed) > 2)
-            .await;
+        fixture.eventually("the event is looked up", || fixture.server.looked_up.load(Ordering::Relaxed) > 2).await;
         assert_eq!(fixture.server.sent.load(Ordering::Relaxed), 60, "an event was resent with {raise}");
         fixture.sql("DROP TRIGGER theirs");
         await_published(&fixture, 60).await;
-        fixture.eventually("all leases are released", |fixture| fixture.count("outboxd_leases") == 0).await;
+        fixture.eventually("all leases are released", || fixture.count("outboxd_leases") == 0).await;
         assert_eq!(fixture.count("outboxd_suspects"), 0);
     }
 }
@@ -54,7 +52,7 @@ async fn event_blocks_its_aggregate_when_a_trigger_rejects_its_failure() {
     fixture.sql("DROP TRIGGER theirs");
     fixture.server.intercept(|_| None);
     fixture
-        .eventually("all events are published", |fixture| {
+        .eventually("all events are published", || {
             fixture.sql("UPDATE outbox_events SET status = 'pending' WHERE status = 'failed'");
             fixture.count("outbox_events WHERE status = 'published'") == 8
         })
@@ -73,7 +71,7 @@ async fn oversized_payload_blocks_its_aggregate_and_is_reported() {
     fixture.insert(&[("a0", 2), ("a1", 1), ("a2", 1)]);
     await_published(&fixture, 2).await;
     fixture
-        .eventually("the aggregate is reported as parked", |fixture| {
+        .eventually("the aggregate is reported as parked", || {
             fixture
                 .shared_status
                 .snapshot()

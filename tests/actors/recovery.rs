@@ -17,7 +17,7 @@ use super::{assert_in_order, await_published, insert_many};
 
 async fn await_restarted_relay(fixture: &Fixture, old_id: ractor::ActorId) {
     fixture
-        .eventually("a new relay is active", |fixture| {
+        .eventually("a new relay is active", || {
             fixture.relay.get().is_some_and(|relay| relay.get_id() != old_id)
                 && fixture.shared_status.snapshot().relay_role == RelayRole::Active
         })
@@ -52,9 +52,7 @@ async fn restarted_relay_keeps_the_current_settings_and_pause() {
     }
     fixture.insert(&[("a0", 2)]);
     // A publisher that had missed the pause would lease and send the event during this sleep.
-    fixture
-        .eventually("the event is pending", |fixture| fixture.count("outbox_events WHERE status = 'pending'") == 1)
-        .await;
+    fixture.eventually("the event is pending", || fixture.count("outbox_events WHERE status = 'pending'") == 1).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(fixture.count("outboxd_leases"), 0, "nothing is leased while paused");
     fixture.tree.reconfigure(SettingsUpdate::Paused(false));
@@ -72,9 +70,7 @@ async fn stall_beyond_the_duplicate_window_is_resolved_in_one_lookup() {
     });
     let fixture = Fixture::start(server, Options::default()).await;
     insert_many(&fixture, 60, 1);
-    fixture
-        .eventually("events are sent without an ack", |fixture| fixture.server.sent.load(Ordering::Relaxed) >= 30)
-        .await;
+    fixture.eventually("events are sent without an ack", || fixture.server.sent.load(Ordering::Relaxed) >= 30).await;
     tokio::time::sleep(Duration::from_millis(150)).await;
     drop_acks.store(false, Ordering::Relaxed);
     let start = Instant::now();
@@ -97,7 +93,7 @@ async fn foreign_write_lock_does_not_trigger_failover() {
     let epoch =
         |fixture: &Fixture| fixture.query_i64("SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = 'epoch'");
     let initial = first.query_i64(HEARTBEAT);
-    second.eventually("the leader sends a heartbeat", |fixture| fixture.query_i64(HEARTBEAT) > initial).await;
+    second.eventually("the leader sends a heartbeat", || second.query_i64(HEARTBEAT) > initial).await;
     let leader_epoch = epoch(&first);
 
     let other = rusqlite::Connection::open(first.store.path()).unwrap();
@@ -108,7 +104,7 @@ async fn foreign_write_lock_does_not_trigger_failover() {
     other.execute_batch("ROLLBACK").unwrap();
     for _ in 0..3 {
         let seen = first.query_i64(HEARTBEAT).max(while_locked);
-        second.eventually("the leader sends another heartbeat", |fixture| fixture.query_i64(HEARTBEAT) > seen).await;
+        second.eventually("the leader sends another heartbeat", || second.query_i64(HEARTBEAT) > seen).await;
     }
     assert_eq!(epoch(&first), leader_epoch, "the standby took over");
     assert_eq!(second.shared_status.snapshot().relay_role, RelayRole::Standby);
@@ -122,15 +118,13 @@ async fn stopped_publisher_is_not_reported_as_stuck() {
     let publishers = |fixture: &Fixture| {
         fixture.shared_status.loops().statuses().iter().filter(|status| status.name.starts_with("pub")).count()
     };
-    fixture.eventually("the publishers are running", |fixture| publishers(fixture) > 0).await;
+    fixture.eventually("the publishers are running", || publishers(&fixture) > 0).await;
     fixture.sql("UPDATE outboxd_meta SET value = value + 1000 WHERE key = 'epoch'");
     insert_many(&fixture, 2, 1);
     fixture
-        .eventually("the relay is a standby", |fixture| {
-            fixture.shared_status.snapshot().relay_role == RelayRole::Standby
-        })
+        .eventually("the relay is a standby", || fixture.shared_status.snapshot().relay_role == RelayRole::Standby)
         .await;
-    fixture.eventually("the publishers' heartbeats are unregistered", |fixture| publishers(fixture) == 0).await;
+    fixture.eventually("the publishers' heartbeats are unregistered", || publishers(&fixture) == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,7 +143,7 @@ async fn clock_jump_does_not_trigger_failover() {
         first.clock.0.store(leader_offset, Ordering::Relaxed);
         second.clock.0.store(standby_offset, Ordering::Relaxed);
         for _ in 0..2 {
-            second.eventually("the leader sends a heartbeat", |fixture| fixture.query_i64(HEARTBEAT) != seen).await;
+            second.eventually("the leader sends a heartbeat", || second.query_i64(HEARTBEAT) != seen).await;
             seen = first.query_i64(HEARTBEAT);
         }
         assert_eq!(
@@ -171,9 +165,7 @@ async fn retried_collision_is_looked_up_before_resending() {
     });
     let fixture = Fixture::start(server, Options::default()).await;
     insert_many(&fixture, 1, 1);
-    fixture
-        .eventually("the event has failed", |fixture| fixture.count("outbox_events WHERE status = 'failed'") == 1)
-        .await;
+    fixture.eventually("the event has failed", || fixture.count("outbox_events WHERE status = 'failed'") == 1).await;
     fixture.sql("UPDATE outbox_events SET status = 'pending', attempt_count = 0");
     await_published(&fixture, 1).await;
     assert_eq!(fixture.server.sent.load(Ordering::Relaxed), 1, "a resend might not be deduplicated");
@@ -189,7 +181,7 @@ async fn row_records_the_stream_named_in_the_ack() {
     await_published(&fixture, 240).await;
     let wrong = "outbox_events WHERE stream <> iif(length('test:' || event_id) % 2 = 0, 'EVENTS', 'BEFORE')";
     assert_eq!((fixture.count(wrong), fixture.count("outbox_events WHERE stream = 'BEFORE'") > 50), (0, true));
-    fixture.eventually("all leases are released", |fixture| fixture.count("outboxd_leases") == 0).await;
+    fixture.eventually("all leases are released", || fixture.count("outboxd_leases") == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,13 +194,13 @@ async fn lower_bound_is_lowered_after_the_server_loses_messages() {
     // This event is leased while the stream ends at sequence 20, and is not stored.
     server.intercept(|_| Some(PublishResult::Unknown { detail: "no ack".into() }));
     fixture.insert(&[("b0", 1)]);
-    fixture.eventually("the event is in flight", |fixture| fixture.count("outboxd_leases WHERE floor = 20") == 1).await;
+    fixture.eventually("the event is in flight", || fixture.count("outboxd_leases WHERE floor = 20") == 1).await;
     server.set_connection(down());
     server.truncate(5);
     let handle = server.clone();
     server.intercept(move |message| handle.store_without_ack(message));
     server.set_connection(up_with_last_seq(2, window, 5));
-    fixture.eventually("the event is stored at sequence 6", |fixture| fixture.server.stored().len() == 6).await;
+    fixture.eventually("the event is stored at sequence 6", || fixture.server.stored().len() == 6).await;
     // The earlier lease may still exist. After a crash, the next leader searches above the row's lowest lower bound.
     assert_eq!(fixture.query_i64("SELECT min(floor) FROM outboxd_leases"), 5);
     // No ack will arrive, so only a lookup can find the event.
@@ -230,7 +222,7 @@ async fn extreme_attempt_counts_do_not_overflow() {
         ));
     }
     fixture
-        .eventually("every event was retried", |fixture| {
+        .eventually("every event was retried", || {
             fixture.count("outbox_events WHERE failing_since IS NOT NULL AND last_error LIKE 'test%'") == counts.len()
         })
         .await;
@@ -240,7 +232,7 @@ async fn extreme_attempt_counts_do_not_overflow() {
     assert_eq!(fixture.count("outbox_events WHERE available_at > datetime('now', '+1 minute')"), 0);
     // The event with `i64::MAX` attempts exceeds even this limit.
     fixture
-        .eventually("the event has failed", |fixture| {
+        .eventually("the event has failed", || {
             fixture.count("outbox_events WHERE event_id = 'a6-1' AND status = 'failed'") == 1
         })
         .await;
@@ -254,7 +246,7 @@ async fn clock_set_back_does_not_delay_publishing() {
     server.intercept(|_| Some(PublishResult::Unknown { detail: "no ack".into() }));
     let fixture = Fixture::start(server, Options::default()).await;
     insert_many(&fixture, 5, 2);
-    fixture.eventually("the events are in doubt", |fixture| fixture.server.sent.load(Ordering::Relaxed) >= 5).await;
+    fixture.eventually("the events are in doubt", || fixture.server.sent.load(Ordering::Relaxed) >= 5).await;
     fixture.clock.0.store(-3_600_000, Ordering::Relaxed);
     fixture.server.intercept(|_| None);
     await_published(&fixture, 10).await;
@@ -318,7 +310,7 @@ async fn unanswered_subjects_do_not_starve_other_aggregates() {
     await_published(&fixture, 4 * version as usize + 2).await;
     assert_eq!(fixture.count(parked), 100);
     assert_eq!(fixture.count("outbox_events WHERE status = 'pending' AND attempt_count <> 0"), 0);
-    fixture.eventually("all leases are released", |fixture| fixture.count("outboxd_leases") == 0).await;
+    fixture.eventually("all leases are released", || fixture.count("outboxd_leases") == 0).await;
 }
 
 /// A deferred constraint is checked at commit for all jobs at once, and `RAISE(ROLLBACK)` undoes all of them.
@@ -372,7 +364,7 @@ async fn retention_runs_in_its_own_transaction() {
     let metric = "outboxd_write_lock_seconds_count{holder=\"retention\"} 1";
     // The metric is recorded after the reply.
     fixture
-        .eventually(metric, |fixture| {
+        .eventually(metric, || {
             fixture
                 .metrics
                 .render(&SharedStatus { database: fixture.shared_status.clone(), ..SharedStatus::default() }, None, 0)

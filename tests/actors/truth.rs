@@ -76,9 +76,7 @@ async fn late_ack_does_not_mark_an_event_that_reuses_the_seq() {
     });
     fixture.insert(&[("a0", 1)]);
     fixture
-        .eventually("the other event is inserted", |fixture| {
-            fixture.count("outbox_events WHERE event_id = 'b0-1'") == 1
-        })
+        .eventually("the other event is inserted", || fixture.count("outbox_events WHERE event_id = 'b0-1'") == 1)
         .await;
     fixture.insert(&[("c0", 1)]);
     await_published(&fixture, 1).await;
@@ -107,15 +105,15 @@ async fn restore_is_detected_without_events_after_the_backup() {
     server.intercept(|_| no_ack());
     let fixture = Fixture::start(server, Options::default()).await;
     insert_many(&fixture, 2, 2);
-    fixture.eventually("an event is in flight", |fixture| fixture.count("outboxd_leases") > 0).await;
+    fixture.eventually("an event is in flight", || fixture.count("outboxd_leases") > 0).await;
     let backup_path = fixture.store.path().with_extension("copy");
     fixture.sql(&format!("VACUUM INTO '{}'", backup_path.display()));
     fixture.server.intercept(|_| None);
     await_published(&fixture, 4).await;
-    fixture.eventually("all results are recorded", |fixture| fixture.count("outboxd_leases") == 0).await;
+    fixture.eventually("all results are recorded", || fixture.count("outboxd_leases") == 0).await;
     restore(&fixture, &backup_path);
     await_published(&fixture, 4).await;
-    fixture.eventually("the restored leases are released", |fixture| fixture.count("outboxd_leases") == 0).await;
+    fixture.eventually("the restored leases are released", || fixture.count("outboxd_leases") == 0).await;
     assert_in_order(&fixture, 2, 2);
 }
 
@@ -138,12 +136,8 @@ async fn standby_replaces_a_frozen_leader_only_after_its_leases_expire() {
     let path = dir.path().join("a.db");
     maintenance::init(&path, "test", false).unwrap();
     let _frozen = LeaderLock::try_acquire(&path).unwrap().expect("the lock is free");
-    let fixture = Fixture::open(
-        &path,
-        FakeServer::new(up(1, false)),
-        Options { lease: Duration::from_secs(1), ..Options::default() },
-    )
-    .await;
+    let options = Options { lease: Duration::from_secs(1), ..Options::default() };
+    let fixture = Fixture::open(&path, FakeServer::new(up(1, false)), options).await;
     // The leader's last lease expires after its heartbeat has timed out.
     let until = fixture.clock.now() + 1_600;
     fixture.sql(&format!(
@@ -151,9 +145,7 @@ async fn standby_replaces_a_frozen_leader_only_after_its_leases_expire() {
          VALUES (0, 0, 0, {until}, '', 0, '1')"
     ));
     fixture
-        .eventually("the standby takes over", |fixture| {
-            fixture.shared_status.snapshot().relay_role == RelayRole::Active
-        })
+        .eventually("the standby takes over", || fixture.shared_status.snapshot().relay_role == RelayRole::Active)
         .await;
     assert!(fixture.clock.now() >= until, "{} ms too early", until - fixture.clock.now());
 }
@@ -180,18 +172,15 @@ async fn pause_is_confirmed_once_nothing_is_in_flight() {
     server.intercept(|_| no_ack());
     let fixture = Fixture::start(server, Options::default()).await;
     insert_many(&fixture, 3, 4);
-    fixture
-        .eventually("events are sent without an ack", |fixture| fixture.server.sent.load(Ordering::Relaxed) > 0)
-        .await;
+    fixture.eventually("events are sent without an ack", || fixture.server.sent.load(Ordering::Relaxed) > 0).await;
     // Check in the same transaction, because the relay may see the pause in the database before it is notified.
     let begin = |tx: &rusqlite::Transaction<'_>| {
         pause::begin(tx, "ann", 0, None)?;
         pause::has_taken_effect(tx)
     };
-    let is_obeyed = fixture.writer.write(outboxd::database::writer::JobKind::Operate, begin).await.unwrap();
-    assert!(!is_obeyed, "the relay still has events in flight");
-    let is_confirmed =
-        |fixture: &Fixture| pause::has_taken_effect(&Connection::open(fixture.store.path()).unwrap()).unwrap();
+    let confirmed_at_once = fixture.writer.write(outboxd::database::writer::JobKind::Operate, begin).await.unwrap();
+    assert!(!confirmed_at_once, "the relay still has events in flight");
+    let is_confirmed = || pause::has_taken_effect(&Connection::open(fixture.store.path()).unwrap()).unwrap();
     fixture.tree.reconfigure(outboxd::daemon::supervisor::SettingsUpdate::Paused(true));
     fixture.eventually("the pause is confirmed", is_confirmed).await;
     let sent = fixture.server.sent.load(Ordering::Relaxed);
@@ -207,12 +196,10 @@ async fn event_discarded_during_an_outage_is_never_published() {
     // The lease expires during the outage.
     let fixture = Fixture::start(server, Options { lease: Duration::from_millis(600), ..Options::default() }).await;
     insert_many(&fixture, 1, 4);
-    fixture
-        .eventually("events are sent without an ack", |fixture| fixture.server.sent.load(Ordering::Relaxed) > 0)
-        .await;
+    fixture.eventually("events are sent without an ack", || fixture.server.sent.load(Ordering::Relaxed) > 0).await;
     fixture.server.set_connection(down());
     fixture.server.intercept(|_| None);
-    fixture.eventually("all leases are released", |fixture| fixture.count("outboxd_leases") == 0).await;
+    fixture.eventually("all leases are released", || fixture.count("outboxd_leases") == 0).await;
     let ids = ["a0-1".to_owned(), "a0-3".to_owned()];
     let job = move |tx: &rusqlite::Transaction<'_>| operations::discard(tx, "ann", &ids, "why", false);
     let changed = fixture.writer.write(outboxd::database::writer::JobKind::Operate, job).await.unwrap();

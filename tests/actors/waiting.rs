@@ -32,12 +32,12 @@ async fn unacked_events_do_not_block_other_aggregates() {
         let fixture = Fixture::start(server, Options::default()).await;
         fixture.insert(&[("b0", 1), ("b1", 1), ("b2", 1), ("b3", 1)]);
         // Wait until each event has been sent several times, before anything has been acked.
-        fixture.eventually("the events are retried repeatedly", |fixture| sent_count(fixture) >= 20).await;
+        fixture.eventually("the events are retried repeatedly", || sent_count(&fixture) >= 20).await;
         slow_down_retries(&fixture);
         insert_many(&fixture, 50, 4);
         await_published(&fixture, 200).await;
         fixture
-            .eventually("only the unacked aggregates are parked", |fixture| {
+            .eventually("only the unacked aggregates are parked", || {
                 fixture.shared_status.snapshot().parked_aggregates.iter().sum::<u64>() == 4
             })
             .await;
@@ -52,7 +52,7 @@ async fn first_ack_unparks_all_aggregates_when_all_were_rejected() {
     let fixture = Fixture::start(server, Options::default()).await;
     slow_down_retries(&fixture);
     insert_many(&fixture, 60, 2);
-    fixture.eventually("every aggregate was tried, and some twice", |fixture| sent_count(fixture) >= 62).await;
+    fixture.eventually("every aggregate was tried, and some twice", || sent_count(&fixture) >= 62).await;
     fixture.server.intercept(|_| None);
     // This would time out if each aggregate waited for its own backoff.
     await_published(&fixture, 120).await;
