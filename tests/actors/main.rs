@@ -1,15 +1,15 @@
 //! Tests of the actor tree with a fake broker, a real SQLite database and real panics.
 
-mod fake;
-mod odd_rows;
+mod external_changes;
+mod fixture;
+mod isolation;
 mod recovery;
-mod truth;
-mod waiting;
+mod stuck_rows;
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fake::{FakeServer, Fixture, Options, by_aggregate, down, up};
+use fixture::{FakeServer, Fixture, Options, by_aggregate, down, up};
 use outboxd::telemetry::shared_status::RelayRole;
 use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_core::leader::election::LeaderInput;

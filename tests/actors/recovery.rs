@@ -12,7 +12,7 @@ use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_core::sqlite::error::StoreError;
 
-use super::fake::{FakeServer, Fixture, Options, down, relay_settings, up, up_with_last_seq, up_with_window};
+use super::fixture::{FakeServer, Fixture, Options, down, relay_settings, up, up_with_last_seq, up_with_window};
 use super::{assert_in_order, await_published, insert_many};
 
 async fn await_restarted_relay(fixture: &Fixture, old_id: ractor::ActorId) {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::fake::{FakeServer, Fixture, Options, by_aggregate, up};
+use super::fixture::{FakeServer, Fixture, Options, by_aggregate, up};
 use super::{await_published, insert_many, rejected};
 use outboxd_core::jetstream::types::ErrorClass;
 

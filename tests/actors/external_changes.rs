@@ -15,7 +15,7 @@ use outboxd_core::outbox::{operations, pause};
 use outboxd_core::sqlite::lock_file::LeaderLock;
 use rusqlite::Connection;
 
-use super::fake::{FakeServer, Fixture, Options, by_aggregate, down, up};
+use super::fixture::{FakeServer, Fixture, Options, by_aggregate, down, up};
 use super::{assert_in_order, await_published, insert_many};
 
 /// What a test suite's database cleaner runs between tests.

@@ -8,7 +8,7 @@ use outboxd::daemon::supervisor::SettingsUpdate;
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 
-use super::fake::{FakeServer, Fixture, Options, relay_settings, up};
+use super::fixture::{FakeServer, Fixture, Options, relay_settings, up};
 use super::{assert_in_order, await_published, insert_many, rejected};
 
 fn sent_count(fixture: &Fixture) -> usize {
