@@ -9,7 +9,7 @@ use super::machine::{DATABASE, Machine, config};
 use super::storage::Tmpfs;
 use super::support::report::Report;
 use super::support::{eventually, executable, s};
-use super::{UNREACHABLE_NATS, fixture};
+use super::{fixture, unreachable_nats};
 
 fn run_doctor(machine: &Machine) -> Report {
     Report::from(&machine.try_run(&["outboxd", "doctor", "--json"]))
@@ -50,14 +50,14 @@ fn inaccessible_files_are_reported_with_a_working_fix() {
     machine.put("etc/outboxd/password", "s3cr3t");
     machine.run(&["chmod", "0600", "/etc/outboxd/password"]);
     let with_password = "[nats]\nuser = \"ann\"\npassword_file = \"password\"";
-    machine.configure(&config(UNREACHABLE_NATS).replace("[nats]", with_password));
+    machine.configure(&config(&unreachable_nats()).replace("[nats]", with_password));
     let detail = "cannot read /etc/outboxd/password";
     apply_fix(machine, &run_doctor(machine).says("secrets", "fail", detail, "chmod 0640 /etc/outboxd/password"));
     run_doctor(machine).says("secrets", "ok", "", "");
     machine.run(&["mv", "/etc/outboxd/password", "/root/password"]);
     machine.run(&["chmod", "0700", "/root"]);
     machine.configure(
-        &config(UNREACHABLE_NATS).replace("[nats]", &with_password.replace("\"password\"", "\"/root/password\"")),
+        &config(&unreachable_nats()).replace("[nats]", &with_password.replace("\"password\"", "\"/root/password\"")),
     );
     run_doctor(machine).says(
         "secrets",
@@ -103,7 +103,7 @@ fn unauthorized_user_and_old_sqlite_are_reported() {
 fn nearly_full_disk_is_reported() {
     let dir = tempfile::tempdir().expect("a directory");
     let disk = Tmpfs::mount(dir.path().join("disk"), "100m");
-    let mut node = Node::new(&executable(), &disk.0, "a", UNREACHABLE_NATS).expect("a node");
+    let mut node = Node::new(&executable(), &disk.0, "a", &unreachable_nats()).expect("a node");
     node.set("relay.enabled", false).write_config().expect("written");
     node.init(&[]).expect("db init");
     let with_used_mib = |mib: usize| {

@@ -28,11 +28,21 @@ mod user;
 mod versions;
 mod wheel;
 
+use std::sync::LazyLock;
+
 use machine::{DATABASE, Machine, config};
 use outboxd_lab::server::NatsServer;
+use tokio::net::TcpSocket;
 
-/// A URL at which no server listens.
-const UNREACHABLE_NATS: &str = "nats://127.0.0.1:9";
+/// Returns a URL that refuses connections. Its port stays bound without listening, so no other process can take it.
+fn unreachable_nats() -> String {
+    static SOCKET: LazyLock<TcpSocket> = LazyLock::new(|| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        socket
+    });
+    format!("nats://{}", SOCKET.local_addr().unwrap())
+}
 
 /// A booted machine with outboxd installed, and optionally a NATS server outside it.
 struct Fixture {
@@ -45,7 +55,7 @@ struct Fixture {
 fn fixture(with_nats: bool) -> Fixture {
     let dir = tempfile::tempdir().unwrap();
     let nats = with_nats.then(|| NatsServer::start(dir.path()).unwrap());
-    let url = nats.as_ref().map_or(UNREACHABLE_NATS.into(), NatsServer::url);
+    let url = nats.as_ref().map_or_else(unreachable_nats, NatsServer::url);
     let machine = Machine::boot(&url);
     Fixture { machine, _nats: nats, _dir: dir, url }
 }
@@ -151,7 +161,7 @@ fn unreadable_config_on_reload_is_reported_in_job_status_and_journal() {
 fn stop_with_a_backlog_succeeds_and_keeps_all_events() {
     let fixture = fixture(true);
     let machine = fixture.init();
-    machine.configure(&config(UNREACHABLE_NATS));
+    machine.configure(&config(&unreachable_nats()));
     machine.run(&["systemctl", "start", "outboxd.service"]);
     machine.commit(DATABASE, 0, 500);
     machine.await_property("StatusText", |text| text.contains("waiting for NATS"));
