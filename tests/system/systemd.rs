@@ -1,0 +1,243 @@
+//! The service unit under a real systemd. Needs root, systemd and sqlite3.
+
+use super::machine::{DATABASE, config};
+use super::{fixture, unreachable_nats};
+
+#[test]
+fn unit_passes_systemd_verify_and_security_checks() {
+    let fixture = fixture(false);
+    let unit = "/run/systemd/system/outboxd.service";
+    let output = fixture.machine.try_run(&["systemd-analyze", "verify", "--man=no", unit]);
+    let messages = [output.stdout, output.stderr].concat();
+    assert_eq!(String::from_utf8_lossy(&messages), "", "systemd-analyze verify reported problems");
+    let arguments = ["systemd-analyze", "security", "--offline=true", "--no-pager", "--threshold=15", unit];
+    fixture.machine.run(&arguments);
+}
+
+#[test]
+fn service_is_ready_without_nats_and_reports_why_it_waits() {
+    let fixture = fixture(false);
+    let machine = fixture.init();
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    assert_eq!(machine.property("ActiveState"), "active");
+    // A core dump would contain secrets, and the memory limit leaves room for the application.
+    assert_eq!(machine.property("LimitCORE"), "0");
+    assert_ne!(machine.property("MemoryMax"), "infinity");
+    machine.await_property("StatusText", |text| text.contains("waiting for NATS"));
+    machine.run(&["systemctl", "stop", "outboxd.service"]);
+    assert_eq!(machine.property("Result"), "success");
+    assert_eq!(machine.property("ExecMainStatus"), "0");
+}
+
+#[test]
+fn service_publishes_from_its_sandbox_and_restarts_after_a_kill() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    machine.commit(DATABASE, 0, 20);
+    machine.await_published(DATABASE, 20);
+    let before = machine.property("MainPID");
+    machine.run(&["kill", "-9", &before]);
+    machine.await_property("MainPID", |pid| pid != before && pid != "0");
+    machine.await_property("ActiveState", |state| state == "active");
+    machine.commit(DATABASE, 20, 20);
+    machine.await_published(DATABASE, 40);
+    assert!(machine.journal().contains("outboxd started version="), "the journal lacks the log line or its fields");
+}
+
+#[test]
+fn rejected_reload_fails_the_job_and_keeps_the_service_running() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    let pid = machine.property("MainPID");
+
+    machine.configure(&format!("{}[relay]\nbatch = 64\n", config(&fixture.url)));
+    machine.run(&["systemctl", "reload", "outboxd.service"]);
+    machine.await_property("ActiveState", |state| state == "active");
+
+    machine.configure(&format!("{}[relay]\nbatchh = 64\n", config(&fixture.url)));
+    let output = machine.try_run(&["systemctl", "reload", "outboxd.service"]);
+    assert!(!output.status.success(), "a rejected reload fails its job");
+    machine.await_property("ActiveState", |state| state == "active");
+    machine.await_property("StatusText", |text| text.contains("last reload was rejected"));
+    assert_eq!(machine.property("MainPID"), pid, "the daemon was restarted");
+    machine.commit(DATABASE, 0, 5);
+    machine.await_published(DATABASE, 5);
+}
+
+#[test]
+fn unreadable_config_on_reload_is_reported_in_job_status_and_journal() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    let pid = machine.property("MainPID");
+    for (break_config, fix, reason) in [
+        ("chmod 0000 /etc/outboxd/config.toml", "chmod 0640 /etc/outboxd/config.toml", "Permission denied"),
+        (
+            "mv /etc/outboxd/config.toml /etc/outboxd/away",
+            "mv /etc/outboxd/away /etc/outboxd/config.toml",
+            "no file found",
+        ),
+    ] {
+        machine.run(&["sh", "-c", break_config]);
+        let output = machine.try_run(&["systemctl", "reload", "outboxd.service"]);
+        assert!(!output.status.success(), "{reason}: the reload job should fail");
+        machine.await_property("StatusText", |text| text.contains("rejected"));
+        assert!(machine.journal().contains(reason), "{}", machine.journal());
+        machine.run(&["sh", "-c", fix]);
+        machine.run(&["systemctl", "reload", "outboxd.service"]);
+        machine.await_property("StatusText", |text| !text.contains("rejected"));
+    }
+    assert_eq!((machine.property("MainPID"), machine.property("ActiveState")), (pid, "active".into()));
+}
+
+#[test]
+fn stop_with_a_backlog_succeeds_and_keeps_all_events() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
+    machine.configure(&config(&unreachable_nats()));
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    machine.commit(DATABASE, 0, 500);
+    machine.await_property("StatusText", |text| text.contains("waiting for NATS"));
+    machine.run(&["systemctl", "stop", "outboxd.service"]);
+    let exit = ["Result", "ExecMainStatus"].map(|name| machine.property(name));
+    assert_eq!(exit, ["success", "0"], "{}", machine.journal());
+    let query = "SELECT count(*) FROM outbox_events WHERE status = 'pending' AND attempt_count = 0";
+    assert_eq!(machine.run(&["sqlite3", "-readonly", DATABASE, query]).trim(), "500");
+    machine.configure(&config(&fixture.url));
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    machine.await_published(DATABASE, 500);
+}
+
+#[test]
+fn slow_start_extends_the_start_timeout() {
+    let fixture = fixture(false);
+    let machine = fixture.init();
+    // Converting the database to WAL mode has to wait for the process that holds the lock.
+    machine.run(&["sqlite3", DATABASE, "PRAGMA journal_mode = DELETE"]);
+    let long_timeout = format!("path = \"{DATABASE}\"\nbusy_timeout = \"50s\"");
+    machine.configure(&config(&fixture.url).replace(&format!("path = \"{DATABASE}\""), &long_timeout));
+    machine.put("run/systemd/system/outboxd.service.d/limit.conf", "[Service]\nTimeoutStartSec=3\n");
+    machine.run(&["systemctl", "daemon-reload"]);
+    let holder = format!("(echo 'BEGIN EXCLUSIVE;'; sleep 8) | sqlite3 {DATABASE}");
+    machine.run(&["systemd-run", "--unit=holder", "sh", "-c", &holder]);
+    machine.await_locked(DATABASE);
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    assert_eq!(machine.property("NRestarts"), "0", "{}", machine.journal());
+    assert!(machine.journal().contains("is now in WAL mode"), "{}", machine.journal());
+}
+
+#[test]
+fn invalid_config_fails_the_start_without_a_restart() {
+    let fixture = fixture(false);
+    let machine = fixture.init();
+    machine.configure("[relay]\nbatchh = 3\n");
+    let output = machine.try_run(&["systemctl", "start", "outboxd.service"]);
+    assert!(!output.status.success());
+    machine.await_property("ActiveState", |state| state == "failed");
+    assert_eq!(machine.property("ExecMainStatus"), "78");
+    assert_eq!(machine.property("NRestarts"), "0");
+    assert!(machine.journal().contains("batchh"), "{}", machine.journal());
+}
+
+#[test]
+fn service_restarts_until_the_database_exists() {
+    let fixture = fixture(true);
+    let machine = &fixture.machine;
+    machine.try_run(&["systemctl", "start", "outboxd.service"]);
+    machine.await_property("NRestarts", |n| n != "0");
+    // The status is 69 only between two starts, and 0 while one is in progress.
+    machine.await_property("ExecMainStatus", |status| status == "69");
+    fixture.init();
+    machine.await_property("ActiveState", |state| state == "active");
+    machine.commit(DATABASE, 0, 1);
+    machine.await_published(DATABASE, 1);
+}
+
+#[test]
+fn watchdog_restarts_a_hung_daemon() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
+    machine.put("run/systemd/system/outboxd.service.d/watchdog.conf", "[Service]\nWatchdogSec=2\n");
+    machine.run(&["systemctl", "daemon-reload"]);
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    let pid = machine.property("MainPID");
+    machine.run(&["kill", "-STOP", &pid]);
+    machine.await_property("MainPID", |now| now != pid && now != "0");
+    machine.await_property("ActiveState", |state| state == "active");
+    assert_ne!(machine.property("NRestarts"), "0");
+    machine.commit(DATABASE, 0, 3);
+    machine.await_published(DATABASE, 3);
+}
+
+#[test]
+fn drop_in_gives_access_to_another_users_database() {
+    let fixture = fixture(true);
+    let machine = &fixture.machine;
+    machine.run(&["useradd", "--system", "--user-group", "shop"]);
+    machine.run(&["install", "-d", "-o", "shop", "-g", "shop", "-m", "2770", "/srv/shop/data"]);
+    let database = "/srv/shop/data/app.db";
+    machine.configure(&config(&fixture.url).replace(DATABASE, database));
+    machine.run(&["outboxd", "db", "init"]);
+    machine.run(&["sh", "-c", "chown shop:shop /srv/shop/data/* && chmod 0660 /srv/shop/data/*"]);
+    let example = include_str!("../../systemd/outboxd.service.d/database.conf.example");
+    machine.put("run/systemd/system/outboxd.service.d/database.conf", example);
+    machine.run(&["systemctl", "daemon-reload"]);
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    machine.commit(database, 0, 3);
+    machine.await_published(database, 3);
+    // The owner of the database may control the daemon, but other users may not.
+    machine.run(&["usermod", "-aG", "outboxd", "shop"]);
+    machine.run(&["runuser", "-u", "shop", "--", "outboxd", "pause"]);
+    machine.run(&["outboxd", "resume"]);
+    machine.run(&["useradd", "--system", "--groups", "shop,outboxd", "stranger"]);
+    let output = machine.try_run(&["runuser", "-u", "stranger", "--", "outboxd", "pause"]);
+    assert_eq!(output.status.code(), Some(69), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn secrets_are_read_from_systemd_credentials() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
+    machine.put("etc/outboxd/token", "s3cr3t\n");
+    let with_token = "token_file = \"/run/credentials/outboxd.service/token\"\n[http]";
+    machine.configure(&config(&fixture.url).replace("[http]", with_token));
+    machine.put(
+        "run/systemd/system/outboxd.service.d/secret.conf",
+        "[Service]\nLoadCredential=token:/etc/outboxd/token\n",
+    );
+    machine.run(&["systemctl", "daemon-reload"]);
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    machine.commit(DATABASE, 0, 1);
+    machine.await_published(DATABASE, 1);
+    assert!(!machine.journal().contains("s3cr3t"));
+}
+
+#[test]
+fn template_instances_serve_separate_databases() {
+    let fixture = fixture(true);
+    let machine = fixture.init();
+    let systemd = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("systemd");
+    machine.put_file("run/systemd/system/outboxd@.service", &systemd.join("outboxd.service"));
+    let drop_in = "outboxd@.service.d/instance.conf";
+    machine.put_file(&format!("run/systemd/system/{drop_in}"), &systemd.join(drop_in));
+    machine.run(&["systemctl", "daemon-reload"]);
+    let databases = ["shop", "plant"].map(|name| {
+        let (file, database) = (format!("/etc/outboxd/{name}.toml"), format!("/var/lib/outboxd/{name}.db"));
+        machine.put(&file, &config(&fixture.url).replace(DATABASE, &database).replace("machine", name));
+        machine.run(&["runuser", "-u", "outboxd", "--", "outboxd", "--config", &file, "db", "init"]);
+        machine.run(&["systemctl", "start", &format!("outboxd@{name}.service")]);
+        database
+    });
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    machine.run(&["systemctl", "stop", "outboxd@plant.service"]);
+    machine.run(&["test", "-d", "/run/outboxd"]);
+    for database in [databases[0].as_str(), DATABASE] {
+        machine.commit(database, 0, 3);
+        machine.await_published(database, 3);
+    }
+    machine.run(&["systemctl", "start", "outboxd@plant.service"]);
+    machine.commit(&databases[1], 0, 3);
+    machine.await_published(&databases[1], 3);
+}
