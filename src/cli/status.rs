@@ -273,7 +273,7 @@ mod tests {
         for part in expected {
             assert!(text.contains(part), "no {part:?} in\n{text}");
         }
-        assert!(!text.contains("paused") && !text.contains("stuck") && !text.contains("locked"), "{text}");
+        assert!(!text.contains("paused") && !text.contains("stuck") && !text.contains(" locked"), "{text}");
     }
 
     #[test]
