@@ -15,7 +15,7 @@ use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
-use super::{Origin, Sent};
+use super::{CreationContext, PublishSpan};
 use crate::limits;
 use outboxd_core::event::Millis;
 
@@ -59,7 +59,7 @@ pub fn start(endpoint: &str, source: &str) -> Result<(), String> {
         .with_resource(resource)
         // The applications have already sampled: only spans with a sampled link get here.
         .with_sampler(Sampler::AlwaysOn)
-        .with_max_links_per_span(u32::try_from(limits::WINDOW).unwrap_or(u32::MAX))
+        .with_max_links_per_span(u32::try_from(limits::PUBLISH_WINDOW).unwrap_or(u32::MAX))
         .build();
     if TRACER.set(provider.tracer("outboxd")).is_ok() {
         *PROVIDER.lock().unwrap_or_else(PoisonError::into_inner) = Some(provider);
@@ -83,9 +83,9 @@ pub fn stop() {
     tracing::warn!(error, "cannot export the last spans to the trace collector");
 }
 
-pub(super) fn export(sent: &Sent, destination: &str, now: Millis) {
+pub(super) fn export(publish: &PublishSpan, destination: &str, now: Millis) {
     let Some(tracer) = TRACER.get() else { return };
-    let links: Vec<Link> = sent.origins.iter().filter_map(link).collect();
+    let links: Vec<Link> = publish.contexts.iter().filter_map(link).collect();
     if !links.iter().any(|link| link.span_context.is_sampled()) {
         return;
     }
@@ -94,37 +94,37 @@ pub(super) fn export(sent: &Sent, destination: &str, now: Millis) {
         KeyValue::new("messaging.operation.type", "send"),
         KeyValue::new("messaging.operation.name", "publish"),
         KeyValue::new("messaging.destination.template", destination.to_owned()),
-        KeyValue::new("messaging.batch.message_count", i64::try_from(sent.events).unwrap_or(i64::MAX)),
+        KeyValue::new("messaging.batch.message_count", i64::try_from(publish.events).unwrap_or(i64::MAX)),
     ];
-    attributes.extend(sent.error.map(|error| KeyValue::new("error.type", error)));
+    attributes.extend(publish.error.map(|error| KeyValue::new("error.type", error)));
     let span = tracer
         .span_builder(format!("publish {destination}"))
         .with_kind(SpanKind::Client)
-        .with_start_time(system_time(sent.since))
+        .with_start_time(system_time(publish.started_at))
         .with_attributes(attributes)
         .with_links(links);
     // The span has no parent, because it is related to a different trace through each link.
     let mut span = tracer.build_with_context(span, &Context::new());
-    if let Some(error) = sent.error {
+    if let Some(error) = publish.error {
         span.set_status(Status::error(error));
     }
     span.end_with_timestamp(system_time(now));
 }
 
 /// Returns a link to the span that created the event, or `None` if its `traceparent` is invalid.
-fn link(origin: &Origin) -> Option<Link> {
+fn link(creation: &CreationContext) -> Option<Link> {
     // The fields are version, trace ID, span ID and flags (W3C Trace Context, section 3.2). Later versions may add
     // more.
-    let mut parts = origin.traceparent.trim().split('-');
+    let mut parts = creation.traceparent.trim().split('-');
     let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
     if version.len() != 2 || version == "ff" || trace.len() != 32 || span.len() != 16 || flags.len() != 2 {
         return None;
     }
     let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?);
     let (trace, span) = (TraceId::from_hex(trace).ok()?, SpanId::from_hex(span).ok()?);
-    let state = origin.tracestate.parse::<TraceState>().unwrap_or_default();
+    let state = creation.tracestate.parse::<TraceState>().unwrap_or_default();
     let context = SpanContext::new(trace, span, flags & TraceFlags::SAMPLED, true, state);
-    let id = KeyValue::new("messaging.message.id", origin.event_id.clone());
+    let id = KeyValue::new("messaging.message.id", creation.event_id.clone());
     context.is_valid().then(|| Link::new(context, vec![id], 0))
 }
 
